@@ -439,7 +439,7 @@ fn help_version_and_readers_who_go() {
 #[test]
 fn the_shipped_program_runs_hooks_only_for_git() {
     for hook in ["pre-receive", "proc-receive"] {
-        let mut child = Command::new(env!("CARGO_BIN_EXE_cellfs"))
+        let mut child = Command::new(crate::harness::program())
             .args(["hook", hook])
             .stdin(Stdio::null())
             .stderr(Stdio::piped())

@@ -89,6 +89,7 @@ const TOP: &[&str] = &[
     "README.md",
     "clippy.toml",
     "deny.toml",
+    "docs",
     "fuse-tests",
     "integration",
     "packaging",

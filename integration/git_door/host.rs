@@ -85,7 +85,7 @@ impl GitHost for Host {
     async fn repo(&self, volume: &VolumeName, create: bool) -> Result<PathBuf, GitRefusal> {
         let path = self.path(volume);
         if create {
-            let cellfs = Path::new(env!("CARGO_BIN_EXE_cellfs"));
+            let cellfs = &crate::harness::program();
             repo::create(&path, cellfs).map_err(|e| GitRefusal::Failed(e.to_string()))?;
         } else if !path.exists() {
             return Err(GitRefusal::NotFound(volume.clone()));
@@ -187,7 +187,7 @@ impl Served {
             veto: Mutex::default(),
         });
         let runtime = Runtime::new().expect("runtime");
-        let cellfs = Path::new(env!("CARGO_BIN_EXE_cellfs"));
+        let cellfs = &crate::harness::program();
         let stop = CancellationToken::new();
         let (addr, serving) = runtime.block_on(async {
             let door = GitDoor::open(host.clone(), &dir.path().join("door"), cellfs);
