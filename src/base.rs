@@ -16,6 +16,7 @@ pub mod limit;
 pub mod mount_options;
 pub mod name;
 pub mod path;
+pub mod ref_update;
 pub mod size;
 pub mod stamp;
 pub mod sys;

@@ -36,6 +36,7 @@ mod dots;
 pub mod error;
 pub mod evict;
 mod git;
+mod hand_out;
 pub mod handed;
 pub mod inode;
 pub mod large;
@@ -49,6 +50,7 @@ mod root;
 pub mod spill;
 mod threshold;
 pub mod view;
+mod warnings;
 mod worker;
 
 use chain::{Desk, Disk, Numbers};
@@ -56,8 +58,9 @@ use error::VolumeError;
 use live::{Context, Live, Stale};
 use view::{HeadInfo, View};
 
+pub use crate::base::ref_update::RefUpdate;
 pub use amend::Amendment;
-pub use git::{RefUpdate, RefVerdict};
+pub use git::RefVerdict;
 
 /// Result of an operation on a volume.
 pub type VolumeResult<T> = Result<T, VolumeError>;
@@ -143,6 +146,8 @@ pub struct Volume {
     /// commit yet.
     letting: RwLock<()>,
     git: git::GitSide,
+    published: hand_out::PublishState,
+    warnings: warnings::WarningTable,
     spills: AtomicU64,
     worker: Mutex<Option<JoinHandle<()>>>,
     trouble: Mutex<Option<String>>,
@@ -241,6 +246,8 @@ impl Volume {
             notices: RwLock::default(),
             outlet,
             git: git::GitSide::default(),
+            published: hand_out::PublishState::default(),
+            warnings: Mutex::default(),
             spills: AtomicU64::new(1),
             worker: Mutex::default(),
             trouble: Mutex::default(),

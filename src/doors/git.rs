@@ -28,7 +28,8 @@ use hyper::{Request, Response};
 use tokio::sync::Semaphore;
 
 use super::http::{Body, Door, Peer};
-use crate::base::id::{Oid, VolumeName};
+use crate::base::id::VolumeName;
+pub use crate::base::ref_update::RefUpdate;
 
 /// Most git processes at once; further requests wait.
 pub const CHILDREN_MAX: usize = 8;
@@ -42,17 +43,6 @@ pub enum Access {
     Read,
     /// Push too.
     Write,
-}
-
-/// One ref that a push would move.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RefUpdate {
-    /// Its full name, `refs/...`.
-    pub name: String,
-    /// Where the client saw it; none if it did not.
-    pub old: Option<Oid>,
-    /// Where it shall be; none to delete it.
-    pub new: Option<Oid>,
 }
 
 /// Why a volume is not served.

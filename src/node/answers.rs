@@ -184,6 +184,7 @@ impl NodeInner {
             ))
         });
         let all = clocks.chain(full).chain(troubles).chain(damaged);
+        let all = all.chain(volumes.iter().flat_map(|v| v.warnings()));
         all.chain(hidden).chain(aside).collect()
     }
 

@@ -9,7 +9,6 @@ use async_trait::async_trait;
 use super::NodeInner;
 use crate::base::id::VolumeName;
 use crate::doors::git::{Access, GitHost, GitRefusal, RefUpdate};
-use crate::volume;
 
 /// See the module.
 #[derive(Debug)]
@@ -67,14 +66,6 @@ impl GitHost for Host {
         let Some(v) = self.0.volume(name) else {
             return all(format!("there is no volume {name}"));
         };
-        let updates = updates
-            .into_iter()
-            .map(|u| volume::RefUpdate {
-                name: u.name,
-                old: u.old,
-                new: u.new,
-            })
-            .collect();
         let done = tokio::task::spawn_blocking(move || v.push(updates, atomic)).await;
         match done {
             Ok(Ok(verdicts)) => verdicts,

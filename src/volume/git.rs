@@ -7,13 +7,12 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::fs::File;
 use std::sync::{Mutex, PoisonError};
-use std::time::{Duration, Instant};
 
 use super::chain::{self, Fixed, Reach, Sealed};
 use super::derive;
 use super::view::{HeadInfo, View};
 use super::worker::Worker;
-use super::{Volume, VolumeResult};
+use super::{RefUpdate, Volume, VolumeResult};
 use crate::base::clock;
 use crate::base::id::Oid;
 use crate::base::name::OWN_NAME;
@@ -30,19 +29,6 @@ use crate::store::objects::{Memory, ObjectKind, Objects};
 
 /// The branch that mounts show.
 pub(super) const MAIN: &str = "refs/heads/main";
-/// At most one new seal is handed out in this time.
-const SEAL_EVERY: Duration = Duration::from_millis(200);
-
-/// A ref that a git client wants to move.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RefUpdate {
-    /// Full name.
-    pub name: String,
-    /// Where the client believes it to be; `None`: not there.
-    pub old: Option<Oid>,
-    /// Where it should be; `None`: removed.
-    pub new: Option<Oid>,
-}
 
 /// Commits of content, latest first.
 type Passed = Vec<(Oid, git_commit::GitCommit)>;
@@ -80,43 +66,9 @@ impl Described {
 #[derive(Debug, Default)]
 pub(super) struct GitSide {
     described: Mutex<Described>,
-    sealed: Mutex<Option<Instant>>,
 }
 
 impl Worker<'_> {
-    /// See [`Volume::hand_out`].
-    pub(super) fn hand_out(&mut self) -> VolumeResult<Option<Oid>> {
-        self.commit(false)?;
-        let v = self.volume;
-        let view = v.view();
-        let Some(commit) = view.commit else {
-            return Ok(None);
-        };
-        if !v.repo().has(&commit)? {
-            let recent = {
-                let s = v.git.sealed.lock().unwrap_or_else(PoisonError::into_inner);
-                s.is_some_and(|t| t.elapsed() < SEAL_EVERY)
-            };
-            if recent && let Some(last) = v.repo().get_ref(MAIN) {
-                return Ok(Some(last));
-            }
-            self.seal(&view)?;
-            let mut s = v.git.sealed.lock().unwrap_or_else(PoisonError::into_inner);
-            *s = Some(Instant::now());
-        }
-        self.settle()?;
-        v.repo().set_ref(MAIN, Some(&commit))?;
-        Ok(Some(commit))
-    }
-
-    /// A record commit without operations whose content is the view itself: the same bytes on
-    /// every node, so that a later view descends from what a client was given.
-    pub(super) fn seal(&mut self, view: &View) -> VolumeResult<()> {
-        let (stamp, births) = self.next_stamp();
-        let stage = Memory::over(view.stage.clone());
-        self.publish(view, &stage, Sealed::seal(view, stamp, births))
-    }
-
     pub(super) fn next_stamp(&self) -> (Stamp, u64) {
         let mut live = self.volume.lock();
         let stamp = live.numbers.next(clock::now_ms());

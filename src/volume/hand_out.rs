@@ -1,0 +1,66 @@
+//! Publishes the view as the commit that git clients fetch.
+//!
+//! Runs on the volume's thread before the git gateway lists refs.
+
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use super::VolumeResult;
+use super::chain::Sealed;
+use super::git::MAIN;
+use super::view::View;
+use super::worker::Worker;
+use crate::base::id::Oid;
+use crate::store::objects::{Memory, Objects};
+
+/// At most one new seal is handed out in this time.
+const SEAL_EVERY: Duration = Duration::from_millis(200);
+
+/// State that outlives one request of a fetching client.
+#[derive(Debug, Default)]
+pub(super) struct PublishState {
+    sealed: Mutex<Option<Instant>>,
+}
+
+impl Worker<'_> {
+    /// See [`Volume::hand_out`].
+    pub(super) fn hand_out(&mut self) -> VolumeResult<Option<Oid>> {
+        self.commit(false)?;
+        let v = self.volume;
+        let view = v.view();
+        let Some(commit) = view.commit else {
+            return Ok(None);
+        };
+        if !v.repo().has(&commit)? {
+            let recent = {
+                let s = v
+                    .published
+                    .sealed
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner);
+                s.is_some_and(|t| t.elapsed() < SEAL_EVERY)
+            };
+            if recent && let Some(last) = v.repo().get_ref(MAIN) {
+                return Ok(Some(last));
+            }
+            self.seal(&view)?;
+            let mut s = v
+                .published
+                .sealed
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner);
+            *s = Some(Instant::now());
+        }
+        self.settle()?;
+        v.repo().set_ref(MAIN, Some(&commit))?;
+        Ok(Some(commit))
+    }
+
+    /// A record commit without operations whose content is the view itself: the same bytes on
+    /// every node, so that a later view descends from what a client was given.
+    pub(super) fn seal(&mut self, view: &View) -> VolumeResult<()> {
+        let (stamp, births) = self.next_stamp();
+        let stage = Memory::over(view.stage.clone());
+        self.publish(view, &stage, Sealed::seal(view, stamp, births))
+    }
+}

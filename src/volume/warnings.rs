@@ -1,0 +1,34 @@
+//! Warnings that a volume reports through `cellfs status`, at most one for each topic.
+//!
+//! Any thread may set a warning. No other lock is taken while the table's lock is held.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+
+use super::Volume;
+
+/// The current warning of each topic.
+pub(super) type WarningTable = Mutex<BTreeMap<&'static str, String>>;
+
+impl Volume {
+    /// Sets the warning of `topic`, or clears it with `None`. A changed text is also logged.
+    pub fn set_warning(&self, topic: &'static str, text: Option<String>) {
+        let mut table = self.warnings.lock().unwrap_or_else(PoisonError::into_inner);
+        match text {
+            Some(text) if table.get(topic) != Some(&text) => {
+                tracing::warn!(volume = %self.name, "{text}");
+                table.insert(topic, text);
+            }
+            Some(_) => {}
+            None => drop(table.remove(topic)),
+        }
+    }
+
+    /// Returns the current warnings, each prefixed with the volume's name.
+    #[must_use]
+    pub fn warnings(&self) -> Vec<String> {
+        let table = self.warnings.lock().unwrap_or_else(PoisonError::into_inner);
+        let line = |text| format!("volume {}: {text}", self.name);
+        table.values().map(line).collect()
+    }
+}
