@@ -253,6 +253,13 @@ impl Peers {
         self.request(peer).await
     }
 
+    /// Sends bulk requests to `peer` over QUIC until a new TCP connection succeeds.
+    pub fn suspend_bulk_connections(&self, peer: NodeId) {
+        if let Some(link) = self.core.link(peer) {
+            link.lanes.suspend();
+        }
+    }
+
     /// By which ALPN a client of the TCP port asks for a lane: [`Self::answer_lane`].
     pub const LANE: &'static [u8] = lanes::ALPN_LANE;
 

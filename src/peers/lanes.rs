@@ -245,6 +245,18 @@ impl Lanes {
         self.hang_up();
     }
 
+    /// Closes the outgoing connections and delays the next dial.
+    ///
+    /// The connections share a network path, so the first failure condemns the rest. Trying them
+    /// in turn would cost a TCP timeout per connection.
+    pub(crate) fn suspend(&self) {
+        {
+            let mut ours = lock(&self.ours);
+            ours.try_at = ours.try_at.max(Instant::now() + PAUSE_MIN);
+        }
+        self.hang_up();
+    }
+
     /// Ends those that we dialled, whoever uses them.
     pub(crate) fn hang_up(&self) {
         let (idle, busy) = {

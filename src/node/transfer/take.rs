@@ -208,6 +208,11 @@ async fn read_piece(shared: &Shared, of: &Asked, likes: &[Piece]) -> Result<Came
         if !(is_lane && matches!(came, Err(Failure::Cut))) {
             return came;
         }
+        if let Some(peers) = shared.peers.get() {
+            peers.suspend_bulk_connections(of.peer);
+        }
+        // The time lost on TCP must not count as silence of the peer.
+        lock(&shared.alive).insert(of.peer);
         way = Way::Link;
     }
 }
