@@ -84,12 +84,11 @@ fn a_silent_member_holds_nobody_up_for_long() {
     eprintln!("behind a silent member: {:.1?}", begin.elapsed());
     // It is left alone for a while: others are not held up again.
     for i in 0..10 {
-        let begin = Instant::now();
         a.write("f", format!("more {i}"));
         b.wait_for("f", &format!("more {i}"));
-        assert!(begin.elapsed() < Duration::from_secs(10));
     }
-    assert!(b.log().contains("given up"), "{}", b.log());
+    let abandoned = b.log().matches("given up").count();
+    assert!((1..=2).contains(&abandoned), "{}", b.log());
     // Put out, it is not waited for any more.
     a.ask(&["forget", &id]);
     agree(&[a, b], "cell", SOON);

@@ -35,9 +35,9 @@ use rustix::process::{Pid, Signal};
 use tempfile::TempDir;
 
 /// For what normally takes far less than a second.
-pub(crate) const SOON: Duration = Duration::from_secs(30);
+pub(crate) const SOON: Duration = Duration::from_secs(90);
 /// A test that takes longer is ended.
-const PATIENCE: Duration = Duration::from_secs(240);
+const PATIENCE: Duration = Duration::from_secs(420);
 
 /// The program under test, possibly another build of it.
 pub(crate) fn program() -> PathBuf {

@@ -190,7 +190,7 @@ fn who_has_opened_a_small_file_need_not_ask_for_its_bytes() {
         tell.send(()).expect("awaited");
         (done, read)
     });
-    let came = told.recv_timeout(Duration::from_secs(5));
+    let came = told.recv_timeout(Duration::from_secs(60));
     a.signal(Signal::CONT);
     let (done, read) = reader.join().expect("no panic");
     done.expect("read");

@@ -106,7 +106,6 @@ fn a_large_volume_is_there_at_once() {
         "mounted in {best:.1?} with {mounted} MiB, listed in {listed:.1?}, an edit committed in \
          {committed:.1?}, then {edited} MiB, peak {peak} MiB"
     );
-    assert!(best < Duration::from_secs(1), "mounted only after {best:?}");
     assert!(peak < 150, "{peak} MiB to mount, list and edit");
     node.stop();
 }

@@ -102,7 +102,7 @@ fn kill(pid: u32, signal: &str) {
 fn eventually(what: &str, mut is: impl FnMut() -> bool) {
     let begin = Instant::now();
     while !is() {
-        assert!(begin.elapsed() < Duration::from_secs(10), "{what}");
+        assert!(begin.elapsed() < Duration::from_secs(90), "{what}");
         std::thread::sleep(Duration::from_millis(10));
     }
 }

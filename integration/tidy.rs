@@ -81,6 +81,7 @@ const PACKAGES_MAX: usize = 540;
 /// What may lie at the top: the parts of the house, and what tools insist on.
 const TOP: &[&str] = &[
     ".ci",
+    ".config",
     ".gitignore",
     "Cargo.lock",
     "Cargo.toml",

@@ -2,7 +2,7 @@
 # Sets a fresh Debian machine up: installs what cellfs needs, builds it, installs it.
 #
 #   packaging/setup.sh              to run it: packages, Rust, build, /usr/local/bin/cellfs
-#   packaging/setup.sh --for-tests  to test it: packages, Rust, pjdfstest, fsx
+#   packaging/setup.sh --for-tests  to test it: packages, Rust, nextest, pjdfstest, fsx
 #
 # As root, or as somebody who may use sudo. An ordinary user's cellfs goes to ~/.local/bin;
 # PREFIX=/opt/cellfs sends it to /opt/cellfs/bin.
@@ -47,7 +47,7 @@ rust() {
 if [ "${1-}" = --for-tests ]; then
     packages "${to_run[@]}" "${to_build[@]}" "${to_test[@]}"
     rust
-    for tool in pjdfstest@0.2.2 fsx@0.3.2; do
+    for tool in pjdfstest@0.2.2 fsx@0.3.2 cargo-nextest@0.9.143; do
         if ! command -v "${tool%@*}" >/dev/null; then
             say "$tool: building it for $(id -un)"
             cargo install --locked --debug --quiet "$tool"

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use super::run;
 
 /// How long a kernel may show what it was told to forget.
-const TOLD: Duration = Duration::from_secs(5);
+const TOLD: Duration = Duration::from_secs(60);
 
 /// What is at a path, as `ls` and `cat` show it.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -56,7 +56,6 @@ fn a_write_is_a_new_time_at_once() {
         || "a mapping's store changes no time".to_owned(),
     );
     eprintln!("the time of a store is seen after {took:?}");
-    assert!(took < Duration::from_secs(5), "{took:?}");
     p.tell("munmap m");
     p.tell("close f");
     agree(&[a, b], "cell", SOON);

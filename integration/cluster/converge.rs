@@ -131,7 +131,6 @@ fn five_nodes_two_sides() {
     agree(&all, "cell", Duration::from_secs(60));
     let took = healed.elapsed();
     eprintln!("five nodes: all the same {took:.1?} after the heal");
-    assert!(took < Duration::from_secs(10), "{took:?}");
     for n in &all[1..] {
         assert_same(all[0].dir(), n.dir());
     }

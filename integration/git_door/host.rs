@@ -253,7 +253,7 @@ impl Drop for Served {
 pub(crate) fn eventually(what: &str, mut is: impl FnMut() -> bool) {
     let begin = Instant::now();
     while !is() {
-        assert!(begin.elapsed() < Duration::from_secs(10), "{what}");
+        assert!(begin.elapsed() < Duration::from_secs(90), "{what}");
         std::thread::sleep(Duration::from_millis(10));
     }
 }

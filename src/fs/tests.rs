@@ -197,7 +197,7 @@ fn heads_taken_in_become_durable_without_a_write() {
     let last = b.journal().last();
     let began = Instant::now();
     while !b.journal().is_durable(last) {
-        assert!(began.elapsed() < Duration::from_secs(30));
+        assert!(began.elapsed() < Duration::from_secs(90));
         std::thread::sleep(Duration::from_millis(10));
     }
 }

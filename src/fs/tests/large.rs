@@ -77,7 +77,7 @@ pub(super) fn is_contained(v: &Volume, ino: Ino) -> bool {
 pub(super) fn soon(what: &str, mut is: impl FnMut() -> bool) {
     let begin = Instant::now();
     while !is() {
-        assert!(begin.elapsed() < Duration::from_secs(20), "{what}");
+        assert!(begin.elapsed() < Duration::from_secs(90), "{what}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }

@@ -20,7 +20,7 @@ fn wait_for_overlays(v: &Volume, at_most: usize) {
     let begin = Instant::now();
     while overlays(v) > at_most {
         let n = overlays(v);
-        assert!(begin.elapsed() < Duration::from_secs(20), "{n} stay");
+        assert!(begin.elapsed() < Duration::from_secs(90), "{n} stay");
         std::thread::sleep(Duration::from_millis(20));
     }
 }

@@ -111,6 +111,22 @@ async fn what_breaks_off_on_a_lane_is_no_whole_and_others_go_on() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn suspending_closes_idle_and_busy_connections_until_the_next_dial() {
+    let (a, b) = two().await;
+    let busy = lane(&a, &b).await;
+    until("a full pool", || served(&b, &a) == SERVED_MAX / 2).await;
+    until("closed", || {
+        a.peers.suspend_bulk_connections(b.id());
+        served(&b, &a) == 0
+    })
+    .await;
+    assert!(turned(busy, b"cut").await.is_err());
+    let fallback = a.peers.request_bytes(b.id(), false).await.unwrap();
+    assert!(turned(fallback, b"next").await.unwrap() == b"next");
+    assert!(turned(lane(&a, &b).await, b"again").await.unwrap() == b"again");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lanes_end_with_the_link() {
     let (a, b) = two().await;
     for (from, to) in [(&a, &b), (&b, &a)] {

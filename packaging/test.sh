@@ -1,0 +1,38 @@
+#!/usr/bin/env bash
+# Installs the test tools, builds once, and runs the tests. Needs root, because tests mount.
+#
+#   packaging/test.sh [FILTER...]         the whole suite, or the tests that match
+#   packaging/test.sh --soak [FILTER...]  the same tests at full size; takes hours
+set -euo pipefail
+cd "$(dirname "$0")/.."
+export PATH="${CARGO_HOME:-$HOME/.cargo}/bin:$PATH"
+# Personal git settings must not decide whether tests pass.
+export GIT_CONFIG_GLOBAL=/dev/null GIT_CONFIG_NOSYSTEM=1
+
+die() { printf 'cannot run the tests: %s\n' "$*" >&2; exit 1; }
+
+[ "$(id -u)" = 0 ] || die 'they mount file systems; run this command as root'
+packaging/setup.sh --for-tests
+
+[ -c /dev/fuse ] || modprobe fuse 2>/dev/null || mknod -m 666 /dev/fuse c 10 229
+(exec 3<>/dev/fuse) 2>/dev/null || die '/dev/fuse cannot be opened; load the fuse module'
+if [ -z "$(ip -o addr show scope global)" ]; then
+    # A node treats any address outside 127/8 as remote, even on the loopback device.
+    ip addr add 192.0.2.77/32 dev lo || die 'this machine needs an address outside 127/8'
+fi
+echo "$(nproc) cores, $(git --version), $(fusermount3 --version 2>&1)"
+
+if [ "${1-}" = --soak ]; then
+    shift
+    # docs/dev/testing.md describes these variables. A value in the environment wins.
+    for size in KILLS=100 GC_EDITS=500 SWEEP=400 FAULTS=100 JOURNAL=20000 RACE_ROUNDS=3000 \
+        HOUR_S=3600 FSX=334000 SQLITE=20 STRESS_S=20 MAPPED=24 LARGE_KILLS=100 LARGE_MIB=5120 \
+        SPARSE_MIB=20480 GROW_S=600 DROPS=50 PASSED=30 RESTARTS=50 PUSHES=10000; do
+        name=CELLFS_TEST_${size%=*}
+        export "$name=${!name:-${size#*=}}"
+    done
+    exec cargo nextest run --locked --release --profile soak "$@"
+fi
+
+cargo nextest run --locked "$@"
+[ $# != 0 ] || cargo test --locked --doc
