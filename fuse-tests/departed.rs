@@ -175,12 +175,11 @@ fn a_node_does_not_leave_with_what_nobody_else_has() {
     covered(&[&a]);
     let late = lab.node("late").join(&a.invite(1)).start();
     late.wait_for("mine", "2");
-    // The last one may go without asking anybody.
     late.ask(&["leave"]);
     wait_until(
         SOON,
         || a.ask(&["members"]).contains("left"),
         || a.ask(&["members"]),
     );
-    a.ask(&["leave"]);
+    a.ask(&["leave", "--force"]);
 }

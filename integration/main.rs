@@ -13,6 +13,7 @@ mod harness;
 mod http_door;
 mod lfs_door;
 mod lfs_node;
+mod members;
 mod mount;
 mod oracle;
 mod packaging;

@@ -1,5 +1,5 @@
-//! Words that all rooms share: ids, names, stamps, limits, clocks. No I/O but the clock and
-//! [`durable`].
+//! Words that all rooms share: ids, names, stamps, limits, clocks. No I/O but the clock,
+//! [`durable`] and [`text_file`].
 //!
 //! Invariant: a value of a type in this room is valid; text and bytes from outside are
 //! parsed into these types once, at the edge. No threads.
@@ -10,13 +10,17 @@ pub mod cid;
 pub mod clock;
 pub mod dead_mount;
 pub mod durable;
+pub mod duration;
 pub mod format;
 pub mod id;
 pub mod limit;
 pub mod mount_options;
 pub mod name;
+pub mod pasted;
 pub mod path;
+mod quantity;
 pub mod ref_update;
 pub mod size;
 pub mod stamp;
 pub mod sys;
+pub mod text_file;

@@ -7,7 +7,6 @@
 
 mod args;
 mod beside;
-mod duration;
 mod folder;
 mod follow;
 mod helper;
@@ -15,6 +14,7 @@ mod hook;
 mod import;
 mod keep;
 mod logging;
+mod membership;
 mod objects;
 mod output;
 mod past;
@@ -29,6 +29,7 @@ use std::process::{Command, ExitCode};
 
 use clap::Parser;
 
+use crate::base::{duration, pasted};
 use crate::config::Options;
 use crate::control::client::Client;
 use crate::control::failure::{Answer, Code, Failure};
@@ -89,6 +90,7 @@ pub fn main_with(
             Ok(Some(words)) => words,
             Ok(None) => return Code::Ok,
             Err(failure) => {
+                let failure = membership::redact(failure);
                 complain(&failure);
                 return failure.code;
             }
@@ -141,6 +143,13 @@ fn complain(failure: &Failure) {
 fn explain(e: &clap::Error) -> Code {
     let text = e.render().to_string();
     if e.use_stderr() {
+        // A ticket that was pasted with a space arrives as an unexpected argument.
+        let text = match pasted::redact(&text) {
+            same if same == text => same,
+            redacted => {
+                redacted + "Hint: put a ticket after --join, in quotes if it contains a space\n"
+            }
+        };
         let text = text
             .strip_prefix("error: ")
             .map_or_else(|| text.clone(), |t| format!("Error: {t}"));
@@ -154,8 +163,10 @@ fn explain(e: &clap::Error) -> Code {
 
 fn run(args: Args, process: Process<'_>) -> Answer<()> {
     match args.verb {
-        Verb::Mount(a) => start::start(&a.node, Some(a.dir), &a.options, process),
-        Verb::Serve(a) => start::start(&a.node, None, &[], process),
+        Verb::Mount(a) => {
+            start::start(&a.node, Some(a.dir), &a.options, process).map_err(membership::redact)
+        }
+        Verb::Serve(a) => start::start(&a.node, None, &[], process).map_err(membership::redact),
         Verb::Umount(a) => folder::umount(&a),
         Verb::Status(a) if a.follow => follow::follow(&a.show.state.dir()),
         Verb::Status(a) => show::status(&a.show.state.dir(), a.show.json),
@@ -205,7 +216,7 @@ fn run(args: Args, process: Process<'_>) -> Answer<()> {
             let member = Client::connect(&a.state.dir())?.forget(a.node)?;
             Out::new().line(format_args!("forgot {} ({})", member.node, member.name))
         }
-        Verb::Leave(a) => Client::connect(&a.state.dir())?.leave(a.force),
+        Verb::Leave(a) => membership::leave(&a.state.dir(), a.force),
         Verb::Hook(a) => hook::run(&a),
     }
 }

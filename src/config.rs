@@ -9,12 +9,13 @@ mod suggest;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use serde::Deserialize;
 
 use crate::base::id::VolumeName;
 use crate::base::mount_options::MountOptions;
-use crate::base::size;
+use crate::base::{duration, size};
 
 pub use file::KEYS;
 
@@ -29,7 +30,9 @@ pub const COPIES: u32 = 1;
 /// At most so many.
 pub const COPIES_MAX: u32 = 16;
 /// Longest name of a node, in bytes.
-pub const NODE_NAME_BYTES_MAX: usize = 64;
+pub const NODE_NAME_BYTES_MAX: usize = 256;
+/// How long a new node waits for a member to answer, unless `join-timeout` is set.
+pub const JOIN_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// How log lines look.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -80,6 +83,8 @@ pub struct TlsFiles {
 pub struct Source {
     /// Nodes or tickets to join through.
     pub join: Option<OneOrMany>,
+    /// How long a new node waits for a member to answer.
+    pub join_timeout: Option<String>,
     /// A token for `join`.
     pub token: Option<String>,
     /// The volume to show.
@@ -138,6 +143,8 @@ pub struct Options {
     pub dir: Option<PathBuf>,
     /// Nodes (`host[:port]`) or tickets to join through, in order.
     pub join: Vec<String>,
+    /// How long a new node waits for a member to answer.
+    pub join_timeout: Duration,
     /// A token for `join`.
     pub token: Option<String>,
     /// The volume to show.
@@ -256,7 +263,7 @@ impl Source {
     /// # Errors
     /// When it cannot be read, is not TOML, or has a key that we do not know.
     pub fn read(path: &Path) -> Result<Self, ConfigError> {
-        file::read(path)
+        file::read(&resolve_path("--config", path.to_owned())?)
     }
 
     /// What this source says, and what `below` says where this one is silent.
@@ -264,6 +271,7 @@ impl Source {
     pub fn over(self, below: Self) -> Self {
         Self {
             join: self.join.or(below.join),
+            join_timeout: self.join_timeout.or(below.join_timeout),
             token: self.token.or(below.token),
             volume: self.volume.or(below.volume),
             state: self.state.or(below.state),
@@ -290,24 +298,25 @@ impl Source {
         let volume = self.volume.unwrap_or_else(|| VOLUME.to_owned());
         let tls = match (self.tls_cert, self.tls_key) {
             (Some(cert), Some(key)) => Some(TlsFiles {
-                cert: absolute(cert),
-                key: absolute(key),
+                cert: resolve_path("--tls-cert", cert)?,
+                key: resolve_path("--tls-key", key)?,
             }),
             (None, None) => None,
             (Some(_), None) => return Err(ConfigError::HalfTls("tls-cert", "tls-key")),
             (None, Some(_)) => return Err(ConfigError::HalfTls("tls-key", "tls-cert")),
         };
         Ok(Options {
-            dir: dir.map(absolute),
+            dir: dir.map(|dir| resolve_path("folder", dir)).transpose()?,
             join: self.join.map(Vec::from).unwrap_or_default(),
+            join_timeout: join_timeout(self.join_timeout)?,
             token: self.token,
             volume: volume.parse().map_err(|_| ConfigError::Value {
                 key: "--volume",
                 value: volume,
                 why: "a volume's name has letters, digits, '.', '_' and '-', at most 100".into(),
             })?,
-            state: absolute(self.state.unwrap_or_else(paths::default_state)),
-            listen: listen(self.listen.as_deref().unwrap_or(""))?,
+            state: resolve_path("--state", self.state.unwrap_or_else(paths::default_state))?,
+            listen: listen(self.listen.as_deref().unwrap_or("").trim())?,
             tls,
             plain_http: self.plain_http.unwrap_or(false),
             name: node_name(self.name)?,
@@ -326,7 +335,7 @@ impl Source {
 fn mount_options(said: Option<OneOrMany>) -> Result<MountOptions, ConfigError> {
     let lists = said.map(Vec::from).unwrap_or_default();
     let mut out = MountOptions::default();
-    for word in lists.iter().flat_map(|l| l.split(',')) {
+    for word in lists.iter().flat_map(|l| l.split(',')).map(str::trim) {
         let why = match out.set(word) {
             Ok(true) => continue,
             _ if word.is_empty() => continue,
@@ -362,6 +371,30 @@ fn copies(said: Option<u32>) -> Result<u32, ConfigError> {
             why: format!("from 1 to {COPIES_MAX} other nodes"),
         }),
     }
+}
+
+fn join_timeout(text: Option<String>) -> Result<Duration, ConfigError> {
+    let Some(value) = text else {
+        return Ok(JOIN_TIMEOUT);
+    };
+    let seconds = duration::parse(&value).map_err(|why| ConfigError::Value {
+        key: "--join-timeout",
+        value,
+        why: why.to_owned(),
+    })?;
+    Ok(Duration::from_secs(seconds))
+}
+
+/// Expands a leading `~` and makes the path absolute.
+fn resolve_path(key: &'static str, path: PathBuf) -> Result<PathBuf, ConfigError> {
+    let value = path.display().to_string();
+    paths::expand_home(path)
+        .map(absolute)
+        .map_err(|why| ConfigError::Value {
+            key,
+            value,
+            why: why.to_owned(),
+        })
 }
 
 fn absolute(path: PathBuf) -> PathBuf {
@@ -477,7 +510,7 @@ mod tests {
                 ..Source::default()
             },
             Source {
-                cache_size: Some("12".to_owned()),
+                cache_size: Some("12 apples".to_owned()),
                 ..Source::default()
             },
         ];

@@ -399,6 +399,12 @@ impl<F: Ord + Clone> Copies<F> {
         out
     }
 
+    /// Whether [`Input::Tick`] would do nothing.
+    #[must_use]
+    pub fn is_idle(&self) -> bool {
+        self.attempts.is_empty() && self.promises.is_empty()
+    }
+
     fn let_go(&mut self, file: F, wants: Attempt, now: u64, out: &mut Vec<Output<F>>) {
         let attempt = wants.number;
         let promised = self.promises.get(&file).and_then(|to| to.keys().next());

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 
 use tokio::sync::mpsc;
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::base::id::{NodeId, VolumeName};
 use crate::config::Options;
@@ -21,20 +21,26 @@ use crate::fuse::Mount;
 use crate::history::History;
 use crate::peers::{NodeKey, Peers};
 use crate::replicator::HeadNotice;
+use crate::volume::attribute_scan::AttributeScanner;
 use crate::volume::view::HeadInfo;
 use crate::volume::{Identity, Outlet, Volume};
 
 mod address;
 mod answers;
+mod attribute_warnings;
 mod copies;
 mod fetching;
 mod git_host;
 mod history;
+mod join;
+mod join_target;
 mod keep;
 mod leave;
 mod lfs_host;
 mod mounts;
 mod objects;
+mod peer_lag;
+mod reconnect;
 mod replicate;
 mod restart;
 mod serve;
@@ -84,6 +90,10 @@ pub(crate) struct NodeInner {
     shelves: Mutex<BTreeMap<VolumeName, Arc<shelf::Shelf>>>,
     /// What is kept in mind of volumes' pasts.
     histories: Mutex<BTreeMap<VolumeName, History>>,
+    /// Cached checks of each volume's `.gitattributes` files.
+    attribute_scanners: Mutex<BTreeMap<VolumeName, AttributeScanner>>,
+    /// Stops the task that retries the addresses of `--join` when it is replaced.
+    reconnecting: Mutex<Option<DropGuard>>,
     /// What the process before this one left for it.
     before: restart::Before,
     /// What this process is to become.

@@ -8,7 +8,7 @@
 //! Invariant: nobody without a valid certificate of the cell gets a byte beyond a refusal, and
 //! what members and strangers send is bounded before it is stored. Every queue has a bound
 //! and drops what is new when full; membership, state and announcements are repaired by later
-//! rounds. No clock decides who may do what, but the expiry of a ticket at its issuer.
+//! rounds. No clock decides who may do what, but the expiry of a ticket.
 //!
 //! Tasks, all on the caller's tokio runtime: acceptor, one dialler per member, five per live
 //! connection, chitchat and its observer, housekeeping, and the writer of the log. They end at
@@ -16,6 +16,7 @@
 
 mod admit;
 mod cell;
+mod config;
 mod core;
 mod dial;
 mod error;
@@ -23,33 +24,38 @@ mod events;
 mod files;
 mod flood;
 mod gossip;
+mod gossip_pace;
+mod gossip_tasks;
 mod grant;
+mod handler;
 mod hello;
 mod invites;
 mod join;
 mod key;
 mod lanes;
 mod link;
+mod locks;
 mod members;
 mod nodeinfo;
 mod pending;
 mod proxy;
 mod roll;
+mod session;
 mod statement;
 #[cfg(test)]
 mod tests;
 mod ticket;
 mod transport;
+mod verifier;
+mod verifier_sync;
 mod wire;
 
 use std::collections::{BTreeMap, HashSet};
 use std::fmt;
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio_rustls::server::StartHandshake;
@@ -65,10 +71,12 @@ use crate::base::clock;
 use crate::base::id::NodeId;
 
 pub use self::cell::Cell;
+pub use self::config::Config;
 pub use self::error::{PeersError, Refusal};
 pub use self::events::{EVENTS_MAX, Event};
 pub use self::flood::ANNOUNCE_BYTES_MAX;
 pub use self::gossip::{STATE_KEY_BYTES_MAX, STATE_KEYS_MAX, STATE_VALUE_BYTES_MAX};
+pub use self::handler::Handler;
 pub use self::hello::PROTOCOL_VERSION;
 pub use self::join::Confirm;
 pub use self::key::{NodeKey, verify};
@@ -79,50 +87,6 @@ pub use self::transport::{RecvStream, SendStream};
 
 /// How long a leaving node waits for others to take note.
 const LEAVE_LINGER: Duration = Duration::from_secs(2);
-
-/// What a node is started with.
-#[derive(Debug, Clone)]
-pub struct Config {
-    /// The node's key.
-    pub key: NodeKey,
-    /// The node's state directory; `cell/` in it is ours.
-    pub state_dir: PathBuf,
-    /// The UDP address to listen on.
-    pub listen: SocketAddr,
-    /// What the node wants to be called, for display.
-    pub name: String,
-    /// Time between rounds of gossip.
-    pub gossip_interval: Duration,
-    /// Addresses to tell others; empty: those this machine knows of itself.
-    pub advertise: Vec<SocketAddr>,
-    /// Version of the peer protocol; [`PROTOCOL_VERSION`] but in tests.
-    pub protocol: u16,
-}
-
-impl Config {
-    /// A configuration with the usual values: gossip each 500 ms, own addresses.
-    #[must_use]
-    pub fn new(key: NodeKey, state_dir: PathBuf, listen: SocketAddr, name: &str) -> Self {
-        Self {
-            key,
-            state_dir,
-            listen,
-            name: name.to_owned(),
-            gossip_interval: Duration::from_millis(500),
-            advertise: Vec::new(),
-            protocol: PROTOCOL_VERSION,
-        }
-    }
-}
-
-/// The owner's side of requests.
-#[async_trait]
-pub trait Handler: Send + Sync + 'static {
-    /// Serves a request that a member opened with [`Peers::request`]. Ends the reply with
-    /// [`SendStream::finish`] or `shutdown`; a reply dropped before is seen as broken off. What is
-    /// written is sure to be on its way after a flush, or the end.
-    async fn serve(&self, peer: NodeId, request: RecvStream, reply: SendStream);
-}
 
 /// The running room.
 pub struct Peers {
@@ -158,12 +122,19 @@ impl Peers {
             core.with_roll(|r| r.standings().keys().copied().collect::<Vec<_>>())
                 .into_iter(),
         );
+        // Tickets that the first release issued have no verifier yet.
+        let unused = core
+            .invites
+            .lock()
+            .await
+            .unused_terms(core.me, clock::now_ms() / 1000);
+        verifier_sync::add_own(&core, unused).await;
         members::publish(&core);
         core.spawn(Arc::clone(&core).keep());
         core.spawn(dial::accept(Arc::clone(&core)));
         core.spawn(dial::keep_dialling(Arc::clone(&core)));
-        core.spawn(gossip::supervise(Arc::clone(&core)));
-        core.spawn(gossip::observe(Arc::clone(&core)));
+        core.spawn(gossip_tasks::supervise(Arc::clone(&core)));
+        core.spawn(gossip_tasks::observe(Arc::clone(&core)));
         core.spawn(members::keep_house(Arc::clone(&core)));
         Ok((Arc::new(Self { core }), from))
     }
@@ -346,7 +317,11 @@ impl Peers {
         let expires_s = now_s.saturating_add(expires.as_secs());
         let mut invites = self.core.invites.lock().await;
         invites.issue(token, uses, expires_s, now_s).await?;
+        let terms = invites.terms(&token.public(), self.core.me);
         drop(invites);
+        verifier_sync::add_own(&self.core, terms).await;
+        // This node may be switched off as soon as the ticket is printed.
+        verifier_sync::send_to_all(self.core.clone()).await;
         Ok(self.ticket(token, expires_s, addrs))
     }
 
@@ -363,13 +338,25 @@ impl Peers {
         self.may_invite()?;
         let now_s = clock::now_ms() / 1000;
         let mut invites = self.core.invites.lock().await;
-        let (token, expires_s) = match invites.shown(now_s.saturating_add(at_least.as_secs())) {
+        let is_unused = |(token, _): &(Token, u64)| {
+            let terms = invites.terms(&token.public(), self.core.me);
+            terms.is_some_and(|t| {
+                self.core
+                    .with_roll(|r| r.ticket_users(t.serial()).is_empty())
+            })
+        };
+        let shown = invites.shown(now_s.saturating_add(at_least.as_secs()));
+        let (token, expires_s) = match shown.filter(is_unused) {
             Some(shown) => shown,
             None => {
                 let token = Token::draw(self.core.me)?;
                 let expires_s = now_s.saturating_add(expires.as_secs());
                 invites.issue(token, 1, expires_s, now_s).await?;
                 invites.show(token).await?;
+                let terms = invites.terms(&token.public(), self.core.me);
+                verifier_sync::add_own(&self.core, terms).await;
+                self.core
+                    .spawn(verifier_sync::send_to_all(self.core.clone()));
                 (token, expires_s)
             }
         };
@@ -399,9 +386,13 @@ impl Peers {
             }
             .bounded(),
         ];
-        for (node, _) in self.connected() {
+        // Members that are down now may be up when the ticket is used.
+        let mut others: Vec<NodeId> = self.connected().into_iter().map(|(n, _)| n).collect();
+        core.with_roll(|r| others.extend(r.standings().keys().filter(|n| r.is_member(**n))));
+        for node in others {
             let addrs = core.addrs_of(node);
-            if nodes.len() < TICKET_NODES_MAX && !addrs.is_empty() {
+            let is_new = nodes.iter().all(|n| n.node != node);
+            if is_new && nodes.len() < TICKET_NODES_MAX && !addrs.is_empty() {
                 nodes.push(NodeAddr { node, addrs });
             }
         }
@@ -412,6 +403,22 @@ impl Peers {
             token,
             expires_s,
         }
+    }
+
+    /// Connects to another member at the given addresses, unless a connection exists.
+    ///
+    /// # Errors
+    /// The node does not answer, is not a member, or refuses this node.
+    pub async fn connect(&self, to: &NodeAddr) -> Result<(), PeersError> {
+        dial::connect(&self.core, to).await
+    }
+
+    /// The members that refuse this node, with their reasons.
+    #[must_use]
+    pub fn refusals(&self) -> BTreeMap<NodeId, Refusal> {
+        let mut refusals = locks::lock(&self.core.refusals).clone();
+        refusals.retain(|node, _| self.is_member(*node));
+        refusals
     }
 
     /// Admits the node that shows this code, wherever in the cell it waits.

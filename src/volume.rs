@@ -25,6 +25,8 @@ use crate::store::pack;
 use crate::store::repo::Repo;
 
 mod amend;
+mod attribute_lint;
+pub mod attribute_scan;
 mod away;
 pub mod blobs;
 pub mod chain;

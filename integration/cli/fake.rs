@@ -211,6 +211,10 @@ impl Node for Fake {
         Err(Failure::refused(format!("no node shows {code}")))
     }
 
+    async fn reconnect(&self, _join: Vec<String>) -> Answer<Vec<String>> {
+        Ok(Vec::new())
+    }
+
     async fn leave(&self, _force: bool) -> Answer<()> {
         Ok(())
     }
@@ -239,6 +243,7 @@ impl Node for Fake {
         Ok(Conflicts {
             conflicts: if what.skip < 2 { vec![one] } else { Vec::new() },
             total: 2,
+            warnings: Vec::new(),
         })
     }
 

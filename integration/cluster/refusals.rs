@@ -165,26 +165,42 @@ fn a_forgotten_node_gets_nothing() {
 }
 
 #[test]
-fn a_ticket_is_good_once_on_both_sides_of_a_cut() {
+fn a_ticket_used_on_both_sides_of_a_cut_shows_the_surplus_member() {
     if !super::net::namespaces() {
         return;
     }
     let lab = Lab::new();
     let net = super::net::Net::bridge(4);
     let first = net.node(&lab, 1).start();
-    let second = net.node(&lab, 2).join(&first.invite(1)).start();
+    // The ticket is older than the second node, which gets the verifier when its link comes up.
     let ticket = first.invite(1);
-    // 1 and 3 here, 2 and 4 there: only the issuer, which is 1, may redeem it.
+    let second = net.node(&lab, 2).join(&first.invite(1)).start();
+    let verifiers = |node: &harness::Node| std::fs::read(node.state().join("cell/verifiers")).ok();
+    wait_until(
+        SOON,
+        || verifiers(&first) == verifiers(&second),
+        || "no verifiers".to_owned(),
+    );
+    // 1 and 3 here, 2 and 4 there.
     net.only(|a, b| a % 2 == b % 2);
     let third = net.node(&lab, 3).join(&ticket).start();
-    let fourth = net.node(&lab, 4).join(&ticket).serve().begin();
-    assert!(fourth.try_ready().is_err(), "redeemed on both sides");
+    let targets = format!("{},{ticket}", second.status().listen);
+    let fourth = net.node(&lab, 4).join(&targets).start();
     net.heal();
-    first.write("f", "f");
-    second.wait_for("f", "f");
-    third.wait_for("f", "f");
-    let fourth = net.node(&lab, 4).join(&ticket).serve().begin();
-    assert!(fourth.try_ready().is_err(), "redeemed twice");
+    let advice = format!("cellfs forget {}", &fourth.id[..10]);
+    for node in [&first, &second, &third] {
+        wait_until(
+            SOON,
+            || node.ask(&["members"]).contains(&advice),
+            || node.ask(&["members"]),
+        );
+        assert_eq!(
+            node.ask(&["members", "--json"]).matches("surplus").count(),
+            1
+        );
+    }
+    first.ask(&["forget", &fourth.id]);
+    assert!(!first.ask(&["members"]).contains("surplus"));
 }
 
 #[test]

@@ -101,22 +101,16 @@ fn zone(text: &str) -> Option<i64> {
 
 /// Milliseconds in `10min`, `1h`, `30s`, `2d`, `3w`, also with `ago` behind.
 fn ago(text: &str) -> Option<i64> {
-    let text = text.strip_suffix("ago").unwrap_or(text);
-    let text = text.trim_end_matches([' ', '-', '_']);
-    let number = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
-    let unit = match text.get(number.len()..)? {
-        "s" | "sec" | "second" | "seconds" => 1_000,
-        "m" | "min" | "minute" | "minutes" => 60_000,
-        "h" | "hour" | "hours" => 3_600_000,
-        "d" | "day" | "days" => 86_400_000,
-        "w" | "week" | "weeks" => 604_800_000,
-        _ => return None,
-    };
-    let number = number.trim_end_matches([' ', '-', '_']);
-    let short = !number.is_empty() && number.len() <= 6;
-    // A longer one with a `d` behind is an abbreviated commit id.
-    let all = short && number.bytes().all(|b| b.is_ascii_digit());
-    all.then(|| number.parse::<i64>().ok()?.checked_mul(unit))?
+    let text = text.trim().to_ascii_lowercase();
+    // Hexadecimal digits are an abbreviated commit id, except for a short number of days.
+    let is_hex = text.bytes().all(|b| b.is_ascii_hexdigit());
+    let is_commit = is_hex && (text.len() > 7 || text.matches('d').count() > 1);
+    if is_commit || !text.starts_with(|c: char| c.is_ascii_digit()) {
+        return None;
+    }
+    let text = text.strip_suffix("ago").unwrap_or(&text);
+    let seconds = super::duration::parse_unbounded(&text.replace(['-', '_'], " ")).ok()?;
+    i64::try_from(seconds).ok()?.checked_mul(1_000)
 }
 
 /// The first and the last millisecond since 1970 that a text means, where it is `now` now:
@@ -127,7 +121,7 @@ pub fn parse(text: &str, now: i64) -> Option<(i64, i64)> {
     if let Some(span) = ago(text) {
         return now.checked_sub(span).map(|at| (at, at));
     }
-    let (at, span) = moment(text)?;
+    let (at, span) = moment(text.trim())?;
     Some((at, at + span - 1))
 }
 
@@ -164,6 +158,7 @@ mod tests {
             ("10 minutes ago", ten - 600_000),
             ("1h-ago", ten - 3_600_000),
             ("0s", ten),
+            ("1.5 Hours ago", ten - 5_400_000),
             ("999999w", ten - 999_999 * 604_800_000),
         ] {
             assert_eq!(parse(text, ten).map(|t| t.1), Some(at), "{text}");
@@ -174,7 +169,7 @@ mod tests {
             "1",
             "1y",
             "-1h",
-            "1.5h",
+            "12d3d",
             "2026",
             "2026-02-29",
             "2026-13-01",

@@ -1,48 +1,80 @@
-//! Sizes as people write them: `500M`, `10G`, `1T`; the units are powers of 1024.
+//! Parses sizes such as `500M`, `10 GB`, `1.5GiB` and `65536`. All units are powers of 1024.
 
-/// Bytes in a size.
+use super::quantity::TypedQuantity;
+
+/// Returns the bytes in a size. A plain number counts bytes.
 ///
 /// # Errors
-/// What is wrong with it.
+/// Says what is wrong with the text.
 pub fn parse(text: &str) -> Result<u64, &'static str> {
-    let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
-    let unit = text.get(digits.len()..).unwrap_or_default();
-    let unit = ["iB", "B"]
-        .iter()
-        .find_map(|b| unit.strip_suffix(b))
-        .unwrap_or(unit);
-    let unit: u64 = match unit.to_ascii_uppercase().as_str() {
-        "" if digits == "0" => 1,
-        "K" => 1 << 10,
-        "M" => 1 << 20,
-        "G" => 1 << 30,
-        "T" => 1 << 40,
-        "" => return Err("a size needs a unit: K, M, G or T"),
-        _ => return Err("the units are K, M, G and T"),
+    let (quantity, rest) = TypedQuantity::take(text)?;
+    if !rest.is_empty() {
+        return Err("a size is one number and one unit, such as 10G");
+    }
+    let shift = match quantity.unit.replace("bytes", "byte").as_str() {
+        "" | "b" | "byte" if text.contains('.') => {
+            return Err("a size with a decimal point needs a unit: K, M, G or T");
+        }
+        "" | "b" | "byte" => 0,
+        "k" | "kb" | "ki" | "kib" | "kilobyte" | "kibibyte" => 10,
+        "m" | "mb" | "mi" | "mib" | "megabyte" | "mebibyte" => 20,
+        "g" | "gb" | "gi" | "gib" | "gigabyte" | "gibibyte" => 30,
+        "t" | "tb" | "ti" | "tib" | "terabyte" | "tebibyte" => 40,
+        _ => return Err("the units are B, K, M, G and T"),
     };
-    let n: u64 = digits
-        .parse()
-        .map_err(|_| "a size is a whole number and a unit")?;
-    n.checked_mul(unit).ok_or("more than there is")
+    quantity.times(1 << shift)
+}
+
+/// Like [`parse`], but refuses a plain number other than 0.
+///
+/// In `.gitattributes` a space ends the value, so `large=64 MB` must not mean 64 bytes.
+///
+/// # Errors
+/// Says what is wrong with the text.
+pub fn parse_with_unit(text: &str) -> Result<u64, &'static str> {
+    let bytes = parse(text)?;
+    if bytes > 0 && !text.ends_with(char::is_alphabetic) {
+        return Err("the size needs a unit directly after the number, such as 64K or 64M");
+    }
+    Ok(bytes)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::parse;
+    use super::*;
 
     #[test]
-    fn sizes() {
+    fn common_spellings_of_sizes_are_accepted() {
         for (text, bytes) in [
             ("0", 0),
             ("500M", 500 << 20),
-            ("10GiB", 10 << 30),
-            ("1TB", 1 << 40),
-            ("4k", 4096),
+            ("10 GB", 10 << 30),
+            (" 10gb\r", 10 << 30),
+            ("1.5GiB", 3 << 29),
+            ("0.1M", 104_857),
+            ("2\u{a0}Terabytes", 2 << 40),
+            ("65536", 65_536),
         ] {
             assert_eq!(parse(text), Ok(bytes), "{text}");
         }
-        for text in ["", "10", "10X", "-1G", "1.5G", "G", "99999999999T"] {
+    }
+
+    #[test]
+    fn unclear_sizes_are_refused() {
+        for text in [
+            "",
+            "10X",
+            "-1G",
+            "1,5G",
+            "65.536",
+            "1 000",
+            "1.2.3G",
+            "G",
+            "99999999999T",
+        ] {
             assert!(parse(text).is_err(), "{text}");
         }
+        assert!(parse_with_unit("64").is_err());
+        assert_eq!(parse_with_unit("0"), Ok(0));
     }
 }

@@ -111,6 +111,7 @@ impl State {
             .state
             .clone()
             .unwrap_or_else(config::paths::default_state);
+        let dir = config::paths::expand_home(dir.clone()).unwrap_or(dir);
         std::path::absolute(&dir).unwrap_or(dir)
     }
 }
@@ -140,10 +141,19 @@ pub(super) struct Node {
         long,
         value_name = "TICKET|HOST",
         env = "CELLFS_JOIN",
+        hide_env_values = true,
         value_delimiter = ',',
         help_heading = "Joining"
     )]
-    join: Vec<String>,
+    pub(super) join: Vec<String>,
+    /// How long a new node waits for a member to answer [default: 5min]
+    #[arg(
+        long,
+        value_name = "DURATION",
+        env = "CELLFS_JOIN_TIMEOUT",
+        help_heading = "Joining"
+    )]
+    join_timeout: Option<String>,
     /// Token that goes with --join HOST
     #[arg(
         long,
@@ -201,6 +211,7 @@ pub(super) struct Node {
         long,
         value_name = "WHICH",
         env = "CELLFS_KEEP",
+        ignore_case = true,
         help_heading = "Large files"
     )]
     keep: Option<Which>,
@@ -239,6 +250,7 @@ pub(super) struct Node {
         long,
         value_name = "FORM",
         env = "CELLFS_LOG_FORMAT",
+        ignore_case = true,
         help_heading = "Logging"
     )]
     log_format: Option<Format>,
@@ -292,6 +304,7 @@ impl Node {
     fn source(&self) -> Source {
         Source {
             join: (!self.join.is_empty()).then(|| OneOrMany::Many(self.join.clone())),
+            join_timeout: self.join_timeout.clone(),
             token: self.token.clone(),
             volume: self.volume.clone(),
             state: self.state.state.clone(),
@@ -437,7 +450,7 @@ pub(super) struct Admit {
 
 #[derive(Debug, Group)]
 pub(super) struct Leave {
-    /// Also when no other member has what was written here
+    /// Leave even if this node is the last member, or has changes that no other member has
     #[arg(long)]
     pub(super) force: bool,
     #[command(flatten)]

@@ -22,6 +22,7 @@ use super::output::{Out, visible};
 use super::paths::{lexical, quoted};
 use crate::base::cid::Cid;
 use crate::base::id::VolumeName;
+use crate::base::text_file;
 use crate::control::client::Client;
 use crate::control::failure::{Answer, Code, Failure};
 use crate::control::wire::AddTo;
@@ -140,6 +141,15 @@ impl Record {
         )?;
         let mut bytes = Vec::new();
         io::Read::read_to_end(&mut file, &mut bytes).map_err(failed)?;
+        if text_file::is_utf16(&bytes) {
+            let what = format!("the record {} is encoded as UTF-16", quoted(path));
+            return Err(Failure::failed(what).hint("save the record as UTF-8"));
+        }
+        // Without this check the whole record would be dropped as one incomplete line.
+        if !bytes.contains(&b'\n') && bytes.contains(&b'\r') {
+            let what = format!("the record {} has CR line ends", quoted(path));
+            return Err(Failure::failed(what).hint("save the record with LF line ends"));
+        }
         let end = bytes.iter().rposition(|b| *b == b'\n').map_or(0, |n| n + 1);
         // Whoever names another file by mistake keeps it.
         let none = |n: usize| {
@@ -153,6 +163,10 @@ impl Record {
         }
         let mut done = Known::new();
         for (n, one) in bytes.split(|b| *b == b'\n').enumerate() {
+            let one = one
+                .strip_prefix(text_file::UTF8_BOM)
+                .unwrap_or(one)
+                .trim_ascii();
             let parsed = std::str::from_utf8(one).ok().and_then(parse);
             match parsed {
                 Some((path, stand)) => done.insert(path, stand),
@@ -481,6 +495,8 @@ mod tests {
             std::fs::read_to_string(&path).unwrap(),
             format!("{one}{two}")
         );
+        assert_eq!(Record::open(&path).unwrap().1.len(), 2);
+        std::fs::write(&path, format!("\u{feff}{one}\n{two}").replace('\n', "\r\n")).unwrap();
         assert_eq!(Record::open(&path).unwrap().1.len(), 2);
         let text = dir.path().join("text");
         for diary in ["dear diary\n", "dear diary", "bad", &format!("{one}d")] {

@@ -14,6 +14,7 @@ use super::paths::{lexical, quoted};
 use super::show::short;
 use crate::base::id::VolumeName;
 use crate::base::path::VolumePath;
+use crate::base::text_file;
 use crate::control::client::Client;
 use crate::control::failure::{Answer, Code, Failure};
 use crate::control::wire::{
@@ -132,18 +133,30 @@ pub(super) fn conflicts(args: &Conflicts) -> Answer<()> {
         (what.volume, what.below) = (of.volume, of.path);
     }
     let mut all: Vec<wire::Conflict> = Vec::new();
+    let mut warnings = Vec::new();
     loop {
         what.skip = all.len() as u64;
         let some = client.conflicts(what.clone())?;
         let end = some.conflicts.is_empty();
         all.extend(some.conflicts);
+        warnings.extend(some.warnings);
         if end || all.len() as u64 >= some.total {
             break;
         }
     }
     let mut out = Out::new();
     if args.show.json {
-        return out.json(Some("conflicts"), &all);
+        if warnings.is_empty() {
+            return out.json(Some("conflicts"), &all);
+        }
+        return out.json(
+            None,
+            &serde_json::json!({ "conflicts": all, "warnings": warnings }),
+        );
+    }
+    // Standard output stays empty without conflicts, because scripts test for that.
+    for warning in &warnings {
+        let _ = writeln!(io::stderr(), "warning: {}", visible(warning));
     }
     let mut rows = Vec::new();
     for c in &all {
@@ -258,7 +271,12 @@ fn edit(client: &mut Client, of: PathOf) -> Answer<Changed> {
             ..f
         }
     };
-    if after.split(|b| *b == b'\n').any(marked) && before != after {
+    if text_file::decode(&after)
+        .lines()
+        .map(str::as_bytes)
+        .any(marked)
+        && before != after
+    {
         let f = Failure::failed("lines that tell the versions apart are still there")
             .hint("take them out: cellfs resolve --edit");
         return Err(keep(scratch, f));

@@ -55,12 +55,20 @@ pub(super) fn status(state: &Path, json: bool) -> Answer<()> {
         .map(|p| {
             let rtt = p.rtt_ms.map_or_else(String::new, |ms| format!("{ms} ms"));
             let addr = p.addr.clone().unwrap_or_default();
-            vec![short(&p.node), p.name.clone(), p.state.clone(), addr, rtt]
+            let behind = p.behind.map_or_else(|| "?".to_owned(), |n| n.to_string());
+            vec![
+                short(&p.node),
+                p.name.clone(),
+                p.state.clone(),
+                addr,
+                rtt,
+                behind,
+            ]
         })
         .collect();
     section(
         &mut out,
-        &["PEER", "NAME", "STATE", "ADDRESS", "RTT"],
+        &["PEER", "NAME", "STATE", "ADDRESS", "RTT", "BEHIND"],
         &peers,
     )
 }
@@ -129,7 +137,11 @@ pub(super) fn members(state: &Path, json: bool) -> Answer<()> {
             vec![
                 short(&m.node),
                 m.name.clone(),
-                m.state.clone(),
+                if m.surplus {
+                    format!("{} (surplus)", m.state)
+                } else {
+                    m.state.clone()
+                },
                 if m.since == 0 {
                     String::new()
                 } else {
@@ -143,7 +155,15 @@ pub(super) fn members(state: &Path, json: bool) -> Answer<()> {
     out.table(
         &["NODE", "NAME", "STATE", "SINCE", "ADDRESS", "CODE"],
         &rows,
-    )
+    )?;
+    for member in members.iter().filter(|m| m.surplus) {
+        out.line(format_args!(
+            "{} joined with a ticket that was already used up; to remove the node: cellfs forget {}",
+            visible(&member.name),
+            short(&member.node)
+        ))?;
+    }
+    Ok(())
 }
 
 pub(super) fn gc(state: &Path, json: bool) -> Answer<()> {

@@ -34,6 +34,13 @@ pub(super) fn start(
         options.dir = None;
         return instead(options, process);
     }
+    if !options.join.is_empty() && !args.detached && !args.foreground {
+        let is_served = super::membership::reconnect_running_node(&options)?;
+        // With `join` only in the configuration file, mounting twice is still an error.
+        if is_served && !args.join.is_empty() {
+            return Ok(());
+        }
+    }
     if let Some(dir) = &options.dir {
         options.dir = Some(folder::prepare(dir)?);
     }
@@ -65,11 +72,6 @@ fn running(
             return Err(LockError::InUse { dir, pid }.into());
         }
     };
-    if !options.join.is_empty() {
-        Screen::new().tell(&Event::Note {
-            text: "a node runs here already: it mounts the folder; --join has no effect".to_owned(),
-        });
-    }
     let ready = client.attach(Attach {
         dir,
         volume: names_volume.then_some(options.volume),

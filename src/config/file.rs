@@ -4,10 +4,12 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use super::{ConfigError, OneOrMany, Source, suggest};
+use crate::base::{pasted, text_file};
 
 /// Every key, which is every long flag that a file may set.
-pub const KEYS: [&str; 16] = [
+pub const KEYS: [&str; 17] = [
     "join",
+    "join-timeout",
     "token",
     "volume",
     "state",
@@ -30,12 +32,14 @@ pub(super) fn read(path: &Path) -> Result<Source, ConfigError> {
         path: path.to_owned(),
         source,
     };
-    let syntax = |why: toml::de::Error| ConfigError::Syntax {
+    let syntax = |why: String| ConfigError::Syntax {
         path: path.to_owned(),
-        why: why.to_string().trim_end().to_owned(),
+        why: pasted::redact(&why),
     };
-    let text = std::fs::read_to_string(path).map_err(io)?;
-    let table: toml::Table = text.parse().map_err(syntax)?;
+    let text = text_file::read(path).map_err(io)?;
+    let mut table: toml::Table = text
+        .parse()
+        .map_err(|e| syntax(explain_syntax(&text, &e)))?;
     if let Some(key) = table.keys().find(|k| !KEYS.contains(&k.as_str())) {
         return Err(ConfigError::UnknownKey {
             path: path.to_owned(),
@@ -43,8 +47,12 @@ pub(super) fn read(path: &Path) -> Result<Source, ConfigError> {
             nearest: suggest::nearest(key, &KEYS),
         });
     }
-    // From the text again: its errors show the line.
-    let source: Source = toml::from_str(&text).map_err(syntax)?;
+    for (key, value) in &mut table {
+        normalize_value(key, value).map_err(syntax)?;
+    }
+    let source: Source = table
+        .try_into()
+        .map_err(|e: toml::de::Error| syntax(e.to_string().trim_end().replace('\n', " ")))?;
     if holds_secret(&source) && std::fs::metadata(path).map_err(io)?.mode() & 0o077 != 0 {
         return Err(ConfigError::OpenSecret {
             path: path.to_owned(),
@@ -53,9 +61,43 @@ pub(super) fn read(path: &Path) -> Result<Source, ConfigError> {
     Ok(source)
 }
 
+/// Describes a syntax error without quoting the line, which can contain a secret.
+fn explain_syntax(text: &str, error: &toml::de::Error) -> String {
+    let before = error.span().and_then(|span| text.get(..span.start));
+    let index = before.unwrap_or_default().matches('\n').count();
+    let line = text.lines().nth(index).unwrap_or_default();
+    let advice = if line.contains(['\0', char::REPLACEMENT_CHARACTER]) {
+        "the encoding is unknown; save the file as UTF-8"
+    } else if line.contains(['“', '”', '„', '‘', '’']) {
+        "replace the typographic quotes with plain quotes"
+    } else if line.contains(['\u{a0}', '\u{200b}', '\u{202f}']) {
+        "remove the non-breaking or invisible space"
+    } else {
+        "write each setting once, on one line: key = \"text\", key = 1 or key = true"
+    };
+    format!("line {}: {}; {advice}", index + 1, error.message())
+}
+
+/// Rewrites the spellings of a value that have one clear meaning.
+fn normalize_value(key: &str, value: &mut toml::Value) -> Result<(), String> {
+    if value.to_string().contains(char::REPLACEMENT_CHARACTER) {
+        return Err(format!(
+            "the value of `{key}` has an unknown encoding; save the file as UTF-8"
+        ));
+    }
+    match (key, &*value) {
+        ("cache-size" | "join-timeout", toml::Value::Integer(n)) => *value = n.to_string().into(),
+        ("keep" | "log-format", toml::Value::String(word)) => {
+            *value = word.trim().to_lowercase().into();
+        }
+        _ => {}
+    }
+    Ok(())
+}
+
 /// Whether who reads this could join the cell with it.
 fn holds_secret(source: &Source) -> bool {
-    let is_ticket = |j: &str| j.starts_with("cellfs1");
+    let is_ticket = |j: &str| j.starts_with(pasted::TICKET_PREFIX) || pasted::is_secret(j);
     let ticket = match &source.join {
         None => false,
         Some(OneOrMany::One(j)) => is_ticket(j),
@@ -67,6 +109,37 @@ fn holds_secret(source: &Source) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn read_bytes(bytes: &[u8]) -> Result<Source, String> {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, bytes).unwrap();
+        read(file.path()).map_err(|e| e.to_string())
+    }
+
+    #[test]
+    fn a_file_saved_on_windows_gives_the_same_settings() {
+        let plain = read_bytes(b"keep = 'pinned'\ncache-size = '65536'").unwrap();
+        let text = "\u{feff}keep = 'Pinned'\r\n\r\ncache-size = 65536\r\n";
+        let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        assert_eq!(read_bytes(&utf16), Ok(plain));
+        assert_eq!(read_bytes(b"# B\xfcro"), Ok(Source::default()));
+    }
+
+    #[test]
+    fn errors_name_the_cause_and_never_quote_a_secret() {
+        for (bytes, cause) in [
+            (&b"name = 'B\xfcro'"[..], "UTF-8"),
+            ("token = “hidden”".as_bytes(), "typographic"),
+            (b"\ntoken = 'hidden\nhidden'", "line 2"),
+            (b"copies = 'two'", "copies"),
+        ] {
+            let error = read_bytes(bytes).unwrap_err();
+            assert!(
+                error.contains(cause) && !error.contains("hidden"),
+                "{error}"
+            );
+        }
+    }
 
     #[test]
     fn every_key_is_known_to_the_parser() {

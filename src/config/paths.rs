@@ -2,6 +2,31 @@
 
 use std::path::PathBuf;
 
+/// A default node name is the host name cut to this length.
+const HOST_NAME_CHARS_MAX: usize = 16;
+
+/// Replaces a leading `~` or `$HOME` with the home directory, as a shell would.
+///
+/// A path that exists under its literal name stays, so a node that keeps its state in a
+/// directory called `~` still finds that state.
+///
+/// # Errors
+/// The home directory is unknown, or the path starts with `~USER`.
+pub fn expand_home(path: PathBuf) -> Result<PathBuf, &'static str> {
+    let below_home = ["~", "$HOME", "${HOME}"]
+        .iter()
+        .find_map(|home| path.strip_prefix(home).ok());
+    let has_tilde = path.as_os_str().as_encoded_bytes().starts_with(b"~");
+    if (below_home.is_none() && !has_tilde) || path.exists() {
+        return Ok(path);
+    }
+    let rest = below_home.ok_or("~USER is not supported; write ~/ or the full path")?;
+    let home = std::env::home_dir().filter(|home| home.is_absolute());
+    Ok(home
+        .ok_or("~ needs a home directory; set HOME or write the full path")?
+        .join(rest))
+}
+
 /// The state directory: `/var/lib/cellfs` for root, else under the user's state home.
 #[must_use]
 pub fn default_state() -> PathBuf {
@@ -27,7 +52,7 @@ pub(super) fn host_name() -> String {
     let name: String = name
         .chars()
         .filter(|c| !c.is_control() && !c.is_whitespace())
-        .take(super::NODE_NAME_BYTES_MAX / 4)
+        .take(HOST_NAME_CHARS_MAX)
         .collect();
     if name.is_empty() {
         "node".to_owned()

@@ -30,6 +30,8 @@ pub trait Node: Send + Sync + 'static {
     async fn members(&self) -> Answer<Vec<Member>>;
     /// Lets the pending node in that shows this code, and names it.
     async fn admit(&self, code: String) -> Answer<Member>;
+    /// Connects to the members that these `--join` values name; returns notes for the user.
+    async fn reconnect(&self, join: Vec<String>) -> Answer<Vec<String>>;
     /// Leaves the cell when others have what is here, or by force: tells them and ends the
     /// membership here.
     async fn leave(&self, force: bool) -> Answer<()>;

@@ -22,6 +22,9 @@ pub use past::{
     MergesOf, PathOf, ResolveOf, RestoreOf, Side, Take, Version,
 };
 
+/// Explains why the last member must confirm [`Request::Leave`].
+pub const LAST_MEMBER: &str = "this node is the last member: leaving ends the cell, and its folder cannot be mounted afterwards";
+
 /// A request line: the protocol's version and what is asked.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct RequestLine {
@@ -69,6 +72,11 @@ pub enum Request {
     Admit {
         /// The code that it shows.
         code: String,
+    },
+    /// Connect to members at new addresses. The answer is a list of notes for the user.
+    Reconnect {
+        /// The values of `--join`.
+        join: Vec<String>,
     },
     /// Leave the cell.
     Leave {
@@ -266,6 +274,9 @@ pub struct Peer {
     /// Round trip, in milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rtt_ms: Option<u64>,
+    /// Commits of the answering node that the peer lacked at its last report; absent if unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub behind: Option<u64>,
 }
 
 /// A folder that shows a volume.
@@ -346,6 +357,9 @@ pub struct Member {
     /// Since when, in seconds since 1970; 0 for a pending node.
     #[serde(default)]
     pub since: i64,
+    /// Whether the member joined with a ticket that was used more often than it allows.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub surplus: bool,
 }
 
 /// A commit, for people.

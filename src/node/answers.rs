@@ -1,5 +1,6 @@
 //! What the node answers to commands and over HTTP.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
@@ -39,6 +40,7 @@ impl From<PeersError> for Failure {
     fn from(e: PeersError) -> Self {
         match e {
             PeersError::Refused(r) => Self::refused(r),
+            PeersError::CellEnded(_) => Self::refused(e),
             e => Self::failed(e),
         }
     }
@@ -79,12 +81,14 @@ fn member(m: peers::Member) -> Member {
         name: m.name,
         code,
         addr: m.addr.map(|a| a.to_string()),
+        surplus: m.surplus,
         since: i64::try_from(m.since_ms / 1000).unwrap_or(0),
     }
 }
 
-fn peer(m: peers::Member) -> Peer {
+fn peer(m: peers::Member, lags: &BTreeMap<NodeId, u64>) -> Peer {
     Peer {
+        behind: lags.get(&m.node).copied(),
         node: m.node.to_string(),
         state: state_name(&m).to_owned(),
         name: m.name,
@@ -190,6 +194,12 @@ impl NodeInner {
 
     pub(super) fn status_now(&self) -> Status {
         let all = self.peers().map(|p| p.members()).unwrap_or_default();
+        let lags = self.peer_lags();
+        let mut warnings = self.warnings();
+        warnings.extend(self.refusal_warnings());
+        for volume in self.all_volumes() {
+            warnings.extend(self.attribute_warnings(&volume));
+        }
         let mounts = self.mounts.lock().unwrap_or_else(PoisonError::into_inner);
         Status {
             node: self.id().to_string(),
@@ -202,11 +212,11 @@ impl NodeInner {
                 .map(|p| p.cell().to_string())
                 .unwrap_or_default(),
             state: self.options.state.clone(),
-            warnings: self.warnings(),
+            warnings,
             peers: all
                 .into_iter()
                 .filter(|m| !matches!(m.state, MemberState::Us | MemberState::Pending { .. }))
-                .map(peer)
+                .map(|m| peer(m, &lags))
                 .collect(),
             mounts: mounts
                 .iter()
@@ -342,6 +352,10 @@ impl Node for Answers {
         Ok(found.map(member).unwrap_or_default())
     }
 
+    async fn reconnect(&self, join: Vec<String>) -> Answer<Vec<String>> {
+        self.0.reconnect(&join).await
+    }
+
     async fn leave(&self, force: bool) -> Answer<()> {
         super::leave::leave(&self.0, force).await
     }
@@ -460,7 +474,12 @@ fn gathered(v: &Volume) -> Answer<Gathered> {
 
 /// A member by its id, the start of its id, or its name.
 fn find_member(p: &Peers, text: &str) -> Answer<NodeId> {
-    let all = p.members();
+    let mut all = p.members();
+    // A machine that rejoined with a new key shares its name with its former entry.
+    let is_former = |m: &peers::Member| m.state == MemberState::Forgotten;
+    if all.iter().any(|m| m.name == text && !is_former(m)) {
+        all.retain(|m| !is_former(m));
+    }
     let hits: Vec<NodeId> = all
         .iter()
         .filter(|m| m.name == text || (text.len() >= 4 && m.node.to_string().starts_with(text)))

@@ -226,6 +226,9 @@ pub(super) async fn run(node: Arc<NodeInner>) {
         let gone: Vec<NodeId> = {
             let Some(peers) = node.peers() else { continue };
             let machine = lock(&node.copies.machine);
+            if machine.is_idle() {
+                continue;
+            }
             let all = machine.promises().values().flat_map(|p| p.keys().copied());
             all.filter(|n| !peers.is_member(*n)).collect()
         };

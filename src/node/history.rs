@@ -135,6 +135,11 @@ impl NodeInner {
             out.push(named(same(c)?, &names));
         }
         Ok(Conflicts {
+            warnings: if skip == 0 {
+                self.conflict_warnings(&v, &out)
+            } else {
+                Vec::new()
+            },
             conflicts: out,
             total: hits.len() as u64,
         })

@@ -11,6 +11,7 @@ use super::replicate::{GOSSIP_KEY, gossiped};
 use crate::base::id::{NodeId, Oid, VolumeName};
 use crate::base::path::VolumePath;
 use crate::control::failure::{Answer, Failure};
+use crate::control::wire::LAST_MEMBER;
 use crate::peers::{MemberState, Peers};
 use crate::replicator::GOSSIPED_HEADS_MAX;
 
@@ -68,12 +69,16 @@ fn flush(node: &NodeInner) -> Answer<()> {
 /// Waits until each head that is shown here is among the heads of a connected member.
 async fn handed_over(node: &Arc<NodeInner>) -> Answer<()> {
     let p = node.the_peers()?;
+    if !p.is_member(node.id()) {
+        return Ok(());
+    }
     let others = p
         .members()
         .iter()
         .any(|m| matches!(m.state, MemberState::Alive | MemberState::Unreachable));
-    if !others || !p.is_member(node.id()) {
-        return Ok(());
+    if !others {
+        return Err(Failure::failed(LAST_MEMBER)
+            .hint("`cellfs leave --force` confirms; `cellfs umount --all` only stops the node"));
     }
     let began = Instant::now();
     let mut kept = BTreeSet::new();

@@ -27,6 +27,12 @@ const SWEEP: Duration = Duration::from_secs(2);
 const ALIVE: Duration = Duration::from_secs(1);
 /// How often heads that nobody vouches for are looked for.
 const COVER: Duration = Duration::from_millis(500);
+/// The timers above keep running for this long after the last message or event.
+const ACTIVE_FOR: Duration = Duration::from_secs(5);
+/// Replaces [`COVER`] on an idle node.
+const IDLE_COVER: Duration = Duration::from_secs(5);
+/// Replaces [`SWEEP`] on an idle node.
+const IDLE_SWEEP: Duration = Duration::from_secs(60);
 /// Version of announcements and of notices in gossip.
 const VERSION: u8 = 1;
 
@@ -97,27 +103,46 @@ pub(super) async fn run(
         seen_alive: BTreeMap::new(),
         began: Instant::now(),
     };
-    let mut alive = tokio::time::interval(ALIVE);
-    let mut cover = tokio::time::interval(COVER);
-    let mut tick = tokio::time::interval(TICK);
-    let mut sweep = tokio::time::interval(SWEEP);
+    let periods = [ALIVE, COVER, TICK, SWEEP, IDLE_COVER, IDLE_SWEEP];
+    let [
+        mut alive,
+        mut cover,
+        mut tick,
+        mut sweep,
+        mut idle_cover,
+        mut idle_sweep,
+    ] = periods.map(pausable_timer);
+    let mut last_input = Instant::now();
     loop {
+        let is_fetching = r.is_fetching();
+        let is_active = is_fetching || last_input.elapsed() < ACTIVE_FOR;
         tokio::select! {
             () = node.stop.cancelled() => return,
-            m = messages.recv() => match m {
-                Some(m) => r.message(m),
-                None => return,
-            },
-            e = events.recv() => match e {
-                Some(e) => r.event(e),
-                None => return,
-            },
-            _ = tick.tick() => r.give(Event::Tick),
-            _ = sweep.tick() => r.sweep(),
-            _ = cover.tick() => r.cover(),
-            _ = alive.tick() => r.look_at_fetches(),
+            m = messages.recv() => {
+                let Some(m) = m else { return };
+                r.message(m);
+                last_input = Instant::now();
+            }
+            e = events.recv() => {
+                let Some(e) = e else { return };
+                r.event(e);
+                last_input = Instant::now();
+            }
+            _ = tick.tick(), if is_fetching => r.give(Event::Tick),
+            _ = alive.tick(), if is_fetching => r.look_at_fetches(),
+            _ = sweep.tick(), if is_active => r.sweep(),
+            _ = cover.tick(), if is_active => r.cover(),
+            _ = idle_sweep.tick(), if !is_active => r.sweep(),
+            _ = idle_cover.tick(), if !is_active => r.cover(),
         }
     }
+}
+
+/// Makes a timer that does not catch up on the ticks that it missed while it was not polled.
+fn pausable_timer(period: Duration) -> tokio::time::Interval {
+    let mut timer = tokio::time::interval(period);
+    timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    timer
 }
 
 struct Runner<'a> {
@@ -131,6 +156,11 @@ struct Runner<'a> {
 impl Runner<'_> {
     fn now(&self) -> u64 {
         u64::try_from(self.began.elapsed().as_millis()).unwrap_or(u64::MAX)
+    }
+
+    /// Whether a fetch is running or a head is still wanted.
+    fn is_fetching(&self) -> bool {
+        !self.core.is_up_to_date() || !self.node.fetches().is_empty()
     }
 
     fn give(&mut self, event: Event) {

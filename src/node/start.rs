@@ -18,7 +18,7 @@ use super::replicate;
 use super::restart::{self, Before};
 use super::serve::Server;
 use super::tokens::Tokens;
-use super::transfer::Transfers;
+use super::transfer::{Inbox, Transfers};
 use super::{NodeInner, VolumeName};
 use crate::config::Options;
 use crate::control::failure::{Answer, Failure};
@@ -28,7 +28,7 @@ use crate::control::server::Server as ControlServer;
 use crate::doors::git::GitDoor;
 use crate::doors::http::{self, Site};
 use crate::doors::lfs::LfsDoor;
-use crate::peers::{Cell, Config, NodeKey, Peers, PeersError, Ticket};
+use crate::peers::{Cell, Config, NodeKey, Peers};
 
 /// A node that just joined waits this long for what the others have before it is ready.
 const FIRST_SYNC: Duration = Duration::from_secs(20);
@@ -69,38 +69,70 @@ fn run_inner(options: Options, readiness: &Readiness) -> Answer<()> {
 }
 
 async fn serve(
-    options: Options,
+    mut options: Options,
     before: Before,
     readiness: &Readiness,
     lock: &StateLock,
 ) -> Answer<()> {
     let key = NodeKey::load_or_create(&options.state.join("node.key"))?;
+    let port = HttpPort::bind(&options).await?;
+    // With port 0, peers use the UDP port of the number that TCP got.
+    options.listen = port.listener.local_addr().map_err(Failure::bug)?;
     let config = Config::new(
         key.clone(),
         options.state.clone(),
         options.listen,
         &options.name,
     );
-    let tls = match &options.tls {
-        Some(files) => Some(http::load_tls(&files.cert, &files.key)?),
-        None => None,
+    let (cell, joined) = super::join::membership(&options, &config, readiness).await?;
+    let (core, messages) = mpsc::channel(replicate::MESSAGES);
+    let (node, inbox) = build_node(options, key, before, core)?;
+    let tasks = NodeTasks::spawn(&node, config, cell, messages, inbox).await?;
+    // Before anybody is told that the node is ready, and before there is a mount to leave behind.
+    let signals = Signals::catch()?;
+    let result = match start_rest(&node, lock, port, joined, readiness).await {
+        Ok(()) => {
+            signals.wait(&node).await;
+            go_on(&node, &tasks.peers).await
+        }
+        Err(f) => Err(f),
     };
-    let listener = http::bind(options.listen).await?;
-    let mut config = config;
-    let bound = listener.local_addr().map_err(Failure::bug)?;
-    config.listen = bound;
-    let (cell, joined) = membership(&options, &config, readiness).await?;
+    drain(&node, &tasks.peers, tasks.replicator).await;
+    if let Err(e) = tasks.transfers.await {
+        tracing::error!(error = %e, "the task of transfers died");
+    }
+    result
+}
+
+/// The TCP port. It is bound first, so that a wrong address or certificate costs no ticket.
+struct HttpPort {
+    listener: tokio::net::TcpListener,
+    tls: Option<Arc<tokio_rustls::rustls::ServerConfig>>,
+}
+
+impl HttpPort {
+    async fn bind(options: &Options) -> Answer<Self> {
+        let tls = match &options.tls {
+            Some(files) => Some(http::load_tls(&files.cert, &files.key)?),
+            None => None,
+        };
+        let listener = http::bind(options.listen).await?;
+        Ok(Self { listener, tls })
+    }
+}
+
+/// Loads the node's own state files and builds the node, without starting any task.
+fn build_node(
+    options: Options,
+    key: NodeKey,
+    before: Before,
+    core: mpsc::Sender<replicate::Message>,
+) -> Answer<(Arc<NodeInner>, Inbox)> {
     let tokens = Tokens::load_or_create(&options.state.join("tokens")).map_err(Failure::failed)?;
     let state = |what, e| Failure::failed(format!("{what} cannot be read: {e}"));
     let tags = Tags::open(options.state.join("tags")).map_err(|e| state("the node's tags", e))?;
     let copies = Promises::open(options.state.join("promises"));
     let copies = copies.map_err(|e| state("what the node promised", e))?;
-    let (core, messages) = mpsc::channel(replicate::MESSAGES);
-    let stop = CancellationToken::new();
-    let (dir, volume) = (options.dir.clone(), options.volume.clone());
-    let plain_http = options.plain_http;
-    let mut options = options;
-    options.listen = bound;
     let mut inbox = None;
     let node = Arc::new_cyclic(|me| NodeInner {
         transfers: {
@@ -128,66 +160,73 @@ async fn serve(
         shelves: Mutex::default(),
         histories: Mutex::default(),
         leaving: AtomicBool::new(false),
+        attribute_scanners: Mutex::default(),
+        reconnecting: Mutex::default(),
         before,
         next: Mutex::default(),
-        stop: stop.clone(),
+        stop: CancellationToken::new(),
         me: me.clone(),
     });
-    let handler = Arc::new(Server(Arc::downgrade(&node)));
-    let (peers, events) = Peers::start(config, cell, handler).await?;
-    if node.peers.set(peers.clone()).is_err() {
-        return Err(Failure::bug("peers were started twice"));
-    }
-    let replicator = tokio::spawn(replicate::run(node.clone(), messages, events));
-    let (transfers, to, end) = (node.transfers.clone(), peers.clone(), stop.clone());
-    let transfers = inbox.map(|i| tokio::spawn(async move { transfers.run(to, i, end).await }));
-    tokio::spawn(keep::run(node.clone()));
-    tokio::spawn(keep::tidy::run(node.clone()));
-    tokio::spawn(keep::scrub::run(node.clone()));
-    tokio::spawn(copies::run(node.clone()));
-    node.tell_tags()?;
-    let end = start_rest(
-        &node,
-        lock,
-        listener,
-        tls,
-        plain_http,
-        (dir, volume),
-        joined,
-        readiness,
-    );
-    // Before anybody is told that the node is ready, and before there is a mount to leave behind.
-    let signals = Signals::catch()?;
-    let result = match end.await {
-        Ok(()) => {
-            signals.wait(&node).await;
-            go_on(&node, &peers).await
-        }
-        Err(f) => Err(f),
-    };
-    drain(&node, &peers, replicator).await;
-    if let Some(transfers) = transfers
-        && let Err(e) = transfers.await
-    {
-        tracing::error!(error = %e, "the task of transfers died");
-    }
-    result
+    Ok((node, inbox.expect("new_cyclic has run its closure")))
 }
 
-#[expect(
-    clippy::too_many_arguments,
-    reason = "the parts of a start, in one place"
-)]
+/// The background tasks that the shutdown has to stop or await.
+struct NodeTasks {
+    peers: Arc<Peers>,
+    replicator: tokio::task::JoinHandle<()>,
+    transfers: tokio::task::JoinHandle<()>,
+}
+
+impl NodeTasks {
+    /// Opens the UDP port and starts all background tasks.
+    async fn spawn(
+        node: &Arc<NodeInner>,
+        config: Config,
+        cell: Cell,
+        messages: mpsc::Receiver<replicate::Message>,
+        inbox: Inbox,
+    ) -> Answer<Self> {
+        let handler = Arc::new(Server(Arc::downgrade(node)));
+        let (peers, events) = Peers::start(config, cell, handler).await?;
+        if node.peers.set(peers.clone()).is_err() {
+            return Err(Failure::bug("peers were started twice"));
+        }
+        let replicator = tokio::spawn(replicate::run(node.clone(), messages, events));
+        let (transfers, to, end) = (node.transfers.clone(), peers.clone(), node.stop.clone());
+        let transfers = tokio::spawn(async move { transfers.run(to, inbox, end).await });
+        tokio::spawn(keep::run(node.clone()));
+        tokio::spawn(keep::tidy::run(node.clone()));
+        tokio::spawn(keep::scrub::run(node.clone()));
+        tokio::spawn(copies::run(node.clone()));
+        node.tell_tags()?;
+        Ok(Self {
+            peers,
+            replicator,
+            transfers,
+        })
+    }
+}
+
+/// Applies `--join` on a node that was a member before this start.
+async fn reconnect_at_start(node: &NodeInner, readiness: &Readiness) -> Answer<()> {
+    match node.reconnect(&node.options.join).await {
+        Ok(notes) => notes.into_iter().for_each(|note| readiness.note(note)),
+        // After `cellfs restart` programs are using the folders, so the node must keep running.
+        Err(failure) if crate::control::restart::takes_over() => readiness.note(failure.what),
+        Err(failure) => return Err(failure),
+    }
+    Ok(())
+}
+
+/// Opens the volumes, starts the servers, mounts the folder, and reports that the node is ready.
 async fn start_rest(
     node: &Arc<NodeInner>,
     lock: &StateLock,
-    listener: tokio::net::TcpListener,
-    tls: Option<Arc<tokio_rustls::rustls::ServerConfig>>,
-    plain_http: bool,
-    (dir, volume): (Option<std::path::PathBuf>, VolumeName),
+    port: HttpPort,
     joined: bool,
     readiness: &Readiness,
 ) -> Answer<()> {
+    let (dir, volume) = (node.options.dir.clone(), node.options.volume.clone());
     node.clear_scratch();
     open_all(node, &volume).await?;
     // Programs wait for it.
@@ -212,15 +251,17 @@ async fn start_rest(
         pages: Arc::new(Answers(node.clone())),
         door: Arc::new(LfsDoor::before(Arc::new(git), host)),
         lanes: Some(Arc::new(Answers(node.clone()))),
-        tls,
-        plain_http,
+        tls: port.tls,
+        plain_http: node.options.plain_http,
     };
-    tokio::spawn(http::serve(listener, site, node.stop.clone()));
+    tokio::spawn(http::serve(port.listener, site, node.stop.clone()));
     let control =
         ControlServer::bind(lock).map_err(|e| Failure::failed(format!("control socket: {e}")))?;
     tokio::spawn(control.run(Arc::new(Answers(node.clone())), node.stop.clone()));
     if joined {
         first_sync(node, &volume, readiness).await;
+    } else {
+        reconnect_at_start(node, readiness).await?;
     }
     if let Some(dir) = dir.clone() {
         let v = volume.clone();
@@ -244,109 +285,6 @@ async fn go_on(node: &Arc<NodeInner>, peers: &Arc<Peers>) -> Answer<()> {
         tracing::debug!("peers were not told");
     }
     Err(restart::become_next(&next, &node.options.started_in))
-}
-
-/// The cell that this node is in: as on disk, joined, or founded. Tells whether just joined.
-async fn membership(
-    options: &Options,
-    config: &Config,
-    readiness: &Readiness,
-) -> Answer<(Cell, bool)> {
-    match Cell::load(&config.key, &config.state_dir) {
-        Ok(cell) => {
-            let other = |t: Ticket| t.cell != cell.id();
-            if options.join.iter().any(|j| j.parse().is_ok_and(other)) {
-                return Err(Failure::failed(format!(
-                    "the ticket is of another cell than state {}",
-                    options.state.display()
-                ))
-                .hint(
-                    "choose another state for it: --state DIR; or leave this cell: cellfs leave",
-                ));
-            }
-            return Ok((cell, false));
-        }
-        Err(PeersError::NoCell) => {}
-        Err(e) if options.join.is_empty() => return Err(e.into()),
-        Err(e) => tracing::info!(error = %e, "joining anew"),
-    }
-    let mut last = None;
-    for host in &options.join {
-        match join(host, options, config, readiness).await {
-            Ok(cell) => return Ok((cell, true)),
-            Err(f) => last = Some(f),
-        }
-    }
-    match last {
-        Some(f) => Err(f),
-        None => Ok((
-            Cell::found(&config.key, &config.state_dir, &config.name)?,
-            false,
-        )),
-    }
-}
-
-async fn join(
-    host: &str,
-    options: &Options,
-    config: &Config,
-    readiness: &Readiness,
-) -> Answer<Cell> {
-    if is_ticket(host) {
-        return Ok(Cell::join_with_ticket(config, host).await?);
-    }
-    let host = with_port(host);
-    if let Some(token) = &options.token {
-        return Ok(Cell::join_with_token(config, &host, token).await?);
-    }
-    let r = readiness.clone();
-    let refused = Arc::new(Mutex::new(None));
-    let why = refused.clone();
-    let confirm: crate::peers::Confirm = Box::new(move |code| {
-        Box::pin(async move {
-            let asked = tokio::task::spawn_blocking(move || r.confirm(&code)).await;
-            match asked {
-                Ok(Ok(())) => true,
-                Ok(Err(f)) => {
-                    *why.lock().unwrap_or_else(PoisonError::into_inner) = Some(f);
-                    false
-                }
-                Err(_) => false,
-            }
-        })
-    });
-    let done = Cell::join_with_code(config, &host, confirm).await;
-    let said = refused
-        .lock()
-        .unwrap_or_else(PoisonError::into_inner)
-        .take();
-    match (done, said) {
-        (Ok(cell), _) => Ok(cell),
-        (Err(_), Some(f)) => Err(f),
-        (Err(e), None) => Err(e.into()),
-    }
-}
-
-/// Whether a `--join` is a ticket: no host name is that long in one piece.
-fn is_ticket(text: &str) -> bool {
-    text.starts_with("cellfs1") && text.len() > 64 && !text.contains(['.', ':'])
-}
-
-/// Adds the usual port to a host without one.
-fn with_port(host: &str) -> String {
-    let has = match host.rsplit_once(':') {
-        Some((left, port)) => {
-            port.parse::<u16>().is_ok() && (!left.contains(':') || left.ends_with(']'))
-        }
-        None => false,
-    };
-    if has {
-        host.to_owned()
-    } else if host.contains(':') && !host.starts_with('[') {
-        format!("[{host}]:3838")
-    } else {
-        format!("{host}:3838")
-    }
 }
 
 /// Opens the volumes on disk, and the one to be shown.

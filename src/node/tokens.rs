@@ -4,7 +4,7 @@
 use std::io;
 use std::path::Path;
 
-use crate::base::durable;
+use crate::base::{durable, text_file};
 use crate::doors::git::Access;
 
 /// See the module.
@@ -22,7 +22,7 @@ fn draw() -> io::Result<String> {
 impl Tokens {
     /// Reads the tokens, or draws them.
     pub(super) fn load_or_create(path: &Path) -> io::Result<Self> {
-        if let Ok(text) = std::fs::read_to_string(path)
+        if let Ok(text) = text_file::read(path)
             && let [read, write] = *text.split_whitespace().collect::<Vec<_>>()
             && read.len() == 32
             && write.len() == 32
@@ -31,6 +31,9 @@ impl Tokens {
                 read: read.to_owned(),
                 write: write.to_owned(),
             });
+        }
+        if path.exists() {
+            tracing::warn!(path = %path.display(), "the file does not hold two tokens of 32 characters and is replaced; `cellfs url` prints the new URL");
         }
         let t = Self {
             read: draw()?,

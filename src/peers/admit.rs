@@ -10,20 +10,20 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 
-use super::core::{Core, lock};
+use super::core::Core;
 use super::dial::Slot;
 use super::error::{PeersError, Refusal};
 use super::events::Event;
 use super::grant::{
-    ANSWER_BYTES_MAX, Answer, Confirmed, EXPORTER_LABEL, GRANT_NODES_MAX, Grant, Offer, Passed,
-    WISH_BYTES_MAX, Way, Wish,
+    ANSWER_BYTES_MAX, Answer, Confirmed, EXPORTER_LABEL, Offer, Passed, WISH_BYTES_MAX, Way, Wish,
 };
 use super::hello::{HELLO_TIMEOUT, Said, read_preamble};
 use super::link::Ask;
+use super::locks::lock;
 use super::pending::{self, PENDING_TIME, Waiting};
-use super::roll::{Roll, Standing};
+use super::roll::Standing;
 use super::statement::{CHAIN_MAX, NODE_NAME_BYTES_MAX};
-use super::ticket::{ADDRS_MAX, NodeAddr, TokenName};
+use super::ticket::{ADDRS_MAX, TokenName};
 use super::transport::{Close, Conn, RecvStream, SendStream};
 use super::wire::{read_frame, write_frame};
 use super::{cell, proxy};
@@ -61,6 +61,9 @@ pub(crate) async fn answer(core: Arc<Core>, conn: Conn, addr: Option<SocketAddr>
             }
             Err(_) => Answer::refuse(Refusal::Internal),
         },
+        Way::Signed { name, signature } => {
+            proxy::redeem_signed(&core, &conn, &wish, name, signature).await
+        }
         Way::Code => match by_code(&core, &conn, &wish, addr, &mut send, recv, slot).await {
             Some(answer) => answer,
             None => return conn.close(Close::Done),
@@ -162,7 +165,7 @@ async fn by_code(
         return Some(Answer::refuse(Refusal::NotAdmitted));
     }
     core.note_addrs(joiner, None, &wish.addrs);
-    let outcome = Ok(grant(core));
+    let outcome = Ok(proxy::grant(core));
     Some(Answer {
         outcome,
         proof: None,
@@ -253,31 +256,4 @@ pub(crate) async fn admit(core: &Arc<Core>, text: &str) -> Result<NodeId, PeersE
     core.save().await?;
     tidy_pending(core);
     Ok(joiner)
-}
-
-/// All that a new member needs.
-pub(crate) fn grant(core: &Core) -> Grant {
-    let (log, members) = core.with_roll(|r: &Roll| {
-        let log = r.statements().map(|(_, s)| s.clone()).collect();
-        let members: Vec<NodeId> = r.standings().keys().copied().collect();
-        (log, members)
-    });
-    let mut nodes = vec![NodeAddr {
-        node: core.me,
-        addrs: core.own_addrs(),
-    }];
-    let linked = |n: &NodeId| core.link(*n).is_none();
-    let mut others: Vec<NodeId> = members.into_iter().filter(|n| *n != core.me).collect();
-    others.sort_by_key(linked);
-    for node in others {
-        let addrs = core.addrs_of(node);
-        if !addrs.is_empty() && nodes.len() < GRANT_NODES_MAX {
-            nodes.push(NodeAddr { node, addrs });
-        }
-    }
-    Grant {
-        cell: core.cell,
-        log,
-        nodes,
-    }
 }

@@ -59,6 +59,9 @@ impl Paths {
     pub(crate) fn invites(&self) -> PathBuf {
         self.0.join("invites")
     }
+    pub(crate) fn verifiers(&self) -> PathBuf {
+        self.0.join("verifiers")
+    }
     pub(crate) fn generation(&self) -> PathBuf {
         self.0.join("generation")
     }
@@ -101,6 +104,15 @@ impl Cell {
         match cell.roll.standing(key.node()) {
             Some(Standing::Member { .. }) => Ok(cell),
             Some(Standing::Forgotten { .. }) => Err(Refusal::Forgotten.into()),
+            Some(Standing::Left { .. })
+                if !cell
+                    .roll
+                    .standings()
+                    .keys()
+                    .any(|n| cell.roll.is_member(*n)) =>
+            {
+                Err(PeersError::CellEnded(cell.paths.dir().to_owned()))
+            }
             Some(Standing::Left { .. }) => Err(Refusal::Left.into()),
             None => Err(Refusal::VoidCertificate.into()),
         }
@@ -141,6 +153,8 @@ impl Cell {
     /// Writes log and addresses.
     pub(crate) fn store(&self) -> Result<(), PeersError> {
         files::private_dir(self.paths.dir())?;
+        // Verifiers of an earlier membership may belong to another cell.
+        let _usually_absent = std::fs::remove_file(self.paths.verifiers());
         files::replace(&self.paths.book(), &book_bytes(&self.book))?;
         files::replace(&self.paths.log(), &log_bytes(&self.roll))
     }
@@ -153,15 +167,27 @@ pub(crate) fn certificate(
     subject: NodeId,
     name: &str,
 ) -> Result<Statement, PeersError> {
+    let serial = u64::from_le_bytes(key::random()?);
+    Ok(certificate_with_serial(issuer, cell, subject, name, serial))
+}
+
+/// Signs a certificate with a given serial, which can identify the ticket that was used.
+pub(crate) fn certificate_with_serial(
+    issuer: &NodeKey,
+    cell: NodeId,
+    subject: NodeId,
+    name: &str,
+    serial: u64,
+) -> Statement {
     let body = Body::Certificate(Certificate {
         cell,
         subject,
         issuer: issuer.node(),
-        serial: u64::from_le_bytes(key::random()?),
+        serial,
         time_ms: clock::now_ms(),
         name: good_name(name, subject),
     });
-    Ok(Statement::sign(issuer, &body))
+    Statement::sign(issuer, &body)
 }
 
 /// The name itself, or one made of the node id where the name cannot be shown.

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, HashSet};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -17,21 +17,25 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::cell::{self, Book, Cell, Paths};
+use super::config::Config;
 use super::error::{PeersError, Refusal};
 use super::events::{Event, Events};
+use super::files;
 use super::flood::{self, Flood};
 use super::gossip::Gossip;
+use super::handler::Handler;
 use super::hello::{Greeter, Hello, judge};
 use super::invites::Invites;
 use super::key::NodeKey;
 use super::lanes::Badge;
 use super::link::{Control, Link};
+pub(super) use super::locks::lock;
 use super::pending::Pending;
 use super::roll::{Roll, Standing};
 use super::statement::{Statement, StatementId};
 use super::ticket::ADDRS_MAX;
 use super::transport::{Close, Transport};
-use super::{Config, Handler, files};
+use super::verifier::VerifierSet;
 use crate::base::clock;
 use crate::base::id::NodeId;
 
@@ -49,6 +53,9 @@ pub(crate) struct Core {
     pub(crate) transport: Transport,
     pub(crate) gossip: Gossip,
     pub(crate) invites: tokio::sync::Mutex<Invites>,
+    pub(crate) verifiers: Mutex<VerifierSet>,
+    /// Why each member last refused this node; cleared when a link to that member comes up.
+    pub(crate) refusals: Mutex<BTreeMap<NodeId, Refusal>>,
     pub(crate) pending: Mutex<Pending>,
     pub(crate) events: Events,
     /// What shows who we are on lanes; without it there are none.
@@ -70,11 +77,6 @@ pub(crate) struct Core {
     tasks: TaskTracker,
 }
 
-/// Locks plain data; a panic elsewhere does not spread.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Core {
     pub(crate) fn new(
         config: Config,
@@ -84,6 +86,8 @@ impl Core {
         events: Events,
     ) -> Result<Self, PeersError> {
         let generation = cell::next_generation(&cell.paths)?;
+        let verifiers = cell::read_checked(&cell.paths.verifiers())
+            .inspect_err(|error| tracing::warn!(%error, "peers will resend the ticket verifiers"));
         let badge = Badge::new(&config.key);
         let badge = badge.inspect_err(|error| tracing::error!(%error, "no key for TLS"));
         Ok(Self {
@@ -93,6 +97,8 @@ impl Core {
             transport,
             gossip: Gossip::default(),
             invites: tokio::sync::Mutex::new(Invites::load(cell.paths.invites())?),
+            verifiers: Mutex::new(verifiers.ok().flatten().unwrap_or_default()),
+            refusals: Mutex::default(),
             pending: Mutex::default(),
             events,
             badge: badge.ok(),
@@ -261,6 +267,19 @@ impl Core {
         files::replace_soon(self.paths.book(), book).await
     }
 
+    /// Writes the ticket verifiers.
+    pub(crate) async fn save_verifiers(&self) -> Result<(), PeersError> {
+        let _one_at_a_time = self.disk.lock().await;
+        let bytes = cell::checked_bytes(&*lock(&self.verifiers));
+        files::replace_soon(self.paths.verifiers(), bytes).await
+    }
+
+    /// Records and reports that a member refuses this node.
+    pub(crate) fn note_refusal(&self, node: NodeId, reason: Refusal) {
+        lock(&self.refusals).insert(node, reason.clone());
+        self.events.tell(Event::Refused { node, reason });
+    }
+
     /// Follows changes with writes.
     pub(crate) async fn keep(self: Arc<Self>) {
         loop {
@@ -331,6 +350,7 @@ impl Core {
             links.insert(link.node, Arc::clone(link))
         };
         link.conn.trust();
+        lock(&self.refusals).remove(&link.node);
         if let Some(old) = &old {
             old.conn.close(Close::Duplicate);
         }

@@ -13,14 +13,16 @@ use std::time::{Duration, Instant};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{sleep, timeout};
 
-use super::core::{Core, lock};
-use super::error::Refusal;
-use super::events::Event;
+use super::core::Core;
+use super::error::{PeersError, Refusal};
 use super::hello::{HELLO_TIMEOUT, Unmet};
+use super::join::unreachable;
 use super::key::dice;
-use super::link::{self, Link};
+use super::link::Link;
+use super::locks::lock;
+use super::ticket::NodeAddr;
 use super::transport::{ALPN_PEER, Close, Conn, Ended, Incoming};
-use super::{admit, hello};
+use super::{admit, hello, session};
 use crate::base::id::NodeId;
 
 /// Dials in flight.
@@ -148,14 +150,40 @@ async fn serve(core: Arc<Core>, conn: Conn, met: hello::Met) -> bool {
         return false;
     }
     core.gossip.meet(link.node);
-    let ended = link::run(Arc::clone(&core), Arc::clone(&link), queues, control).await;
+    let ended = session::run(Arc::clone(&core), Arc::clone(&link), queues, control).await;
     tracing::debug!(peer = ?link.node, ?ended, "link ended");
     core.drop_link(&link);
     if let Ended::Refused(reason) = ended {
-        let node = link.node;
-        core.events.tell(Event::Refused { node, reason });
+        core.note_refusal(link.node, reason);
     }
     true
+}
+
+/// Dials a member once at addresses that the user gave, independently of its dialler.
+///
+/// The addresses may be outdated, so they enter the address book only after the handshake.
+pub(crate) async fn connect(core: &Arc<Core>, to: &NodeAddr) -> Result<(), PeersError> {
+    let is_there = |link: Arc<Link>| link.conn.addr().is_some_and(|a| to.addrs.contains(&a));
+    if core.link(to.node).is_some_and(is_there) {
+        return Ok(());
+    }
+    let conn = core.transport.dial(to.node, &to.addrs, ALPN_PEER).await;
+    let conn = conn.map_err(|why| unreachable(to, why))?;
+    match core.greet(&conn, true).await {
+        Ok(met) => {
+            // The new connection can lose against a dead link; the dialler then needs the address.
+            core.note_addrs(to.node, conn.addr(), &met.hello.addrs);
+            let task_core = Arc::clone(core);
+            core.spawn(async move {
+                serve(task_core, conn, met).await;
+            });
+            Ok(())
+        }
+        Err(Unmet::Duplicate) => Ok(()),
+        Err(Unmet::Refused(reason)) => Err(reason.into()),
+        Err(Unmet::Refusing(_)) => Err(PeersError::NoSuchMember(to.node)),
+        Err(Unmet::Failed(why)) => Err(unreachable(to, why)),
+    }
 }
 
 /// Keeps one dialler per member.
@@ -244,7 +272,7 @@ async fn dialled(core: &Arc<Core>, conn: Conn, refused: &mut Option<Refusal>) {
         {
             *refused = Some(reason.clone());
             tracing::warn!(peer = ?node, %reason, "a member refuses this node");
-            core.events.tell(Event::Refused { node, reason });
+            core.note_refusal(node, reason);
         }
         Err(unmet) => tracing::debug!(peer = ?node, ?unmet, "no link"),
     }

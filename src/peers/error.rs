@@ -55,7 +55,7 @@ pub enum Refusal {
     TicketUsedUp,
     /// The node that issued the ticket cannot be reached from the node asked.
     #[error(
-        "the node that issued the ticket cannot be reached, and only it can redeem the ticket; start it, or make a new ticket with `cellfs invite` on a member that is up"
+        "the node that issued the ticket cannot be reached, and the member that answered does not know the ticket; start the issuer, or make a new ticket with `cellfs invite` on a member that is up"
     )]
     IssuerUnreachable,
     /// Too many nodes wait for admission.
@@ -126,6 +126,11 @@ pub enum PeersError {
     /// The state directory holds a membership of a cell already.
     #[error("this node is in cell {0} already; run `cellfs leave` first")]
     AlreadyMember(NodeId),
+    /// This node was the last member and left.
+    #[error(
+        "the cell ended when this node, its last member, left; to start a new cell with the same files, remove {0} and mount again"
+    )]
+    CellEnded(PathBuf),
     /// The other node refused.
     #[error("{0}")]
     Refused(#[from] Refusal),
@@ -199,6 +204,15 @@ pub enum PeersError {
 }
 
 impl PeersError {
+    /// Whether the same attempt can succeed later without any action on this node.
+    #[must_use]
+    pub fn is_temporary(&self) -> bool {
+        matches!(
+            self,
+            Self::Unreachable { .. } | Self::Refused(Refusal::Busy)
+        )
+    }
+
     /// Wraps an I/O error with the path it happened at.
     pub(crate) fn file(what: &'static str, path: &std::path::Path, source: io::Error) -> Self {
         Self::File {

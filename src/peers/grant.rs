@@ -35,6 +35,13 @@ pub(crate) enum Way {
     },
     /// A person will compare codes.
     Code,
+    /// The joiner knows a token whose issuer is unreachable. The first release refuses this
+    /// variant as malformed.
+    Signed {
+        name: TokenName,
+        /// The signature of [`session_challenge`] by [`Token::signing_key`].
+        signature: Vec<u8>,
+    },
 }
 
 /// The joiner's request.
@@ -93,11 +100,11 @@ impl Answer {
     /// An answer with the issuer's proof.
     pub(crate) fn proved(
         outcome: Result<Grant, Refusal>,
-        token: &Token,
+        key: &[u8; 32],
         exporter: &[u8; 32],
         joiner: NodeId,
     ) -> Self {
-        let proof = Some(issuer_proof(token, exporter, joiner, &outcome));
+        let proof = Some(issuer_proof(key, exporter, joiner, &outcome));
         Self { outcome, proof }
     }
 }
@@ -109,18 +116,32 @@ pub(crate) fn joiner_proof(
     joiner: NodeId,
     member: NodeId,
 ) -> [u8; 32] {
-    mac(token, &[b"joiner", exporter, &joiner.0, &member.0])
+    mac(
+        &token.proof_key(),
+        &[b"joiner", exporter, &joiner.0, &member.0],
+    )
 }
 
 /// The issuer's proof, over what it answers.
 pub(crate) fn issuer_proof(
-    token: &Token,
+    key: &[u8; 32],
     exporter: &[u8; 32],
     joiner: NodeId,
     outcome: &Result<Grant, Refusal>,
 ) -> [u8; 32] {
     let said = blake3::hash(&wire::encode(outcome));
-    mac(token, &[b"issuer", exporter, &joiner.0, said.as_bytes()])
+    mac(key, &[b"issuer", exporter, &joiner.0, said.as_bytes()])
+}
+
+/// The bytes that a joiner signs for [`Way::Signed`]; they are valid for one TLS session only.
+pub(crate) fn session_challenge(exporter: &[u8; 32], joiner: NodeId, member: NodeId) -> Vec<u8> {
+    [
+        &b"cellfs join signature v1\0"[..],
+        exporter,
+        &joiner.0,
+        &member.0,
+    ]
+    .concat()
 }
 
 /// Compares without telling by its time where the difference is.
@@ -128,8 +149,8 @@ pub(crate) fn is_same(a: &[u8; 32], b: &[u8; 32]) -> bool {
     blake3::Hash::from_bytes(*a) == blake3::Hash::from_bytes(*b)
 }
 
-fn mac(token: &Token, parts: &[&[u8]]) -> [u8; 32] {
-    let mut hasher = blake3::Hasher::new_keyed(&token.proof_key());
+fn mac(key: &[u8; 32], parts: &[&[u8]]) -> [u8; 32] {
+    let mut hasher = blake3::Hasher::new_keyed(key);
     for part in parts {
         hasher.update(&(part.len() as u64).to_le_bytes());
         hasher.update(part);

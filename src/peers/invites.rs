@@ -2,7 +2,7 @@
 //!
 //! Invariant: a use is on disk before the certificate it pays for leaves this node, so a
 //! crash can waste a use and never grant one twice. The same node asking again gets the same
-//! answer for the same use. Only this node's clock judges expiry.
+//! answer for the same use. Uses at other members count through the membership log.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -13,6 +13,7 @@ use super::cell::{checked_bytes, read_checked};
 use super::error::{PeersError, Refusal};
 use super::files;
 use super::ticket::{Token, TokenName};
+use super::verifier::TicketTerms;
 use crate::base::id::NodeId;
 
 /// Most tickets remembered; the longest expired are dropped first.
@@ -105,6 +106,28 @@ impl Invites {
     /// The token of this name. Its holder has yet to prove that it knows it.
     pub(crate) fn token(&self, name: &TokenName) -> Option<Token> {
         self.by_name.get(name).map(|i| i.token)
+    }
+
+    /// The terms of a ticket in the ledger; `issuer` is this node.
+    pub(crate) fn terms(&self, name: &TokenName, issuer: NodeId) -> Option<TicketTerms> {
+        let invite = self.by_name.get(name)?;
+        Some(TicketTerms::new(
+            issuer,
+            &invite.token,
+            invite.uses,
+            invite.expires_s,
+        ))
+    }
+
+    /// The terms of all valid tickets that no node has used here.
+    pub(crate) fn unused_terms(&self, issuer: NodeId, now_s: u64) -> Vec<TicketTerms> {
+        let unused = self
+            .by_name
+            .iter()
+            .filter(|(_, i)| i.redeemed_by.is_empty() && i.expires_s > now_s);
+        unused
+            .filter_map(|(name, _)| self.terms(name, issuer))
+            .collect()
     }
 
     /// Spends one use for a node that has proved the token.

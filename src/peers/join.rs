@@ -10,12 +10,12 @@ use std::time::{Duration, Instant};
 use futures::future::BoxFuture;
 use tokio::time::{sleep, timeout};
 
-use super::Config;
 use super::cell::{Book, Cell, Paths};
+use super::config::Config;
 use super::error::{PeersError, Refusal};
 use super::grant::{
     ANSWER_BYTES_MAX, Answer, Confirmed, EXPORTER_LABEL, Grant, Offer, WISH_BYTES_MAX, Way, Wish,
-    is_same, issuer_proof, joiner_proof,
+    is_same, issuer_proof, joiner_proof, session_challenge,
 };
 use super::hello::{self, Unmet};
 use super::nodeinfo::fetch_node_info;
@@ -54,7 +54,13 @@ impl Cell {
                     e @ (PeersError::Unreachable { .. }
                     | PeersError::Refused(Refusal::IssuerUnreachable | Refusal::Busy)),
                 ) => {
-                    last = e;
+                    // A member that answered explains more than one that is down.
+                    if !matches!(
+                        (&last, &e),
+                        (PeersError::Refused(_), PeersError::Unreachable { .. })
+                    ) {
+                        last = e;
+                    }
                 }
                 Err(e) => return door.fail(e).await,
             }
@@ -114,6 +120,13 @@ async fn find(config: &Config, host: &str) -> Result<NodeAddr, PeersError> {
         node: found.node,
         addrs: found.addrs,
     })
+}
+
+/// Which node can check the proof of a token.
+#[derive(Clone, Copy)]
+enum TokenProof {
+    ForIssuer,
+    ForAnyMember,
 }
 
 /// A port opened for joining, closed before the node starts.
@@ -214,15 +227,46 @@ impl<'a> Door<'a> {
         token: &Token,
         cell: Option<NodeId>,
     ) -> Result<(Grant, NodeAddr), PeersError> {
+        match self
+            .prove_token(to, token, cell, TokenProof::ForIssuer)
+            .await
+        {
+            Err(PeersError::Refused(Refusal::IssuerUnreachable)) => {}
+            outcome => return outcome,
+        }
+        match self
+            .prove_token(to, token, cell, TokenProof::ForAnyMember)
+            .await
+        {
+            // The member runs the first release, in which only the issuer redeems a ticket.
+            Err(PeersError::Refused(Refusal::Malformed)) => Err(Refusal::IssuerUnreachable.into()),
+            outcome => outcome,
+        }
+    }
+
+    async fn prove_token(
+        &self,
+        to: &NodeAddr,
+        token: &Token,
+        cell: Option<NodeId>,
+        kind: TokenProof,
+    ) -> Result<(Grant, NodeAddr), PeersError> {
         let (conn, from) = self.dial(to).await?;
         let me = self.config.key.node();
         let exporter = conn
             .exporter(EXPORTER_LABEL)
             .map_err(|why| unreachable(to, why))?;
-        let way = Way::Token {
-            name: token.public(),
-            proof: joiner_proof(token, &exporter, me, to.node),
-            cell,
+        let name = token.public();
+        let (way, answer_key) = match kind {
+            TokenProof::ForIssuer => {
+                let proof = joiner_proof(token, &exporter, me, to.node);
+                (Way::Token { name, proof, cell }, token.proof_key())
+            }
+            TokenProof::ForAnyMember => {
+                let challenge = session_challenge(&exporter, me, to.node);
+                let signature = token.signing_key().sign(&challenge).to_vec();
+                (Way::Signed { name, signature }, token.answer_key())
+            }
         };
         let asked = async {
             let (_send, mut recv) = self.wish(&conn, way).await?;
@@ -236,7 +280,10 @@ impl<'a> Door<'a> {
         };
         conn.close(Close::Done);
         let proved = answer.proof.is_some_and(|proof| {
-            is_same(&proof, &issuer_proof(token, &exporter, me, &answer.outcome))
+            is_same(
+                &proof,
+                &issuer_proof(&answer_key, &exporter, me, &answer.outcome),
+            )
         });
         let grant = match answer.outcome {
             Ok(grant) if proved => grant,
@@ -299,7 +346,7 @@ impl<'a> Door<'a> {
     }
 }
 
-fn unreachable(to: &NodeAddr, why: String) -> PeersError {
+pub(super) fn unreachable(to: &NodeAddr, why: String) -> PeersError {
     let addrs: Vec<String> = to.addrs.iter().map(ToString::to_string).collect();
     PeersError::Unreachable {
         what: format!("node {} at {}", to.node.short(), addrs.join(", ")),

@@ -2,7 +2,7 @@
 //!
 //! Invariant: the list comes from the log (who), the links and gossip (whether alive) and the
 //! pending lists of all nodes (who waits); it decides nothing. One task: every
-//! [`HOUSE_PAUSE`] it republishes our own facts and asks linked peers whose log differs.
+//! few seconds it republishes our own facts and asks linked peers whose log differs.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,11 +13,18 @@ use tokio::time::sleep;
 
 use super::admit::{all_pending, tidy_pending};
 use super::core::Core;
-use super::gossip::{KEY_ADDRS, KEY_LOG};
+use super::gossip::{KEY_ADDRS, KEY_LOG, KEY_NAME, KEY_VERIFIERS};
+use super::gossip_pace::PUSH_PEERS;
+use super::key::dice;
 use super::lanes::IDLE_MAX;
+use super::locks::lock;
 use super::roll::{Roll, Standing};
+use super::statement::NODE_NAME_BYTES_MAX;
+use super::verifier_sync;
 use crate::base::id::NodeId;
 
+/// Housekeeping waits this much longer while links, members and tickets do not change.
+const IDLE_PAUSE: Duration = Duration::from_secs(8);
 /// Pause between rounds of housekeeping.
 const HOUSE_PAUSE: Duration = Duration::from_secs(2);
 
@@ -64,14 +71,17 @@ pub struct Member {
     pub since_ms: u64,
     /// Its clock minus ours, as measured when it connected.
     pub clock_skew_ms: Option<i64>,
+    /// Whether the node joined with a ticket that was used more often than it allows.
+    pub surplus: bool,
 }
 
 /// Everybody, members first by id, then those that wait.
 pub(crate) fn list(core: &Core) -> Vec<Member> {
     let standings = core.with_roll(|r| r.standings().clone());
+    let surplus = core.with_roll(Roll::surplus_members);
     let mut all: Vec<Member> = standings
         .into_iter()
-        .map(|(node, standing)| line(core, node, standing))
+        .map(|(node, standing)| line(core, node, standing, surplus.contains(&node)))
         .collect();
     for (node, at, code, addr, name) in all_pending(core) {
         all.push(Member {
@@ -84,12 +94,13 @@ pub(crate) fn list(core: &Core) -> Vec<Member> {
             version: None,
             since_ms: 0,
             clock_skew_ms: None,
+            surplus: false,
         });
     }
     all
 }
 
-fn line(core: &Core, node: NodeId, standing: Standing) -> Member {
+fn line(core: &Core, node: NodeId, standing: Standing, surplus: bool) -> Member {
     let us = node == core.me;
     let link = core.link(node);
     let (name, since_ms, state) = match standing {
@@ -104,6 +115,17 @@ fn line(core: &Core, node: NodeId, standing: Standing) -> Member {
             }
         }
     };
+    // A certificate holds only the start of a long name.
+    let full_name = if us {
+        Some(core.config.name.clone())
+    } else {
+        core.gossip.value(node, KEY_NAME)
+    };
+    let name = full_name
+        .filter(|full| {
+            full.get(..full.floor_char_boundary(NODE_NAME_BYTES_MAX)) == Some(name.as_str())
+        })
+        .unwrap_or(name);
     let addr = if us {
         core.own_addrs().first().copied()
     } else {
@@ -126,6 +148,7 @@ fn line(core: &Core, node: NodeId, standing: Standing) -> Member {
         },
         since_ms,
         clock_skew_ms: link.map(|l| l.skew_ms),
+        surplus,
     }
 }
 
@@ -134,6 +157,12 @@ pub(crate) fn publish(core: &Core) {
     let addrs: Vec<String> = core.own_addrs().iter().map(ToString::to_string).collect();
     core.gossip.set_own(KEY_ADDRS, Some(addrs.join(",")));
     core.gossip.set_own(KEY_LOG, Some(digest(core)));
+    let verifiers = lock(&core.verifiers).digest();
+    core.gossip.set_own(KEY_VERIFIERS, Some(verifiers));
+    if core.config.name.len() > NODE_NAME_BYTES_MAX {
+        core.gossip
+            .set_own(KEY_NAME, Some(core.config.name.clone()));
+    }
 }
 
 fn digest(core: &Core) -> String {
@@ -142,20 +171,44 @@ fn digest(core: &Core) -> String {
 
 /// Repeats what must not depend on a single message.
 pub(crate) async fn keep_house(core: Arc<Core>) {
+    let mut changes = core.changes.subscribe();
     loop {
+        tokio::select! {
+            () = sleep(IDLE_PAUSE) => {}
+            _ = changes.changed() => {}
+            () = core.stopped() => return,
+        }
         tokio::select! {
             () = sleep(HOUSE_PAUSE) => {}
             () = core.stopped() => return,
         }
+        verifier_sync::merge(&core, Vec::new()).await;
         publish(&core);
         tidy_pending(&core);
         let ours = digest(&core);
+        let verifiers = lock(&core.verifiers).digest();
+        let mut differing = Vec::new();
         for link in core.links() {
             link.lanes.tidy(IDLE_MAX);
             let theirs = core.gossip.value(link.node, KEY_LOG);
             if theirs.is_some_and(|t| t != ours) {
                 core.ask_log(&link, true);
             }
+            if core
+                .gossip
+                .value(link.node, KEY_VERIFIERS)
+                .is_some_and(|theirs| theirs != verifiers)
+            {
+                differing.push(link);
+            }
+        }
+        // After a new ticket all digests differ briefly, although the issuer has told every peer.
+        for _ in 0..differing.len().min(PUSH_PEERS) {
+            let index = usize::try_from(dice(differing.len() as u64)).unwrap_or(0);
+            core.spawn(verifier_sync::send_to(
+                core.clone(),
+                differing.swap_remove(index),
+            ));
         }
     }
 }

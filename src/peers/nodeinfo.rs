@@ -7,6 +7,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use futures::stream::{FuturesUnordered, StreamExt};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, lookup_host};
@@ -67,9 +68,14 @@ async fn fetch(host: &str) -> Result<Found, String> {
         .take(HOST_ADDRS_MAX)
         .collect();
     let mut last = "the name has no address".to_owned();
-    for addr in addrs {
-        match ask(host, addr).await {
-            Ok(info) => return found(addr, &info),
+    // All at once: an address that drops packets must not use up the time of the others.
+    let mut answers: FuturesUnordered<_> = addrs
+        .into_iter()
+        .map(|addr| async move { found(addr, &ask(host, addr).await?) })
+        .collect();
+    while let Some(answer) = answers.next().await {
+        match answer {
+            Ok(found) => return Ok(found),
             Err(error) => last = error,
         }
     }

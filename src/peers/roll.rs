@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use super::error::PeersError;
 use super::statement::{Body, CHAIN_MAX, Certificate, Forget, Statement, StatementId};
+use super::verifier::allowed_uses;
 use crate::base::id::NodeId;
 
 /// Most statements in a log.
@@ -231,6 +232,39 @@ impl Roll {
             .filter(|(_, c)| c.subject == node)
             .map(|(id, _)| *id)
             .collect()
+    }
+
+    /// The nodes that hold a certificate with this serial, which means that they used one ticket.
+    pub(crate) fn ticket_users(&self, serial: u64) -> BTreeSet<NodeId> {
+        self.certificates()
+            .filter(|(_, c)| c.serial == serial)
+            .map(|(_, c)| c.subject)
+            .collect()
+    }
+
+    /// The members that exceed the uses of their ticket. The latest to join are the surplus.
+    pub(crate) fn surplus_members(&self) -> HashSet<NodeId> {
+        let mut by_serial: HashMap<u64, Vec<(u64, NodeId)>> = HashMap::new();
+        for (id, c) in self.certificates() {
+            if matches!(self.standing(c.subject), Some(Standing::Member { certificate, .. }) if certificate == id)
+            {
+                by_serial
+                    .entry(c.serial)
+                    .or_default()
+                    .push((c.time_ms, c.subject));
+            }
+        }
+        let mut surplus = HashSet::new();
+        for (serial, mut users) in by_serial {
+            users.sort_unstable();
+            surplus.extend(
+                users
+                    .iter()
+                    .skip(allowed_uses(serial))
+                    .map(|(_, node)| *node),
+            );
+        }
+        surplus
     }
 
     fn best_certificate(&self, node: NodeId) -> Option<(Statement, NodeId)> {

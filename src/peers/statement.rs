@@ -42,7 +42,7 @@ pub(crate) struct Certificate {
     pub(crate) cell: NodeId,
     pub(crate) subject: NodeId,
     pub(crate) issuer: NodeId,
-    /// Random, so that two certificates for one subject differ.
+    /// Identifies the ticket that the subject used (`TicketTerms::serial`); otherwise random.
     pub(crate) serial: u64,
     /// The issuer's clock; for display only.
     pub(crate) time_ms: u64,

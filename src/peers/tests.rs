@@ -8,6 +8,7 @@ mod gates;
 mod lanes;
 mod measure;
 mod state;
+mod tickets;
 
 use std::future::Future;
 use std::net::SocketAddr;
@@ -19,7 +20,7 @@ use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
-use super::core::lock;
+use super::locks::lock;
 use super::*;
 
 /// No condition takes longer than this.

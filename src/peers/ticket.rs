@@ -12,12 +12,13 @@ use data_encoding::BASE32_NOPAD;
 use serde::{Deserialize, Serialize};
 
 use super::error::PeersError;
-use super::key;
+use super::key::{self, NodeKey};
 use super::wire;
 use crate::base::id::NodeId;
+use crate::base::pasted;
 
 /// How a ticket starts.
-const PREFIX: &str = "cellfs1";
+const PREFIX: &str = pasted::TICKET_PREFIX;
 /// Bytes of checksum at its end.
 const CHECK_BYTES: usize = 4;
 /// Longest ticket, in characters.
@@ -62,6 +63,19 @@ impl Token {
         }
     }
 
+    /// The key that proves the token to a member other than the issuer.
+    pub(crate) fn signing_key(&self) -> NodeKey {
+        NodeKey::from_seed(blake3::derive_key(
+            "cellfs 2026 token signature",
+            &self.secret,
+        ))
+    }
+
+    /// The key with which such a member authenticates its answer. The key admits nobody.
+    pub(crate) fn answer_key(&self) -> [u8; 32] {
+        blake3::derive_key("cellfs 2026 token answer", &self.secret)
+    }
+
     /// The key for proofs of this token.
     pub(crate) fn proof_key(&self) -> [u8; 32] {
         blake3::derive_key("cellfs 2026 token proof", &self.secret)
@@ -79,8 +93,12 @@ impl FromStr for Token {
     type Err = PeersError;
 
     fn from_str(s: &str) -> Result<Self, PeersError> {
+        let s = pasted::clean(s);
+        if s.starts_with(PREFIX) {
+            return Ok(s.parse::<Ticket>()?.token);
+        }
         let bytes = BASE32_NOPAD
-            .decode(s.trim().to_uppercase().as_bytes())
+            .decode(s.to_uppercase().as_bytes())
             .map_err(|_| PeersError::BadToken)?;
         let (issuer, secret) = bytes
             .split_first_chunk::<ISSUER_HINT_BYTES>()
@@ -136,14 +154,14 @@ impl NodeAddr {
 pub struct Ticket {
     /// The cell.
     pub cell: NodeId,
-    /// The node that made the ticket and alone redeems it.
+    /// The node that made the ticket.
     pub issuer: NodeId,
     /// One to three nodes to ask, the issuer first.
     pub nodes: Vec<NodeAddr>,
     /// The secret.
     pub token: Token,
-    /// When it expires, in seconds since 1970 by the issuer's clock. For display: only the
-    /// issuer judges.
+    /// When it expires, in seconds since 1970 by the issuer's clock. For display: the
+    /// member that redeems the ticket checks the expiry.
     pub expires_s: u64,
 }
 
@@ -160,7 +178,7 @@ impl FromStr for Ticket {
     type Err = PeersError;
 
     fn from_str(s: &str) -> Result<Self, PeersError> {
-        let s = s.trim();
+        let s = pasted::clean(s);
         if s.len() > TICKET_CHARS_MAX {
             return Err(PeersError::BadTicket("it is too long"));
         }

@@ -51,8 +51,9 @@ const SEND_WINDOW_BYTES: u64 = 8 << 20;
 /// Streams that a member can have open at a time, of each kind.
 const MEMBER_STREAMS_MAX: u32 = 256;
 /// A silent connection is pinged this often and given up after this long.
-const KEEP_ALIVE: Duration = Duration::from_secs(2);
-const PATH_IDLE_MAX: Duration = Duration::from_millis(6_500);
+/// Pings are most of the cost of an idle node; iroh allows no interval above 5 s.
+const KEEP_ALIVE: Duration = Duration::from_secs(5);
+const PATH_IDLE_MAX: Duration = Duration::from_secs(8);
 const IDLE_MAX: Duration = Duration::from_secs(8);
 
 /// Why a connection is closed; travels as the QUIC error code.

@@ -76,7 +76,7 @@ impl<'a> Thresholds<'a> {
             return Ok(Some(0));
         }
         let said = attributes::value(&files, &path, "large");
-        let said = said.and_then(|text| size::parse(&text).ok());
+        let said = said.and_then(|text| size::parse_with_unit(&text).ok());
         Ok(said.map(|bytes| bytes.min(FILE_BYTES_MAX)))
     }
 

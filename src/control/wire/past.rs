@@ -38,6 +38,9 @@ pub struct Conflicts {
     pub conflicts: Vec<Conflict>,
     /// How many there are in all.
     pub total: u64,
+    /// Mistakes in `.gitattributes` files, and encodings that prevent a merge.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 /// A name that several versions claim.

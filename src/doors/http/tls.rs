@@ -9,6 +9,7 @@ use tokio_rustls::rustls::pki_types::pem::{self, PemObject};
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::{self, ServerConfig};
 
+use crate::base::text_file;
 use crate::control::failure::Failure;
 
 /// Why TLS cannot be had.
@@ -70,10 +71,19 @@ pub fn load(cert: &Path, key: &Path) -> Result<Arc<ServerConfig>, TlsError> {
     Ok(Arc::new(config))
 }
 
+/// Reads a PEM file in any common encoding, and removes the indentation that pasting adds.
+fn read_pem(path: &Path) -> Result<String, TlsError> {
+    let text = text_file::read(path).map_err(|source| TlsError::Read {
+        path: path.to_owned(),
+        source,
+    })?;
+    Ok(text.lines().flat_map(|line| [line.trim(), "\n"]).collect())
+}
+
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let what = "certificate";
-    let chain: Vec<_> = CertificateDer::pem_file_iter(path)
-        .and_then(Iterator::collect)
+    let chain: Vec<_> = CertificateDer::pem_slice_iter(read_pem(path)?.as_bytes())
+        .collect::<Result<_, _>>()
         .map_err(|e| TlsError::of(path, what, e))?;
     if chain.is_empty() {
         return Err(TlsError::of(path, what, pem::Error::NoItemsFound));
@@ -82,5 +92,6 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
 }
 
 fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
-    PrivateKeyDer::from_pem_file(path).map_err(|e| TlsError::of(path, "private key", e))
+    PrivateKeyDer::from_pem_slice(read_pem(path)?.as_bytes())
+        .map_err(|e| TlsError::of(path, "private key", e))
 }

@@ -7,7 +7,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::{Mutex, PoisonError};
 
-use crate::base::durable;
+use crate::base::{durable, text_file};
 
 /// The key of a node's state under which members see its tags.
 pub(in crate::node) const KEY: &str = "tags";
@@ -42,12 +42,17 @@ pub(in crate::node) fn parse(told: &str) -> Vec<String> {
 
 impl Tags {
     pub(in crate::node) fn open(path: PathBuf) -> io::Result<Self> {
-        let text = match std::fs::read_to_string(&path) {
+        let text = match text_file::read(&path) {
             Ok(text) => text,
             Err(e) if e.kind() == io::ErrorKind::NotFound => String::new(),
             Err(e) => return Err(e),
         };
-        let own: BTreeSet<String> = text.lines().map(str::to_owned).collect();
+        let own: BTreeSet<String> = text
+            .lines()
+            .map(str::trim)
+            .filter(|line| !line.is_empty())
+            .map(str::to_owned)
+            .collect();
         if let Some(why) = own.iter().find_map(|t| fault(t)) {
             return Err(io::Error::other(format!("{}: {why}", path.display())));
         }
@@ -104,6 +109,8 @@ mod tests {
         t.set(Vec::new()).unwrap();
         assert_eq!(t.told(), "");
         assert_eq!(parse("a,b c,,d"), ["a", "d"]);
+        std::fs::write(&path, "\u{feff}a \r\n\r\nb").unwrap();
+        assert_eq!(Tags::open(path.clone()).unwrap().told(), "a,b");
         std::fs::write(&path, "a b\n").unwrap();
         assert!(Tags::open(path).is_err());
     }

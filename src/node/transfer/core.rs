@@ -110,16 +110,25 @@ pub(super) async fn run(shared: Arc<Shared>, mut messages: mpsc::Receiver<Messag
     };
     let mut tick = tokio::time::interval(TICK);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut is_paused = false;
     loop {
         let mut batch = Vec::new();
         tokio::select! {
             biased;
-            _ = tick.tick() => core.tick(),
+            _ = tick.tick(), if !is_paused => {
+                core.tick();
+                is_paused = core.is_idle();
+            }
             n = messages.recv_many(&mut batch, BATCH) => {
                 if n == 0 {
                     return;
                 }
             }
+        }
+        if is_paused && !batch.is_empty() {
+            // The tick learns which peers have connected during the pause.
+            is_paused = false;
+            core.tick();
         }
         for m in batch {
             core.message(m);
@@ -606,6 +615,19 @@ impl Core {
         self.ripen();
         self.flush();
         self.tell_status();
+    }
+
+    /// Whether ticks have nothing to do until the next message arrives.
+    fn is_idle(&self) -> bool {
+        self.open.is_empty()
+            && self.loading.is_empty()
+            && self.keep.is_empty()
+            && self.ripe.is_empty()
+            && self.tasks.is_empty()
+            && self.waiting.is_empty()
+            && lock(&self.shared.unflushed)
+                .values()
+                .all(|u| u.since.is_none())
     }
 
     fn end_waiting(&mut self) {

@@ -4,7 +4,7 @@ use super::*;
 use crate::peers::error::Refusal;
 use crate::peers::hello::PROTOCOL_VERSION;
 
-fn refusal(result: Result<Cell, PeersError>) -> Refusal {
+pub(super) fn refusal(result: Result<Cell, PeersError>) -> Refusal {
     match result {
         Err(PeersError::Refused(why)) => why,
         other => panic!("expected a refusal, got {other:?}"),
@@ -63,7 +63,7 @@ async fn tickets_that_are_wrong_expired_or_used_are_refused_with_the_reason() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_ticket_is_redeemed_by_its_issuer_alone_however_the_network_is_cut() {
+async fn a_ticket_is_redeemed_by_its_issuer_while_the_issuer_is_reachable() {
     let a = Node::found("a").await;
     let b = Node::join("b", &a.ticket(1).await).await;
     until("link", || a.has_link(&b) && b.has_link(&a)).await;
@@ -77,18 +77,19 @@ async fn a_ticket_is_redeemed_by_its_issuer_alone_however_the_network_is_cut() {
     let cell = Cell::join_with_token(&c, &door, &token).await.unwrap();
     let c = Node::start(dir, c, cell).await;
     until("c is everybody's peer", || a.has_link(&c) && b.has_link(&c)).await;
-    // The other side of a cut: b cannot reach a, so nobody gets in there.
-    let cut = a.ticket(1).await;
+    // The other side of a cut: b cannot reach a and does not know this ticket.
+    c.peers.shutdown().await;
     a.peers.set_cut(b.id(), true);
     b.peers.set_cut(a.id(), true);
     until("cut", || !a.has_link(&b) && !b.has_link(&a)).await;
+    let cut = a.ticket(1).await;
     let dir = TempDir::new().unwrap();
     let d = config(&dir, "d");
     let at_b = Cell::join_with_token(&d, &door, &cut.token.to_string()).await;
     assert_eq!(refusal(at_b), Refusal::IssuerUnreachable);
     assert!(Node::try_join(&cut.to_string()).await.is_ok());
     let mut by_b = cut.clone();
-    by_b.nodes.remove(0);
+    by_b.nodes.retain(|n| n.node == b.id());
     a.peers.set_cut(b.id(), false);
     b.peers.set_cut(a.id(), false);
     until("mended", || a.has_link(&b) && b.has_link(&a)).await;

@@ -1,0 +1,215 @@
+//! Joining, reconnecting and leaving with real nodes, and the input that people type for them.
+
+use std::fs;
+use std::process::{Command, Output};
+
+use crate::harness::{self, Lab, Node, SOON, free_port, wait_until};
+
+fn new_address() -> String {
+    format!("127.0.0.1:{}", free_port())
+}
+
+fn assert_fails(output: &Output, code: i32, cause: &str) {
+    let text = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        output.status.code() == Some(code) && text.contains(cause),
+        "{output:?}"
+    );
+}
+
+fn wait_for_output(node: &Node, command: &str, text: &str) {
+    wait_until(
+        SOON,
+        || node.ask(&[command]).contains(text),
+        || node.ask(&[command]),
+    );
+}
+
+/// Starts two nodes that both have the file `shared`.
+fn pair(lab: &Lab) -> (Node, Node) {
+    let a = lab.first("a");
+    a.write("shared", "1");
+    let b = lab.node("b").join(&a.invite(1)).start();
+    b.wait_for("shared", "1");
+    (a, b)
+}
+
+#[test]
+fn join_reconnects_members_after_all_addresses_changed() {
+    if !harness::fuse() {
+        return;
+    }
+    let lab = Lab::new();
+    let (a, b) = pair(&lab);
+    // At the start, with the address of a member that comes up later.
+    let (a, b, address) = (a.stop(), b.stop(), new_address());
+    let b = b.listen(&new_address()).join(&address).start();
+    let a = a.listen(&address).start();
+    a.write("shared", "2");
+    b.wait_for("shared", "2");
+    // On a running node whose folder is mounted, with a ticket that stays unused.
+    let [a, b] = [a.stop(), b.stop()].map(|node| node.listen(&new_address()).start());
+    let ticket = a.invite(1);
+    b.ask(&["mount", b.dir().to_str().expect("UTF-8"), "--join", &ticket]);
+    a.write("shared", "3");
+    b.wait_for("shared", "3");
+    lab.node("c").join(&ticket).start().wait_for("shared", "3");
+}
+
+#[test]
+fn a_new_node_waits_for_a_member_and_tries_every_address() {
+    if !harness::fuse() {
+        return;
+    }
+    let lab = Lab::new();
+    let a = lab.first("a");
+    a.write("shared", "1");
+    let token = a.ask(&["invite", "--token"]);
+    let hosts = format!("{}, {}", new_address(), a.status().listen);
+    let a = a.stop();
+    let b = lab.node("b").join(&hosts).words(["--token", &token]);
+    assert_eq!(
+        b.clone()
+            .words(["--join-timeout", "1 second"])
+            .begin()
+            .end(),
+        Some(1)
+    );
+    fs::remove_file(lab.path("b.log")).expect("the log of the first attempt");
+    let b = b.begin();
+    let log = || fs::read_to_string(b.log_path()).unwrap_or_default();
+    wait_until(SOON, || log().contains("waiting for a member"), log);
+    let _a = a.start();
+    b.ready().wait_for("shared", "1");
+}
+
+#[test]
+fn a_forgotten_node_is_told_how_to_come_back_with_its_files() {
+    if !harness::fuse() {
+        return;
+    }
+    let lab = Lab::new();
+    let (a, b) = pair(&lab);
+    a.ask(&["forget", "b"]);
+    wait_for_output(&b, "status", "was forgotten");
+    b.write("own", "2");
+    let ticket = a.invite(1);
+    assert_fails(&b.try_ask(&["serve", "--join", &ticket]), 5, "node.key");
+    let b = b.stop().join(&ticket);
+    assert_eq!(
+        b.clone().begin().try_ready().err().as_deref(),
+        Some("exit status: 5")
+    );
+    fs::remove_file(b.state.join("node.key")).expect("a key");
+    fs::remove_dir_all(b.state.join("cell")).expect("a membership");
+    let b = b.start();
+    a.wait_for("own", "2");
+    assert!(a.ask(&["forget", "b"]).contains(&b.id));
+}
+
+#[test]
+fn the_last_member_must_confirm_and_can_start_a_new_cell() {
+    if !harness::fuse() {
+        return;
+    }
+    let lab = Lab::new();
+    let setup = lab.node("a");
+    let a = setup.clone().start();
+    assert_fails(&a.try_ask(&["leave"]), 1, "--force");
+    a.write("kept", "1");
+    a.ask(&["leave", "--force"]);
+    a.end();
+    assert_fails(
+        &harness::cellfs(&setup.state, &["serve", "--listen", "127.0.0.1:0"]),
+        5,
+        "new cell",
+    );
+    fs::remove_dir_all(setup.state.join("cell")).expect("a membership");
+    assert_eq!(setup.start().read("kept"), "1");
+}
+
+#[test]
+fn status_shows_how_far_a_peer_is_behind() {
+    if !harness::fuse() {
+        return;
+    }
+    let lab = Lab::new();
+    let (a, b) = pair(&lab);
+    let wait_for_lag = |expected: fn(u64) -> bool| {
+        wait_until(
+            SOON,
+            || a.status().peers[0].behind.is_some_and(expected),
+            || a.ask(&["status"]),
+        );
+    };
+    wait_for_lag(|commits| commits == 0);
+    let b = b.stop();
+    a.write("later", "2");
+    wait_for_lag(|commits| commits > 0);
+    let _b = b.start();
+    wait_for_lag(|commits| commits == 0);
+}
+
+#[test]
+fn pasted_tickets_long_names_and_home_paths_work() {
+    if !harness::fuse() {
+        return;
+    }
+    let lab = Lab::new();
+    let a = lab.first("a");
+    a.write("shared", "1");
+    let (ticket, name, config) = (a.invite(1), "n".repeat(256), lab.path("config.toml"));
+    fs::write(
+        &config,
+        format!("state = '~/state'\nlisten = '127.0.0.1:0'\nname = '{name}'"),
+    )
+    .expect("written");
+    let serve = |join: &[&str]| {
+        Command::new(harness::program())
+            .args(["serve", "--config", "~/config.toml", "--join"])
+            .args(join)
+            .env("HOME", lab.path(""))
+            .env_remove("CELLFS_STATE")
+            .current_dir(lab.dir("elsewhere"))
+            .output()
+            .expect("started")
+    };
+    let (head, tail) = ticket.split_at(60);
+    let secret = &ticket[ticket.len() - 40..ticket.len() - 20];
+    for damaged in [&[head, tail][..], &[tail], &[&ticket[..ticket.len() - 3]]] {
+        let output = serve(damaged);
+        let text = format!("{output:?} {:?}", fs::read_to_string(lab.path("state/log")));
+        assert!(
+            !output.status.success() && text.contains("ticket") && !text.contains(secret),
+            "{text}"
+        );
+    }
+    let output = serve(&[&format!(" \"{head}\r\n> {tail}\" ")]);
+    assert!(output.status.success(), "{output:?}");
+    lab.adopt(&lab.path("state"));
+    wait_for_output(&a, "members", &name);
+}
+
+#[test]
+fn mistakes_in_gitattributes_are_reported_until_they_are_fixed() {
+    if !harness::fuse() {
+        return;
+    }
+    let lab = Lab::new();
+    let a = lab.first("a");
+    fs::create_dir_all(a.at("x/y")).expect("created");
+    a.write(
+        "x/y/.gitattributes",
+        "*.iso large=64kb\n*.json merge=JSON\n",
+    );
+    let place = "x/y/.gitattributes: line 2";
+    wait_for_output(&a, "status", place);
+    assert!(a.ask(&["conflicts", "--json"]).contains(place));
+    assert!(String::from_utf8_lossy(&a.try_ask(&["conflicts"]).stderr).contains(place));
+    a.write("x/y/.gitattributes", "*.json merge=json\n");
+    wait_until(
+        SOON,
+        || a.status().warnings.is_empty(),
+        || a.ask(&["status"]),
+    );
+}

@@ -1,0 +1,85 @@
+//! The command-line side of `cellfs leave`, and of `--join` while the node is running.
+
+use std::io::{self, IsTerminal, Write};
+use std::path::Path;
+
+use super::output::visible;
+use super::paths::lexical;
+use crate::base::pasted;
+use crate::config::Options;
+use crate::control::client::Client;
+use crate::control::failure::{Answer, Code, Failure};
+use crate::control::wire::{LAST_MEMBER, Request};
+
+/// Leaves the cell. On a terminal, the last member asks first.
+pub(super) fn leave(state: &Path, mut force: bool) -> Answer<()> {
+    let members = Client::connect(state)?.members()?;
+    let is_last = members.iter().filter(|m| m.state == "member").count() == 1;
+    if is_last && !force && io::stdin().is_terminal() {
+        let _ = write!(
+            io::stderr(),
+            "Warning: {LAST_MEMBER}.\nEnd the cell? [y/N] "
+        );
+        let mut answer = String::new();
+        io::stdin()
+            .read_line(&mut answer)
+            .map_err(Failure::failed)?;
+        force = matches!(answer.trim().to_lowercase().as_str(), "y" | "yes");
+        if !force {
+            return Err(Failure::failed(
+                "not confirmed; this node is still a member",
+            ));
+        }
+    }
+    // A second connection, because the node closes one that stays idle during the question.
+    Client::connect(state)?.leave(force)?;
+    if is_last {
+        print_note(&format!(
+            "the last member left, so the cell has ended. To start a new cell with the same files, \
+             remove {} and mount again",
+            state.join("cell").display()
+        ));
+    }
+    Ok(())
+}
+
+/// Passes `--join` to the running node, if there is one.
+///
+/// Returns true if that node also serves the requested folder, so nothing is left to start.
+pub(super) fn reconnect_running_node(options: &Options) -> Answer<bool> {
+    let Some(mut client) = Client::find(&options.state)? else {
+        return Ok(false);
+    };
+    let join = options.join.clone();
+    match client.ask::<Vec<String>>(Request::Reconnect { join }) {
+        Ok(notes) => notes.iter().for_each(|note| print_note(note)),
+        Err(failure) if failure.code == Code::Usage => {
+            print_note(
+                "the running node is too old to use --join; upgrade it with `cellfs restart`",
+            );
+            return Ok(false);
+        }
+        Err(failure) => return Err(failure),
+    }
+    let Some(dir) = &options.dir else {
+        return Ok(true);
+    };
+    let dir = dir.canonicalize().unwrap_or_else(|_| lexical(dir));
+    let mounts = client.status()?.mounts;
+    Ok(mounts
+        .iter()
+        .any(|m| m.dir == dir && m.volume == options.volume.as_str()))
+}
+
+/// Removes tickets and tokens from a failure, which may quote a misplaced argument.
+pub(super) fn redact(failure: Failure) -> Failure {
+    Failure {
+        what: pasted::redact(&failure.what),
+        hint: failure.hint.as_deref().map(pasted::redact),
+        ..failure
+    }
+}
+
+fn print_note(text: &str) {
+    let _ = writeln!(io::stderr(), "{}", visible(text));
+}

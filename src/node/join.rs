@@ -1,0 +1,137 @@
+//! Gives a starting node its membership: loads it from disk, joins a cell, or founds a cell.
+//!
+//! A node that was told to join never founds a cell. The node retries while no member answers,
+//! until `--join-timeout`. A refusal ends the wait once the other targets have been tried.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use super::join_target::JoinTarget;
+use crate::config::Options;
+use crate::control::failure::{Answer, Failure};
+use crate::control::readiness::Readiness;
+use crate::peers::{Cell, Config, PeersError};
+
+/// The pause after no target answered.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// The time between two progress lines.
+const PROGRESS_EVERY: Duration = Duration::from_secs(10);
+
+/// The cell that this node is in: as on disk, joined, or founded. Tells whether just joined.
+pub(super) async fn membership(
+    options: &Options,
+    config: &Config,
+    readiness: &Readiness,
+) -> Answer<(Cell, bool)> {
+    match Cell::load(&config.key, &config.state_dir) {
+        Ok(cell) => return Ok((cell, false)),
+        Err(PeersError::NoCell) if options.join.is_empty() => {
+            return Ok((
+                Cell::found(&config.key, &config.state_dir, &config.name)?,
+                false,
+            ));
+        }
+        Err(PeersError::NoCell) => {}
+        Err(e) if options.join.is_empty() => return Err(e.into()),
+        Err(e) => tracing::info!(error = %e, "joining anew"),
+    }
+    let (targets, failures) = JoinTarget::parse_all(&options.join);
+    for failure in failures {
+        if targets.is_empty() {
+            return Err(failure);
+        }
+        readiness.note(failure.what);
+    }
+    Ok((
+        join_with_retries(&targets, options, config, readiness).await?,
+        true,
+    ))
+}
+
+async fn join_with_retries(
+    targets: &[JoinTarget],
+    options: &Options,
+    config: &Config,
+    readiness: &Readiness,
+) -> Answer<Cell> {
+    // A host beside a ticket is one more address at which to redeem that ticket.
+    let ticket = targets.iter().find_map(JoinTarget::ticket);
+    let token = options
+        .token
+        .clone()
+        .or_else(|| ticket.map(|t| t.token.to_string()));
+    let (started, limit_s) = (Instant::now(), options.join_timeout.as_secs());
+    let mut next_progress = started;
+    loop {
+        let (mut refusal, mut silent) = (None, Vec::new());
+        for target in targets {
+            let outcome = match (target, &token) {
+                (JoinTarget::Ticket(ticket), _) => {
+                    Cell::join_with_ticket(config, &ticket.to_string()).await
+                }
+                (JoinTarget::Host(host), Some(token)) => {
+                    Cell::join_with_token(config, host, token).await
+                }
+                (JoinTarget::Host(host), None) => match join_by_code(host, config, readiness).await
+                {
+                    Ok(outcome) => outcome,
+                    // The code depends on the host, so `--yes` may still match another target.
+                    Err(unconfirmed) => {
+                        refusal = Some(unconfirmed);
+                        continue;
+                    }
+                },
+            };
+            match outcome {
+                Ok(cell) => return Ok(cell),
+                Err(error) if error.is_temporary() => silent.push(error.to_string()),
+                Err(error) => refusal = Some(error.into()),
+            }
+        }
+        if let Some(failure) = refusal {
+            return Err(failure);
+        }
+        let (waited_s, why) = (started.elapsed().as_secs(), silent.join("; "));
+        if waited_s >= limit_s {
+            return Err(Failure::failed(format!("no member answered in {waited_s} s: {why}"))
+                .hint("add the address of another member with --join HOST, or wait longer with --join-timeout 1h"));
+        }
+        if Instant::now() >= next_progress {
+            next_progress = Instant::now() + PROGRESS_EVERY;
+            readiness.note(format!(
+                "waiting for a member, retrying ({waited_s} of {limit_s} s): {why}"
+            ));
+        }
+        tokio::time::sleep(RETRY_PAUSE).await;
+    }
+}
+
+/// Joins by comparing a pairing code. The outer error means that the user did not confirm.
+async fn join_by_code(
+    host: &str,
+    config: &Config,
+    readiness: &Readiness,
+) -> Answer<Result<Cell, PeersError>> {
+    let r = readiness.clone();
+    let refused = Arc::new(Mutex::new(None));
+    let why = refused.clone();
+    let confirm: crate::peers::Confirm = Box::new(move |code| {
+        Box::pin(async move {
+            let asked = tokio::task::spawn_blocking(move || r.confirm(&code)).await;
+            match asked {
+                Ok(Ok(())) => true,
+                Ok(Err(f)) => {
+                    *why.lock().unwrap_or_else(PoisonError::into_inner) = Some(f);
+                    false
+                }
+                Err(_) => false,
+            }
+        })
+    });
+    let done = Cell::join_with_code(config, host, confirm).await;
+    let said = refused
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner)
+        .take();
+    said.map_or(Ok(done), Err)
+}

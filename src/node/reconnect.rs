@@ -1,0 +1,179 @@
+//! Handles `--join` on a node that is already a member: the values are addresses of other members.
+//!
+//! The node's certificate admits it, so no ticket is spent, and an expired ticket works too. A
+//! member must be able to start offline, so unreachable addresses are retried by a background
+//! task. Only a refusal that waiting cannot cure fails the command.
+
+use std::sync::{Arc, PoisonError};
+use std::time::Duration;
+
+use futures::stream::{FuturesUnordered, StreamExt};
+
+use super::NodeInner;
+use super::join_target::JoinTarget;
+use crate::base::id::NodeId;
+use crate::control::failure::{Answer, Failure};
+use crate::peers::{MemberState, NodeAddr, Peers, PeersError, Refusal, fetch_node_info};
+
+/// The first pause of the background task; the pause doubles up to [`RETRY_PAUSE_MAX`].
+const RETRY_PAUSE_MIN: Duration = Duration::from_secs(1);
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(10);
+
+/// One node to contact.
+#[derive(Clone)]
+enum ContactAddress {
+    Node(NodeAddr),
+    /// Resolved at each attempt, because the name may point to a new address.
+    Host(String),
+}
+
+impl NodeInner {
+    /// Contacts the members that `join` names, and returns notes for the user.
+    pub(super) async fn reconnect(&self, join: &[String]) -> Answer<Vec<String>> {
+        let peers = self.the_peers()?;
+        let (targets, failures) = JoinTarget::parse_all(join);
+        if targets
+            .iter()
+            .filter_map(JoinTarget::ticket)
+            .any(|t| t.cell != peers.cell())
+        {
+            return Err(self.other_cell_failure());
+        }
+        let mut notes: Vec<String> = failures.into_iter().map(|f| f.what).collect();
+        let addresses = contact_addresses(targets);
+        self.retry_in_background(peers, addresses.clone());
+        let mut attempts: FuturesUnordered<_> =
+            addresses.iter().map(|a| contact(peers, a)).collect();
+        let mut errors = Vec::new();
+        while let Some(outcome) = attempts.next().await {
+            match outcome {
+                Ok(node) if node == peers.node() => {}
+                Ok(node) => {
+                    notes.push(format!(
+                        "this node is already a member; connected to node {}",
+                        node.short()
+                    ));
+                    return Ok(notes);
+                }
+                Err(error) => errors.push(error),
+            }
+        }
+        for error in errors {
+            match error {
+                // An old address in the configuration must not stop a node that has found its cell.
+                PeersError::Refused(Refusal::OtherCell) if peers.connected().is_empty() => {
+                    return Err(self.other_cell_failure());
+                }
+                PeersError::Refused(
+                    why @ (Refusal::Forgotten | Refusal::VoidCertificate | Refusal::Left),
+                ) => {
+                    return Err(Failure::refused(why).hint(format!(
+                        "stop the node, remove node.key and cell/ from {}, and repeat this command; the files are kept",
+                        self.state().display()
+                    )));
+                }
+                _ => notes.push(format!(
+                    "this node is already a member and retries in the background: {error}"
+                )),
+            }
+        }
+        Ok(notes)
+    }
+
+    /// Warns in `cellfs status` about members that refuse this node, once for each reason.
+    pub(super) fn refusal_warnings(&self) -> Vec<String> {
+        let mut refusals: Vec<_> = self
+            .peers()
+            .into_iter()
+            .flat_map(|p| p.refusals())
+            .collect();
+        refusals.sort_by_cached_key(|(_, why)| why.to_string());
+        refusals.dedup_by(|a, b| a.1 == b.1);
+        refusals
+            .iter()
+            .map(|(node, why)| format!("node {} refuses the connection: {why}", node.short()))
+            .collect()
+    }
+
+    fn other_cell_failure(&self) -> Failure {
+        Failure::failed(format!(
+            "--join names another cell than the one in {}",
+            self.state().display()
+        ))
+        .hint("use another state directory with --state DIR, or first run `cellfs leave`")
+    }
+
+    /// Replaces the background task, so that repeated commands do not add up.
+    fn retry_in_background(&self, peers: &Arc<Peers>, addresses: Vec<ContactAddress>) {
+        let (peers, stop) = (peers.clone(), self.stop.child_token());
+        let guard = stop.clone().drop_guard();
+        *self
+            .reconnecting
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = Some(guard);
+        tokio::spawn(async move {
+            let retries =
+                futures::future::join_all(addresses.iter().map(|a| keep_contact(&peers, a)));
+            stop.run_until_cancelled(retries).await;
+        });
+    }
+}
+
+fn contact_addresses(targets: Vec<JoinTarget>) -> Vec<ContactAddress> {
+    let mut addresses = Vec::new();
+    for target in targets {
+        match target {
+            JoinTarget::Ticket(ticket) => {
+                addresses.extend(ticket.nodes.into_iter().map(ContactAddress::Node));
+            }
+            JoinTarget::Host(host) => addresses.push(ContactAddress::Host(host)),
+        }
+    }
+    addresses
+}
+
+/// Connects to the node at an address and returns its id, which can be this node's own id.
+async fn contact(peers: &Peers, address: &ContactAddress) -> Result<NodeId, PeersError> {
+    let to = match address {
+        ContactAddress::Node(to) => to.clone(),
+        ContactAddress::Host(host) => {
+            let found = fetch_node_info(host).await?;
+            NodeAddr {
+                node: found.node,
+                addrs: found.addrs,
+            }
+        }
+    };
+    if to.node != peers.node() {
+        peers.connect(&to).await?;
+    }
+    Ok(to.node)
+}
+
+/// Contacts an address whenever the member that may be there has no connection.
+async fn keep_contact(peers: &Peers, address: &ContactAddress) {
+    let mut expected = match address {
+        ContactAddress::Node(to) => Some(to.node).filter(|node| peers.is_member(*node)),
+        ContactAddress::Host(_) => None,
+    };
+    let mut pause = RETRY_PAUSE_MIN;
+    loop {
+        tokio::time::sleep(pause).await;
+        pause = (2 * pause).min(RETRY_PAUSE_MAX);
+        let is_missing = match expected {
+            Some(node) => {
+                peers.is_member(node) && peers.connected().iter().all(|(n, _)| *n != node)
+            }
+            None => peers.members().iter().any(|m| {
+                !m.connected && matches!(m.state, MemberState::Alive | MemberState::Unreachable)
+            }),
+        };
+        if is_missing {
+            match contact(peers, address).await {
+                Ok(node) if node == peers.node() => return,
+                Ok(node) => expected = Some(node),
+                Err(error) => tracing::debug!(%error, "an address of --join does not answer"),
+            }
+        }
+    }
+}

@@ -1,0 +1,135 @@
+//! Decides how often a node gossips, and which members without a link count as alive.
+//!
+//! A change starts a burst of fast rounds on every node that learns of the change. Between bursts,
+//! rounds only repair losses. The cost of a round grows with the cell, so the pause grows too.
+//! The logic is pure: the caller passes the time.
+
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+
+use crate::base::id::NodeId;
+
+/// Peers that a change of our own state is pushed to at once.
+pub(crate) const PUSH_PEERS: usize = 3;
+/// A burst reaches 12 random peers from each node, so it misses one node in e^12.
+const BURST_ROUNDS: u32 = 4;
+/// The longest pause between rounds, in gossip intervals.
+const IDLE_INTERVALS_MAX: usize = 60;
+/// A heartbeat stays recent for this many gossip intervals, plus one for each member.
+const RECENT_INTERVALS: usize = 12;
+
+/// The schedule of gossip rounds.
+#[derive(Debug)]
+pub(crate) struct GossipPace {
+    interval: Duration,
+    next_round: Instant,
+    burst_left: u32,
+}
+
+impl GossipPace {
+    /// Starts with a burst; `interval` is the pause between the rounds of a burst.
+    pub(crate) fn new(interval: Duration, now: Instant) -> Self {
+        Self {
+            interval,
+            next_round: now + interval,
+            burst_left: BURST_ROUNDS,
+        }
+    }
+
+    /// When the next round is due.
+    pub(crate) fn next_round(&self) -> Instant {
+        self.next_round
+    }
+
+    /// Starts or extends a burst. A stream of changes never postpones a round.
+    pub(crate) fn note_change(&mut self, now: Instant) {
+        self.burst_left = BURST_ROUNDS;
+        self.next_round = self.next_round.min(now + self.interval);
+    }
+
+    /// Schedules the next round and returns the number of peers for the current round.
+    pub(crate) fn take_round(&mut self, now: Instant, links: usize, alive: usize) -> usize {
+        let peers = if self.burst_left > 0 { PUSH_PEERS } else { 1 };
+        self.burst_left = self.burst_left.saturating_sub(1);
+        // Only heartbeats show that a member without a link is still alive.
+        let intervals = if self.burst_left > 0 || alive > links {
+            1
+        } else if links == 0 {
+            IDLE_INTERVALS_MAX
+        } else {
+            (2 * links + 2).min(IDLE_INTERVALS_MAX)
+        };
+        self.next_round = now + scale(self.interval, intervals);
+        peers.min(links)
+    }
+}
+
+/// The generation of a node's start, and the heartbeat counter within that generation.
+type HeartbeatCount = (u64, u64);
+
+/// The newest heartbeat of each node, and when the heartbeat last advanced.
+#[derive(Debug, Default)]
+pub(crate) struct HeartbeatLog(HashMap<NodeId, (HeartbeatCount, Option<Instant>)>);
+
+impl HeartbeatLog {
+    /// Records a heartbeat. The first one proves nothing, because its age is unknown.
+    pub(crate) fn record(&mut self, node: NodeId, count: HeartbeatCount, now: Instant) {
+        let entry = self.0.entry(node).or_insert((count, None));
+        if count > entry.0 {
+            *entry = (count, Some(now));
+        }
+    }
+
+    /// The nodes whose heartbeat advanced recently. Heartbeats travel longer in a larger cell.
+    pub(crate) fn recent(
+        &self,
+        now: Instant,
+        interval: Duration,
+        members: usize,
+    ) -> impl Iterator<Item = NodeId> {
+        let window = scale(interval, RECENT_INTERVALS + members);
+        self.0
+            .iter()
+            .filter(move |(_, (_, at))| at.is_some_and(|at| now < at + window))
+            .map(|(node, _)| *node)
+    }
+}
+
+fn scale(interval: Duration, factor: usize) -> Duration {
+    interval.saturating_mul(u32::try_from(factor).unwrap_or(u32::MAX))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const INTERVAL: Duration = Duration::from_millis(500);
+
+    fn exchanges_in_ten_minutes(links: usize, alive: usize) -> usize {
+        let start = Instant::now();
+        let mut pace = GossipPace::new(INTERVAL, start);
+        let mut exchanges = 0;
+        while pace.next_round() <= start + 1200 * INTERVAL {
+            exchanges += pace.take_round(pace.next_round(), links, alive);
+        }
+        exchanges
+    }
+
+    #[test]
+    fn an_idle_node_gossips_rarely_unless_a_live_member_has_no_link() {
+        assert_eq!(exchanges_in_ten_minutes(0, 0), 0);
+        assert!((20..40).contains(&exchanges_in_ten_minutes(47, 47)));
+        assert!(exchanges_in_ten_minutes(46, 47) >= 1200);
+    }
+
+    #[test]
+    fn a_change_ends_the_pause_and_further_changes_do_not_delay_the_round() {
+        let now = Instant::now();
+        let mut pace = GossipPace::new(INTERVAL, now);
+        while pace.take_round(now, 47, 47) > 1 {}
+        pace.note_change(now);
+        pace.note_change(now + INTERVAL / 2);
+        assert_eq!(pace.next_round(), now + INTERVAL);
+        assert_eq!(pace.take_round(now, 47, 47), PUSH_PEERS);
+    }
+}

@@ -1,0 +1,333 @@
+//! The two gossip tasks: one runs chitchat over the links, the other starts rounds and reports
+//! changes.
+//!
+//! chitchat's own timer cannot change its interval, so that timer is slow and serves only garbage
+//! collection. [`observe`] starts the rounds at the pace that [`GossipPace`] chooses.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use chitchat::transport::{Socket, Transport};
+use chitchat::{
+    Chitchat, ChitchatConfig, ChitchatHandle, ChitchatId, ChitchatMessage, Deserializable,
+    FailureDetectorConfig, Serializable, spawn_chitchat,
+};
+use data_encoding::BASE64URL_NOPAD;
+use tokio::sync::mpsc;
+use tokio::time::{sleep, sleep_until};
+
+use super::core::Core;
+use super::error::PeersError;
+use super::events::Event;
+use super::gossip::{KEY_ADDRS, KEY_LEAVING, KEY_OWN, KEY_PENDING, Seen, synthetic};
+use super::gossip_pace::{GossipPace, HeartbeatLog, PUSH_PEERS};
+use super::key::dice;
+use super::locks::lock;
+use crate::base::id::NodeId;
+
+/// The interval of chitchat's own timer.
+const COLLECT_INTERVAL: Duration = Duration::from_secs(120);
+/// Messages that wait for chitchat; full: the message is dropped, a later round repairs it.
+const INBOX_MAX: usize = 1024;
+/// Deleted keys and dead incarnations are remembered this long.
+const GRACE: Duration = Duration::from_secs(15 * 60);
+/// A dead gossip loop is restarted after this pause.
+const RESTART_PAUSE: Duration = Duration::from_millis(500);
+
+/// A short name for chitchat; the digest in every message holds all of them.
+fn short_name(node: NodeId) -> String {
+    let hash = blake3::derive_key("cellfs 2026 gossip name", &node.0);
+    BASE64URL_NOPAD.encode(&hash)[..12].to_owned()
+}
+
+/// Takes a message from a link.
+pub(crate) fn receive(core: &Core, from: NodeId, bytes: &[u8]) {
+    match ChitchatMessage::deserialize(&mut &*bytes) {
+        Ok(message) => {
+            if let Some(inbox) = &*lock(&core.gossip.inbox) {
+                let _ = inbox.try_send((synthetic(from), message));
+            }
+        }
+        Err(error) => tracing::debug!(peer = ?from, %error, "gossip that is none"),
+    }
+}
+
+/// chitchat's transport: our links.
+struct Wire(Weak<Core>);
+
+#[async_trait]
+impl Transport for Wire {
+    async fn open(&self, _: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
+        let (to, inbox) = mpsc::channel(INBOX_MAX);
+        if let Some(core) = self.0.upgrade() {
+            *lock(&core.gossip.inbox) = Some(to);
+        }
+        let core = Weak::clone(&self.0);
+        Ok(Box::new(Ends {
+            core,
+            inbox,
+            delivered_delta: false,
+        }))
+    }
+}
+
+struct Ends {
+    core: Weak<Core>,
+    inbox: mpsc::Receiver<(SocketAddr, ChitchatMessage)>,
+    /// Whether the last message handed to chitchat changed any state.
+    delivered_delta: bool,
+}
+
+#[async_trait]
+impl Socket for Ends {
+    async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
+        if let Some(core) = self.core.upgrade() {
+            let node = lock(&core.gossip.directory).get(&to).copied();
+            if let Some(link) = node.and_then(|n| core.link(n)) {
+                link.send_gossip(Bytes::from(message.serialize_to_vec()));
+            }
+        }
+        Ok(())
+    }
+
+    async fn recv(&mut self) -> anyhow::Result<(SocketAddr, ChitchatMessage)> {
+        // chitchat has applied the last message by now. Its listeners do not report deletions.
+        if std::mem::take(&mut self.delivered_delta)
+            && let Some(core) = self.core.upgrade()
+        {
+            core.gossip.wake.notify_one();
+        }
+        match self.inbox.recv().await {
+            Some(received) => {
+                if let ChitchatMessage::SynAck { delta, .. } | ChitchatMessage::Ack { delta } =
+                    &received.1
+                {
+                    // An empty delta consists of its one-byte end marker.
+                    self.delivered_delta = delta.serialized_len() > 1;
+                }
+                Ok(received)
+            }
+            // A new loop has taken over, or the node stops.
+            None => std::future::pending().await,
+        }
+    }
+}
+
+/// Runs chitchat and starts it again when it dies.
+pub(crate) async fn supervise(core: Arc<Core>) {
+    let mut generation = core.generation;
+    while !core.is_stopped() {
+        match start(&core, generation).await {
+            Ok(handle) => {
+                let handle = Arc::new(handle);
+                *lock(&core.gossip.handle) = Some(Arc::clone(&handle));
+                let linked: Vec<NodeId> = core.links().iter().map(|l| l.node).collect();
+                core.gossip.push(&linked);
+                core.gossip.wake.notify_one();
+                tokio::select! {
+                    end = handle.termination_watcher() => {
+                        tracing::error!(?end, "gossip stopped and is started again");
+                    }
+                    () = core.stopped() => handle.abort(),
+                }
+                *lock(&core.gossip.handle) = None;
+            }
+            Err(error) => tracing::error!(%error, "gossip did not start"),
+        }
+        generation += 1;
+        tokio::select! {
+            () = sleep(RESTART_PAUSE) => {}
+            () = core.stopped() => return,
+        }
+    }
+}
+
+async fn start(core: &Arc<Core>, generation: u64) -> Result<ChitchatHandle, PeersError> {
+    let addr = synthetic(core.me);
+    let config = ChitchatConfig {
+        chitchat_id: ChitchatId::new(short_name(core.me), generation, addr),
+        cluster_id: core.cell.short(),
+        gossip_interval: COLLECT_INTERVAL,
+        listen_addr: addr,
+        seed_nodes: Vec::new(),
+        // This detector only decides when chitchat drops a state: after minutes of silence.
+        failure_detector_config: FailureDetectorConfig {
+            phi_threshold: 8.0,
+            sampling_window_size: 1,
+            max_interval: GRACE,
+            initial_interval: COLLECT_INTERVAL / 2,
+            dead_node_grace_period: GRACE,
+        },
+        marked_for_deletion_grace_period: GRACE,
+        catchup_callback: None,
+        extra_liveness_predicate: None,
+    };
+    let own: Vec<_> = lock(&core.gossip.own).clone().into_iter().collect();
+    spawn_chitchat(config, own, &Wire(Arc::downgrade(core)))
+        .await
+        .map_err(|e| PeersError::Gossip(e.to_string()))
+}
+
+/// Feeds our own state to chitchat and tells what changed in the others'.
+pub(crate) async fn observe(core: Arc<Core>) {
+    let gossip = &core.gossip;
+    let mut pace = GossipPace::new(core.config.gossip_interval, Instant::now());
+    let mut heartbeats = HeartbeatLog::default();
+    let mut changes = core.changes.subscribe();
+    loop {
+        tokio::select! {
+            () = gossip.wake.notified() => {}
+            _ = changes.changed() => pace.note_change(Instant::now()),
+            () = sleep_until(pace.next_round().into()) => {
+                let links = core.links().len();
+                let alive = lock(&gossip.alive).len();
+                start_rounds(&core, pace.take_round(Instant::now(), links, alive));
+            }
+            () = core.stopped() => return,
+        }
+        let Some(handle) = lock(&gossip.handle).clone() else {
+            continue;
+        };
+        let chitchat = handle.chitchat();
+        let mut chitchat = chitchat.lock().await;
+        let pushed = feed(&core, &mut chitchat);
+        let changed = read(&core, &chitchat);
+        let alive = live(&core, &chitchat, &mut heartbeats);
+        drop(chitchat);
+        if pushed {
+            start_rounds(&core, PUSH_PEERS);
+        }
+        if pushed || !changed.is_empty() || alive != *lock(&gossip.alive) {
+            pace.note_change(Instant::now());
+        }
+        tell_changes(&core, changed);
+        tell_alive(&core, alive);
+    }
+}
+
+/// Starts a round with each of `count` random linked peers.
+fn start_rounds(core: &Core, count: usize) {
+    let mut peers: Vec<NodeId> = core.links().iter().map(|l| l.node).collect();
+    let mut chosen = Vec::new();
+    while chosen.len() < count && !peers.is_empty() {
+        chosen.push(peers.swap_remove(usize::try_from(dice(peers.len() as u64)).unwrap_or(0)));
+    }
+    core.gossip.push(&chosen);
+}
+
+/// Makes chitchat's copy of our state equal to ours; true when it changed.
+fn feed(core: &Core, chitchat: &mut Chitchat) -> bool {
+    let own = lock(&core.gossip.own).clone();
+    let state = chitchat.self_node_state();
+    let before = state.max_version();
+    let gone: Vec<String> = state
+        .key_values()
+        .filter(|(k, _)| !own.contains_key(*k))
+        .map(|(k, _)| k.to_owned())
+        .collect();
+    for key in gone {
+        state.delete(&key);
+    }
+    for (key, value) in own {
+        state.set(key, value);
+    }
+    state.max_version() != before
+}
+
+/// Changed keys of a node, with the values before and now.
+type Changes = Vec<(NodeId, String, Option<String>)>;
+
+/// Reads what changed since the last time.
+fn read(core: &Core, chitchat: &Chitchat) -> Changes {
+    let directory = lock(&core.gossip.directory).clone();
+    let mut seen = lock(&core.gossip.seen);
+    seen.retain(|n, _| core.is_member(*n));
+    let mut changes = Changes::new();
+    for (id, state) in chitchat.node_states() {
+        let Some(&node) = directory.get(&id.gossip_advertise_addr) else {
+            continue;
+        };
+        if node == core.me || !core.is_member(node) {
+            continue;
+        }
+        let version = state.max_version();
+        let old = seen.entry(node).or_default();
+        let news = (id.generation_id, version) > (old.generation, old.version);
+        if version == 0 || !news {
+            continue;
+        }
+        let values: BTreeMap<String, String> = state
+            .key_values()
+            .map(|(k, v)| (k.to_owned(), v.to_owned()))
+            .collect();
+        for (key, value) in &values {
+            if old.values.get(key) != Some(value) {
+                changes.push((node, key.clone(), Some(value.clone())));
+            }
+        }
+        for key in old.values.keys().filter(|k| !values.contains_key(*k)) {
+            changes.push((node, key.clone(), None));
+        }
+        *old = Seen {
+            generation: id.generation_id,
+            version,
+            values,
+        };
+    }
+    changes
+}
+
+/// The members that are heard of, over a link or by gossip.
+fn live(core: &Core, chitchat: &Chitchat, heartbeats: &mut HeartbeatLog) -> BTreeSet<NodeId> {
+    let directory = lock(&core.gossip.directory).clone();
+    let seen = lock(&core.gossip.seen);
+    let leaving = |n: &NodeId| {
+        let values = seen.get(n).map(|s| &s.values);
+        values.is_some_and(|v| v.contains_key(KEY_LEAVING))
+    };
+    let now = Instant::now();
+    for (id, state) in chitchat.node_states() {
+        if let Some(node) = directory.get(&id.gossip_advertise_addr) {
+            heartbeats.record(*node, (id.generation_id, state.heartbeat().into()), now);
+        }
+    }
+    let heard = heartbeats
+        .recent(now, core.config.gossip_interval, seen.len())
+        .filter(|node| !leaving(node));
+    let linked = core.links().into_iter().map(|l| l.node);
+    heard
+        .chain(linked)
+        .filter(|n| *n != core.me && core.is_member(*n))
+        .collect()
+}
+
+fn tell_changes(core: &Core, changes: Changes) {
+    for (node, key, value) in changes {
+        if key == KEY_ADDRS {
+            let said: Vec<SocketAddr> = value
+                .iter()
+                .flat_map(|v| v.split(',').filter_map(|a| a.parse().ok()))
+                .collect();
+            let seen = core.link(node).and_then(|l| l.conn.addr());
+            core.note_addrs(node, seen, &said);
+        } else if key.starts_with(KEY_PENDING) {
+            core.events.tell(Event::Pending);
+        } else if !key.starts_with(KEY_OWN) {
+            core.events.tell(Event::State { node, key, value });
+        }
+    }
+}
+
+fn tell_alive(core: &Core, now: BTreeSet<NodeId>) {
+    let before = std::mem::replace(&mut *lock(&core.gossip.alive), now.clone());
+    for &node in now.difference(&before) {
+        core.events.tell(Event::Alive { node });
+    }
+    for &node in before.difference(&now) {
+        core.events.tell(Event::Lost { node });
+    }
+}

@@ -1,0 +1,15 @@
+//! The interface through which requests of members reach the rest of the node.
+
+use async_trait::async_trait;
+
+use super::transport::{RecvStream, SendStream};
+use crate::base::id::NodeId;
+
+/// The owner's side of requests.
+#[async_trait]
+pub trait Handler: Send + Sync + 'static {
+    /// Serves a request that a member opened with `Peers::request`. Ends the reply with
+    /// [`SendStream::finish`] or `shutdown`; a reply dropped before is seen as broken off. What is
+    /// written is sure to be on its way after a flush, or the end.
+    async fn serve(&self, peer: NodeId, request: RecvStream, reply: SendStream);
+}

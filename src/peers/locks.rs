@@ -1,0 +1,8 @@
+//! Locks the mutexes of this module.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+/// Locks plain data; a panic elsewhere does not spread.
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,181 @@
+//! Runs a link: sends its queues and dispatches the messages and requests that arrive.
+//!
+//! Tasks per link: one writer and one reader of control frames, one writer of messages, one
+//! acceptor of messages and one of requests; all end with the connection.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::sync::{Semaphore, mpsc};
+use tokio::time::timeout;
+
+use super::core::Core;
+use super::flood::ANNOUNCE_BYTES_MAX;
+use super::link::{Control, Link, Queues};
+use super::transport::{Close, Ended, RecvStream, SendStream};
+use super::wire::{read_frame, write_frame};
+use super::{gossip_tasks, proxy, verifier_sync};
+use crate::base::id::NodeId;
+
+/// Messages of one peer that are read at the same time.
+const MESSAGES_AT_ONCE: usize = 16;
+/// A message or the head of a request must arrive in this time.
+const MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Largest control frame.
+pub(crate) const CONTROL_BYTES_MAX: usize = 4 << 20;
+/// Largest message: an announcement with its frame, or chitchat's largest.
+const MESSAGE_BYTES_MAX: usize = ANNOUNCE_BYTES_MAX + 4096;
+
+/// First byte of a message stream.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    Gossip = 1,
+    Announce = 2,
+}
+
+/// Runs a link until its connection ends; says how it ended.
+pub(crate) async fn run(
+    core: Arc<Core>,
+    link: Arc<Link>,
+    queues: Queues,
+    control: (SendStream, RecvStream),
+) -> Ended {
+    let (control_send, control_recv) = control;
+    let tasks = [
+        core.spawn(verifier_sync::send_to(Arc::clone(&core), Arc::clone(&link))),
+        core.spawn(write_control(control_send, queues.control)),
+        core.spawn(read_control(
+            Arc::clone(&core),
+            Arc::clone(&link),
+            control_recv,
+        )),
+        core.spawn(write_messages(
+            Arc::clone(&link),
+            queues.gossip,
+            queues.announce,
+        )),
+        core.spawn(accept_messages(Arc::clone(&core), Arc::clone(&link))),
+        core.spawn(accept_requests(Arc::clone(&core), Arc::clone(&link))),
+    ];
+    let ended = tokio::select! {
+        ended = link.conn.ended() => ended,
+        () = core.stopped() => {
+            link.conn.close(Close::Shutdown);
+            Ended::Closed(Close::Shutdown)
+        }
+    };
+    link.lanes.end();
+    for task in tasks {
+        task.abort();
+    }
+    ended
+}
+
+async fn write_control(mut send: SendStream, mut queue: mpsc::Receiver<Control>) {
+    while let Some(frame) = queue.recv().await {
+        if write_frame(&mut send, &frame).await.is_err() {
+            return;
+        }
+    }
+}
+
+async fn read_control(core: Arc<Core>, link: Arc<Link>, mut recv: RecvStream) {
+    loop {
+        match read_frame::<Control>(&mut recv, CONTROL_BYTES_MAX).await {
+            Ok(Control::Statements(statements)) => core.learn(statements, Some(link.node)),
+            Ok(Control::Have { ids, ask }) => core.answer_have(&link, &ids, ask),
+            Err(error) => {
+                tracing::debug!(peer = ?link.node, %error, "control stream ended");
+                link.conn.close(Close::Protocol);
+                return;
+            }
+        }
+    }
+}
+
+async fn write_messages(
+    link: Arc<Link>,
+    mut gossip: mpsc::Receiver<Bytes>,
+    mut announce: mpsc::Receiver<Bytes>,
+) {
+    loop {
+        let (kind, message) = tokio::select! {
+            biased;
+            Some(m) = announce.recv() => (Kind::Announce, m),
+            Some(m) = gossip.recv() => (Kind::Gossip, m),
+            else => return,
+        };
+        let written = async {
+            let mut send = link.conn.open_uni().await?;
+            send.write_all(&[kind as u8]).await?;
+            send.write_all(&message).await?;
+            send.finish();
+            std::io::Result::Ok(())
+        };
+        if let Err(error) = written.await {
+            tracing::debug!(peer = ?link.node, %error, "could not send a message");
+            return;
+        }
+    }
+}
+
+async fn accept_messages(core: Arc<Core>, link: Arc<Link>) {
+    let slots = Arc::new(Semaphore::new(MESSAGES_AT_ONCE));
+    while let Ok(slot) = Arc::clone(&slots).acquire_owned().await {
+        let Ok(mut recv) = link.conn.accept_uni().await else {
+            return;
+        };
+        let (core, node) = (Arc::clone(&core), link.node);
+        let task = async move {
+            let read = timeout(MESSAGE_TIMEOUT, recv.read_all(MESSAGE_BYTES_MAX)).await;
+            if let Ok(Ok(bytes)) = read {
+                message(&core, node, &bytes);
+            }
+            drop(slot);
+        };
+        Arc::clone(&link).spawn_on(task);
+    }
+}
+
+fn message(core: &Arc<Core>, from: NodeId, bytes: &[u8]) {
+    match bytes.split_first() {
+        Some((1, body)) => gossip_tasks::receive(core, from, body),
+        Some((2, body)) => core.hear(body, Some(from)),
+        _ => tracing::debug!(peer = ?from, "a message of unknown kind"),
+    }
+}
+
+async fn accept_requests(core: Arc<Core>, link: Arc<Link>) {
+    // QUIC bounds the number of requests open at a time.
+    while let Ok((send, mut recv)) = link.conn.accept_bi().await {
+        let (core, node) = (Arc::clone(&core), link.node);
+        let task = async move {
+            let kind = timeout(MESSAGE_TIMEOUT, recv.read_u8()).await;
+            match kind {
+                Ok(Ok(1)) => core.handler().serve(node, recv, send).await,
+                Ok(Ok(2)) => proxy::redeem_for(&core, node, recv, send).await,
+                Ok(Ok(3)) => {
+                    if let Err(error) = verifier_sync::receive(&core, recv, send).await {
+                        tracing::debug!(peer = ?node, %error, "ticket verifiers did not arrive");
+                    }
+                }
+                _ => tracing::debug!(peer = ?node, "a request of unknown kind"),
+            }
+        };
+        Arc::clone(&link).spawn_on(task);
+    }
+}
+
+impl Link {
+    /// Runs a task that ends with the connection.
+    fn spawn_on(self: Arc<Self>, task: impl Future<Output = ()> + Send + 'static) {
+        tokio::spawn(async move {
+            tokio::select! {
+                () = task => {}
+                _ = self.conn.ended() => {}
+            }
+        });
+    }
+}

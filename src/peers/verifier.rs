@@ -1,0 +1,166 @@
+//! Ticket verifiers, which let any member check a ticket while its issuer is down.
+//!
+//! A verifier holds a public key derived from the token, never the token. A member that is
+//! removed from the cell therefore cannot come back with another member's ticket. The issuer
+//! signs each verifier. This file holds plain data; `verifier_sync` replicates the data.
+
+use std::collections::{BTreeMap, HashSet};
+
+use serde::{Deserialize, Serialize};
+
+use super::key::{self, NodeKey};
+use super::ticket::{Token, TokenName};
+use super::wire;
+use crate::base::id::NodeId;
+
+/// The most verifiers that a node keeps. Those that expire first are dropped first.
+const VERIFIERS_MAX: usize = 4096;
+/// An expired verifier stays this long, so that a joiner learns that its ticket has expired.
+const KEEP_EXPIRED_S: u64 = 24 * 3600;
+
+/// The public facts of a ticket.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct TicketTerms {
+    pub(crate) issuer: NodeId,
+    pub(crate) name: TokenName,
+    pub(crate) public_key: NodeId,
+    pub(crate) answer_key: [u8; 32],
+    pub(crate) uses: u32,
+    pub(crate) expires_s: u64,
+}
+
+impl TicketTerms {
+    /// Derives the terms of a ticket from its token.
+    pub(crate) fn new(issuer: NodeId, token: &Token, uses: u32, expires_s: u64) -> Self {
+        Self {
+            issuer,
+            name: token.public(),
+            public_key: token.signing_key().node(),
+            answer_key: token.answer_key(),
+            uses,
+            expires_s,
+        }
+    }
+
+    /// The serial of every certificate that this ticket grants: 48 bits identify the ticket, and
+    /// the low 16 bits hold its number of uses. The membership log thereby counts the uses.
+    pub(crate) fn serial(&self) -> u64 {
+        (short_id(&self.name) << 16) | u64::from(self.uses & 0xffff)
+    }
+
+    fn signed_bytes(&self, cell: NodeId) -> Vec<u8> {
+        [
+            &b"cellfs ticket verifier v1\0"[..],
+            &cell.0,
+            &wire::encode(self),
+        ]
+        .concat()
+    }
+}
+
+/// The number of nodes that may hold a certificate with this serial.
+pub(crate) fn allowed_uses(serial: u64) -> usize {
+    usize::try_from(serial & 0xffff).unwrap_or(0).max(1)
+}
+
+fn short_id(name: &TokenName) -> u64 {
+    u64::from_le_bytes(name.id.first_chunk().copied().unwrap_or_default())
+}
+
+/// The terms of a ticket with the issuer's signature.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct TicketVerifier {
+    pub(crate) terms: TicketTerms,
+    signature: Vec<u8>,
+}
+
+impl TicketVerifier {
+    /// Signs the terms with the issuer's key.
+    pub(crate) fn sign(terms: TicketTerms, key: &NodeKey, cell: NodeId) -> Self {
+        let signature = key.sign(&terms.signed_bytes(cell)).to_vec();
+        Self { terms, signature }
+    }
+
+    /// Whether the node that the token names signed these terms for this cell.
+    pub(crate) fn is_authentic(&self, cell: NodeId) -> bool {
+        let terms = &self.terms;
+        terms.name.is_of(terms.issuer)
+            && <&[u8; 64]>::try_from(self.signature.as_slice())
+                .is_ok_and(|s| key::verify(terms.issuer, &terms.signed_bytes(cell), s))
+    }
+}
+
+/// The authentic verifiers that a node knows.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct VerifierSet(BTreeMap<TokenName, TicketVerifier>);
+
+impl VerifierSet {
+    /// Returns the terms of a ticket.
+    pub(crate) fn terms(&self, name: &TokenName) -> Option<TicketTerms> {
+        self.0.get(name).map(|verifier| verifier.terms)
+    }
+
+    /// Adds verifiers and drops outdated ones. Returns whether the set changed.
+    pub(crate) fn merge(&mut self, verifiers: Vec<TicketVerifier>, now_s: u64) -> bool {
+        let before = self.short_ids();
+        for verifier in verifiers {
+            self.0.entry(verifier.terms.name).or_insert(verifier);
+        }
+        self.0
+            .retain(|_, v| v.terms.expires_s.saturating_add(KEEP_EXPIRED_S) > now_s);
+        if self.0.len() > VERIFIERS_MAX {
+            let mut by_expiry: Vec<_> = self
+                .0
+                .iter()
+                .map(|(name, v)| (v.terms.expires_s, *name))
+                .collect();
+            by_expiry.sort_unstable();
+            for (_, name) in by_expiry.iter().rev().skip(VERIFIERS_MAX) {
+                self.0.remove(name);
+            }
+        }
+        before != self.short_ids()
+    }
+
+    /// Lists the verifiers compactly, for [`Self::missing_from`] on another node.
+    pub(crate) fn short_ids(&self) -> Vec<u64> {
+        self.0.keys().map(short_id).collect()
+    }
+
+    /// Returns the verifiers that another node lacks.
+    pub(crate) fn missing_from(&self, short_ids: &HashSet<u64>) -> Vec<TicketVerifier> {
+        self.0
+            .values()
+            .filter(|v| !short_ids.contains(&short_id(&v.terms.name)))
+            .cloned()
+            .collect()
+    }
+
+    /// A short text that is equal for equal sets.
+    pub(crate) fn digest(&self) -> String {
+        format!(
+            "{:x}",
+            self.0.keys().fold(0, |sum, name| sum ^ short_id(name))
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_issuer_can_make_or_change_a_verifier() {
+        let [issuer, other] = [1, 2].map(|n| NodeKey::from_seed([n; 32]));
+        let cell = issuer.node();
+        let token = Token::draw(issuer.node()).unwrap();
+        let terms = TicketTerms::new(issuer.node(), &token, 3, 100);
+        assert_eq!(allowed_uses(terms.serial()), 3);
+        let mut verifier = TicketVerifier::sign(terms, &issuer, cell);
+        assert!(verifier.is_authentic(cell) && !verifier.is_authentic(other.node()));
+        verifier.terms.uses = 4;
+        assert!(!verifier.is_authentic(cell));
+        let claimed = TicketTerms::new(other.node(), &token, 3, 100);
+        assert!(!TicketVerifier::sign(claimed, &other, cell).is_authentic(cell));
+    }
+}

@@ -1,0 +1,130 @@
+//! Collects warnings about all `.gitattributes` files of a view, for `status` and `conflicts`.
+//!
+//! Results are cached by git tree id, so a scan reads only the directories that changed since the
+//! last scan. Any thread that may block can call the scanner.
+
+use std::collections::HashMap;
+
+use super::attribute_lint::find_mistakes;
+use super::place::Places;
+use super::view::View;
+use super::{Volume, VolumeResult};
+use crate::base::id::Oid;
+use crate::base::text_file;
+use crate::driver::attributes::FILE_NAME;
+use crate::record::git_tree::{self, TreeEntry};
+use crate::store::objects::{ObjectKind, Objects};
+
+/// The most warnings that are reported for one volume.
+pub const WARNINGS_MAX: usize = 20;
+/// The cache may hold this many outdated trees, plus one for each directory of the volume.
+const SPARE_TREES: usize = 16_384;
+/// A longer path is shortened, so that a very deep tree needs linear memory.
+const WARNING_BYTES_MAX: usize = 1024;
+
+/// Scans the views of one volume.
+#[derive(Debug, Default)]
+pub struct AttributeScanner {
+    /// The warnings below each tree. A warning starts with a path relative to that tree.
+    by_tree: HashMap<Oid, Vec<String>>,
+    /// The cache is emptied when it grows beyond this size.
+    capacity: usize,
+}
+
+impl AttributeScanner {
+    /// Returns the warnings for a view; each warning starts with the path of a file.
+    ///
+    /// # Errors
+    /// A git object cannot be read.
+    pub fn scan(&mut self, view: &View) -> VolumeResult<Vec<String>> {
+        if self.by_tree.len() > self.capacity {
+            self.by_tree.clear();
+        }
+        let is_full_scan = self.by_tree.is_empty();
+        // Each tree is on the stack twice: to be listed, and after its subtrees to be summarized.
+        let mut stack: Vec<(Oid, Option<Vec<TreeEntry>>)> = vec![(view.tree, None)];
+        while let Some((id, listed)) = stack.pop() {
+            if let Some(entries) = listed {
+                let warnings = self.summarize(&*view.stage, &entries)?;
+                self.by_tree.insert(id, warnings);
+            } else if !self.by_tree.contains_key(&id) {
+                let mut entries = git_tree::read(&*view.stage, &id)?;
+                entries.retain(|e| e.is_tree() || resembles_attributes_file(&e.name));
+                let subtrees: Vec<_> = entries
+                    .iter()
+                    .filter(|e| e.is_tree())
+                    .map(|e| (e.id, None))
+                    .collect();
+                stack.push((id, Some(entries)));
+                stack.extend(subtrees);
+            }
+        }
+        if is_full_scan {
+            self.capacity = 2 * self.by_tree.len() + SPARE_TREES;
+        }
+        Ok(self.by_tree.get(&view.tree).cloned().unwrap_or_default())
+    }
+
+    fn summarize(&self, objects: &dyn Objects, entries: &[TreeEntry]) -> VolumeResult<Vec<String>> {
+        let mut warnings = Vec::new();
+        for entry in entries {
+            let name = String::from_utf8_lossy(&entry.name);
+            if entry.is_tree() {
+                let below = self.by_tree.get(&entry.id).into_iter().flatten();
+                warnings.extend(below.map(|warning| match warning.len() {
+                    ..WARNING_BYTES_MAX => format!("{name}/{warning}"),
+                    _ => format!(".../{}", warning.trim_start_matches(".../")),
+                }));
+            } else if name != FILE_NAME {
+                warnings.push(format!(
+                    "{name}: the file is ignored; rename it to {FILE_NAME}"
+                ));
+            } else if matches!(entry.mode, git_tree::FILE | git_tree::EXECUTABLE) {
+                let bytes = objects.get(&entry.id, ObjectKind::Blob)?;
+                let mistakes = find_mistakes(&bytes, WARNINGS_MAX);
+                warnings.extend(mistakes.iter().map(|mistake| format!("{name}: {mistake}")));
+            }
+            warnings.truncate(WARNINGS_MAX);
+        }
+        Ok(warnings)
+    }
+}
+
+/// Also matches the names that Windows editors give to the file.
+fn resembles_attributes_file(name: &[u8]) -> bool {
+    name.strip_suffix(b".txt")
+        .unwrap_or(name)
+        .eq_ignore_ascii_case(FILE_NAME.as_bytes())
+}
+
+/// Explains why the encoding of the file at `path` prevents a merge, if it does.
+///
+/// # Errors
+/// A git object cannot be read.
+pub fn check_merge_encoding(volume: &Volume, path: &[u8]) -> VolumeResult<Option<&'static str>> {
+    let view = volume.view();
+    let (mut id, mut mode) = (view.tree, git_tree::TREE);
+    for name in path.split(|b| *b == b'/') {
+        if mode != git_tree::TREE {
+            return Ok(None);
+        }
+        let Some(entry) = git_tree::find(&*view.stage, &id, name)? else {
+            return Ok(None);
+        };
+        (id, mode) = (entry.id, entry.mode);
+    }
+    if !matches!(mode, git_tree::FILE | git_tree::EXECUTABLE) {
+        return Ok(None);
+    }
+    let bytes = view.stage.get(&id, ObjectKind::Blob)?;
+    if text_file::is_utf16(&bytes) {
+        return Ok(Some("UTF-16 text is not merged; save the file as UTF-8"));
+    }
+    let is_marked_json = bytes.starts_with(text_file::UTF8_BOM)
+        && Places::new(volume, &view)
+            .attribute(path, "merge")?
+            .as_deref()
+            == Some("json");
+    Ok(is_marked_json
+        .then_some("JSON with a byte-order mark is not merged; save the file without the mark"))
+}
