@@ -67,6 +67,7 @@ install -D -m 755 "$target/release/cellfs" "$to/cellfs"
 if [ "$(id -u)" = 0 ] && [ -z "${PREFIX-}" ]; then
     # By this name mount(8) and /etc/fstab find it.
     ln -sfn "$to/cellfs" /sbin/mount.cellfs
+    ln -sfn "$to/cellfs" /sbin/mount.fuse.cellfs
 fi
 say "installed $to/cellfs: $("$to/cellfs" version | head -n 1)"
 case ":$PATH:" in *":$to:"*) ;; *) echo "add $to to PATH" ;; esac

@@ -15,6 +15,7 @@ mod import;
 mod keep;
 mod logging;
 mod membership;
+mod mount_point;
 mod objects;
 mod output;
 mod past;

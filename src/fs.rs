@@ -17,6 +17,7 @@ use crate::volume::inode::{Attr, Ino, Inode, Subdirs};
 use crate::volume::live::{Live, Stale};
 use crate::volume::{MountId, Volume};
 
+mod access_time;
 mod acl;
 mod copy;
 mod data;

@@ -21,7 +21,7 @@ use fuser::{
     ReplyWrite, ReplyXattr, Request, TimeOrNow, WriteFlags,
 };
 
-use crate::fs::{Allocate, DirEntry, Fs, RenameMode, Seek, SetAttr, SetXattr, Stat};
+use crate::fs::{Allocate, DirEntry, Fs, RenameMode, Seek, SetAttr, SetXattr};
 use crate::record::model::Kind;
 use crate::volume::error::VolumeError;
 
@@ -29,14 +29,18 @@ mod backing;
 mod gate;
 mod linger;
 mod mount;
+mod mount_state;
 mod notify;
 mod open;
 mod reply;
+mod requester;
 mod resume;
 mod wait;
+mod write;
 
 use open::{Opener, writes};
 use reply::{GENERATION, attr, caller, fail, file_type, ns, reply_empty, reply_entry, reply_xattr};
+use requester::RequestingThread;
 
 pub use mount::{HandedMount, Mount, MountError, detach};
 pub use resume::devices;
@@ -61,6 +65,9 @@ struct Shared {
     door: linger::Door,
     backings: backing::Backings,
     waiters: wait::Waiters,
+    /// Serves uncached appends, which wait for the kernel but never for the network.
+    appenders: wait::Waiters,
+    mount: mount_state::MountState,
     /// Takes bytes that nobody has asked for yet.
     pages: OnceLock<fuser::Notifier>,
     /// Handles of directories that were given out.
@@ -102,25 +109,6 @@ impl Adapter {
         }
     }
 
-    /// Answers a request about a file that may have to wait for bytes: here, or where that keeps
-    /// nobody else from being served. With an error, `answer` only passes it on.
-    fn in_turn(&self, ino: u64, answer: impl FnOnce(&Fs, crate::fs::Result<()>) + Send + 'static) {
-        if !self.fs.may_wait(ino) {
-            return answer(&self.fs, Ok(()));
-        }
-        let (fs, shared) = (self.fs.clone(), self.shared.clone());
-        self.shared.waiters.give(move |may| match may {
-            true => {
-                let _inside = shared.gate.enter();
-                answer(&fs, Ok(()));
-            }
-            // At once, by who is inside already.
-            false => answer(&fs, Err(VolumeError::TooMany)),
-        });
-    }
-}
-
-impl Adapter {
     /// The listing of an open directory; made anew when read from the start.
     fn listing(&self, ino: u64, fh: u64, offset: u64) -> crate::fs::Result<Arc<Vec<DirEntry>>> {
         let lock = || self.listings.lock().unwrap_or_else(PoisonError::into_inner);
@@ -130,6 +118,9 @@ impl Adapter {
             return Ok(l.clone());
         }
         let l = Arc::new(self.fs.list(ino)?);
+        if fh & open::RECORDS_ACCESS != 0 {
+            self.fs.record_access(ino);
+        }
         lock().insert(fh, l.clone());
         Ok(l)
     }
@@ -182,24 +173,7 @@ impl Filesystem for Adapter {
             Ok(Some(s)) => reply.entry(&valid, &attr(&s), GENERATION),
             Ok(None) => {
                 // Number 0 lets the kernel remember that there is no such name.
-                let none = Stat {
-                    ino: 0,
-                    kind: Kind::File,
-                    attr: crate::volume::inode::Attr {
-                        mode: 0,
-                        uid: None,
-                        gid: None,
-                        mtime: 0,
-                        ctime: 0,
-                        atime: 0,
-                    },
-                    size: 0,
-                    blocks: 0,
-                    nlink: 0,
-                    uid: 0,
-                    gid: 0,
-                };
-                reply.entry(&valid, &attr(&none), GENERATION);
+                reply.entry(&valid, &attr(&reply::NO_ENTRY), GENERATION);
             }
             Err(e) => reply.error(fail("lookup", parent.0, &e)),
         }
@@ -248,12 +222,17 @@ impl Filesystem for Adapter {
         };
         // Who gives a file away, or makes it shorter, may not give set-id bits.
         let given = (uid.is_some() || gid.is_some()) && mode.is_none();
+        // The kernel announces a passthrough write to a set-id file by a request that sets nothing.
+        let is_empty = mode.is_none() && atime.is_none() && mtime.is_none();
         let ended = match (given, size) {
-            (true, _) => self.fs.end_privileges(ino.0, true),
-            (false, Some(_)) => self.fs.end_privileges(ino.0, req.uid() != 0),
+            (true, _) => self.end_privileges(ino.0, true),
+            (false, Some(_)) => self.end_privileges(ino.0, req.uid() != 0),
+            (false, None) if is_empty && self.fs.has_passthrough_writer(ino.0) => {
+                self.end_privileges(ino.0, req.uid() != 0)
+            }
             (false, None) => Ok(()),
         };
-        let ino = ino.0;
+        let (ino, thread) = (ino.0, RequestingThread::interruptible(req.pid()));
         let answer = move |fs: &Fs, may: crate::fs::Result<()>| match ended
             .and(may)
             .and_then(|()| fs.setattr(ino, set))
@@ -263,13 +242,19 @@ impl Filesystem for Adapter {
         };
         // Only what is left of a file that is cut is needed.
         match size {
-            Some(len) if len > 0 => self.in_turn(ino, answer),
+            Some(len) if len > 0 => self.in_turn(thread, ino, answer),
             _ => answer(&self.fs, Ok(())),
         }
     }
 
     fn readlink(&self, _req: &Request, ino: INodeNo, reply: ReplyData) {
         let _inside = self.shared.serve();
+        if self
+            .shared
+            .is_access_due(&self.fs, ino.0, OpenFlags(0), false)
+        {
+            self.fs.record_access(ino.0);
+        }
         match self.fs.readlink(ino.0) {
             Ok(target) => reply.data(&target),
             Err(e) => reply.error(fail("readlink", ino.0, &e)),
@@ -393,17 +378,9 @@ impl Filesystem for Adapter {
         reply_empty("rename", parent.0, done, reply);
     }
 
-    fn open(&self, _req: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
+    fn open(&self, req: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
         let _inside = self.shared.serve();
-        let (opener, direct) = (self.opener(), self.shared.backings.may_work());
-        let ino = ino.0;
-        if !writes(flags) {
-            return opener.open_file(ino, flags, direct, reply);
-        }
-        self.in_turn(ino, move |_, may| match may {
-            Ok(()) => opener.open_file(ino, flags, direct, reply),
-            Err(e) => reply.error(fail("open", ino, &e)),
-        });
+        self.serve_open(req.pid(), ino.0, flags, reply);
     }
 
     fn create(
@@ -413,7 +390,7 @@ impl Filesystem for Adapter {
         name: &OsStr,
         mode: u32,
         umask: u32,
-        _flags: i32,
+        flags: i32,
         reply: ReplyCreate,
     ) {
         let _inside = self.shared.serve();
@@ -422,64 +399,66 @@ impl Filesystem for Adapter {
             .create(parent.0, name.as_bytes(), mode, caller(req, umask), true);
         match r {
             Ok(s) => {
-                let flags = FopenFlags::FOPEN_KEEP_CACHE;
-                reply.created(&FOREVER, &attr(&s), GENERATION, FileHandle(1), flags);
+                let (handle, mode) = match open::appends_uncached(&self.fs, flags) {
+                    true => (open::UNCACHED_APPEND_HANDLE, FopenFlags::FOPEN_DIRECT_IO),
+                    false => (1, FopenFlags::FOPEN_KEEP_CACHE),
+                };
+                reply.created(&FOREVER, &attr(&s), GENERATION, FileHandle(handle), mode);
             }
+            // Another folder or node created the name first. ESTALE makes the kernel look it up.
+            Err(VolumeError::Exists) if flags & libc::O_EXCL == 0 => reply.error(Errno::ESTALE),
             Err(e) => reply.error(fail("create", parent.0, &e)),
         }
     }
 
     fn read(
         &self,
-        _req: &Request,
+        req: &Request,
         ino: INodeNo,
         fh: FileHandle,
         offset: u64,
         size: u32,
-        _flags: OpenFlags,
+        flags: OpenFlags,
         _lock_owner: Option<LockOwner>,
         reply: ReplyData,
     ) {
         let _inside = self.shared.serve();
         let (ino, fh) = (ino.0, fh.0);
-        self.in_turn(ino, move |fs, may| {
-            match may.and_then(|()| fs.read_by(ino, fh, offset, size)) {
+        if self.shared.is_access_due(&self.fs, ino, flags, false) {
+            self.fs.record_access(ino);
+        }
+        self.in_turn(
+            RequestingThread::killable(req.pid()),
+            ino,
+            move |fs, may| match may.and_then(|()| fs.read_by(ino, fh, offset, size)) {
                 Ok(bytes) => reply.data(&bytes),
                 Err(e) => reply.error(fail("read", ino, &e)),
-            }
-        });
+            },
+        );
     }
 
     fn write(
         &self,
-        _req: &Request,
+        req: &Request,
         ino: INodeNo,
-        _fh: FileHandle,
+        fh: FileHandle,
         offset: u64,
         data: &[u8],
         write_flags: WriteFlags,
-        _flags: OpenFlags,
+        flags: OpenFlags,
         _lock_owner: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
         let _inside = self.shared.serve();
-        let ids = write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
-        let ended = self.fs.end_privileges(ino.0, ids);
-        let ino = ino.0;
-        if !self.fs.may_wait(ino) {
-            return match ended.and_then(|()| self.fs.write(ino, offset, data)) {
-                Ok(n) => reply.written(n),
-                Err(e) => reply.error(fail("write", ino, &e)),
-            };
-        }
-        let data = data.to_vec();
-        self.in_turn(ino, move |fs, may| {
-            let done = ended.and(may).and_then(|()| fs.write(ino, offset, &data));
-            match done {
-                Ok(n) => reply.written(n),
-                Err(e) => reply.error(fail("write", ino, &e)),
-            }
-        });
+        let request = write::WriteRequest {
+            thread: req.pid(),
+            ino: ino.0,
+            handle: fh.0,
+            offset,
+            write_flags,
+            flags,
+        };
+        self.serve_write(request, data, reply);
     }
 
     fn fallocate(
@@ -503,12 +482,12 @@ impl Filesystem for Adapter {
             ZERO_KEEP => Ok(Allocate::ZeroKeep),
             _ => Err(VolumeError::Unsupported("this way to allocate")),
         };
-        let (ino, is_other) = (ino.0, req.uid() != 0);
-        self.in_turn(ino, move |fs, may| {
-            let done = may.and(what).and_then(|what| {
-                fs.end_privileges(ino, is_other)?;
-                fs.allocate(ino, what, offset, length)
-            });
+        let (ino, thread) = (ino.0, RequestingThread::interruptible(req.pid()));
+        let what = what.and_then(|what| self.end_privileges(ino, req.uid() != 0).map(|()| what));
+        self.in_turn(thread, ino, move |fs, may| {
+            let done = may
+                .and(what)
+                .and_then(|what| fs.allocate(ino, what, offset, length));
             reply_empty("fallocate", ino, done, reply);
         });
     }
@@ -539,6 +518,9 @@ impl Filesystem for Adapter {
         let _inside = self.shared.serve();
         // A handle of `create` counts as a writer whatever its flags say.
         let write = writes(flags) || fh.0 == 1;
+        if fh.0 == open::PREFILLED_HANDLE {
+            self.shared.invalidate_attributes(ino.0);
+        }
         if fh.0 == backing::HANDLE {
             self.shared.backings.release(ino.0);
         }
@@ -570,9 +552,14 @@ impl Filesystem for Adapter {
         reply_empty("fsyncdir", ino.0, self.fs.fsync_dir(), reply);
     }
 
-    fn opendir(&self, _req: &Request, _ino: INodeNo, _flags: OpenFlags, reply: ReplyOpen) {
+    fn opendir(&self, _req: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
         let _inside = self.shared.serve();
         let fh = 1 + self.shared.handles.fetch_add(1, Ordering::Relaxed);
+        if self.shared.is_access_due(&self.fs, ino.0, flags, true) {
+            // Without its cached listing the kernel has to ask, which shows the read to the node.
+            let fh = FileHandle(fh | open::RECORDS_ACCESS);
+            return reply.opened(fh, FopenFlags::FOPEN_CACHE_DIR);
+        }
         let flags = FopenFlags::FOPEN_CACHE_DIR | FopenFlags::FOPEN_KEEP_CACHE;
         reply.opened(FileHandle(fh), flags);
     }
@@ -749,11 +736,12 @@ impl Filesystem for Adapter {
         let _inside = self.shared.serve();
         let from = (ino_in.0, fh_in.0, offset_in);
         let to = (ino_out.0, offset_out);
-        let ended = self.fs.end_privileges(ino_out.0, req.uid() != 0);
+        let ended = self.end_privileges(ino_out.0, req.uid() != 0);
         let waits = [ino_out.0, ino_in.0]
             .into_iter()
             .find(|i| self.fs.may_wait(*i));
-        self.in_turn(waits.unwrap_or(ino_out.0), move |fs, may| {
+        let thread = RequestingThread::interruptible(req.pid());
+        self.in_turn(thread, waits.unwrap_or(ino_out.0), move |fs, may| {
             let done = ended.and(may).and_then(|()| fs.copy_range(from, to, len));
             match done {
                 Ok(n) => reply.written(n),

@@ -31,6 +31,7 @@ mod away;
 pub mod blobs;
 pub mod chain;
 mod commit;
+mod compare;
 mod contain;
 pub mod derive;
 mod direct;
@@ -54,6 +55,7 @@ mod threshold;
 pub mod view;
 mod warnings;
 mod worker;
+mod write_detector;
 
 use chain::{Desk, Disk, Numbers};
 use error::VolumeError;
@@ -506,6 +508,11 @@ impl Volume {
     pub fn unwatch(&self, mount: MountId) {
         let mut n = self.notices.write().unwrap_or_else(PoisonError::into_inner);
         n.remove(&mount);
+    }
+
+    /// Whether this node shows the volume in more than one folder.
+    pub(crate) fn has_several_mounts(&self) -> bool {
+        self.notices.read().is_ok_and(|mounts| mounts.len() > 1)
     }
 
     /// Tells all mounts but one.

@@ -9,6 +9,8 @@ use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::Path;
 
+use super::descriptors::open_with_eviction;
+
 fn parent(path: &Path) -> &Path {
     match path.parent() {
         Some(p) if !p.as_os_str().is_empty() => p,
@@ -22,7 +24,7 @@ fn parent(path: &Path) -> &Path {
 /// # Errors
 /// As the file system.
 pub fn sync_dir(dir: &Path) -> io::Result<()> {
-    File::open(dir)?.sync_all()
+    open_with_eviction(|| File::open(dir))?.sync_all()
 }
 
 /// Makes a directory and the parents that it lacks.

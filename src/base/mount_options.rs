@@ -23,20 +23,22 @@ pub struct MountOptions {
 /// Words of `/etc/fstab` that are for others: whoever mounts, and when.
 const FOR_OTHERS: &[&str] = &[
     "defaults", "auto", "noauto", "user", "nouser", "users", "owner", "group", "nofail", "_netdev",
-    "comment",
+    "comment", "remount", "user_id", "group_id", "silent", "loud",
 ];
 
 /// Words for what is so in any case.
 const ALWAYS: &[&str] = &[
     "nosuid",
     "nodev",
-    "async",
     "default_permissions",
     "relatime",
     "norelatime",
     "strictatime",
     "nostrictatime",
+    "lazytime",
     "nolazytime",
+    "noiversion",
+    "nomand",
 ];
 
 impl MountOptions {
@@ -56,6 +58,7 @@ impl MountOptions {
             "nodiratime" => self.no_dir_atime = true,
             "diratime" => self.no_dir_atime = false,
             "sync" => self.sync = true,
+            "async" => self.sync = false,
             "allow_other" => self.allow_other = true,
             "suid" | "dev" => {
                 return Err(format!(

@@ -71,9 +71,18 @@ pub fn duplicate(number: RawFd) -> io::Result<OwnedFd> {
 
 /// Whether a descriptor has something to read, or is closed. Does not wait.
 pub fn is_ready(number: RawFd) -> bool {
+    poll_now(number, libc::POLLIN)
+}
+
+/// Whether a descriptor has a `POLLPRI` event, as the mount table has once after each change.
+pub fn has_priority_event(file: BorrowedFd<'_>) -> bool {
+    poll_now(file.as_raw_fd(), libc::POLLPRI)
+}
+
+fn poll_now(number: RawFd, events: libc::c_short) -> bool {
     let mut one = libc::pollfd {
         fd: number,
-        events: libc::POLLIN,
+        events,
         revents: 0,
     };
     // SAFETY: it is one, and poll takes any number.

@@ -42,6 +42,7 @@ use pack::{Pack, Packs, Record};
 pub use whole::Held;
 
 use super::{ChunkId, PIECE_BYTES_MAX, Sha256};
+use crate::base::descriptors::cache_capacity;
 use crate::base::durable;
 
 /// A pack takes no more above this size.
@@ -332,7 +333,9 @@ impl Chunks {
         }
         let frame = pack::FRAME_HEAD + bytes.len() as u64;
         let mut t = self.table();
-        if t.opens_pack(frame, self.pack_bytes_max) && t.open_files() >= OPEN_FILES_MAX {
+        if t.opens_pack(frame, self.pack_bytes_max)
+            && t.open_files() >= cache_capacity(OPEN_FILES_MAX)
+        {
             drop(t);
             self.flush()?;
             t = self.table();

@@ -1,8 +1,6 @@
 //! The folder of `mount` and `umount`: is it there, is a dead mount on it.
 
-use std::ffi::OsString;
 use std::io;
-use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -12,12 +10,11 @@ use rustix::mount::{UnmountFlags, unmount};
 use super::args::Umount;
 use super::paths::{lexical, quoted};
 use crate::base::dead_mount;
+use crate::base::mount_table::{self, FS_TYPE};
 use crate::control::client::Client;
 use crate::control::failure::{Answer, Code, Failure};
 use crate::control::lock::StateLock;
 
-/// File system type of our mounts in `/proc/self/mountinfo`.
-const FS_TYPE: &str = "fuse.cellfs";
 /// How long a node may take to drain and end.
 const DRAIN: Duration = Duration::from_secs(60);
 
@@ -107,7 +104,7 @@ fn end_node(state: &Path) -> Answer<()> {
 }
 
 /// The folder's real path; what is mounted on it is not touched when that can be avoided.
-fn real(dir: &Path) -> PathBuf {
+pub(super) fn real(dir: &Path) -> PathBuf {
     let dir = lexical(dir);
     let by_parent = match (dir.parent(), dir.file_name()) {
         (Some(parent), Some(name)) => parent.canonicalize().map(|p| p.join(name)).ok(),
@@ -141,45 +138,8 @@ fn top_mount(dir: &Path) -> Option<String> {
 
 /// File system types of the mounts on a folder, the topmost last.
 fn mounts_on(dir: &Path) -> Vec<String> {
-    let table = std::fs::read("/proc/self/mountinfo").unwrap_or_default();
-    all_in(&String::from_utf8_lossy(&table), dir)
-}
-
-/// The same from a mountinfo table.
-fn all_in(table: &str, dir: &Path) -> Vec<String> {
-    table
-        .lines()
-        .filter_map(|line| {
-            let (left, right) = line.split_once(" - ")?;
-            let point = PathBuf::from(unescape(left.split(' ').nth(4)?));
-            let fs = right.split(' ').next()?;
-            (point == dir).then(|| fs.to_owned())
-        })
-        .collect()
-}
-
-/// mountinfo writes space, tab, newline and backslash as `\` and three octal digits.
-fn unescape(text: &str) -> OsString {
-    let mut out = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let Some((first, tail)) = rest.split_first() {
-        let octal = tail
-            .get(..3)
-            .filter(|_| *first == b'\\')
-            .and_then(|d| std::str::from_utf8(d).ok())
-            .and_then(|d| u8::from_str_radix(d, 8).ok());
-        match octal {
-            Some(byte) => {
-                out.push(byte);
-                rest = tail.get(3..).unwrap_or_default();
-            }
-            None => {
-                out.push(*first);
-                rest = tail;
-            }
-        }
-    }
-    OsString::from_vec(out)
+    let mounts = mount_table::mounts_on(dir).into_iter();
+    mounts.map(|mount| mount.fs_type).collect()
 }
 
 /// Takes the topmost mount off a folder, even if it is in use.
@@ -211,28 +171,6 @@ fn detach(dir: &Path) -> Answer<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    const TABLE: &str = "\
-22 1 8:1 / / rw,relatime shared:1 - ext4 /dev/sda1 rw
-90 22 0:40 / /mnt/a\\040b rw,nosuid - fuse.cellfs cellfs rw,user_id=0
-91 22 0:41 / /mnt/c rw - tmpfs tmpfs rw
-92 91 0:42 / /mnt/c rw master:3 - fuse.cellfs cellfs rw
-";
-
-    #[test]
-    fn the_topmost_mount_counts() {
-        let top = |d: &str| all_in(TABLE, Path::new(d)).pop();
-        assert_eq!(top("/mnt/a b").as_deref(), Some(FS_TYPE));
-        assert_eq!(top("/mnt/c").as_deref(), Some(FS_TYPE));
-        assert_eq!(top("/").as_deref(), Some("ext4"));
-        assert_eq!(top("/mnt"), None);
-    }
-
-    #[test]
-    fn escapes_are_undone_and_nothing_else() {
-        assert_eq!(unescape(r"a\040b\134c\9"), OsString::from(r"a b\c\9"));
-        assert_eq!(unescape("é\\777"), OsString::from("é\\777"));
-    }
 
     #[test]
     fn a_missing_folder_says_how_to_make_it() {

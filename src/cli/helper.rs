@@ -7,6 +7,9 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::Path;
 
+use clap::{Arg, CommandFactory};
+
+use super::args::Args;
 use crate::base::mount_options::MountOptions;
 use crate::control::failure::{Answer, Failure};
 
@@ -14,22 +17,14 @@ use crate::control::failure::{Answer, Failure};
 const NAMES: [&str; 2] = ["mount.cellfs", "mount.fuse.cellfs"];
 /// Names of a volume that name none: the node's own is meant.
 const NO_VOLUME: [&str; 3] = ["none", "cellfs", "-"];
-/// Flags of `cellfs mount` with a value that may stand in the list.
-const FLAGS: [&str; 11] = [
-    "join",
-    "token",
-    "yes",
-    "state",
-    "listen",
-    "tls-cert",
-    "tls-key",
-    "name",
-    "config",
-    "log",
-    "log-format",
-];
-/// Flags that are on or off, with a value or without.
-const SWITCHES: [&str; 2] = ["plain-http", "read-only"];
+
+/// Returns the flag of `cellfs mount` that takes a value and has this long name.
+fn mount_flag(name: &str) -> Option<Arg> {
+    let command = Args::command();
+    let mut flags = command.find_subcommand("mount")?.get_arguments();
+    let flag = flags.find(|flag| flag.get_long() == Some(name))?;
+    flag.get_action().takes_values().then(|| flag.clone())
+}
 
 /// Whether mount(8) calls.
 pub(super) fn is_called(words: &[OsString]) -> bool {
@@ -72,8 +67,11 @@ pub(super) fn words(words: &[OsString]) -> Answer<Option<Vec<OsString>>> {
         return Err(usage("a volume and a folder are needed".to_owned()));
     };
     let mut out: Vec<OsString> = vec!["cellfs".into(), "mount".into(), dir.clone()];
+    // For a remount, mount(8) passes the source that the kernel shows: `cellfs:VOLUME`.
+    let volume = volume.as_bytes();
+    let volume = OsStr::from_bytes(volume.strip_prefix(b"cellfs:").unwrap_or(volume));
     if !NO_VOLUME.iter().any(|n| volume == OsStr::new(n)) {
-        out.extend(["--volume".into(), volume.clone()]);
+        out.extend(["--volume".into(), volume.to_owned()]);
     }
     for word in lists
         .iter()
@@ -88,16 +86,18 @@ pub(super) fn words(words: &[OsString]) -> Answer<Option<Vec<OsString>>> {
 fn said(word: &[u8], sloppy: bool) -> Answer<Vec<OsString>> {
     let text = String::from_utf8_lossy(word);
     let (key, value) = text.split_once('=').unwrap_or((&text, ""));
-    if FLAGS.contains(&key) {
+    let key = key.replace('_', "-");
+    if let Some(flag) = mount_flag(&key) {
+        // A switch, whose value is optional.
+        if flag.is_require_equals_set() {
+            return Ok(vec![format!("--{}", text.replace('_', "-")).into()]);
+        }
         let value = word.get(key.len() + 1..).unwrap_or_default();
         if value.is_empty() {
             return Err(usage(format!("{key} needs a value: {key}=…")));
         }
         let value = OsString::from_vec(value.to_vec());
         return Ok(vec![format!("--{key}").into(), value]);
-    }
-    if SWITCHES.contains(&key) {
-        return Ok(vec![format!("--{text}").into()]);
     }
     if value.is_empty() && text.is_empty() {
         return Ok(Vec::new());

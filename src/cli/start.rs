@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use super::args::{DETACHED, Node};
 use super::screen::{Screen, facts};
-use super::{Process, folder, logging};
+use super::{Process, folder, logging, mount_point};
 use crate::config::Options;
 use crate::control::client::Client;
 use crate::control::failure::{Answer, Code, Failure};
@@ -42,7 +42,18 @@ pub(super) fn start(
         }
     }
     if let Some(dir) = &options.dir {
-        options.dir = Some(folder::prepare(dir)?);
+        if mount_point::is_remount(mount) {
+            options.mount.read_only |= options.read_only;
+            return mount_point::remount(&folder::real(dir), options.mount);
+        }
+        let dir = folder::prepare(dir)?;
+        mount_point::check_state_stays_visible(&dir, &options.state)?;
+        let volume = names_volume.then(|| options.volume.to_string());
+        let warning = mount_point::hidden_files_warning(&dir, &options.state, volume.as_deref());
+        for text in warning.unwrap_or_default().lines().map(str::to_owned) {
+            Screen::new().tell(&Event::Note { text });
+        }
+        options.dir = Some(dir);
     }
     if args.detached {
         return behind(options, args.yes.clone(), process);
@@ -83,6 +94,7 @@ fn running(
 
 /// Runs the node in this process, and has it tell the starter if it could not start.
 fn run(options: Options, readiness: Readiness, process: Process<'_>) -> Answer<()> {
+    crate::base::descriptors::raise_limit();
     let run = || process.daemon.run(options, readiness.clone());
     let done = super::caught(run);
     match &done {

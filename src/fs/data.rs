@@ -61,10 +61,34 @@ impl Fs {
     /// # Errors
     /// `ReadOnly`, `IsDir`, the journal's and the disk's; nothing is changed then.
     pub fn write(&self, ino: Ino, at: u64, bytes: &[u8]) -> Result<u32> {
+        self.write_or_append(ino, at, false, bytes)
+    }
+
+    /// Writes bytes at the end of the file, which this mount's kernel expects at `expected`.
+    ///
+    /// # Errors
+    /// The same as [`Fs::write`].
+    pub fn append(&self, ino: Ino, expected: u64, bytes: &[u8]) -> Result<u32> {
+        self.write_or_append(ino, expected, true, bytes)
+    }
+
+    fn write_or_append(&self, ino: Ino, offset: u64, appends: bool, bytes: &[u8]) -> Result<u32> {
         self.may_write()?;
         let mut n = u32::try_from(bytes.len()).map_err(|_| VolumeError::Invalid("write size"))?;
-        let end = at.saturating_add(u64::from(n));
-        let (mut live, moved) = self.lock_for(ino, end)?;
+        let mut end = offset.saturating_add(u64::from(n));
+        let (mut live, moved, at) = loop {
+            let (live, moved) = self.lock_for(ino, end)?;
+            if !appends {
+                break (live, moved, offset);
+            }
+            // The real end may need an overlay file where the expected end did not.
+            let at = live.inode(ino)?.data.len();
+            let was_small = end <= SMALL_FILE_BYTES_MAX;
+            end = at.saturating_add(u64::from(n));
+            if (end <= SMALL_FILE_BYTES_MAX || !was_small) && end <= self.volume.file_bytes_max() {
+                break (live, moved, at);
+            }
+        };
         self.begin(&mut live, ino, end, moved)?;
         let i = live.inode(ino)?;
         let id = i.id();
@@ -90,7 +114,9 @@ impl Fs {
         }
         self.wrote(&mut live, ino)?;
         drop(live);
-        self.tell_others(vec![Stale::Content { ino }]);
+        // If the offset was outdated, this mount has cached the bytes in the wrong place.
+        let up_to_date = (at == offset).then_some(self.mount);
+        self.volume.tell(up_to_date, vec![Stale::Content { ino }]);
         Ok(n)
     }
 
@@ -310,6 +336,9 @@ impl Fs {
                 Arc::make_mut(m).resize(n, 0);
             }
             Data::Spilled(s) => {
+                if len <= s.len() {
+                    s.limit_reservation(len);
+                }
                 s.writer()?.set_len(len)?;
             }
             Data::None | Data::Blob { .. } => return Err(VolumeError::IsDir),
@@ -372,6 +401,15 @@ pub(super) struct Moved {
 }
 
 impl Moved {
+    /// Returns the overlay file that the next change of the inode goes to, if it goes to one.
+    pub(super) fn overlay_file(&self, i: &Inode) -> Option<Arc<Spill>> {
+        match (&i.data, &self.copy) {
+            (Data::Spilled(file), _) => Some(file.clone()),
+            (_, Some((_, file))) if self.is_copy_of(i) => Some(file.clone()),
+            _ => None,
+        }
+    }
+
     fn is_synced(&self, s: &Arc<Spill>) -> bool {
         self.synced.as_ref().is_some_and(|m| Arc::ptr_eq(m, s))
     }

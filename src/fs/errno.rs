@@ -18,6 +18,7 @@ pub fn errno(e: &VolumeError) -> i32 {
         VolumeError::Stale => libc::ESTALE,
         VolumeError::Invalid(_) => libc::EINVAL,
         VolumeError::TooLarge(_) => libc::EFBIG,
+        VolumeError::Interrupted => libc::EINTR,
         VolumeError::PastEnd => libc::ENXIO,
         VolumeError::ReadOnly => libc::EROFS,
         VolumeError::Unsupported(_) => libc::EOPNOTSUPP,
@@ -27,6 +28,7 @@ pub fn errno(e: &VolumeError) -> i32 {
         VolumeError::Io(io) => match io.raw_os_error() {
             Some(libc::ENOSPC | libc::EDQUOT) => libc::ENOSPC,
             Some(libc::EMFILE | libc::ENFILE) => libc::EMFILE,
+            Some(libc::EFBIG) => libc::EFBIG,
             _ => libc::EIO,
         },
         VolumeError::Chunks(_) if e.is_full() => libc::ENOSPC,

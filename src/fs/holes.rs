@@ -8,6 +8,8 @@
 //! not look at when it passes the question on: a copy made by such answers would lack bytes that
 //! every reader sees. Who has the overlay file itself has nothing that it does not know of.
 
+use std::os::unix::fs::MetadataExt;
+
 use super::{Fs, Result, own};
 use crate::record::model::Kind;
 use crate::volume::error::VolumeError;
@@ -48,7 +50,7 @@ impl Fs {
                     Seek::Hole => rustix::fs::SeekFrom::Hole(at),
                 };
                 // Nobody reads or writes where the descriptor stands.
-                return match rustix::fs::seek(s.file(), from) {
+                return match rustix::fs::seek(s.file()?, from) {
                     Err(rustix::io::Errno::NXIO) => Err(VolumeError::PastEnd),
                     other => Ok(other.map_err(std::io::Error::from)?),
                 };
@@ -68,10 +70,9 @@ impl Fs {
 /// look no further, also when somebody has mapped it.
 pub(super) fn blocks(data: &Data) -> u64 {
     let said = match data {
-        Data::Spilled(s) => rustix::fs::fstat(s.file()).ok(),
+        Data::Spilled(s) => s.metadata().ok().map(|m| m.blocks()),
         _ => None,
     };
-    let said = said.and_then(|s| u64::try_from(s.st_blocks).ok());
     let least = u64::from(!data.is_empty());
     said.map_or_else(|| blocks_of(data.len()), |n| n.max(least))
 }

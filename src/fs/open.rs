@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::data::settle;
 use super::{Fs, Result, own, xattr};
+use crate::base::descriptors;
 use crate::base::id::Oid;
 use crate::base::limit::SMALL_FILE_BYTES_MAX;
 use crate::record::model::Kind;
@@ -32,6 +33,8 @@ pub enum Opened {
     Text(u64),
     /// By the overlay file itself.
     Direct(Arc<Spill>),
+    /// Mappings use the overlay file, but writes go through the node, which removes set-id bits.
+    Supervised(Arc<Spill>),
 }
 
 /// What somebody wants to do with a file.
@@ -101,6 +104,7 @@ impl Fs {
                     });
                 }
                 Way::Direct(s) => {
+                    let is_supervised = access.write && xattr::is_privileged(i);
                     let entry = self.hand_over(&mut live, ino, access.write, &s)?;
                     drop(live);
                     if let Some(n) = entry
@@ -109,12 +113,20 @@ impl Fs {
                         self.release(ino, access.write);
                         return Err(e.into());
                     }
-                    return Ok(Opened::Direct(s));
+                    return Ok(match is_supervised {
+                        true => Opened::Supervised(s),
+                        false => Opened::Direct(s),
+                    });
                 }
                 Way::Prepare(data) => {
+                    // The kernel answers EIO if one inode is opened in two ways.
+                    let has_no_fallback = i.direct.is_some() && i.opens > 0;
                     drop(live);
                     // Who has no room for that reads and writes through us.
                     if let Err(e) = self.prepare(&data, access.write, &mut ready) {
+                        if has_no_fallback || matches!(e, VolumeError::Interrupted) {
+                            return Err(e);
+                        }
                         tracing::debug!(ino, error = %e, "not opened by the file itself");
                         access.direct = false;
                     }
@@ -162,7 +174,7 @@ impl Fs {
         let direct = access.direct && !(access.write && xattr::is_privileged(i));
         let plain = i.kind == Kind::File && !(i.removed && i.direct.is_none());
         match (&i.data, &i.direct) {
-            (Data::Spilled(s), Some(d)) if direct => {
+            (Data::Spilled(s), Some(d)) if access.direct => {
                 let waits = s.is_sealed() || !(d.writable || ready.is_synced(s));
                 if access.write && waits {
                     return Way::Prepare(i.data.clone());
@@ -184,7 +196,7 @@ impl Fs {
                 };
                 // Who begins with an empty file needs no copy of the old one.
                 let is_there = match chunked {
-                    true => !access.write,
+                    true => !access.write && descriptors::may_pin(),
                     false => self.volume.is_cached(id),
                 };
                 let cheap = access.keeps || is_there;
@@ -266,6 +278,20 @@ impl Fs {
         let i = live.inode_mut(ino)?;
         count(i, write);
         Ok(i.direct.as_ref().filter(|_| write).map(|d| d.entry))
+    }
+
+    /// Whether a write needs a copy of a large file first.
+    #[must_use]
+    pub fn is_chunked(&self, ino: Ino) -> bool {
+        let live = self.volume.lock();
+        (live.inodes.get(&ino)).is_some_and(|i| matches!(i.data, Data::Blob { chunked: true, .. }))
+    }
+
+    /// Whether a program has the file open for writing through passthrough.
+    #[must_use]
+    pub fn has_passthrough_writer(&self, ino: Ino) -> bool {
+        let live = self.volume.lock();
+        (live.inodes.get(&ino)).is_some_and(|i| i.is_shared() && i.writers > 0)
     }
 
     /// Whether programs have the overlay file itself.

@@ -153,14 +153,15 @@ impl Fs {
     /// A file is written to: its capabilities end, and with `ids` its set-id bits, since whoever
     /// writes may not give them.
     ///
+    /// Returns whether the file lost anything.
+    ///
     /// # Errors
     /// The journal's.
-    pub fn end_privileges(&self, ino: Ino, ids: bool) -> Result<()> {
-        if own::is_own(ino) {
-            return Ok(());
-        }
+    pub fn end_privileges(&self, ino: Ino, ids: bool) -> Result<bool> {
         let mut live = self.volume.lock();
-        let i = live.inode(ino)?;
+        let Some(i) = live.inodes.get(&ino) else {
+            return Ok(false);
+        };
         let mode = if ids {
             without_ids(i.attr.mode)
         } else {
@@ -168,7 +169,7 @@ impl Fs {
         };
         let is_capable = i.shown.xattrs.contains_key(CAPABILITY);
         if i.kind == Kind::Dir || (mode == i.attr.mode && !is_capable) {
-            return Ok(());
+            return Ok(false);
         }
         let mut fields = Vec::new();
         if is_capable {
@@ -182,7 +183,7 @@ impl Fs {
         }
         self.change_fields(&mut live, ino, &fields)?;
         self.changed(live, ino);
-        Ok(())
+        Ok(true)
     }
 
     fn change_xattr(

@@ -6,6 +6,7 @@
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,7 +16,6 @@ use fuser::{BackingId, FileHandle, FopenFlags, ReplyOpen};
 
 use crate::base::sys;
 use crate::volume::inode::Ino;
-use crate::volume::spill::Spill;
 
 /// Handles of files that the kernel has. The number tells nothing.
 pub(super) const HANDLE: u64 = 2;
@@ -44,9 +44,9 @@ impl Backings {
         self.works.store(works, Ordering::Release);
     }
 
-    /// Whether files can be handed to the kernel, as far as is known.
-    pub(super) fn may_work(&self) -> bool {
-        self.works.load(Ordering::Acquire)
+    /// Whether to try passthrough for an inode. An inode that uses it already has no other choice.
+    pub(super) fn may_work(&self, ino: Ino) -> bool {
+        self.works.load(Ordering::Acquire) || self.lock().contains_key(&ino)
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<Ino, (Backing, u32)>> {
@@ -57,7 +57,8 @@ impl Backings {
     pub(super) fn answer(
         &self,
         ino: Ino,
-        file: &Spill,
+        file: &File,
+        flags: FopenFlags,
         reply: ReplyOpen,
     ) -> Result<(), (io::Error, ReplyOpen)> {
         let id = {
@@ -75,7 +76,7 @@ impl Backings {
                         }
                     }
                 }
-                Entry::Vacant(new) => match reply.open_backing(file.file()) {
+                Entry::Vacant(new) => match reply.open_backing(file) {
                     Ok(id) => {
                         let id = Arc::new(id);
                         new.insert((Backing::Own(id.clone()), 1));
@@ -85,7 +86,7 @@ impl Backings {
                 },
             }
         };
-        reply.opened_passthrough(FileHandle(HANDLE), FopenFlags::FOPEN_NOFLUSH, &id);
+        reply.opened_passthrough(FileHandle(HANDLE), flags | FopenFlags::FOPEN_NOFLUSH, &id);
         Ok(())
     }
 

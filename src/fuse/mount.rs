@@ -141,6 +141,7 @@ impl Mount {
         let refused = |e: io::Error| refused(dir, &e);
         let device = resume::device_of(&session);
         shared.door.watch(device);
+        shared.mount.follow(dir, options);
         let session = session.spawn().map_err(refused)?;
         let notices = Notices::start(session.notifier()).map_err(refused)?;
         let _it_is_set_once = shared.pages.set(session.notifier());
@@ -212,7 +213,13 @@ impl Mount {
     /// Whether writes are refused.
     #[must_use]
     pub fn is_read_only(&self) -> bool {
-        self.options.read_only
+        self.shared.mount.is_read_only()
+    }
+
+    /// Whether the folder is still on its directory. Open files can keep a detached mount alive.
+    #[must_use]
+    pub fn is_attached(&self) -> bool {
+        self.shared.mount.is_attached()
     }
 
     /// Whether the kernel still sends requests: false after a `umount` by somebody else.
@@ -229,7 +236,7 @@ impl Mount {
     /// # Errors
     /// As `umount2`.
     pub fn unmount(mut self) -> io::Result<()> {
-        let done = if self.is_alive() {
+        let done = if self.is_alive() && self.is_attached() {
             detach(&self.dir)
         } else {
             Ok(())
@@ -263,7 +270,8 @@ fn adapter(
         gid: rustix::process::getegid().as_raw(),
         umask: 0,
     };
-    let fs = Fs::new(volume.clone(), id, options.read_only, owner);
+    // The kernel enforces `ro`, and a remount can lift it without telling the node.
+    let fs = Fs::new(volume.clone(), id, false, owner);
     let mut config = Config::default();
     config.n_threads = Some(WORKERS);
     config.clone_fd = true;
@@ -311,10 +319,7 @@ fn by_helper(source: String, options: MountOptions) -> Vec<MountOption> {
     for (wanted, option) in [
         (options.no_exec, MountOption::NoExec),
         (options.no_atime, MountOption::NoAtime),
-        (
-            options.no_dir_atime,
-            MountOption::CUSTOM("nodiratime".to_owned()),
-        ),
+        // `fusermount3` 3.14 rejects `nodiratime`, so the node applies that option itself.
         (options.sync, MountOption::Sync),
     ] {
         out.extend(wanted.then_some(option));

@@ -7,9 +7,20 @@ use std::sync::Arc;
 
 use fuser::{FileHandle, FopenFlags, INodeNo, OpenFlags, ReplyOpen};
 
-use super::Shared;
 use super::reply::fail;
+use super::requester::RequestingThread;
+use super::{Adapter, Shared};
 use crate::fs::{Access, Fs, Opened};
+use crate::volume::spill::Spill;
+
+/// The handle of an appender that bypasses the page cache.
+pub(super) const UNCACHED_APPEND_HANDLE: u64 = 3;
+/// The handle of a reader whose new access time the kernel learns at the release.
+pub(super) const PREFILLED_HANDLE: u64 = 4;
+/// A bit in the handle of a directory: listing it updates its access time.
+pub(super) const RECORDS_ACCESS: u64 = 1 << 63;
+/// The cached pages of files up to this size are dropped in order to see the next read.
+const REREAD_BYTES_MAX: u64 = 1 << 20;
 
 pub(super) fn writes(flags: OpenFlags) -> bool {
     flags.0 & libc::O_ACCMODE != libc::O_RDONLY
@@ -22,43 +33,130 @@ pub(super) struct Opener {
     pub(super) shared: Arc<Shared>,
 }
 
-impl Opener {
-    /// Opens a file, by the file itself if `direct`.
-    pub(super) fn open_file(&self, ino: u64, flags: OpenFlags, direct: bool, reply: ReplyOpen) {
-        let write = writes(flags);
+impl Shared {
+    /// Whether a read through a handle with these flags has to update the access time.
+    pub(super) fn is_access_due(&self, fs: &Fs, ino: u64, flags: OpenFlags, is_dir: bool) -> bool {
+        flags.0 & (libc::O_NOATIME | libc::O_WRONLY) == 0
+            && fs.is_access_due(ino)
+            && self.mount.records_access(is_dir)
+    }
+}
+
+/// Whether a handle has to bypass the page cache. The cache splits a write at page boundaries, and
+/// an append through another folder could land between the parts.
+pub(super) fn appends_uncached(fs: &Fs, flags: i32) -> bool {
+    flags & (libc::O_ACCMODE | libc::O_APPEND) == libc::O_WRONLY | libc::O_APPEND
+        && fs.volume().has_several_mounts()
+}
+
+impl Adapter {
+    pub(super) fn serve_open(&self, thread: u32, ino: u64, flags: OpenFlags, reply: ReplyOpen) {
+        let (opener, thread) = (self.opener(), RequestingThread::interruptible(thread));
         let both = flags.0 & libc::O_ACCMODE == libc::O_RDWR;
-        let access = Access {
-            write,
+        let mut access = Access {
+            write: writes(flags),
             keeps: both || flags.0 & libc::O_APPEND != 0,
-            direct,
+            direct: self.shared.backings.may_work(ino),
         };
-        let (handle, flags_) = match self.fs.open_as(ino, access) {
-            // An inode's bytes change only through this kernel: its cache stays good.
-            Ok(Opened::Bytes) => {
-                if !write && let Some(kernel) = self.shared.pages.get() {
-                    self.fs.offer(ino, |bytes| {
-                        if let Err(e) = kernel.store(INodeNo(ino), 0, bytes) {
-                            tracing::debug!(ino, error = %e, "the kernel wants no pages");
-                        }
-                    });
-                }
-                (0, FopenFlags::FOPEN_KEEP_CACHE)
+        // Passthrough needs a copy of all content, which a truncating open would discard.
+        if access.write && access.keeps && access.direct && self.fs.is_chunked(ino) {
+            access.keeps = !thread.truncates().unwrap_or_else(|| self.fs.may_wait(ino));
+        }
+        if !(access.write && access.keeps && access.direct) {
+            return opener.open_file(ino, flags, access, reply);
+        }
+        self.in_turn(thread, ino, move |_, may| match may {
+            Ok(()) => opener.open_file(ino, flags, access, reply),
+            Err(e) => reply.error(fail("open", ino, &e)),
+        });
+    }
+}
+
+impl Opener {
+    fn open_file(&self, ino: u64, flags: OpenFlags, access: Access, reply: ReplyOpen) {
+        let uncached = FopenFlags::FOPEN_DIRECT_IO;
+        let (handle, mode) = match self.fs.open_as(ino, access) {
+            Ok(Opened::Bytes | Opened::Afresh) if appends_uncached(&self.fs, flags.0) => {
+                (UNCACHED_APPEND_HANDLE, uncached)
             }
+            Ok(Opened::Bytes) => self.prepare_cache(ino, flags),
             Ok(Opened::Afresh) => (0, FopenFlags::empty()),
-            Ok(Opened::Uncached) => (0, FopenFlags::FOPEN_DIRECT_IO),
-            Ok(Opened::Text(handle)) => (handle, FopenFlags::FOPEN_DIRECT_IO),
+            Ok(Opened::Uncached) => (0, uncached),
+            Ok(Opened::Text(handle)) => (handle, uncached),
             Ok(Opened::Direct(file)) => {
-                if let Err((e, reply)) = self.shared.backings.answer(ino, &file, reply) {
-                    tracing::info!(error = %e, "the kernel takes no files: all goes through this process");
-                    self.shared.backings.works(false);
-                    drop(file);
-                    self.fs.release(ino, write);
-                    self.open_file(ino, flags, false, reply);
-                }
-                return;
+                return self.pass_through(ino, flags, file, FopenFlags::empty(), reply);
+            }
+            Ok(Opened::Supervised(file)) => {
+                return self.pass_through(ino, flags, file, uncached, reply);
             }
             Err(e) => return reply.error(fail("open", ino, &e)),
         };
-        reply.opened(FileHandle(handle), flags_);
+        reply.opened(FileHandle(handle), mode);
+    }
+
+    /// Decides whether the kernel keeps its cached pages, and fills them for a first reader.
+    fn prepare_cache(&self, ino: u64, flags: OpenFlags) -> (u64, FopenFlags) {
+        // An inode's bytes change only through this kernel: its cache stays good.
+        let keep = FopenFlags::FOPEN_KEEP_CACHE;
+        let is_due = self.shared.is_access_due(&self.fs, ino, flags, false);
+        let due = is_due.then(|| self.fs.getattr(ino).ok()).flatten();
+        // Prefilling counts as a read, which is too inexact for an access time that a program set.
+        let may_prefill = !writes(flags) && due.is_none_or(|s| s.attr.atime == s.attr.mtime);
+        let mut is_prefilled = false;
+        if may_prefill && let Some(kernel) = self.shared.pages.get() {
+            self.fs
+                .offer(ino, |bytes| match kernel.store(INodeNo(ino), 0, bytes) {
+                    Ok(()) => is_prefilled = true,
+                    Err(e) => tracing::debug!(ino, error = %e, "the kernel wants no pages"),
+                });
+        }
+        match due {
+            Some(_) if is_prefilled => {
+                self.fs.record_access(ino);
+                (PREFILLED_HANDLE, keep)
+            }
+            // The node sees a read only if the cache cannot answer it.
+            Some(stat) if stat.size <= REREAD_BYTES_MAX => (0, FopenFlags::empty()),
+            Some(_) if !writes(flags) => {
+                self.fs.record_access(ino);
+                self.shared.invalidate_attributes(ino);
+                (0, keep)
+            }
+            _ => (0, keep),
+        }
+    }
+
+    /// Hands the overlay file to the kernel, or opens the file again without passthrough.
+    fn pass_through(
+        &self,
+        ino: u64,
+        flags: OpenFlags,
+        overlay: Arc<Spill>,
+        mode: FopenFlags,
+        reply: ReplyOpen,
+    ) {
+        let write = writes(flags);
+        let file = match overlay.file() {
+            Ok(file) => file,
+            Err(e) => {
+                self.fs.release(ino, write);
+                return reply.error(fail("open", ino, &e.into()));
+            }
+        };
+        drop(overlay);
+        // The node sees no reads of this handle. The kernel asks for the time after the first one.
+        if !write && self.shared.is_access_due(&self.fs, ino, flags, false) {
+            self.fs.record_access(ino);
+        }
+        if let Err((e, reply)) = self.shared.backings.answer(ino, &file, mode, reply) {
+            tracing::info!(error = %e, "the kernel takes no files: all goes through this process");
+            self.shared.backings.works(false);
+            self.fs.release(ino, write);
+            let access = Access {
+                write,
+                ..Access::default()
+            };
+            self.open_file(ino, flags, access, reply);
+        }
     }
 }

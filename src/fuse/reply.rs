@@ -98,6 +98,25 @@ pub(super) fn caller(req: &Request, umask: u32) -> Caller {
     }
 }
 
+/// The attributes in the reply for a name that does not exist.
+pub(super) const NO_ENTRY: Stat = Stat {
+    ino: 0,
+    kind: Kind::File,
+    attr: crate::volume::inode::Attr {
+        mode: 0,
+        uid: None,
+        gid: None,
+        mtime: 0,
+        ctime: 0,
+        atime: 0,
+    },
+    size: 0,
+    blocks: 0,
+    nlink: 0,
+    uid: 0,
+    gid: 0,
+};
+
 pub(super) const GENERATION: Generation = Generation(0);
 
 pub(super) fn reply_entry(op: &'static str, ino: u64, r: Result<Stat>, reply: ReplyEntry) {

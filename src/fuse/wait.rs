@@ -7,19 +7,29 @@
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
+use super::Adapter;
+use super::requester::RequestingThread;
+use crate::base::interrupt;
+use crate::fs::Fs;
+use crate::volume::error::VolumeError;
+
+/// How often the queue is searched for requests of interrupted programs.
+const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
 /// Requests that wait at once.
 const THREADS_MAX: usize = 16;
 /// Requests that wait for that.
 const QUEUE_MAX: usize = 1024;
 
-/// What answers a request; false: at once, as there is no room to wait.
+/// Answers a request. `false` asks for an error: the queue is full or the program was interrupted.
 type Job = Box<dyn FnOnce(bool) + Send>;
 
 #[derive(Default)]
 struct State {
     threads: usize,
-    queue: VecDeque<Job>,
+    queue: VecDeque<(RequestingThread, Job)>,
+    swept_at: Option<Instant>,
 }
 
 /// See the module.
@@ -38,13 +48,13 @@ impl Waiters {
     }
 
     /// Does this on a thread that may wait.
-    pub(super) fn give(&self, job: impl FnOnce(bool) + Send + 'static) {
+    pub(super) fn give(&self, thread: RequestingThread, job: impl FnOnce(bool) + Send + 'static) {
         let mut s = self.lock();
         if s.queue.len() >= QUEUE_MAX {
             drop(s);
             return job(false);
         }
-        s.queue.push_back(Box::new(job));
+        s.queue.push_back((thread, Box::new(job)));
         if s.threads == THREADS_MAX {
             return;
         }
@@ -64,20 +74,78 @@ impl Waiters {
                 _ => VecDeque::new(),
             };
             drop(s);
-            left.into_iter().for_each(|job| job(false));
+            left.into_iter().for_each(|(_, job)| job(false));
         }
     }
 
     fn run(&self) {
         loop {
             let mut s = self.lock();
-            let Some(job) = s.queue.pop_front() else {
+            let Some((thread, job)) = s.queue.pop_front() else {
                 s.threads -= 1;
                 return;
             };
             drop(s);
-            job(true);
+            let pool = self.clone();
+            let check = move || {
+                pool.answer_interrupted();
+                thread.is_interrupted()
+            };
+            interrupt::with_check(check, || job(true));
         }
+    }
+
+    /// Answers the queued requests of interrupted programs while all threads are waiting.
+    fn answer_interrupted(&self) {
+        let mut state = self.lock();
+        if state
+            .swept_at
+            .is_some_and(|at| at.elapsed() < SWEEP_INTERVAL)
+        {
+            return;
+        }
+        state.swept_at = Some(Instant::now());
+        let (interrupted, waiting) = (state.queue.drain(..)).partition(|(t, _)| t.is_interrupted());
+        state.queue = waiting;
+        drop(state);
+        for (_, job) in interrupted {
+            job(false);
+        }
+    }
+}
+
+impl Adapter {
+    /// Answers a request about a file that may have to wait for bytes: here, or where that keeps
+    /// nobody else from being served. With an error, `answer` only passes it on.
+    pub(super) fn in_turn(
+        &self,
+        thread: RequestingThread,
+        ino: u64,
+        answer: impl FnOnce(&Fs, crate::fs::Result<()>) + Send + 'static,
+    ) {
+        match self.fs.may_wait(ino) {
+            true => self.defer(&self.shared.waiters, thread, answer),
+            false => answer(&self.fs, Ok(())),
+        }
+    }
+
+    /// Answers a request on a thread of `pool`.
+    pub(super) fn defer(
+        &self,
+        pool: &Waiters,
+        thread: RequestingThread,
+        answer: impl FnOnce(&Fs, crate::fs::Result<()>) + Send + 'static,
+    ) {
+        let (fs, shared) = (self.fs.clone(), self.shared.clone());
+        pool.give(thread, move |may| match may {
+            true => {
+                let _inside = shared.gate.enter();
+                answer(&fs, Ok(()));
+            }
+            // At once, by who is inside already.
+            false if thread.is_interrupted() => answer(&fs, Err(VolumeError::Interrupted)),
+            false => answer(&fs, Err(VolumeError::TooMany)),
+        });
     }
 }
 
@@ -85,7 +153,6 @@ impl Waiters {
 mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
     use std::sync::mpsc::{channel, sync_channel};
-    use std::time::Duration;
 
     use super::*;
 
@@ -100,7 +167,7 @@ mod tests {
         for _ in 0..count {
             let (wait, done) = (wait.clone(), done.clone());
             let (now, most) = (now.clone(), most.clone());
-            w.give(move |may| {
+            w.give(RequestingThread::default(), move |may| {
                 if may {
                     let n = now.fetch_add(1, Ordering::SeqCst) + 1;
                     most.fetch_max(n, Ordering::SeqCst);
@@ -119,7 +186,9 @@ mod tests {
         // All of them, if no thread had begun by then.
         assert!((50..=50 + THREADS_MAX).contains(&refused), "{refused}");
         assert!(most.load(Ordering::SeqCst) <= THREADS_MAX);
-        w.give(move |may| done.send(may).unwrap());
+        w.give(RequestingThread::default(), move |may| {
+            done.send(may).unwrap()
+        });
         assert!(all.recv_timeout(soon).unwrap(), "it goes on");
     }
 }

@@ -4,7 +4,7 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Condvar, Mutex, MutexGuard};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 
 use super::entry::Entry;
 use super::segment::{self, FRAME_BYTES_MAX, MAGIC, Rest};
@@ -74,7 +74,8 @@ impl std::fmt::Display for Damage {
 
 #[derive(Debug)]
 struct Tail {
-    file: File,
+    /// Shared with the thread that syncs, so that a sync never needs a free descriptor.
+    file: Arc<File>,
     /// Bytes in the file that are whole frames.
     len: u64,
     /// Up to here the file has zeros behind them, unless they are longer by now.
@@ -261,7 +262,7 @@ impl Journal {
             }
         };
         let tail = Tail {
-            file,
+            file: Arc::new(file),
             len: good,
             room: good,
             next,
@@ -368,9 +369,9 @@ impl Journal {
         let (file, next) = {
             let mut t = self.tail();
             make_room(&mut t);
-            (t.file.try_clone(), t.next)
+            (t.file.clone(), t.next)
         };
-        let done = file.and_then(|f| f.sync_data());
+        let done = file.sync_data();
         if let Err(e) = &done {
             self.poison(&format!("an fsync failed: {e}"));
         }
@@ -455,7 +456,7 @@ impl Journal {
             t.poison = Some(format!("an fsync failed: {e}"));
             return Err(JournalError::Poisoned(e.to_string()));
         }
-        t.file = file;
+        t.file = Arc::new(file);
         t.len = MAGIC.len() as u64;
         t.room = t.len;
         t.segments.push(first);

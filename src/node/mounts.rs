@@ -32,7 +32,8 @@ impl NodeInner {
         mut options: MountOptions,
     ) -> Answer<()> {
         options.read_only |= self.options.read_only;
-        self.forget_ended();
+        // A mount's threads outlive `umount` for a moment, and `umount -l` while files are open.
+        self.retain_mounts(|m| m.is_alive() && (m.dir() != dir || m.is_attached()));
         if self.leaving.load(Ordering::SeqCst) {
             return Err(Failure::failed("this node is leaving the cell"));
         }
@@ -74,8 +75,12 @@ impl NodeInner {
 
     /// Drops mounts that somebody else took away.
     pub(super) fn forget_ended(&self) {
+        self.retain_mounts(Mount::is_alive);
+    }
+
+    fn retain_mounts(&self, keep: impl Fn(&Mount) -> bool) {
         let mut mounts = self.mounts.lock().unwrap_or_else(PoisonError::into_inner);
-        let (alive, ended): (Vec<_>, Vec<_>) = mounts.drain(..).partition(Mount::is_alive);
+        let (alive, ended): (Vec<_>, Vec<_>) = mounts.drain(..).partition(keep);
         *mounts = alive;
         drop(mounts);
         for m in ended {

@@ -11,7 +11,7 @@
 //! Threads: any, and one of its own, which surveys.
 //!
 //! `lfs/heads` is `cellfsL1`, then records of 66 bytes: a manifest's head and the CRC-32 of it.
-//! What follows the last sound record at the end is cut off at the next opening.
+//! What follows the last sound record at the end is cut off by the next write.
 
 mod add;
 mod source;
@@ -21,7 +21,6 @@ mod truth;
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -29,6 +28,7 @@ use tempfile::TempPath;
 
 use crate::base::id::Oid;
 use crate::base::limit::LOGGED_COMMIT_BYTES_MAX;
+use crate::base::record_file::RecordFile;
 use crate::base::{durable, format};
 use crate::chunk::manifest::{self, HEAD_BYTES, Head, NODE_BYTES_MAX, NodeKind};
 use crate::chunk::store::{ChunkError, Chunks};
@@ -49,7 +49,6 @@ const MAGIC: [u8; 8] = [
     b'L',
     b'0' + format::LFS_HEADS,
 ];
-const RECORD_BYTES: usize = HEAD_BYTES + 4;
 
 /// Why a large file was not taken or read.
 #[derive(Debug, thiserror::Error)]
@@ -96,55 +95,29 @@ pub(super) enum Found {
 /// Which manifests are known, and the file that says so.
 #[derive(Debug)]
 struct Heads {
-    path: PathBuf,
+    file: RecordFile<HEAD_BYTES>,
     /// What is said to be the list of each file. More than one if somebody lies.
     known: HashMap<Sha256, Vec<Head>>,
     /// Those whose bytes were hashed since the node started, and are the file.
     proven: HashMap<Sha256, Head>,
     /// Those that are not.
     refuted: HashSet<Head>,
-    end: u64,
 }
 
 impl Heads {
     fn open(path: &Path) -> io::Result<Self> {
-        let bytes = match std::fs::read(path) {
-            Ok(bytes) => bytes,
-            Err(e) if e.kind() == io::ErrorKind::NotFound => Vec::new(),
-            Err(e) => return Err(e),
-        };
+        let mut found = Vec::new();
+        let file = RecordFile::open(path.to_owned(), MAGIC, |record: &[u8; HEAD_BYTES]| {
+            manifest::head(record).ok().map(|head| found.push(head))
+        })?;
         let mut heads = Self {
-            path: path.to_owned(),
+            file,
             known: HashMap::new(),
             proven: HashMap::new(),
             refuted: HashSet::new(),
-            end: 0,
         };
-        if bytes.is_empty() {
-            return Ok(heads);
-        }
-        let Some(records) = bytes.strip_prefix(&MAGIC) else {
-            let why = format!("{} is of another version, or damaged", path.display());
-            return Err(io::Error::other(why));
-        };
-        heads.end = MAGIC.len() as u64;
-        for record in records.chunks_exact(RECORD_BYTES) {
-            let Some((head, sum)) = record.split_at_checked(HEAD_BYTES) else {
-                break;
-            };
-            if sum != crc32fast::hash(head).to_le_bytes() {
-                break;
-            }
-            let Ok(head) = manifest::head(head) else {
-                break;
-            };
+        for head in found {
             heads.know(head);
-            heads.end += RECORD_BYTES as u64;
-        }
-        if heads.end < bytes.len() as u64 {
-            let lost = bytes.len() as u64 - heads.end;
-            tracing::warn!(path = %path.display(), bytes = lost, "a damaged end was cut off");
-            File::options().write(true).open(path)?.set_len(heads.end)?;
         }
         Ok(heads)
     }
@@ -167,21 +140,9 @@ impl Heads {
         if new.is_empty() {
             return Ok(());
         }
-        if self.end == 0 {
-            durable::replace(&self.path, &MAGIC, 0o600)?;
-            self.end = MAGIC.len() as u64;
-        }
-        let mut records = Vec::with_capacity(new.len() * RECORD_BYTES);
-        for head in &new {
-            let record = head.encode();
-            records.extend_from_slice(&record);
-            records.extend_from_slice(&crc32fast::hash(&record).to_le_bytes());
-        }
-        // What of them is there after an error is overwritten by the next ones.
-        let file = File::options().write(true).open(&self.path)?;
-        file.write_all_at(&records, self.end)?;
-        file.sync_all()?;
-        self.end += records.len() as u64;
+        let encode = |head: &Head| head.encode().try_into().expect("a head has a fixed size");
+        self.file
+            .append(&new.iter().map(encode).collect::<Vec<_>>())?;
         for head in new {
             self.know(head);
         }

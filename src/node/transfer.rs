@@ -270,7 +270,7 @@ impl Transfers {
         let sent = self.shared.to_core.blocking_send(Message::Fetch(fetch));
         sent.map_err(|_| ending())?;
         let left = deadline.saturating_duration_since(Instant::now());
-        match answer.recv_timeout(left + GRACE) {
+        match crate::base::interrupt::recv_timeout(&answer, left + GRACE) {
             Ok(answer) => answer,
             Err(RecvTimeoutError::Timeout) => Err(Lacking("they took too long".to_owned())),
             Err(RecvTimeoutError::Disconnected) => Err(ending()),

@@ -11,22 +11,21 @@
 //!
 //! The file `away` is `cellfsA1`, then records of 25 bytes: 1 if the file is away, 2 if it counts, 0
 //! if nothing is known any more, the head of its manifest, and the CRC-32 of both. What follows the
-//! last sound record is cut off at the next opening.
+//! last sound record is cut off by the next write.
 
 use std::collections::HashMap;
-use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use super::{Volume, VolumeResult};
+use crate::base::format;
 use crate::base::id::Oid;
-use crate::base::{durable, format};
+use crate::base::record_file::RecordFile;
 
 const MAGIC: &[u8; 8] = b"cellfsA1";
 const _: () = assert!(MAGIC[7] == b'0' + format::AWAY);
-const RECORD_BYTES: usize = 25;
+const BODY_BYTES: usize = 21;
 /// The file is written anew when it has so many records more than files.
 const SLACK: u64 = 4096;
 
@@ -37,28 +36,20 @@ enum Is {
     Counted,
 }
 
-fn record(head: &Oid, is: Option<Is>) -> [u8; RECORD_BYTES] {
-    let mut out = [0; RECORD_BYTES];
-    let (body, sum) = out.split_at_mut(RECORD_BYTES - 4);
-    if let Some((first, id)) = body.split_first_mut() {
-        *first = match is {
-            None => 0,
-            Some(Is::Away) => 1,
-            Some(Is::Counted) => 2,
-        };
-        id.copy_from_slice(head.as_slice());
-    }
-    sum.copy_from_slice(&crc32fast::hash(body).to_le_bytes());
+fn record(head: &Oid, is: Option<Is>) -> [u8; BODY_BYTES] {
+    let mut out = [0; BODY_BYTES];
+    let [first, id @ ..] = &mut out;
+    *first = match is {
+        None => 0,
+        Some(Is::Away) => 1,
+        Some(Is::Counted) => 2,
+    };
+    id.copy_from_slice(head.as_slice());
     out
 }
 
-fn parse(bytes: &[u8]) -> Option<(Oid, Option<Is>)> {
-    let (body, sum) = bytes.split_last_chunk::<4>()?;
-    if crc32fast::hash(body) != u32::from_le_bytes(*sum) {
-        return None;
-    }
-    let (first, id) = body.split_first()?;
-    let id = <[u8; 20]>::try_from(id).ok()?;
+fn parse(body: &[u8; BODY_BYTES]) -> Option<(Oid, Option<Is>)> {
+    let [first, id @ ..] = *body;
     let is = match first {
         0 => None,
         1 => Some(Is::Away),
@@ -71,11 +62,7 @@ fn parse(bytes: &[u8]) -> Option<(Oid, Option<Is>)> {
 #[derive(Debug)]
 struct List {
     heads: HashMap<Oid, Is>,
-    /// Where the next record goes; 0 while there is no file.
-    end: u64,
-    records: u64,
-    /// The file may have more than it should.
-    is_unsure: bool,
+    file: RecordFile<BODY_BYTES>,
 }
 
 impl List {
@@ -90,41 +77,20 @@ impl List {
 /// See the module.
 #[derive(Debug)]
 pub(super) struct Away {
-    path: PathBuf,
     list: Mutex<List>,
 }
 
 impl Away {
     pub(super) fn open(path: PathBuf) -> io::Result<Self> {
-        let bytes = match std::fs::read(&path) {
-            Ok(bytes) => bytes,
-            Err(e) if e.kind() == io::ErrorKind::NotFound => Vec::new(),
-            Err(e) => return Err(e),
-        };
-        let mut list = List {
-            heads: HashMap::new(),
-            end: 0,
-            records: 0,
-            is_unsure: false,
-        };
-        if !bytes.is_empty() {
-            let Some(records) = bytes.strip_prefix(MAGIC) else {
-                let why = format!("{} is of another version, or damaged", path.display());
-                return Err(io::Error::other(why));
-            };
-            list.end = MAGIC.len() as u64;
-            for r in records.chunks(RECORD_BYTES) {
-                let Some((head, is)) = parse(r) else {
-                    break;
-                };
-                list.set(head, is);
-                list.end += RECORD_BYTES as u64;
-                list.records += 1;
-            }
-            list.is_unsure = list.end < bytes.len() as u64;
+        let mut records = Vec::new();
+        let file = RecordFile::open(path, *MAGIC, |body| parse(body).map(|r| records.push(r)))?;
+        let heads = HashMap::new();
+        let mut list = List { heads, file };
+        for (head, is) in records {
+            list.set(head, is);
         }
         let list = Mutex::new(list);
-        Ok(Self { path, list })
+        Ok(Self { list })
     }
 
     fn list(&self) -> MutexGuard<'_, List> {
@@ -152,40 +118,25 @@ impl Away {
         if is == Some(Is::Away) {
             new.iter().for_each(|h| list.set(*h, is));
         }
-        write(&self.path, &mut list, &new, is)?;
+        write(&mut list, &new, is)?;
         new.iter().for_each(|h| list.set(*h, is));
         Ok(())
     }
 }
 
-fn write(path: &Path, list: &mut List, new: &[Oid], is: Option<Is>) -> io::Result<()> {
-    let is_long = list.records > list.heads.len() as u64 + SLACK;
-    if list.end == 0 || list.is_unsure || is_long {
-        let mut bytes = MAGIC.to_vec();
-        for (head, was) in &list.heads {
-            if new.binary_search(head).is_err() {
-                bytes.extend_from_slice(&record(head, Some(*was)));
-            }
-        }
-        if is.is_some() {
-            bytes.extend(new.iter().flat_map(|h| record(h, is)));
-        }
-        durable::replace(path, &bytes, 0o600)?;
-        list.end = bytes.len() as u64;
-        list.records = (bytes.len() / RECORD_BYTES) as u64;
-        list.is_unsure = false;
-        return Ok(());
+fn write(list: &mut List, new: &[Oid], is: Option<Is>) -> io::Result<()> {
+    let mut records: Vec<_> = new.iter().map(|head| record(head, is)).collect();
+    let is_long = list.file.records() > list.heads.len() as u64 + SLACK;
+    // After a failed write, memory may hold changes that the file lacks.
+    if !list.file.is_torn() && !is_long {
+        return list.file.append(&records);
     }
-    let bytes: Vec<u8> = new.iter().flat_map(|h| record(h, is)).collect();
-    let file = File::options().write(true).open(path)?;
-    // Until it is known that all of it is there, what is there is not known.
-    list.is_unsure = true;
-    file.write_all_at(&bytes, list.end)?;
-    file.sync_all()?;
-    list.is_unsure = false;
-    list.end += bytes.len() as u64;
-    list.records += new.len() as u64;
-    Ok(())
+    if is.is_none() {
+        records.clear();
+    }
+    let unchanged = (list.heads.iter()).filter(|(head, _)| new.binary_search(head).is_err());
+    records.extend(unchanged.map(|(head, was)| record(head, Some(*was))));
+    list.file.replace(&records)
 }
 
 impl Volume {
@@ -266,6 +217,8 @@ impl Volume {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const RECORD_BYTES: usize = 25;
 
     fn head(n: u8) -> Oid {
         Oid::from([n; 20])

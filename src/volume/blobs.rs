@@ -19,6 +19,7 @@ use super::inode::{Data, Ino, Inode};
 use super::live::Live;
 use super::spill::Spill;
 use super::{Volume, VolumeResult};
+use crate::base::descriptors::{cache_capacity, open_with_eviction};
 use crate::base::id::Oid;
 use crate::record::model::Kind;
 use crate::store::objects::{ObjectKind, Objects};
@@ -62,7 +63,7 @@ impl Blobs {
         let n = |n| NonZeroUsize::new(n).unwrap_or(NonZeroUsize::MIN);
         Ok(Self {
             dir: dir.to_owned(),
-            open: Mutex::new(LruCache::new(n(OPEN_MAX))),
+            open: Mutex::new(LruCache::new(n(cache_capacity(OPEN_MAX)))),
             memory: Mutex::new(LruCache::new(n(MEMORY_MAX))),
             overlays: Mutex::default(),
             orphans: Mutex::default(),
@@ -104,7 +105,7 @@ impl Volume {
         match data {
             Data::None => Ok(Vec::new()),
             Data::Memory(v) => Ok(part(v, at, len)),
-            Data::Spilled(s) => read_at(s.file(), at, want),
+            Data::Spilled(s) => read_at(&*s.file()?, at, want),
             Data::Blob { id, chunked, .. } if *chunked => self.read_large(id, at, len),
             Data::Blob { id, len: size, .. } if *size > LARGE_BYTES => {
                 read_at(&*self.large(id)?, at, want)
@@ -229,7 +230,7 @@ impl Volume {
         if len <= LARGE_BYTES || all.contains(&id) {
             return Ok(());
         }
-        fs::rename(s.path(), &path)?;
+        s.move_to(&path)?;
         self.overlays().remove(&s.number);
         self.keep_cached(&mut all, id, &path, len)?;
         Ok(())
@@ -289,8 +290,9 @@ impl Volume {
     /// Makes an overlay file and its name durable.
     pub(crate) fn sync_spill(&self, s: &Spill) -> VolumeResult<()> {
         // Opened first: that is no fsync, and may be tried again.
-        let dir = File::open(self.overlay_dir())?;
-        if let Err(e) = s.file().sync_data().and_then(|()| dir.sync_all()) {
+        let file = s.file()?;
+        let dir = open_with_eviction(|| File::open(self.overlay_dir()))?;
+        if let Err(e) = file.sync_data().and_then(|()| dir.sync_all()) {
             self.journal
                 .poison(&format!("an fsync of an overlay file failed: {e}"));
             return Err(e.into());
@@ -339,6 +341,9 @@ impl Volume {
             return;
         };
         let Data::Spilled(s) = &i.data else { return };
+        if s.has_reservation() {
+            return;
+        }
         let s = s.clone();
         let (id, len) = (i.shown.blob, s.len());
         let chunked = i.shown.kind == Kind::Large;

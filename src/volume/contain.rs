@@ -45,7 +45,10 @@ impl Volume {
     pub(super) fn is_for_container(&self, kind: Kind, data: &Data) -> bool {
         match data {
             Data::Spilled(s) => {
-                self.is_large(kind, None, data) && !s.is_derived() && !s.is_watched()
+                self.is_large(kind, None, data)
+                    && !s.is_derived()
+                    && !s.is_watched()
+                    && !s.has_reservation()
             }
             _ => false,
         }
@@ -127,7 +130,7 @@ impl Volume {
             ErrorKind::NotFound => busy(),
             _ => e,
         })?;
-        let (named, had) = (fs::metadata(s.path())?, s.file().metadata()?);
+        let (named, had) = (fs::metadata(s.path())?, s.metadata()?);
         if (named.dev(), named.ino()) != (had.dev(), had.ino()) {
             fs::remove_file(s.path())?;
             return Err(busy().into());
@@ -223,7 +226,7 @@ impl Volume {
             let Data::Spilled(s) = &i.data else {
                 return Ok(());
             };
-            if i.shown.kind != Kind::Large || !s.seal() {
+            if i.shown.kind != Kind::Large || s.has_reservation() || !s.seal() {
                 return Ok(());
             }
             (s.clone(), i.shown.blob)

@@ -30,7 +30,7 @@ use super::spill::Spill;
 use super::{Volume, VolumeResult};
 use crate::base::id::FileId;
 use crate::base::stamp::Dot;
-use crate::base::sys;
+use crate::base::{clock, sys};
 use crate::journal::{Entry, Patch};
 use crate::record::change::{Change, OWN};
 
@@ -43,6 +43,10 @@ impl Live {
         let (true, Data::Spilled(s)) = (i.is_shared(), &i.data) else {
             return false;
         };
+        if i.opens == 0 && s.detector.has_writers() {
+            // A commit that reads the file after its last writer saves the final comparison.
+            let _the_detector_keeps_the_answer = s.has_writers();
+        }
         let times = match s.changed() {
             Ok(Some(t)) => t,
             Ok(None) => return false,
@@ -51,10 +55,16 @@ impl Live {
                 return false;
             }
         };
-        s.note(times);
+        s.detector.note_write(times);
+        // With whole seconds, the next write would otherwise get no modification time of its own.
+        if times.is_coarse()
+            && let Err(error) = s.file().and_then(|file| s.detector.rearm(&file))
+        {
+            tracing::warn!(ino, %error, "cannot set the time of an overlay file");
+        }
         s.wrote();
-        i.attr.mtime = times.mtime;
-        i.attr.ctime = i.attr.ctime.max(times.ctime);
+        i.attr.mtime = times.shown_mtime(clock::now_ns());
+        i.attr.ctime = i.attr.ctime.max(times.ctime).max(i.attr.mtime);
         if i.removed {
             return true;
         }
@@ -99,13 +109,14 @@ impl Volume {
             return Ok(());
         };
         if live.inode(ino)?.is_shared() {
+            s.detector.add_writer();
             return Ok(());
         }
         // The journal would name what others name, too.
         if s.is_sealed() {
             return Err(io::Error::from(io::ErrorKind::ResourceBusy).into());
         }
-        s.note(s.times()?);
+        s.detector.start(&*s.file()?)?;
         let i = live.inode_mut(ino)?;
         let d = i.direct.get_or_insert_default();
         d.writable = true;
@@ -344,6 +355,9 @@ impl Volume {
             return Ok(());
         }
         let i = live.inode_mut(ino)?;
+        if s.detector.is_unverified() && !i.removed {
+            return Ok(());
+        }
         let told = i.direct.as_ref().is_some_and(|d| d.told.is_some());
         if told {
             let file = s.number;

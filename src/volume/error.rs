@@ -84,6 +84,9 @@ pub enum VolumeError {
     /// So many wait for such bytes that there is no room for more.
     #[error("too many wait for bytes that are not here")]
     TooMany,
+    /// A signal to the calling program ended the wait for content.
+    #[error("interrupted while waiting for content")]
+    Interrupted,
     /// They did not come.
     #[error(transparent)]
     Unsupplied(#[from] Lacking),

@@ -175,7 +175,7 @@ impl Volume {
                     s.set_derived();
                 }
                 if let Some(noted) = watched {
-                    s.watch(noted);
+                    s.detector.resume(&*s.file()?, noted);
                 }
                 self.list_overlay(&s);
                 Data::Spilled(s)

@@ -30,6 +30,7 @@ use super::view::View;
 use super::{Volume, VolumeResult};
 use crate::base::id::{FileId, Oid};
 use crate::base::limit::FILE_BYTES_MAX;
+use crate::base::{descriptors, interrupt};
 use crate::chunk::manifest::{self, Cursor, Head, NODE_BYTES_MAX, NodeKind, Place};
 use crate::chunk::pointer::{self, POINTER_BYTES_MAX};
 use crate::chunk::store::{ChunkError, Chunks};
@@ -146,7 +147,7 @@ impl Large {
             above,
             store: Mutex::default(),
             supply: OnceLock::new(),
-            known: Mutex::new(LruCache::new(n(KNOWN_MAX))),
+            known: Mutex::new(LruCache::new(n(descriptors::cache_capacity(KNOWN_MAX)))),
             pieces: Mutex::new(LruCache::new(n(PIECES_MAX))),
             held: Mutex::default(),
             leaving: Mutex::default(),
@@ -455,7 +456,7 @@ impl Volume {
             let turn = s.turn();
             let survey = match s.survey() {
                 Some(known) => known,
-                None => Arc::new(cut::survey(s.file())?),
+                None => Arc::new(cut::survey(&*s.file()?)?),
             };
             match self.contain(s, turn, &survey) {
                 Ok(true) => {
@@ -479,7 +480,7 @@ impl Volume {
         let chunks = self.chunks()?;
         // What is read is what is kept, whoever writes meanwhile: he is in the commit after this.
         let mut failed = None;
-        let survey = cut::survey_into(s.file(), &mut |piece, bytes| {
+        let survey = cut::survey_into(&*s.file()?, &mut |piece, bytes| {
             if !goes_on() {
                 return Err(io::ErrorKind::Interrupted.into());
             }
@@ -532,7 +533,7 @@ impl Volume {
     /// not here.
     pub(super) fn read_large(&self, id: &Oid, at: u64, len: u32) -> VolumeResult<Vec<u8>> {
         if let Some(s) = lock(&self.large.instead).get(id).cloned() {
-            return read_at(s.file(), at, len.into());
+            return read_at(&*s.file()?, at, len.into());
         }
         let k = self.known(id)?;
         let end = at.saturating_add(len.into()).min(k.head.len);
@@ -615,7 +616,7 @@ impl Volume {
     /// [`VolumeError::Lacking`] when a piece is not here; as the disk.
     pub fn copy_large(&self, id: &Oid, to: &File) -> VolumeResult<u64> {
         if let Some(s) = lock(&self.large.instead).get(id).cloned() {
-            return Ok(io::copy(&mut s.file(), &mut &*to)?);
+            return Ok(io::copy(&mut s.file()?, &mut &*to)?);
         }
         let k = self.known(id)?;
         let chunks = self.chunks()?;
@@ -691,6 +692,9 @@ impl Volume {
             return Err(why.clone().into());
         }
         let came = supply.fetch(head, range, Instant::now() + WAIT);
+        if came.is_err() && interrupt::is_requested() {
+            return Err(VolumeError::Interrupted);
+        }
         let mut failed = lock(&self.large.failed);
         match &came {
             Ok(()) => drop(failed.pop(&asked)),
@@ -773,7 +777,7 @@ impl Volume {
             }
             _ => return self.keep(stage, (kind, above), data, None),
         };
-        let head = put_manifest(stage, &cut::survey(s.file())?)?;
+        let head = put_manifest(stage, &cut::survey(&*s.file()?)?)?;
         lock(&self.large.instead).insert(head, s.clone());
         Ok((Kind::Large, head))
     }

@@ -67,6 +67,8 @@ impl Looking {
 enum Next {
     /// For a commit; with the turn of the look.
     Commit(Arc<Spill>, u64),
+    /// Passed-through files to compare with their commits.
+    Compare(Vec<Ino>),
     /// To become a container.
     Container(Ino),
     /// Packs, for what containers have, too.
@@ -81,14 +83,18 @@ impl Worker<'_> {
             return;
         }
         let for_commit = self.volume.begin_next_look();
-        let next = for_commit.or_else(|| self.volume.next_container().map(Next::Container));
+        let next = for_commit.or_else(|| {
+            let due = self.volume.due_comparisons(false);
+            (!due.is_empty()).then_some(Next::Compare(due))
+        });
+        let next = next.or_else(|| self.volume.next_container().map(Next::Container));
         let Some(next) = next.or_else(|| self.volume.has_repeats().then_some(Next::Packs)) else {
             return;
         };
         let (volume, ends) = (self.volume.clone(), self.looking.ends.clone());
         let of = match &next {
             Next::Commit(s, turn) => Some((s.clone(), *turn)),
-            Next::Container(_) | Next::Packs => None,
+            Next::Compare(_) | Next::Container(_) | Next::Packs => None,
         };
         let looks = std::thread::Builder::new()
             .name("vol-look".to_owned())
@@ -96,6 +102,7 @@ impl Worker<'_> {
                 let goes_on = || !ends.load(Ordering::Relaxed);
                 match next {
                     Next::Commit(s, turn) => volume.look(&s, turn, &goes_on),
+                    Next::Compare(inos) => volume.compare_with_commits(&inos, &goes_on),
                     Next::Container(ino) => volume.contain_or_warn(ino, &goes_on),
                     Next::Packs => volume.reclaim_or_warn(),
                 }
@@ -116,7 +123,7 @@ impl Worker<'_> {
 
 /// Reads what a file is made of, as long as that is to go on.
 pub(super) fn survey(s: &Spill, goes_on: &dyn Fn() -> bool) -> io::Result<Survey> {
-    cut::survey_into(s.file(), &mut |_, _| match goes_on() {
+    cut::survey_into(&*s.file()?, &mut |_, _| match goes_on() {
         true => Ok(()),
         false => Err(io::ErrorKind::Interrupted.into()),
     })

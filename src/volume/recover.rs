@@ -505,7 +505,7 @@ impl Tail {
         // One that was a blob and is too long to be one has changed.
         let is_same = match told.kind != Kind::Large && size > FILE_BYTES_MAX {
             true => false,
-            false => large::name_of(told.kind, s.file())? == told.blob,
+            false => large::name_of(told.kind, &*s.file()?)? == told.blob,
         };
         if !is_same {
             // One version of a file in one commit.
@@ -681,7 +681,7 @@ impl Bytes {
             }
         };
         if let Ok(t) = spill.times() {
-            self.mtime = t.mtime;
+            self.mtime = t.last_write();
         }
         self.data = Data::Spilled(Arc::new(spill));
     }

@@ -1,52 +1,35 @@
 //! An overlay file: the bytes of one inode that are too many for memory.
 //!
 //! Invariant: its number names it in the journal and is used once while the node runs. While the
-//! kernel hands programs the file itself, nobody is told of their writes: they are seen by the
-//! file's times alone ([`Spill::changed`]). One that is sealed is written to by nobody: it is
+//! kernel hands programs the file itself, nobody is told of their writes: they are found by
+//! [`super::write_detector`]. One that is sealed is written to by nobody: it is
 //! becoming the container of a large file, or is one, by another name. Threads: any.
 
-use std::fs::{File, OpenOptions};
+use std::fs::{File, Metadata};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
-use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-
+pub use super::write_detector::Times;
+use super::write_detector::WriteDetector;
+use crate::base::descriptors::{PooledFile, open_with_eviction};
 use crate::base::id::Oid;
-use crate::base::{clock, sys};
+use crate::base::sys;
 use crate::chunk::{Sha256, Survey};
-
-/// What is written within this long of another write may have the same time: two ticks of the
-/// slowest clock that a kernel stamps files by, and some.
-const TICKS: Duration = Duration::from_millis(25);
-
-/// How often a file that somebody writes is looked at again.
-const LOOKS_MAX: u32 = 2;
-
-/// What a write changes about a file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Times {
-    /// Modification, nanoseconds since 1970.
-    pub mtime: i64,
-    /// Change, nanoseconds since 1970.
-    pub ctime: i64,
-    /// Bytes.
-    pub len: u64,
-}
 
 /// See the module.
 #[derive(Debug)]
 pub struct Spill {
     /// Its name under `overlay/`.
     pub number: u64,
-    path: PathBuf,
     /// Open for reading only: see [`Self::has_writers`].
-    reader: File,
-    writer: Mutex<Option<Arc<File>>>,
-    watch: Mutex<Watch>,
+    reader: PooledFile,
+    writer: PooledFile,
+    pub(super) detector: WriteDetector,
+    /// The end of the furthest range that `fallocate` reserved; 0 if there is none.
+    reserved_end: AtomicU64,
     /// Asked where nobody may wait; set while [`Self::seal`] is held.
     sealed: AtomicBool,
     seal: Mutex<Seal>,
@@ -83,13 +66,6 @@ pub enum Seal {
     Container(Sha256, Oid),
 }
 
-#[derive(Debug, Default)]
-struct Watch {
-    on: bool,
-    /// The times when its bytes were last known.
-    noted: Option<Times>,
-}
-
 fn lock<T>(m: &Mutex<T>) -> MutexGuard<'_, T> {
     m.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -101,13 +77,9 @@ impl Spill {
     /// As the file system.
     pub fn create(dir: &Path, number: u64) -> io::Result<Self> {
         let path = dir.join(number.to_string());
-        let writer = OpenOptions::new()
-            .create(true)
-            .truncate(true)
-            .write(true)
-            .open(&path)?;
-        let new = Self::open(dir, number)?;
-        *lock(&new.writer) = Some(Arc::new(writer));
+        let writer = open_with_eviction(|| File::create(&path))?;
+        let new = Self::new(path, number, Seal::Open);
+        new.writer.adopt(writer);
         Ok(new)
     }
 
@@ -117,8 +89,8 @@ impl Spill {
     /// As the file system.
     pub fn open(dir: &Path, number: u64) -> io::Result<Self> {
         let path = dir.join(number.to_string());
-        let reader = File::open(&path)?;
-        Ok(Self::new(path, number, reader, Seal::Open))
+        path.metadata()?;
+        Ok(Self::new(path, number, Seal::Open))
     }
 
     /// The file of a container, to be read. It has no name in the overlay, but will have this one
@@ -126,16 +98,18 @@ impl Spill {
     #[must_use]
     pub fn container(dir: &Path, number: u64, file: File, of: (Sha256, Oid)) -> Self {
         let path = dir.join(number.to_string());
-        Self::new(path, number, file, Seal::Container(of.0, of.1))
+        let new = Self::new(path, number, Seal::Container(of.0, of.1));
+        new.reader.pin(Arc::new(file));
+        new
     }
 
-    fn new(path: PathBuf, number: u64, reader: File, seal: Seal) -> Self {
+    fn new(path: PathBuf, number: u64, seal: Seal) -> Self {
         Self {
             number,
-            path,
-            reader,
-            writer: Mutex::default(),
-            watch: Mutex::default(),
+            reader: PooledFile::new(path.clone(), false),
+            writer: PooledFile::new(path, true),
+            detector: WriteDetector::default(),
+            reserved_end: AtomicU64::new(0),
             sealed: AtomicBool::new(seal != Seal::Open),
             seal: Mutex::new(seal),
             derived: AtomicBool::new(false),
@@ -154,7 +128,7 @@ impl Spill {
             Err(TryLockError::WouldBlock) => return false,
         };
         if *s == Seal::Open {
-            lock(&self.writer).take();
+            self.writer.close();
             *s = Seal::Sealed;
             self.sealed.store(true, Ordering::Release);
         }
@@ -187,6 +161,28 @@ impl Spill {
     /// Its bytes changed, or may have. Under the table's lock.
     pub fn wrote(&self) {
         self.writes.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Returns the number of changes counted by [`Self::wrote`].
+    pub(super) fn write_count(&self) -> u64 {
+        self.writes.load(Ordering::Relaxed)
+    }
+
+    /// Records that `fallocate` reserved disk space up to `end`.
+    pub fn note_reservation(&self, end: u64) {
+        self.reserved_end.fetch_max(end, Ordering::Relaxed);
+    }
+
+    /// Drops the reservation beyond `len`, as truncating the file does.
+    pub fn limit_reservation(&self, len: u64) {
+        self.reserved_end.fetch_min(len, Ordering::Relaxed);
+    }
+
+    /// Whether reserved space is still unwritten. Such a file stays in the overlay after its commit.
+    pub(super) fn has_reservation(&self) -> bool {
+        let end = self.reserved_end.load(Ordering::Relaxed);
+        let first_hole = |file| rustix::fs::seek(file, rustix::fs::SeekFrom::Hole(0)).unwrap_or(0);
+        end > 0 && self.file().map_or(0, first_hole) < end
     }
 
     /// Which turn it is: another one when what was read of it before counts no more.
@@ -298,15 +294,31 @@ impl Spill {
     }
 
     /// To read from, and to make its bytes durable.
-    #[must_use]
-    pub fn file(&self) -> &File {
-        &self.reader
+    ///
+    /// # Errors
+    /// If the file has to be reopened and that fails.
+    pub fn file(&self) -> io::Result<Arc<File>> {
+        self.reader.get()
+    }
+
+    /// Returns the file's metadata without using up a descriptor.
+    ///
+    /// # Errors
+    /// If `stat` fails.
+    pub fn metadata(&self) -> io::Result<Metadata> {
+        self.reader.metadata()
+    }
+
+    /// Moves the file out of the overlay. Reads in progress keep working.
+    pub(super) fn move_to(&self, path: &Path) -> io::Result<()> {
+        self.reader.pin(self.file()?);
+        std::fs::rename(self.path(), path)
     }
 
     /// Where it is.
     #[must_use]
     pub fn path(&self) -> &Path {
-        &self.path
+        self.reader.path()
     }
 
     /// To write to.
@@ -317,14 +329,7 @@ impl Spill {
         if self.is_sealed() {
             return Err(io::ErrorKind::ResourceBusy.into());
         }
-        let mut w = lock(&self.writer);
-        if let Some(f) = &*w {
-            return Ok(f.clone());
-        }
-        let f = OpenOptions::new().write(true).open(&self.path)?;
-        let f = Arc::new(f);
-        *w = Some(f.clone());
-        Ok(f)
+        self.writer.get()
     }
 
     /// Bytes in it.
@@ -353,26 +358,16 @@ impl Spill {
         })
     }
 
-    /// Its bytes are known as of these times.
-    pub fn note(&self, times: Times) {
-        self.watch(Some(times));
-    }
-
-    /// Programs may write to it by themselves, and its bytes were last known as of these times.
-    pub fn watch(&self, noted: Option<Times>) {
-        *lock(&self.watch) = Watch { on: true, noted };
-    }
-
     /// The times that were noted last.
     #[must_use]
     pub fn noted(&self) -> Option<Times> {
-        lock(&self.watch).noted
+        self.detector.noted()
     }
 
     /// Whether programs may write to it by themselves, or might once.
     #[must_use]
     pub fn is_watched(&self) -> bool {
-        lock(&self.watch).on
+        self.detector.is_on()
     }
 
     /// The times, if somebody wrote since they were noted.
@@ -381,34 +376,23 @@ impl Spill {
     /// As the file system.
     pub fn changed(&self) -> io::Result<Option<Times>> {
         let now = self.times()?;
-        Ok((lock(&self.watch).noted != Some(now)).then_some(now))
+        Ok(self.detector.shows_write(now).then_some(now))
     }
 
-    /// Notes its times such that each later write changes them: what is mapped is written back
-    /// first, since the next store to a page that waits for that changes no time. While somebody
-    /// writes on and on nothing is noted, and the file counts as changed after it.
+    /// Prepares a read for a commit, so that every write which the read may miss is detected.
     ///
     /// # Errors
-    /// As the file system.
+    /// If the file's time cannot be set or its pages cannot be written back.
     pub fn begin_snapshot(&self) -> io::Result<()> {
-        lock(&self.watch).noted = None;
-        for _ in 0..LOOKS_MAX {
-            self.reader.sync_data()?;
-            let t = self.times()?;
-            let age = clock::now_ns().saturating_sub(t.mtime.max(t.ctime));
-            let ticks = i64::try_from(TICKS.as_nanos()).unwrap_or(i64::MAX);
-            // Times of the future are nobody's clock: no waiting makes them older.
-            if !(0..ticks).contains(&age) {
-                self.note(t);
-                return Ok(());
-            }
-            std::thread::sleep(TICKS);
-            if self.times()? == t {
-                self.note(t);
-                return Ok(());
-            }
+        let file = self.file()?;
+        // Arming erases the evidence of a write whose time the inode does not show yet.
+        if self.changed()?.is_some() {
+            self.detector.force_write();
         }
-        Ok(())
+        self.detector.begin_read();
+        self.detector.rearm(&file)?;
+        // A store into a dirty page changes no time. Writeback makes the next store fault again.
+        file.sync_data()
     }
 
     /// Whether a program can write to it still, by a mapping that outlived its descriptor. For
@@ -417,7 +401,11 @@ impl Spill {
     /// # Errors
     /// As [`sys::has_writers`].
     pub fn has_writers(&self) -> io::Result<bool> {
-        lock(&self.writer).take();
-        sys::has_writers(&self.reader)
+        self.writer.close();
+        let found = sys::has_writers(&*self.file()?)?;
+        if !found {
+            self.detector.clear_writers();
+        }
+        Ok(found)
     }
 }

@@ -195,6 +195,8 @@ impl Worker<'_> {
         let all = what == Reach::All;
         self.recover_what_waits()?;
         if all {
+            let unverified = self.volume.due_comparisons(true);
+            self.volume.compare_with_commits(&unverified, &|| true);
             self.watched = Instant::now();
             self.volume.watch_directs();
         }

@@ -9,6 +9,7 @@ use std::sync::{Arc, MutexGuard};
 use super::container::{self, Container};
 use super::pack::Record;
 use super::{ChunkError, Chunks, OPEN_FILES_MAX, Spot, Table, disk, failed, pack};
+use crate::base::descriptors::cache_capacity;
 use crate::chunk::{ChunkId, Piece, Sha256, Survey};
 
 /// What became of a file that was given.
@@ -295,7 +296,7 @@ impl Chunks {
         let (file, faults) = {
             let mut t = self.table();
             let is_closed = |t: &Table| t.containers.get(&slot).is_none_or(|c| c.file.is_none());
-            if is_closed(&t) && t.open_files() >= OPEN_FILES_MAX {
+            if is_closed(&t) && t.open_files() >= cache_capacity(OPEN_FILES_MAX) {
                 drop(t);
                 self.flush()?;
                 t = self.table();

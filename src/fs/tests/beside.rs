@@ -140,7 +140,7 @@ fn look(v: &Volume, s: &Spill, meanwhile: impl FnOnce()) {
         s.begin_snapshot().unwrap();
     }
     let chunks = v.chunks().unwrap();
-    let survey = cut::survey_into(s.file(), &mut |p, bytes| {
+    let survey = cut::survey_into(&s.file().unwrap(), &mut |p, bytes| {
         chunks.put(&p.id, bytes).map_err(std::io::Error::other)?;
         Ok(())
     });

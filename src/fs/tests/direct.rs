@@ -42,7 +42,7 @@ fn open(f: &Fs, ino: Ino, write: bool) -> Option<Program> {
         Opened::Direct(s) => {
             let file = match write {
                 true => OpenOptions::new().read(true).write(true).open(s.path()),
-                false => s.file().try_clone(),
+                false => s.file().unwrap().try_clone(),
             };
             Some(Program {
                 ino,

@@ -153,7 +153,7 @@ fn programs_have_the_container_itself_until_somebody_writes() {
     let sha256 = v.large_head(&old).unwrap().sha256;
     let container = home.join(format!("chunks/containers/{sha256}.data"));
     let number = |m: std::fs::Metadata| m.ino();
-    let same = number(reader.file().metadata().unwrap());
+    let same = number(reader.file().unwrap().metadata().unwrap());
     assert_eq!(same, number(std::fs::metadata(&container).unwrap()));
     // Another inode reads it through the node: a writer takes the file with it.
     assert!(direct(&f, two, false).is_none());
@@ -164,7 +164,11 @@ fn programs_have_the_container_itself_until_somebody_writes() {
     let file = std::fs::OpenOptions::new().write(true).open(writer.path());
     file.unwrap().write_all_at(b"changed", 100).unwrap();
     let mut seen = [0; 7];
-    reader.file().read_exact_at(&mut seen, 100).unwrap();
+    reader
+        .file()
+        .unwrap()
+        .read_exact_at(&mut seen, 100)
+        .unwrap();
     assert_eq!(&seen, b"changed");
     assert!(bytes(&f, "two") == content, "the other file");
     drop((reader, writer));
@@ -184,7 +188,11 @@ fn programs_have_the_container_itself_until_somebody_writes() {
     // A writer through the node, while a program reads the file itself.
     let reader = direct(&f, one, false).expect("by the file itself");
     write_at(&f, "one", 0, b"first");
-    reader.file().read_exact_at(&mut seen[..5], 0).unwrap();
+    reader
+        .file()
+        .unwrap()
+        .read_exact_at(&mut seen[..5], 0)
+        .unwrap();
     assert_eq!(&seen[..5], b"first");
     f.release(one, false);
     let v = crash(&v, &home, 1);

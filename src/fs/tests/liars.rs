@@ -162,7 +162,7 @@ fn the_true_file_is_copied_handed_over_and_written_to_where_another_one_has_its_
     match direct(&f, ino, false) {
         Some(s) => {
             let mut read = vec![0; LEN];
-            s.file().read_exact_at(&mut read, 0).unwrap();
+            s.file().unwrap().read_exact_at(&mut read, 0).unwrap();
             assert!(read == t.truth);
         }
         None => t.is_true(&f, "true"),
@@ -201,18 +201,18 @@ fn the_bytes_of_a_false_file_are_its_own_when_the_true_one_is_written_here() {
     t.is_true(&f, "true");
     // The program that has the false one reads what it was.
     let mut read = vec![0; LEN];
-    reader.file().read_exact_at(&mut read, 0).unwrap();
+    reader.file().unwrap().read_exact_at(&mut read, 0).unwrap();
     assert!(read == t.lie);
     t.lies_or_fails(&f);
     // Another one has the true one meanwhile, which a writer of the false one does not take along.
     let other = direct(&f, mine, false).expect("by the file itself");
-    other.file().read_exact_at(&mut read, 0).unwrap();
+    other.file().unwrap().read_exact_at(&mut read, 0).unwrap();
     assert!(read == t.truth);
     if direct(&f, lie, true).is_some() {
         f.write(lie, 0, b"changed").unwrap();
     }
     f.release(lie, true);
-    other.file().read_exact_at(&mut read, 0).unwrap();
+    other.file().unwrap().read_exact_at(&mut read, 0).unwrap();
     assert!(read == t.truth);
     let container = t.b.chunks().unwrap().container(&t.sha256).unwrap();
     assert!(container.is_some_and(|(_, whole)| whole), "it is held");

@@ -212,6 +212,7 @@ fn what_was_taken_outlives_the_process_with_its_manifest() {
 #[test]
 fn a_torn_end_of_the_notes_is_cut_off_and_another_version_is_an_error() {
     let dir = tempfile::tempdir().unwrap();
+    const RECORD_BYTES: usize = 66;
     let path = dir.path().join("heads");
     let head = |n: u8| Head {
         len: u64::from(n),

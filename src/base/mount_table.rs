@@ -1,0 +1,111 @@
+//! The kernel's table of mounts, parsed from `/proc/self/mountinfo`.
+//!
+//! Reading the table never touches a mounted file system, so it works on dead mounts. No threads.
+
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt;
+use std::path::{Path, PathBuf};
+
+use super::mount_options::MountOptions;
+
+/// Where the kernel shows the table.
+pub const PATH: &str = "/proc/self/mountinfo";
+/// The file system type of a cellfs folder.
+pub const FS_TYPE: &str = "fuse.cellfs";
+
+/// One line of the table.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MountEntry {
+    /// The device number as `major:minor`. Bind mounts of one folder share it.
+    pub device: String,
+    /// The mount point.
+    pub dir: PathBuf,
+    /// The file system type.
+    pub fs_type: String,
+    /// The options of the mount point, without those of the superblock.
+    pub options: MountOptions,
+}
+
+/// Returns all mounts, or `None` if the table cannot be read.
+#[must_use]
+pub fn read() -> Option<Vec<MountEntry>> {
+    std::fs::read(PATH).ok().map(|table| parse(&table))
+}
+
+/// Returns the mounts on a directory, the topmost last.
+#[must_use]
+pub fn mounts_on(dir: &Path) -> Vec<MountEntry> {
+    let mut all = read().unwrap_or_default();
+    all.retain(|entry| entry.dir == dir);
+    all
+}
+
+fn parse(table: &[u8]) -> Vec<MountEntry> {
+    let text = |field| String::from_utf8_lossy(field).into_owned();
+    let lines = table.split(|byte| *byte == b'\n');
+    let entries = lines.filter_map(|line| {
+        let mut fields = line.split(|byte| *byte == b' ');
+        let device = text(fields.nth(2)?);
+        let dir = unescape(fields.nth(1)?).into();
+        let mut options = MountOptions::default();
+        for word in text(fields.next()?).split(',') {
+            let _other_options_do_not_matter = options.set(word);
+        }
+        let fs_type = text(fields.skip_while(|field| *field != b"-").nth(1)?);
+        Some(MountEntry {
+            device,
+            dir,
+            fs_type,
+            options,
+        })
+    });
+    entries.collect()
+}
+
+/// mountinfo writes space, tab, newline and backslash as `\` and three octal digits.
+fn unescape(text: &[u8]) -> OsString {
+    let mut out = Vec::with_capacity(text.len());
+    let mut rest = text;
+    while let Some((first, tail)) = rest.split_first() {
+        let octal = tail
+            .get(..3)
+            .filter(|_| *first == b'\\')
+            .and_then(|d| std::str::from_utf8(d).ok())
+            .and_then(|d| u8::from_str_radix(d, 8).ok());
+        match octal {
+            Some(byte) => {
+                out.push(byte);
+                rest = tail.get(3..).unwrap_or_default();
+            }
+            None => {
+                out.push(*first);
+                rest = tail;
+            }
+        }
+    }
+    OsString::from_vec(out)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lines_parse_with_and_without_optional_fields() {
+        let all = parse(
+            b"22 1 8:1 / / rw,relatime shared:1 - ext4 /dev/sda1 rw\n\
+              90 22 0:40 / /mnt/a\\040b ro,nosuid,noatime - fuse.cellfs cellfs ro,user_id=0\n",
+        );
+        assert_eq!(all.len(), 2);
+        assert_eq!((&*all[0].fs_type, &*all[0].device), ("ext4", "8:1"));
+        assert_eq!(all[1].dir, Path::new("/mnt/a b"));
+        assert_eq!(all[1].fs_type, FS_TYPE);
+        assert!(all[1].options.read_only && all[1].options.no_atime);
+    }
+
+    #[test]
+    fn escapes_are_undone_and_nothing_else() {
+        assert_eq!(unescape(br"a\040b\134c\9"), OsString::from(r"a b\c\9"));
+        assert_eq!(unescape("é\\777".as_bytes()), OsString::from("é\\777"));
+    }
+}

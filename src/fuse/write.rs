@@ -1,0 +1,94 @@
+//! Write requests: appends, and the set-id bits that a write removes.
+//!
+//! The kernel computes the offset of an append from the length that its own mount saw last, so the
+//! node ignores that offset. Invariant: cached pages are never invalidated on an adapter thread,
+//! because a locked page may be waiting for one. Threads: the adapter's, and the waiting threads.
+
+use fuser::{INodeNo, OpenFlags, ReplyWrite, WriteFlags};
+
+use super::open::UNCACHED_APPEND_HANDLE;
+use super::reply::fail;
+use super::requester::RequestingThread;
+use super::{Adapter, Shared};
+use crate::fs::{Fs, Result};
+
+/// A write request without its data.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct WriteRequest {
+    pub(super) thread: u32,
+    pub(super) ino: u64,
+    pub(super) handle: u64,
+    pub(super) offset: u64,
+    pub(super) write_flags: WriteFlags,
+    pub(super) flags: OpenFlags,
+}
+
+impl WriteRequest {
+    /// Whether the kernel writes back mapped pages, which it does through any writable handle.
+    fn is_writeback(self) -> bool {
+        self.write_flags.contains(WriteFlags::FUSE_WRITE_CACHE)
+    }
+
+    fn apply(self, fs: &Fs, data: &[u8]) -> Result<u32> {
+        match self.flags.0 & libc::O_APPEND != 0 && !self.is_writeback() {
+            true => fs.append(self.ino, self.offset, data),
+            false => fs.write(self.ino, self.offset, data),
+        }
+    }
+}
+
+impl Shared {
+    /// Drops the kernel's cached attributes. Never blocks, so it is safe while serving a request.
+    pub(super) fn invalidate_attributes(&self, ino: u64) {
+        self.invalidate_from(ino, -1);
+    }
+
+    fn invalidate_from(&self, ino: u64, offset: i64) {
+        if let Some(kernel) = self.pages.get()
+            && let Err(error) = kernel.inval_inode(INodeNo(ino), offset, 0)
+        {
+            tracing::debug!(ino, %error, "the kernel refused an invalidation");
+        }
+    }
+}
+
+impl Adapter {
+    /// Removes a file's capabilities, and its set-id bits if `ids`, from the kernel's cache too.
+    pub(super) fn end_privileges(&self, ino: u64, ids: bool) -> Result<()> {
+        if self.fs.end_privileges(ino, ids)? {
+            self.shared.invalidate_attributes(ino);
+        }
+        Ok(())
+    }
+
+    pub(super) fn serve_write(&self, request: WriteRequest, data: &[u8], reply: ReplyWrite) {
+        let ino = request.ino;
+        let finish = move |result: Result<u32>| match result {
+            Ok(n) => reply.written(n),
+            Err(e) => reply.error(fail("write", ino, &e)),
+        };
+        let ids = (request.write_flags).contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
+        if let Err(e) = self.end_privileges(ino, ids) {
+            return finish(Err(e));
+        }
+        let is_uncached = request.handle == UNCACHED_APPEND_HANDLE && !request.is_writeback();
+        let pool = match (self.fs.may_wait(ino), is_uncached) {
+            (true, _) => &self.shared.waiters,
+            (false, true) => &self.shared.appenders,
+            (false, false) => return finish(request.apply(&self.fs, data)),
+        };
+        let thread = match request.is_writeback() {
+            true => RequestingThread::default(),
+            false => RequestingThread::interruptible(request.thread),
+        };
+        let (data, shared) = (data.to_vec(), self.shared.clone());
+        self.defer(pool, thread, move |fs, may| {
+            let result = may.and_then(|()| request.apply(fs, &data));
+            if is_uncached && result.is_ok() {
+                // A reader may have cached the last page, with zeros where the new bytes are.
+                shared.invalidate_from(ino, i64::try_from(request.offset).unwrap_or(0));
+            }
+            finish(result);
+        });
+    }
+}

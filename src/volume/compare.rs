@@ -1,0 +1,82 @@
+//! Compares passed-through files with their last commit, to find stores that changed no file time.
+//!
+//! Invariant: a file stays bound in the journal until its content is verified, so recovery makes
+//! the same comparison after a crash. Threads: the volume's reader thread; the volume's own thread
+//! when everything has to be committed.
+
+use std::time::{Duration, Instant};
+
+use super::inode::{Data, Ino};
+use super::live::Live;
+use super::spill::Spill;
+use super::{Volume, VolumeResult, large, look};
+use crate::base::id::Oid;
+use crate::chunk::manifest;
+use crate::record::model::Kind;
+
+/// Files above this size are compared only after a pause, because the next edit often follows.
+const DELAYED_ABOVE_BYTES: u64 = 32 << 20;
+const DELAY: Duration = Duration::from_secs(10);
+/// Polling pauses this many times as long as it runs, which bounds it to about 5 % of a core.
+const PAUSE_FACTOR: u32 = 20;
+
+/// Returns the committed content of an inode, unless a commit is about to read the inode anyway.
+fn committed_content(live: &Live, ino: Ino) -> Option<(Kind, Oid)> {
+    let inode = live.inodes.get(&ino)?;
+    let is_pending = inode.dirty.is_some() || inode.born || live.sealing.contains_key(&ino);
+    (!is_pending && !inode.removed).then_some((inode.shown.kind, inode.shown.blob))
+}
+
+fn hash_content(file: &Spill, kind: Kind, goes_on: &dyn Fn() -> bool) -> VolumeResult<Oid> {
+    match kind {
+        Kind::Large => Ok(manifest::name(&look::survey(file, goes_on)?)),
+        _ => large::name_of(kind, &*file.file()?),
+    }
+}
+
+impl Volume {
+    /// Lists the files whose comparison is due. `is_urgent` ignores delays and polling intervals.
+    pub(super) fn due_comparisons(&self, is_urgent: bool) -> Vec<Ino> {
+        let live = self.lock();
+        let is_due = |ino: &Ino| {
+            let Some(Data::Spilled(file)) = live.inodes.get(ino).map(|i| &i.data) else {
+                return false;
+            };
+            let delay = || DELAY * u32::from(file.len() > DELAYED_ABOVE_BYTES);
+            file.detector.is_comparison_due(None)
+                && committed_content(&live, *ino).is_some()
+                && (is_urgent || file.detector.is_comparison_due(Some(delay())))
+        };
+        live.directs.iter().copied().filter(is_due).collect()
+    }
+
+    /// Compares files with their commits. A difference is reported as a write at the next check.
+    pub(super) fn compare_with_commits(&self, inos: &[Ino], goes_on: &dyn Fn() -> bool) {
+        let start = Instant::now();
+        let mut compared = Vec::new();
+        for &ino in inos.iter().take_while(|_| goes_on()) {
+            let live = self.lock();
+            let data = live.inodes.get(&ino).map(|i| i.data.clone());
+            let content = committed_content(&live, ino);
+            // The reference to the overlay file keeps the inode bound until the result is in.
+            let (Some(Data::Spilled(file)), Some((kind, blob))) = (data, content) else {
+                continue;
+            };
+            file.detector.begin_read();
+            let writes = file.write_count();
+            drop(live);
+            let is_wanted = || goes_on() && file.write_count() == writes;
+            let found = hash_content(&file, kind, &is_wanted);
+            // A detected write leads to a commit of its own. An unreadable file counts as changed,
+            // so that the commit reports the error.
+            if is_wanted() && found.ok() != Some(blob) {
+                file.detector.force_write();
+            }
+            compared.push((file, goes_on()));
+        }
+        for (file, is_complete) in compared {
+            let pause = start.elapsed() * PAUSE_FACTOR;
+            file.detector.end_comparison(is_complete, pause);
+        }
+    }
+}
