@@ -30,6 +30,7 @@ mod make;
 mod names;
 mod open;
 mod own;
+mod router;
 mod save;
 mod space;
 #[cfg(test)]
@@ -135,22 +136,6 @@ impl Fs {
         Ok(self.volume.may_write()?)
     }
 
-    /// As [`Self::may_write`], for an inode that may be in the past.
-    fn may_change(&self, ino: Ino) -> Result<()> {
-        if own::is_own(ino) {
-            return Err(VolumeError::ReadOnly);
-        }
-        self.may_write()
-    }
-
-    /// As [`Self::may_change`], for a name in a directory.
-    fn may_name(&self, dir: Ino, name: &EntryName) -> Result<()> {
-        if own::is_own_name(dir, name.as_bytes()) {
-            return Err(VolumeError::ReadOnly);
-        }
-        self.may_change(dir)
-    }
-
     fn stat_of(&self, i: &Inode) -> Stat {
         let nlink = match (i.removed, i.kind) {
             (true, _) => 0,
@@ -173,14 +158,8 @@ impl Fs {
         }
     }
 
-    /// Attributes of an inode.
-    ///
-    /// # Errors
-    /// `Stale`.
-    pub fn getattr(&self, ino: Ino) -> Result<Stat> {
-        if own::is_own(ino) {
-            return self.own.getattr(ino);
-        }
+    /// Implements [`Fs::getattr`] for the inode table.
+    fn table_getattr(&self, ino: Ino) -> Result<Stat> {
         let mut live = self.volume.lock();
         self.refresh_root(&mut live, ino)?;
         live.observe(ino);
@@ -195,17 +174,8 @@ impl Fs {
         Ok(())
     }
 
-    /// Follows a name and counts a reference of the kernel. `None`: no such name.
-    ///
-    /// # Errors
-    /// As the store; `NotDir`.
-    pub fn lookup(&self, dir: Ino, name: &[u8]) -> Result<Option<Stat>> {
-        if own::is_own(dir) {
-            return self.own.lookup(dir, name);
-        }
-        if own::is_own_name(dir, name) {
-            return self.own.top();
-        }
+    /// Implements [`Fs::lookup`] for the inode table.
+    fn table_lookup(&self, dir: Ino, name: &[u8]) -> Result<Option<Stat>> {
         let name = EntryName::new(name)?;
         let mut live = self.volume.lock();
         let Some(ino) = live.child(self.volume.cx(), dir, &name)? else {
@@ -215,20 +185,6 @@ impl Fs {
         let i = live.inode_mut(ino)?;
         i.lookups += 1;
         Ok(Some(self.stat_of(live.inode(ino)?)))
-    }
-
-    /// Whether what is known of the names in a directory holds until it is told otherwise.
-    #[must_use]
-    pub fn may_keep(&self, dir: Ino) -> bool {
-        own::Own::may_keep(dir)
-    }
-
-    /// The kernel gives up references.
-    pub fn forget(&self, ino: Ino, n: u64) {
-        if own::is_own(ino) {
-            return self.own.forget(ino);
-        }
-        self.volume.lock().forget(ino, n);
     }
 
     /// Changes attributes.
@@ -296,14 +252,8 @@ impl Fs {
         Ok(rustix::fs::statvfs(self.volume.dir()).map_err(std::io::Error::from)?)
     }
 
-    /// Target of a symbolic link.
-    ///
-    /// # Errors
-    /// `Invalid` when it is no link; the store's.
-    pub fn readlink(&self, ino: Ino) -> Result<Vec<u8>> {
-        if own::is_own(ino) {
-            return self.own.readlink(ino);
-        }
+    /// Implements [`Fs::readlink`] for the inode table.
+    fn table_readlink(&self, ino: Ino) -> Result<Vec<u8>> {
         let live = self.volume.lock();
         let i = live.inode(ino)?;
         if i.kind != Kind::Symlink {

@@ -1,6 +1,6 @@
 //! Copying within a folder: the bytes do not travel through the kernel.
 
-use super::{Fs, Result, own};
+use super::{Fs, Result};
 use crate::base::id::Oid;
 use crate::journal::Patch;
 use crate::record::model::Kind;
@@ -53,13 +53,14 @@ impl Fs {
         (to, to_at): (Ino, u64),
         len: u64,
     ) -> Result<Option<u32>> {
-        if at != to_at || from == to || own::is_own(from) || own::is_own(to) {
+        if at != to_at || from == to {
             return Ok(None);
         }
-        self.may_write()?;
+        self.may_change(to)?;
         let mut live = self.lock_alone(|_| Ok(vec![to]))?;
         live.observe(from);
-        let (Some((blob, size)), i) = (named(live.inode(from)?), live.inode(to)?) else {
+        let source = live.inodes.get(&from).and_then(named);
+        let (Some((blob, size)), i) = (source, live.inode(to)?) else {
             return Ok(None);
         };
         let has = matches!(&i.data, Data::Blob { id, .. } if *id == blob);

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, MutexGuard};
 
-use super::{Fs, Result, own};
+use super::{Fs, Result};
 use crate::base::clock;
 use crate::base::limit::SMALL_FILE_BYTES_MAX;
 use crate::journal::Patch;
@@ -13,17 +13,6 @@ use crate::volume::live::{Live, Stale, null_oid};
 use crate::volume::spill::Spill;
 
 impl Fs {
-    /// As [`Fs::read`], by a handle of [`Fs::open`].
-    ///
-    /// # Errors
-    /// As [`Fs::read`].
-    pub fn read_by(&self, ino: Ino, handle: u64, at: u64, len: u32) -> Result<Vec<u8>> {
-        if own::is_own(ino) {
-            return self.own.read(ino, handle, at, len);
-        }
-        self.read(ino, at, len)
-    }
-
     /// Up to `len` bytes at `at`; fewer only at the end of the file.
     ///
     /// # Errors
@@ -40,15 +29,8 @@ impl Fs {
         self.volume.supplied(|| self.volume.read(&data, at, len))
     }
 
-    /// Whether a read or change of a file may have to wait for bytes that are not on this node.
-    #[must_use]
-    pub fn may_wait(&self, ino: Ino) -> bool {
-        if !self.volume.is_supplied() {
-            return false;
-        }
-        if own::is_own(ino) {
-            return self.own.may_wait(ino);
-        }
+    /// Implements [`Fs::may_wait`] for the inode table.
+    pub(super) fn table_may_wait(&self, ino: Ino) -> bool {
         let data = {
             let live = self.volume.lock();
             live.inodes.get(&ino).map(|i| i.data.clone())
@@ -351,14 +333,8 @@ impl Fs {
         Ok(())
     }
 
-    /// Returns when the file survives a power cut.
-    ///
-    /// # Errors
-    /// The journal's and the disk's.
-    pub fn fsync(&self, ino: Ino) -> Result<()> {
-        if own::is_own(ino) {
-            return Ok(());
-        }
+    /// Implements [`Fs::fsync`] for the inode table.
+    pub(super) fn table_fsync(&self, ino: Ino) -> Result<()> {
         let (data, last) = {
             let mut live = self.volume.lock();
             live.observe(ino);

@@ -1,9 +1,9 @@
 //! Listing directories.
 
-use super::{Fs, Result, Stat, own};
+use super::{Fs, Result, Stat};
 use crate::base::name::EntryName;
 use crate::record::model::Kind;
-use crate::volume::inode::{Ino, ROOT_INO, Subdirs};
+use crate::volume::inode::{Ino, Subdirs};
 use crate::volume::live::stable_ino;
 
 /// Cookies below this are for `.` and `..`.
@@ -34,22 +34,13 @@ pub(super) fn cookie(name: &EntryName) -> u64 {
 }
 
 impl Fs {
-    /// The names in a directory at this moment, by cookie; `.` and `..` are not among them.
-    ///
-    /// # Errors
-    /// `NotDir`, the store's.
-    pub fn list(&self, dir: Ino) -> Result<Vec<DirEntry>> {
-        if own::is_own(dir) {
-            return self.own.list(dir);
-        }
+    /// Implements [`Fs::list`] for the inode table.
+    pub(super) fn table_list(&self, dir: Ino) -> Result<Vec<DirEntry>> {
         let mut live = self.volume.lock();
-        let mut names = live.list(self.volume.cx(), dir)?;
+        let names = live.list(self.volume.cx(), dir)?;
         let dirs = names.iter().filter(|l| l.kind == Kind::Dir).count();
         live.inode_mut(dir)?.subdirs = Subdirs::Count(u32::try_from(dirs).unwrap_or(u32::MAX));
         drop(live);
-        if dir == ROOT_INO {
-            names.retain(|l| !own::is_own_name(dir, l.name.as_bytes()));
-        }
         let mut entries: Vec<DirEntry> = names
             .into_iter()
             .map(|l| DirEntry {
@@ -66,14 +57,8 @@ impl Fs {
         Ok(entries)
     }
 
-    /// The directory that a directory is in.
-    ///
-    /// # Errors
-    /// `Stale`.
-    pub fn parent(&self, dir: Ino) -> Result<Ino> {
-        if own::is_own(dir) {
-            return self.own.parent(dir);
-        }
+    /// Implements [`Fs::parent`] for the inode table.
+    pub(super) fn table_parent(&self, dir: Ino) -> Result<Ino> {
         let live = self.volume.lock();
         Ok(live.inode(dir)?.place.as_ref().map_or(dir, |(p, _)| *p))
     }

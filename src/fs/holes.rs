@@ -10,7 +10,7 @@
 
 use std::os::unix::fs::MetadataExt;
 
-use super::{Fs, Result, own};
+use super::{Fs, Result};
 use crate::record::model::Kind;
 use crate::volume::error::VolumeError;
 use crate::volume::inode::{Data, Ino};
@@ -25,43 +25,40 @@ pub enum Seek {
 }
 
 impl Fs {
-    /// Where the next bytes or hole of a file are, from `at` on.
-    ///
-    /// # Errors
-    /// `PastEnd` at or after the end, or when only a hole is left; `IsDir`, `Stale`.
-    pub fn seek(&self, ino: Ino, handle: u64, what: Seek, at: u64) -> Result<u64> {
-        let end = if own::is_own(ino) {
-            self.own.len(ino, handle)?
-        } else {
-            let live = self.volume.lock();
-            let i = live.inode(ino)?;
-            if i.kind == Kind::Dir {
-                return Err(VolumeError::IsDir);
-            }
-            let overlay = match &i.data {
-                Data::Spilled(s) if i.writers == 0 || i.direct.is_some() => Some(s.clone()),
-                _ => None,
-            };
-            let end = i.data.len();
-            drop(live);
-            if let Some(s) = overlay {
-                let from = match what {
-                    Seek::Data => rustix::fs::SeekFrom::Data(at),
-                    Seek::Hole => rustix::fs::SeekFrom::Hole(at),
-                };
-                // Nobody reads or writes where the descriptor stands.
-                return match rustix::fs::seek(s.file()?, from) {
-                    Err(rustix::io::Errno::NXIO) => Err(VolumeError::PastEnd),
-                    other => Ok(other.map_err(std::io::Error::from)?),
-                };
-            }
-            end
-        };
-        match what {
-            _ if at >= end => Err(VolumeError::PastEnd),
-            Seek::Data => Ok(at),
-            Seek::Hole => Ok(end),
+    /// Implements [`Fs::seek`] for the inode table.
+    pub(super) fn table_seek(&self, ino: Ino, what: Seek, at: u64) -> Result<u64> {
+        let live = self.volume.lock();
+        let i = live.inode(ino)?;
+        if i.kind == Kind::Dir {
+            return Err(VolumeError::IsDir);
         }
+        let overlay = match &i.data {
+            Data::Spilled(s) if i.writers == 0 || i.direct.is_some() => Some(s.clone()),
+            _ => None,
+        };
+        let end = i.data.len();
+        drop(live);
+        if let Some(s) = overlay {
+            let from = match what {
+                Seek::Data => rustix::fs::SeekFrom::Data(at),
+                Seek::Hole => rustix::fs::SeekFrom::Hole(at),
+            };
+            // Nobody reads or writes where the descriptor stands.
+            return match rustix::fs::seek(s.file()?, from) {
+                Err(rustix::io::Errno::NXIO) => Err(VolumeError::PastEnd),
+                other => Ok(other.map_err(std::io::Error::from)?),
+            };
+        }
+        seek_without_holes(what, at, end)
+    }
+}
+
+/// Seeks in a file of `end` bytes that has no holes.
+pub(super) fn seek_without_holes(what: Seek, at: u64, end: u64) -> Result<u64> {
+    match what {
+        _ if at >= end => Err(VolumeError::PastEnd),
+        Seek::Data => Ok(at),
+        Seek::Hole => Ok(end),
     }
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::data::settle;
-use super::{Fs, Result, own, xattr};
+use super::{Fs, Result, xattr};
 use crate::base::descriptors;
 use crate::base::id::Oid;
 use crate::base::limit::SMALL_FILE_BYTES_MAX;
@@ -71,17 +71,8 @@ impl Fs {
         Ok(opened)
     }
 
-    /// Opens a file, by its overlay file if that earns its cost.
-    ///
-    /// # Errors
-    /// `IsDir`, `Stale`, `ReadOnly`; the journal's.
-    pub fn open_as(&self, ino: Ino, access: Access) -> Result<Opened> {
-        if access.write {
-            self.may_change(ino)?;
-        }
-        if own::is_own(ino) {
-            return Ok(self.own.open(ino)?.map_or(Opened::Bytes, Opened::Text));
-        }
+    /// Implements [`Fs::open_as`] for the inode table.
+    pub(super) fn table_open(&self, ino: Ino, access: Access) -> Result<Opened> {
         let mut access = access;
         let mut ready = Ready::default();
         loop {
@@ -298,14 +289,6 @@ impl Fs {
     pub(super) fn is_direct(&self, ino: Ino) -> bool {
         let live = self.volume.lock();
         live.inodes.get(&ino).is_some_and(|i| i.direct.is_some())
-    }
-
-    /// As [`Fs::release`], by a handle of [`Fs::open`].
-    pub fn release_by(&self, ino: Ino, handle: u64, write: bool) {
-        if own::is_own(ino) {
-            return self.own.release(ino, handle);
-        }
-        self.release(ino, write);
     }
 
     /// The last reference to a handle is gone.

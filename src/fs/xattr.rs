@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use super::acl::{self, Acl};
-use super::{Field, Fs, Result, own};
+use super::{Field, Fs, Result};
 use crate::base::clock;
 use crate::journal::Patch;
 use crate::record::change::Change;
@@ -42,14 +42,7 @@ impl Fs {
     /// # Errors
     /// `NoData` when there is none.
     pub fn xattr(&self, ino: Ino, name: &[u8]) -> Result<Vec<u8>> {
-        let found = if own::is_own(ino) {
-            self.own.xattrs(ino)?.remove(name)
-        } else {
-            let mut live = self.volume.lock();
-            self.refresh_root(&mut live, ino)?;
-            let i = live.inode(ino)?;
-            shown(&i.shown.xattrs, name, i.attr.mode)
-        };
+        let found = self.all_xattrs(ino)?.remove(name);
         found.ok_or(match name {
             // Said once, `ls -l` asks no more, where it asks for each file of others.
             LABEL => VolumeError::Unsupported("labels"),
@@ -62,16 +55,17 @@ impl Fs {
     /// # Errors
     /// `Stale`.
     pub fn xattrs(&self, ino: Ino, is_root: bool) -> Result<Vec<u8>> {
-        let all = if own::is_own(ino) {
-            self.own.xattrs(ino)?
-        } else {
-            let mut live = self.volume.lock();
-            self.refresh_root(&mut live, ino)?;
-            let i = live.inode(ino)?;
-            all_shown(&i.shown.xattrs, i.attr.mode)
-        };
+        let all = self.all_xattrs(ino)?;
         let seen = all.keys().filter(|n| is_root || !n.starts_with(TRUSTED));
         Ok(seen.flat_map(|n| n.iter().copied().chain([0])).collect())
+    }
+
+    /// Implements [`Fs::all_xattrs`] for the inode table.
+    pub(super) fn table_xattrs(&self, ino: Ino) -> Result<BTreeMap<XattrName, Vec<u8>>> {
+        let mut live = self.volume.lock();
+        self.refresh_root(&mut live, ino)?;
+        let i = live.inode(ino)?;
+        Ok(all_shown(&i.shown.xattrs, i.attr.mode))
     }
 
     /// Gives an attribute a value.
