@@ -1,0 +1,24 @@
+//! The folder under conditions that the operating system sets: limits, unusual disks, signals and
+//! mount options. The programs that use the folder are in `programs/system_calls.py`.
+
+#[path = "system/calls.rs"]
+mod calls;
+#[path = "system/disks.rs"]
+mod disks;
+#[path = "system/mounting.rs"]
+mod mounting;
+
+use std::path::Path;
+use std::process::Command;
+
+use crate::harness::{run, tool};
+
+/// Runs one function of `programs/system_calls.py` and fails if the function does.
+fn scenario(name: &str, dirs: &[&Path]) {
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuse-tests/programs/system_calls.py");
+    run(Command::new(tool("python3")).arg(script).arg(name).args(dirs));
+}
+
+fn text(path: &Path) -> &str {
+    path.to_str().expect("UTF-8")
+}

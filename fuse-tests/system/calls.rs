@@ -1,0 +1,75 @@
+//! System calls under a limit on open files, through two folders, and without the file's content.
+
+use super::{scenario, text};
+use crate::harness::copies::{copy, noise, told, wait_for_file};
+use crate::harness::{self, Lab, Node};
+
+fn node_with_files(lab: &Lab) -> Node {
+    let node = lab.first("n1");
+    node.write("small", "text");
+    node.write("large", vec![b'.'; 2 << 20]);
+    node.settled();
+    node
+}
+
+#[test]
+fn programs_open_more_files_than_the_node_has_descriptors() {
+    if !harness::fuse() { return; } let lab = Lab::new();
+    let node = lab.node("n1").under(["prlimit", "--nofile=256:256"]).start();
+    scenario("write_many_open_files", &[node.dir()]);
+    let node = node.kill().start();
+    scenario("read_many_files", &[node.dir()]);
+    assert_eq!(node.cell().journal, "ok");
+}
+
+#[test]
+fn a_lack_of_descriptors_does_not_poison_the_journal() {
+    if !harness::fuse() { return; } let lab = Lab::new();
+    let node = lab.node("n1").under(["prlimit", "--nofile=256:1024"]).start();
+    scenario("sync_without_descriptors", &[node.dir(), node.state()]);
+    node.settled();
+    assert_eq!(node.cell().journal, "ok");
+    assert_eq!(node.read("synced"), "during after");
+}
+
+#[test]
+fn concurrent_appends_through_two_folders_keep_every_line_whole() {
+    if !harness::fuse() { return; } let lab = Lab::new();
+    let (node, second) = (lab.first("n1"), lab.mount_point("second"));
+    node.ask(&["mount", text(&second)]);
+    scenario("append_through_both", &[node.dir(), &second]);
+}
+
+#[test]
+fn a_write_beside_a_reader_removes_set_id_bits_at_once() {
+    if !harness::fuse() { return; } let lab = Lab::new();
+    scenario("write_set_id_files", &[node_with_files(&lab).dir()]);
+}
+
+#[test]
+fn reads_update_access_times_by_the_rule_of_relatime() {
+    if !harness::fuse() { return; } let lab = Lab::new();
+    let (node, noatime) = (node_with_files(&lab), lab.mount_point("noatime"));
+    std::fs::create_dir(node.at("dir")).expect("created");
+    node.ask(&["mount", text(&noatime), "-o", "noatime"]);
+    scenario("access_times", &[node.dir(), &noatime]);
+}
+
+#[test]
+fn a_truncating_open_fetches_nothing_and_a_signal_ends_a_wait() {
+    if !harness::fuse() { return; } let lab = Lab::new();
+    let a = lab.first("a");
+    let b = lab.node("b").join(&a.invite(1));
+    let b = b.words(["--keep", "pinned"]).start();
+    let content = noise(6 << 20);
+    for name in ["film", "replaced"] {
+        a.write(name, &content);
+        wait_for_file(&b, name, content.len());
+    }
+    scenario("replace_content", &[b.dir()]);
+    a.wait_for("replaced", "new");
+    // Both files had the same chunks.
+    assert_eq!(copy(&told(&b, "film"), &b), (false, 0));
+    a.kill();
+    scenario("interrupt_waits", &[b.dir()]);
+}
