@@ -76,6 +76,7 @@ mod sizes;
 mod special;
 mod strace_order;
 mod sweep;
+mod system;
 mod trouble;
 mod two_nodes;
 mod xattr;
