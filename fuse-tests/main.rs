@@ -45,6 +45,7 @@
 //! | `CELLFS_NO_FUSE`, `CELLFS_NO_NETNS` | 1: no tests with mounts, with network namespaces | | | all |
 
 mod acl;
+mod clones;
 mod crash;
 mod dead_mount;
 mod demo;

@@ -13,6 +13,7 @@ pub mod descriptors;
 pub mod durable;
 pub mod duration;
 pub mod format;
+pub mod git_program;
 pub mod id;
 pub mod interrupt;
 pub mod limit;

@@ -38,6 +38,7 @@ mod direct;
 mod dots;
 pub mod error;
 pub mod evict;
+mod export;
 mod git;
 mod hand_out;
 pub mod handed;
@@ -51,6 +52,7 @@ pub mod recover;
 mod room;
 mod root;
 pub mod spill;
+mod submodule;
 mod threshold;
 pub mod view;
 mod warnings;
@@ -153,6 +155,7 @@ pub struct Volume {
     published: hand_out::PublishState,
     warnings: warnings::WarningTable,
     spills: AtomicU64,
+    export: export::ExportState,
     worker: Mutex<Option<JoinHandle<()>>>,
     trouble: Mutex<Option<String>>,
     damage: OnceLock<String>,
@@ -253,6 +256,7 @@ impl Volume {
             published: hand_out::PublishState::default(),
             warnings: Mutex::default(),
             spills: AtomicU64::new(1),
+            export: export::ExportState::default(),
             worker: Mutex::default(),
             trouble: Mutex::default(),
             damage: OnceLock::new(),
@@ -350,7 +354,8 @@ impl Volume {
     }
 
     /// Appends an entry and notes its metadata changes for the next commit.
-    pub(crate) fn log(&self, live: &mut Live, patches: Vec<Patch>) -> VolumeResult<u64> {
+    pub(crate) fn log(&self, live: &mut Live, mut patches: Vec<Patch>) -> VolumeResult<u64> {
+        let submodules = live.add_submodule_changes(self.source(&live.view), &mut patches)?;
         let changes: Vec<_> = patches
             .iter()
             .filter_map(|p| match p {
@@ -359,9 +364,9 @@ impl Volume {
             })
             .collect();
         self.hold_named(live, &changes)?;
-        let mut patches = patches;
         patches.extend(Self::unbind_ended(live, &changes));
         let n = self.journal.append(&Entry::Op(patches))?;
+        live.mark_recorded(&submodules);
         live.note(n, changes);
         Ok(n)
     }
@@ -425,6 +430,7 @@ impl Volume {
     /// # Errors
     /// As the store.
     pub fn hand_out(&self) -> VolumeResult<Option<Oid>> {
+        self.export_heads()?;
         self.ask(Work::HandOut)
     }
 
@@ -435,6 +441,7 @@ impl Volume {
     /// As the store; a single ref's refusal is its verdict.
     pub fn push(&self, updates: Vec<RefUpdate>, atomic: bool) -> VolumeResult<Vec<RefVerdict>> {
         self.repo.refresh();
+        self.export_heads()?;
         self.ask(|tx| Work::Push(updates, atomic, tx))
     }
 

@@ -6,7 +6,8 @@
 //! this process over `hook.sock`; [`GitHost::push`] moves the refs. A push whose connection
 //! has gone is no longer known here, so its hook is refused.
 //!
-//! Invariant: nothing is buffered whole; at most [`CHILDREN_MAX`] git processes run at once;
+//! Invariant: no pack is buffered whole; each kind of request runs at most [`CHILDREN_MAX`] git
+//! processes;
 //! a client that goes takes its git processes with it.
 
 mod body;
@@ -14,9 +15,12 @@ mod child;
 pub mod hook;
 mod hook_server;
 mod pkt;
+mod pointer_notice;
 pub mod repo;
+mod screen;
 mod service;
 mod session;
+mod slots;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -25,14 +29,15 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use hyper::body::Incoming;
 use hyper::{Request, Response};
-use tokio::sync::Semaphore;
 
+pub use self::screen::{FetchRequest, FetchVerdict};
+use self::slots::ProcessPool;
 use super::http::{Body, Door, Peer};
 use crate::base::id::VolumeName;
 pub use crate::base::ref_update::RefUpdate;
 
-/// Most git processes at once; further requests wait.
-pub const CHILDREN_MAX: usize = 8;
+/// The most git processes for each of ref listings, fetches and pushes; further requests wait.
+pub const CHILDREN_MAX: usize = 32;
 
 /// What a token lets its bearer do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -77,6 +82,15 @@ pub trait GitHost: Send + Sync + 'static {
     /// sealed and `refs/heads/main` set to it.
     async fn hand_out(&self, volume: &VolumeName) -> Result<(), GitRefusal>;
 
+    /// Checks the objects that a fetch names. By default the whole repository is exported.
+    async fn screen_fetch(
+        &self,
+        _volume: &VolumeName,
+        _fetch: FetchRequest,
+    ) -> Result<FetchVerdict, GitRefusal> {
+        Ok(FetchVerdict::default())
+    }
+
     /// Called while the push's objects are still in quarantine: a refusal here leaves
     /// nothing behind. Objects named by the updates cannot be read yet.
     async fn vet(&self, _volume: &VolumeName, _updates: &[RefUpdate]) -> Result<(), String> {
@@ -97,7 +111,10 @@ pub trait GitHost: Send + Sync + 'static {
 /// The git door of a node.
 pub struct GitDoor {
     host: Arc<dyn GitHost>,
-    children: Arc<Semaphore>,
+    listings: ProcessPool,
+    fetches: ProcessPool,
+    pushes: ProcessPool,
+    hook_program: PathBuf,
     sessions: Arc<session::Sessions>,
     hook_socket: PathBuf,
     /// Shown to those who push to a volume that does not exist yet.
@@ -128,7 +145,10 @@ impl GitDoor {
             hook_server::start(&dir, Arc::clone(&host), Arc::clone(&sessions))?;
         Ok(Self {
             host,
-            children: Arc::new(Semaphore::new(CHILDREN_MAX)),
+            listings: ProcessPool::new("ref listings"),
+            fetches: ProcessPool::new("fetches"),
+            pushes: ProcessPool::new("pushes"),
+            hook_program: repo::running_program(&cellfs),
             sessions,
             hook_socket,
             empty,

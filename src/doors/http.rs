@@ -29,7 +29,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::control::failure::Failure;
 
-pub use reply::{Basic, Body, answer, basic, basic_password, json, stream, text, unauthorized};
+pub use reply::{
+    Basic, Body, answer, basic, basic_password, json, stream, text, unauthorized, with_allow,
+};
 pub use tls::{TlsError, load as load_tls};
 
 /// Most connections at once; more are closed at once.
@@ -263,7 +265,12 @@ async fn route(request: Request<Incoming>, peer: Peer, site: &Site) -> Response<
 
 fn only_get(request: &Request<Incoming>) -> Option<Response<Body>> {
     let get = matches!(*request.method(), Method::GET | Method::HEAD);
-    (!get).then(|| text(StatusCode::METHOD_NOT_ALLOWED, "only GET here\n"))
+    (!get).then(|| {
+        with_allow(
+            text(StatusCode::METHOD_NOT_ALLOWED, "only GET here\n"),
+            "GET, HEAD",
+        )
+    })
 }
 
 fn refusal(tls_is_on: bool) -> &'static str {

@@ -178,6 +178,16 @@ pub trait LfsHost: Send + Sync + 'static {
         proven: bool,
     ) -> Result<Vec<Presence>, LfsRefusal>;
 
+    /// Like [`LfsHost::presence`], for a download: an object that clones must not reveal is absent,
+    /// and an object that only other nodes know is near.
+    async fn downloadable(
+        &self,
+        volume: &VolumeName,
+        ids: Vec<LfsId>,
+    ) -> Result<Vec<Presence>, LfsRefusal> {
+        self.presence(volume, ids, false).await
+    }
+
     /// The bytes of an object.
     async fn open(&self, volume: &VolumeName, id: LfsId) -> Result<Box<dyn Source>, LfsRefusal>;
 

@@ -148,7 +148,11 @@ pub(super) struct Claimed {
 
 impl Claimed {
     pub(super) fn read(src: Source<'_>, state: &State, (dirs, name): &Name) -> Result<Self> {
-        let shown = shown::group(src, state, dirs, name)?;
+        let mut shown = shown::group(src, state, dirs, name)?;
+        // A submodule's link beside its own directory is no conflict.
+        if shown.iter().any(|s| s.kind == Kind::Dir) {
+            shown.retain(|s| s.kind != Kind::Gitlink);
+        }
         let dir = dirs.first().copied().unwrap_or(FileId::ROOT);
         let mut stamps = Vec::with_capacity(shown.len());
         for s in &shown {

@@ -220,6 +220,15 @@ impl Reader<'_> {
             let mut made = intent::delete(self.at, shown)?;
             made.extend(intent::create(target, fresh, (kind, blob)));
             made
+        } else if kind == Kind::Gitlink && shown.kind == kind && shown.role != Role::Main {
+            // A link beside its submodule's directory keeps its id, which ties the two together.
+            let base = shown.versions.iter().map(|v| v.content).collect();
+            vec![Change::Write {
+                id: shown.id(),
+                base,
+                kind,
+                blob,
+            }]
         } else {
             intent::write(self.at, shown, (kind, blob), fresh)?
         };
@@ -348,6 +357,10 @@ impl Reader<'_> {
     fn moves(&self) -> Result<BTreeMap<Vec<u8>, usize>> {
         let mut gone: BTreeMap<intent::Bytes, Vec<usize>> = BTreeMap::new();
         for (i, shown) in self.gone.iter().enumerate() {
+            // A moved link needs a new id: its directory may stay at the old place.
+            if shown.kind == Kind::Gitlink {
+                continue;
+            }
             let bytes = (shown.kind.plain(), blob_of(self.at.src.objs, shown)?);
             gone.entry(bytes).or_default().push(i);
         }

@@ -25,6 +25,10 @@ pub const DOT_HEADER: &str = "cellfs-dot";
 /// Name of the header that tells which files are new or moved.
 pub const IDS_HEADER: &str = "cellfs-ids";
 
+/// Header of commits that git clients see only in their exported form. Commits of earlier releases
+/// lack it, and clones may have those as they are.
+pub const EXPORT_HEADER: &str = "cellfs-export";
+
 const MERGE_MESSAGE: &[u8] = b"Merge\n";
 
 /// The commit that shows what these content commits make together: itself, if it is one.
@@ -87,7 +91,10 @@ pub fn mint(objs: &dyn Objects, new: NewContent<'_>) -> Result<Oid> {
         message.push(b'\n');
     }
     let dot = format!("{} {}", new.dot.branch, new.dot.seq);
-    let mut extra = vec![(DOT_HEADER.into(), dot.into_bytes())];
+    let mut extra = vec![
+        (DOT_HEADER.into(), dot.into_bytes()),
+        (EXPORT_HEADER.into(), b"1".to_vec()),
+    ];
     if (1..=limit::NAMED_IDS_MAX).contains(&new.placed.len()) {
         let ids = encode_ids(new.dot.branch, &new.placed)?;
         extra.push((IDS_HEADER.into(), ids));

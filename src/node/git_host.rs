@@ -1,5 +1,6 @@
 //! The node behind the git door.
 
+use std::collections::HashSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -8,7 +9,8 @@ use async_trait::async_trait;
 
 use super::NodeInner;
 use crate::base::id::VolumeName;
-use crate::doors::git::{Access, GitHost, GitRefusal, RefUpdate};
+use crate::doors::git::{Access, FetchRequest, FetchVerdict, GitHost, GitRefusal, RefUpdate};
+use crate::volume::{Volume, VolumeResult};
 
 /// See the module.
 #[derive(Debug)]
@@ -16,6 +18,25 @@ pub(super) struct Host(pub(super) Arc<NodeInner>);
 
 fn failed(e: impl std::fmt::Display) -> GitRefusal {
     GitRefusal::Failed(e.to_string())
+}
+
+fn screen_fetch(volume: &Volume, fetch: &FetchRequest) -> VolumeResult<FetchVerdict> {
+    let named = [fetch.wants.as_slice(), &fetch.haves].concat();
+    let mut unexported = HashSet::from_iter(volume.unexported_objects(named.clone())?);
+    let is_allowed =
+        |unexported: &HashSet<_>| !fetch.wants.iter().any(|id| unexported.contains(id));
+    if !is_allowed(&unexported) {
+        // The client may have the id from another node, ahead of this node's refs.
+        volume.hand_out()?;
+        unexported = HashSet::from_iter(volume.unexported_objects(named)?);
+    }
+    let have = fetch.haves.iter().find(|id| !unexported.contains(*id));
+    let brings_pointers =
+        is_allowed(&unexported) && volume.brings_pointers(&fetch.wants, have.copied())?;
+    Ok(FetchVerdict {
+        unexported,
+        brings_pointers,
+    })
 }
 
 #[async_trait]
@@ -50,6 +71,19 @@ impl GitHost for Host {
             .map_err(failed)?
             .map_err(failed)?;
         Ok(())
+    }
+
+    async fn screen_fetch(
+        &self,
+        name: &VolumeName,
+        fetch: FetchRequest,
+    ) -> Result<FetchVerdict, GitRefusal> {
+        let volume = self
+            .0
+            .volume(name)
+            .ok_or_else(|| GitRefusal::NotFound(name.clone()))?;
+        let screened = tokio::task::spawn_blocking(move || screen_fetch(&volume, &fetch));
+        screened.await.map_err(failed)?.map_err(failed)
     }
 
     async fn push(

@@ -3,8 +3,10 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use async_trait::async_trait;
+use futures::StreamExt;
 use tempfile::TempPath;
 
 use super::git_host::Host;
@@ -17,6 +19,11 @@ use crate::volume::Volume;
 
 /// Bytes that are hashed for one question about what a client is to send; it is sent otherwise.
 const HASHED_BYTES_MAX: u64 = 2 << 30;
+
+/// Manifests that one request fetches from other nodes at a time.
+const MANIFEST_LOOKUPS_MAX: usize = 8;
+/// A batch is answered after this long even if a member is silent; git-lfs gives up after 30 s.
+const MANIFEST_LOOKUP_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn failed(e: impl std::fmt::Display) -> LfsRefusal {
     LfsRefusal::Failed(e.to_string())
@@ -40,6 +47,30 @@ impl Host {
 
     fn has_peers(&self) -> bool {
         self.0.peers().is_some_and(|p| !p.connected().is_empty())
+    }
+
+    /// Returns the objects that clones must not reveal, and looks for the others on other nodes.
+    async fn prepare_download(
+        &self,
+        name: &VolumeName,
+        ids: &[LfsId],
+    ) -> Result<Vec<Sha256>, LfsRefusal> {
+        let volume = &self.volume(name)?;
+        let mut files: Vec<Sha256> = ids.iter().map(|id| Sha256(id.0)).collect();
+        let (v, asked) = (volume.clone(), files.clone());
+        let unexported = tokio::task::spawn_blocking(move || v.unexported_files(asked));
+        let unexported = unexported.await.map_err(failed)?.map_err(failed)?;
+        files.retain(|file| !unexported.contains(file));
+        let lookups = futures::stream::iter(files).for_each_concurrent(
+            MANIFEST_LOOKUPS_MAX,
+            |file| async move {
+                if let Err(error) = self.0.learn_manifest(volume, file).await {
+                    tracing::debug!(%error, "no node has a git-lfs object");
+                }
+            },
+        );
+        let _ = tokio::time::timeout(MANIFEST_LOOKUP_TIMEOUT, lookups).await;
+        Ok(unexported)
     }
 
     /// Does something with a volume's large files on a thread that may wait for the disk.
@@ -103,7 +134,25 @@ impl LfsHost for Host {
         .await
     }
 
+    async fn downloadable(
+        &self,
+        name: &VolumeName,
+        ids: Vec<LfsId>,
+    ) -> Result<Vec<Presence>, LfsRefusal> {
+        let unexported = self.prepare_download(name, &ids).await?;
+        let mut found = self.presence(name, ids.clone(), false).await?;
+        for (id, presence) in ids.iter().zip(&mut found) {
+            if unexported.contains(&Sha256(id.0)) {
+                *presence = Presence::Absent;
+            }
+        }
+        Ok(found)
+    }
+
     async fn open(&self, name: &VolumeName, id: LfsId) -> Result<Box<dyn Source>, LfsRefusal> {
+        if !self.prepare_download(name, &[id]).await?.is_empty() {
+            return Err(LfsRefusal::Absent(id));
+        }
         let near = self.has_peers();
         let opened = self.shelved(name, move |shelf| {
             let sha256 = Sha256(id.0);

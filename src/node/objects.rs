@@ -180,6 +180,23 @@ impl NodeInner {
         brought.map_err(|why| nowhere(&id, volume, &format!("{before}{why}")))
     }
 
+    /// Gets the manifest of a file from the connected members unless it is known here, so that the
+    /// file's chunks can be fetched. The content is checked against the SHA-256 when it is read.
+    pub(super) async fn learn_manifest(&self, volume: &Arc<Volume>, sha256: Sha256) -> Answer<()> {
+        let shelf = self.shelf_of(volume).await?;
+        if shelf.head(&sha256).is_some() {
+            return Ok(());
+        }
+        let (id, v) = (Cid::File(sha256.0), volume.clone());
+        let take = move |given| {
+            let head = find::take_manifest(&v, sha256, given)?;
+            let head = id_of(objects::ObjectKind::Blob, &head.encode());
+            shelf.note(std::iter::once(head)).map_err(|e| e.to_string())
+        };
+        let learned = self.ask_members(volume, id, take).await;
+        learned.map_err(|why| nowhere(&id, volume, &why))
+    }
+
     /// A git object, and whether it is here.
     async fn git(&self, volume: &Arc<Volume>, id: Oid) -> Answer<(objects::Object, bool)> {
         let v = volume.clone();

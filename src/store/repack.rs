@@ -83,7 +83,7 @@ pub(super) fn quietly<T: Send>(work: impl FnOnce() -> T + Send) -> io::Result<T>
 
 /// git on a repository, untouched by anybody's configuration, on one processor.
 pub(super) fn git(repo: &Path) -> Command {
-    let mut c = Command::new("git");
+    let mut c = Command::new(crate::base::git_program::git_program());
     c.env_clear()
         .env("PATH", std::env::var_os("PATH").unwrap_or_default())
         .env("GIT_CONFIG_NOSYSTEM", "1")

@@ -151,7 +151,12 @@ impl Worker<'_> {
             let ahead = Ahead::read(src.objs, &passed)?;
             let from = derive::derive(v.repo().clone(), v.cache(), bases)?;
             let tree = git_commit::read(src.objs, &q)?.tree;
-            if from.commit != Some(q) {
+            if from.commit != Some(v.content_behind(q)?) {
+                let scratch = Memory::over(from.stage.clone());
+                let tree = v.import_tree(&scratch, &from, tree)?;
+                for (id, object) in scratch.into_objects() {
+                    stage.keep(id, object);
+                }
                 let meant = stock::meant(
                     src,
                     stock::Stock {
@@ -187,8 +192,17 @@ impl Worker<'_> {
             state,
             tree,
             carried,
-            // The pushed commit has them.
-            kept: None,
+            kept: chain::keep(
+                &base,
+                &stage,
+                content,
+                &chain::Deed {
+                    stamp,
+                    births,
+                    changes: &changes,
+                    message: "",
+                },
+            )?,
         };
         self.publish(&base, &stage, s)?;
         self.pushed = (changes.iter())
@@ -205,6 +219,7 @@ impl Worker<'_> {
         if self.settle_or_warn()
             && let Some(q) = pushed
         {
+            let content = content.map(|id| v.exported(id)).transpose()?;
             let follows = match v.repo().get_ref(MAIN) {
                 Some(old) => is_ancestor(&**v.repo(), old, q)?,
                 None => true,
@@ -317,6 +332,7 @@ impl Worker<'_> {
         let mut queue = VecDeque::from([pushed]);
         let mut met = HashSet::from([pushed]);
         while let Some(id) = queue.pop_front() {
+            let id = v.content_behind(id)?;
             // The latest head that shows a commit is the best description of it.
             let head = base
                 .heads

@@ -7,10 +7,12 @@ use std::time::{Duration, Instant};
 
 use super::VolumeResult;
 use super::chain::Sealed;
+use super::export::REFRESH_MESSAGE;
 use super::git::MAIN;
 use super::view::View;
 use super::worker::Worker;
 use crate::base::id::Oid;
+use crate::merge::view::{NewContent, mint};
 use crate::store::objects::{Memory, Objects};
 
 /// At most one new seal is handed out in this time.
@@ -51,9 +53,42 @@ impl Worker<'_> {
                 .unwrap_or_else(PoisonError::into_inner);
             *s = Some(Instant::now());
         }
+        let commit = v.exported(self.refresh_export(commit)?)?;
         self.settle()?;
         v.repo().set_ref(MAIN, Some(&commit))?;
         Ok(Some(commit))
+    }
+
+    /// Adds a refresh commit if the export of the view's commit does not follow the folder's
+    /// current rules. Returns the content commit to export.
+    fn refresh_export(&mut self, commit: Oid) -> VolumeResult<Oid> {
+        let view = self.volume.view();
+        if !self.volume.needs_refresh(&view, commit)? {
+            return Ok(commit);
+        }
+        let (stamp, births) = self.next_stamp();
+        let stage = Memory::over(view.stage.clone());
+        let who = self.volume.who();
+        let new = NewContent {
+            tree: view.tree,
+            parents: vec![commit],
+            dot: stamp.dot(),
+            name: &who.name,
+            email: &who.email(),
+            seconds: i64::try_from(stamp.hlc.wall_ms() / 1000).unwrap_or(i64::MAX),
+            message: REFRESH_MESSAGE,
+            placed: Vec::new(),
+        };
+        let refresh = mint(&stage, new)?;
+        self.publish(
+            &view,
+            &stage,
+            Sealed {
+                content: Some(refresh),
+                ..Sealed::seal(&view, stamp, births)
+            },
+        )?;
+        Ok(refresh)
     }
 
     /// A record commit without operations whose content is the view itself: the same bytes on

@@ -280,7 +280,7 @@ impl Live {
         let src = Source::new(&*self.view.stage, cx.cache);
         let mut out = BTreeMap::new();
         for s in shown::list(src, &self.view.state, &d.shown.dirs)? {
-            if s.kind != Kind::Gitlink {
+            if let Some(s) = super::submodule::in_folder(s) {
                 out.insert(
                     s.name.clone(),
                     Listed {

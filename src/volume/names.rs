@@ -40,10 +40,8 @@ impl Live {
         }
         let src = Source::new(&*self.view.stage, cx.cache);
         let found = shown::lookup(src, &self.view.state, &d.shown.dirs, name)?;
-        match found {
-            Some(s) if s.kind != Kind::Gitlink => Ok(Some(self.bind(cx, dir, s)?)),
-            _ => Ok(None),
-        }
+        let found = found.and_then(super::submodule::in_folder);
+        found.map(|s| self.bind(cx, dir, s)).transpose()
     }
 
     /// Gives what the view shows an inode: the one it had, or a new one.
@@ -249,6 +247,7 @@ impl Live {
         }
         let src = Source::new(&*self.view.stage, cx.cache);
         let now = shown::lookup(src, &self.view.state, &d.shown.dirs, name)?;
+        let now = now.and_then(super::submodule::in_folder);
         self.recount_subdirs(dir, child, now.as_ref());
         let Some(Child::Bound { ino, .. }) = child else {
             out.push(entry);

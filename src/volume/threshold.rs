@@ -58,6 +58,12 @@ impl<'a> Thresholds<'a> {
         let Some(names) = self.names(id)? else {
             return Ok(None);
         };
+        // git and the export must be able to read these files without git-lfs.
+        if let Some(b".gitignore" | b".gitattributes" | b".gitmodules") =
+            names.last().map(EntryName::as_bytes)
+        {
+            return Ok(None);
+        }
         let mut files: Vec<Attributes> = Vec::new();
         let mut path = Vec::new();
         for name in &names {

@@ -7,8 +7,6 @@ use flate2::write::MultiGzDecoder;
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 
-use super::pkt::{self, First};
-
 /// Gunzipped in steps, so that a small piece cannot become a huge one at once.
 const STEP: usize = 4 << 10;
 
@@ -46,26 +44,13 @@ impl Input {
         Ok((!piece.is_empty()).then_some(piece))
     }
 
-    /// Whether the first pkt-line is `line`, with or without a newline. Takes nothing.
-    pub(super) async fn begins_with(&mut self, line: &[u8]) -> io::Result<bool> {
-        loop {
-            match pkt::first(&self.ready) {
-                First::Data(data) => {
-                    return Ok(data.strip_suffix(b"\n").unwrap_or(data) == line);
-                }
-                First::Special => return Ok(false),
-                First::Partial if self.ended => return Ok(false),
-                First::Partial => self.fill().await?,
-            }
-        }
-    }
-
-    /// Whether all there is is a flush. Takes nothing.
-    pub(super) async fn is_flush_alone(&mut self) -> io::Result<bool> {
-        while self.ready.len() <= 4 && !self.ended {
+    /// Buffers at least `length` bytes, or the whole request if it is shorter. Returns the buffer,
+    /// which [`Self::next`] later yields with the caller's changes.
+    pub(super) async fn peek(&mut self, length: usize) -> io::Result<&mut [u8]> {
+        while self.ready.len() < length && !self.ended {
             self.fill().await?;
         }
-        Ok(self.ready.as_ref() == b"0000")
+        Ok(&mut self.ready)
     }
 
     /// Adds at least a byte to what is ready, unless the end is reached.

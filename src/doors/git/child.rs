@@ -19,7 +19,7 @@ use tokio::sync::mpsc::{Receiver, Sender, channel};
 
 use super::body::Input;
 use super::session::Session;
-use super::{hook, repo};
+use super::{GitDoor, hook, repo};
 
 /// Neither side moves a byte for so long: the client is taken for gone.
 const STALL: Duration = Duration::from_secs(300);
@@ -38,8 +38,8 @@ pub(super) struct Run<'a> {
     pub(super) repo: &'a Path,
     /// The client's `Git-Protocol`.
     pub(super) protocol: Option<&'a str>,
-    /// Of a push: the directory of `hook.sock`, and its place among those that run.
-    pub(super) push: Option<(&'a Path, Session)>,
+    /// Of a push: the gateway that its hooks call, and its session.
+    pub(super) push: Option<(&'a GitDoor, Session)>,
     pub(super) permit: OwnedSemaphorePermit,
 }
 
@@ -58,8 +58,9 @@ pub(super) fn start(run: Run<'_>, input: Option<Input>) -> io::Result<Output> {
     if let Some(protocol) = run.protocol {
         command.env("GIT_PROTOCOL", protocol);
     }
-    let push = run.push.map(|(dir, session)| {
-        command.env(hook::ENV_DIR, dir);
+    let push = run.push.map(|(door, session)| {
+        command.env(hook::ENV_DIR, &door.hook_socket);
+        command.env(repo::ENV_PROGRAM, &door.hook_program);
         command.env(hook::ENV_PUSH, session.key());
         session
     });

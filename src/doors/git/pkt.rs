@@ -36,6 +36,16 @@ pub(super) fn first(bytes: &[u8]) -> First<'_> {
     }
 }
 
+/// Whether the bytes start with a flush, delimiter or response-end packet.
+pub(super) fn starts_with_delimiter(bytes: &[u8]) -> bool {
+    matches!(bytes, [b'0', b'0', b'0', b'0'..=b'2', ..])
+}
+
+/// Encodes a short text as one pkt-line.
+pub(super) fn line(text: &str) -> String {
+    format!("{:04x}{text}", text.len() + 4)
+}
+
 fn length(head: &[u8]) -> Option<usize> {
     let digits = std::str::from_utf8(head).ok()?;
     if !digits.bytes().all(|b| b.is_ascii_hexdigit()) {

@@ -8,6 +8,11 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use crate::base::git_program::git_program;
+
+/// Environment of the hooks: the program to run instead of the path in the hook's script.
+pub(super) const ENV_PROGRAM: &str = "CELLFS_HOOK_PROGRAM";
+
 /// File of our settings, included by the repository's `config`.
 const SETTINGS_NAME: &str = "cellfs.config";
 
@@ -22,6 +27,7 @@ const SETTINGS: &str = "\
 [core]
 	fsync = all
 	fsyncMethod = fsync
+	useReplaceRefs = false
 [gc]
 	auto = 0
 [maintenance]
@@ -84,7 +90,7 @@ pub enum RepoError {
 
 /// git with an environment of our own.
 pub(super) fn git() -> Command {
-    let mut command = Command::new("git");
+    let mut command = Command::new(git_program());
     command
         .env_clear()
         .env(
@@ -100,6 +106,16 @@ pub(super) fn git() -> Command {
         .env("GIT_CONFIG_VALUE_0", "*")
         .stdin(Stdio::null());
     command
+}
+
+/// Returns a path to the hooks' program that stays valid when an upgrade replaces or removes the
+/// file. Hooks then also keep the version of the running node.
+pub(super) fn running_program(cellfs: &Path) -> PathBuf {
+    let is_this_process = std::env::current_exe().is_ok_and(|own| own == cellfs);
+    match std::fs::canonicalize("/proc/self") {
+        Ok(process) if is_this_process => process.join("exe"),
+        _ => cellfs.to_owned(),
+    }
 }
 
 /// The version of git, such as `2.47.3`.
@@ -131,7 +147,9 @@ pub fn create(path: &Path, cellfs: &Path) -> Result<(), RepoError> {
         path,
         git()
             .args(["init", "--quiet", "--bare", "--template=", "-b", "main"])
-            .args(["--object-format=sha1", "--ref-format=files", "--"])
+            .args(["--object-format=sha1", "--"])
+            // git before 2.45 rejects `--ref-format` and ignores this variable.
+            .env("GIT_DEFAULT_REF_FORMAT", "files")
             .arg(&made),
     )?;
     configure(&made, cellfs)?;
@@ -167,8 +185,14 @@ pub fn configure(path: &Path, cellfs: &Path) -> Result<(), RepoError> {
     let hooks = path.join("hooks");
     std::fs::create_dir_all(&hooks).map_err(io(&hooks))?;
     for name in ["pre-receive", "proc-receive"] {
-        let program = cellfs.display().to_string().replace('\'', r"'\''");
-        let script = format!("#!/bin/sh\nexec '{program}' hook {name}\n");
+        let program = cellfs.display().to_string();
+        let program = program
+            .trim_end_matches(" (deleted)")
+            .replace('\'', r"'\''");
+        let script = format!(
+            "#!/bin/sh\nprogram=${ENV_PROGRAM}\n[ -x \"$program\" ] || program='{program}'\n\
+             exec \"$program\" hook {name}\n"
+        );
         changed |= put(&hooks.join(name), script.as_bytes(), 0o755)?;
     }
     if changed {
@@ -295,9 +319,9 @@ mod tests {
         assert_eq!(setting(&repo, "receive.fsck.zeroPaddedFilemode"), "warn\n");
         assert_eq!(setting(&repo, "fsck.badTimezone"), "warn\n");
         let hook = std::fs::read_to_string(repo.join("hooks/proc-receive")).expect("there");
-        assert_eq!(
-            hook,
-            "#!/bin/sh\nexec '/it'\\''s/cellfs' hook proc-receive\n"
+        assert!(
+            hook.ends_with("='/it'\\''s/cellfs'\nexec \"$program\" hook proc-receive\n"),
+            "{hook}"
         );
     }
 

@@ -1,8 +1,7 @@
-//! The routes of smart HTTP: `info/refs`, `git-upload-pack`, `git-receive-pack`.
+//! The routes of smart HTTP: `info/refs`, `git-upload-pack`, `git-receive-pack` and
+//! `git-upload-archive`.
 
 use std::io;
-use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -14,12 +13,17 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::body::Input;
 use super::child::{self, Output, Run};
+use super::pointer_notice::PointerNotice;
+use super::screen::{self, FetchRequest};
 use super::session::Push;
-use super::{Access, GitDoor, GitRefusal};
+use super::slots::ProcessPool;
+use super::{Access, GitDoor, GitRefusal, pkt};
 use crate::base::id::VolumeName;
-use crate::doors::http::{Body, basic_password, stream, text, unauthorized};
+use crate::doors::http::{Body, answer, basic_password, stream, text, unauthorized, with_allow};
 
-/// Time for a git process to become free.
+/// The part of a request that is read before the request gets a process slot.
+const PREFIX_BYTES: usize = 64 << 10;
+/// How long a client may take to send that part, or the rest of a fetch request.
 const PATIENCE: Duration = Duration::from_secs(60);
 /// Largest request of a client that fetches, gunzipped: some 600,000 ids.
 const FETCH_BYTES_MAX: u64 = 32 << 20;
@@ -28,6 +32,7 @@ const FETCH_BYTES_MAX: u64 = 32 << 20;
 enum Service {
     UploadPack,
     ReceivePack,
+    UploadArchive,
 }
 
 impl Service {
@@ -35,6 +40,7 @@ impl Service {
         match name {
             "git-upload-pack" => Some(Self::UploadPack),
             "git-receive-pack" => Some(Self::ReceivePack),
+            "git-upload-archive" => Some(Self::UploadArchive),
             _ => None,
         }
     }
@@ -43,6 +49,7 @@ impl Service {
         match self {
             Self::UploadPack => "upload-pack",
             Self::ReceivePack => "receive-pack",
+            Self::UploadArchive => "upload-archive",
         }
     }
 }
@@ -94,18 +101,18 @@ fn target(method: &Method, path: &str, query: &str) -> Result<Target, Refused> {
             let dumb = "this is for smart git clients: info/refs?service=git-upload-pack\n";
             let service = service
                 .and_then(Service::parse)
+                .filter(|service| *service != Service::UploadArchive)
                 .ok_or_else(|| refused(StatusCode::FORBIDDEN, dumb))?;
-            (service, true, Method::GET)
+            (service, true, "GET, HEAD")
         }
-        other => (
-            Service::parse(other).ok_or_else(not_found)?,
-            false,
-            Method::POST,
-        ),
+        other => (Service::parse(other).ok_or_else(not_found)?, false, "POST"),
     };
-    if *method != wanted {
+    if !wanted.split(", ").any(|allowed| method == allowed) {
         let why = format!("only {wanted} here\n");
-        return Err(refused(StatusCode::METHOD_NOT_ALLOWED, why));
+        return Err(Box::new(with_allow(
+            text(StatusCode::METHOD_NOT_ALLOWED, why),
+            wanted,
+        )));
     }
     Ok(Target {
         volume,
@@ -153,7 +160,7 @@ async fn info_refs(
         repo: &repo,
         protocol,
         push: None,
-        permit: permit(door).await?,
+        permit: permit(&door.listings).await?,
     };
     let output = child::start(run, None).map_err(|e| no_git(&e))?;
     let mut head = BytesMut::new();
@@ -161,7 +168,14 @@ async fn info_refs(
         let line = format!("# service=git-{}\n", target.service.name());
         head.put_slice(format!("{:04x}{line}0000", line.len() + 4).as_bytes());
     }
-    respond(output, head.freeze(), target.service, "advertisement").await
+    respond(
+        output,
+        head.freeze(),
+        target.service,
+        "advertisement",
+        false,
+    )
+    .await
 }
 
 /// The service itself.
@@ -183,69 +197,183 @@ async fn exchange(
     }
     let gzip = gzip(&head.headers)?;
     let protocol = protocol(&head.headers, target.service);
-    let limit = match target.service {
-        Service::UploadPack => FETCH_BYTES_MAX,
-        Service::ReceivePack => u64::MAX,
-    };
-    let mut input = Input::new(body, gzip, limit);
-    let repo = repo_for(door, &target, &mut input, protocol);
-    let repo = tokio::time::timeout(PATIENCE, repo)
+    let volume = target.volume;
+    let input = |limit| Input::new(body, gzip, limit);
+    match target.service {
+        Service::UploadPack => upload_pack(door, &volume, input(FETCH_BYTES_MAX), protocol).await,
+        Service::ReceivePack => receive_pack(door, volume, input(u64::MAX), protocol).await,
+        Service::UploadArchive => upload_archive(door, &volume, input(PREFIX_BYTES as u64)).await,
+    }
+}
+
+/// Lists refs or sends a pack, of exported objects only.
+async fn upload_pack(
+    door: &GitDoor,
+    volume: &VolumeName,
+    mut input: Input,
+    protocol: Option<&str>,
+) -> Result<Response<Body>, Refused> {
+    let repo = door
+        .host
+        .repo(volume, false)
         .await
-        .map_err(|_| refused(StatusCode::REQUEST_TIMEOUT, "nothing was sent\n"))??;
-    let permit = permit(door).await?;
-    let push = match target.service {
-        Service::UploadPack => None,
-        Service::ReceivePack => {
-            let push = Push {
-                volume: target.volume,
-                repo: repo.clone(),
-                announced: None,
-            };
-            let session = door.sessions.begin(push).map_err(|e| no_git(&e))?;
-            Some((door.hook_socket.as_path(), session))
-        }
-    };
+        .map_err(|r| because(&r))?;
+    let lists_refs = screen::lists_refs(peek(&mut input, PREFIX_BYTES).await?) && is_v2(protocol);
+    if lists_refs {
+        hand_out(door, volume).await?;
+    }
+    let permit = permit(if lists_refs {
+        &door.listings
+    } else {
+        &door.fetches
+    })
+    .await?;
+    let request = whole_request(&mut input).await?;
+    if screen::uses_sha256(request) {
+        return Err(git_error(Service::UploadPack, screen::SHA256_REFUSAL));
+    }
+    let fetch = FetchRequest::parse(request);
+    let verdict = door
+        .host
+        .screen_fetch(volume, fetch.clone())
+        .await
+        .map_err(|r| because(&r))?;
+    if let Some(id) = fetch
+        .wants
+        .iter()
+        .find(|id| verdict.unexported.contains(*id))
+    {
+        return Err(git_error(
+            Service::UploadPack,
+            &format!("upload-pack: not our ref {id}"),
+        ));
+    }
+    screen::mask_haves(request, &verdict.unexported);
     let run = Run {
-        args: &[target.service.name(), "--stateless-rpc"],
+        args: &["upload-pack", "--stateless-rpc"],
         repo: &repo,
         protocol,
-        push,
+        push: None,
         permit,
     };
     let output = child::start(run, Some(input)).map_err(|e| no_git(&e))?;
-    respond(output, Bytes::new(), target.service, "result").await
+    respond(
+        output,
+        Bytes::new(),
+        Service::UploadPack,
+        "result",
+        verdict.brings_pointers,
+    )
+    .await
 }
 
-/// The repository, which a push makes; and what it hands out is fresh when refs are listed.
-async fn repo_for(
+/// Receives a push, which creates the volume if necessary.
+async fn receive_pack(
     door: &GitDoor,
-    target: &Target,
-    input: &mut Input,
+    volume: VolumeName,
+    mut input: Input,
     protocol: Option<&str>,
-) -> Result<PathBuf, Refused> {
-    let broken = |e: io::Error| refused(StatusCode::BAD_REQUEST, format!("{e}\n"));
-    match target.service {
-        Service::UploadPack => {
-            let found = door.host.repo(&target.volume, false).await;
-            let repo = found.map_err(|r| because(&r))?;
-            let lists = input
-                .begins_with(b"command=ls-refs")
-                .await
-                .map_err(broken)?;
-            if lists && is_v2(protocol) {
-                hand_out(door, &target.volume).await?;
-            }
-            Ok(repo)
-        }
-        // A client with a large push asks first whether it may, with a flush alone.
-        Service::ReceivePack if input.is_flush_alone().await.map_err(broken)? => {
-            Ok(door.empty.clone())
-        }
-        Service::ReceivePack => {
-            let made = door.host.repo(&target.volume, true).await;
-            made.map_err(|r| because(&r))
-        }
+) -> Result<Response<Body>, Refused> {
+    let start = peek(&mut input, b"0000".len() + 1).await?;
+    if screen::uses_sha256(start) {
+        return Err(git_error(Service::ReceivePack, screen::SHA256_REFUSAL));
     }
+    let repo = match &*start {
+        // A client with a large push asks first whether it may, with a flush alone.
+        b"0000" => door.empty.clone(),
+        _ => door
+            .host
+            .repo(&volume, true)
+            .await
+            .map_err(|r| because(&r))?,
+    };
+    let permit = permit(&door.pushes).await?;
+    let push = Push {
+        volume,
+        repo: repo.clone(),
+        announced: None,
+    };
+    let session = door.sessions.begin(push).map_err(|e| no_git(&e))?;
+    let run = Run {
+        args: &["receive-pack", "--stateless-rpc"],
+        repo: &repo,
+        protocol,
+        push: Some((door, session)),
+        permit,
+    };
+    let output = child::start(run, Some(input)).map_err(|e| no_git(&e))?;
+    respond(output, Bytes::new(), Service::ReceivePack, "result", false).await
+}
+
+/// Serves `git archive --remote`.
+async fn upload_archive(
+    door: &GitDoor,
+    volume: &VolumeName,
+    mut input: Input,
+) -> Result<Response<Body>, Refused> {
+    let repo = door
+        .host
+        .repo(volume, false)
+        .await
+        .map_err(|r| because(&r))?;
+    if screen::archives_hidden_ref(whole_request(&mut input).await?) {
+        let why = "refs/cellfs/ is internal: name a branch or tag, such as refs/heads/NAME";
+        return Err(git_error(Service::UploadArchive, why));
+    }
+    hand_out(door, volume).await?;
+    let run = Run {
+        args: &["upload-archive"],
+        repo: &repo,
+        protocol: None,
+        push: None,
+        permit: permit(&door.fetches).await?,
+    };
+    let output = child::start(run, Some(input)).map_err(|e| no_git(&e))?;
+    respond(
+        output,
+        Bytes::new(),
+        Service::UploadArchive,
+        "result",
+        false,
+    )
+    .await
+}
+
+async fn peek(input: &mut Input, length: usize) -> Result<&mut [u8], Refused> {
+    tokio::time::timeout(PATIENCE, input.peek(length))
+        .await
+        .map_err(|_| {
+            refused(
+                StatusCode::REQUEST_TIMEOUT,
+                "the request did not arrive in time\n",
+            )
+        })?
+        .map_err(|e| refused(StatusCode::BAD_REQUEST, format!("{e}\n")))
+}
+
+async fn whole_request(input: &mut Input) -> Result<&mut [u8], Refused> {
+    let request = peek(input, usize::MAX).await?;
+    if !screen::is_well_formed(request) {
+        return Err(refused(
+            StatusCode::BAD_REQUEST,
+            "the request is not a sequence of git pkt-lines\n",
+        ));
+    }
+    Ok(request)
+}
+
+/// Refuses within git's protocol. git does not show the body of an HTTP error to a POST.
+fn git_error(service: Service, why: &str) -> Refused {
+    let kind = match service {
+        Service::UploadPack => "application/x-git-upload-pack-result",
+        Service::ReceivePack => "application/x-git-receive-pack-result",
+        Service::UploadArchive => "application/x-git-upload-archive-result",
+    };
+    Box::new(answer(
+        StatusCode::OK,
+        kind,
+        pkt::line(&format!("ERR {why}")),
+    ))
 }
 
 async fn hand_out(door: &GitDoor, volume: &VolumeName) -> Result<(), Refused> {
@@ -253,14 +381,8 @@ async fn hand_out(door: &GitDoor, volume: &VolumeName) -> Result<(), Refused> {
     done.map_err(|r| because(&r))
 }
 
-async fn permit(door: &GitDoor) -> Result<OwnedSemaphorePermit, Refused> {
-    let waiting = Arc::clone(&door.children).acquire_owned();
-    match tokio::time::timeout(PATIENCE, waiting).await {
-        Ok(Ok(permit)) => Ok(permit),
-        _ => Err(because(&GitRefusal::Busy(
-            "too many git requests at once".to_owned(),
-        ))),
-    }
+async fn permit(pool: &ProcessPool) -> Result<OwnedSemaphorePermit, Refused> {
+    pool.acquire().await.map_err(|r| because(&r))
 }
 
 /// The client's `Git-Protocol`, if it is well formed. receive-pack has no version 2.
@@ -295,6 +417,7 @@ async fn respond(
     head: Bytes,
     service: Service,
     what: &str,
+    brings_pointers: bool,
 ) -> Result<Response<Body>, Refused> {
     let first = match output.recv().await {
         Some(Ok(piece)) => piece,
@@ -308,7 +431,9 @@ async fn respond(
         .into_iter()
         .filter(|b| !b.is_empty())
         .map(Ok::<_, io::Error>);
-    let body = stream(futures::stream::iter(begin).chain(rest));
+    let mut notice = PointerNotice::new(brings_pointers);
+    let pieces = futures::stream::iter(begin).chain(rest);
+    let body = stream(pieces.map(move |piece| Ok(notice.filter(piece?))));
     let mut r = Response::new(body);
     let kind = format!("application/x-git-{}-{what}", service.name());
     let h = r.headers_mut();
@@ -342,11 +467,11 @@ fn because(refusal: &GitRefusal) -> Refused {
     let status = match refusal {
         GitRefusal::NotFound(_) => StatusCode::NOT_FOUND,
         GitRefusal::Refused(_) => StatusCode::FORBIDDEN,
-        GitRefusal::Busy(_) => StatusCode::SERVICE_UNAVAILABLE,
+        GitRefusal::Busy(_) => StatusCode::TOO_MANY_REQUESTS,
         GitRefusal::Failed(_) => StatusCode::INTERNAL_SERVER_ERROR,
     };
     let mut r = text(status, format!("{refusal}\n"));
-    if status == StatusCode::SERVICE_UNAVAILABLE {
+    if status == StatusCode::TOO_MANY_REQUESTS {
         r.headers_mut()
             .insert(header::RETRY_AFTER, HeaderValue::from_static("5"));
     }
@@ -358,7 +483,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_four_routes_exist() {
+    fn only_the_smart_http_routes_exist() {
         let at = |m: Method, p: &str, q: &str| {
             target(&m, p, q)
                 .map(|t| (t.volume.to_string(), t.service, t.refs))

@@ -55,6 +55,15 @@ pub fn unauthorized() -> Response<Body> {
     r
 }
 
+/// Adds the `Allow` header that a 405 response must have.
+#[must_use]
+pub fn with_allow(mut response: Response<Body>, methods: &'static str) -> Response<Body> {
+    response
+        .headers_mut()
+        .insert(header::ALLOW, HeaderValue::from_static(methods));
+    response
+}
+
 /// An answer of a media type.
 pub fn answer(status: StatusCode, kind: &'static str, body: impl Into<Bytes>) -> Response<Body> {
     let mut r = Response::new(full(body));

@@ -12,7 +12,7 @@ use super::wire::{Answered, Refused, because, refused, unauthorized};
 use super::{LfsDoor, LfsId, LfsRefusal, PATIENCE, batch, locking, transfer};
 use crate::base::id::VolumeName;
 use crate::doors::git::Access;
-use crate::doors::http::{Body, Peer, basic};
+use crate::doors::http::{Body, Peer, basic, with_allow};
 
 /// Where the API of a volume begins, behind the volume's name.
 const ROOT: &str = ".git/info/lfs/";
@@ -129,8 +129,16 @@ fn target(method: &Method, path: &str) -> Result<(VolumeName, Route), Refused> {
     };
     // HEAD is GET without a body; hyper leaves that out.
     if method != wanted && !(*wanted == Method::GET && method == Method::HEAD) {
-        let why = format!("only {wanted} here");
-        return Err(refused(StatusCode::METHOD_NOT_ALLOWED, why));
+        let allowed = match route {
+            Route::Download(_) => "GET, HEAD, PUT",
+            Route::Locks => "GET, HEAD, POST",
+            _ => "POST",
+        };
+        let response = refused(
+            StatusCode::METHOD_NOT_ALLOWED,
+            format!("only {allowed} here"),
+        );
+        return Err(Box::new(with_allow(*response, allowed)));
     }
     Ok((volume, route))
 }

@@ -24,7 +24,7 @@ use super::route::place;
 use super::wire::{Answered, Asked, Refused, because, body, disk, refused};
 use super::{LfsDoor, LfsId, LfsRefusal, OBJECT_BYTES_MAX, PIECE, PIECES, Presence, STALL, Source};
 use crate::base::id::VolumeName;
-use crate::doors::http::{answer, stream};
+use crate::doors::http::{Body, answer, stream};
 
 /// For a client that still sends what was refused, so that it hears why.
 const LINGER: Duration = Duration::from_secs(120);
@@ -58,7 +58,10 @@ pub(super) async fn download(
     };
     let len = source.len();
     let tag = format!("\"{id}\"");
-    let part = range_of(request.headers(), &tag, len);
+    if let Some(response) = check_preconditions(request.headers(), &tag) {
+        return Ok(response);
+    }
+    let part = range_of(request, &tag, len);
     let (status, from, to) = match part {
         Wanted::All => (StatusCode::OK, 0, len),
         Wanted::Part(from, to) => (StatusCode::PARTIAL_CONTENT, from, to),
@@ -108,6 +111,39 @@ pub(super) async fn download(
     Ok(r)
 }
 
+/// Evaluates `If-Match` and `If-None-Match`; returns the response if one of them ends the request.
+fn check_preconditions(headers: &HeaderMap, tag: &str) -> Option<Response<Body>> {
+    let lists = |name: HeaderName, tags: &[&str]| {
+        let values = headers
+            .get_all(name)
+            .into_iter()
+            .filter_map(|value| value.to_str().ok());
+        values
+            .flat_map(|value| value.split(','))
+            .any(|listed| tags.contains(&listed.trim()))
+    };
+    if headers.contains_key(header::IF_MATCH) && !lists(header::IF_MATCH, &["*", tag]) {
+        return Some(*refused(
+            StatusCode::PRECONDITION_FAILED,
+            format!("the object's ETag is {tag}"),
+        ));
+    }
+    lists(header::IF_NONE_MATCH, &["*", tag, &format!("W/{tag}")]).then(|| {
+        let mut response = answer(
+            StatusCode::NOT_MODIFIED,
+            "application/octet-stream",
+            Bytes::new(),
+        );
+        set(response.headers_mut(), header::ETAG, tag.to_owned());
+        set(
+            response.headers_mut(),
+            header::CACHE_CONTROL,
+            "private, no-cache".to_owned(),
+        );
+        response
+    })
+}
+
 fn set(headers: &mut HeaderMap, name: HeaderName, value: String) {
     if let Ok(value) = value.parse() {
         headers.insert(name, value);
@@ -116,13 +152,14 @@ fn set(headers: &mut HeaderMap, name: HeaderName, value: String) {
 
 /// What a request wants of an object. What has that name never changes, so a range of another
 /// one is of no use to whoever asks.
-fn range_of(headers: &HeaderMap, tag: &str, len: u64) -> Wanted {
+fn range_of(request: &Request<Incoming>, tag: &str, len: u64) -> Wanted {
+    let headers = request.headers();
     let of_this = headers
         .get(header::IF_RANGE)
         .is_none_or(|t| t.as_bytes() == tag.as_bytes());
     let range = headers.get(header::RANGE).and_then(|r| r.to_str().ok());
     match range {
-        Some(range) if of_this => wanted(range, len),
+        Some(range) if of_this && request.method() == Method::GET => wanted(range, len),
         _ => Wanted::All,
     }
 }

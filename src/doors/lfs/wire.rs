@@ -116,7 +116,7 @@ pub(super) fn status(refusal: &LfsRefusal) -> StatusCode {
         }
         LfsRefusal::Wrong(_) => StatusCode::UNPROCESSABLE_ENTITY,
         LfsRefusal::Full => StatusCode::INSUFFICIENT_STORAGE,
-        LfsRefusal::Busy(_) => StatusCode::SERVICE_UNAVAILABLE,
+        LfsRefusal::Busy(_) => StatusCode::TOO_MANY_REQUESTS,
         LfsRefusal::Failed(_) => StatusCode::INTERNAL_SERVER_ERROR,
     }
 }
@@ -127,7 +127,7 @@ pub(super) fn because(refusal: &LfsRefusal) -> Refused {
         tracing::warn!(error = %why, "git-lfs was not served");
     }
     let mut r = refused(status(refusal), refusal.to_string());
-    if r.status() == StatusCode::SERVICE_UNAVAILABLE {
+    if r.status() == StatusCode::TOO_MANY_REQUESTS {
         let later = HeaderValue::from_static("5");
         r.headers_mut().insert(header::RETRY_AFTER, later);
     }

@@ -1,0 +1,222 @@
+//! The form of a volume's history that git clients see; `docs/dev/export.md` has the design.
+//!
+//! Content commits hold the folder byte for byte. The export leaves out ignored files, normalizes
+//! text and adds attributes for large files; the import undoes this for a push. This file connects
+//! those pure steps to the repository. Threads: any. Nothing here waits for the volume's thread.
+
+mod commits;
+mod generated;
+mod graph;
+mod import;
+mod index;
+mod listing;
+mod reachable;
+mod rules;
+mod text;
+mod tree;
+mod visibility;
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use self::commits::{CommitExporter, ExportSource};
+use self::index::{ExportIndex, ExportStatus, ExportedCommit};
+use self::reachable::ReachableObjects;
+use super::view::{HeadInfo, View};
+use super::{Volume, VolumeResult, chain};
+use crate::base::id::Oid;
+use crate::chunk::Sha256;
+use crate::chunk::pointer::parse_pointer;
+use crate::record::{self, git_commit};
+use crate::store::objects::{Memory, ObjectError, ObjectKind, Objects};
+use crate::store::repo::Repo;
+
+/// The message of a commit that changes no file and makes the export decide every path afresh.
+/// Other folder commits have one line of file names, and no file name contains a slash.
+pub(super) const REFRESH_MESSAGE: &str = "Apply .gitignore/.gitattributes to all files\n";
+/// New objects go to a pack whenever they take this much memory.
+const STAGED_BYTES_MAX: usize = 32 << 20;
+/// The lengths that a git-lfs pointer can have.
+const POINTER_BYTES: std::ops::RangeInclusive<u64> = 126..=144;
+
+/// The export's caches, which fill on first use. No thread holds two of these locks.
+#[derive(Debug, Default)]
+pub(super) struct ExportState {
+    exporter: Mutex<Option<CommitExporter>>,
+    /// The last commit that needed no refresh. Checking a legacy commit reads its whole tree.
+    last_fresh: Mutex<Option<Oid>>,
+    /// Objects reachable from the refs that clients see.
+    visible: Mutex<ReachableObjects>,
+    /// Objects reachable from the heads.
+    recorded: Mutex<ReachableObjects>,
+}
+
+impl Volume {
+    /// Returns the commit that git clients see for a content commit in the repository.
+    ///
+    /// # Errors
+    /// Fails if the store cannot read the history or write the new objects.
+    pub fn exported(&self, content: Oid) -> VolumeResult<Oid> {
+        let heads = self.view().heads;
+        self.with_exporter(|exporter| Ok(self.export_history(exporter, &heads, content)?.id))
+    }
+
+    /// Exports the history of all heads. Request threads call this first, so that a long backlog
+    /// does not hold up the volume's thread.
+    pub(super) fn export_heads(&self) -> VolumeResult<()> {
+        for content in self.view().heads.iter().filter_map(|head| head.content) {
+            // A commit that waits for disk space exists in memory only.
+            if self.repo.has(&content)? {
+                self.exported(content)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the latest content commit that exports as `exported`, or else `exported` itself.
+    /// The answer is complete after [`Self::export_heads`].
+    pub(super) fn content_behind(&self, exported: Oid) -> VolumeResult<Oid> {
+        self.with_exporter(|exporter| {
+            Ok(exporter.index.content_behind(&exported).unwrap_or(exported))
+        })
+    }
+
+    /// Returns the content tree for a tree that a client made from the exported form of `base`.
+    /// New objects go into `stage`, which must be able to read `base`.
+    pub(super) fn import_tree(
+        &self,
+        stage: &dyn Objects,
+        base: &View,
+        pushed: Oid,
+    ) -> VolumeResult<Oid> {
+        let heads = self.view().heads;
+        let exported = match base.commit {
+            None => base.tree,
+            Some(id) if self.repo.has(&id)? => git_commit::read(stage, &self.exported(id)?)?.tree,
+            Some(merge) => self.with_exporter(|exporter| {
+                let from = self.export_source(stage, &heads);
+                let input = exporter.read(from, merge)?;
+                for parent in &input.predecessors {
+                    self.export_history(exporter, &heads, *parent)?;
+                }
+                Ok(git_commit::read(stage, &exporter.export(from, &input)?.id)?.tree)
+            })?,
+        };
+        Ok(import::import_tree(stage, base.tree, exported, pushed)?)
+    }
+
+    /// Whether the view's commit needs a refresh commit on top before clients get it.
+    pub(super) fn needs_refresh(&self, view: &View, content: Oid) -> VolumeResult<bool> {
+        let clean = || {
+            self.export
+                .last_fresh
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+        };
+        if *clean() == Some(content) {
+            return Ok(false);
+        }
+        let is_needed = self.with_exporter(|exporter| {
+            let status = self.export_history(exporter, &view.heads, content)?.status;
+            if status != ExportStatus::Legacy {
+                return Ok(status == ExportStatus::Withholding);
+            }
+            let scratch = Memory::over(view.stage.clone());
+            Ok(exporter.refresh_changes(
+                self.export_source(&scratch, &view.heads),
+                content,
+                view.state,
+            )?)
+        })?;
+        *clean() = (!is_needed).then_some(content);
+        Ok(is_needed)
+    }
+
+    fn export_source<'a>(
+        &'a self,
+        objects: &'a dyn Objects,
+        heads: &'a [HeadInfo],
+    ) -> ExportSource<'a> {
+        ExportSource {
+            src: self.source_of(objects),
+            repo: &self.repo,
+            heads,
+        }
+    }
+
+    fn with_exporter<T>(
+        &self,
+        work: impl FnOnce(&mut CommitExporter) -> VolumeResult<T>,
+    ) -> VolumeResult<T> {
+        let mut slot = self
+            .export
+            .exporter
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        let load = || CommitExporter::new(ExportIndex::load(self.dir.join("exports"), &*self.repo));
+        // After a failure the index may name objects that were never written, so it is dropped.
+        let mut exporter = slot.take().unwrap_or_else(load);
+        let result = work(&mut exporter)?;
+        *slot = Some(exporter);
+        Ok(result)
+    }
+
+    /// Exports the commits up to `tip` that the index lacks, parents first.
+    fn export_history(
+        &self,
+        exporter: &mut CommitExporter,
+        heads: &[HeadInfo],
+        tip: Oid,
+    ) -> VolumeResult<ExportedCommit> {
+        let mut stack = vec![tip];
+        loop {
+            if let Some(exported) = exporter.index.get(&tip) {
+                return Ok(exported);
+            }
+            let batch = Arc::new(Memory::over(self.repo.clone()));
+            let (mut objects, mut bytes) = (HashMap::new(), 0);
+            while bytes < STAGED_BYTES_MAX
+                && let Some(id) = stack.pop()
+            {
+                if exporter.index.get(&id).is_some() {
+                    continue;
+                }
+                let stage = Memory::over(batch.clone());
+                let from = self.export_source(&stage, heads);
+                let input = exporter.read(from, id)?;
+                if input
+                    .predecessors
+                    .iter()
+                    .any(|p| exporter.index.get(p).is_none())
+                {
+                    stack.push(id);
+                    stack.extend(input.predecessors);
+                    continue;
+                }
+                let exported = exporter.export(from, &input)?;
+                exporter.index.insert(id, exported);
+                for (id, object) in stage.into_objects() {
+                    bytes += object.data.len();
+                    batch.keep(id, object.clone());
+                    objects.insert(id, object);
+                }
+            }
+            if !objects.is_empty() {
+                chain::flush(self, objects.into_iter().collect())?;
+            }
+            exporter.index.save();
+        }
+    }
+}
+
+/// Returns the file that a blob points to, if the blob is a git-lfs pointer.
+fn read_pointer(repo: &Repo, blob: &Oid) -> record::Result<Option<Sha256>> {
+    match repo.size(blob) {
+        Ok(size) if POINTER_BYTES.contains(&size) => {
+            Ok(parse_pointer(&repo.get(blob, ObjectKind::Blob)?).map(|(sha256, _)| sha256))
+        }
+        // The merged text of an unsealed view is not in the repository.
+        Ok(_) | Err(ObjectError::Missing(_)) => Ok(None),
+        Err(error) => Err(error.into()),
+    }
+}

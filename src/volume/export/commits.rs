@@ -1,0 +1,301 @@
+//! Maps content commits to the commits that git clients see.
+//!
+//! Invariants: the result depends only on the commit, its history and its records, so all nodes
+//! compute the same ids. If one folder commit descends from another, its exported form descends
+//! from the other's exported form or equals it.
+
+use std::collections::{BTreeSet, HashSet};
+
+use super::graph::{CommitGenerations, RecordFinder};
+use super::index::{ExportIndex, ExportStatus, ExportedCommit};
+use super::tree::{ExportFindings, ParentTree, TreeExport};
+use super::{REFRESH_MESSAGE, read_pointer};
+use crate::base::id::{FileId, Oid};
+use crate::base::name::EntryName;
+use crate::merge::view::{EXPORT_HEADER, IDS_HEADER, MERGE_HEADER, dot_of};
+use crate::merge::{escape, shown};
+use crate::record::git_commit::{self, GitCommit};
+use crate::record::model::Kind;
+use crate::record::state::State;
+use crate::record::{Result, Source, commit};
+use crate::store::objects::Objects;
+use crate::store::repo::Repo;
+use crate::volume::view::HeadInfo;
+
+/// The value of [`EXPORT_HEADER`] in a rewritten commit, which is never rewritten again.
+const REWRITTEN: &[u8] = b"done";
+
+/// Where the export reads and writes.
+#[derive(Clone, Copy)]
+pub(super) struct ExportSource<'a> {
+    pub(super) src: Source<'a>,
+    pub(super) repo: &'a Repo,
+    pub(super) heads: &'a [HeadInfo],
+}
+
+/// A content commit with its place in the history.
+pub(super) struct ExportInput {
+    pub(super) id: Oid,
+    commit: GitCommit,
+    /// The records that were committed with it. A derived merge has none.
+    state: Option<State>,
+    /// Its parents, and the commits that it replaces if it applies a forced push. These must be
+    /// in the index before the commit is exported.
+    pub(super) predecessors: Vec<Oid>,
+}
+
+/// The export's state for one volume.
+#[derive(Debug)]
+pub(super) struct CommitExporter {
+    pub(super) index: ExportIndex,
+    generations: CommitGenerations,
+    records: RecordFinder,
+}
+
+impl CommitExporter {
+    pub(super) fn new(index: ExportIndex) -> Self {
+        Self {
+            index,
+            generations: CommitGenerations::default(),
+            records: RecordFinder::default(),
+        }
+    }
+
+    pub(super) fn read(&mut self, from: ExportSource<'_>, id: Oid) -> Result<ExportInput> {
+        let objects = from.src.objs;
+        let commit = git_commit::read(objects, &id)?;
+        let (mut state, mut predecessors) = (None, Vec::new());
+        if is_folder_commit(&commit) {
+            predecessors.clone_from(&commit.parents);
+            if let Some(dot) = dot_of(&commit)
+                && let Some(record) = self.records.find(objects, from.heads, dot, id)?
+            {
+                state = Some(record.state);
+                for head in &record.frontier {
+                    let content = commit::decode(objects, head)?.head.content;
+                    predecessors.extend(content.filter(|c| *c != id && !predecessors.contains(c)));
+                }
+            }
+        }
+        Ok(ExportInput {
+            id,
+            commit,
+            state,
+            predecessors,
+        })
+    }
+
+    fn exported(&self, id: Oid) -> ExportedCommit {
+        self.index.get(&id).unwrap_or(ExportedCommit {
+            id,
+            status: ExportStatus::Pushed,
+        })
+    }
+
+    /// Writes the exported form of one commit.
+    pub(super) fn export(
+        &mut self,
+        from: ExportSource<'_>,
+        input: &ExportInput,
+    ) -> Result<ExportedCommit> {
+        let (id, commit) = (input.id, &input.commit);
+        if !is_folder_commit(commit) {
+            return Ok(ExportedCommit {
+                id,
+                status: ExportStatus::Pushed,
+            });
+        }
+        // A pusher's state borrows the dot of another commit. The pusher knows it as its parent.
+        let is_recorded = |dot| {
+            from.heads
+                .iter()
+                .any(|head| commit::has_seen(&head.seen, dot))
+        };
+        if let ([pushed], None) = (commit.parents.as_slice(), input.state)
+            && dot_of(commit).is_some_and(is_recorded)
+        {
+            return Ok(ExportedCommit {
+                status: ExportStatus::Current,
+                ..self.exported(*pushed)
+            });
+        }
+        let follows = |status| {
+            input
+                .predecessors
+                .iter()
+                .any(|p| self.exported(*p).status == status)
+        };
+        let was_withholding = follows(ExportStatus::Withholding);
+        if commit.header(EXPORT_HEADER).is_none()
+            && !was_withholding
+            && !follows(ExportStatus::Current)
+        {
+            return Ok(ExportedCommit {
+                id,
+                status: ExportStatus::Legacy,
+            });
+        }
+        let is_refresh = commit.message == REFRESH_MESSAGE.as_bytes();
+        let (tree, findings) = self.export_tree(from, input, is_refresh)?;
+        let status = match findings.needs_refresh || (was_withholding && !is_refresh) {
+            true => ExportStatus::Withholding,
+            false => ExportStatus::Current,
+        };
+        let mut parents: BTreeSet<Oid> = commit
+            .parents
+            .iter()
+            .map(|p| self.exported(*p).id)
+            .collect();
+        if tree == commit.tree && parents == commit.parents.iter().copied().collect() {
+            return Ok(ExportedCommit { id, status });
+        }
+        self.generations
+            .remove_ancestors(from.src.objs, &mut parents)?;
+        let id = rewrite(
+            from.src.objs,
+            commit,
+            tree,
+            parents.into_iter().collect(),
+            &findings,
+        )?;
+        Ok(ExportedCommit { id, status })
+    }
+
+    /// Whether a refresh commit on top of a legacy commit would change the tree that clients see.
+    pub(super) fn refresh_changes(
+        &self,
+        from: ExportSource<'_>,
+        id: Oid,
+        state: State,
+    ) -> Result<bool> {
+        let commit = git_commit::read(from.src.objs, &id)?;
+        let input = ExportInput {
+            id,
+            commit,
+            state: Some(state),
+            predecessors: vec![id],
+        };
+        Ok(self.export_tree(from, &input, true)?.0 != input.commit.tree)
+    }
+
+    fn export_tree(
+        &self,
+        from: ExportSource<'_>,
+        input: &ExportInput,
+        is_refresh: bool,
+    ) -> Result<(Oid, ExportFindings)> {
+        let objects = from.src.objs;
+        // A forced push can also go back to a commit of the folder.
+        let is_forced = input.commit.parents.len() == 1 && input.predecessors.len() > 1;
+        let mut parents = Vec::new();
+        for id in self.comparable_commits(objects, &input.predecessors)? {
+            let exported = self.exported(id);
+            parents.push(ParentTree {
+                content: Some(git_commit::read(objects, &id)?.tree),
+                exported: Some(git_commit::read(objects, &exported.id)?.tree),
+                is_pushed: match input.commit.parents.contains(&id) {
+                    true => is_forced || exported.status == ExportStatus::Pushed,
+                    false => {
+                        !input.predecessors.contains(&id) && exported.status == ExportStatus::Pushed
+                    }
+                },
+            });
+        }
+        let export = TreeExport {
+            objects,
+            applies_push: input.state.is_some()
+                && input.predecessors.len() > 1
+                && parents.len() > 1
+                && parents.iter().any(|p| p.is_pushed),
+            parents: &parents,
+            is_refresh,
+            is_pointer: &|blob| Ok(read_pointer(from.repo, blob)?.is_some()),
+            is_large: &|path| {
+                input
+                    .state
+                    .map(|state| is_large(from.src, &state, path))
+                    .transpose()
+            },
+        };
+        export.run(input.commit.tree)
+    }
+
+    /// Skips legacy commits, which contain ignored files whether or not a client added them. If
+    /// no other commit is left, returns the nearest pushed ancestors.
+    fn comparable_commits(&self, objects: &dyn Objects, predecessors: &[Oid]) -> Result<Vec<Oid>> {
+        let mut level = predecessors.to_vec();
+        let mut visited = HashSet::new();
+        loop {
+            let (legacy, others): (Vec<Oid>, Vec<Oid>) = level
+                .drain(..)
+                .partition(|id| self.exported(*id).status == ExportStatus::Legacy);
+            if legacy.is_empty() || !others.is_empty() {
+                return Ok(others);
+            }
+            for id in legacy {
+                level.extend(
+                    git_commit::read(objects, &id)?
+                        .parents
+                        .into_iter()
+                        .filter(|p| visited.insert(*p)),
+                );
+            }
+        }
+    }
+}
+
+/// Whether a node made the commit. `git commit --amend` copies the headers but not the committer.
+fn is_folder_commit(commit: &GitCommit) -> bool {
+    use gix::bstr::ByteSlice;
+    let committed_by = |address: &str| commit.committer.contains_str(address);
+    let is_ours = (dot_of(commit).is_some() && committed_by("@cellfs>"))
+        || (commit.header(MERGE_HEADER).is_some() && committed_by(git_commit::EMAIL));
+    is_ours && commit.header(EXPORT_HEADER) != Some(REWRITTEN)
+}
+
+/// Writes a commit with another tree and other parents, unless clients would see no change.
+fn rewrite(
+    objects: &dyn Objects,
+    original: &GitCommit,
+    tree: Oid,
+    parents: Vec<Oid>,
+    findings: &ExportFindings,
+) -> Result<Oid> {
+    if let [parent] = parents.as_slice()
+        && git_commit::read(objects, parent)?.tree == tree
+    {
+        return Ok(*parent);
+    }
+    let mut commit = GitCommit {
+        tree,
+        parents,
+        ..original.clone()
+    };
+    commit
+        .extra
+        .retain(|(name, _)| name != EXPORT_HEADER.as_bytes());
+    commit
+        .extra
+        .push((EXPORT_HEADER.into(), REWRITTEN.to_vec()));
+    if findings.hidden_changed && commit.message != REFRESH_MESSAGE.as_bytes() {
+        commit
+            .extra
+            .retain(|(name, _)| name != IDS_HEADER.as_bytes());
+        commit.message = b"Update files\n".to_vec();
+    }
+    commit.put(objects)
+}
+
+fn is_large(src: Source<'_>, state: &State, path: &[u8]) -> Result<bool> {
+    let (mut directories, mut kind) = (vec![FileId::ROOT], Kind::Dir);
+    for name in path.split(|byte| *byte == b'/') {
+        let Ok(name) = EntryName::new(escape::unescape(name)) else {
+            return Ok(false);
+        };
+        let Some(entry) = shown::lookup(src, state, &directories, &name)? else {
+            return Ok(false);
+        };
+        (directories, kind) = (entry.dirs, entry.kind);
+    }
+    Ok(kind == Kind::Large)
+}

@@ -1,0 +1,105 @@
+//! The set of objects and git-lfs files that a changing set of tips reaches.
+//!
+//! Commits are read when the tips change. Trees are read only until a query has its answer, newest
+//! first. While the tips only move forward, each object is read once.
+
+use std::collections::{HashSet, VecDeque};
+
+use super::read_pointer;
+use crate::base::id::Oid;
+use crate::chunk::Sha256;
+use crate::record::git_tree::{self, GITLINK};
+use crate::record::{Result, git_commit};
+use crate::store::closure;
+use crate::store::objects::{ObjectKind, Objects};
+use crate::store::repo::Repo;
+
+/// A partly finished walk. After an error the walk has gaps and must be discarded.
+#[derive(Debug, Default)]
+pub(super) struct ReachableObjects {
+    tips: HashSet<Oid>,
+    found: HashSet<Oid>,
+    files: HashSet<Sha256>,
+    unread_trees: Vec<Oid>,
+    unread_blobs: VecDeque<Oid>,
+}
+
+impl ReachableObjects {
+    /// Moves the tips, and starts over if an old tip may have become unreachable.
+    pub(super) fn set_tips(&mut self, repo: &Repo, tips: HashSet<Oid>) -> Result<()> {
+        let mut lost: HashSet<Oid> = self.tips.difference(&tips).copied().collect();
+        let mut queue: VecDeque<Oid> = tips.difference(&self.tips).copied().collect();
+        let mut trees = Vec::new();
+        while let Some(id) = queue.pop_front() {
+            lost.remove(&id);
+            if self.found.contains(&id) {
+                continue;
+            }
+            let Some(object) = repo.find(&id)? else {
+                continue;
+            };
+            self.found.insert(id);
+            match object.kind {
+                ObjectKind::Blob => self.unread_blobs.push_back(id),
+                ObjectKind::Tree => trees.push(id),
+                ObjectKind::Commit => {
+                    let commit = git_commit::read(repo, &id)?;
+                    queue.extend(commit.parents);
+                    trees.extend(self.found.insert(commit.tree).then_some(commit.tree));
+                }
+                ObjectKind::Tag => {
+                    let mut target = Vec::new();
+                    closure::children(&id, &object, &mut target)?;
+                    queue.extend(target);
+                }
+            }
+        }
+        if !lost.is_empty() {
+            *self = Self::default();
+            return self.set_tips(repo, tips);
+        }
+        self.unread_trees.extend(trees.into_iter().rev());
+        self.tips = tips;
+        Ok(())
+    }
+
+    pub(super) fn contains(&mut self, repo: &Repo, id: &Oid) -> Result<bool> {
+        let may_be_in_tree = |kind| matches!(kind, ObjectKind::Tree | ObjectKind::Blob);
+        if !self.found.contains(id)
+            && repo
+                .find(id)?
+                .is_some_and(|object| may_be_in_tree(object.kind))
+        {
+            while !self.found.contains(id) && self.read_tree(repo)? {}
+        }
+        Ok(self.found.contains(id))
+    }
+
+    /// Whether a reachable pointer names this git-lfs file.
+    pub(super) fn points_to(&mut self, repo: &Repo, file: &Sha256) -> Result<bool> {
+        while !self.files.contains(file) {
+            if let Some(blob) = self.unread_blobs.pop_front() {
+                self.files.extend(read_pointer(repo, &blob)?);
+            } else if !self.read_tree(repo)? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Reads one more tree; returns `false` if none is left.
+    fn read_tree(&mut self, repo: &Repo) -> Result<bool> {
+        let Some(tree) = self.unread_trees.pop() else {
+            return Ok(false);
+        };
+        for entry in git_tree::read(repo, &tree)? {
+            if entry.mode != GITLINK && self.found.insert(entry.id) {
+                match entry.is_tree() {
+                    true => self.unread_trees.push(entry.id),
+                    false => self.unread_blobs.push_back(entry.id),
+                }
+            }
+        }
+        Ok(true)
+    }
+}

@@ -1,0 +1,125 @@
+//! Decides which objects a git client may name, and whether a fetch brings git-lfs pointers.
+//!
+//! The repository also holds ignored files and records, and git serves any object by its id. The
+//! gateways therefore ask here first. Callers run on threads that may block.
+
+use std::collections::HashSet;
+use std::sync::{Mutex, PoisonError};
+
+use super::reachable::ReachableObjects;
+use super::{listing, read_pointer};
+use crate::base::id::Oid;
+use crate::chunk::Sha256;
+use crate::record::{self, git_commit};
+use crate::store::closure::peeled_commit;
+use crate::store::objects::Objects;
+use crate::volume::{Volume, VolumeResult};
+
+impl Volume {
+    /// Returns those of `ids` that no branch, tag or other ref of a client reaches.
+    ///
+    /// # Errors
+    /// Fails if the refs or the history cannot be read.
+    pub fn unexported_objects(&self, mut ids: Vec<Oid>) -> VolumeResult<Vec<Oid>> {
+        let tips = self.visible_tips()?;
+        ids.retain(|id| !tips.contains(id));
+        self.select(&self.export.visible, tips, ids, |walk, id| {
+            Ok(!walk.contains(&self.repo, id)?)
+        })
+    }
+
+    /// Returns those of `files` that the history names only outside the export. An upload that no
+    /// commit names yet is not among them.
+    ///
+    /// # Errors
+    /// Fails if the refs or the history cannot be read.
+    pub fn unexported_files(&self, files: Vec<Sha256>) -> VolumeResult<Vec<Sha256>> {
+        let invisible = |files| {
+            self.select(
+                &self.export.visible,
+                self.visible_tips()?,
+                files,
+                |walk, file| Ok(!walk.points_to(&self.repo, file)?),
+            )
+        };
+        let files = invisible(files)?;
+        if files.is_empty() {
+            return Ok(files);
+        }
+        // The client may have its pointer from another node, ahead of this node's refs.
+        self.hand_out()?;
+        let heads = self.view().heads.iter().map(|head| head.id).collect();
+        self.select(
+            &self.export.recorded,
+            heads,
+            invisible(files)?,
+            |walk, file| walk.points_to(&self.repo, file),
+        )
+    }
+
+    /// Whether a wanted commit has a git-lfs pointer that the client's commit `have` lacks.
+    ///
+    /// # Errors
+    /// Fails if a commit or tree cannot be read.
+    pub fn brings_pointers(&self, wants: &[Oid], have: Option<Oid>) -> VolumeResult<bool> {
+        let objects: &dyn Objects = &*self.repo;
+        let tree_of = |id| -> VolumeResult<Option<Oid>> {
+            let commit = peeled_commit(objects, id)?.map(|id| git_commit::read(objects, &id));
+            Ok(commit.transpose()?.map(|commit| commit.tree))
+        };
+        let known = have.map(tree_of).transpose()?.flatten();
+        let mut stack = Vec::new();
+        for want in wants {
+            // A partial clone asks for many blobs at once, and is not told again.
+            let Some(tree) = tree_of(*want)? else { break };
+            stack.push((tree, known));
+        }
+        let mut visited = HashSet::new();
+        while let Some((tree, known)) = stack.pop() {
+            let known = listing::read(objects, known)?;
+            for (name, entry) in listing::read(objects, Some(tree))? {
+                if known.get(&name) == Some(&entry) || !visited.insert(entry.id) {
+                    continue;
+                }
+                if entry.is_tree() {
+                    stack.push((entry.id, listing::subtree(&known, &name)));
+                } else if entry.is_file() && read_pointer(&self.repo, &entry.id)?.is_some() {
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(false)
+    }
+
+    fn visible_tips(&self) -> VolumeResult<HashSet<Oid>> {
+        let refs = self.repo.refs()?.into_iter();
+        Ok(refs
+            .filter(|(name, _)| !name.starts_with("refs/cellfs/"))
+            .filter_map(|(_, id)| id)
+            .collect())
+    }
+
+    /// Moves a walk to `tips` and returns the items that pass a query on it.
+    fn select<T>(
+        &self,
+        walk: &Mutex<ReachableObjects>,
+        tips: HashSet<Oid>,
+        items: Vec<T>,
+        query: impl Fn(&mut ReachableObjects, &T) -> record::Result<bool>,
+    ) -> VolumeResult<Vec<T>> {
+        if items.is_empty() {
+            return Ok(items);
+        }
+        let mut slot = walk.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut walk = std::mem::take(&mut *slot);
+        walk.set_tips(&self.repo, tips)?;
+        let mut selected = Vec::new();
+        for item in items {
+            if query(&mut walk, &item)? {
+                selected.push(item);
+            }
+        }
+        *slot = walk;
+        Ok(selected)
+    }
+}
