@@ -69,6 +69,7 @@ mod passthrough;
 mod past;
 mod posix;
 mod programs;
+mod pushes;
 mod race;
 mod real_tree;
 mod restart;

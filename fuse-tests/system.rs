@@ -16,7 +16,10 @@ use crate::harness::{run, tool};
 /// Runs one function of `programs/system_calls.py` and fails if the function does.
 fn scenario(name: &str, dirs: &[&Path]) {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuse-tests/programs/system_calls.py");
-    run(Command::new(tool("python3")).arg(script).arg(name).args(dirs));
+    run(Command::new(tool("python3"))
+        .arg(script)
+        .arg(name)
+        .args(dirs));
 }
 
 fn text(path: &Path) -> &str {

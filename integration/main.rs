@@ -18,5 +18,6 @@ mod mount;
 mod oracle;
 mod packaging;
 mod power;
+mod pushes;
 mod sim;
 mod tidy;

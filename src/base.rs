@@ -24,6 +24,7 @@ pub mod pasted;
 pub mod path;
 mod quantity;
 pub mod record_file;
+pub mod ref_name;
 pub mod ref_update;
 pub mod size;
 pub mod stamp;

@@ -23,6 +23,7 @@ mod paths;
 mod screen;
 mod show;
 mod start;
+mod volumes;
 
 use std::ffi::OsString;
 use std::io::Write;
@@ -188,6 +189,7 @@ fn run(args: Args, process: Process<'_>) -> Answer<()> {
         Verb::Unpin(a) => keep::unpin(&a),
         Verb::Drop(a) => keep::drop(&a),
         Verb::Tags(a) => keep::tags(&a),
+        Verb::Volume(command) => volumes::run(command),
         Verb::Gc(a) => show::gc(&a.state.dir(), a.json),
         Verb::Scrub(a) => show::scrub(&a.state.dir(), a.json),
         Verb::Restart(a) => show::restart(&a.state.dir(), a.json),

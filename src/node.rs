@@ -48,6 +48,7 @@ mod shelf;
 mod start;
 mod tokens;
 pub mod transfer;
+mod volumes;
 mod whereabouts;
 
 pub use start::run;
@@ -66,6 +67,8 @@ pub(crate) struct NodeInner {
     volumes: RwLock<BTreeMap<VolumeName, Arc<Volume>>>,
     /// Held while a volume is opened, so that it is opened once.
     opening: Mutex<()>,
+    /// Why volumes on disk could not be opened.
+    open_failures: Mutex<BTreeMap<VolumeName, String>>,
     mounts: Mutex<Vec<Mount>>,
     next_mount: AtomicU64,
     core: mpsc::Sender<replicate::Message>,
@@ -158,7 +161,7 @@ impl NodeInner {
     }
 
     /// Opens a volume, made if need be. Blocking.
-    fn open_volume(&self, name: &VolumeName) -> Answer<Arc<Volume>> {
+    fn try_open_volume(&self, name: &VolumeName) -> Answer<Arc<Volume>> {
         let _one = self.opening.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(v) = self.volume(name) {
             return Ok(v);
@@ -189,7 +192,13 @@ impl NodeInner {
             transfers: self.transfers.clone(),
         }));
         let exe = std::env::current_exe().map_err(Failure::failed)?;
-        repo::configure(v.repo().path(), &exe).map_err(Failure::failed)?;
+        if let Err(e) = repo::configure(v.repo().path(), &exe) {
+            // A later attempt must not find this thread still writing the journal.
+            v.stop().map_err(Failure::failed)?;
+            return Err(Failure::failed(format!(
+                "volume {name} cannot be opened: {e}"
+            )));
+        }
         let mut all = self.volumes.write().unwrap_or_else(PoisonError::into_inner);
         all.insert(name.clone(), v.clone());
         drop(all);

@@ -7,6 +7,7 @@ pub mod check;
 pub mod closure;
 pub mod gc;
 pub mod incoming;
+mod links;
 pub mod objects;
 pub mod pack;
 pub mod repack;

@@ -48,7 +48,9 @@ pub mod live;
 mod look;
 mod names;
 pub mod place;
+mod push;
 pub mod recover;
+mod ref_files;
 mod room;
 mod root;
 pub mod spill;
@@ -66,7 +68,7 @@ use view::{HeadInfo, View};
 
 pub use crate::base::ref_update::RefUpdate;
 pub use amend::Amendment;
-pub use git::RefVerdict;
+pub use push::RefVerdict;
 
 /// Result of an operation on a volume.
 pub type VolumeResult<T> = Result<T, VolumeError>;
@@ -151,7 +153,7 @@ pub struct Volume {
     /// Held to write while bytes of large files go, to read while some are put that are in no
     /// commit yet.
     letting: RwLock<()>,
-    git: git::GitSide,
+    refs: ref_files::RefCache,
     published: hand_out::PublishState,
     warnings: warnings::WarningTable,
     spills: AtomicU64,
@@ -252,7 +254,7 @@ impl Volume {
             still: AtomicBool::new(false),
             notices: RwLock::default(),
             outlet,
-            git: git::GitSide::default(),
+            refs: ref_files::RefCache::default(),
             published: hand_out::PublishState::default(),
             warnings: Mutex::default(),
             spills: AtomicU64::new(1),
@@ -425,7 +427,7 @@ impl Volume {
         self.ask(|tx| Work::Cover(heads, tx))
     }
 
-    /// Fixes the view as a commit for git clients and points `refs/heads/main` at it.
+    /// Fixes the view as a commit for git clients and points the default branch at it.
     ///
     /// # Errors
     /// As the store.
@@ -442,6 +444,7 @@ impl Volume {
     pub fn push(&self, updates: Vec<RefUpdate>, atomic: bool) -> VolumeResult<Vec<RefVerdict>> {
         self.repo.refresh();
         self.export_heads()?;
+        self.check_replicable(&updates)?;
         self.ask(|tx| Work::Push(updates, atomic, tx))
     }
 

@@ -14,8 +14,14 @@ fn node_with_files(lab: &Lab) -> Node {
 
 #[test]
 fn programs_open_more_files_than_the_node_has_descriptors() {
-    if !harness::fuse() { return; } let lab = Lab::new();
-    let node = lab.node("n1").under(["prlimit", "--nofile=256:256"]).start();
+    if !harness::fuse() {
+        return;
+    }
+    let lab = Lab::new();
+    let node = lab
+        .node("n1")
+        .under(["prlimit", "--nofile=256:256"])
+        .start();
     scenario("write_many_open_files", &[node.dir()]);
     let node = node.kill().start();
     scenario("read_many_files", &[node.dir()]);
@@ -24,8 +30,14 @@ fn programs_open_more_files_than_the_node_has_descriptors() {
 
 #[test]
 fn a_lack_of_descriptors_does_not_poison_the_journal() {
-    if !harness::fuse() { return; } let lab = Lab::new();
-    let node = lab.node("n1").under(["prlimit", "--nofile=256:1024"]).start();
+    if !harness::fuse() {
+        return;
+    }
+    let lab = Lab::new();
+    let node = lab
+        .node("n1")
+        .under(["prlimit", "--nofile=256:1024"])
+        .start();
     scenario("sync_without_descriptors", &[node.dir(), node.state()]);
     node.settled();
     assert_eq!(node.cell().journal, "ok");
@@ -34,7 +46,10 @@ fn a_lack_of_descriptors_does_not_poison_the_journal() {
 
 #[test]
 fn concurrent_appends_through_two_folders_keep_every_line_whole() {
-    if !harness::fuse() { return; } let lab = Lab::new();
+    if !harness::fuse() {
+        return;
+    }
+    let lab = Lab::new();
     let (node, second) = (lab.first("n1"), lab.mount_point("second"));
     node.ask(&["mount", text(&second)]);
     scenario("append_through_both", &[node.dir(), &second]);
@@ -42,13 +57,19 @@ fn concurrent_appends_through_two_folders_keep_every_line_whole() {
 
 #[test]
 fn a_write_beside_a_reader_removes_set_id_bits_at_once() {
-    if !harness::fuse() { return; } let lab = Lab::new();
+    if !harness::fuse() {
+        return;
+    }
+    let lab = Lab::new();
     scenario("write_set_id_files", &[node_with_files(&lab).dir()]);
 }
 
 #[test]
 fn reads_update_access_times_by_the_rule_of_relatime() {
-    if !harness::fuse() { return; } let lab = Lab::new();
+    if !harness::fuse() {
+        return;
+    }
+    let lab = Lab::new();
     let (node, noatime) = (node_with_files(&lab), lab.mount_point("noatime"));
     std::fs::create_dir(node.at("dir")).expect("created");
     node.ask(&["mount", text(&noatime), "-o", "noatime"]);
@@ -57,7 +78,10 @@ fn reads_update_access_times_by_the_rule_of_relatime() {
 
 #[test]
 fn a_truncating_open_fetches_nothing_and_a_signal_ends_a_wait() {
-    if !harness::fuse() { return; } let lab = Lab::new();
+    if !harness::fuse() {
+        return;
+    }
+    let lab = Lab::new();
     let a = lab.first("a");
     let b = lab.node("b").join(&a.invite(1));
     let b = b.words(["--keep", "pinned"]).start();

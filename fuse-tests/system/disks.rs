@@ -14,15 +14,23 @@ use crate::harness::{self, Lab, run};
 /// Mounts a file system of the given type as the state of node `n1`.
 fn memory_disk(lab: &Lab, kind: &str) -> PathBuf {
     let disk = lab.mount_point("n1.state");
-    run(Command::new("mount").args(["-t", kind, "-o", "size=48m", "none"]).arg(&disk));
+    run(Command::new("mount")
+        .args(["-t", kind, "-o", "size=48m", "none"])
+        .arg(&disk));
     disk
 }
 
 /// Mounts an ext4 whose 128-byte inodes store whole seconds, as the state of node `n1`.
 fn coarse_disk(lab: &Lab) -> PathBuf {
     let (image, disk) = (lab.path("image"), lab.mount_point("n1.state"));
-    run(Command::new("mkfs.ext4").args(["-q", "-I", "128"]).arg(&image).arg("2G"));
-    run(Command::new("mount").args(["-o", "loop"]).arg(&image).arg(&disk));
+    run(Command::new("mkfs.ext4")
+        .args(["-q", "-I", "128"])
+        .arg(&image)
+        .arg("2G"));
+    run(Command::new("mount")
+        .args(["-o", "loop"])
+        .arg(&image)
+        .arg(&disk));
     let probe = File::create(disk.join("probe")).and_then(|file| file.metadata());
     assert_eq!(probe.expect("created").mtime_nsec(), 0);
     disk
@@ -30,7 +38,10 @@ fn coarse_disk(lab: &Lab) -> PathBuf {
 
 #[test]
 fn edits_within_one_clock_tick_are_committed() {
-    if !harness::fuse() { return; } let lab = Lab::new();
+    if !harness::fuse() {
+        return;
+    }
+    let lab = Lab::new();
     coarse_disk(&lab);
     let node = lab.first("n1");
     node.write("db", vec![b'.'; 200_000]);
@@ -50,19 +61,26 @@ fn edits_within_one_clock_tick_are_committed() {
 
 #[test]
 fn the_passthrough_suite_passes_with_one_second_times() {
-    if !harness::fuse() { return; }
+    if !harness::fuse() {
+        return;
+    }
     let lab = Lab::with_patience(Duration::from_secs(1800));
     let filter = std::env::var("CELLFS_TEST_COARSE");
-    let output = run(Command::new(std::env::current_exe().expect("the test program"))
-        .arg(filter.as_deref().unwrap_or("passthrough::names"))
-        .arg("--test-threads=1")
-        .env("TMPDIR", coarse_disk(&lab)));
+    let output = run(
+        Command::new(std::env::current_exe().expect("the test program"))
+            .arg(filter.as_deref().unwrap_or("passthrough::names"))
+            .arg("--test-threads=1")
+            .env("TMPDIR", coarse_disk(&lab)),
+    );
     assert!(!output.contains("running 0 tests"), "{output}");
 }
 
 #[test]
 fn stores_into_a_mapping_are_committed_on_tmpfs() {
-    if !harness::fuse() { return; } let lab = Lab::new();
+    if !harness::fuse() {
+        return;
+    }
+    let lab = Lab::new();
     memory_disk(&lab, "tmpfs");
     let node = lab.first("n1");
     node.write("db", vec![b'.'; 200_000]);
@@ -73,14 +91,20 @@ fn stores_into_a_mapping_are_committed_on_tmpfs() {
 
 #[test]
 fn fallocate_reserves_space_or_fails() {
-    if !harness::fuse() { return; } let lab = Lab::new();
+    if !harness::fuse() {
+        return;
+    }
+    let lab = Lab::new();
     let disk = memory_disk(&lab, "tmpfs");
     scenario("write_into_reservation", &[lab.first("n1").dir(), &disk]);
 }
 
 #[test]
 fn ranges_are_zeroed_on_a_disk_that_cannot_punch_holes() {
-    if !harness::fuse() { return; } let lab = Lab::new();
+    if !harness::fuse() {
+        return;
+    }
+    let lab = Lab::new();
     memory_disk(&lab, "ramfs");
     scenario("zero_ranges", &[lab.first("n1").dir()]);
 }

@@ -12,13 +12,19 @@ use crate::ordinary_user::{Device, USER, User};
 
 #[test]
 fn a_mount_that_would_hide_the_state_is_refused() {
-    if !harness::fuse() { return; } let lab = Lab::new();
+    if !harness::fuse() {
+        return;
+    }
+    let lab = Lab::new();
     let home = lab.mount_point("home");
     symlink(&home, lab.path("alias")).expect("linked");
     symlink(lab.dir("outside"), home.join("out")).expect("linked");
     symlink("home/out", lab.path("through")).expect("linked");
     for state in ["home", "home/a/b", "alias/state", "home/out", "through"] {
-        let out = cellfs(&lab.path(state), &["mount", text(&home), "--listen", "127.0.0.1:0"]);
+        let out = cellfs(
+            &lab.path(state),
+            &["mount", text(&home), "--listen", "127.0.0.1:0"],
+        );
         assert_eq!(out.status.code(), Some(1), "{state}: {out:?}");
         assert!(String::from_utf8_lossy(&out.stderr).contains("would hide"));
     }
@@ -26,21 +32,32 @@ fn a_mount_that_would_hide_the_state_is_refused() {
 
 #[test]
 fn the_warning_about_hidden_files_names_a_command_that_moves_them() {
-    if !harness::fuse() { return; } let lab = Lab::new();
+    if !harness::fuse() {
+        return;
+    }
+    let lab = Lab::new();
     let (node, dir) = (lab.first("n1"), lab.mount_point("my files"));
     fs::write(dir.join(".notes"), "kept").expect("written");
     let out = node.try_ask(&["mount", text(&dir)]);
     assert!(out.status.success() && !dir.join(".notes").exists());
     let warning = String::from_utf8_lossy(&out.stderr);
     let command = warning.lines().find(|line| line.contains("&&"));
-    let script = format!(r#"cellfs() {{ "$0" "$@"; }}; {}"#, command.expect("a command"));
-    run(Command::new("sh").args(["-c", &script]).arg(harness::program()));
+    let script = format!(
+        r#"cellfs() {{ "$0" "$@"; }}; {}"#,
+        command.expect("a command")
+    );
+    run(Command::new("sh")
+        .args(["-c", &script])
+        .arg(harness::program()));
     node.wait_for(".notes", "kept");
 }
 
 #[test]
 fn a_directory_is_mounted_again_while_its_old_mount_is_still_alive() {
-    if !harness::fuse() { return; } let lab = Lab::new();
+    if !harness::fuse() {
+        return;
+    }
+    let lab = Lab::new();
     let node = lab.first("n1");
     node.write("f", "text");
     let _keeps_the_mount_alive = File::open(node.at("f")).expect("opened");
@@ -52,8 +69,15 @@ fn a_directory_is_mounted_again_while_its_old_mount_is_still_alive() {
 
 #[test]
 fn the_mount_helper_takes_node_options_and_remounts_both_ways() {
-    if !harness::fuse() { return; } let lab = Lab::new();
-    let (helper, dir, state) = (lab.path("mount.cellfs"), lab.mount_point("mnt"), lab.path("state"));
+    if !harness::fuse() {
+        return;
+    }
+    let lab = Lab::new();
+    let (helper, dir, state) = (
+        lab.path("mount.cellfs"),
+        lab.mount_point("mnt"),
+        lab.path("state"),
+    );
     symlink(harness::program(), &helper).expect("linked");
     let mount = |source, list: &str| {
         let list = format!("{list},state={},listen=127.0.0.1:0", text(&state));
@@ -61,7 +85,10 @@ fn the_mount_helper_takes_node_options_and_remounts_both_ways() {
     };
     mount("cell", "ro,keep=pinned,cache-size=1G,copies=2");
     lab.adopt(&state);
-    for (n, (word, errno)) in [("rw", None), ("ro", Some(libc::EROFS))].into_iter().enumerate() {
+    for (n, (word, errno)) in [("rw", None), ("ro", Some(libc::EROFS))]
+        .into_iter()
+        .enumerate()
+    {
         mount("cellfs:cell", &format!("remount,{word},user_id=0"));
         let error = fs::create_dir(dir.join(n.to_string())).err();
         assert_eq!(error.and_then(|e| e.raw_os_error()), errno);
@@ -73,7 +100,9 @@ fn the_mount_helper_takes_node_options_and_remounts_both_ways() {
 
 #[test]
 fn an_ordinary_user_mounts_with_nodiratime() {
-    if !harness::fuse() { return; }
+    if !harness::fuse() {
+        return;
+    }
     let _device = Device::open_to_all();
     let lab = Lab::new();
     let (user, dir) = (User::new(&lab), lab.mount_point("mnt"));

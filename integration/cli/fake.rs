@@ -17,10 +17,11 @@ use cellfs::control::node::Node;
 use cellfs::control::readiness::{Readiness, Ready};
 use cellfs::control::server::Server;
 use cellfs::control::wire::{
-    AddTo, Added, Attach, Changed, Checkout, Conflict, Conflicts, ConflictsOf, DiffOf, Differing,
-    FileAt, Gathered, Head, Holder, Invite, Kept, LogEntry, LogOf, Member, Merge, Merges, MergesOf,
-    Mounted, Object, ObjectOf, PathOf, PinOf, Pinned, ResolveOf, RestoreOf, Scrubbed, Side, Status,
-    Stay, Tagged, TagsOf, UrlOf, Version, Volume, Whereabouts,
+    AddTo, Added, Attach, Changed, Checkout, Conflict, Conflicts, ConflictsOf,
+    DefaultBranchRequest, DiffOf, Differing, FileAt, Gathered, Head, Holder, Invite, Kept,
+    LogEntry, LogOf, Member, Merge, Merges, MergesOf, Mounted, Object, ObjectOf, PathOf, PinOf,
+    Pinned, ResolveOf, RestoreOf, Scrubbed, Side, Status, Stay, Tagged, TagsOf, UrlOf, Version,
+    Volume, VolumeSummary, Whereabouts,
 };
 use sha2::Digest;
 use tokio::signal::unix::{SignalKind, signal};
@@ -375,6 +376,17 @@ impl Node for Fake {
             after: kept(1),
             seconds: 0.25,
         }])
+    }
+
+    async fn volumes(&self) -> Answer<Vec<VolumeSummary>> {
+        Ok(Vec::new())
+    }
+
+    async fn default_branch(&self, request: DefaultBranchRequest) -> Answer<VolumeSummary> {
+        Ok(VolumeSummary {
+            default_branch: request.branch,
+            ..VolumeSummary::default()
+        })
     }
 
     async fn scrub(&self) -> Answer<Vec<Scrubbed>> {

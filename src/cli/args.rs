@@ -78,6 +78,9 @@ pub(super) enum Verb {
     Gc(Show),
     /// Read all bytes of large files; what the disk damaged is fetched from other nodes
     Scrub(Show),
+    /// List volumes, or change the branch that a folder shows
+    #[command(subcommand)]
+    Volume(super::volumes::VolumeCommand),
     /// Start the node anew with this program; what is open in its folders stays open
     Restart(Show),
     /// Print a ticket with which other nodes may join

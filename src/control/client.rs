@@ -12,9 +12,10 @@ use super::lock::StateLock;
 use super::readiness::Ready;
 use super::socket::SocketPath;
 use super::wire::{
-    AnswerLine, Attach, Changed, Checkout, Conflicts, ConflictsOf, DiffOf, Differing, Gathered,
-    Invite, LogEntry, LogOf, Member, Merges, MergesOf, PathOf, PinOf, Pinned, Request, RequestLine,
-    ResolveOf, RestoreOf, Scrubbed, Status, Tagged, TagsOf, UrlOf, Whereabouts,
+    AnswerLine, Attach, Changed, Checkout, Conflicts, ConflictsOf, DefaultBranchRequest, DiffOf,
+    Differing, Gathered, Invite, LogEntry, LogOf, Member, Merges, MergesOf, PathOf, PinOf, Pinned,
+    Request, RequestLine, ResolveOf, RestoreOf, Scrubbed, Status, Tagged, TagsOf, UrlOf,
+    VolumeSummary, Whereabouts,
 };
 use super::{LINE_BYTES_MAX, PROTOCOL_VERSION, SOCKET_NAME};
 
@@ -315,6 +316,16 @@ impl Client {
         let patient = self.stream.get_mut().set_read_timeout(None);
         patient.map_err(|e| self.silent(&e))?;
         self.ask(Request::Scrub)
+    }
+
+    /// Shows or changes a default branch. Waits without a limit, because the tree may be large.
+    ///
+    /// # Errors
+    /// As [`Self::ask`].
+    pub fn default_branch(&mut self, request: DefaultBranchRequest) -> Answer<VolumeSummary> {
+        let unlimited = self.stream.get_mut().set_read_timeout(None);
+        unlimited.map_err(|e| self.silent(&e))?;
+        self.ask(Request::DefaultBranch(request))
     }
 
     /// Has the node become this program, and waits until that answers.

@@ -8,9 +8,10 @@ use super::failure::Answer;
 use super::flow::Flow;
 use super::readiness::Ready;
 use super::wire::{
-    AddTo, Added, Attach, Changed, Checkout, Conflicts, ConflictsOf, DiffOf, Differing, Gathered,
-    Invite, LogEntry, LogOf, Member, Merges, MergesOf, Object, ObjectOf, PathOf, PinOf, Pinned,
-    ResolveOf, RestoreOf, Scrubbed, Status, Tagged, TagsOf, UrlOf, Whereabouts,
+    AddTo, Added, Attach, Changed, Checkout, Conflicts, ConflictsOf, DefaultBranchRequest, DiffOf,
+    Differing, Gathered, Invite, LogEntry, LogOf, Member, Merges, MergesOf, Object, ObjectOf,
+    PathOf, PinOf, Pinned, ResolveOf, RestoreOf, Scrubbed, Status, Tagged, TagsOf, UrlOf,
+    VolumeSummary, Whereabouts,
 };
 
 /// The daemon as commands see it. Calls may come at once from several connections.
@@ -65,6 +66,10 @@ pub trait Node: Send + Sync + 'static {
     async fn tags(&self, what: TagsOf) -> Answer<Vec<Tagged>>;
     /// Makes the repositories of all volumes small; answers when it is done.
     async fn gc(&self) -> Answer<Vec<Gathered>>;
+    /// Lists the volumes.
+    async fn volumes(&self) -> Answer<Vec<VolumeSummary>>;
+    /// Shows or changes the default branch of a volume.
+    async fn default_branch(&self, request: DefaultBranchRequest) -> Answer<VolumeSummary>;
     /// Reads all bytes of large files; what is damaged is brought again.
     async fn scrub(&self) -> Answer<Vec<Scrubbed>>;
     /// Begins to become another program, which serves the same folders; answers before it is.

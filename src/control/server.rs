@@ -196,6 +196,8 @@ async fn dispatch(request: Request, node: &dyn Node) -> Answer<serde_json::Value
         Request::Pin(what) => value(node.pin(what).await?),
         Request::Tags(what) => value(node.tags(what).await?),
         Request::Gc => value(node.gc().await?),
+        Request::Volumes => value(node.volumes().await?),
+        Request::DefaultBranch(request) => value(node.default_branch(request).await?),
         Request::Scrub => value(node.scrub().await?),
         Request::Restart { program } => value(node.restart(program).await?),
         Request::Shutdown => value(node.shutdown().await?),

@@ -13,6 +13,7 @@ mod copies;
 mod gc;
 mod objects;
 mod past;
+mod volumes;
 
 pub use copies::{FileAt, Holder, PinOf, Pinned, Stay, Tagged, TagsOf, Whereabouts};
 pub use gc::{Gathered, Kept, Scrubbed};
@@ -21,6 +22,7 @@ pub use past::{
     Changed, Checkout, Conflict, Conflicts, ConflictsOf, DiffOf, Differing, Merge, Merges,
     MergesOf, PathOf, ResolveOf, RestoreOf, Side, Take, Version,
 };
+pub use volumes::{DefaultBranchRequest, VolumeSummary};
 
 /// Explains why the last member must confirm [`Request::Leave`].
 pub const LAST_MEMBER: &str = "this node is the last member: leaving ends the cell, and its folder cannot be mounted afterwards";
@@ -119,6 +121,10 @@ pub enum Request {
     Gc,
     /// Read all bytes of large files: [`Scrubbed`] of each volume.
     Scrub,
+    /// List the volumes: a [`VolumeSummary`] of each.
+    Volumes,
+    /// Show or change a default branch: [`VolumeSummary`].
+    DefaultBranch(DefaultBranchRequest),
     /// Become this program; what programs have open in folders stays open.
     Restart {
         /// An absolute path.

@@ -16,6 +16,7 @@ pub mod hook;
 mod hook_server;
 mod pkt;
 mod pointer_notice;
+mod push_refs;
 pub mod repo;
 mod screen;
 mod service;
@@ -34,7 +35,7 @@ pub use self::screen::{FetchRequest, FetchVerdict};
 use self::slots::ProcessPool;
 use super::http::{Body, Door, Peer};
 use crate::base::id::VolumeName;
-pub use crate::base::ref_update::RefUpdate;
+pub use crate::base::ref_update::{FetchReport, PushAdvertisement, RefUpdate};
 
 /// The most git processes for each of ref listings, fetches and pushes; further requests wait.
 pub const CHILDREN_MAX: usize = 32;
@@ -79,7 +80,7 @@ pub trait GitHost: Send + Sync + 'static {
     async fn repo(&self, volume: &VolumeName, create: bool) -> Result<PathBuf, GitRefusal>;
 
     /// Called before refs are listed for a client that fetches: what is to be handed out is
-    /// sealed and `refs/heads/main` set to it.
+    /// sealed and the default branch set to it.
     async fn hand_out(&self, volume: &VolumeName) -> Result<(), GitRefusal>;
 
     /// Checks the objects that a fetch names. By default the whole repository is exported.
@@ -90,6 +91,17 @@ pub trait GitHost: Send + Sync + 'static {
     ) -> Result<FetchVerdict, GitRefusal> {
         Ok(FetchVerdict::default())
     }
+
+    /// Called before refs are listed for a client that pushes. `None` leaves git's list as it is.
+    async fn advertise_for_push(
+        &self,
+        _volume: &VolumeName,
+    ) -> Result<Option<PushAdvertisement>, GitRefusal> {
+        Ok(None)
+    }
+
+    /// Called before a client with write access receives a pack.
+    async fn note_fetch(&self, _volume: &VolumeName, _fetch: FetchReport) {}
 
     /// Called while the push's objects are still in quarantine: a refusal here leaves
     /// nothing behind. Objects named by the updates cannot be read yet.

@@ -26,7 +26,12 @@ impl History {
     /// # Errors
     /// What is wrong with the text, or that there is no such past.
     pub fn at(&self, now: &Now, spec: &str) -> Result<Past> {
-        if spec == "main" {
+        let default = now
+            .state
+            .refs(self.source(&*now.stage))?
+            .default_branch(&*now.stage)?;
+        let is_default = default == format!("refs/heads/{}", spec.replace(':', "/"));
+        if is_default || spec == "main" && self.by_ref(spec)?.is_none() {
             return Ok(self.present(now));
         }
         if let Some(id) = self.by_ref(spec)? {

@@ -33,6 +33,10 @@ pub fn project(src: Source<'_>, old: Option<(&State, Oid)>, new: &State) -> Resu
         empty: id_of(ObjectKind::Tree, b""),
     };
     if let Some((state, tree)) = old {
+        if tree == projector.empty {
+            // No commit stores the tree of a volume that has only refs.
+            git_tree::put(src.objs, Vec::new())?;
+        }
         if state == new {
             return Ok(tree);
         }

@@ -528,11 +528,14 @@ impl Reader<'_> {
     }
 
     fn id_for(&self, path: &[u8]) -> Result<FileId> {
-        let id = path_id(path, None);
-        if self.stock.base.record(self.at.src, id)?.is_none() {
-            return Ok(id);
+        let (src, stock) = (self.at.src, self.stock);
+        let (mut id, mut salt) = (path_id(path, None), stock.commit);
+        // A file that the folder moved elsewhere still has the id of its first path.
+        while stock.base.record(src, id)?.is_some() || stock.now.record(src, id)?.is_some() {
+            id = path_id(path, Some(salt));
+            salt = id_of(ObjectKind::Blob, salt.as_slice());
         }
-        Ok(path_id(path, Some(self.stock.commit)))
+        Ok(id)
     }
 }
 

@@ -16,10 +16,10 @@ use crate::control::flow::Flow;
 use crate::control::node::Node;
 use crate::control::readiness::Ready;
 use crate::control::wire::{
-    AddTo, Added, Attach, Changed, Checkout, Conflicts, ConflictsOf, DiffOf, Differing, Gathered,
-    Head, Invite, Kept, LogEntry, LogOf, Member, Merges, MergesOf, Mounted, Object, ObjectOf,
-    PathOf, Peer, PinOf, Pinned, ResolveOf, RestoreOf, Scrubbed, Source, Status, Tagged, TagsOf,
-    Transfer, UrlOf, Volume as VolumeStatus, Whereabouts,
+    AddTo, Added, Attach, Changed, Checkout, Conflicts, ConflictsOf, DefaultBranchRequest, DiffOf,
+    Differing, Gathered, Head, Invite, Kept, LogEntry, LogOf, Member, Merges, MergesOf, Mounted,
+    Object, ObjectOf, PathOf, Peer, PinOf, Pinned, ResolveOf, RestoreOf, Scrubbed, Source, Status,
+    Tagged, TagsOf, Transfer, UrlOf, Volume as VolumeStatus, VolumeSummary, Whereabouts,
 };
 use crate::doors::git::Access;
 use crate::doors::http::{Lanes, Pages};
@@ -189,6 +189,8 @@ impl NodeInner {
         });
         let all = clocks.chain(full).chain(troubles).chain(damaged);
         let all = all.chain(volumes.iter().flat_map(|v| v.warnings()));
+        let unopened = self.open_failures().clone();
+        let all = all.chain(unopened.into_values());
         all.chain(hidden).chain(aside).collect()
     }
 
@@ -293,6 +295,9 @@ impl NodeInner {
 
     pub(super) fn known(&self, name: Option<VolumeName>) -> Answer<Arc<Volume>> {
         let name = name.unwrap_or_else(|| self.options.volume.clone());
+        if let Some(why) = self.open_failures().get(&name) {
+            return Err(Failure::failed(why));
+        }
         self.volume(&name).ok_or_else(|| {
             Failure::failed(format!("there is no volume {name} here")).hint("cellfs status")
         })
@@ -438,6 +443,14 @@ impl Node for Answers {
             out.push(self.0.blocking(of(v)).await?);
         }
         Ok(out)
+    }
+
+    async fn volumes(&self) -> Answer<Vec<VolumeSummary>> {
+        self.0.blocking(NodeInner::list_volumes).await
+    }
+
+    async fn default_branch(&self, request: DefaultBranchRequest) -> Answer<VolumeSummary> {
+        self.0.blocking(move |n| n.default_branch(request)).await
     }
 
     async fn scrub(&self) -> Answer<Vec<Scrubbed>> {

@@ -9,6 +9,7 @@ use async_trait::async_trait;
 
 use super::NodeInner;
 use crate::base::id::VolumeName;
+use crate::base::ref_update::{FetchReport, PushAdvertisement};
 use crate::doors::git::{Access, FetchRequest, FetchVerdict, GitHost, GitRefusal, RefUpdate};
 use crate::volume::{Volume, VolumeResult};
 
@@ -49,6 +50,9 @@ impl GitHost for Host {
         if let Some(v) = self.0.volume(name) {
             return Ok(v.repo().path().to_owned());
         }
+        if let Some(why) = self.0.open_failures().get(name) {
+            return Err(failed(why));
+        }
         if !create {
             return Err(GitRefusal::NotFound(name.clone()));
         }
@@ -84,6 +88,26 @@ impl GitHost for Host {
             .ok_or_else(|| GitRefusal::NotFound(name.clone()))?;
         let screened = tokio::task::spawn_blocking(move || screen_fetch(&volume, &fetch));
         screened.await.map_err(failed)?.map_err(failed)
+    }
+
+    async fn advertise_for_push(
+        &self,
+        name: &VolumeName,
+    ) -> Result<Option<PushAdvertisement>, GitRefusal> {
+        let Some(volume) = self.0.volume(name) else {
+            return Ok(None);
+        };
+        let shown = tokio::task::spawn_blocking(move || volume.advertise_for_push());
+        shown.await.map_err(failed)?.map(Some).map_err(failed)
+    }
+
+    async fn note_fetch(&self, name: &VolumeName, fetch: FetchReport) {
+        if let Some(volume) = self.0.volume(name)
+            && let Ok(Err(error)) =
+                tokio::task::spawn_blocking(move || volume.note_fetch(fetch)).await
+        {
+            tracing::warn!(volume = %name, %error, "cannot note the position of a git client");
+        }
     }
 
     async fn push(

@@ -134,6 +134,16 @@ impl NodeInner {
         for c in hits.iter().skip(skip).take(CONFLICTS_MAX) {
             out.push(named(same(c)?, &names));
         }
+        // Conflicts between refs follow those between files.
+        let refs = match what.below.is_root() {
+            true => super::volumes::ref_conflicts(&v)?,
+            false => Vec::new(),
+        };
+        let page = refs
+            .iter()
+            .skip(skip.saturating_sub(hits.len()))
+            .take(CONFLICTS_MAX - out.len());
+        out.extend(page.map(|c| named(c.clone(), &names)));
         Ok(Conflicts {
             warnings: if skip == 0 {
                 self.conflict_warnings(&v, &out)
@@ -141,7 +151,7 @@ impl NodeInner {
                 Vec::new()
             },
             conflicts: out,
-            total: hits.len() as u64,
+            total: (hits.len() + refs.len()) as u64,
         })
     }
 

@@ -94,6 +94,17 @@ pub(super) async fn fetch(
     };
     let volume = opened.map_err(|f| FetchError::Node(f.to_string()))?;
     let done = fetch_into(node, &volume, want, under_way).await;
+    match &done {
+        Ok(()) => volume.set_warning("receive", None),
+        Err(FetchError::Incoming(IncomingError::Objects(cause))) => {
+            let peer = under_way.from.short();
+            volume.set_warning(
+                "receive",
+                Some(format!("cannot accept changes from node {peer}: {cause}")),
+            );
+        }
+        Err(_) => {}
+    }
     // Some of it may be here in any case.
     node.looks.ask(name);
     done
@@ -346,6 +357,13 @@ fn answer(
     let sent = match volume {
         Some(v) if !want.is_empty() => {
             let sent = exchange::give(&**v.repo(), v.cache(), &want, &request.have, &mut to);
+            let warning = match &sent {
+                Err(IncomingError::Objects(cause)) => {
+                    Some(format!("cannot send changes to other nodes: {cause}"))
+                }
+                _ => None,
+            };
+            v.set_warning("send", warning);
             sent.map_err(io::Error::other)?
         }
         _ => 0,

@@ -150,6 +150,7 @@ fn build_node(
         peers: OnceLock::new(),
         volumes: RwLock::default(),
         opening: Mutex::default(),
+        open_failures: Mutex::default(),
         mounts: Mutex::default(),
         next_mount: 1.into(),
         core,
@@ -299,8 +300,10 @@ async fn open_all(node: &Arc<NodeInner>, volume: &VolumeName) -> Answer<()> {
         }
     }
     for name in names {
-        node.blocking(move |n| n.open_volume(&name).map(|_| ()))
-            .await?;
+        // `cellfs status` reports a volume that does not open. Only mounting that volume fails.
+        if let Err(failure) = node.blocking(move |n| n.open_volume(&name)).await {
+            tracing::error!("{}", failure.what);
+        }
     }
     Ok(())
 }

@@ -25,7 +25,7 @@ pub const STATE_KEY_BYTES_MAX: usize = 256;
 /// Longest value of a state.
 pub const STATE_VALUE_BYTES_MAX: usize = 4 << 10;
 /// Most keys of one node.
-pub const STATE_KEYS_MAX: usize = 512;
+pub const STATE_KEYS_MAX: usize = 1536;
 /// Keys with this prefix are the room's own.
 pub(crate) const KEY_OWN: &str = "peers/";
 /// Addresses of the node, separated by commas.

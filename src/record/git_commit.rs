@@ -123,7 +123,8 @@ pub fn parse(data: &[u8]) -> Option<GitCommit> {
     let author = next_line(&mut rest)?.strip_prefix(b"author ")?.to_vec();
     let committer = next_line(&mut rest)?.strip_prefix(b"committer ")?.to_vec();
     let mut extra = Vec::new();
-    loop {
+    // git accepts a commit that ends after its headers, and a header without a value.
+    while !rest.is_empty() {
         let line = next_line(&mut rest)?;
         if line.is_empty() {
             break;
@@ -131,9 +132,9 @@ pub fn parse(data: &[u8]) -> Option<GitCommit> {
         if line.starts_with(b" ") {
             continue;
         }
-        let space = line.iter().position(|b| *b == b' ')?;
+        let space = line.iter().position(|b| *b == b' ').unwrap_or(line.len());
         let (name, value) = line.split_at_checked(space)?;
-        extra.push((name.to_vec(), value.get(1..)?.to_vec()));
+        extra.push((name.to_vec(), value.get(1..).unwrap_or_default().to_vec()));
     }
     Some(GitCommit {
         tree,
@@ -175,7 +176,9 @@ mod tests {
         assert_eq!(c.header("cellfs-dot"), Some(&b"1 2"[..]));
         assert_eq!(c.author, b"A x <a@b> 12 +0000");
         assert_eq!(c.seconds(), 0);
-        for cut in 0..bytes.len() - c.message.len() {
+        let required = bytes.len() - c.message.len() - "cellfs-dot 1 2\n\n".len();
+        assert!(parse(&bytes[..required]).is_some());
+        for cut in 0..required {
             assert_eq!(parse(&bytes[..cut]), None);
         }
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use crate::base::id::Oid;
 use crate::record::{RecordError, Result};
-use crate::store::objects::{ObjectKind, Objects};
+use crate::store::objects::{ObjectKind, Objects, canonical_mode};
 
 /// Mode of a directory.
 pub const TREE: u32 = 0o040_000;
@@ -160,7 +160,7 @@ fn next<'a>(data: &mut &'a [u8]) -> Option<(u32, &'a [u8], Oid)> {
         return None;
     }
     *data = rest;
-    Some((parse_mode(mode)?, name, Oid::try_from(id).ok()?))
+    Some((canonical_mode(mode)?, name, Oid::try_from(id).ok()?))
 }
 
 /// The bytes of a tree of these entries, which may come in any order.
@@ -179,15 +179,6 @@ fn push(out: &mut Vec<u8>, e: &TreeEntry) {
     out.extend_from_slice(&e.name);
     out.push(0);
     out.extend_from_slice(e.id.as_slice());
-}
-
-fn parse_mode(text: &[u8]) -> Option<u32> {
-    if text.is_empty() || text.len() > 7 {
-        return None;
-    }
-    text.iter().try_fold(0_u32, |mode, b| {
-        matches!(b, b'0'..=b'7').then(|| (mode << 3) | u32::from(b - b'0'))
-    })
 }
 
 #[cfg(test)]

@@ -40,39 +40,6 @@ impl Refs {
             self.0.insert(name.to_owned(), values);
         }
     }
-
-    /// What the refs show: a value that all others are ancestors of, or else the latest one at
-    /// the name and the others as `<name>.conflict-<8 hex digits>`.
-    ///
-    /// # Errors
-    /// As `is_ancestor`, which tells whether its first argument is in the history of the
-    /// second.
-    pub fn shown<E>(
-        &self,
-        mut is_ancestor: impl FnMut(&Oid, &Oid) -> std::result::Result<bool, E>,
-    ) -> std::result::Result<BTreeMap<String, Oid>, E> {
-        let mut out = BTreeMap::new();
-        for (name, values) in &self.0 {
-            let mut tips: Vec<Oid> = Vec::new();
-            for v in values {
-                let mut newest = !tips.contains(&v.to);
-                for other in values.iter().filter(|o| o.to != v.to) {
-                    newest = newest && !is_ancestor(&v.to, &other.to)?;
-                }
-                if newest {
-                    tips.push(v.to);
-                }
-            }
-            for (i, tip) in tips.into_iter().enumerate() {
-                let shown = match i {
-                    0 => name.clone(),
-                    _ => format!("{name}.conflict-{}", tip.to_hex_with_len(8)),
-                };
-                out.insert(shown, tip);
-            }
-        }
-        Ok(out)
-    }
 }
 
 /// Reads the refs in a blob.
@@ -119,26 +86,6 @@ mod tests {
 
     fn oid(n: u8) -> Oid {
         Oid::from([n; 20])
-    }
-
-    #[test]
-    fn concurrent_pushes_show_the_later_and_keep_the_other() {
-        let mut refs = Refs::default();
-        refs.set("refs/heads/x", &[], stamp(1), Some(oid(1)));
-        refs.set("refs/heads/x", &[], stamp(2), Some(oid(2)));
-        let unrelated = refs.shown(|_, _| Ok::<_, ()>(false)).expect("no error");
-        assert_eq!(unrelated.get("refs/heads/x"), Some(&oid(2)));
-        assert_eq!(
-            unrelated.get("refs/heads/x.conflict-01010101"),
-            Some(&oid(1))
-        );
-        // The earlier push holds the later one's commit: it wins, and nothing is left over.
-        let descends = |a: &Oid, b: &Oid| Ok::<_, ()>(*a == oid(2) && *b == oid(1));
-        let one = refs.shown(descends).expect("no error");
-        assert_eq!(
-            one.into_iter().collect::<Vec<_>>(),
-            [("refs/heads/x".to_owned(), oid(1))]
-        );
     }
 
     #[test]

@@ -1,7 +1,6 @@
 //! Checks on objects that come from outside, so that every store passes `git fsck --strict`.
 
-use gix::objs::tree::EntryKind;
-
+use super::links;
 use super::objects::{ObjectError, ObjectKind};
 use crate::base::id::Oid;
 
@@ -21,12 +20,8 @@ pub fn object(id: &Oid, kind: ObjectKind, data: &[u8]) -> Result<(), ObjectError
     match kind {
         ObjectKind::Blob => Ok(()),
         ObjectKind::Tree => tree(id, data),
-        ObjectKind::Commit => gix::objs::CommitRef::from_bytes(data, gix::hash::Kind::Sha1)
-            .map(|_| ())
-            .map_err(|e| bad(id, "a commit", &e.to_string())),
-        ObjectKind::Tag => gix::objs::TagRef::from_bytes(data, gix::hash::Kind::Sha1)
-            .map(|_| ())
-            .map_err(|e| bad(id, "a tag", &e.to_string())),
+        ObjectKind::Commit => links::parse_commit(id, data).map(drop),
+        ObjectKind::Tag => links::parse_tag(id, data).map(drop),
     }
 }
 
@@ -37,17 +32,16 @@ pub fn object(id: &Oid, kind: ObjectKind, data: &[u8]) -> Result<(), ObjectError
 pub fn tree(id: &Oid, data: &[u8]) -> Result<(), ObjectError> {
     let mut last: Option<(Vec<u8>, bool)> = None;
     let mut names = std::collections::HashSet::new();
-    for e in gix::objs::TreeRefIter::from_bytes(data, gix::hash::Kind::Sha1) {
-        let e = e.map_err(|e| bad(id, "a tree", &e.to_string()))?;
-        let name = e.filename.to_vec();
+    for e in links::parse_tree(id, data)? {
+        let name = e.name.to_vec();
         if matches!(name.as_slice(), b"" | b"." | b"..") || name.contains(&b'/') {
             return Err(bad(id, "a tree", "a name in it is no file name"));
         }
         if name.eq_ignore_ascii_case(b".git") {
             return Err(bad(id, "a tree", "a name in it is '.git'"));
         }
-        let is_tree = e.mode.kind() == EntryKind::Tree;
-        if e.oid.is_null() {
+        let is_tree = e.kind == ObjectKind::Tree;
+        if e.id.is_null() {
             return Err(bad(id, "a tree", "an entry has the null id"));
         }
         let key = sort_key(&name, is_tree);

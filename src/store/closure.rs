@@ -7,16 +7,9 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashMap, HashSet};
 
+use super::links::{CommitLinks, parse_commit, parse_tag, parse_tree};
 use super::objects::{Object, ObjectError, ObjectKind, Objects};
 use crate::base::id::Oid;
-
-/// The parts of a commit that a walk needs.
-#[derive(Debug, Clone)]
-struct Links {
-    tree: Oid,
-    parents: Vec<Oid>,
-    time: i64,
-}
 
 fn malformed(id: &Oid, expected: &'static str, why: impl ToString) -> ObjectError {
     ObjectError::Malformed {
@@ -26,15 +19,8 @@ fn malformed(id: &Oid, expected: &'static str, why: impl ToString) -> ObjectErro
     }
 }
 
-fn links(objs: &dyn Objects, id: &Oid) -> Result<Links, ObjectError> {
-    let data = objs.get(id, ObjectKind::Commit)?;
-    let c = gix::objs::CommitRef::from_bytes(&data, gix::hash::Kind::Sha1)
-        .map_err(|e| malformed(id, "a commit", e))?;
-    Ok(Links {
-        tree: c.tree(),
-        parents: c.parents().collect(),
-        time: c.committer().map(|s| s.seconds()).unwrap_or(0),
-    })
+fn links(objs: &dyn Objects, id: &Oid) -> Result<CommitLinks, ObjectError> {
+    parse_commit(id, &objs.get(id, ObjectKind::Commit)?)
 }
 
 /// Follows annotated tags to what they name; lists the tags on the way.
@@ -46,10 +32,8 @@ fn peel(objs: &dyn Objects, id: Oid, tags: &mut Vec<Oid>) -> Result<Option<Oid>,
         };
         match o.kind {
             ObjectKind::Tag => {
-                let tag = gix::objs::TagRef::from_bytes(&o.data, gix::hash::Kind::Sha1)
-                    .map_err(|e| malformed(&at, "a tag", e))?;
                 tags.push(at);
-                at = tag.target();
+                at = parse_tag(&at, &o.data)?.0;
             }
             _ => return Ok(Some(at)),
         }
@@ -69,7 +53,7 @@ pub fn peeled_commit(objs: &dyn Objects, id: Oid) -> Result<Option<Oid>, ObjectE
 /// A commit walk that stops where the other side's history starts.
 struct Paint<'a> {
     objs: &'a dyn Objects,
-    links: HashMap<Oid, Links>,
+    links: HashMap<Oid, CommitLinks>,
     theirs: HashSet<Oid>,
     queued: HashSet<(Oid, bool)>,
     heap: BinaryHeap<(i64, bool, Reverse<Oid>)>,
@@ -183,7 +167,7 @@ pub fn missing(objs: &dyn Objects, want: &[Oid], have: &[Oid]) -> Result<Vec<Oid
         let c = peel(objs, *id, &mut tags)?.ok_or(ObjectError::Missing(*id))?;
         if objs.find(&c)?.is_some_and(|o| o.kind == ObjectKind::Commit) {
             paint.push(c, false)?;
-        } else {
+        } else if !have.contains(id) {
             plain.push(c);
         }
     }
@@ -238,10 +222,9 @@ type Entries = BTreeMap<Vec<u8>, (Oid, bool)>;
 fn entries(objs: &dyn Objects, id: &Oid) -> Result<Entries, ObjectError> {
     let data = objs.get(id, ObjectKind::Tree)?;
     let mut out = BTreeMap::new();
-    for e in gix::objs::TreeRefIter::from_bytes(&data, gix::hash::Kind::Sha1) {
-        let e = e.map_err(|e| malformed(id, "a tree", e))?;
-        if !e.mode.is_commit() {
-            out.insert(e.filename.to_vec(), (e.oid.to_owned(), e.mode.is_tree()));
+    for e in parse_tree(id, &data)? {
+        if e.kind != ObjectKind::Commit {
+            out.insert(e.name.to_vec(), (e.id, e.kind == ObjectKind::Tree));
         }
     }
     Ok(out)
@@ -306,24 +289,15 @@ impl TreeWalk<'_> {
 pub fn children(id: &Oid, o: &Object, out: &mut Vec<Oid>) -> Result<(), ObjectError> {
     match o.kind {
         ObjectKind::Blob => {}
-        ObjectKind::Tag => {
-            let t = gix::objs::TagRef::from_bytes(&o.data, gix::hash::Kind::Sha1)
-                .map_err(|e| malformed(id, "a tag", e))?;
-            out.push(t.target());
-        }
+        ObjectKind::Tag => out.push(parse_tag(id, &o.data)?.0),
         ObjectKind::Commit => {
-            let c = gix::objs::CommitRef::from_bytes(&o.data, gix::hash::Kind::Sha1)
-                .map_err(|e| malformed(id, "a commit", e))?;
-            out.push(c.tree());
-            out.extend(c.parents());
+            let c = parse_commit(id, &o.data)?;
+            out.push(c.tree);
+            out.extend(c.parents);
         }
         ObjectKind::Tree => {
-            for e in gix::objs::TreeRefIter::from_bytes(&o.data, gix::hash::Kind::Sha1) {
-                let e = e.map_err(|e| malformed(id, "a tree", e))?;
-                if !e.mode.is_commit() {
-                    out.push(e.oid.to_owned());
-                }
-            }
+            let all = parse_tree(id, &o.data)?.into_iter();
+            out.extend(all.filter(|e| e.kind != ObjectKind::Commit).map(|e| e.id));
         }
     }
     Ok(())
@@ -365,9 +339,8 @@ pub fn verify(
         match o.kind {
             ObjectKind::Blob => {}
             ObjectKind::Tag => {
-                let t = gix::objs::TagRef::from_bytes(&o.data, gix::hash::Kind::Sha1)
-                    .map_err(|e| malformed(&id, "a tag", e))?;
-                stack.push((t.target(), Some(t.target_kind)));
+                let (target, kind) = parse_tag(&id, &o.data)?;
+                stack.push((target, Some(kind)));
             }
             ObjectKind::Commit => {
                 let l = links(objs, &id)?;

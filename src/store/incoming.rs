@@ -119,6 +119,25 @@ pub fn receive_watched(
     })
 }
 
+/// Checks that peers will accept all objects that `new` adds to `have`.
+///
+/// # Errors
+/// Names the first object that is missing, unreadable or too large.
+pub fn check_sendable(repo: &Repo, new: &[Oid], have: &[Oid]) -> Result<(), ObjectError> {
+    for id in closure::missing(repo, new, have)? {
+        let size = repo.size(&id)?;
+        if size > OBJECT_BYTES_MAX || size > STRUCTURE_BYTES_MAX && !repo.is_blob(&id)? {
+            let why = format!("it has {size} bytes; store large files with git-lfs");
+            return Err(ObjectError::Malformed {
+                id,
+                expected: "small enough to replicate",
+                why,
+            });
+        }
+    }
+    Ok(())
+}
+
 /// Reads a small pack into memory.
 ///
 /// # Errors

@@ -103,6 +103,23 @@ pub fn id_of(kind: ObjectKind, data: &[u8]) -> Oid {
         .unwrap_or_else(|_| Oid::null(gix::hash::Kind::Sha1))
 }
 
+/// Parses the mode of a tree entry as git does: `100664` and `0100644` both mean `100644`.
+#[must_use]
+pub fn canonical_mode(text: &[u8]) -> Option<u32> {
+    let digit =
+        |mode: u32, b: &u8| matches!(b, b'0'..=b'7').then(|| (mode << 3) | u32::from(b - b'0'));
+    let mode = text
+        .iter()
+        .try_fold(0, digit)
+        .filter(|_| !text.is_empty())?;
+    Some(match mode & 0o170_000 {
+        0o100_000 if mode & 0o100 != 0 => 0o100_755,
+        0o100_000 => 0o100_644,
+        kind @ (0o040_000 | 0o120_000) => kind,
+        _ => 0o160_000,
+    })
+}
+
 /// Objects in memory: the test twin of a repository, and the stage for objects that are
 /// being made. With a base, what is not in memory is looked up there.
 #[derive(Default)]
@@ -137,6 +154,14 @@ impl Memory {
     pub fn keep(&self, id: Oid, o: Object) {
         if let Ok(mut m) = self.map.write() {
             m.entry(id).or_insert(o);
+        }
+    }
+
+    /// Keeps all objects that another stage has in memory.
+    pub fn absorb(&self, other: &Self) {
+        let objects = other.map.read().map(|map| map.clone()).unwrap_or_default();
+        for (id, object) in objects {
+            self.keep(id, object);
         }
     }
 

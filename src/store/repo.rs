@@ -4,8 +4,8 @@
 //! handle serves one thread at a time.
 
 use std::collections::HashMap;
-use std::fs::{self, File};
-use std::io::{self, Write};
+use std::fs::File;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
@@ -20,6 +20,7 @@ use crate::base::durable;
 use crate::base::id::Oid;
 
 mod prefix;
+mod ref_files;
 
 type Handle = gix::odb::Cache<gix::odb::store::Handle<Arc<gix::odb::Store>>>;
 
@@ -91,15 +92,14 @@ impl Repo {
     /// # Errors
     /// As the file system.
     pub fn create(path: &Path) -> io::Result<Self> {
-        for d in [
-            "objects/pack",
-            "objects/info",
-            "refs/heads",
-            "refs/tags",
-            "info",
-            "incoming",
-        ] {
+        for d in ["objects/pack", "objects/info", "info", "incoming"] {
             durable::dirs(&path.join(d))?;
+        }
+        for refs in ["refs/heads", "refs/tags"] {
+            // The volume works without ref files, and reports each ref that it cannot write.
+            if let Err(error) = durable::dirs(&path.join(refs)) {
+                tracing::warn!(%error, refs, "cannot create a directory of refs");
+            }
         }
         let config = "[core]\n\trepositoryformatversion = 0\n\tfilemode = true\n\tbare = true\n";
         write_once(&path.join("config"), config.as_bytes())?;
@@ -392,61 +392,13 @@ impl Repo {
         Ok(())
     }
 
-    /// Sets or removes a ref file. Refs are a projection of the head records, so they are
-    /// replaced atomically but not fsynced.
-    ///
-    /// # Errors
-    /// As the file system.
-    pub fn set_ref(&self, name: &str, to: Option<&Oid>) -> io::Result<()> {
-        let path = self.path.join(name);
-        let Some(id) = to else {
-            return match fs::remove_file(&path) {
-                Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
-                _ => Ok(()),
-            };
-        };
-        let text = format!("{id}\n");
-        if fs::read(&path).is_ok_and(|old| old == text.as_bytes()) {
-            return Ok(());
-        }
-        let dir = path.parent().unwrap_or(&self.path);
-        fs::create_dir_all(dir)?;
-        let mut t = tempfile::NamedTempFile::new_in(self.incoming_dir())?;
-        t.write_all(text.as_bytes())?;
-        t.persist(&path)?;
-        Ok(())
-    }
-
-    /// All ref files; those that do not hold an id, without one.
-    ///
-    /// # Errors
-    /// As the file system.
-    pub fn refs(&self) -> io::Result<Vec<(String, Option<Oid>)>> {
-        let mut out = Vec::new();
-        let mut queue = vec!["refs".to_owned()];
-        while let Some(at) = queue.pop() {
-            for e in fs::read_dir(self.path.join(&at))? {
-                let e = e?;
-                let Ok(name) = e.file_name().into_string() else {
-                    continue;
-                };
-                let name = format!("{at}/{name}");
-                if e.file_type()?.is_dir() {
-                    queue.push(name);
-                } else {
-                    let id = self.get_ref(&name);
-                    out.push((name, id));
-                }
-            }
-        }
-        Ok(out)
-    }
-
-    /// Reads a ref file.
-    #[must_use]
-    pub fn get_ref(&self, name: &str) -> Option<Oid> {
-        let text = fs::read(self.path.join(name)).ok()?;
-        Oid::from_hex(text.trim_ascii_end()).ok()
+    /// Returns whether an object is a blob, if possible without reading the object.
+    pub(super) fn is_blob(&self, id: &Oid) -> Result<bool, ObjectError> {
+        let header = self.look(|h| Ok(gix::odb::Header::try_header(h, id).ok().flatten()))?;
+        Ok(match header {
+            Some(header) => header.kind() == ObjectKind::Blob,
+            None => self.get(id, ObjectKind::Blob).is_ok(),
+        })
     }
 }
 

@@ -390,6 +390,10 @@ pub fn fix(
         commit: s.content,
         stage: desk.stage(),
     };
+    if view.commit.is_none() {
+        // No commit stores the tree of a volume that has only refs.
+        view.stage.put(ObjectKind::Tree, Vec::new())?;
+    }
     Ok(Fixed {
         view,
         head,

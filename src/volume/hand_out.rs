@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 use super::VolumeResult;
 use super::chain::Sealed;
 use super::export::REFRESH_MESSAGE;
-use super::git::MAIN;
 use super::view::View;
 use super::worker::Worker;
 use crate::base::id::Oid;
@@ -28,6 +27,7 @@ impl Worker<'_> {
     /// See [`Volume::hand_out`].
     pub(super) fn hand_out(&mut self) -> VolumeResult<Option<Oid>> {
         self.commit(false)?;
+        self.prepare_fetch()?;
         let v = self.volume;
         let view = v.view();
         let Some(commit) = view.commit else {
@@ -42,7 +42,7 @@ impl Worker<'_> {
                     .unwrap_or_else(PoisonError::into_inner);
                 s.is_some_and(|t| t.elapsed() < SEAL_EVERY)
             };
-            if recent && let Some(last) = v.repo().get_ref(MAIN) {
+            if recent && let Some(last) = v.repo().get_ref(&v.ref_table(&view)?.default) {
                 return Ok(Some(last));
             }
             self.seal(&view)?;
@@ -55,7 +55,7 @@ impl Worker<'_> {
         }
         let commit = v.exported(self.refresh_export(commit)?)?;
         self.settle()?;
-        v.repo().set_ref(MAIN, Some(&commit))?;
+        v.write_default_ref(&view, commit)?;
         Ok(Some(commit))
     }
 

@@ -125,7 +125,7 @@ pub(super) fn recover(volume: &Volume, found: Recovered) -> VolumeResult<()> {
         volume.set_damage(d.to_string());
     }
     let left = Left {
-        refs: head_refs(volume)?,
+        refs: head_refs(volume),
         overlay: volume.overlay_dir(),
         len_max: volume.file_bytes_max(),
         now_ns: clock::now_ns(),
@@ -190,12 +190,7 @@ pub(super) fn finish(volume: &Volume, left: &Left, caught_up: Option<usize>) -> 
         tracing::info!(files, "committed what a crash had left");
     }
     settle_if_room(volume)?;
-    volume
-        .restore_refs(&volume.view())
-        .or_else(|e| match e.is_full() {
-            true => Ok(()),
-            false => Err(e),
-        })?;
+    volume.project_refs(&volume.view());
     let bound = bound_in(&left.recovered.entries);
     volume.keep_orphans(&bound)?;
     unbind_all(volume, &bound)?;
@@ -321,16 +316,16 @@ fn clear_overlay(volume: &Volume) -> VolumeResult<()> {
 }
 
 /// What the refs of heads name.
-fn head_refs(volume: &Volume) -> VolumeResult<Vec<Oid>> {
-    let mut ids = Vec::new();
-    let refs = volume.repo().path().join("refs/cellfs/heads");
-    if refs.exists() {
-        for e in fs::read_dir(refs)? {
-            let bytes = fs::read(e?.path())?;
-            ids.extend(Oid::from_hex(bytes.trim_ascii_end()).ok());
-        }
-    }
-    Ok(ids)
+fn head_refs(volume: &Volume) -> Vec<Oid> {
+    // The journal names all heads too, so an unreadable ref does not stop the start.
+    let entries = fs::read_dir(volume.repo().path().join("refs/cellfs/heads"));
+    let texts = entries
+        .into_iter()
+        .flatten()
+        .filter_map(|e| fs::read(e.ok()?.path()).ok());
+    texts
+        .filter_map(|text| Oid::from_hex(text.trim_ascii_end()).ok())
+        .collect()
 }
 
 /// Heads named by the journal and by refs, as far as they are here.

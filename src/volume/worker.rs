@@ -73,6 +73,7 @@ pub(super) struct Worker<'a> {
     pub(super) looking: Looking,
     /// Files that git clients pushed, which may be pointers to what is here.
     pub(super) pushed: Vec<(FileId, Dot, Oid)>,
+    pub(super) pushes: super::push::PushState,
 }
 
 /// Runs until told to stop or until nobody can tell it any more.
@@ -90,6 +91,7 @@ pub(super) fn run(volume: &Arc<Volume>, inbox: &Receiver<Work>) {
         watched: Instant::now(),
         looking: Looking::default(),
         pushed: Vec::new(),
+        pushes: super::push::PushState::load(volume),
     };
     let mut next: Option<Work> = None;
     loop {
@@ -413,6 +415,7 @@ impl Worker<'_> {
         let view = self.volume.view();
         if view.heads != self.projected.heads {
             self.volume.project(&view, &self.projected);
+            self.volume.project_refs(&view);
             self.projected = view;
         }
         Ok(())
@@ -524,9 +527,6 @@ impl Volume {
                     tracing::warn!(error = %e, name, "a ref was not removed");
                 }
             }
-        }
-        if view.state.refs != before.state.refs {
-            self.project_refs(view, before);
         }
     }
 

@@ -17,7 +17,7 @@ use super::pointer_notice::PointerNotice;
 use super::screen::{self, FetchRequest};
 use super::session::Push;
 use super::slots::ProcessPool;
-use super::{Access, GitDoor, GitRefusal, pkt};
+use super::{Access, GitDoor, GitRefusal, pkt, push_refs};
 use crate::base::id::VolumeName;
 use crate::doors::http::{Body, answer, basic_password, stream, text, unauthorized, with_allow};
 
@@ -75,11 +75,11 @@ pub(super) async fn call(door: &GitDoor, request: Request<Incoming>) -> Response
 async fn serve(door: &GitDoor, request: Request<Incoming>) -> Result<Response<Body>, Refused> {
     let query = request.uri().query().unwrap_or("");
     let target = target(request.method(), request.uri().path(), query)?;
-    authorize(door, request.headers(), target.service).await?;
+    let access = authorize(door, request.headers(), target.service).await?;
     if target.refs {
         info_refs(door, &request, target).await
     } else {
-        exchange(door, request, target).await
+        exchange(door, request, target, access).await
     }
 }
 
@@ -121,7 +121,11 @@ fn target(method: &Method, path: &str, query: &str) -> Result<Target, Refused> {
     })
 }
 
-async fn authorize(door: &GitDoor, headers: &HeaderMap, service: Service) -> Result<(), Refused> {
+async fn authorize(
+    door: &GitDoor,
+    headers: &HeaderMap,
+    service: Service,
+) -> Result<Access, Refused> {
     let access = match basic_password(headers) {
         Some(token) => door.host.access(&token).await,
         None => Access::None,
@@ -132,7 +136,7 @@ async fn authorize(door: &GitDoor, headers: &HeaderMap, service: Service) -> Res
             StatusCode::FORBIDDEN,
             "this token may read but not push: `cellfs url --write` prints a URL that may push\n",
         )),
-        _ => Ok(()),
+        _ => Ok(access),
     }
 }
 
@@ -151,6 +155,11 @@ async fn info_refs(
     if target.service == Service::UploadPack && !v2 {
         hand_out(door, &target.volume).await?;
     }
+    let shown = match target.service {
+        Service::ReceivePack => door.host.advertise_for_push(&target.volume).await,
+        _ => Ok(None),
+    };
+    let shown = shown.map_err(|r| because(&r))?;
     let run = Run {
         args: &[
             target.service.name(),
@@ -162,11 +171,15 @@ async fn info_refs(
         push: None,
         permit: permit(&door.listings).await?,
     };
-    let output = child::start(run, None).map_err(|e| no_git(&e))?;
+    let mut output = child::start(run, None).map_err(|e| no_git(&e))?;
     let mut head = BytesMut::new();
     if !v2 {
         let line = format!("# service=git-{}\n", target.service.name());
         head.put_slice(format!("{:04x}{line}0000", line.len() + 4).as_bytes());
+    }
+    if let Some(shown) = shown {
+        let list = push_refs::patch_ref_list(&mut output, &shown).await;
+        head.put_slice(&list.map_err(|e| no_git(&e))?);
     }
     respond(
         output,
@@ -183,6 +196,7 @@ async fn exchange(
     door: &GitDoor,
     request: Request<Incoming>,
     target: Target,
+    access: Access,
 ) -> Result<Response<Body>, Refused> {
     let kind = format!("application/x-git-{}-request", target.service.name());
     let (head, body) = request.into_parts();
@@ -200,7 +214,9 @@ async fn exchange(
     let volume = target.volume;
     let input = |limit| Input::new(body, gzip, limit);
     match target.service {
-        Service::UploadPack => upload_pack(door, &volume, input(FETCH_BYTES_MAX), protocol).await,
+        Service::UploadPack => {
+            upload_pack(door, &volume, input(FETCH_BYTES_MAX), protocol, access).await
+        }
         Service::ReceivePack => receive_pack(door, volume, input(u64::MAX), protocol).await,
         Service::UploadArchive => upload_archive(door, &volume, input(PREFIX_BYTES as u64)).await,
     }
@@ -212,6 +228,7 @@ async fn upload_pack(
     volume: &VolumeName,
     mut input: Input,
     protocol: Option<&str>,
+    access: Access,
 ) -> Result<Response<Body>, Refused> {
     let repo = door
         .host
@@ -248,6 +265,7 @@ async fn upload_pack(
             &format!("upload-pack: not our ref {id}"),
         ));
     }
+    let report = push_refs::parse_fetch(request).filter(|_| access == Access::Write);
     screen::mask_haves(request, &verdict.unexported);
     let run = Run {
         args: &["upload-pack", "--stateless-rpc"],
@@ -256,7 +274,10 @@ async fn upload_pack(
         push: None,
         permit,
     };
-    let output = child::start(run, Some(input)).map_err(|e| no_git(&e))?;
+    let mut output = child::start(run, Some(input)).map_err(|e| no_git(&e))?;
+    if let Some(report) = report {
+        output = push_refs::report_fetch(output, door.host.clone(), volume.clone(), report);
+    }
     respond(
         output,
         Bytes::new(),

@@ -1,0 +1,182 @@
+//! Pushes by stock git to running nodes: default branches, forced pushes, and recovery.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use crate::harness::git::{commit_all, fsck, git, init, try_git};
+use crate::harness::{self, Lab, wait_until};
+
+fn commit_file(clone: &Path, name: &str) -> String {
+    fs::write(clone.join(name), name).expect("written");
+    commit_all(clone, name)
+}
+
+#[track_caller]
+fn assert_refused(clone: &Path, words: &[&str], cause: &str) {
+    let output = try_git(clone, words);
+    let text = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && text.contains(cause), "{text}");
+}
+
+#[test]
+fn the_first_branch_is_the_default_until_a_command_changes_it() {
+    if !harness::fuse() {
+        return;
+    }
+    let lab = Lab::new();
+    let nodes = lab.cell(2);
+    let (work, url) = (init(lab.path("work")), nodes[0].url("cell"));
+    commit_file(&work, "a");
+    commit_file(&work, "b");
+    git(&work, &["push", &url, "main:refs/tags/first"]);
+    git(
+        &work,
+        &[
+            "push",
+            &url,
+            "main~:refs/heads/alpha",
+            "main:refs/heads/master",
+        ],
+    );
+    nodes[1].wait_for("b", "b");
+    assert!(nodes[1].ask(&["volume", "list"]).contains("master"));
+    assert_refused(
+        &work,
+        &["push", &url, ":master"],
+        "deletion of the current branch prohibited",
+    );
+    assert_refused(
+        &work,
+        &["push", &url, "main:refs/heads/master/x"],
+        "'refs/heads/master' exists; cannot create",
+    );
+    assert_refused(
+        &work,
+        &[
+            "push",
+            &url,
+            &format!("main:refs/heads/{}", "x".repeat(251)),
+        ],
+        "File name too long",
+    );
+    assert_eq!(
+        nodes[1]
+            .try_ask(&["volume", "default", "none"])
+            .status
+            .code(),
+        Some(1)
+    );
+
+    nodes[1].write("local", "local");
+    nodes[1].ask(&["volume", "default", "alpha"]);
+    nodes[0].wait_gone("b");
+    assert!(git(&work, &["ls-remote", "--symref", &url]).contains("ref: refs/heads/alpha\tHEAD"));
+    nodes[1].wait_gone("local");
+    nodes[0].ask(&["volume", "default", "master"]);
+    nodes[1].wait_for("local", "local");
+    fsck(&nodes[1].repo("cell"));
+}
+
+#[test]
+fn only_another_push_causes_a_refusal() {
+    if !harness::fuse() {
+        return;
+    }
+    let lab = Lab::new();
+    let node = lab.first("a");
+    let (work, url) = (init(lab.path("work")), node.url("cell"));
+    git(&work, &["remote", "add", "origin", &url]);
+    let first = commit_file(&work, "a");
+    git(&work, &["push", "-u", "origin", "main"]);
+
+    // The lease names a commit of the folder. The write after the pull survives.
+    node.write("secret", "key");
+    node.settled();
+    git(&work, &["pull", "--ff-only"]);
+    let leaked = git(&work, &["rev-parse", "HEAD"]);
+    node.write("later", "later");
+    git(&lab.path(""), &["clone", &url, "other"]);
+    git(&work, &["reset", "--hard", &first]);
+    git(&work, &["push", "--force-with-lease"]);
+    node.wait_gone("secret");
+    assert_eq!(node.read("later"), "later");
+    assert_eq!(node.read(&format!(".cellfs/at/{leaked}/secret")), "key");
+
+    // A shallow clone lacks the last pushed commit, and the first clone lacks the folder's commit.
+    git(&lab.path(""), &["clone", "--depth=1", &url, "shallow"]);
+    commit_file(&work, "b");
+    git(&work, &["push", "--dry-run"]);
+    commit_file(&lab.path("shallow"), "c");
+    git(&lab.path("shallow"), &["push"]);
+    assert_refused(&work, &["push"], "fetch first");
+    assert_refused(&work, &["push", "--force-with-lease"], "stale info");
+}
+
+#[test]
+fn volumes_that_the_first_release_broke_recover() {
+    if !harness::fuse() {
+        return;
+    }
+    let lab = Lab::new();
+    let archive =
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("fuse-tests/pushes/broken-volumes.tar.gz");
+    let unpack = |name: &str| {
+        let setup = lab.node(name);
+        fs::create_dir_all(setup.state.join("volumes/damaged")).expect("made");
+        fs::write(setup.state.join("volumes/damaged/journal"), "").expect("written");
+        harness::run(
+            Command::new("tar")
+                .arg("-xzf")
+                .arg(&archive)
+                .args(["--strip-components=1", name])
+                .current_dir(&setup.state),
+        );
+        setup
+    };
+    let one = unpack("s1").start();
+    let two = unpack("s2").join(&one.invite(1)).start();
+    let warnings = two.status().warnings;
+    assert!(
+        warnings.len() == 1 && warnings[0].contains("volume damaged"),
+        "{warnings:?}"
+    );
+    one.ask(&["volume", "default", "master", "--volume", "master"]);
+    for (volume, expected) in [
+        ("nested", "refs/heads/f-x.conflict-"),
+        ("long", "xxx.conflict-"),
+        ("deleted", "refs/heads/fix\n"),
+        ("tags", "refs/tags/v1.conflict-"),
+        ("odd", "refs/heads/old"),
+        ("master", "HEAD"),
+    ] {
+        let refs = |url: String| git(&lab.path(""), &["ls-remote", &url]);
+        wait_until(
+            Duration::from_secs(90),
+            || refs(two.url(volume)).contains(expected),
+            || refs(two.url(volume)),
+        );
+        assert_eq!(refs(one.url(volume)), refs(two.url(volume)));
+        let folder = lab.mount_point(volume);
+        two.ask(&["mount", "--volume", volume, &folder.display().to_string()]);
+        assert_eq!(
+            fs::read_to_string(folder.join("a")).expect("readable"),
+            "a\n"
+        );
+    }
+    assert!(
+        two.ask(&["conflicts", "--volume", "tags"])
+            .contains("refs/tags/v1.conflict-")
+    );
+
+    // A forced push also replaces a push that the first release merged with a folder write.
+    two.wait_for("secret", "secret\n");
+    git(&lab.path(""), &["clone", &one.url("odd"), "work"]);
+    git(
+        &lab.path("work"),
+        &["push", "--force", &one.url("cell"), "main"],
+    );
+    two.wait_gone("secret");
+    assert_eq!(two.read("local"), "local\n");
+}

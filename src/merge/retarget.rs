@@ -1,0 +1,120 @@
+//! Adapts the changes of a push, computed on the pusher's state, to the current state.
+//!
+//! A change names the versions that it replaces by their dots, but a git client knows only bytes
+//! and paths. A version that got a new dot and kept its bytes is still the one the pusher meant.
+
+use std::collections::BTreeSet;
+
+use crate::base::id::{FileId, Oid};
+use crate::base::stamp::Dot;
+use crate::chunk::{manifest, pointer};
+use crate::record::change::Change;
+use crate::record::model::{Content, Kind, Record};
+use crate::record::state::State;
+use crate::record::{Result, Source};
+use crate::store::objects::{ObjectKind, id_of};
+
+/// Returns changes that have the pusher's intended effect on both `base` and `now`.
+///
+/// # Errors
+/// If a state cannot be read.
+pub fn retarget(
+    src: Source<'_>,
+    base: &State,
+    now: &State,
+    changes: Vec<Change>,
+) -> Result<Vec<Change>> {
+    if base.ids == now.ids {
+        return Ok(changes);
+    }
+    let mut out = Vec::with_capacity(changes.len());
+    let mut checked = BTreeSet::from([FileId::ROOT]);
+    for mut change in changes {
+        let Some(id) = change.id() else {
+            out.push(change);
+            continue;
+        };
+        if let (Some(then), Some(current)) = (base.record(src, id)?, now.record(src, id)?) {
+            if let Some((_, dots)) = change.replaced() {
+                add_equal_versions(src, &then, &current, dots)?;
+            }
+            add_equal_places(&then, &current, &mut change);
+        }
+        if let Change::Born { parent, .. } | Change::Move { parent, .. } = &change {
+            out.extend(recreate_directories(src, base, now, *parent, &mut checked)?);
+        }
+        out.push(change);
+    }
+    Ok(out)
+}
+
+/// Returns a version as git sees it: a large file is its pointer.
+fn git_form(src: Source<'_>, version: &Content) -> Result<(Kind, Oid)> {
+    if version.kind == Kind::Large
+        && let Ok(head) = manifest::head(&src.objs.get(&version.blob, ObjectKind::Blob)?)
+    {
+        return Ok((
+            Kind::File,
+            id_of(ObjectKind::Blob, &pointer::pointer(&head)),
+        ));
+    }
+    Ok((version.kind, version.blob))
+}
+
+fn add_equal_versions(
+    src: Source<'_>,
+    then: &Record,
+    current: &Record,
+    dots: &mut Vec<Dot>,
+) -> Result<()> {
+    let named = then
+        .shown_content()
+        .iter()
+        .filter(|c| dots.contains(&c.stamp.dot()));
+    let meant = named
+        .map(|c| git_form(src, c))
+        .collect::<Result<Vec<_>>>()?;
+    for version in current.shown_content() {
+        if !dots.contains(&version.stamp.dot()) && meant.contains(&git_form(src, version)?) {
+            dots.push(version.stamp.dot());
+        }
+    }
+    Ok(())
+}
+
+fn add_equal_places(then: &Record, current: &Record, change: &mut Change) {
+    if let Change::Drop { location: dots, .. } | Change::Move { base: dots, .. } = change
+        && let Some(meant) = then.shown_location()
+        && dots.contains(&meant.stamp.dot())
+    {
+        let places = current.location.iter();
+        let equal = places.filter(|l| (l.parent, &l.name) == (meant.parent, &meant.name));
+        dots.extend(equal.map(|l| l.stamp.dot()));
+    }
+}
+
+/// Recreates `dir` and its parents, outermost first, as far as the folder removed them.
+fn recreate_directories(
+    src: Source<'_>,
+    base: &State,
+    now: &State,
+    mut dir: FileId,
+    checked: &mut BTreeSet<FileId>,
+) -> Result<Vec<Change>> {
+    let mut out = Vec::new();
+    while checked.insert(dir)
+        && now.record(src, dir)?.and_then(|r| r.place()).is_none()
+        && let Some(place) = base.record(src, dir)?.and_then(|r| r.place())
+    {
+        out.push(Change::Born {
+            id: dir,
+            parent: place.parent,
+            name: place.name,
+            kind: Kind::Dir,
+            blob: Oid::null(gix::hash::Kind::Sha1),
+        });
+        dir = place.parent;
+    }
+    out.reverse();
+    Ok(out)
+}

@@ -1,0 +1,168 @@
+//! Applies a git push: decides each ref update, then records all accepted updates in one commit.
+//!
+//! Invariants: the decision uses the replicated state, never the ref files. The client gets "ok"
+//! only after the record commit is durable. Pushes run on the volume's thread.
+
+mod base;
+mod clients;
+mod default_branch;
+mod import;
+mod lineage;
+mod verdict;
+
+use std::collections::BTreeMap;
+use std::fs::File;
+
+use super::chain::Sealed;
+use super::dots::Ancestry;
+use super::view::View;
+use super::worker::Worker;
+use super::{RefUpdate, Volume, VolumeResult};
+use crate::base::id::Oid;
+use crate::record::change::{self, Change};
+use crate::record::ref_markers::{DEFAULT, put_note};
+use crate::store::incoming;
+use crate::store::objects::Memory;
+use import::BranchUpdate;
+
+/// The outcome of one ref update. The client shows the text of a refusal.
+pub type RefVerdict = Result<(), String>;
+
+/// What the volume's thread remembers between pushes.
+#[derive(Debug)]
+pub(super) struct PushState {
+    records: base::ContentIndex,
+    clients: clients::ClientPositions,
+    lineage: lineage::LineageCache,
+}
+
+impl PushState {
+    pub(super) fn load(volume: &Volume) -> Self {
+        Self {
+            records: base::ContentIndex::default(),
+            clients: clients::ClientPositions::load(volume),
+            lineage: lineage::LineageCache::default(),
+        }
+    }
+}
+
+impl Volume {
+    /// Fails if a peer would refuse the pushed objects, which would stop replication for good.
+    pub(super) fn check_replicable(&self, updates: &[RefUpdate]) -> VolumeResult<()> {
+        let new: Vec<Oid> = updates.iter().filter_map(|update| update.new).collect();
+        let view = self.view();
+        let mut have: Vec<Oid> = view.heads.iter().filter_map(|head| head.content).collect();
+        let table = self.ref_table(&view)?;
+        have.extend(
+            updates
+                .iter()
+                .filter_map(|update| Some(table.visible.get(&update.name)?.to)),
+        );
+        Ok(incoming::check_sendable(self.repo(), &new, &have)?)
+    }
+}
+
+impl Worker<'_> {
+    /// See [`Volume::push`].
+    pub(super) fn push(
+        &mut self,
+        updates: &[RefUpdate],
+        atomic: bool,
+    ) -> VolumeResult<Vec<RefVerdict>> {
+        self.commit(false)?;
+        self.drop_replaced_history()?;
+        let volume = self.volume;
+        volume.export_heads()?;
+        // What git wrote becomes durable before anything names it.
+        File::open(volume.repo().pack_dir())?.sync_all()?;
+        let view = volume.view();
+        let table = volume.ref_table(&view)?;
+        let decision = self.decide_push(&view, &table, updates, atomic)?;
+
+        let stage = Memory::over(view.stage.clone());
+        let mut others = BTreeMap::new();
+        let mut markers = Vec::new();
+        let mut branch = None;
+        for (update, _) in updates
+            .iter()
+            .zip(&decision.verdicts)
+            .filter(|(_, v)| v.is_ok())
+        {
+            let Some(new) = update
+                .new
+                .filter(|_| decision.default.as_ref() == Some(&update.name))
+            else {
+                others.insert(update.name.clone(), update.new);
+                continue;
+            };
+            if default_branch::is_undecided(&view, &table) {
+                let note = put_note(&stage, &update.name, Some(new))?;
+                markers.push(table.stored.replace_all(DEFAULT, Some(note)));
+                others.insert(update.name.clone(), None);
+            }
+            branch = Some(self.find_push_base(&view, update.old, new)?);
+        }
+        let mut changes = table.plan_updates(volume.graph(&stage), others)?;
+        changes.extend(markers);
+        self.record_push(&view, &stage, changes, branch.as_ref())?;
+        Ok(decision.verdicts)
+    }
+
+    /// Makes one durable commit of ref changes and of an update of the default branch.
+    fn record_push(
+        &mut self,
+        view: &View,
+        stage: &Memory,
+        mut ref_changes: Vec<Change>,
+        branch: Option<&BranchUpdate>,
+    ) -> VolumeResult<()> {
+        if ref_changes.is_empty() && branch.is_none() {
+            return Ok(());
+        }
+        let volume = self.volume;
+        let (stamp, births) = self.next_stamp();
+        let mut commit = Sealed::seal(view, stamp, births);
+        let mut files = Vec::new();
+        if let Some(branch) = branch {
+            let imported = branch.import(volume, view, stage, &mut commit)?;
+            ref_changes.extend(imported.markers);
+            files = imported.files;
+        }
+        let dots = Ancestry::new(volume.repo().clone(), &view.heads);
+        commit.state = change::apply(
+            volume.source_of(stage),
+            &dots,
+            &commit.state,
+            stamp,
+            &ref_changes,
+        )?;
+        self.publish(view, stage, commit)?;
+        self.pushed = files;
+        // The push is durable. If the ref files fail now, the next git request writes them.
+        if self.settle_or_warn()
+            && let Some(branch) = branch
+        {
+            self.show_pushed_commit(branch.commit);
+        }
+        Ok(())
+    }
+
+    /// Advances the file of the default branch, unless a running fetch may rely on a later value.
+    fn show_pushed_commit(&mut self, pushed: Oid) {
+        let (volume, view) = (self.volume, self.volume.view());
+        let mut advance = || -> VolumeResult<()> {
+            self.track_pushed_tips(&view)?;
+            let shown = volume.repo().get_ref(&volume.ref_table(&view)?.default);
+            if volume
+                .graph(&*view.stage)
+                .contains(pushed, shown.as_slice())?
+            {
+                volume.write_default_ref(&view, pushed)?;
+            }
+            Ok(())
+        };
+        if let Err(error) = advance() {
+            tracing::debug!(%error, "the next fetch updates the default branch");
+        }
+    }
+}

@@ -1,0 +1,261 @@
+//! Finds the state that a pusher knew: all earlier pushes, and the folder commits in the clone.
+//!
+//! A push means the difference between that state and the pushed tree, whether or not the push is
+//! forced. Folder writes outside that state are concurrent with the push and survive.
+
+use std::collections::{HashMap, HashSet, VecDeque};
+use std::sync::Arc;
+
+use super::import::BranchUpdate;
+use super::lineage::marked_tips;
+use crate::base::id::Oid;
+use crate::base::stamp::Dot;
+use crate::merge::ahead::Ahead;
+use crate::merge::view::dot_of;
+use crate::record::commit::{self as record_commit, has_seen};
+use crate::record::git_commit::{self, GitCommit};
+use crate::record::ref_markers::{PUSHED, PUSHED_STATE};
+use crate::store::objects::{Memory, Objects};
+use crate::volume::view::{HeadInfo, View};
+use crate::volume::worker::Worker;
+use crate::volume::{VolumeResult, derive};
+
+/// Finds record commits by their content commit or by their dot.
+#[derive(Debug, Default)]
+pub(super) struct ContentIndex {
+    by_content: HashMap<Oid, Oid>,
+    by_dot: HashMap<Dot, Oid>,
+    indexed: HashSet<Oid>,
+}
+
+impl ContentIndex {
+    /// Adds the history of the view. A failure leaves the index unchanged.
+    fn extend(&mut self, view: &View) -> VolumeResult<()> {
+        let mut new = Self::default();
+        let mut queue: VecDeque<Oid> = view.heads.iter().map(|head| head.id).collect();
+        while let Some(id) = queue.pop_front() {
+            if self.indexed.contains(&id) || !new.indexed.insert(id) {
+                continue;
+            }
+            let record = record_commit::decode(&*view.stage, &id)?;
+            if let Some(content) = record.head.content {
+                // The walk meets the latest record of a content commit first.
+                new.by_content.entry(content).or_insert(id);
+            }
+            new.by_dot.insert(record.head.stamp.dot(), id);
+            queue.extend(record.frontier);
+        }
+        self.by_content.extend(new.by_content);
+        self.by_dot.extend(new.by_dot);
+        self.indexed.extend(new.indexed);
+        Ok(())
+    }
+}
+
+/// A state that is part of the base, with the dot of the real commit that introduced the state.
+type BasePart = (Dot, HeadInfo);
+
+/// What the commits of a client reveal about the client's knowledge.
+#[derive(Default)]
+struct ClientHistory {
+    /// Recorded content commits that the client has.
+    known: Vec<Oid>,
+    /// Commits that the view lacks, children first.
+    new: Vec<(Oid, GitCommit)>,
+}
+
+impl Worker<'_> {
+    /// Works out what an accepted update of the default branch from `old` to `new` is based on.
+    pub(super) fn find_push_base(
+        &mut self,
+        view: &View,
+        old: Option<Oid>,
+        new: Oid,
+    ) -> VolumeResult<BranchUpdate> {
+        self.pushes.records.extend(view)?;
+        let graph = self.volume.graph(&*view.stage);
+        let tips = self.pushed_tips(view)?;
+        let marked = marked_tips(&self.volume.ref_table(view)?.stored);
+        let mut forced = !graph.contains(new, old.as_slice())?;
+        // With several tips, the node may have advertised a commit that no client has fetched.
+        let old = old.filter(|old| tips.len() < 2 || self.pushes.clients.holds(*old));
+        let roots: Vec<Oid> = tips.iter().copied().chain(old).chain([new]).collect();
+        let mut history = self.read_client_history(view, &graph.range(&roots, &marked)?)?;
+        let unknown = graph.range(
+            view.commit.as_slice(),
+            &[&history.known[..], &marked].concat(),
+        )?;
+        let rewritten = find_rewritten(graph.objs, &history.new, &unknown, forced)?;
+        forced |= !rewritten.is_empty();
+        history.known.extend(rewritten);
+
+        let scratch = Arc::new(Memory::over(view.stage.clone()));
+        let mut parts = self.recorded_parts(view, &history.known)?;
+        for tip in tips.iter().filter(|tip| !marked.contains(tip)) {
+            parts.extend(self.replay_unmarked_push(view, &scratch, *tip, &marked)?);
+        }
+        let mut base = self.join_parts(&scratch, &parts)?;
+        if history.known.is_empty()
+            && let [tip] = tips[..]
+        {
+            // The pusher saw the files in the form of the last push, not in the exported form.
+            base.commit = Some(tip);
+        }
+        let seen = view.seen();
+        history
+            .new
+            .retain(|(_, commit)| dot_of(commit).is_some_and(|dot| !has_seen(&seen, dot)));
+        Ok(BranchUpdate {
+            commit: new,
+            // If the folder shows exactly what the pusher knew, nothing is concurrent.
+            base: if base.tree == view.tree {
+                view.clone()
+            } else {
+                base
+            },
+            ahead: Ahead::read(graph.objs, &history.new)?,
+            forced,
+        })
+    }
+
+    fn read_client_history(&self, view: &View, commits: &[Oid]) -> VolumeResult<ClientHistory> {
+        let recorded = &self.pushes.records.by_content;
+        let mut history = ClientHistory::default();
+        for id in commits {
+            let content = self.volume.content_behind(*id)?;
+            let in_view = [content, *id]
+                .into_iter()
+                .find(|id| recorded.contains_key(id));
+            history.known.extend(in_view);
+            if in_view.is_some() || content != *id {
+                continue;
+            }
+            // Only commits that a node authored matter, and a first push may be huge.
+            let commit = git_commit::read(&*view.stage, id)?;
+            if dot_of(&commit).is_some() || commit.author.windows(8).any(|w| w == b"@cellfs>") {
+                history.new.push((*id, commit));
+            }
+        }
+        Ok(history)
+    }
+
+    /// Returns the states of the marked pushes and of the latest `known` content commits.
+    fn recorded_parts(&self, view: &View, known: &[Oid]) -> VolumeResult<Vec<BasePart>> {
+        let (index, src) = (&self.pushes.records, self.volume.source(view));
+        let refs = &self.volume.ref_table(view)?.stored;
+        let mut parts = Vec::new();
+        for push in refs.values(PUSHED) {
+            let dot = push.stamp.dot();
+            let alone = refs
+                .values(PUSHED_STATE)
+                .iter()
+                .find(|v| v.stamp == push.stamp);
+            if let Some(id) = alone.map(|v| &v.to).or_else(|| index.by_dot.get(&dot)) {
+                parts.push((dot, derive::read_head(src, *id)?));
+            }
+        }
+        let recorded: Vec<Oid> = known
+            .iter()
+            .copied()
+            .filter(|id| index.by_content.contains_key(id))
+            .collect();
+        let latest = self.volume.graph(src.objs).independent(&recorded)?;
+        for id in latest
+            .iter()
+            .filter_map(|content| index.by_content.get(content))
+        {
+            let head = derive::read_head(src, *id)?;
+            parts.push((head.stamp.dot(), head));
+        }
+        Ok(parts)
+    }
+
+    fn join_parts(&self, scratch: &Arc<Memory>, parts: &[BasePart]) -> VolumeResult<View> {
+        let is_covered = |(dot, head): &BasePart| {
+            parts
+                .iter()
+                .any(|(_, other)| other.id != head.id && has_seen(&other.seen, *dot))
+        };
+        let heads = parts
+            .iter()
+            .filter(|part| !is_covered(part))
+            .map(|(_, head)| head.clone());
+        let base = derive::derive(
+            scratch.clone(),
+            self.volume.cache(),
+            derive::maximal(heads.collect()),
+        )?;
+        base.stage.absorb(scratch);
+        Ok(base)
+    }
+
+    /// Rebuilds the pusher's state of a push that version 0.1.0 merged with folder writes.
+    fn replay_unmarked_push(
+        &self,
+        view: &View,
+        scratch: &Arc<Memory>,
+        tip: Oid,
+        marked: &[Oid],
+    ) -> VolumeResult<Option<BasePart>> {
+        let (volume, index) = (self.volume, &self.pushes.records);
+        if index.by_content.contains_key(&tip) {
+            return Ok(None);
+        }
+        let (graph, src) = (volume.graph(&**scratch), volume.source_of(&**scratch));
+        for merge in graph.range(view.commit.as_slice(), &[tip])?.iter().rev() {
+            if graph.node(*merge)?.parents.contains(&tip)
+                && let Some(dot) = dot_of(&git_commit::read(src.objs, merge)?)
+                && let Some(record) = index.by_dot.get(&dot)
+            {
+                let parts = self.recorded_parts(view, &graph.range(&[tip], marked)?)?;
+                let base = self.join_parts(scratch, &parts)?;
+                let update = BranchUpdate {
+                    commit: tip,
+                    base,
+                    ahead: Ahead::default(),
+                    forced: false,
+                };
+                let changes = update.file_changes(volume, &update.base, scratch)?;
+                let real = (derive::read_head(src, *record)?.stamp, Some(*merge));
+                let state = update.store_pusher_state(volume, view, scratch, &changes, real)?;
+                return Ok(Some((dot, derive::read_head(src, state)?)));
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// Returns the folder commits among `unknown` of which the client pushes a rewritten copy.
+///
+/// An amended commit keeps its dot header. A rebased commit keeps only author and message, as a
+/// cherry-pick does, so that evidence counts only if the push is known to be forced.
+fn find_rewritten(
+    objs: &dyn Objects,
+    new: &[(Oid, GitCommit)],
+    unknown: &[Oid],
+    forced: bool,
+) -> VolumeResult<Vec<Oid>> {
+    let mut dots: HashSet<Dot> = new
+        .iter()
+        .filter_map(|(_, commit)| dot_of(commit))
+        .collect();
+    let rebased = new
+        .iter()
+        .filter(|(_, commit)| forced && dot_of(commit).is_none());
+    let mut texts: HashSet<_> = rebased
+        .map(|(_, c)| (c.author.clone(), c.message.clone()))
+        .collect();
+    let mut found = Vec::new();
+    for id in unknown.iter().rev() {
+        if dots.is_empty() && texts.is_empty() {
+            break;
+        }
+        let commit = git_commit::read(objs, id)?;
+        if dot_of(&commit).is_some_and(|dot| dots.remove(&dot))
+            || texts.remove(&(commit.author, commit.message))
+        {
+            found.push(*id);
+        }
+    }
+    Ok(found)
+}

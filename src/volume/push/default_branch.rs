@@ -1,0 +1,90 @@
+//! Chooses and changes the default branch: the branch that the folder shows and `HEAD` names.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::import::BranchUpdate;
+use super::verdict::check_folder_can_show;
+use crate::base::ref_name::{self, BRANCHES};
+use crate::merge::ahead::Ahead;
+use crate::merge::ref_table::RefTable;
+use crate::record::ref_markers::{DEFAULT, MAIN, put_note};
+use crate::store::objects::Memory;
+use crate::volume::view::View;
+use crate::volume::worker::Worker;
+use crate::volume::{RefVerdict, Volume, VolumeResult};
+
+/// Returns whether the next pushed branch becomes the default branch.
+pub(super) fn is_undecided(view: &View, table: &RefTable) -> bool {
+    view.commit.is_none() && table.stored.values(DEFAULT).is_empty()
+}
+
+/// Picks `main`, else `master`, else the first branch by name.
+pub(super) fn choose_first(names: &BTreeSet<String>) -> Option<&String> {
+    let branches = names.iter().filter(|name| name.starts_with(BRANCHES));
+    branches.min_by_key(|name| (*name != MAIN, *name != "refs/heads/master"))
+}
+
+impl Volume {
+    /// Makes the folder show another branch. The previous default becomes an ordinary branch.
+    ///
+    /// # Errors
+    /// If the store or the journal fails. The inner error explains why the branch is unsuitable.
+    pub fn set_default_branch(&self, branch: &str) -> VolumeResult<RefVerdict> {
+        let name = format!(
+            "{BRANCHES}{}",
+            branch.strip_prefix(BRANCHES).unwrap_or(branch)
+        );
+        let verdict = self.run(move |worker| worker.switch_default(&name))?;
+        self.shown();
+        verdict
+    }
+}
+
+impl Worker<'_> {
+    fn switch_default(&mut self, name: &str) -> VolumeResult<RefVerdict> {
+        if let Err(why) = ref_name::check(name) {
+            return Ok(Err(why));
+        }
+        self.commit(true)?;
+        let (view, previous) = self.export_current_view()?;
+        let table = self.volume.ref_table(&view)?;
+        if table.default == name && !is_undecided(&view, &table) {
+            return Ok(Ok(()));
+        }
+        let target = table.visible.get(name).map(|entry| entry.to);
+        let verdict = match target {
+            Some(commit) => check_folder_can_show(&view, commit)?,
+            None if view.commit.is_none() => Ok(()),
+            None => Err("the branch does not exist".to_owned()),
+        };
+        if verdict.is_err() {
+            return Ok(verdict);
+        }
+        // Branches that live in the replaced marker become refs of their own.
+        let in_marker = table
+            .visible
+            .iter()
+            .filter(|(_, entry)| entry.stored_as == DEFAULT);
+        let mut updates: BTreeMap<_, _> = in_marker
+            .map(|(name, entry)| (name.clone(), Some(entry.to)))
+            .collect();
+        updates.insert(table.default.clone(), previous);
+        updates.insert(name.to_owned(), None);
+        let stage = Memory::over(view.stage.clone());
+        let mut changes = table.plan_updates(self.volume.graph(&stage), updates)?;
+        changes.push(
+            table
+                .stored
+                .replace_all(DEFAULT, Some(put_note(&stage, name, target)?)),
+        );
+        let update = target.map(|commit| BranchUpdate {
+            commit,
+            base: view.clone(),
+            ahead: Ahead::default(),
+            forced: true,
+        });
+        self.record_push(&view, &stage, changes, update.as_ref())?;
+        self.promote()?;
+        Ok(Ok(()))
+    }
+}

@@ -1,0 +1,214 @@
+//! Turns a commit pushed to the default branch into records and into the next content commit.
+
+use super::lineage::note_replaced;
+use crate::base::id::{BranchId, FileId, Oid};
+use crate::base::stamp::{Dot, Stamp};
+use crate::merge::ahead::Ahead;
+use crate::merge::pushed_tree::have_same_files;
+use crate::merge::retarget::retarget;
+use crate::merge::{project, stock, view as merge_view};
+use crate::record::change::{self, Change};
+use crate::record::commit::{self as record_commit, Carried};
+use crate::record::git_commit;
+use crate::record::model::Kind;
+use crate::record::ref_markers::{PUSHED, PUSHED_STATE, REPLACED};
+use crate::store::objects::Memory;
+use crate::volume::chain::{self, Deed, Sealed};
+use crate::volume::dots::Ancestry;
+use crate::volume::view::View;
+use crate::volume::{Volume, VolumeResult};
+
+/// An accepted update of the default branch.
+pub(super) struct BranchUpdate {
+    /// The pushed commit.
+    pub(super) commit: Oid,
+    /// The state that the pusher knew. The push means the difference to this state.
+    pub(super) base: View,
+    /// Commits of other nodes that the pusher brought before their records arrived.
+    pub(super) ahead: Ahead,
+    /// Whether the commit replaces the branch's history.
+    pub(super) forced: bool,
+}
+
+/// The results of an import besides the new state.
+pub(super) struct ImportOutcome {
+    /// Changes of the marker refs.
+    pub(super) markers: Vec<Change>,
+    /// The written files, which may be git-lfs pointers.
+    pub(super) files: Vec<(FileId, Dot, Oid)>,
+}
+
+impl BranchUpdate {
+    /// Applies the update to `next`, which starts as a commit without changes on `view`.
+    pub(super) fn import(
+        &self,
+        volume: &Volume,
+        view: &View,
+        stage: &Memory,
+        next: &mut Sealed,
+    ) -> VolumeResult<ImportOutcome> {
+        let changes = self.file_changes(volume, view, stage)?;
+        apply_changes(volume, view, stage, &changes, next)?;
+        next.carried.clone_from(&self.ahead.commits);
+        let mut parents = vec![self.commit];
+        if !self.forced {
+            parents.extend(view.heads.iter().filter_map(|head| head.content));
+        }
+        mint_content(volume, stage, next, parents)?;
+
+        let mut pusher_state = None;
+        if next.content != Some(self.commit) {
+            let request = Deed {
+                stamp: next.stamp,
+                births: next.births,
+                changes: &changes,
+                message: "",
+            };
+            next.kept = chain::keep(view, stage, next.content, &request)?;
+            if self.base.state != view.state {
+                pusher_state = Some(self.store_pusher_state(
+                    volume,
+                    view,
+                    stage,
+                    &changes,
+                    (next.stamp, next.content),
+                )?);
+            }
+        }
+        let refs = &volume.ref_table(view)?.stored;
+        let mut markers = vec![
+            refs.replace_all(PUSHED, Some(self.commit)),
+            refs.replace_all(PUSHED_STATE, pusher_state),
+        ];
+        if self.forced {
+            let note = note_replaced(volume.graph(stage), refs, view.commit, self.commit)?;
+            markers.push(refs.replace_all(REPLACED, Some(note)));
+        }
+        let written = changes.iter().filter(|c| c.kind() == Some(Kind::File));
+        let files = written.filter_map(|c| Some((c.id()?, next.stamp.dot(), c.blob()?)));
+        Ok(ImportOutcome {
+            markers,
+            files: files.collect(),
+        })
+    }
+
+    /// Returns what the pusher changed, as changes that apply to both the base and `view`.
+    pub(super) fn file_changes(
+        &self,
+        volume: &Volume,
+        view: &View,
+        stage: &Memory,
+    ) -> VolumeResult<Vec<Change>> {
+        stage.absorb(&self.base.stage);
+        let src = volume.source_of(stage);
+        let tree = git_commit::read(stage, &self.commit)?.tree;
+        let tree = volume.import_tree(stage, &self.base, tree)?;
+        let pushed = stock::Stock {
+            base: &self.base.state,
+            base_tree: self.base.tree,
+            commit: self.commit,
+            tree,
+            now: &view.state,
+            ahead: &self.ahead,
+        };
+        let meant = stock::meant(src, pushed)?;
+        for path in meant.refused {
+            let path = String::from_utf8_lossy(&path).into_owned();
+            tracing::warn!(path, "a pushed name cannot be shown; git keeps it");
+        }
+        Ok(retarget(src, &self.base.state, &view.state, meant.changes)?)
+    }
+
+    /// Stores the base with the pushed changes alone, as the base of the pusher's next push.
+    ///
+    /// The result has the form of a record commit but is never a head. Its versions have the same
+    /// dots as the versions in the real commit `stamp`.
+    pub(super) fn store_pusher_state(
+        &self,
+        volume: &Volume,
+        view: &View,
+        stage: &Memory,
+        changes: &[Change],
+        (stamp, content): (Stamp, Option<Oid>),
+    ) -> VolumeResult<Oid> {
+        let mut alone = Sealed::seal(&self.base, stamp, 0);
+        apply_changes(volume, view, stage, changes, &mut alone)?;
+        mint_content(volume, stage, &mut alone, vec![self.commit])?;
+        // Under the real dot, the state would claim to have seen the folder writes before the
+        // push. Real branch ids are odd, so the even neighbor is free.
+        let branch = BranchId(stamp.branch.0 & !1);
+        let seen = record_commit::join_seen([&self.base.seen()[..], &[(branch, stamp.seq)]]);
+        // Listing the pushes as carried makes a join drop the versions that later pushes replaced.
+        let push = content.map(|content| Carried {
+            dot: stamp.dot(),
+            content,
+        });
+        let earlier = self.base.heads.iter().map(|head| head.carried.as_slice());
+        let carried = record_commit::join_carried(
+            earlier.chain([push.as_slice(), &self.ahead.commits]),
+            &seen,
+        );
+        let head = record_commit::Head {
+            stamp: Stamp { branch, ..stamp },
+            node: volume.node(),
+            content: alone.content,
+            births: 0,
+            seen,
+            carried,
+            frontier: 0,
+        };
+        let frontier = self.base.heads.iter().map(|head| head.id).collect();
+        let new = record_commit::NewCommit {
+            head,
+            state: alone.state,
+            frontier,
+            tips: Vec::new(),
+        };
+        Ok(record_commit::encode(stage, new)?)
+    }
+}
+
+fn apply_changes(
+    volume: &Volume,
+    view: &View,
+    stage: &Memory,
+    changes: &[Change],
+    next: &mut Sealed,
+) -> VolumeResult<()> {
+    let src = volume.source_of(stage);
+    let dots = Ancestry::new(volume.repo().clone(), &view.heads);
+    let state = change::apply(src, &dots, &next.state, next.stamp, changes)?;
+    next.tree = project::project(src, Some((&next.state, next.tree)), &state)?;
+    next.state = state;
+    Ok(())
+}
+
+/// Gives `next` a content commit on `parents`. A parent that contains the other parents and has
+/// the same files is used as it is.
+pub(super) fn mint_content(
+    volume: &Volume,
+    stage: &Memory,
+    next: &mut Sealed,
+    parents: Vec<Oid>,
+) -> VolumeResult<()> {
+    if let [only] = volume.graph(stage).independent(&parents)?[..] {
+        let tree = git_commit::read(stage, &only)?.tree;
+        if have_same_files(stage, tree, next.tree)? {
+            (next.content, next.tree) = (Some(only), tree);
+            return Ok(());
+        }
+    }
+    let author = volume.who();
+    let new = merge_view::NewContent {
+        tree: next.tree,
+        parents,
+        dot: next.stamp.dot(),
+        name: &author.name,
+        email: &author.email(),
+        seconds: i64::try_from(next.stamp.hlc.wall_ms() / 1000).unwrap_or(i64::MAX),
+        message: "merge a push",
+        placed: Vec::new(),
+    };
+    next.content = Some(merge_view::mint(stage, new)?);
+    Ok(())
+}

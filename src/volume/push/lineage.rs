@@ -1,0 +1,148 @@
+//! Finds the pushed commits of the default branch, and keeps replaced commits out of its history.
+//!
+//! A node that has not yet received a forced push keeps committing on the old history, and the
+//! merged view reaches that history again. All versions of cellfs must derive the same view, so
+//! a further commit cuts the old history off before a client can fetch the view.
+
+use std::collections::HashSet;
+
+use super::import::mint_content;
+use crate::base::id::Oid;
+use crate::record::commit_graph::CommitGraph;
+use crate::record::ref_markers::{PUSHED, REPLACED, put_note};
+use crate::record::refs::Refs;
+use crate::store::objects::Memory;
+use crate::volume::VolumeResult;
+use crate::volume::chain::Sealed;
+use crate::volume::view::View;
+use crate::volume::worker::Worker;
+
+/// Commits of earlier forced pushes that the [`REPLACED`] note keeps.
+const EARLIER_REPLACED_MAX: usize = 1024;
+
+/// Results that keep walks short. Each is valid for one blob of refs, whose id comes first.
+#[derive(Debug, Default)]
+pub(super) struct LineageCache {
+    /// A content commit that reaches no replaced commit.
+    clean: Option<(Oid, Oid)>,
+    /// A content commit and its pushed tips.
+    tips: Option<(Oid, Oid, Vec<Oid>)>,
+}
+
+pub(super) fn marked_tips(refs: &Refs) -> Vec<Oid> {
+    refs.values(PUSHED).iter().map(|value| value.to).collect()
+}
+
+/// Writes the [`REPLACED`] note for a forced push of `new` over the content commit `old`.
+pub(super) fn note_replaced(
+    graph: CommitGraph<'_>,
+    refs: &Refs,
+    old: Option<Oid>,
+    new: Oid,
+) -> VolumeResult<Oid> {
+    let dropped = graph.range(old.as_slice(), &[new])?;
+    let all: HashSet<&Oid> = dropped.iter().collect();
+    let tips = marked_tips(refs);
+    let mut ids = Vec::new();
+    for id in &dropped {
+        // Every dropped commit reaches one of the oldest dropped commits.
+        if tips.contains(id) || !graph.node(*id)?.parents.iter().any(|p| all.contains(p)) {
+            ids.push(*id);
+        }
+    }
+    let mut listed: HashSet<Oid> = ids.iter().copied().collect();
+    let earlier = refs.replaced_commits(graph.objs)?.into_iter();
+    ids.extend(
+        earlier
+            .filter(|id| listed.insert(*id))
+            .take(EARLIER_REPLACED_MAX),
+    );
+    let lines: Vec<String> = ids.iter().map(Oid::to_string).collect();
+    Ok(put_note(graph.objs, &lines.join("\n"), Some(new))?)
+}
+
+impl Worker<'_> {
+    /// Returns the latest pushed commits: several after concurrent pushes to different nodes.
+    pub(super) fn pushed_tips(&mut self, view: &View) -> VolumeResult<Vec<Oid>> {
+        let Some(commit) = view.commit else {
+            return Ok(Vec::new());
+        };
+        let graph = self.volume.graph(&*view.stage);
+        let mut tips = marked_tips(&self.volume.ref_table(view)?.stored);
+        let mut hidden = tips.clone();
+        if let Some((refs, walked, found)) = self.pushes.lineage.tips.take()
+            && refs == view.state.refs
+        {
+            hidden.push(walked);
+            tips.extend(found);
+        }
+        // Nodes of version 0.1.0 accept pushes without setting a marker.
+        for id in graph.range(&[commit], &hidden)? {
+            if !graph.node(id)?.by_cellfs {
+                tips.push(id);
+            }
+        }
+        let tips = graph.independent(&tips)?;
+        self.pushes.lineage.tips = Some((view.state.refs, commit, tips.clone()));
+        Ok(tips)
+    }
+
+    /// Returns whether a commit that a client names is in the history of the view.
+    pub(super) fn is_on_default_branch(&self, view: &View, id: Oid) -> VolumeResult<bool> {
+        let Some(commit) = view.commit else {
+            return Ok(false);
+        };
+        let graph = self.volume.graph(&*view.stage);
+        let mut shown = vec![commit];
+        for content in view.heads.iter().filter_map(|head| head.content) {
+            shown.push(self.volume.exported(content)?);
+        }
+        Ok(graph.range(&[id], &shown)?.is_empty())
+    }
+
+    /// If the view reaches a replaced commit, commits the same files on the remaining history.
+    pub(super) fn drop_replaced_history(&mut self) -> VolumeResult<()> {
+        let (volume, view) = (self.volume, self.volume.view());
+        let table = volume.ref_table(&view)?;
+        let Some(commit) = view
+            .commit
+            .filter(|_| !table.stored.values(REPLACED).is_empty())
+        else {
+            return Ok(());
+        };
+        let graph = volume.graph(&*view.stage);
+        let mut kept = marked_tips(&table.stored);
+        let clean = self
+            .pushes
+            .lineage
+            .clean
+            .filter(|(refs, _)| *refs == view.state.refs);
+        kept.extend(clean.map(|(_, commit)| commit));
+        let replaced: HashSet<Oid> = table
+            .stored
+            .replaced_commits(graph.objs)?
+            .into_iter()
+            .collect();
+        let mut tainted = HashSet::new();
+        for id in graph.range(&[commit], &kept)?.into_iter().rev() {
+            if replaced.contains(&id) || graph.node(id)?.parents.iter().any(|p| tainted.contains(p))
+            {
+                tainted.insert(id);
+            } else {
+                kept.push(id);
+            }
+        }
+        if tainted.is_empty() {
+            // The merge commit of several heads may never be stored, so it cannot become a parent.
+            if view.heads.len() == 1 {
+                self.pushes.lineage.clean = Some((view.state.refs, commit));
+            }
+            return Ok(());
+        }
+        let (stamp, births) = self.next_stamp();
+        let stage = Memory::over(view.stage.clone());
+        let mut next = Sealed::seal(&view, stamp, births);
+        mint_content(volume, &stage, &mut next, graph.independent(&kept)?)?;
+        self.publish(&view, &stage, next)
+    }
+}
