@@ -23,7 +23,7 @@ fn dead_mount(dir: &Path) {
 }
 
 fn cellfs(dir: &Path, words: &[&str]) -> Output {
-    Command::new(crate::harness::program())
+    Command::new(harness::program())
         .args(words)
         .env("CELLFS_STATE", dir.join("state"))
         .output()

@@ -26,6 +26,7 @@ mod quantity;
 pub mod record_file;
 pub mod ref_name;
 pub mod ref_update;
+pub mod sha256;
 pub mod size;
 pub mod stamp;
 pub mod sys;

@@ -10,20 +10,22 @@
 //! Memory: three blocks of 3 MiB and what is left of one, 10 MiB at most. Threads: the caller's
 //! reads, cuts and hashes pieces; a second one, which ends with the call, hashes the whole.
 
+mod prefix_hashes;
+
 use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
-use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
 use fastcdc::v2020::{Normalization, select_masks};
 use rustix::fs::SeekFrom;
 use rustix::io::Errno;
-use sha2::Digest;
 
+use self::prefix_hashes::ResumingHasher;
 use super::{ChunkId, FILE_BYTES_MAX, Piece, Sha256, Survey};
 use super::{PIECE_BYTES_MAX, PIECE_BYTES_MIN, PIECE_BYTES_USUAL};
+use crate::base::sha256::Sha256Hasher;
 
 /// Bytes read at once.
 const BLOCK_BYTES: usize = 2 << 20;
@@ -168,12 +170,13 @@ fn length(file: &File) -> io::Result<u64> {
 
 /// What the thread that hashes the whole gets.
 enum Part {
-    /// A block, and where in it new bytes are.
-    Bytes(Arc<Vec<u8>>, Range<usize>),
-    Zeros(u64),
+    /// A block, the range to hash, and the key of the file's content up to the end of the range.
+    Bytes(Vec<u8>, Range<usize>, blake3::Hash),
+    /// The unhashed bytes in front of a hole, and the length of the hole.
+    Zeros(Vec<u8>, u64),
 }
 
-fn hash_zeros(hash: &mut sha2::Sha256, mut len: u64) {
+fn hash_zeros(hash: &mut Sha256Hasher, mut len: u64) {
     while len > 0 {
         let n = len.min(ZEROS.len() as u64);
         let n = usize::try_from(n).unwrap_or(ZEROS.len());
@@ -183,33 +186,38 @@ fn hash_zeros(hash: &mut sha2::Sha256, mut len: u64) {
 }
 
 /// Hashes what comes, and gives the blocks back.
-fn hash_whole(parts: &Receiver<Part>, back: &SyncSender<Arc<Vec<u8>>>) -> Sha256 {
-    let mut hash = sha2::Sha256::new();
+fn hash_whole(parts: &Receiver<Part>, back: &SyncSender<Vec<u8>>) -> Sha256 {
+    let mut hash = ResumingHasher::default();
     for part in parts {
         match part {
-            Part::Zeros(len) => hash_zeros(&mut hash, len),
-            Part::Bytes(block, fresh) => {
-                hash.update(block.get(fresh).unwrap_or_default());
+            Part::Zeros(before, len) => {
+                hash.state.update(before);
+                hash_zeros(&mut hash.state, len);
+            }
+            Part::Bytes(block, fresh, prefix) => {
+                // An empty range has no cut behind the hashed bytes, so its key is out of date.
+                if !fresh.is_empty() {
+                    hash.append_block(&block[fresh], prefix);
+                }
                 // Nobody waits for blocks at the end.
                 let _nobody = back.send(block);
             }
         }
     }
-    Sha256(hash.finalize().into())
+    Sha256(hash.state.finish())
 }
 
 /// The blocks that a survey reads into, one after the other.
 struct Blocks {
     made: usize,
-    back: Receiver<Arc<Vec<u8>>>,
+    back: Receiver<Vec<u8>>,
 }
 
 impl Blocks {
     /// A block of some bytes; waits for one that the other thread has done with.
     fn next(&mut self) -> io::Result<Vec<u8>> {
         if self.made == BLOCKS {
-            let block = self.back.recv().map_err(|_| died())?;
-            return Ok(Arc::try_unwrap(block).expect("this thread keeps none"));
+            return self.back.recv().map_err(|_| died());
         }
         self.made += 1;
         Ok(vec![0; BLOCK_BYTES + PIECE_BYTES_MAX as usize])
@@ -281,13 +289,16 @@ fn read_pieces(
     let mut out = Vec::new();
     // What no cut ends yet: shorter than a largest piece.
     let mut rest: Vec<u8> = Vec::new();
+    // The hashing thread stops at cuts, except after a hole: then it has this much of `rest`.
+    let mut hashed = 0;
+    let (mut prefix, mut in_prefix) = (blake3::Hasher::new(), 0);
     let mut at = 0;
     let mut runs = Runs::of(file, len);
     while at < len {
         match runs.at(at)? {
             Run::Zeros(r) => {
                 at = r.end;
-                give(Part::Zeros(r.end - r.start))?;
+                give(Part::Zeros(rest[hashed..].to_vec(), r.end - r.start))?;
                 cut_zeros(
                     cutter,
                     r.end - r.start,
@@ -296,6 +307,7 @@ fn read_pieces(
                     &mut out,
                     each,
                 )?;
+                hashed = rest.len();
             }
             Run::Bytes(r) => {
                 let mut block = blocks.next()?;
@@ -305,13 +317,18 @@ fn read_pieces(
                 file.read_exact_at(&mut fresh[..want], at)?;
                 at += want as u64;
                 let end = rest.len() + want;
-                let block = Arc::new(block);
-                give(Part::Bytes(block.clone(), rest.len()..end))?;
                 let known = out.len();
                 let left = cutter.pieces(&block[..end], at == len, &mut out);
                 hand_out(&block[..end], &out[known..], each)?;
                 rest.clear();
                 rest.extend_from_slice(left);
+                for piece in &out[in_prefix..] {
+                    prefix.update(&piece.id.0);
+                }
+                in_prefix = out.len();
+                let last_cut = end - rest.len();
+                give(Part::Bytes(block, hashed..last_cut, prefix.finalize()))?;
+                hashed = hashed.saturating_sub(last_cut);
             }
         }
     }
@@ -371,7 +388,7 @@ fn cut_zeros(
 /// As [`survey`].
 pub fn sha256(file: &File) -> io::Result<Sha256> {
     let len = length(file)?;
-    let mut hash = sha2::Sha256::new();
+    let mut hash = Sha256Hasher::default();
     let mut buf = Vec::new();
     let mut at = 0;
     let mut runs = Runs::of(file, len);
@@ -390,7 +407,7 @@ pub fn sha256(file: &File) -> io::Result<Sha256> {
             }
         }
     }
-    Ok(Sha256(hash.finalize().into()))
+    Ok(Sha256(hash.finish()))
 }
 
 /// Ranges in order that do not touch.

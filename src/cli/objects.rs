@@ -8,13 +8,12 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::path::Path;
 
-use sha2::Digest;
-
 use super::args::objects::{Add, Get, Stat};
 use super::beside::Beside;
 use super::output::Out;
 use super::paths::quoted;
 use crate::base::cid::Cid;
+use crate::base::sha256::Sha256Hasher;
 use crate::control::client::Client;
 use crate::control::failure::{Answer, Code, Failure};
 use crate::control::wire::{AddTo, ObjectOf};
@@ -56,7 +55,7 @@ pub(super) fn add(args: &Add) -> Answer<()> {
 /// Hashes what goes through.
 struct Hashed<W> {
     to: W,
-    hash: sha2::Sha256,
+    hash: Sha256Hasher,
     length: u64,
 }
 
@@ -64,7 +63,7 @@ impl<W: Write> Hashed<W> {
     fn new(to: W) -> Self {
         Self {
             to,
-            hash: sha2::Sha256::new(),
+            hash: Sha256Hasher::default(),
             length: 0,
         }
     }
@@ -73,7 +72,7 @@ impl<W: Write> Hashed<W> {
     /// the node.
     fn check(self, id: &Cid, length: u64) -> Answer<()> {
         let is_it = match id {
-            Cid::File(sha256) => *sha256 == <[u8; 32]>::from(self.hash.finalize()),
+            Cid::File(sha256) => *sha256 == self.hash.finish(),
             Cid::Git(_) => true,
         };
         if is_it && self.length == length {

@@ -4,6 +4,7 @@ use std::io::Write;
 use std::os::unix::fs::FileExt;
 
 use proptest::prelude::*;
+use sha2::Digest;
 
 use super::*;
 
@@ -314,4 +315,20 @@ fn a_change_reads_a_few_pieces() {
         .filter(|p| !old.pieces.contains(p))
         .count();
     assert!((1..4).contains(&fresh), "{fresh}");
+}
+
+#[test]
+fn successive_versions_have_the_right_sha256() {
+    let mut bytes = noise(77, 9 << 20);
+    let file = file_of(&bytes);
+    // The middle, an append, behind a hole, the first bytes, inside the hole, and the end.
+    for at in [5 << 20, 9 << 20, 14 << 20, 0, 11 << 20, (14 << 20) + 4096] {
+        let edit = noise(at as u64, 4096);
+        bytes.resize(bytes.len().max(at + edit.len()), 0);
+        bytes[at..at + edit.len()].copy_from_slice(&edit);
+        file.write_all_at(&edit, at as u64).unwrap();
+        let expected = Sha256(sha2::Sha256::digest(&bytes).into());
+        assert_eq!(survey(&file).unwrap().sha256, expected, "sparse, {at}");
+        assert_eq!(survey(&file_of(&bytes)).unwrap().sha256, expected, "{at}");
+    }
 }

@@ -14,7 +14,6 @@ use hyper::body::Incoming;
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Method, Request, Response, StatusCode};
-use sha2::Digest;
 use tempfile::TempPath;
 use tokio::sync::mpsc::{Receiver, Sender, channel};
 use tokio::time::{Instant, timeout};
@@ -24,6 +23,7 @@ use super::route::place;
 use super::wire::{Answered, Asked, Refused, because, body, disk, refused};
 use super::{LfsDoor, LfsId, LfsRefusal, OBJECT_BYTES_MAX, PIECE, PIECES, Presence, STALL, Source};
 use crate::base::id::VolumeName;
+use crate::base::sha256::Sha256Hasher;
 use crate::doors::http::{Body, answer, stream};
 
 /// For a client that still sends what was refused, so that it hears why.
@@ -330,14 +330,14 @@ async fn feed(body: &mut Incoming, size: u64, send: &Sender<Bytes>) -> Result<u6
 /// Writes what comes to a new file, and hashes it. The file goes when what is returned goes.
 fn write(dir: &Path, mut pieces: Receiver<Bytes>) -> io::Result<Written> {
     let mut file = tempfile::NamedTempFile::new_in(dir)?;
-    let mut hash = sha2::Sha256::new();
+    let mut hash = Sha256Hasher::default();
     while let Some(piece) = pieces.blocking_recv() {
         hash.update(&piece);
         file.write_all(&piece)?;
     }
     Ok(Written {
         file: file.into_temp_path(),
-        sha256: hash.finalize().into(),
+        sha256: hash.finish(),
     })
 }
 

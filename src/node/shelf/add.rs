@@ -9,12 +9,12 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
-use sha2::Digest;
 use tempfile::{NamedTempFile, TempPath};
 
 use super::source::Pieces;
 use super::{Shelf, ShelfError, failed, id, survey};
 use crate::base::durable;
+use crate::base::sha256::Sha256Hasher;
 use crate::chunk::manifest::{self, Head};
 use crate::chunk::{Sha256, Survey};
 use crate::doors::lfs::Source;
@@ -110,14 +110,14 @@ impl Shelf {
     /// the head is not believed before. It is hashed while what is behind comes.
     pub(in crate::node) fn check_in(self: &Arc<Self>, head: &Head) -> Result<(), ShelfError> {
         let mut bytes = Pieces::new(self.clone(), head);
-        let (mut hash, mut at) = (sha2::Sha256::new(), 0);
+        let (mut hash, mut at) = (Sha256Hasher::default(), 0);
         while at < head.len {
             let some = bytes.read(at, usize::MAX);
             let some = some.map_err(failed("bring and read all of it"))?;
             hash.update(&some);
             at += some.len() as u64;
         }
-        let is_true = Sha256(hash.finalize().into()) == head.sha256;
+        let is_true = Sha256(hash.finish()) == head.sha256;
         self.judge(head, is_true);
         if !is_true {
             return Err(ShelfError::Wrong(head.sha256));

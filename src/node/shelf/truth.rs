@@ -10,10 +10,10 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use sha2::Digest;
 
 use super::{Found, Shelf, ShelfError, failed, id};
 use crate::base::id::Oid;
+use crate::base::sha256::Sha256Hasher;
 use crate::chunk::Sha256;
 use crate::chunk::manifest::{self, Head};
 use crate::chunk::store::ChunkError;
@@ -85,7 +85,7 @@ impl Shelf {
 
     /// Reads and hashes all of a file, which has to be here: whether it is what its head says.
     pub(super) fn check(&self, head: &Head) -> Result<bool, ShelfError> {
-        let mut hash = sha2::Sha256::new();
+        let mut hash = Sha256Hasher::default();
         let mut get = |id: &Oid, kind| self.node(id, kind);
         if !self.has_pieces(head)? {
             return Err(failed("read all of it")(io::ErrorKind::NotFound.into()));
@@ -95,7 +95,7 @@ impl Shelf {
             let bytes = self.chunks.read(&piece)?;
             hash.update(bytes.ok_or(ChunkError::Lacking(piece))?);
         }
-        let is_true = Sha256(hash.finalize().into()) == head.sha256;
+        let is_true = Sha256(hash.finish()) == head.sha256;
         self.judge(head, is_true);
         Ok(is_true)
     }
@@ -130,7 +130,7 @@ pub(super) struct Proving {
     shelf: Arc<Shelf>,
     head: Head,
     bytes: Box<dyn Source>,
-    hash: sha2::Sha256,
+    hash: Sha256Hasher,
     at: u64,
 }
 
@@ -148,7 +148,7 @@ impl Proving {
             shelf: shelf.clone(),
             head: *head,
             bytes,
-            hash: sha2::Sha256::new(),
+            hash: Sha256Hasher::default(),
             at: 0,
         })
     }
@@ -162,7 +162,7 @@ impl Source for Proving {
     fn read(&mut self, at: u64, most: usize) -> io::Result<Bytes> {
         let bytes = self.bytes.read(at, most)?;
         if at == 0 {
-            self.hash = sha2::Sha256::new();
+            self.hash = Sha256Hasher::default();
             self.at = 0;
         }
         if at != self.at || bytes.is_empty() {
@@ -171,8 +171,8 @@ impl Source for Proving {
         self.hash.update(&bytes);
         self.at += bytes.len() as u64;
         if self.at == self.head.len {
-            let hash = self.hash.finalize_reset();
-            let is_true = Sha256(hash.into()) == self.head.sha256;
+            let hash = std::mem::take(&mut self.hash).finish();
+            let is_true = Sha256(hash) == self.head.sha256;
             self.shelf.judge(&self.head, is_true);
             if !is_true {
                 let wrong = ShelfError::Wrong(self.head.sha256);

@@ -11,13 +11,13 @@ use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sha2::Digest;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
 use super::entry::Entry;
 use super::{Message, Name, Shared, lock};
 use crate::base::id::{NodeId, Oid};
+use crate::base::sha256::Sha256Hasher;
 use crate::chunk::store::{ChunkError, Chunks};
 use crate::chunk::{Piece, Sha256, splice};
 use crate::peers::RecvStream;
@@ -438,12 +438,12 @@ fn claim(chunks: &Chunks, entry: &Entry) -> Result<bool, ChunkError> {
         return Ok(true);
     }
     let (volume, head) = &entry.name;
-    let mut hash = sha2::Sha256::new();
+    let mut hash = Sha256Hasher::default();
     for p in &entry.pieces {
         let bytes = chunks.read(&p.id)?;
         hash.update(bytes.ok_or(ChunkError::Lacking(p.id))?);
     }
-    if *sha256 != Sha256(hash.finalize().into()) {
+    if *sha256 != Sha256(hash.finish()) {
         tracing::warn!(%volume, %head, "a large file is not what its list says");
         return Ok(false);
     }
@@ -462,12 +462,12 @@ fn claim(chunks: &Chunks, entry: &Entry) -> Result<bool, ChunkError> {
 
 /// Whether a file is the one of this name. One that cannot be read is not.
 fn is_file(file: &DiskFile, sha256: &Sha256) -> bool {
-    let mut hash = sha2::Sha256::new();
+    let mut hash = Sha256Hasher::default();
     let mut step = vec![0; HASHED_BYTES];
     let mut at = 0;
     loop {
         match file.read_at(&mut step, at) {
-            Ok(0) => return *sha256 == Sha256(hash.finalize().into()),
+            Ok(0) => return *sha256 == Sha256(hash.finish()),
             Ok(n) => {
                 hash.update(step.get(..n).unwrap_or_default());
                 at += n as u64;
