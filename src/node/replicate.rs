@@ -368,7 +368,7 @@ impl Runner<'_> {
                 let fetch = Arc::new(Fetching::new(from));
                 self.node.fetches().insert(volume.clone(), fetch.clone());
                 tokio::spawn(async move {
-                    let ok = match super::serve::fetch(&node, &volume, want, &fetch).await {
+                    let ok = match super::fetch::fetch(&node, &volume, want, &fetch).await {
                         Ok(()) => true,
                         Err(e) => {
                             tracing::debug!(%volume, from = %from.short(), error = %e, "fetch failed");

@@ -1,0 +1,225 @@
+//! Fetches the git objects of announced heads from a peer.
+//!
+//! A peer sends only the heads that it has, because no single peer may have every concurrent head.
+//! Invariant: received objects stay in quarantine until the closure is complete and every head
+//! matches its signed announcement.
+
+use std::io::{self, Read};
+use std::sync::Arc;
+
+use tokio_util::io::SyncIoBridge;
+
+use super::NodeInner;
+use super::fetching::{Answer, Fetching};
+use super::request_wire::{Want, read_ids, send_request};
+use crate::base::id::VolumeName;
+use crate::replicator::HeadNotice;
+use crate::replicator::exchange::{self, ExchangeError, Judged, Known, raw};
+use crate::replicator::machine::Wanted;
+use crate::store::incoming::{self, IncomingError};
+use crate::store::objects::Objects;
+use crate::volume::Volume;
+use crate::volume::chain::Disk;
+
+/// Why a fetch failed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum FetchError {
+    #[error("connection: {0}")]
+    Io(#[from] io::Error),
+    #[error("peer: {0}")]
+    Peer(#[from] crate::peers::PeersError),
+    #[error("it was given up")]
+    GivenUp,
+    #[error("the peer has not got it")]
+    NotHere,
+    #[error("{0}")]
+    Incoming(#[from] IncomingError),
+    #[error("{0}")]
+    Exchange(#[from] ExchangeError),
+    #[error("{0}")]
+    Volume(#[from] crate::volume::error::VolumeError),
+    #[error("{0}")]
+    Node(String),
+}
+
+impl FetchError {
+    /// Whether something was missing in what came.
+    fn is_of_what_came(&self) -> bool {
+        let incomplete = matches!(self, Self::Incoming(IncomingError::Objects(_)));
+        incomplete || matches!(self, Self::Exchange(_))
+    }
+}
+
+/// Shows these heads: out of what came with their announcements, if that is enough, else by
+/// fetching their closure from a peer.
+pub(super) async fn fetch(
+    node: &Arc<NodeInner>,
+    name: &VolumeName,
+    want: Vec<Wanted>,
+    under_way: &Arc<Fetching>,
+) -> Result<(), FetchError> {
+    let opened = match node.volume(name) {
+        Some(v) => Ok(v),
+        None => {
+            let name = name.clone();
+            node.blocking(move |n| n.open_volume(&name)).await
+        }
+    };
+    let volume = opened.map_err(|f| FetchError::Node(f.to_string()))?;
+    let done = fetch_into(node, &volume, want, under_way).await;
+    match &done {
+        Ok(()) => volume.set_warning("receive", None),
+        Err(FetchError::Incoming(IncomingError::Objects(cause))) => {
+            let peer = under_way.from.short();
+            volume.set_warning(
+                "receive",
+                Some(format!("cannot accept changes from node {peer}: {cause}")),
+            );
+        }
+        Err(_) => {}
+    }
+    // Some of it may be here in any case.
+    node.looks.ask(name);
+    done
+}
+
+async fn fetch_into(
+    node: &Arc<NodeInner>,
+    volume: &Arc<Volume>,
+    want: Vec<Wanted>,
+    under_way: &Arc<Fetching>,
+) -> Result<(), FetchError> {
+    let (v, noted) = (Arc::clone(volume), Arc::clone(under_way));
+    let rest = tokio::task::spawn_blocking(move || unpack(&v, want, &noted))
+        .await
+        .map_err(|e| FetchError::Node(e.to_string()))??;
+    if rest.is_empty() {
+        return Ok(());
+    }
+    ask(node, Arc::clone(volume), rest, under_way).await
+}
+
+/// Shows the heads whose packs came with them, and returns the others.
+fn unpack(
+    volume: &Volume,
+    want: Vec<Wanted>,
+    under_way: &Fetching,
+) -> Result<Vec<HeadNotice>, FetchError> {
+    let mut here = Vec::new();
+    let mut rest = Vec::new();
+    for Wanted { head, pack } in want {
+        let Some(pack) = pack else {
+            rest.push(head);
+            continue;
+        };
+        match take(volume, pack, &head) {
+            Ok(judged) => {
+                here.extend(judged.good);
+                under_way.found_false(judged.lies);
+            }
+            Err(e) => {
+                // Most often its parents are not here yet.
+                tracing::debug!(head = %head.id, error = %e, "an announcement's pack is of no use");
+                rest.push(head);
+            }
+        }
+    }
+    if !here.is_empty() {
+        volume.admit(here)?;
+    }
+    Ok(rest)
+}
+
+/// Takes in a small pack that makes the closure of this head complete.
+fn take(volume: &Volume, pack: Vec<u8>, head: &HeadNotice) -> Result<Judged, FetchError> {
+    let repo = &**volume.repo();
+    if repo.has(&head.id).unwrap_or(false) {
+        return Ok(exchange::judge(repo, volume.cache(), &[head])?);
+    }
+    let (objects, judged) = exchange::believe(&pack, repo, volume.cache(), &[head])?;
+    volume.hold(pack, objects)?;
+    Ok(judged)
+}
+
+/// Takes in a pack that makes the closure of these heads complete.
+fn receive(
+    volume: &Volume,
+    from: impl Read,
+    heads: &[&HeadNotice],
+    under_way: &Fetching,
+) -> Result<Judged, FetchError> {
+    let repo = volume.repo();
+    under_way.promised();
+    let came = incoming::receive_watched(repo, from, &under_way.pack)?;
+    under_way.is_here();
+    let judged = exchange::judge(&came.with(repo), volume.cache(), heads)?;
+    let held_lasts = || volume.sync(volume.last()).map_err(io::Error::other);
+    came.admit(repo, &judged.roots, held_lasts)?;
+    Ok(judged)
+}
+
+/// Fetches the closure of these heads from a peer and shows them.
+async fn ask(
+    node: &NodeInner,
+    volume: Arc<Volume>,
+    want: Vec<HeadNotice>,
+    under_way: &Arc<Fetching>,
+) -> Result<(), FetchError> {
+    let view = volume.view();
+    let have = Known::new(view.heads.iter().map(|h| h.id), view.seen());
+    let plain = have.without_seen();
+    match (ask_with(node, &volume, &want, have, under_way).await, plain) {
+        (Err(e), Some(plain)) if e.is_of_what_came() => {
+            tracing::debug!(error = %e, "not enough came, asking for more");
+            under_way.again();
+            ask_with(node, &volume, &want, plain, under_way).await
+        }
+        (done, _) => done,
+    }
+}
+
+async fn ask_with(
+    node: &NodeInner,
+    volume: &Arc<Volume>,
+    want: &[HeadNotice],
+    have: Known,
+    under_way: &Arc<Fetching>,
+) -> Result<(), FetchError> {
+    let (volume, want) = (Arc::clone(volume), want.to_vec());
+    let peers = node
+        .peers()
+        .ok_or_else(|| FetchError::Node("no peers yet".to_owned()))?;
+    let (to, answer) = tokio::select! {
+        opened = peers.request(under_way.from) => opened?,
+        () = under_way.given_up() => return Err(FetchError::GivenUp),
+    };
+    let answer = Answer::new(answer, under_way.clone());
+    let under_way = under_way.clone();
+    let request = Want {
+        volume: volume.name().clone(),
+        want: want.iter().map(|w| raw(&w.id)).collect(),
+        have,
+    };
+    let work = tokio::task::spawn_blocking(move || {
+        let mut to = SyncIoBridge::new(to);
+        send_request(&mut to, &request)?;
+        to.shutdown()?;
+        let mut answer = SyncIoBridge::new(answer);
+        let ids = read_ids(&mut answer, want.len())?;
+        if ids.is_empty() {
+            return Err(FetchError::NotHere);
+        }
+        let repo = &**volume.repo();
+        let (heads, missing) = exchange::promised(repo, &ids, &want)?;
+        let judged = if missing {
+            receive(&volume, answer, &heads, &under_way)?
+        } else {
+            exchange::judge(repo, volume.cache(), &heads)?
+        };
+        under_way.is_here();
+        under_way.found_false(judged.lies);
+        volume.admit(judged.good)?;
+        Ok(())
+    });
+    work.await.map_err(|e| FetchError::Node(e.to_string()))?
+}

@@ -1,0 +1,104 @@
+//! The framing of requests between members, and the encoding of the request for git objects.
+//!
+//! A request is `length u32 le | kind | body`. The kind is never a version counter: a changed
+//! encoding takes the next free kind, and the old kind stays served. A node resets the stream of an
+//! unknown kind, so the sender can fall back to an older kind.
+//!
+//! The response to [`PeerRequestKind::GitObjects`] is `count u32 le | the requested ids that the
+//! peer has`, followed by a pack unless the count is zero.
+
+use std::io::{self, Read, Write};
+
+use serde::{Deserialize, Serialize};
+
+use super::objects::KIND_FIND;
+use crate::base::id::{Oid, VolumeName};
+use crate::copies::wire::KIND_COPY;
+use crate::replicator::exchange::Known;
+use crate::swarm::wire::{KIND_HELD, KIND_PIECE};
+
+const KIND_GIT_OBJECTS: u8 = 2;
+/// Longest request.
+const REQUEST_BYTES_MAX: u32 = 1 << 20;
+
+/// The service that a request addresses.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum PeerRequestKind {
+    /// The closure of heads.
+    GitObjects,
+    /// A chunk of a large file, or the set of stored chunks.
+    Chunks,
+    /// Content by id.
+    ContentById,
+    /// A promise to retain a copy.
+    Copies,
+}
+
+impl PeerRequestKind {
+    /// Decodes the kind byte. A byte assigned twice is an unreachable pattern, which fails the lints.
+    pub(super) fn from_byte(byte: u8) -> Option<Self> {
+        match byte {
+            KIND_GIT_OBJECTS => Some(Self::GitObjects),
+            KIND_HELD | KIND_PIECE => Some(Self::Chunks),
+            KIND_FIND => Some(Self::ContentById),
+            KIND_COPY => Some(Self::Copies),
+            _ => None,
+        }
+    }
+}
+
+/// Requests the objects that `want` reaches and `have` does not.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Want {
+    pub(super) volume: VolumeName,
+    pub(super) want: Vec<[u8; 20]>,
+    pub(super) have: Known,
+}
+
+pub(super) fn send_request(to: &mut dyn Write, request: &Want) -> io::Result<()> {
+    let body = postcard::to_extend(request, vec![KIND_GIT_OBJECTS]).map_err(io::Error::other)?;
+    let len = u32::try_from(body.len()).map_err(io::Error::other)?;
+    to.write_all(&len.to_le_bytes())?;
+    to.write_all(&body)
+}
+
+pub(super) fn read_ids(from: &mut dyn Read, most: usize) -> io::Result<Vec<Oid>> {
+    let mut count = [0; 4];
+    from.read_exact(&mut count)?;
+    let count = usize::try_from(u32::from_le_bytes(count)).map_err(io::Error::other)?;
+    if count > most {
+        return Err(io::Error::other("an answer of an impossible length"));
+    }
+    let mut ids = Vec::with_capacity(count);
+    for _ in 0..count {
+        let mut id = [0; 20];
+        from.read_exact(&mut id)?;
+        ids.push(Oid::from(id));
+    }
+    Ok(ids)
+}
+
+/// Reads the body of a request for git objects. `len` includes the kind byte.
+pub(super) fn read_request(len: u32, from: &mut dyn Read) -> io::Result<Want> {
+    if len == 0 || len > REQUEST_BYTES_MAX {
+        return Err(io::Error::other("a request of an impossible length"));
+    }
+    let mut body = vec![0; len as usize - 1];
+    from.read_exact(&mut body)?;
+    postcard::from_bytes(&body).map_err(io::Error::other)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::PeerRequestKind::{self, Chunks, ContentById, Copies, GitObjects};
+
+    #[test]
+    fn released_kinds_keep_their_bytes() {
+        let kinds = [2, 3, 4, 5, 6].map(PeerRequestKind::from_byte);
+        assert_eq!(
+            kinds,
+            [GitObjects, Chunks, Chunks, ContentById, Copies].map(Some)
+        );
+        assert_eq!(PeerRequestKind::from_byte(u8::MAX), None);
+    }
+}
