@@ -1,18 +1,17 @@
-//! One node's part in replication: which heads are believed, what is announced, fetched from
-//! whom, given up and covered. What the node's tasks do around it is sockets, disk and clock;
-//! the same machine runs in simulations.
+//! The replication state machine: `handle(event, membership, now) -> effects`. The daemon and the
+//! simulator supply network, disk and clock around it.
 //!
-//! Invariants: nothing of a head is done before its signature is checked and its author's
-//! membership; what is kept of what others say is bounded: packs by `CARRIED_MAX`, heads by
-//! the replicator. One task owns it.
+//! Invariants: a peer's announcement has no effect before the signature and the author's membership
+//! are checked. State received from peers is bounded. A single task owns the machine.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroUsize;
 
 use lru::LruCache;
 
+use super::HeadNotice;
 use super::cover::{Orphans, Turns};
-use super::{HeadNotice, Input, Output, Replicator};
+use super::volume_heads::Volume;
 use crate::base::id::{BranchId, NodeId, Oid, VolumeName};
 use crate::base::limit::CARRIED_PACK_BYTES_MAX;
 
@@ -26,6 +25,8 @@ const REPEAT_MS_MAX: u64 = 80_000;
 const VOUCHERS: usize = 3;
 /// Packs of announcements that are kept until it is decided what to fetch.
 const CARRIED_MAX: NonZeroUsize = NonZeroUsize::new(64).expect("64");
+/// Notices found false that are remembered.
+const LIES_MAX: NonZeroUsize = NonZeroUsize::new(1024).expect("1024");
 
 /// Who is who in the cell, at the moment of asking.
 pub trait Cell {
@@ -48,16 +49,6 @@ pub struct Frontier {
     pub seen: Vec<(BranchId, u64)>,
     /// Its heads: who wrote each, and the commit.
     pub heads: Vec<(NodeId, Oid)>,
-}
-
-impl Frontier {
-    fn shown(&self) -> Input {
-        Input::Shown {
-            volume: self.volume.clone(),
-            seen: self.seen.clone(),
-            heads: self.heads.clone(),
-        }
-    }
 }
 
 /// What happens to a node.
@@ -166,20 +157,17 @@ pub enum Effect {
     },
 }
 
-#[derive(Debug)]
-struct UnderWay {
-    volume: VolumeName,
-    from: NodeId,
-}
-
 /// See the module.
 #[derive(Debug)]
 pub struct Machine {
-    core: Replicator,
+    volumes: BTreeMap<VolumeName, Volume>,
+    connected: BTreeSet<NodeId>,
+    /// False announcements, remembered to avoid refetching on every repeat.
+    refuted: LruCache<HeadNotice, ()>,
+    rng_state: u64,
     turns: Turns,
-    /// Small packs by head: of ours until it is announced, of others until it is fetched.
+    /// Small packs that came with announcements, by head, until the next fetch.
     carried: LruCache<Oid, Vec<u8>>,
-    fetches: BTreeMap<u64, UnderWay>,
     last_fetch: u64,
     /// Heads that are shown.
     told: BTreeMap<Oid, Told>,
@@ -199,10 +187,12 @@ impl Machine {
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self {
-            core: Replicator::new(seed),
+            volumes: BTreeMap::new(),
+            connected: BTreeSet::new(),
+            refuted: LruCache::new(LIES_MAX),
+            rng_state: seed | 1,
             turns: Turns::default(),
             carried: LruCache::new(CARRIED_MAX),
-            fetches: BTreeMap::new(),
             last_fetch: 0,
             told: BTreeMap::new(),
         }
@@ -211,7 +201,13 @@ impl Machine {
     /// Number of heads announced for a volume whose closure is not here.
     #[must_use]
     pub fn behind(&self, volume: &VolumeName) -> usize {
-        self.core.behind(volume)
+        self.volumes.get(volume).map_or(0, Volume::behind)
+    }
+
+    /// Whether no head of any volume is wanted.
+    #[must_use]
+    pub fn is_up_to_date(&self) -> bool {
+        self.volumes.values().all(|volume| volume.behind() == 0)
     }
 
     /// Whether no head of any volume is wanted.
@@ -224,84 +220,113 @@ impl Machine {
     /// done.
     pub fn handle(&mut self, event: Event, cell: &dyn Cell, now: u64) -> Vec<Effect> {
         let mut out = Vec::new();
-        let mut give = |me: &mut Self, input| {
-            let done = me.core.handle(input, now);
-            out.extend(done.into_iter().map(|o| me.effect(o)));
-        };
         match event {
             Event::Committed(head, pack) => {
-                if let Some(pack) = pack {
-                    self.carried.put(head.id, pack);
-                }
-                give(self, Input::Local(head));
+                let name = head.volume.clone();
+                self.volume(&name).record_commit(&head);
+                out.push(Effect::Announce { head, pack });
+                out.extend(self.gossip(&name));
             }
             Event::Opened { shown, notices } => {
-                give(self, shown.shown());
-                let from = cell.me();
+                self.volume(&shown.volume)
+                    .record_view(&shown.seen, &shown.heads);
                 for head in notices {
-                    give(self, Input::Heard { from, head });
+                    self.record_report(cell.me(), head);
                 }
-                give(self, shown.shown());
+                out.extend(self.gossip(&shown.volume));
             }
             Event::Announced { from, head, pack } => {
                 if believed(cell, &head) {
                     if let Some(pack) = pack.filter(|p| p.len() <= CARRIED_PACK_BYTES_MAX) {
                         self.carried.put(head.id, pack);
                     }
-                    give(self, Input::Heard { from, head });
+                    self.record_report(from, head);
                 }
             }
             Event::Gossiped { from, heads } => {
                 for head in heads {
-                    // A liar's own notice of the same commit tells nobody of it.
-                    if let Some(told) = self.told.get_mut(&head.id)
-                        && told.by.len() < VOUCHERS
-                        && self.core.notice(&head.volume, &head.id) == Some(&head)
-                    {
-                        told.by.insert(from);
-                    }
-                    if self.core.is_news(from, &head) && believed(cell, &head) {
-                        give(self, Input::Heard { from, head });
-                    }
+                    self.record_gossip(from, head, cell);
                 }
             }
-            Event::Up(peer) => give(self, Input::Up(peer)),
-            Event::Down(peer) => give(self, Input::Down(peer)),
-            Event::Alive(volume) => give(self, Input::Alive(volume)),
+            Event::Up(peer) => {
+                self.connected.insert(peer);
+                self.volumes
+                    .values_mut()
+                    .for_each(|v| v.clear_backoff(peer));
+            }
+            Event::Down(peer) => {
+                self.connected.remove(&peer);
+            }
+            Event::Alive(name) => self.volume(&name).record_progress(now),
             Event::Fetched {
                 fetch,
                 shown,
                 ok,
                 lies,
             } => {
-                for lie in lies {
-                    tracing::warn!(author = %lie.node.short(), head = %lie.id, "a head is not what its author signed");
-                    give(self, Input::False(lie));
+                lies.into_iter().for_each(|head| self.refute(head));
+                if let Some(view) = shown {
+                    self.volume(&view.volume)
+                        .record_view(&view.seen, &view.heads);
+                    out.extend(self.gossip(&view.volume));
                 }
-                if let Some(shown) = shown {
-                    give(self, shown.shown());
-                }
-                // One that was given up is over already.
-                if let Some(UnderWay { volume, from }) = self.fetches.remove(&fetch) {
-                    give(self, Input::Fetched { volume, from, ok });
+                for volume in self.volumes.values_mut() {
+                    volume.finish_fetch(fetch, ok, now);
                 }
             }
             Event::Look { shown, place } => {
-                for author in self.core.wanted_authors() {
-                    if !cell.is_member(author) {
-                        give(self, Input::Gone(author));
-                    }
+                // Commits of a former member spread only through the members' cover commits.
+                for volume in self.volumes.values_mut() {
+                    volume.keep_wanted(|head| cell.is_member(head.node));
                 }
                 if cell.is_member(cell.me()) {
                     out.extend(self.repeat(&shown, now));
-                    let due = shown.iter().filter_map(|f| self.cover(f, cell, place, now));
-                    let due: Vec<Effect> = due.collect();
-                    out.extend(due);
+                    out.extend(shown.iter().filter_map(|f| self.cover(f, cell, place, now)));
                 }
             }
-            Event::Tick => give(self, Input::Tick),
+            Event::Tick => {}
         }
+        self.plan_fetches(now, &mut out);
         out
+    }
+
+    fn volume(&mut self, name: &VolumeName) -> &mut Volume {
+        self.volumes.entry(name.clone()).or_default()
+    }
+
+    fn gossip(&mut self, name: &VolumeName) -> Option<Effect> {
+        let heads = self.volume(name).take_gossip()?;
+        let volume = name.clone();
+        Some(Effect::Gossip { volume, heads })
+    }
+
+    fn record_report(&mut self, from: NodeId, head: HeadNotice) {
+        if !self.refuted.contains(&head) {
+            self.volume(&head.volume).record_report(from, head);
+        }
+    }
+
+    fn record_gossip(&mut self, from: NodeId, head: HeadNotice, cell: &dyn Cell) {
+        let volume = self.volumes.get(&head.volume);
+        // Count only the author's announcement. A forged announcement of the same commit does not
+        // spread the head.
+        if let Some(spread) = self.told.get_mut(&head.id)
+            && spread.by.len() < VOUCHERS
+            && volume.and_then(|v| v.announcement(&head.id)) == Some(&head)
+        {
+            spread.by.insert(from);
+        }
+        let is_new = volume.is_none_or(|v| v.is_new_report(from, &head));
+        if is_new && !self.refuted.contains(&head) && believed(cell, &head) {
+            self.record_report(from, head);
+        }
+    }
+
+    fn refute(&mut self, head: HeadNotice) {
+        let author = head.node.short();
+        tracing::warn!(%author, head = %head.id, "commit does not match its signed announcement");
+        self.volume(&head.volume).keep_wanted(|h| *h != head);
+        self.refuted.put(head, ());
     }
 
     /// What few others seem to have heard: the announcement was lost, and what we gossip may
@@ -314,7 +339,7 @@ impl Machine {
         let heads: Vec<(&Frontier, Oid)> = heads.collect();
         let ids: BTreeSet<Oid> = heads.iter().map(|(_, id)| *id).collect();
         self.told.retain(|id, _| ids.contains(id));
-        let enough = self.core.connected().min(VOUCHERS);
+        let enough = self.connected.len().min(VOUCHERS);
         let mut out = Vec::new();
         for (f, id) in heads {
             let told = self.told.entry(id).or_insert_with(|| Told {
@@ -324,7 +349,10 @@ impl Machine {
             let (at, pause) = told.again;
             if told.by.len() < enough
                 && now >= at
-                && let Some(head) = self.core.notice(&f.volume, &id)
+                && let Some(head) = self
+                    .volumes
+                    .get(&f.volume)
+                    .and_then(|v| v.announcement(&id))
             {
                 let pause = (2 * pause).min(REPEAT_MS_MAX);
                 told.again = (now + pause, pause);
@@ -340,7 +368,8 @@ impl Machine {
         let others = || f.heads.iter().filter(|(node, _)| *node != cell.me());
         let strangers = others().filter(|(node, _)| !cell.is_member(*node));
         let strangers: Vec<Oid> = strangers.map(|(_, id)| *id).collect();
-        let lost = others().filter(|(_, id)| !self.core.is_vouched(&f.volume, id));
+        let volume = self.volumes.get(&f.volume);
+        let lost = others().filter(|(_, id)| volume.is_none_or(|v| v.announcement(id).is_none()));
         let lost: Vec<Oid> = lost.map(|(_, id)| *id).collect();
         let (orphans, heads) = match (strangers.is_empty(), lost.is_empty()) {
             (false, _) => (Orphans::OfStrangers, strangers),
@@ -355,38 +384,39 @@ impl Machine {
         })
     }
 
-    fn effect(&mut self, o: Output) -> Effect {
-        match o {
-            Output::Announce(head) => {
+    /// Cancels dead fetches, and starts a fetch for every idle volume with wanted heads.
+    fn plan_fetches(&mut self, now: u64, out: &mut Vec<Effect>) {
+        for (name, volume) in &mut self.volumes {
+            if volume.cancel_dead_fetch(&self.connected, now) {
+                out.push(Effect::GiveUp(name.clone()));
+            }
+            let (fetch, random) = (self.last_fetch + 1, next_random(&mut self.rng_state));
+            let Some((from, heads)) = volume.start_fetch(fetch, &self.connected, now, random)
+            else {
+                continue;
+            };
+            self.last_fetch = fetch;
+            let with_pack = |head: HeadNotice| {
                 let pack = self.carried.pop(&head.id);
-                Effect::Announce { head, pack }
-            }
-            Output::Gossip { volume, heads } => Effect::Gossip { volume, heads },
-            Output::GiveUp(volume) => {
-                self.fetches.retain(|_, f| f.volume != volume);
-                Effect::GiveUp(volume)
-            }
-            Output::Fetch { volume, from, want } => {
-                self.last_fetch += 1;
-                let fetch = self.last_fetch;
-                let under_way = UnderWay {
-                    volume: volume.clone(),
-                    from,
-                };
-                self.fetches.insert(fetch, under_way);
-                let carried = |head: HeadNotice| {
-                    let pack = self.carried.pop(&head.id);
-                    Wanted { head, pack }
-                };
-                Effect::Fetch {
-                    fetch,
-                    volume,
-                    from,
-                    want: want.into_iter().map(carried).collect(),
-                }
-            }
+                Wanted { head, pack }
+            };
+            let want = heads.into_iter().map(with_pack).collect();
+            out.push(Effect::Fetch {
+                fetch,
+                volume: name.clone(),
+                from,
+                want,
+            });
         }
     }
+}
+
+/// Advances an xorshift64* generator: enough to spread load, and the same in every run of a seed.
+fn next_random(state: &mut u64) -> usize {
+    *state ^= *state >> 12;
+    *state ^= *state << 25;
+    *state ^= *state >> 27;
+    usize::try_from(state.wrapping_mul(0x2545_f491_4f6c_dd1d) >> 33).unwrap_or(0)
 }
 
 /// A head is believed only if its author is a member and signed it.
@@ -397,6 +427,9 @@ fn believed(cell: &dyn Cell, head: &HeadNotice) -> bool {
     }
     good
 }
+
+#[cfg(test)]
+mod fetch_tests;
 
 #[cfg(test)]
 mod tests {

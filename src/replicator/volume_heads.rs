@@ -1,0 +1,259 @@
+//! The replication state of a volume: current heads, wanted heads, and the choice of a peer.
+//!
+//! Invariant: the wanted heads are bounded per branch, per author and per volume.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{GOSSIPED_HEADS_MAX, HeadNotice};
+use crate::base::id::{BranchId, NodeId, Oid};
+
+/// First pause after a failed fetch; doubles up to [`RETRY_MS_MAX`].
+const RETRY_MS: u64 = 50;
+/// Longest pause between tries.
+const RETRY_MS_MAX: u64 = 5_000;
+/// A fetch without a sign of life for this long is given up, however long it has been alive.
+pub(super) const SILENT_MS_MAX: u64 = 20_000;
+/// A peer that was silent for so long is left alone for this long: to find it silent again
+/// would hold up the volume.
+const SILENT_PAUSE_MS: u64 = 60_000;
+/// Heads of one branch that are wanted at once. The last is enough if its author is honest; one
+/// that is nowhere must not hide those that are.
+pub(super) const WANTED_OF_BRANCH_MAX: usize = 4;
+/// Branches of one volume that may be wanted at once.
+const WANTED_MAX: usize = 4096;
+/// The same of one author: one that signs for what is not there keeps no others out.
+const WANTED_OF_ONE_MAX: usize = 64;
+
+#[derive(Debug, Clone)]
+struct Wanted {
+    head: HeadNotice,
+    told_by: BTreeSet<NodeId>,
+    /// In so many fetches.
+    asked: u32,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Volume {
+    /// Notices of all heads that the view has, or had before a commit of ours covered them.
+    notices: BTreeMap<BranchId, HeadNotice>,
+    seen: BTreeMap<BranchId, u64>,
+    heads: BTreeMap<Oid, NodeId>,
+    /// By who signed and the branch: what one signs as another's branch stands in nobody's way.
+    wanted: BTreeMap<(NodeId, BranchId), Vec<Wanted>>,
+    fetch: Option<RunningFetch>,
+    /// Peers that failed lately, with the number of failures in a row and when to try again.
+    failed: BTreeMap<NodeId, (u32, u64)>,
+    gossiped: Vec<HeadNotice>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct RunningFetch {
+    number: u64,
+    peer: NodeId,
+    last_progress: u64,
+}
+
+impl Volume {
+    /// All that is wanted, of each branch in order.
+    fn wants(&self) -> impl Iterator<Item = &Wanted> {
+        self.wanted.values().flatten()
+    }
+
+    pub(super) fn keep_wanted(&mut self, keep: impl Fn(&HeadNotice) -> bool) {
+        self.wanted.retain(|_, of_branch| {
+            of_branch.retain(|w| keep(&w.head));
+            !of_branch.is_empty()
+        });
+    }
+
+    /// Whether a notice is of a head that is shown, by its author.
+    fn shows(&self, n: &HeadNotice) -> bool {
+        self.heads.get(&n.id) == Some(&n.node)
+    }
+
+    /// A peer did not give what was asked for; it rests for at least so long.
+    fn fail(&mut self, peer: NodeId, now: u64, at_least: u64) {
+        let (n, _) = self.failed.get(&peer).copied().unwrap_or_default();
+        let pause = (RETRY_MS << n.min(10)).min(RETRY_MS_MAX).max(at_least);
+        self.failed.insert(peer, (n + 1, now + pause));
+    }
+
+    /// Returns the number of branches with announced but unfetched heads.
+    pub(super) fn behind(&self) -> usize {
+        self.wanted.len()
+    }
+
+    /// Returns a head's signed announcement, if known.
+    pub(super) fn announcement(&self, head: &Oid) -> Option<&HeadNotice> {
+        self.notices.values().find(|n| n.id == *head)
+    }
+
+    /// Returns whether a report would change the state. Known gossip needs no signature check.
+    pub(super) fn is_new_report(&self, from: NodeId, head: &HeadNotice) -> bool {
+        if self.seen.get(&head.branch).is_some_and(|n| *n >= head.seq) {
+            return self.shows(head) && self.notices.get(&head.branch) != Some(head);
+        }
+        let of_branch = self.wanted.get(&(head.node, head.branch));
+        match of_branch.and_then(|all| all.iter().find(|w| w.head == *head)) {
+            Some(w) => !w.told_by.contains(&from),
+            None => true,
+        }
+    }
+
+    /// Records a local commit, which descends from every earlier head.
+    pub(super) fn record_commit(&mut self, head: &HeadNotice) {
+        self.notices.insert(head.branch, head.clone());
+        let at = self.seen.entry(head.branch).or_default();
+        *at = (*at).max(head.seq);
+        self.heads = BTreeMap::from([(head.id, head.node)]);
+    }
+
+    /// Records an authenticated head that `from` reported.
+    pub(super) fn record_report(&mut self, from: NodeId, head: HeadNotice) {
+        let known = self.seen.get(&head.branch).copied().unwrap_or(0);
+        if head.seq <= known {
+            if self.shows(&head) {
+                self.notices.insert(head.branch, head);
+            }
+            return;
+        }
+        let by_author = (head.node, BranchId(0))..=(head.node, BranchId(u64::MAX));
+        let room = self.wanted.len() < WANTED_MAX
+            && self.wanted.range(by_author).count() < WANTED_OF_ONE_MAX;
+        let key = (head.node, head.branch);
+        if !room && !self.wanted.contains_key(&key) {
+            return;
+        }
+        let of_branch = self.wanted.entry(key).or_default();
+        if let Some(w) = of_branch.iter_mut().find(|w| w.head == head) {
+            w.told_by.insert(from);
+            return;
+        }
+        if of_branch.len() == WANTED_OF_BRANCH_MAX {
+            // The one that was asked for most often and nobody had; else the earliest.
+            let tried = of_branch.iter().map(|w| w.asked).max().unwrap_or(0);
+            if let Some(at) = of_branch.iter().position(|w| w.asked == tried) {
+                of_branch.remove(at);
+            }
+        }
+        let at = of_branch.partition_point(|w| w.head.seq < head.seq);
+        let wanted = Wanted {
+            head,
+            told_by: BTreeSet::from([from]),
+            asked: 0,
+        };
+        of_branch.insert(at, wanted);
+    }
+
+    /// Records a new view, and stops wanting the heads that the view contains.
+    pub(super) fn record_view(&mut self, seen: &[(BranchId, u64)], heads: &[(NodeId, Oid)]) {
+        for &(b, n) in seen {
+            let at = self.seen.entry(b).or_default();
+            *at = (*at).max(n);
+        }
+        self.heads = heads.iter().map(|&(node, id)| (id, node)).collect();
+        let (seen, heads) = (&self.seen, &self.heads);
+        let got = |h: &HeadNotice| seen.get(&h.branch).is_some_and(|n| *n >= h.seq);
+        let shown = |n: &HeadNotice| heads.get(&n.id) == Some(&n.node);
+        for w in self.wanted.values().flatten() {
+            if got(&w.head) && shown(&w.head) {
+                self.notices.insert(w.head.branch, w.head.clone());
+            }
+        }
+        self.wanted.retain(|_, of_branch| {
+            of_branch.retain(|w| !got(&w.head));
+            !of_branch.is_empty()
+        });
+        self.notices.retain(|_, n| shown(n));
+    }
+
+    /// Returns the heads to gossip, if they changed since the last call.
+    pub(super) fn take_gossip(&mut self) -> Option<Vec<HeadNotice>> {
+        let current = self.notices.values().filter(|n| self.shows(n));
+        let heads: Vec<HeadNotice> = current.take(GOSSIPED_HEADS_MAX).cloned().collect();
+        if heads == self.gossiped || heads.is_empty() {
+            return None;
+        }
+        self.gossiped.clone_from(&heads);
+        Some(heads)
+    }
+
+    pub(super) fn clear_backoff(&mut self, peer: NodeId) {
+        self.failed.remove(&peer);
+    }
+
+    pub(super) fn record_progress(&mut self, now: u64) {
+        if let Some(fetch) = &mut self.fetch {
+            fetch.last_progress = now;
+        }
+    }
+
+    /// Ends the running fetch if it has this number. The result of a cancelled fetch is ignored.
+    pub(super) fn finish_fetch(&mut self, number: u64, ok: bool, now: u64) {
+        match self.fetch.take_if(|fetch| fetch.number == number) {
+            Some(fetch) if ok => self.clear_backoff(fetch.peer),
+            Some(fetch) => self.fail(fetch.peer, now, 0),
+            None => {}
+        }
+    }
+
+    /// Cancels a fetch from a silent or disconnected peer. Returns whether a fetch was cancelled.
+    pub(super) fn cancel_dead_fetch(&mut self, up: &BTreeSet<NodeId>, now: u64) -> bool {
+        let Some(fetch) = self.fetch else {
+            return false;
+        };
+        if now.saturating_sub(fetch.last_progress) > SILENT_MS_MAX {
+            self.fail(fetch.peer, now, SILENT_PAUSE_MS);
+        } else if up.contains(&fetch.peer) {
+            return false;
+        }
+        self.fetch = None;
+        true
+    }
+
+    /// Starts a fetch if heads are wanted and no fetch runs. Returns the peer and the heads.
+    pub(super) fn start_fetch(
+        &mut self,
+        number: u64,
+        up: &BTreeSet<NodeId>,
+        now: u64,
+        random: usize,
+    ) -> Option<(NodeId, Vec<HeadNotice>)> {
+        if self.fetch.is_some() {
+            return None;
+        }
+        let peer = choose(self, up, now, random)?;
+        self.fetch = Some(RunningFetch {
+            number,
+            peer,
+            last_progress: now,
+        });
+        for w in self.wanted.values_mut().flatten() {
+            w.asked = w.asked.saturating_add(1);
+        }
+        Some((peer, self.wants().map(|w| w.head.clone()).collect()))
+    }
+}
+
+/// The connected peer that most likely has most of what is wanted: authors first, then those
+/// who told of it, then anybody; among equals by chance.
+fn choose(v: &Volume, up: &BTreeSet<NodeId>, now: u64, roll: usize) -> Option<NodeId> {
+    if v.wanted.is_empty() {
+        return None;
+    }
+    let rested = |p: &&NodeId| v.failed.get(p).is_none_or(|(_, at)| *at <= now);
+    let score = |p: &NodeId| {
+        let tellers = v.wants().filter(|w| w.told_by.contains(p)).count();
+        let authored = v.wants().filter(|w| w.head.node == *p).count();
+        // Who failed goes behind those who did not.
+        let failed = v.failed.get(p).map_or(0, |(n, _)| *n);
+        (std::cmp::Reverse(failed), authored + tellers)
+    };
+    let best = up.iter().filter(rested).map(score).max()?;
+    let equals: Vec<&NodeId> = up
+        .iter()
+        .filter(rested)
+        .filter(|p| score(p) == best)
+        .collect();
+    equals.get(roll % equals.len().max(1)).map(|p| **p)
+}
