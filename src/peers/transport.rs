@@ -43,8 +43,9 @@ const FIRST_WINDOW_BYTES: u64 = 32 * 1_452;
 const STRANGER_WINDOW_BYTES: u32 = 128 << 10;
 /// What a member can make us buffer, per connection and per stream.
 const MEMBER_WINDOW_BYTES: u32 = 48 << 20;
-/// The transport gives a connection up when more than 2048 packets of one stream wait for their
-/// reader, also when none is missing: what fits into so many of the smallest packets is less.
+/// The QUIC library closes a connection when a stream has more than 1,024 gaps. A window of 2 MiB
+/// stays below that limit even if every second packet is lost. 4 MiB can exceed the limit when a
+/// third of the packets is lost, and 8 MiB when a fifth is lost.
 const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 /// What we have under way on a connection.
 const SEND_WINDOW_BYTES: u64 = 8 << 20;
