@@ -32,6 +32,8 @@ mod hello;
 mod invites;
 mod join;
 mod key;
+mod lane_dial;
+mod lane_serve;
 mod lanes;
 mod link;
 mod locks;
@@ -237,7 +239,7 @@ impl Peers {
     /// Takes a connection to the TCP port of the same number, by which a member asks for pieces of
     /// large files. Returns when the handshake is over; who is no connected member is refused in it.
     pub async fn answer_lane(&self, begun: StartHandshake<TcpStream>) {
-        lanes::answer(&self.core, begun).await;
+        lane_serve::answer(&self.core, begun).await;
     }
 
     /// Members that are connected now, the nearest first, with their round-trip times.

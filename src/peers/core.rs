@@ -29,7 +29,7 @@ use super::invites::Invites;
 use super::key::NodeKey;
 use super::lanes::Badge;
 use super::link::{Control, Link};
-pub(super) use super::locks::lock;
+use super::locks::lock;
 use super::pending::Pending;
 use super::roll::{Roll, Standing};
 use super::statement::{Statement, StatementId};

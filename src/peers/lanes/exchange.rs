@@ -16,7 +16,7 @@ use tokio::io::{AsyncRead, AsyncWrite, BufReader, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsStream;
 
-use crate::peers::core::lock;
+use crate::peers::locks::lock;
 
 /// The connection below TLS, which reads a few kilobytes at a time.
 pub(crate) type Wire = BufReader<TcpStream>;

@@ -13,11 +13,11 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::timeout;
 use tokio_rustls::server::StartHandshake;
 
-use super::exchange::{self, Exchange, HangsUp, Lane};
-use super::keys::node_of;
-use crate::peers::core::Core;
-use crate::peers::link::Link;
-use crate::peers::transport::{RecvStream, SendStream};
+use super::core::Core;
+use super::lanes::exchange::{self, Exchange, HangsUp, Lane};
+use super::lanes::keys::node_of;
+use super::link::Link;
+use super::transport::{RecvStream, SendStream};
 
 /// The handshake takes no longer.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
