@@ -86,8 +86,11 @@ impl Pending {
         addr: SocketAddr,
         code: impl FnOnce() -> String,
     ) -> Result<Waiting, Refusal> {
-        self.expire();
+        // Only housekeeping removes expired entries, because it also withdraws them from gossip.
         if let Some(known) = self.0.get_mut(&node) {
+            if known.since.elapsed() >= PENDING_TIME {
+                known.since = Instant::now();
+            }
             known.visit += 1;
             known.addr = addr;
             return Ok(known.clone());

@@ -160,7 +160,8 @@ impl Roll {
         if !added.is_empty() {
             self.judge();
         }
-        if full {
+        // The caller must enforce the statements that did fit, above all a `Forget`.
+        if full && added.is_empty() {
             return Err(PeersError::LogFull(STATEMENTS_MAX));
         }
         Ok(added)
@@ -355,7 +356,9 @@ impl<'a> Court<'a> {
         };
         for (_, body) in roll.statements.values() {
             if let Body::Leave(l) = body {
-                court.ended.extend(&l.ends);
+                // A node can end only its own certificates.
+                let is_own = |id: &&StatementId| matches!(roll.statements.get(*id), Some((_, Body::Certificate(c))) if c.subject == l.subject);
+                court.ended.extend(l.ends.iter().filter(is_own));
                 let entry = court.left.entry(l.subject).or_default();
                 entry.0.extend(&l.keep);
                 entry.1 = entry.1.max(l.time_ms);

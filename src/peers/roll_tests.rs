@@ -156,3 +156,35 @@ fn strangers_and_forgers_do_not_enter() {
     assert_eq!(r.depth(b.node()), Some(1));
     assert_eq!(r.chain(b.node()).len(), 1);
 }
+
+#[test]
+fn a_leaving_node_cannot_end_the_certificate_of_another_node() {
+    let (a, b) = (key(1), key(2));
+    let (aa, ab) = (certify(&a, &a, &a), certify(&a, &a, &b));
+    let body = Body::Leave(Leave {
+        cell: a.node(),
+        subject: b.node(),
+        time_ms: 9,
+        ends: vec![aa.id(), ab.id()],
+        keep: Vec::new(),
+    });
+    let r = roll(&a, &[aa, ab, Statement::sign(&b, &body)]);
+    assert!(r.is_member(a.node()) && !r.is_member(b.node()));
+}
+
+#[test]
+fn a_full_log_reports_the_revocation_that_it_accepted() {
+    let (a, b) = (key(1), key(2));
+    let ab = certify(&a, &a, &b);
+    let filler = (ab.clone(), ab.body().unwrap());
+    let mut r = roll(&a, &[certify(&a, &a, &a), ab]);
+    for n in 0..STATEMENTS_MAX - STATEMENTS_RESERVED {
+        r.statements
+            .insert(*blake3::hash(&n.to_le_bytes()).as_bytes(), filler.clone());
+    }
+    let gone = forget(&a, &a, &b, &[]);
+    assert_eq!(
+        r.add(vec![certify(&a, &b, &key(3)), gone.clone()]).unwrap(),
+        [gone]
+    );
+}
