@@ -25,6 +25,9 @@ use crate::store::repack::{PACKS_WANTED_MAX, packs, repack};
 
 /// How often files that stay open are looked at.
 const OPEN_FILES_EVERY: Duration = Duration::from_millis(250);
+/// Replaces [`OPEN_FILES_EVERY`] while no file has changes. A write to an open file does not wake
+/// the worker, and its commit is due after one second.
+const IDLE_CHECK_EVERY: Duration = Duration::from_secs(1);
 /// When nothing happened for this long, what the journal alone holds goes into a pack, heads
 /// that were taken in become durable, and git is shown the heads.
 const SETTLE_WHEN_QUIET: Duration = Duration::from_millis(50);
@@ -311,6 +314,10 @@ impl Worker<'_> {
             true => took * 2,
             false => took / 2,
         };
+        // A shorter pause frees nothing and costs a wake-up.
+        if !goes_on && pause < Duration::from_micros(200) {
+            return None;
+        }
         let mut left = pause;
         let mut woken = false;
         while !left.is_zero() {
@@ -377,7 +384,13 @@ impl Worker<'_> {
             return RETRY_AFTER;
         }
         if shown && self.volume.repo().waiting().is_none() {
-            return OPEN_FILES_EVERY;
+            let live = self.volume.lock();
+            let is_idle = live.dirty.is_empty() && live.directs.is_empty() && self.failed.is_none();
+            return if is_idle {
+                IDLE_CHECK_EVERY
+            } else {
+                OPEN_FILES_EVERY
+            };
         }
         SETTLE_WHEN_QUIET
     }
