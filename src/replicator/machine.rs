@@ -210,12 +210,6 @@ impl Machine {
         self.volumes.values().all(|volume| volume.behind() == 0)
     }
 
-    /// Whether no head of any volume is wanted.
-    #[must_use]
-    pub fn is_up_to_date(&self) -> bool {
-        self.core.wanted_authors().is_empty()
-    }
-
     /// Takes an event at `now` (milliseconds of any monotonic clock) and returns what is to be
     /// done.
     pub fn handle(&mut self, event: Event, cell: &dyn Cell, now: u64) -> Vec<Effect> {
