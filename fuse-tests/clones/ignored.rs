@@ -195,3 +195,27 @@ fn clones_follow_changes_of_the_rules() {
     pull(&node, &work);
     assert!(SECRETS.iter().all(|path| work.join(path).exists()));
 }
+
+#[test]
+fn a_commit_that_an_earlier_release_served_stays_an_ancestor() {
+    if !harness::fuse() {
+        return;
+    }
+    let lab = Lab::new();
+    let node = lab.first("a");
+    fill(&node);
+    let exported = tip(&node);
+    let (served, repo) = (node.cell().view.expect("a commit"), node.repo("cell"));
+    let stopped = node.stop();
+    // Release 0.1.0 points the branch at the content commit itself.
+    git(&repo, &["update-ref", "refs/heads/main", &served]);
+    let node = stopped.start();
+    let work = clone(&lab, &node, "work");
+    assert_eq!(pull(&node, &work), VISIBLE);
+    for ancestor in [served, exported] {
+        git(&work, &["merge-base", "--is-ancestor", &ancestor, "HEAD"]);
+    }
+    write(&work, "pushed", "1\n");
+    assert_eq!(push(&work), tip(&node));
+    assert_eq!(node.read(".env"), "SECRET\n");
+}

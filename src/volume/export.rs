@@ -33,7 +33,9 @@ use crate::store::repo::Repo;
 
 /// The message of a commit that changes no file and makes the export decide every path afresh.
 /// Other folder commits have one line of file names, and no file name contains a slash.
-pub(super) const REFRESH_MESSAGE: &str = "Apply .gitignore/.gitattributes to all files\n";
+const REFRESH_MESSAGE: &str = "Apply .gitignore/.gitattributes to all files\n";
+/// Names a content commit that becomes a second parent of the exported refresh commit.
+const KEEPS_TRAILER: &str = "\nKeeps: ";
 /// New objects go to a pack whenever they take this much memory.
 const STAGED_BYTES_MAX: usize = 32 << 20;
 /// The lengths that a git-lfs pointer can have.
@@ -105,8 +107,29 @@ impl Volume {
         Ok(import::import_tree(stage, base.tree, exported, pushed)?)
     }
 
-    /// Whether the view's commit needs a refresh commit on top before clients get it.
-    pub(super) fn needs_refresh(&self, view: &View, content: Oid) -> VolumeResult<bool> {
+    /// Returns the message of the refresh commit that the view's commit needs on top before
+    /// clients get it, if it needs one.
+    pub(super) fn refresh_message(
+        &self,
+        view: &View,
+        content: Oid,
+    ) -> VolumeResult<Option<String>> {
+        // During a rolling upgrade, this node's earlier release served content commits as they
+        // are. Clones that have such a commit must still fast-forward.
+        if let Some(served) = self.repo.get_ref(&self.ref_table(view)?.default)
+            && self
+                .with_exporter(|exporter| Ok(exporter.index.get(&served)))?
+                .is_some_and(|exported| exported.id != served)
+            && self.graph(&*self.repo).contains(content, &[served])?
+        {
+            return Ok(Some(format!("{REFRESH_MESSAGE}{KEEPS_TRAILER}{served}\n")));
+        }
+        Ok(self
+            .needs_refresh(view, content)?
+            .then(|| REFRESH_MESSAGE.to_owned()))
+    }
+
+    fn needs_refresh(&self, view: &View, content: Oid) -> VolumeResult<bool> {
         let clean = || {
             self.export
                 .last_fresh

@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 
 use super::VolumeResult;
 use super::chain::Sealed;
-use super::export::REFRESH_MESSAGE;
 use super::view::View;
 use super::worker::Worker;
 use crate::base::id::Oid;
@@ -63,9 +62,9 @@ impl Worker<'_> {
     /// current rules. Returns the content commit to export.
     fn refresh_export(&mut self, commit: Oid) -> VolumeResult<Oid> {
         let view = self.volume.view();
-        if !self.volume.needs_refresh(&view, commit)? {
+        let Some(message) = self.volume.refresh_message(&view, commit)? else {
             return Ok(commit);
-        }
+        };
         let (stamp, births) = self.next_stamp();
         let stage = Memory::over(view.stage.clone());
         let who = self.volume.who();
@@ -76,7 +75,7 @@ impl Worker<'_> {
             name: &who.name,
             email: &who.email(),
             seconds: i64::try_from(stamp.hlc.wall_ms() / 1000).unwrap_or(i64::MAX),
-            message: REFRESH_MESSAGE,
+            message: &message,
             placed: Vec::new(),
         };
         let refresh = mint(&stage, new)?;

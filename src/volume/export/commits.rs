@@ -9,9 +9,10 @@ use std::collections::{BTreeSet, HashSet};
 use super::graph::{CommitGenerations, RecordFinder};
 use super::index::{ExportIndex, ExportStatus, ExportedCommit};
 use super::tree::{ExportFindings, ParentTree, TreeExport};
-use super::{REFRESH_MESSAGE, read_pointer};
+use super::{KEEPS_TRAILER, REFRESH_MESSAGE, read_pointer};
 use crate::base::id::{FileId, Oid};
 use crate::base::name::EntryName;
+use crate::merge::pushed_tree::have_same_files;
 use crate::merge::view::{EXPORT_HEADER, IDS_HEADER, MERGE_HEADER, dot_of};
 use crate::merge::{escape, shown};
 use crate::record::git_commit::{self, GitCommit};
@@ -135,7 +136,7 @@ impl CommitExporter {
                 status: ExportStatus::Legacy,
             });
         }
-        let is_refresh = commit.message == REFRESH_MESSAGE.as_bytes();
+        let is_refresh = commit.message.starts_with(REFRESH_MESSAGE.as_bytes());
         let (tree, findings) = self.export_tree(from, input, is_refresh)?;
         let status = match findings.needs_refresh || (was_withholding && !is_refresh) {
             true => ExportStatus::Withholding,
@@ -146,6 +147,7 @@ impl CommitExporter {
             .iter()
             .map(|p| self.exported(*p).id)
             .collect();
+        parents.extend(kept_commit(commit).filter(|id| self.index.get(id).is_some()));
         if tree == commit.tree && parents == commit.parents.iter().copied().collect() {
             return Ok(ExportedCommit { id, status });
         }
@@ -253,6 +255,17 @@ fn is_folder_commit(commit: &GitCommit) -> bool {
     is_ours && commit.header(EXPORT_HEADER) != Some(REWRITTEN)
 }
 
+/// Returns the ancestor that a refresh commit keeps in the exported history unchanged.
+fn kept_commit(commit: &GitCommit) -> Option<Oid> {
+    let trailer = commit.message.strip_prefix(REFRESH_MESSAGE.as_bytes())?;
+    Oid::from_hex(
+        trailer
+            .strip_prefix(KEEPS_TRAILER.as_bytes())?
+            .trim_ascii_end(),
+    )
+    .ok()
+}
+
 /// Writes a commit with another tree and other parents, unless clients would see no change.
 fn rewrite(
     objects: &dyn Objects,
@@ -262,7 +275,7 @@ fn rewrite(
     findings: &ExportFindings,
 ) -> Result<Oid> {
     if let [parent] = parents.as_slice()
-        && git_commit::read(objects, parent)?.tree == tree
+        && have_same_files(objects, git_commit::read(objects, parent)?.tree, tree)?
     {
         return Ok(*parent);
     }
@@ -277,7 +290,7 @@ fn rewrite(
     commit
         .extra
         .push((EXPORT_HEADER.into(), REWRITTEN.to_vec()));
-    if findings.hidden_changed && commit.message != REFRESH_MESSAGE.as_bytes() {
+    if findings.hidden_changed && !commit.message.starts_with(REFRESH_MESSAGE.as_bytes()) {
         commit
             .extra
             .retain(|(name, _)| name != IDS_HEADER.as_bytes());
