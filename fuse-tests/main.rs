@@ -81,4 +81,5 @@ mod sweep;
 mod system;
 mod trouble;
 mod two_nodes;
+mod watching;
 mod xattr;

@@ -12,6 +12,7 @@ pub mod dead_mount;
 pub mod descriptors;
 pub mod durable;
 pub mod duration;
+pub mod event_helper;
 pub mod format;
 pub mod git_program;
 pub mod id;

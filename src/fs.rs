@@ -30,11 +30,13 @@ mod make;
 mod names;
 mod open;
 mod own;
+mod rename;
 mod router;
 mod save;
 mod space;
 #[cfg(test)]
 mod tests;
+mod watching;
 mod xattr;
 
 pub use dir::{DirEntry, FIRST_COOKIE};
@@ -150,7 +152,10 @@ impl Fs {
             ino: i.ino,
             kind: i.kind,
             attr: i.attr,
-            size: i.data.len(),
+            size: self
+                .volume
+                .size_holds()
+                .reported_size(self.mount, i.ino, i.data.len()),
             blocks: holes::blocks(&i.data),
             nlink,
             uid: i.attr.uid.unwrap_or(self.owner.uid),
@@ -239,7 +244,10 @@ impl Fs {
     }
 
     /// Tells the other mounts of this volume on this machine what this one changed.
-    fn tell_others(&self, stale: Vec<Stale>) {
+    fn tell_others(&self, mut stale: Vec<Stale>) {
+        if self.volume.has_several_mounts() {
+            self.add_write_notices(&mut stale);
+        }
         self.volume.tell(Some(self.mount), stale);
     }
 

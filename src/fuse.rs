@@ -21,11 +21,13 @@ use fuser::{
     ReplyWrite, ReplyXattr, Request, TimeOrNow, WriteFlags,
 };
 
+use crate::base::event_helper::RECOGNIZED;
 use crate::fs::{Allocate, DirEntry, Fs, RenameMode, Seek, SetAttr, SetXattr};
 use crate::record::model::Kind;
 use crate::volume::error::VolumeError;
 
 mod backing;
+mod events;
 mod gate;
 mod linger;
 mod mount;
@@ -38,6 +40,7 @@ mod resume;
 mod wait;
 mod write;
 
+use events::script::{self, HELPER_HANDLE};
 use open::{Opener, writes};
 use reply::{GENERATION, attr, caller, fail, file_type, ns, reply_empty, reply_entry, reply_xattr};
 use requester::RequestingThread;
@@ -61,6 +64,7 @@ struct Adapter {
 /// What of an adapter its mount knows, too: a process that takes the mount over goes on with it.
 #[derive(Debug, Default)]
 struct Shared {
+    events: Arc<events::WatchEvents>,
     gate: gate::Gate,
     door: linger::Door,
     backings: backing::Backings,
@@ -100,6 +104,11 @@ impl Adapter {
             listings: Mutex::default(),
             shared,
         }
+    }
+
+    /// Returns whether a request only serves to raise an inotify event; see [`events`].
+    fn is_event_helper(&self, req: &Request) -> bool {
+        self.shared.events.script.is_helper(req)
     }
 
     fn opener(&self) -> Opener {
@@ -162,8 +171,12 @@ impl Filesystem for Adapter {
         Ok(())
     }
 
-    fn lookup(&self, _req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+    fn lookup(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let _inside = self.shared.serve();
+        let script = &self.shared.events.script;
+        let Some(reply) = script.lookup(&self.fs, req, (parent.0, name), reply) else {
+            return;
+        };
         let valid = if self.fs.may_keep(parent.0) {
             FOREVER
         } else {
@@ -183,8 +196,11 @@ impl Filesystem for Adapter {
         self.fs.forget(ino.0, nlookup);
     }
 
-    fn getattr(&self, _req: &Request, ino: INodeNo, _fh: Option<FileHandle>, reply: ReplyAttr) {
+    fn getattr(&self, req: &Request, ino: INodeNo, _fh: Option<FileHandle>, reply: ReplyAttr) {
         let _inside = self.shared.serve();
+        if self.is_event_helper(req) {
+            return script::reply_unchanged(&self.fs, ino.0, reply);
+        }
         match self.fs.getattr(ino.0) {
             Ok(s) => reply.attr(&FOREVER, &attr(&s)),
             Err(e) => reply.error(fail("getattr", ino.0, &e)),
@@ -210,6 +226,9 @@ impl Filesystem for Adapter {
         reply: ReplyAttr,
     ) {
         let _inside = self.shared.serve();
+        if self.is_event_helper(req) {
+            return script::reply_unchanged(&self.fs, ino.0, reply);
+        }
         // A new size brings the time of now along.
         let by_size = size.is_some() && matches!(mtime, Some(TimeOrNow::Now));
         let set = SetAttr {
@@ -272,6 +291,9 @@ impl Filesystem for Adapter {
         reply: ReplyEntry,
     ) {
         let _inside = self.shared.serve();
+        if self.is_event_helper(req) {
+            return script::reply_placeholder(&self.fs, Kind::File, reply);
+        }
         let kind = match mode & libc::S_IFMT {
             libc::S_IFREG | 0 => Some(Kind::File),
             libc::S_IFIFO => Some(Kind::Fifo),
@@ -299,14 +321,20 @@ impl Filesystem for Adapter {
         reply: ReplyEntry,
     ) {
         let _inside = self.shared.serve();
+        if self.is_event_helper(req) {
+            return script::reply_directory(&self.fs, parent.0, name, reply);
+        }
         let r = self
             .fs
             .mkdir(parent.0, name.as_bytes(), mode, caller(req, umask));
         reply_entry("mkdir", parent.0, r, reply);
     }
 
-    fn unlink(&self, _req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+    fn unlink(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let _inside = self.shared.serve();
+        if self.is_event_helper(req) {
+            return reply.ok();
+        }
         reply_empty(
             "unlink",
             parent.0,
@@ -315,8 +343,11 @@ impl Filesystem for Adapter {
         );
     }
 
-    fn rmdir(&self, _req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+    fn rmdir(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let _inside = self.shared.serve();
+        if self.is_event_helper(req) {
+            return reply.ok();
+        }
         reply_empty(
             "rmdir",
             parent.0,
@@ -356,7 +387,7 @@ impl Filesystem for Adapter {
 
     fn rename(
         &self,
-        _req: &Request,
+        req: &Request,
         parent: INodeNo,
         name: &OsStr,
         newparent: INodeNo,
@@ -365,6 +396,9 @@ impl Filesystem for Adapter {
         reply: ReplyEmpty,
     ) {
         let _inside = self.shared.serve();
+        if self.is_event_helper(req) {
+            return reply.ok();
+        }
         let (from, to) = (
             (parent.0, name.as_bytes()),
             (newparent.0, newname.as_bytes()),
@@ -380,6 +414,9 @@ impl Filesystem for Adapter {
 
     fn open(&self, req: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
         let _inside = self.shared.serve();
+        if self.is_event_helper(req) {
+            return reply.opened(FileHandle(HELPER_HANDLE), script::OPEN_FLAGS);
+        }
         self.serve_open(req.pid(), ino.0, flags, reply);
     }
 
@@ -516,6 +553,9 @@ impl Filesystem for Adapter {
         reply: ReplyEmpty,
     ) {
         let _inside = self.shared.serve();
+        if fh.0 == HELPER_HANDLE {
+            return reply.ok();
+        }
         // A handle of `create` counts as a writer whatever its flags say.
         let write = writes(flags) || fh.0 == 1;
         if fh.0 == open::PREFILLED_HANDLE {
@@ -765,8 +805,11 @@ impl Filesystem for Adapter {
         reply.error(Errno::ENOTTY);
     }
 
-    fn statfs(&self, _req: &Request, _ino: INodeNo, reply: ReplyStatfs) {
+    fn statfs(&self, req: &Request, _ino: INodeNo, reply: ReplyStatfs) {
         let _inside = self.shared.serve();
+        if self.is_event_helper(req) {
+            return reply.error(Errno::from_i32(RECOGNIZED.raw_os_error()));
+        }
         match self.fs.statfs() {
             Ok(s) => {
                 let block = u32::try_from(s.f_bsize).unwrap_or(4096);

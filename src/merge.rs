@@ -17,7 +17,9 @@ pub mod project;
 pub mod pushed_tree;
 pub mod ref_table;
 pub mod retarget;
+pub mod separate;
 pub mod shown;
+pub mod similarity;
 pub mod stock;
 pub mod view;
 

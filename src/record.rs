@@ -14,6 +14,7 @@ pub mod commit_graph;
 pub mod conflict;
 mod cycle;
 pub mod draft;
+mod fields;
 mod fill;
 pub mod git_commit;
 pub mod git_tree;

@@ -40,19 +40,25 @@ pub mod error;
 pub mod evict;
 mod export;
 mod git;
+mod growth;
+mod growth_checks;
 mod hand_out;
 pub mod handed;
 pub mod inode;
 pub mod large;
 pub mod live;
 mod look;
+pub mod name_change;
 mod names;
 pub mod place;
 mod push;
+mod reconcile;
 pub mod recover;
 mod ref_files;
 mod room;
 mod root;
+mod separation;
+pub mod size_holds;
 pub mod spill;
 mod submodule;
 mod threshold;
@@ -146,6 +152,7 @@ pub struct Volume {
     #[cfg(test)]
     still: AtomicBool,
     notices: RwLock<BTreeMap<MountId, Arc<dyn Invalidate>>>,
+    size_holds: size_holds::SizeHolds,
     outlet: Arc<dyn Outlet>,
     blobs: blobs::Blobs,
     large: large::Large,
@@ -253,6 +260,7 @@ impl Volume {
             #[cfg(test)]
             still: AtomicBool::new(false),
             notices: RwLock::default(),
+            size_holds: size_holds::SizeHolds::default(),
             outlet,
             refs: ref_files::RefCache::default(),
             published: hand_out::PublishState::default(),
@@ -518,6 +526,12 @@ impl Volume {
     pub fn unwatch(&self, mount: MountId) {
         let mut n = self.notices.write().unwrap_or_else(PoisonError::into_inner);
         n.remove(&mount);
+    }
+
+    /// Returns the sizes that mounts report for files that have just grown.
+    #[must_use]
+    pub fn size_holds(&self) -> &size_holds::SizeHolds {
+        &self.size_holds
     }
 
     /// Whether this node shows the volume in more than one folder.

@@ -8,7 +8,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, Read, Write};
+use std::io::{self, Read, Seek, Write};
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
@@ -275,18 +276,20 @@ impl<'a> Writer<'a> {
         drop(f);
         self.dawdle();
         fs::rename(&tmp, path)?;
-        is_nameless(&old)
+        Ok(is_nameless(&old)? && !has_grown(&old)?)
     }
 
     fn truncated(&mut self, path: &Path, entry: &mut Edit) -> io::Result<bool> {
         let old = File::open(path)?;
         let (e, lines) = self.change(&read(&old)?);
         *entry = e;
-        let mut f = OpenOptions::new().write(true).truncate(true).open(path)?;
+        let mut f = OpenOptions::new().write(true).open(path)?;
+        let grew = has_grown(&old)?;
+        f.set_len(0)?;
         self.dawdle();
         f.write_all(&text(&lines))?;
         self.sync(&f)?;
-        Ok(old.metadata()?.ino() == f.metadata()?.ino())
+        Ok(!grew && old.metadata()?.ino() == f.metadata()?.ino())
     }
 
     fn append(&mut self, path: &Path, entry: &mut Edit) -> io::Result<bool> {
@@ -408,6 +411,14 @@ fn read(mut f: &File) -> io::Result<Vec<Token>> {
     let mut bytes = Vec::new();
     f.read_to_end(&mut bytes)?;
     Ok(tokens(&bytes).0)
+}
+
+/// Returns whether a file that was read to its end has grown: a remote append keeps the inode.
+fn has_grown(mut f: &File) -> io::Result<bool> {
+    // A writer sees the new size at once.
+    let path = format!("/proc/self/fd/{}", f.as_raw_fd());
+    let writer = OpenOptions::new().write(true).open(path)?;
+    Ok(writer.metadata()?.len() > f.stream_position()?)
 }
 
 /// Whether the inode has lost its last name, as the node knows it and not only the kernel.

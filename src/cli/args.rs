@@ -480,6 +480,8 @@ pub(super) enum HookName {
     PreReceive,
     /// Instead of git's own moving of refs
     ProcReceive,
+    /// Started by a node, not by git: raises inotify events for remote changes
+    RaiseEvents,
 }
 
 #[cfg(test)]

@@ -74,7 +74,8 @@ impl Fs {
         self.begin(&mut live, ino, end, moved)?;
         let i = live.inode(ino)?;
         let id = i.id();
-        match i.data.clone() {
+        // A clone of the data would make `overwrite` copy the whole file.
+        match &i.data {
             Data::Memory(_) => {
                 if !i.removed {
                     let data = bytes.to_vec();

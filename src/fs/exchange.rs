@@ -63,7 +63,11 @@ impl Fs {
                 save::part(&mut live, ino, id)?;
             }
         }
-        self.names_changed(live, [(from, old), (to, new)], now);
+        let notices = [
+            self.name_notice(&live, (from, &old), Some(one), Some(other)),
+            self.name_notice(&live, (to, &new), Some(other), Some(one)),
+        ];
+        self.names_changed(live, [(from, old), (to, new)], notices, now);
         Ok(())
     }
 }

@@ -100,9 +100,11 @@ impl Fs {
         i.lookups += 1;
         i.attr.ctime = now;
         let stat = self.stat_of(live.inode(ino)?);
+        let notice = self.name_notice(&live, (dir, &name), None, Some(ino));
         drop(live);
         self.volume.wake();
-        self.tell_others(vec![Stale::Entry { dir, name }, Stale::Attr { ino }]);
+        let stale = [Stale::Entry { dir, name }, Stale::Attr { ino }];
+        self.tell_others(stale.into_iter().chain(notice).collect());
         Ok(stat)
     }
 

@@ -168,9 +168,15 @@ impl Fs {
             live.inode_mut(dir)?.subdirs.change(1);
         }
         let stat = self.stat_of(live.inode(ino)?);
+        let notice = self.name_notice(&live, (dir, &name), None, Some(ino));
         drop(live);
         self.volume.wake();
-        self.tell_others(vec![Stale::Entry { dir, name }]);
+        self.tell_others(
+            notice
+                .into_iter()
+                .chain([Stale::Entry { dir, name }])
+                .collect(),
+        );
         Ok(stat)
     }
 }

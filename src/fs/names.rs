@@ -1,4 +1,4 @@
-//! Removing and renaming.
+//! Removing names, and the changes of records that removing and renaming share.
 
 use std::sync::MutexGuard;
 
@@ -12,7 +12,6 @@ use crate::merge::intent::{self, Sight, Target};
 use crate::merge::shown::{self, Role, Shown, Version};
 use crate::record::change::{Change, OWN, SetField as Field};
 use crate::record::model::Kind;
-use crate::volume::Volume;
 use crate::volume::error::VolumeError;
 use crate::volume::inode::{Child, Ino, Inode};
 use crate::volume::live::{Live, Stale};
@@ -90,7 +89,8 @@ impl Fs {
         });
         let patches = changes.into_iter().map(Patch::Meta).collect();
         let entry = self.volume.log(&mut live, patches)?;
-        save::leave(&mut live, ino, (dir, &name), None);
+        let notice = self.name_notice(&live, (dir, &name), Some(ino), None);
+        save::leave(&self.volume, &mut live, ino, (dir, &name), None);
         live.set_child(dir, name.clone(), Child::Absent { since: entry });
         live.mark_removed(ino, now);
         if let Some(heir) = heir {
@@ -102,7 +102,8 @@ impl Fs {
         }
         drop(live);
         self.volume.wake();
-        self.tell_others(vec![Stale::Entry { dir, name }, Stale::Attr { ino }]);
+        let stale = [Stale::Entry { dir, name }, Stale::Attr { ino }];
+        self.tell_others(stale.into_iter().chain(notice).collect());
         Ok(())
     }
 
@@ -315,142 +316,12 @@ impl Fs {
         Ok(out)
     }
 
-    /// Gives a file or directory another name, in the same or another directory.
-    ///
-    /// # Errors
-    /// As POSIX `rename`.
-    pub fn rename(
-        &self,
-        (from, old): (Ino, &[u8]),
-        (to, new): (Ino, &[u8]),
-        mode: RenameMode,
-    ) -> Result<()> {
-        let (old, new) = (EntryName::new(old)?, EntryName::new(new)?);
-        self.may_name(from, &old)?;
-        self.may_name(to, &new)?;
-        let cx = self.volume.cx();
-        let named = |live: &mut Live| -> Result<Vec<Ino>> {
-            let both = [self.named(live, to, &new)?, self.named(live, from, &old)?];
-            Ok(both.into_iter().flatten().collect())
-        };
-        let over = self.seen_at(to, &new)?;
-        let seen = self.leads_to(to, &new)?;
-        let mut live = self.lock_plain(named)?;
-        let mut target = self.named(&mut live, to, &new)?;
-        let moved = self.named(&mut live, from, &old)?;
-        let is_other = |t: &Ino| {
-            let saved = || moved.is_some_and(|ino| save::saves(&live, ino, *t));
-            !is_seen(&live, *t, seen) || (is_newer(&live, *t, seen) && !saved())
-        };
-        // What came to the name while that was waited for stays, beside what comes now.
-        let stays = target.filter(|t| mode == RenameMode::Replace && is_other(t));
-        // But for the same file, of which nothing happens to either name.
-        let stays = stays.filter(|t| Some(*t) != moved);
-        if stays.is_some() {
-            target = None;
-        }
-        let ino = self.named(&mut live, from, &old)?;
-        let ino = ino.ok_or(VolumeError::NotFound)?;
-        if live.inode(to)?.removed {
-            return Err(VolumeError::NotFound);
-        }
-        if target == Some(ino) {
-            return Ok(());
-        }
-        if target.is_some() && mode == RenameMode::NoReplace {
-            return Err(VolumeError::Exists);
-        }
-        let is_dir = live.inode(ino)?.kind == Kind::Dir;
-        if is_dir && is_inside(&live, to, ino) {
-            return Err(VolumeError::Invalid("a directory cannot move into itself"));
-        }
-        if let Some(t) = target {
-            match (is_dir, live.inode(t)?.kind == Kind::Dir) {
-                (true, false) => return Err(VolumeError::NotDir),
-                (false, true) => return Err(VolumeError::IsDir),
-                (true, true) if !live.list(cx, t)?.is_empty() => {
-                    return Err(VolumeError::NotEmpty);
-                }
-                _ => {}
-            }
-        }
-        let now = clock::now_ns();
-        let saved = target.filter(|t| save::saves(&live, ino, *t));
-        // What was committed just now for another writer of the file, nobody has seen yet.
-        let over = match saved {
-            Some(file) => {
-                let now = &live.inode(file)?.shown;
-                let unseen = |o: &Shown| o.id() == now.id() && o.versions != now.versions;
-                // Nor what came beside the bytes that were seen, once these were in a commit, too.
-                let own = seen.filter(|(before, _)| *before != file);
-                let own = own.and_then(|(before, _)| Some(live.inodes.get(&before)?.shown.clone()));
-                match over.or(own).filter(unseen) {
-                    Some(over) => {
-                        // It is merged with that, and then the name shows both.
-                        live.stale.insert((to, new.clone()));
-                        over
-                    }
-                    None => now.clone(),
-                }
-            }
-            None => live.inode(ino)?.shown.clone(),
-        };
-        let mut parted = None;
-        let mut patches: Vec<Patch> = match saved {
-            Some(file) => {
-                let mut patches = self.save_patches(&live, ino, (file, &over))?;
-                // What programs still write to the old inode goes with it.
-                patches.extend(Volume::unbind(&mut live, file));
-                patches
-            }
-            None => {
-                let changes = self.move_changes(&mut live, (ino, target), (to, &new))?;
-                parted = born_in(&changes);
-                changes.into_iter().map(Patch::Meta).collect()
-            }
-        };
-        for d in [from, to] {
-            patches.push(Patch::Meta(Change::Field {
-                id: live.inode(d)?.id(),
-                field: Field::SetMtime(now),
-            }));
-        }
-        let entry = self.volume.log(&mut live, patches)?;
-        if let Some(t) = stays {
-            live.inode_mut(t)?.unbind(to, &new);
-            live.stale.insert((to, new.clone()));
-        }
-        if target.is_none() {
-            save::leave(&mut live, ino, (from, &old), Some((to, &new)));
-        }
-        match (saved, target) {
-            (Some(file), _) => save::take_over(&mut live, ino, (file, over), now)?,
-            (None, Some(t)) => live.mark_removed(t, now),
-            (None, None) => {}
-        }
-        live.set_child(from, old.clone(), Child::Absent { since: entry });
-        live.set_child(to, new.clone(), Child::Bound { ino, since: entry });
-        if saved.is_none() {
-            live.moved(ino, to, new.clone(), now);
-        }
-        if is_dir {
-            live.inode_mut(from)?.subdirs.change(-1);
-            if target.is_none() {
-                live.inode_mut(to)?.subdirs.change(1);
-            }
-        }
-        if let Some(id) = parted {
-            save::part(&mut live, ino, id)?;
-        }
-        self.names_changed(live, [(from, old), (to, new)], now);
-        Ok(())
-    }
-
     /// The end of what changed two names: it waits for a commit, and other mounts are told.
     pub(super) fn names_changed(
         &self,
         mut live: MutexGuard<'_, Live>,
         names: [(Ino, EntryName); 2],
+        notices: [Option<Stale>; 2],
         now: i64,
     ) {
         for (dir, _) in &names {
@@ -459,24 +330,15 @@ impl Fs {
         drop(live);
         self.volume.wake();
         let entry = |(dir, name)| Stale::Entry { dir, name };
-        self.tell_others(names.map(entry).to_vec());
+        let notices = notices.into_iter().flatten();
+        self.tell_others(notices.chain(names.map(entry)).collect());
     }
 
     /// The inode and the file that a name leads to.
-    fn leads_to(&self, dir: Ino, name: &EntryName) -> Result<Option<(Ino, FileId)>> {
+    pub(super) fn leads_to(&self, dir: Ino, name: &EntryName) -> Result<Option<(Ino, FileId)>> {
         let mut live = self.volume.lock();
         let ino = live.child(self.volume.cx(), dir, name)?;
         ino.map_or(Ok(None), |i| Ok(Some((i, live.inode(i)?.id()))))
-    }
-
-    /// What a name shows, if another inode of that file has bytes for a commit.
-    fn seen_at(&self, dir: Ino, name: &EntryName) -> Result<Option<Shown>> {
-        let mut live = self.volume.lock();
-        let Some(ino) = live.child(self.volume.cx(), dir, name)? else {
-            return Ok(None);
-        };
-        let known = live.other_writer(ino).is_some() && live.is_settled(ino);
-        Ok(known.then_some(&live.inode(ino)?.shown).cloned())
     }
 
     pub(super) fn move_changes(
@@ -544,7 +406,7 @@ impl Fs {
 }
 
 /// Whether what a name leads to is what it led to before. A directory has nothing to lose.
-fn is_seen(live: &Live, ino: Ino, before: Option<(Ino, FileId)>) -> bool {
+pub(super) fn is_seen(live: &Live, ino: Ino, before: Option<(Ino, FileId)>) -> bool {
     let same = |i: &Inode| before.is_some_and(|(b, id)| b == ino || id == i.id());
     let now = live.inode(ino);
     now.is_ok_and(|i| i.kind == Kind::Dir || same(i))
@@ -552,7 +414,7 @@ fn is_seen(live: &Live, ino: Ino, before: Option<(Ino, FileId)>) -> bool {
 
 /// Whether a version of the file that nobody has seen came to the name meanwhile. What is written
 /// through an inode stays there; what comes from elsewhere has another.
-fn is_newer(live: &Live, ino: Ino, before: Option<(Ino, FileId)>) -> bool {
+pub(super) fn is_newer(live: &Live, ino: Ino, before: Option<(Ino, FileId)>) -> bool {
     let now = live.inode(ino);
     let same = |i: &Inode| before.is_some_and(|(b, id)| b != ino && id == i.id());
     now.is_ok_and(|i| i.kind != Kind::Dir && same(i))

@@ -113,6 +113,10 @@ impl Fs {
                     // The kernel answers EIO if one inode is opened in two ways.
                     let has_no_fallback = i.direct.is_some() && i.opens > 0;
                     drop(live);
+                    if !access.write && self.volume.is_remote_log(ino) {
+                        access.direct = false;
+                        continue;
+                    }
                     // Who has no room for that reads and writes through us.
                     if let Err(e) = self.prepare(&data, access.write, &mut ready) {
                         if has_no_fallback || matches!(e, VolumeError::Interrupted) {

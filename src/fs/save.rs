@@ -17,16 +17,44 @@ use crate::base::name::EntryName;
 use crate::base::stamp::Dot;
 use crate::journal::Patch;
 use crate::merge::shown::{Role, Shown, Version};
+use crate::merge::similarity::is_text;
 use crate::record::change::{Change, OWN, SetField as Field};
 use crate::record::model::Kind;
+use crate::volume::Volume;
 use crate::volume::inode::{Attr, Data, Dirty, Ino, Inode};
 use crate::volume::live::{Left, Live, null_oid};
 use crate::volume::spill::Spill;
 
 /// A file that was made no longer ago than this may be what an editor made to save.
 const YOUNG_MS: u64 = 60_000;
-/// A file that is made where another one was no longer ago than this goes on that one.
+/// How long a vacated name waits for an editor's new file. The time alone decides nothing: see
+/// [`is_backup_name`], [`Fs::is_mergeable`] and [`crate::merge::separate`].
 const RESUME_MS: u64 = 10_000;
+
+/// A removed file above this length is not merged, so continuing its identity gains nothing.
+const MERGEABLE_BYTES_MAX: u64 = 1 << 20;
+/// Words that editors and tools add to the name of a backup.
+const BACKUP_WORDS: [&str; 8] = ["bak", "backup", "old", "orig", "save", "swp", "temp", "tmp"];
+
+/// Returns whether `to` is `name` with the mark of a backup. The same name in another directory, a
+/// rotated log and a name with a date are all the document's new name.
+fn is_backup_name(name: &[u8], to: &[u8]) -> bool {
+    let Some(start) = to.windows(name.len()).position(|part| part == name) else {
+        return false;
+    };
+    let (prefix, rest) = to.split_at(start);
+    let suffix = rest.strip_prefix(name).unwrap_or(rest);
+    let is_backup_word = |word: &[u8]| {
+        BACKUP_WORDS
+            .iter()
+            .any(|w| word.eq_ignore_ascii_case(w.as_bytes()))
+    };
+    matches!(prefix.first(), Some(b'.' | b'#' | b'~'))
+        || suffix.contains(&b'~')
+        || suffix
+            .split(|byte| !byte.is_ascii_alphabetic())
+            .any(is_backup_word)
+}
 
 fn is_plain(i: &Inode) -> bool {
     i.kind == Kind::File
@@ -128,10 +156,10 @@ impl Fs {
     /// What makes attributes those of another file.
     fn fields_of(&self, old: Attr, new: Attr) -> Vec<Field> {
         let mut out = vec![Field::SetMode(new.mode), Field::SetMtime(new.mtime)];
-        if old.uid != new.uid {
+        if old.uid.unwrap_or(self.owner.uid) != new.uid.unwrap_or(self.owner.uid) {
             out.push(Field::SetUid(new.uid.unwrap_or(self.owner.uid)));
         }
-        if old.gid != new.gid {
+        if old.gid.unwrap_or(self.owner.gid) != new.gid.unwrap_or(self.owner.gid) {
             out.push(Field::SetGid(new.gid.unwrap_or(self.owner.gid)));
         }
         out
@@ -187,6 +215,7 @@ pub(super) struct Resumed {
 
 /// Remembers that a file is about to lose its name, by a removal or a move to `to`.
 pub(super) fn leave(
+    volume: &Volume,
     live: &mut Live,
     ino: Ino,
     at: (Ino, &EntryName),
@@ -197,15 +226,18 @@ pub(super) fn leave(
     };
     let known = !i.born && !live.touched.contains(&ino);
     // What is moved and not kept as `name~` or the like is not a backup, but another file now.
-    let plain = at.1.as_bytes();
-    let is_backup = to.is_none_or(|(_, to)| to.as_bytes().windows(plain.len()).any(|w| w == plain));
-    let left = Left {
-        shown: i.shown.clone(),
-        moved: to.map(|(dir, name)| (dir, name.clone())),
-        at_ms: clock::now_ms(),
-    };
+    let is_backup = to.is_none_or(|(_, to)| is_backup_name(at.1.as_bytes(), to.as_bytes()));
     let key = (at.0, at.1.clone());
     if known && is_backup && is_plain(i) && i.dirty.is_none() {
+        let record = live.view.state.record(volume.source(&live.view), i.id());
+        let changed = record.ok().flatten().and_then(|r| r.fields.last_change());
+        let left = Left {
+            shown: i.shown.clone(),
+            moved: to.map(|(dir, name)| (dir, name.clone())),
+            at_ms: clock::now_ms(),
+            attributes_set: changed.map(|stamp| stamp.dot()),
+            len: i.data.len(),
+        };
         live.left.put(key, left);
     } else {
         live.left.pop(&key);
@@ -228,6 +260,9 @@ impl Fs {
         if clock::now_ms().saturating_sub(left.at_ms) > RESUME_MS {
             return Ok(None);
         }
+        if left.moved.is_none() && !self.is_mergeable(&left) {
+            return Ok(None);
+        }
         // Somebody writes the version on that it was.
         if live.writer_of(id).is_some() || self.lives_elsewhere(live, &left)? {
             return Ok(None);
@@ -235,6 +270,7 @@ impl Fs {
         // The bytes' commit first: if the file has to be brought back, it is as it was then.
         let mut base: Vec<Dot> = left.shown.versions.iter().map(|v| v.content).collect();
         base.extend(left.shown.versions.iter().map(|v| v.location));
+        base.extend(left.attributes_set);
         base.push(OWN);
         let mut patches = Vec::new();
         let mut backup = None;
@@ -296,6 +332,19 @@ impl Fs {
 }
 
 impl Fs {
+    /// Returns whether a removed file was text. A photo at a removed photo's name is another photo.
+    fn is_mergeable(&self, left: &Left) -> bool {
+        let data = Data::Blob {
+            id: left.shown.blob,
+            len: left.len,
+            chunked: false,
+        };
+        left.shown.kind == Kind::File
+            && left.len <= MERGEABLE_BYTES_MAX
+            // Merged text and the content of a running commit are not in the store yet.
+            && self.volume.read(&data, 0, u32::MAX).ok().is_none_or(|bytes| is_text(&bytes))
+    }
+
     /// Whether somebody else gave a file that left its name here another one: it is not what is
     /// made at the old name now.
     fn lives_elsewhere(&self, live: &Live, left: &Left) -> Result<bool> {

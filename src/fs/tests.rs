@@ -24,6 +24,7 @@ mod direct;
 mod evict;
 mod failing;
 mod held;
+mod identity;
 mod large;
 mod large_more;
 mod liars;
@@ -241,6 +242,10 @@ fn sync(a: &Volume, b: &Volume) {
     b.flush_all().unwrap();
     pull(a, b);
     pull(b, a);
+    // Taking heads in can make a commit, which separates two documents.
+    if a.view().state != b.view().state {
+        pull(a, b);
+    }
     assert_eq!(a.view().commit, b.view().commit);
     assert_eq!(a.view().state, b.view().state);
 }

@@ -143,7 +143,17 @@ impl Mount {
         shared.door.watch(device);
         shared.mount.follow(dir, options);
         let session = session.spawn().map_err(refused)?;
-        let notices = Notices::start(session.notifier()).map_err(refused)?;
+        let notices = Notices::start(
+            session.notifier(),
+            (volume.clone(), id),
+            shared.events.clone(),
+        )
+        .map_err(refused)?;
+        let reader = Fs::new(volume.clone(), id, true, mount_owner());
+        shared
+            .events
+            .start(reader, dir, session.notifier())
+            .map_err(refused)?;
         let _it_is_set_once = shared.pages.set(session.notifier());
         volume.watch(id, Arc::new(notices));
         Ok(Self {
@@ -168,8 +178,10 @@ impl Mount {
     #[must_use]
     pub fn be_still(&self, patience: Duration) -> bool {
         let began = Instant::now();
+        self.shared.events.suspend();
         while !self.shared.gate.close(STILL_WITHIN) {
             if began.elapsed() > patience {
+                self.shared.events.resume();
                 return false;
             }
             std::thread::sleep(BREATH);
@@ -180,6 +192,7 @@ impl Mount {
     /// Ends [`Self::be_still`].
     pub fn go_on(&self) {
         self.shared.gate.open();
+        self.shared.events.resume();
     }
 
     /// What the next process needs to go on with it. While it is still.
@@ -258,6 +271,14 @@ fn refused(dir: &Path, e: &io::Error) -> MountError {
     }
 }
 
+fn mount_owner() -> Caller {
+    Caller {
+        uid: rustix::process::geteuid().as_raw(),
+        gid: rustix::process::getegid().as_raw(),
+        umask: 0,
+    }
+}
+
 /// What answers the kernel, and how it is to be asked.
 fn adapter(
     volume: &Arc<Volume>,
@@ -265,11 +286,7 @@ fn adapter(
     options: MountOptions,
     shared: &Arc<Shared>,
 ) -> (Adapter, Config) {
-    let owner = Caller {
-        uid: rustix::process::geteuid().as_raw(),
-        gid: rustix::process::getegid().as_raw(),
-        umask: 0,
-    };
+    let owner = mount_owner();
     // The kernel enforces `ro`, and a remount can lift it without telling the node.
     let fs = Fs::new(volume.clone(), id, false, owner);
     let mut config = Config::default();

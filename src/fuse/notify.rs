@@ -12,8 +12,10 @@ use std::time::Duration;
 
 use fuser::{INodeNo, Notifier};
 
-use crate::volume::Invalidate;
+use super::events::{QUEUED_NAMES_MAX, WatchEvents};
 use crate::volume::live::Stale;
+use crate::volume::name_change::NameChange;
+use crate::volume::{Invalidate, MountId, Volume};
 
 /// A kernel that takes longer is not waited for.
 const SETTLED_WITHIN: Duration = Duration::from_secs(2);
@@ -21,6 +23,8 @@ const SETTLED_WITHIN: Duration = Duration::from_secs(2);
 #[derive(Debug, Default)]
 struct Waiting {
     stale: BTreeSet<Stale>,
+    /// For watchers, in order; passed on once the kernel has forgotten the old state.
+    changes: Vec<NameChange>,
     /// Some are being told.
     busy: bool,
     ended: bool,
@@ -38,17 +42,31 @@ pub(super) struct Notices(Arc<Shared>);
 
 impl Notices {
     /// Starts the thread.
-    pub(super) fn start(notifier: Notifier) -> io::Result<Self> {
+    pub(super) fn start(
+        notifier: Notifier,
+        (volume, mount): (Arc<Volume>, MountId),
+        events: Arc<WatchEvents>,
+    ) -> io::Result<Self> {
+        volume.size_holds().add_mount(mount);
         let shared = Arc::new(Shared::default());
         let theirs = Arc::clone(&shared);
         std::thread::Builder::new()
             .name("fuse-notify".to_owned())
             .spawn(move || {
-                while let Some(all) = theirs.next() {
+                while let Some((all, changes)) = theirs.next() {
                     for s in all {
                         notify(&notifier, &s);
+                        if let Stale::Grown { ino, len, .. } = s {
+                            // The padded last page is gone, so the kernel may learn the new size.
+                            volume.size_holds().reveal(mount, ino, len);
+                            notify(&notifier, &s);
+                            volume.size_holds().release(mount, ino, len);
+                        }
                     }
+                    events.push(changes);
                 }
+                volume.size_holds().remove_mount(mount);
+                events.close();
             })?;
         Ok(Self(shared))
     }
@@ -56,15 +74,15 @@ impl Notices {
 
 impl Shared {
     /// All that waits, once something does; `None` at the end.
-    fn next(&self) -> Option<BTreeSet<Stale>> {
+    fn next(&self) -> Option<(BTreeSet<Stale>, Vec<NameChange>)> {
         let mut w = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
         w.busy = false;
         self.more.notify_all();
-        while w.stale.is_empty() && !w.ended {
+        while w.stale.is_empty() && w.changes.is_empty() && !w.ended {
             w = self.more.wait(w).unwrap_or_else(PoisonError::into_inner);
         }
         w.busy = true;
-        (!w.ended).then(|| std::mem::take(&mut w.stale))
+        (!w.ended).then(|| (std::mem::take(&mut w.stale), std::mem::take(&mut w.changes)))
     }
 }
 
@@ -88,6 +106,10 @@ fn notify(n: &Notifier, s: &Stale) {
         // A negative offset leaves the cached pages alone.
         Stale::Attr { ino } => n.inval_inode(INodeNo(*ino), -1, 0),
         Stale::Content { ino } => n.inval_inode(INodeNo(*ino), 0, 0),
+        Stale::Grown { ino, from, .. } => {
+            n.inval_inode(INodeNo(*ino), i64::try_from(*from).unwrap_or(0), 0)
+        }
+        Stale::Changed(_) => Ok(()),
     };
     if let Err(e) = done
         && e.kind() != io::ErrorKind::NotFound
@@ -103,7 +125,13 @@ impl Invalidate for Notices {
             .waiting
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        w.stale.extend(stale.iter().cloned());
+        for notice in stale {
+            match notice {
+                Stale::Changed(_) if w.changes.len() >= QUEUED_NAMES_MAX => {}
+                Stale::Changed(change) => w.changes.push((**change).clone()),
+                _ => drop(w.stale.insert(notice.clone())),
+            }
+        }
         self.0.more.notify_all();
     }
 

@@ -75,7 +75,14 @@ impl Adapter {
 impl Opener {
     fn open_file(&self, ino: u64, flags: OpenFlags, access: Access, reply: ReplyOpen) {
         let uncached = FopenFlags::FOPEN_DIRECT_IO;
-        let (handle, mode) = match self.fs.open_as(ino, access) {
+        let mut opened = self.fs.open_as(ino, access);
+        if opened.is_ok() && self.fs.reveal_growth(ino, access.write) {
+            self.shared.invalidate_attributes(ino);
+            if matches!(opened, Ok(Opened::Bytes)) {
+                opened = Ok(Opened::Afresh);
+            }
+        }
+        let (handle, mode) = match opened {
             Ok(Opened::Bytes | Opened::Afresh) if appends_uncached(&self.fs, flags.0) => {
                 (UNCACHED_APPEND_HANDLE, uncached)
             }

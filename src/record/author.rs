@@ -11,7 +11,7 @@ use crate::base::stamp::{Dot, Stamp};
 use crate::record::change::{Change, OWN, SetField};
 use crate::record::draft::{Dots, Draft};
 use crate::record::fill::at_root;
-use crate::record::model::{Content, Filled, Kind, Location, Lww, Record};
+use crate::record::model::{Content, Fields, Filled, Kind, Location, Record};
 use crate::record::state::State;
 use crate::record::{Result, Source};
 
@@ -34,6 +34,7 @@ pub fn apply(
         formerly: BTreeMap::new(),
         unlinked: BTreeMap::new(),
         nameless: BTreeMap::new(),
+        recreated: BTreeMap::new(),
     };
     for change in changes {
         author.change(change)?;
@@ -59,6 +60,8 @@ struct Author<'a> {
     /// Files that had no name left at some point, with the versions whose author saw them so. The
     /// commit may have given them another one since.
     nameless: BTreeMap<FileId, BTreeSet<Dot>>,
+    /// The attributes that files had before an earlier commit removed them.
+    recreated: BTreeMap<FileId, Fields>,
 }
 
 #[derive(Default)]
@@ -188,6 +191,9 @@ impl Author<'_> {
         to: (FileId, &EntryName),
         prev: Option<(FileId, EntryName)>,
     ) -> Result<()> {
+        if prev.is_none() && self.draft.record_at(self.stamp, id)?.is_none() {
+            self.recall_fields(id, base)?;
+        }
         self.bring_back(id, base)?;
         self.touch(id)?;
         let mut record = self.draft.record_or_new(id)?;
@@ -358,18 +364,38 @@ impl Author<'_> {
             None if id == FileId::ROOT => Record::new(id),
             None => return Ok(()),
         };
-        let stamp = self.stamp;
-        let fields = &mut record.fields;
-        match field {
-            SetField::SetMode(value) => fields.mode = Some(Lww { stamp, value }),
-            SetField::SetMtime(value) => fields.mtime = Some(Lww { stamp, value }),
-            SetField::SetUid(value) => fields.uid = Some(Lww { stamp, value }),
-            SetField::SetGid(value) => fields.gid = Some(Lww { stamp, value }),
-            SetField::SetXattr { name, value } => {
-                fields.xattrs.insert(name, Lww { stamp, value });
-            }
+        let before = match field {
+            SetField::SetMtime(_) => None,
+            _ => self.draft.record_at(self.stamp, id)?.map(|r| r.fields),
+        };
+        let before = before.or_else(|| self.recreated.get(&id).cloned());
+        // A file that came by git has no mode of its own, and shows the default.
+        let keeps_default = field == SetField::SetMode(0o644)
+            && record.kind().map(Kind::plain) == Some(Kind::File)
+            && before.as_ref().is_some_and(|fields| fields.mode.is_none());
+        match keeps_default {
+            true => record.fields.mode = None,
+            false => record
+                .fields
+                .assign(field, self.stamp, &before.unwrap_or_default()),
         }
         self.draft.set(id, Some(record))
+    }
+
+    /// Notes the attributes that a removed file had in the latest of the commits `base`.
+    fn recall_fields(&mut self, id: FileId, base: &[Dot]) -> Result<()> {
+        let mut all = Vec::new();
+        for dot in base.iter().filter(|dot| **dot != OWN) {
+            let stamp = Stamp {
+                branch: dot.branch,
+                seq: dot.seq,
+                ..Stamp::default()
+            };
+            all.extend(self.draft.record_at(stamp, id)?.map(|r| r.fields));
+        }
+        let latest = all.into_iter().max_by_key(Fields::last_change);
+        self.recreated.extend(latest.map(|fields| (id, fields)));
+        Ok(())
     }
 
     /// Asserts the parts of a file, and of all directories above it, that only stand in.

@@ -279,19 +279,7 @@ fn is_contested(
 /// Snapshots what is fit for a commit.
 pub(super) fn take(volume: &Volume, live: &mut Live, what: Reach) -> Batch {
     let ready = ready(volume, live, what);
-    let ids: HashSet<FileId> = ready
-        .iter()
-        .filter_map(|i| live.inodes.get(i).map(Inode::id))
-        .collect();
-    let waits = live.dirty.iter().filter(|i| !ready.contains(*i));
-    // What programs write by themselves to a file that others have bytes for goes into the commit
-    // after theirs, which does not wait for it.
-    let is_next = |id: FileId| ids.contains(&id) || live.rewritten.contains(&id);
-    let mut held: BTreeSet<FileId> = waits
-        .filter_map(|i| live.inodes.get(i))
-        .filter(|i| !(i.is_shared() && is_next(i.id())))
-        .map(Inode::id)
-        .collect();
+    let mut held = files_held_back(live, &ready);
     let (changes, held_entries) = split(live, &mut held);
     let stamp = live.numbers.next(clock::now_ms());
     live.taken = volume.journal().last();
@@ -311,91 +299,131 @@ pub(super) fn take(volume: &Volume, live: &mut Live, what: Reach) -> Batch {
         state: &view.state,
     };
     for ino in ready {
-        let fresh = live.mint();
-        if live.inodes.get(&ino).is_some_and(|i| i.is_shared()) {
-            // What programs wrote since it was read goes into the commit after this one.
-            live.observe(ino);
-        }
-        let Some(i) = live.inodes.get_mut(&ino) else {
-            continue;
-        };
-        if batch.held.contains(&i.id()) {
-            continue;
-        }
-        let wrote = i.dirty;
-        i.dirty = None;
-        live.dirty.remove(&ino);
-        live.committing.insert(ino);
-        live.sealing.insert(ino, None);
-        batch.detached |= i.place.is_none();
-        let mut look = None;
-        if let Data::Spilled(s) = &i.data {
-            let is_idle = i.writers == 0 && volume.is_for_container(i.kind, &i.data);
-            // If somebody has it in hand it is read like others.
-            if !(is_idle && s.seal()) {
-                look = s.take_look();
-            }
-        }
-        let is_copy = !i.born && i.shown.role != Role::Main && i.shown.link.is_empty();
-        // Errors come again when it is written.
-        let apart = is_copy && intent::goes_apart(sight, &i.shown).unwrap_or(false);
-        // It goes by the copy's name from then on, if it is there still.
-        let is_there = || {
-            let now = shown::lookup(sight.src, sight.state, &i.shown.parents, &i.shown.name);
-            now.is_ok_and(|now| now.is_some_and(|n| n.versions == i.shown.versions))
-        };
-        let named = apart || (is_copy && is_there());
-        batch.written.push(Written {
-            ino,
-            id: i.id(),
-            fresh,
-            apart,
-            over: if i.born {
-                Over::Nothing
-            } else {
-                Over::Shown(Box::new(i.shown.clone()))
-            },
-            kind: i.kind,
-            data: i.data.clone(),
-            made_of: None,
-            mtime: i.attr.mtime,
-        });
-        i.born = false;
-        i.remember();
-        let was = i.id();
-        i.shown.versions.truncate(1);
-        for v in &mut i.shown.versions {
-            v.content = stamp.dot();
-            if named {
-                v.location = stamp.dot();
-            }
-            if apart {
-                (v.id, v.first) = (fresh, true);
-            }
-        }
-        if named {
-            i.shown.role = Role::Main;
-            i.shown.merged = false;
-        }
-        if apart {
-            if live.by_id.get(&was) == Some(&ino) {
-                live.by_id.remove(&was);
-            }
-            live.by_id.insert(fresh, ino);
-            live.writing.insert(fresh, ino);
-        }
-        if let (Some((survey, went_on)), Some(wrote)) = (look, wrote)
-            && (!went_on || (what == Reach::Read && volume.goes_on(live, ino, wrote)))
-            && let Some(w) = batch.written.last_mut()
-        {
-            w.made_of = Some(survey);
+        take_content(volume, live, sight, ino, what, &mut batch);
+    }
+    if !batch.is_empty() {
+        batch.births = live.numbers.births;
+        live.numbers.took(stamp);
+        take_touched_inodes(live, &batch);
+    }
+    batch
+}
+
+/// Returns the files that are still being written, whose changes wait for a later commit.
+fn files_held_back(live: &Live, ready: &BTreeSet<Ino>) -> BTreeSet<FileId> {
+    let ids: HashSet<FileId> = ready
+        .iter()
+        .filter_map(|i| live.inodes.get(i).map(Inode::id))
+        .collect();
+    let waits = live.dirty.iter().filter(|i| !ready.contains(*i));
+    // What programs write by themselves to a file that others have bytes for goes into the commit
+    // after theirs, which does not wait for it.
+    let is_next = |id: FileId| ids.contains(&id) || live.rewritten.contains(&id);
+    waits
+        .filter_map(|i| live.inodes.get(i))
+        .filter(|i| !(i.is_shared() && is_next(i.id())))
+        .map(Inode::id)
+        .collect()
+}
+
+/// Adds the content of a dirty inode to the batch, unless its file is held back.
+fn take_content(
+    volume: &Volume,
+    live: &mut Live,
+    sight: Sight<'_>,
+    ino: Ino,
+    what: Reach,
+    batch: &mut Batch,
+) {
+    let fresh = live.mint();
+    if live.inodes.get(&ino).is_some_and(|i| i.is_shared()) {
+        // What programs wrote since it was read goes into the commit after this one.
+        live.observe(ino);
+    }
+    let Some(i) = live.inodes.get_mut(&ino) else {
+        return;
+    };
+    if batch.held.contains(&i.id()) {
+        return;
+    }
+    let wrote = i.dirty;
+    i.dirty = None;
+    live.dirty.remove(&ino);
+    live.committing.insert(ino);
+    live.sealing.insert(ino, None);
+    batch.detached |= i.place.is_none();
+    let mut look = None;
+    if let Data::Spilled(s) = &i.data {
+        let is_idle = i.writers == 0 && volume.is_for_container(i.kind, &i.data);
+        // If somebody has it in hand it is read like others.
+        if !(is_idle && s.seal()) {
+            look = s.take_look();
         }
     }
-    if batch.is_empty() {
-        return batch;
+    let is_copy = !i.born && i.shown.role != Role::Main && i.shown.link.is_empty();
+    // Errors come again when it is written.
+    let apart = is_copy && intent::goes_apart(sight, &i.shown).unwrap_or(false);
+    // It goes by the copy's name from then on, if it is there still.
+    let is_there = || {
+        let now = shown::lookup(sight.src, sight.state, &i.shown.parents, &i.shown.name);
+        now.is_ok_and(|now| now.is_some_and(|n| n.versions == i.shown.versions))
+    };
+    let named = apart || (is_copy && is_there());
+    batch.written.push(Written {
+        ino,
+        id: i.id(),
+        fresh,
+        apart,
+        over: if i.born {
+            Over::Nothing
+        } else {
+            Over::Shown(Box::new(i.shown.clone()))
+        },
+        kind: i.kind,
+        data: i.data.clone(),
+        made_of: None,
+        mtime: i.attr.mtime,
+    });
+    let was = i.id();
+    show_new_version(i, batch.stamp.dot(), named, apart.then_some(fresh));
+    if apart {
+        if live.by_id.get(&was) == Some(&ino) {
+            live.by_id.remove(&was);
+        }
+        live.by_id.insert(fresh, ino);
+        live.writing.insert(fresh, ino);
     }
-    batch.births = live.numbers.births;
-    live.numbers.took(stamp);
+    if let (Some((survey, went_on)), Some(wrote)) = (look, wrote)
+        && (!went_on || (what == Reach::Read && volume.goes_on(live, ino, wrote)))
+        && let Some(w) = batch.written.last_mut()
+    {
+        w.made_of = Some(survey);
+    }
+}
+
+/// Makes an inode show the version that the commit `dot` writes. An edited conflict copy takes its
+/// name for good if `keeps_name`, and may become the file `new_id`.
+fn show_new_version(inode: &mut Inode, dot: Dot, keeps_name: bool, new_id: Option<FileId>) {
+    inode.born = false;
+    inode.remember();
+    inode.shown.versions.truncate(1);
+    for version in &mut inode.shown.versions {
+        version.content = dot;
+        if keeps_name {
+            version.location = dot;
+        }
+        if let Some(id) = new_id {
+            (version.id, version.first) = (id, true);
+        }
+    }
+    if keeps_name {
+        inode.shown.role = Role::Main;
+        inode.shown.merged = false;
+    }
+}
+
+/// Marks the inodes whose names or attributes are in the batch as being committed.
+fn take_touched_inodes(live: &mut Live, batch: &Batch) {
     // Files that wait keep standing for the commit to come.
     let touched: Vec<Ino> = live.touched.iter().copied().collect();
     let (stay, go): (HashSet<Ino>, HashSet<Ino>) = touched.into_iter().partition(|i| {
@@ -410,9 +438,8 @@ pub(super) fn take(volume: &Volume, live: &mut Live, what: Reach) -> Batch {
         }
     }
     live.touched = go;
-    live.settle_dots(stamp.dot());
+    live.settle_dots(batch.stamp.dot());
     live.touched = stay;
-    batch
 }
 
 /// Leaves out files that were born and removed within the batch, and all but the last value

@@ -446,3 +446,14 @@ impl std::ops::Index<&Ino> for Inodes {
 
 // There are as many as the kernel remembers.
 const _: () = assert!(size_of::<Inode>() <= 640);
+
+pub(super) fn attr_of(s: &Shown) -> Attr {
+    Attr {
+        mode: s.mode,
+        uid: s.uid,
+        gid: s.gid,
+        mtime: s.mtime,
+        ctime: s.mtime,
+        atime: s.mtime,
+    }
+}

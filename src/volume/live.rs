@@ -1,8 +1,10 @@
 //! The table behind the mount: inodes, the names that differ from the view, changes to commit.
 //!
 //! Invariant: what the mount shows = the view + the names and bytes marked here. An inode's
-//! bytes change only by writes through the mount; a version that comes from elsewhere gets an
-//! inode of its own. All of it is under one mutex of [`super::Volume`], which is never held
+//! bytes change only by writes through the mount and by remote appends; any other remote version
+//! gets an inode of its own.
+//!
+//! All of it is under one mutex of [`super::Volume`], which is never held
 //! while waiting for the kernel, the disk's fsync or the network.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
@@ -14,8 +16,9 @@ use serde::{Deserialize, Serialize};
 
 use super::chain::Numbers;
 use super::error::VolumeError;
-use super::inode::{Child, Data, Ino, Inode, Inodes, Pages, ROOT_INO, Subdirs};
-use super::names::attr_of;
+use super::growth_checks::GrowthChecks;
+use super::inode::{Child, Data, Ino, Inode, Inodes, Pages, ROOT_INO, Subdirs, attr_of};
+use super::name_change::NameChange;
 use super::view::View;
 use crate::base::id::{FileId, Oid};
 use crate::base::name::EntryName;
@@ -57,6 +60,25 @@ pub enum Stale {
         /// The inode.
         ino: Ino,
     },
+    /// The end of a file that grew on another node; see [`super::size_holds`].
+    Grown {
+        /// The inode.
+        ino: Ino,
+        /// The new length.
+        len: u64,
+        /// Cached content before this offset is still valid.
+        from: u64,
+    },
+    /// Nothing to invalidate, but programs that watch the name must get an event.
+    Changed(Box<NameChange>),
+}
+
+impl Stale {
+    /// Wraps a change for watchers.
+    #[must_use]
+    pub fn changed(change: NameChange) -> Self {
+        Self::Changed(Box::new(change))
+    }
 }
 
 /// A change with the journal entry that it stands in.
@@ -127,6 +149,7 @@ pub struct Live {
     /// shown.
     pub(super) forgotten: LruCache<FileId, Forgotten>,
     pub(super) next_ino: Ino,
+    pub(super) growth: GrowthChecks,
 }
 
 /// A file that lost its name.
@@ -138,6 +161,10 @@ pub struct Left {
     pub moved: Option<(Ino, EntryName)>,
     /// When, in milliseconds since 1970.
     pub at_ms: u64,
+    /// The last commit that changed the mode, the owner or an extended attribute.
+    pub attributes_set: Option<Dot>,
+    /// The length of the file.
+    pub len: u64,
 }
 
 /// What is known of a file here alone, when the kernel has forgotten it: it does so whenever it needs
@@ -189,6 +216,7 @@ impl Live {
             left: LruCache::new(LEFT_MAX),
             forgotten: LruCache::unbounded(),
             next_ino: first_ino,
+            growth: GrowthChecks::default(),
         };
         live.inodes.insert(ROOT_INO, root_inode());
         live.by_id.insert(FileId::ROOT, ROOT_INO);

@@ -8,7 +8,7 @@
 use std::collections::{BTreeSet, HashMap};
 
 use super::error::VolumeError;
-use super::inode::{Attr, Child, Data, Ino, Inode, OtherName, Pages, Subdirs};
+use super::inode::{Child, Data, Ino, Inode, OtherName, Pages, Subdirs, attr_of};
 use super::live::{Context, Live, Stale};
 use crate::base::id::FileId;
 use crate::base::name::EntryName;
@@ -184,7 +184,7 @@ impl Live {
     }
 
     /// The bytes that are shown: those that only this view derives are kept in memory.
-    fn data_of(&self, cx: Context<'_>, s: &Shown) -> Result<Data, VolumeError> {
+    pub(super) fn data_of(&self, cx: Context<'_>, s: &Shown) -> Result<Data, VolumeError> {
         if !s.kind.has_bytes() {
             return Ok(Data::None);
         }
@@ -354,15 +354,4 @@ fn names_of(s: &Shown) -> u32 {
 /// The files that an entry stands for.
 fn ids(s: &Shown) -> BTreeSet<FileId> {
     s.versions.iter().map(|v| v.id).collect()
-}
-
-pub(super) fn attr_of(s: &Shown) -> Attr {
-    Attr {
-        mode: s.mode,
-        uid: s.uid,
-        gid: s.gid,
-        mtime: s.mtime,
-        ctime: s.mtime,
-        atime: s.mtime,
-    }
 }

@@ -9,16 +9,16 @@ use std::time::{Duration, Instant};
 use super::blobs::{OVERLAY_KEPT, OVERLAYS_KEPT_MAX};
 use super::chain;
 use super::commit::{self, Batch, Over, Reach};
-use super::inode::{Ino, ROOT_INO};
+use super::inode::Ino;
 use super::live::Stale;
 use super::look::Looking;
+use super::reconcile::ChangeOrigin;
 use super::recover;
 use super::view::View;
 use super::{Volume, VolumeResult, Work};
 use crate::base::id::{FileId, Oid};
 use crate::base::stamp::Dot;
 use crate::journal::Entry;
-use crate::merge::diff;
 use crate::record::model::Kind;
 use crate::store::objects::Objects;
 use crate::store::repack::{PACKS_WANTED_MAX, packs, repack};
@@ -280,12 +280,15 @@ impl Worker<'_> {
             }
         }
         let mut stale = Vec::new();
+        let compare;
         {
             let mut live = self.volume.lock();
             commit::settle(&mut live, &batch, &done);
-            let compare = batch.detached() || done.contested || !live.stale.is_empty();
+            compare = batch.detached() || done.contested || !live.stale.is_empty();
             if compare {
-                self.reconcile_all(&mut live, &base, &done.view, &mut stale)?;
+                let views = (&base, &done.view);
+                self.volume
+                    .reconcile_views(&mut live, views, ChangeOrigin::Mounts, &mut stale)?;
             }
         }
         let pack = done.pack.take();
@@ -296,6 +299,11 @@ impl Worker<'_> {
             self.volume.tell(None, stale);
         }
         self.volume.trim_journal(&done.view);
+        if compare
+            && let Some(fixed) = or_warn(self.volume.separate_after_commit(&batch, &done.view))
+        {
+            self.show_separation(&done.view, fixed)?;
+        }
         self.keep_packs_few();
         Ok(())
     }
@@ -348,6 +356,9 @@ impl Worker<'_> {
             return Ok(());
         };
         self.admitted.get_or_insert_with(Instant::now);
+        if let Some(fixed) = or_warn(self.volume.separate_after_merge(&base, &view)) {
+            return self.show_separation(&base, fixed);
+        }
         let mut stale = Vec::new();
         {
             let mut live = self.volume.lock();
@@ -486,38 +497,32 @@ impl Worker<'_> {
         to: &View,
         stale: &mut Vec<Stale>,
     ) -> VolumeResult<()> {
-        let cx = self.volume.cx();
-        let waiting: Vec<_> = live.stale.drain().collect();
-        // The older view's stage reads everything that either view needs.
-        let both = crate::store::objects::Both::new(from.stage.clone(), to.stage.clone());
-        let both: &dyn Objects = &both;
-        let src = self.volume.source_of(both);
-        let known = |id| live.by_id.contains_key(&id);
-        let changes = diff::diff(src, &from.state, &to.state, &known)?;
-        let mut dirs = std::collections::BTreeSet::new();
-        for c in changes.names {
-            if let Some(dir) = live.by_id.get(&c.dir).copied() {
-                live.reconcile(cx, dir, &c.name, stale)?;
-                dirs.insert(dir);
-            }
-        }
-        for id in changes.dirs {
-            dirs.extend(live.by_id.get(&id).copied());
-        }
-        for (dir, name) in waiting {
-            live.reconcile(cx, dir, &name, stale)?;
-            dirs.insert(dir);
-        }
-        for dir in dirs {
-            if dir == ROOT_INO {
-                self.volume.load_root(live)?;
-            } else if let Some((p, n)) = live.inodes.get(&dir).and_then(|i| i.place.clone()) {
-                live.reconcile(cx, p, &n, stale)?;
-            }
-            stale.push(Stale::Content { ino: dir });
-        }
-        Ok(())
+        self.volume
+            .reconcile_views(live, (from, to), ChangeOrigin::Elsewhere, stale)
     }
+
+    /// Moves the table from `base` to a commit that separates two documents, and announces it.
+    fn show_separation(&self, base: &View, fixed: chain::Fixed) -> VolumeResult<()> {
+        let mut stale = Vec::new();
+        let mut live = self.volume.lock();
+        live.last_committed = Some(fixed.record);
+        live.view = fixed.view.clone();
+        let shown = self.reconcile_all(&mut live, base, &fixed.view, &mut stale);
+        drop(live);
+        self.volume
+            .outlet
+            .committed(self.volume.name(), &fixed.head, fixed.pack);
+        self.volume.tell(None, stale);
+        shown
+    }
+}
+
+/// A failed separation must not keep the node from showing the merge; the other node tries, too.
+fn or_warn(separation: VolumeResult<Option<chain::Fixed>>) -> Option<chain::Fixed> {
+    separation.unwrap_or_else(|error| {
+        tracing::warn!(%error, "cannot separate a moved file from the file written at its old name");
+        None
+    })
 }
 
 impl Volume {

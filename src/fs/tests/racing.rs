@@ -276,9 +276,10 @@ impl Writer {
                 late(&k, &mut self.rng, &[ino, new.ino]);
                 let now = f.lookup(ROOT_INO, name.as_bytes()).unwrap().expect("f").ino;
                 k.knows(now);
-                if now == ino {
+                // A remote append keeps the inode.
+                if now == ino && self.read(ino) == seen {
                     k.rename(&tmp, &name);
-                    self.blind |= f.getattr(ino).unwrap().nlink > 0;
+                    self.blind |= f.getattr(ino).unwrap().nlink > 0 || self.read(ino) != seen;
                 } else {
                     // A careful editor asks; it is told not to save.
                     f.unlink(ROOT_INO, tmp.as_bytes()).unwrap();
@@ -292,7 +293,9 @@ impl Writer {
                 let seen = self.read(ino);
                 let all = self.change(&seen);
                 let new = k.lookup(&name).expect("f");
-                f.open(new, true, true).unwrap();
+                f.open(new, true, false).unwrap();
+                self.blind |= self.read(new) != seen;
+                f.setattr(new, size(0)).unwrap();
                 self.wait();
                 late(&k, &mut self.rng, &[ino, new]);
                 f.write(new, 0, &text(&all)).unwrap();

@@ -1,0 +1,237 @@
+//! `rename` in four steps: find the inodes, check the request, write the journal, update the table.
+//!
+//! Invariant: all steps after the first run under one hold of the table's lock, and the table
+//! changes only after the journal has the entry. Threads: any number of FUSE workers.
+
+use super::names::{RenameMode, born_in, is_inside, is_newer, is_seen};
+use super::{Fs, Result, save};
+use crate::base::clock;
+use crate::base::id::FileId;
+use crate::base::name::EntryName;
+use crate::journal::Patch;
+use crate::merge::shown::Shown;
+use crate::record::change::{Change, SetField as Field};
+use crate::record::model::Kind;
+use crate::volume::Volume;
+use crate::volume::error::VolumeError;
+use crate::volume::inode::{Child, Ino};
+use crate::volume::live::Live;
+
+/// What the new name showed when the request arrived, before any wait for a commit.
+struct TargetAtRequest {
+    file: Option<(Ino, FileId)>,
+    /// Set only if another inode of that file has uncommitted content.
+    shown: Option<Shown>,
+}
+
+/// The names and inodes of one rename.
+struct RenameOperands<'a> {
+    from: (Ino, &'a EntryName),
+    to: (Ino, &'a EntryName),
+    moved: Ino,
+    /// The inode that loses the new name.
+    target: Option<Ino>,
+    /// An inode that came to the new name during the wait, and stays as a conflict copy.
+    latecomer: Option<Ino>,
+}
+
+/// What a rename means for the identity of the moved file.
+enum RenameEffect {
+    /// An editor's save: the moved inode continues `file`, as a version written over `over`.
+    Save { file: Ino, over: Box<Shown> },
+    /// A plain move. A moved conflict copy becomes the file `new_id`.
+    Move { new_id: Option<FileId> },
+}
+
+impl Fs {
+    /// Gives a file or directory another name, in the same or another directory.
+    ///
+    /// # Errors
+    /// As POSIX `rename`.
+    pub fn rename(
+        &self,
+        (from, old): (Ino, &[u8]),
+        (to, new): (Ino, &[u8]),
+        mode: RenameMode,
+    ) -> Result<()> {
+        let (old, new) = (EntryName::new(old)?, EntryName::new(new)?);
+        self.may_name(from, &old)?;
+        self.may_name(to, &new)?;
+        let seen = self.target_at_request(to, &new)?;
+        let mut live = self.lock_plain(|live| {
+            let both = [self.named(live, to, &new)?, self.named(live, from, &old)?];
+            Ok(both.into_iter().flatten().collect())
+        })?;
+        let op = self.find_operands(&mut live, (from, &old), (to, &new), mode, &seen)?;
+        if op.target == Some(op.moved) {
+            return Ok(());
+        }
+        self.check_rename(&live, &op, mode)?;
+        let now = clock::now_ns();
+        let (effect, mut patches) = self.plan_rename(&mut live, &op, seen)?;
+        for dir in std::iter::once(from).chain((to != from).then_some(to)) {
+            patches.push(Patch::Meta(Change::Field {
+                id: live.inode(dir)?.id(),
+                field: Field::SetMtime(now),
+            }));
+        }
+        let entry = self.volume.log(&mut live, patches)?;
+        let notices = [
+            self.name_notice(&live, op.from, Some(op.moved), None),
+            self.name_notice(&live, op.to, op.target, Some(op.moved)),
+        ];
+        self.apply_rename(&mut live, &op, effect, entry, now)?;
+        self.names_changed(live, [(from, old), (to, new)], notices, now);
+        Ok(())
+    }
+
+    fn target_at_request(&self, dir: Ino, name: &EntryName) -> Result<TargetAtRequest> {
+        let mut live = self.volume.lock();
+        let Some(ino) = live.child(self.volume.cx(), dir, name)? else {
+            return Ok(TargetAtRequest {
+                file: None,
+                shown: None,
+            });
+        };
+        let inode = live.inode(ino)?;
+        let has_other_writer = live.other_writer(ino).is_some() && live.is_settled(ino);
+        Ok(TargetAtRequest {
+            file: Some((ino, inode.id())),
+            shown: has_other_writer.then(|| inode.shown.clone()),
+        })
+    }
+
+    fn find_operands<'a>(
+        &self,
+        live: &mut Live,
+        from: (Ino, &'a EntryName),
+        to: (Ino, &'a EntryName),
+        mode: RenameMode,
+        seen: &TargetAtRequest,
+    ) -> Result<RenameOperands<'a>> {
+        let target = self.named(live, to.0, to.1)?;
+        let moved = self
+            .named(live, from.0, from.1)?
+            .ok_or(VolumeError::NotFound)?;
+        if live.inode(to.0)?.removed {
+            return Err(VolumeError::NotFound);
+        }
+        let is_unseen = |t: Ino| {
+            !is_seen(live, t, seen.file)
+                || (is_newer(live, t, seen.file) && !save::saves(live, moved, t))
+        };
+        let latecomer =
+            target.filter(|t| mode == RenameMode::Replace && *t != moved && is_unseen(*t));
+        Ok(RenameOperands {
+            from,
+            to,
+            moved,
+            target: target.filter(|_| latecomer.is_none()),
+            latecomer,
+        })
+    }
+
+    fn check_rename(&self, live: &Live, op: &RenameOperands<'_>, mode: RenameMode) -> Result<()> {
+        if op.target.is_some() && mode == RenameMode::NoReplace {
+            return Err(VolumeError::Exists);
+        }
+        let is_dir = live.inode(op.moved)?.kind == Kind::Dir;
+        if is_dir && is_inside(live, op.to.0, op.moved) {
+            return Err(VolumeError::Invalid("a directory cannot move into itself"));
+        }
+        let Some(target) = op.target else {
+            return Ok(());
+        };
+        match (is_dir, live.inode(target)?.kind == Kind::Dir) {
+            (true, false) => Err(VolumeError::NotDir),
+            (false, true) => Err(VolumeError::IsDir),
+            (true, true) if !live.list(self.volume.cx(), target)?.is_empty() => {
+                Err(VolumeError::NotEmpty)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn plan_rename(
+        &self,
+        live: &mut Live,
+        op: &RenameOperands<'_>,
+        seen: TargetAtRequest,
+    ) -> Result<(RenameEffect, Vec<Patch>)> {
+        let Some(file) = op.target.filter(|t| save::saves(live, op.moved, *t)) else {
+            let changes = self.move_changes(live, (op.moved, op.target), op.to)?;
+            let new_id = born_in(&changes);
+            return Ok((
+                RenameEffect::Move { new_id },
+                changes.into_iter().map(Patch::Meta).collect(),
+            ));
+        };
+        let over = Box::new(version_saved_over(live, file, op.to, seen)?);
+        let mut patches = self.save_patches(live, op.moved, (file, &over))?;
+        // What programs still write to the old inode goes with it.
+        patches.extend(Volume::unbind(live, file));
+        Ok((RenameEffect::Save { file, over }, patches))
+    }
+
+    fn apply_rename(
+        &self,
+        live: &mut Live,
+        op: &RenameOperands<'_>,
+        effect: RenameEffect,
+        since: u64,
+        now: i64,
+    ) -> Result<()> {
+        let ((from, old), (to, new), ino) = (op.from, op.to, op.moved);
+        if let Some(latecomer) = op.latecomer {
+            live.inode_mut(latecomer)?.unbind(to, new);
+            live.stale.insert((to, new.clone()));
+        }
+        match effect {
+            RenameEffect::Save { file, over } => save::take_over(live, ino, (file, *over), now)?,
+            RenameEffect::Move { new_id } => {
+                match op.target {
+                    Some(target) => live.mark_removed(target, now),
+                    None => save::leave(&self.volume, live, ino, op.from, Some(op.to)),
+                }
+                live.moved(ino, to, new.clone(), now);
+                if let Some(id) = new_id {
+                    save::part(live, ino, id)?;
+                }
+            }
+        }
+        live.set_child(from, old.clone(), Child::Absent { since });
+        live.set_child(to, new.clone(), Child::Bound { ino, since });
+        if live.inode(ino)?.kind == Kind::Dir {
+            live.inode_mut(from)?.subdirs.change(-1);
+            if op.target.is_none() {
+                live.inode_mut(to)?.subdirs.change(1);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the version that a save replaces. A version committed during the wait is not replaced,
+/// because the editor has not seen it: the two versions are merged.
+fn version_saved_over(
+    live: &mut Live,
+    file: Ino,
+    (dir, name): (Ino, &EntryName),
+    seen: TargetAtRequest,
+) -> Result<Shown> {
+    let now = &live.inode(file)?.shown;
+    let earlier_inode = seen
+        .file
+        .filter(|(before, _)| *before != file)
+        .and_then(|(before, _)| live.inodes.get(&before));
+    let earlier = seen
+        .shown
+        .or_else(|| earlier_inode.map(|i| i.shown.clone()));
+    match earlier.filter(|e| e.id() == now.id() && e.versions != now.versions) {
+        Some(over) => {
+            live.stale.insert((dir, name.clone()));
+            Ok(over)
+        }
+        None => Ok(now.clone()),
+    }
+}

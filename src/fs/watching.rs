@@ -1,0 +1,120 @@
+//! What a mount needs from the inode table to serve programs that watch or follow files.
+//!
+//! Invariant: nothing here writes to the journal. Threads: any.
+
+use super::{Fs, Result, Stat};
+use crate::base::name::EntryName;
+use crate::record::model::Kind;
+use crate::volume::inode::{Attr, Ino};
+use crate::volume::live::{Live, Stale};
+use crate::volume::name_change::NameChange;
+
+impl Fs {
+    /// Returns the directory and the name of an inode, if the inode has a name.
+    #[must_use]
+    pub fn place_of(&self, ino: Ino) -> Option<(Ino, EntryName)> {
+        self.volume.lock().inodes.get(&ino)?.place.clone()
+    }
+
+    /// Looks a name up without counting a reference of the kernel.
+    pub fn peek(&self, dir: Ino, name: &EntryName) -> Option<Stat> {
+        let stat = self.lookup(dir, name.as_bytes()).ok()??;
+        self.forget(stat.ino, 1);
+        Some(stat)
+    }
+
+    /// Counts a reference of the kernel to an inode that may have lost its name.
+    ///
+    /// # Errors
+    /// `Stale`.
+    pub fn lookup_inode(&self, ino: Ino) -> Result<Stat> {
+        let mut live = self.volume.lock();
+        let inode = live.inode_mut(ino)?;
+        inode.lookups += 1;
+        let stat = self.stat_of(inode);
+        Ok(Stat {
+            nlink: stat.nlink.max(1),
+            ..stat
+        })
+    }
+
+    /// Returns the attributes of an empty file or directory with a number that no inode has.
+    #[must_use]
+    pub fn placeholder(&self, kind: Kind) -> Stat {
+        Stat {
+            ino: self.volume.lock().fresh_ino(),
+            kind,
+            attr: Attr {
+                mode: 0o700,
+                uid: None,
+                gid: None,
+                mtime: 0,
+                ctime: 0,
+                atime: 0,
+            },
+            size: 0,
+            blocks: 0,
+            nlink: 1,
+            uid: self.owner.uid,
+            gid: self.owner.gid,
+        }
+    }
+
+    /// Returns whether the kernel may treat an inode as deleted. Such a directory is never given
+    /// a name again; if the directory is restored, it gets a new inode.
+    #[must_use]
+    pub fn retire_inode(&self, ino: Ino) -> bool {
+        let mut live = self.volume.lock();
+        let view = live.view.clone();
+        let Some(inode) = live.inodes.get_mut(&ino).filter(|i| i.place.is_none()) else {
+            return false;
+        };
+        if inode.kind != Kind::Dir {
+            return true;
+        }
+        let record = view.state.record(self.volume.source(&view), inode.id());
+        inode.removed |= inode.children.is_empty()
+            && record.is_ok_and(|r| r.is_none_or(|r| r.place().is_none()));
+        inode.removed
+    }
+
+    /// Lets a program that has just opened a file see all remote growth at once, if the program
+    /// writes or is the only reader. Returns whether the kernel's size and pages may be outdated.
+    #[must_use]
+    pub fn reveal_growth(&self, ino: Ino, write: bool) -> bool {
+        let holds = self.volume.size_holds();
+        let is_alone = || self.volume.lock().inode(ino).is_ok_and(|i| i.opens == 1);
+        holds.reveal(self.mount, ino, 0)
+            && (write || is_alone())
+            && holds.reveal(self.mount, ino, u64::MAX)
+    }
+
+    /// Returns the notice for other mounts that a name led to `before` and now leads to `after`.
+    pub(super) fn name_notice(
+        &self,
+        live: &Live,
+        at: (Ino, &EntryName),
+        before: Option<Ino>,
+        after: Option<Ino>,
+    ) -> Option<Stale> {
+        if !self.volume.has_several_mounts() {
+            return None;
+        }
+        let shown = |ino: Option<Ino>| Some(&live.inodes.get(&ino?)?.shown);
+        NameChange::between(at, before, shown(before), shown(after)).map(Stale::changed)
+    }
+
+    /// Adds a notice for watchers of other mounts for each file that `stale` lists as changed.
+    pub(super) fn add_write_notices(&self, stale: &mut Vec<Stale>) {
+        let live = self.volume.lock();
+        let inodes = stale.iter().filter_map(|notice| match notice {
+            Stale::Content { ino } => live.inodes.get(ino),
+            _ => None,
+        });
+        // A write sets both times; a change of attributes sets only the change time.
+        let changes: Vec<_> = inodes
+            .flat_map(|i| NameChange::in_place(i, i.attr.mtime == i.attr.ctime))
+            .collect();
+        stale.extend(changes.into_iter().map(Stale::changed));
+    }
+}

@@ -1,0 +1,128 @@
+//! Raises inotify events for changes that did not pass through this mount's kernel.
+//!
+//! Changes are queued here after the kernel's caches were invalidated. `watchers` finds the watched
+//! inodes, `plan` turns the changes into events, `replay` has the `helper` process make a system
+//! call for each event, and `script` answers the requests that those calls cause.
+//!
+//! Invariant: no thread of the node makes a request to its own mount, because such a thread would
+//! keep a killed node from exiting. Threads: `fuse-events`, one per mount, asleep without changes.
+
+mod helper;
+mod plan;
+mod replay;
+pub(super) mod script;
+mod watchers;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use fuser::Notifier;
+
+use crate::base::name::EntryName;
+use crate::fs::Fs;
+use crate::volume::inode::Ino;
+use crate::volume::name_change::NameChange;
+use helper::HelperProcess;
+use replay::EventReplayer;
+use script::ReplayScript;
+
+/// A name in a directory.
+type NameKey = (Ino, EntryName);
+type ChangeBatch = BTreeMap<NameKey, NameChange>;
+
+/// Changes at further names raise no event until the queue has been taken.
+pub(super) const QUEUED_NAMES_MAX: usize = 1 << 17;
+/// The pause after a batch, as a multiple of the time that the search for watchers took.
+const PAUSE_PER_SEARCH: u32 = 50;
+const PAUSE_MIN: Duration = Duration::from_millis(50);
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Default)]
+struct ChangeQueue {
+    changes: ChangeBatch,
+    is_closed: bool,
+}
+
+/// The event machinery of one mount.
+#[derive(Debug, Default)]
+pub(super) struct WatchEvents {
+    pub(super) script: ReplayScript,
+    helper: HelperProcess,
+    queue: Mutex<ChangeQueue>,
+    changed: Condvar,
+}
+
+impl WatchEvents {
+    /// Starts the thread for the mount at `dir`. The thread runs until [`Self::close`].
+    pub(super) fn start(self: &Arc<Self>, fs: Fs, dir: &Path, kernel: Notifier) -> io::Result<()> {
+        let (events, dir) = (self.clone(), dir.to_owned());
+        let run = move || {
+            let device = watchers::device_of(&dir);
+            let mut replayer = EventReplayer::new(&events, fs, &dir, kernel);
+            while let Some(batch) = events.next_batch() {
+                // Searching after the change finds every watch that existed before the change.
+                let began = Instant::now();
+                let watched = device.map(watchers::watched_inodes).unwrap_or_default();
+                let pause = (began.elapsed() * PAUSE_PER_SEARCH).clamp(PAUSE_MIN, PAUSE_MAX);
+                replayer.replay(batch, &watched);
+                std::thread::sleep(pause);
+            }
+            events.suspend();
+        };
+        std::thread::Builder::new()
+            .name("fuse-events".to_owned())
+            .spawn(run)
+            .map(drop)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, ChangeQueue> {
+        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn next_batch(&self) -> Option<ChangeBatch> {
+        let queue = self
+            .changed
+            .wait_while(self.lock(), |q| q.changes.is_empty() && !q.is_closed);
+        let mut queue = queue.unwrap_or_else(PoisonError::into_inner);
+        (!queue.is_closed).then(|| std::mem::take(&mut queue.changes))
+    }
+
+    /// Queues changes, oldest first. Never waits.
+    pub(super) fn push(&self, changes: Vec<NameChange>) {
+        if changes.is_empty() {
+            return;
+        }
+        let mut queue = self.lock();
+        for change in changes {
+            let key = (change.dir, change.name.clone());
+            if let Some(earlier) = queue.changes.get_mut(&key) {
+                earlier.absorb(&change);
+            } else if queue.changes.len() < QUEUED_NAMES_MAX {
+                queue.changes.insert(key, change);
+            }
+        }
+        self.changed.notify_one();
+    }
+
+    /// Ends the helper and raises no events until [`Self::resume`]. A restarted node would take a
+    /// request of the old helper for a real one. The mount must still be answering requests.
+    pub(super) fn suspend(&self) {
+        self.helper.set_suspended(true);
+        self.helper.stop(&self.script);
+    }
+
+    /// Ends [`Self::suspend`].
+    pub(super) fn resume(&self) {
+        self.helper.set_suspended(false);
+    }
+
+    /// Tells the thread to end. Never waits.
+    pub(super) fn close(&self) {
+        self.helper.set_suspended(true);
+        self.lock().is_closed = true;
+        self.changed.notify_one();
+    }
+}

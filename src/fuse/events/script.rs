@@ -1,0 +1,129 @@
+//! Answers the requests of the event helper without changing the volume.
+//!
+//! To repeat a removal the helper must still find the name, and to repeat a creation it must not.
+//! The script lists the names that look different to the helper during one call.
+//!
+//! Invariant: the kernel may cache no answer about a scripted name, so other programs always get
+//! the real entry. Threads: those that answer requests; no lock is taken under the script's.
+
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use fuser::{Errno, FopenFlags, ReplyAttr, ReplyEntry, Request};
+
+use super::NameKey;
+use crate::fs::{Fs, Stat};
+use crate::fuse::reply::{GENERATION, attr, fail};
+use crate::record::model::Kind;
+use crate::volume::inode::Ino;
+
+/// The handle of a file that the helper opens. The release does not name the process.
+pub(in crate::fuse) const HELPER_HANDLE: u64 = 1 << 31;
+/// The helper's open neither drops cached pages nor keeps other programs from passthrough.
+pub(in crate::fuse) const OPEN_FLAGS: FopenFlags =
+    FopenFlags::FOPEN_KEEP_CACHE.union(FopenFlags::FOPEN_DIRECT_IO);
+
+/// What the helper finds at a name.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum ScriptedEntry {
+    Absent,
+    /// An inode of the table that has lost the name; its watchers get the event.
+    Former(Ino),
+    /// An inode that exists only for this call.
+    Placeholder(Kind),
+}
+
+/// The helper's process id, and the names that are scripted for its current call.
+#[derive(Debug, Default)]
+pub(in crate::fuse) struct ReplayScript {
+    helper: AtomicU32,
+    entries: Mutex<Vec<(NameKey, ScriptedEntry)>>,
+}
+
+impl ReplayScript {
+    /// Sets the helper's process id; 0 means that no helper runs.
+    pub(super) fn set_helper(&self, pid: u32) {
+        self.helper.store(pid, Ordering::SeqCst);
+    }
+
+    pub(super) fn set_entries(&self, entries: Vec<(NameKey, ScriptedEntry)>) {
+        *self.entries.lock().unwrap_or_else(PoisonError::into_inner) = entries;
+    }
+
+    /// Returns whether a request comes from the helper, and so must change nothing.
+    pub(in crate::fuse) fn is_helper(&self, request: &Request) -> bool {
+        request.pid() != 0 && request.pid() == self.helper.load(Ordering::SeqCst)
+    }
+
+    fn entry(&self, dir: Ino, name: &OsStr) -> Option<ScriptedEntry> {
+        let entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        let found = entries
+            .iter()
+            .find(|((d, n), _)| *d == dir && n.as_bytes() == name.as_bytes());
+        found.map(|(_, entry)| *entry)
+    }
+
+    /// Answers the lookup of a scripted name. Hands the reply back for any other name.
+    pub(in crate::fuse) fn lookup(
+        &self,
+        fs: &Fs,
+        request: &Request,
+        (dir, name): (Ino, &OsStr),
+        reply: ReplyEntry,
+    ) -> Option<ReplyEntry> {
+        let Some(entry) = self.entry(dir, name) else {
+            return Some(reply);
+        };
+        let found = match entry {
+            _ if !self.is_helper(request) => fs.lookup(dir, name.as_bytes()),
+            ScriptedEntry::Absent => Ok(None),
+            ScriptedEntry::Former(ino) => fs.lookup_inode(ino).map(Some),
+            ScriptedEntry::Placeholder(kind) => {
+                reply_placeholder(fs, kind, reply);
+                return None;
+            }
+        };
+        match found {
+            Ok(Some(stat)) => reply.entry(&Duration::ZERO, &attr(&stat), GENERATION),
+            Ok(None) => reply.error(Errno::ENOENT),
+            Err(error) => reply.error(fail("lookup", dir, &error)),
+        }
+        None
+    }
+}
+
+/// Answers with an inode that the kernel drops at the next use of the name.
+pub(in crate::fuse) fn reply_placeholder(fs: &Fs, kind: Kind, reply: ReplyEntry) {
+    let stat: Stat = fs.placeholder(kind);
+    reply.entry_with_ttls(
+        &crate::fuse::FOREVER,
+        &Duration::ZERO,
+        &attr(&stat),
+        GENERATION,
+    );
+}
+
+/// Answers the helper's `mkdir`. A process may already work in the real directory, whose kernel
+/// entry this answer attaches again.
+pub(in crate::fuse) fn reply_directory(fs: &Fs, dir: Ino, name: &OsStr, reply: ReplyEntry) {
+    match fs.lookup(dir, name.as_bytes()) {
+        Ok(Some(stat)) if stat.kind == Kind::Dir => {
+            return reply.entry(&Duration::ZERO, &attr(&stat), GENERATION);
+        }
+        Ok(Some(other)) => fs.forget(other.ino, 1),
+        Ok(None) | Err(_) => {}
+    }
+    reply_placeholder(fs, Kind::Dir, reply);
+}
+
+/// Answers the helper's `setattr` with the attributes as they are.
+pub(in crate::fuse) fn reply_unchanged(fs: &Fs, ino: Ino, reply: ReplyAttr) {
+    let stat = fs.getattr(ino).unwrap_or_else(|_| Stat {
+        ino,
+        ..fs.placeholder(Kind::File)
+    });
+    reply.attr(&Duration::ZERO, &attr(&stat));
+}

@@ -1,0 +1,88 @@
+//! Finds the inodes of a mount that programs watch. FUSE is not told about watches, but `/proc`
+//! lists them for each inotify descriptor. Nothing here makes a request to a mount. Threads: any.
+
+use std::collections::HashSet;
+use std::fs;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+
+use rustix::fs::{Dir, Mode, OFlags};
+
+use crate::volume::inode::Ino;
+
+/// Returns the kernel's internal device number of the topmost mount at `dir`.
+pub(super) fn device_of(dir: &Path) -> Option<u64> {
+    parse_device(&fs::read("/proc/self/mountinfo").ok()?, dir)
+}
+
+fn parse_device(mountinfo: &[u8], dir: &Path) -> Option<u64> {
+    let escape = |byte: &u8| match byte {
+        b' ' | b'\t' | b'\n' | b'\\' => format!("\\{byte:03o}").into_bytes(),
+        _ => vec![*byte],
+    };
+    let wanted: Vec<u8> = dir.as_os_str().as_bytes().iter().flat_map(escape).collect();
+    mountinfo.rsplit(|byte| *byte == b'\n').find_map(|line| {
+        let mut fields = line.split(|byte| *byte == b' ');
+        let (major, minor) = str::from_utf8(fields.nth(2)?).ok()?.split_once(':')?;
+        let device = major.parse::<u64>().ok()? << 20 | minor.parse::<u64>().ok()?;
+        (fields.nth(1)? == wanted).then_some(device)
+    })
+}
+
+/// Returns the inodes of a device that the processes visible to this user watch.
+pub(super) fn watched_inodes(device: u64) -> HashSet<Ino> {
+    let mut watched = HashSet::new();
+    let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
+    let pids = processes.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
+    for pid in pids.filter(|pid| *pid != std::process::id()) {
+        // A process may exit at any moment, or belong to another user.
+        for fd in inotify_descriptors(pid).unwrap_or_default() {
+            let info = fs::read_to_string(format!("/proc/{pid}/fdinfo/{fd}")).unwrap_or_default();
+            watched.extend(info.lines().filter_map(|line| parse_watch(line, device)));
+        }
+    }
+    watched
+}
+
+fn inotify_descriptors(pid: u32) -> rustix::io::Result<Vec<u32>> {
+    let flags = OFlags::DIRECTORY | OFlags::CLOEXEC;
+    let mut dir = Dir::new(rustix::fs::open(
+        format!("/proc/{pid}/fd"),
+        flags,
+        Mode::empty(),
+    )?)?;
+    let mut found = Vec::new();
+    while let Some(Ok(entry)) = dir.read() {
+        if let Ok(fd) = entry.file_name().to_string_lossy().parse()
+            && let Ok(target) = rustix::fs::readlinkat(dir.fd()?, entry.file_name(), Vec::new())
+            && target.as_bytes() == b"anon_inode:inotify"
+        {
+            found.push(fd);
+        }
+    }
+    Ok(found)
+}
+
+fn parse_watch(line: &str, device: u64) -> Option<Ino> {
+    let field = |key| {
+        let hex = line.split(' ').find_map(|word| word.strip_prefix(key))?;
+        u64::from_str_radix(hex, 16).ok()
+    };
+    field("ino:").filter(|_| field("sdev:") == Some(device))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn watches_are_matched_to_the_topmost_mount() {
+        let mounts =
+            b"30 1 8:1 / /my\\040cell rw - ext4 a rw\n31 30 0:300 / /my\\040cell rw - fuse b rw\n";
+        assert_eq!(parse_device(mounts, Path::new("/my cell")), Some(300));
+        assert_eq!(parse_device(mounts, Path::new("/my")), None);
+        let watch = "inotify wd:1 ino:8000000000000002 sdev:12c mask:fff ignored_mask:0";
+        assert_eq!(parse_watch(watch, 300), Some((1 << 63) + 2));
+        assert_eq!(parse_watch(watch, 301), None);
+    }
+}

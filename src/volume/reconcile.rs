@@ -1,0 +1,172 @@
+//! Moves the inode table from one view to the next, and lists what the mounts must be told.
+//!
+//! Invariant: a name that cannot follow the view yet is in [`Live::stale`], and is examined again
+//! after the next commit or merge. Threads: the volume's, under the table's lock.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+
+use super::growth::GrowthOutcome;
+use super::inode::{Child, Ino, ROOT_INO};
+use super::live::{Live, Stale};
+use super::name_change::NameChange;
+use super::view::View;
+use super::{Volume, VolumeResult};
+use crate::base::name::EntryName;
+use crate::merge::diff::{self, ChangedName};
+use crate::merge::shown::{self, Role, Shown};
+use crate::store::objects::Both;
+
+/// Where the difference between two views comes from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ChangeOrigin {
+    /// A commit of writes through this node's mounts, for which watchers have had their events.
+    Mounts,
+    /// Another node, a push or a command.
+    Elsewhere,
+}
+
+impl Volume {
+    /// Moves the table from one view to another and to names that waited.
+    pub(super) fn reconcile_views(
+        self: &Arc<Self>,
+        live: &mut Live,
+        (from, to): (&View, &View),
+        origin: ChangeOrigin,
+        stale: &mut Vec<Stale>,
+    ) -> VolumeResult<()> {
+        let waiting: Vec<_> = live.stale.drain().collect();
+        // The older view's stage reads everything that either view needs.
+        let both = Both::new(from.stage.clone(), to.stage.clone());
+        let known = |id| live.by_id.contains_key(&id);
+        let changes = diff::diff(self.source_of(&both), &from.state, &to.state, &known)?;
+        let old_blobs: HashMap<_, _> = changes
+            .names
+            .iter()
+            .flat_map(|c| &c.before)
+            .map(|s| (s.id(), s.blob))
+            .collect();
+        let mut dirs = BTreeSet::new();
+        for c in &changes.names {
+            let Some(dir) = live.by_id.get(&c.dir).copied() else {
+                continue;
+            };
+            let old_ino = live.bound_inode(dir, &c.name);
+            let mut change = self.reconcile_name(live, (dir, &c.name), c.after.as_ref(), stale)?;
+            let is_news = origin == ChangeOrigin::Elsewhere || is_new_copy(c);
+            if is_news && !live.stale.contains(&(dir, c.name.clone())) {
+                change = NameChange::between(
+                    (dir, &c.name),
+                    old_ino,
+                    c.before.as_ref(),
+                    c.after.as_ref(),
+                );
+            }
+            if let (Some(change), Some(after)) = (&mut change, &c.after) {
+                // A file can move and change in one step.
+                change.is_written |= old_blobs.get(&after.id()) != Some(&after.blob);
+            }
+            stale.extend(change.map(Stale::changed));
+            dirs.insert(dir);
+        }
+        for c in &changes.names {
+            self.follow_moved_file(live, c, stale)?;
+        }
+        dirs.extend(changes.dirs.iter().filter_map(|id| live.by_id.get(id)));
+        for (dir, name) in waiting {
+            let Some(parent) = live.inodes.get(&dir) else {
+                continue;
+            };
+            let now = shown::lookup(self.source(to), &to.state, &parent.shown.dirs, &name)?;
+            let change = self.reconcile_name(live, (dir, &name), now.as_ref(), stale)?;
+            stale.extend(change.map(Stale::changed));
+            dirs.insert(dir);
+        }
+        for dir in dirs {
+            if dir == ROOT_INO {
+                self.load_root(live)?;
+            } else if let Some((p, n)) = live.inodes.get(&dir).and_then(|i| i.place.clone()) {
+                live.reconcile(self.cx(), p, &n, stale)?;
+            }
+            stale.push(Stale::Content { ino: dir });
+        }
+        Ok(())
+    }
+
+    /// Brings the names that could not follow the view earlier up to date.
+    pub(super) fn reconcile_waiting(
+        self: &Arc<Self>,
+        live: &mut Live,
+        stale: &mut Vec<Stale>,
+    ) -> VolumeResult<()> {
+        let view = live.view.clone();
+        self.reconcile_views(live, (&view, &view), ChangeOrigin::Elsewhere, stale)
+    }
+
+    /// Makes a name show `now`. Returns the change if the name's inode grew or lost the name.
+    fn reconcile_name(
+        self: &Arc<Self>,
+        live: &mut Live,
+        (dir, name): (Ino, &EntryName),
+        now: Option<&Shown>,
+        stale: &mut Vec<Stale>,
+    ) -> VolumeResult<Option<NameChange>> {
+        let bound = live.bound_inode(dir, name);
+        let before = bound
+            .and_then(|ino| live.inodes.get(&ino))
+            .map(|i| &i.shown);
+        let change = NameChange::between((dir, name), bound, before, now);
+        let outcome = match (bound, now) {
+            (Some(ino), Some(now)) => self.follow_growth(live, ino, now, stale),
+            _ => GrowthOutcome::Unchanged,
+        };
+        if outcome == GrowthOutcome::Undecided {
+            live.stale.insert((dir, name.clone()));
+            return Ok(None);
+        }
+        live.reconcile(self.cx(), dir, name, stale)?;
+        Ok(change
+            .filter(|_| outcome == GrowthOutcome::Extended || live.bound_inode(dir, name) != bound))
+    }
+
+    /// Lets an inode that lost its name grow under the file's new name, as a rotated log does.
+    fn follow_moved_file(
+        self: &Arc<Self>,
+        live: &mut Live,
+        change: &ChangedName,
+        stale: &mut Vec<Stale>,
+    ) -> VolumeResult<()> {
+        if let Some(now) = &change.after
+            && let Some(ino) = live.by_id.get(&now.id()).copied()
+            && live
+                .inodes
+                .get(&ino)
+                .is_some_and(|i| i.place.is_none() && i.opens > 0 && i.writers == 0)
+            && change
+                .before
+                .as_ref()
+                .is_none_or(|before| before.id() != now.id())
+            && self.follow_growth(live, ino, now, stale) != GrowthOutcome::Undecided
+            && let Some(dir) = live.by_id.get(&change.dir).copied()
+            && let Some(bound) = live.child(self.cx(), dir, &change.name)?
+        {
+            live.drop_if_idle(bound);
+        }
+        Ok(())
+    }
+}
+
+fn is_new_copy(change: &ChangedName) -> bool {
+    change.before.is_none() && change.after.as_ref().is_some_and(|s| s.role != Role::Main)
+}
+
+impl Live {
+    /// Returns the inode that the table has at a name, without consulting the view.
+    #[must_use]
+    pub fn bound_inode(&self, dir: Ino, name: &EntryName) -> Option<Ino> {
+        match self.inodes.get(&dir)?.children.get(name)? {
+            Child::Bound { ino, .. } => Some(*ino),
+            Child::Absent { .. } => None,
+        }
+    }
+}

@@ -1,0 +1,196 @@
+//! Commits the plans of [`crate::merge::separate`]: finds the files to examine, and supplies their
+//! history and content.
+//!
+//! Invariant: after a merge, the separation is committed before the inode table moves, so this
+//! node's mounts never show the joined file. Threads: the volume's, without the lock.
+
+use std::collections::{HashMap, HashSet, VecDeque};
+
+use super::chain::{self, Deed, Fixed};
+use super::commit::{Batch, Over};
+use super::view::View;
+use super::{Volume, VolumeResult, large};
+use crate::base::clock;
+use crate::base::id::{FileId, Oid};
+use crate::base::stamp::{Dot, Stamp};
+use crate::chunk::{Piece, manifest};
+use crate::merge::intent::{Bytes, Sight};
+use crate::merge::separate::{SeparationContext, SeparationPlan, writes_and_moves};
+use crate::merge::similarity::{self, WriteMethod};
+use crate::record::change::Change;
+use crate::record::commit::{self as record_commit, RecordCommit, has_seen};
+use crate::record::model::{Content, Kind, Location};
+use crate::store::objects::{Memory, ObjectKind, Objects};
+
+/// Files are compared by their first bytes up to this length, and longer ones by their chunks.
+const COMPARED_BYTES_MAX: u32 = 4 << 20;
+
+impl Volume {
+    /// Separates the documents that `view` joins and `base` did not. Returns the commit, if any.
+    pub(super) fn separate_after_merge(
+        &self,
+        base: &View,
+        view: &View,
+    ) -> VolumeResult<Option<Fixed>> {
+        let seen = base.seen();
+        let is_known = |stamp: Stamp| has_seen(&seen, stamp.dot());
+        let meets_here =
+            |(c, l): &(&Content, &Location)| match (is_known(c.stamp), is_known(l.stamp)) {
+                (true, true) => false,
+                // A node that catches up does not revise what other nodes joined long ago.
+                (false, false) => !(view.heads.iter())
+                    .any(|h| has_seen(&h.seen, c.stamp.dot()) && has_seen(&h.seen, l.stamp.dot())),
+                _ => true,
+            };
+        let mut records = Vec::new();
+        self.visit_news(Some(base), view, &mut |_, row| {
+            let record = row.last().copied().flatten();
+            records.extend(
+                record
+                    .filter(|r| writes_and_moves(r).any(|pair| meets_here(&pair)))
+                    .cloned(),
+            );
+        })?;
+        let mut plan = self.begin_separation(view);
+        for record in &records {
+            for (written, moved) in writes_and_moves(record).filter(meets_here) {
+                if plan.add_joined(record, written, moved)? {
+                    break;
+                }
+            }
+        }
+        self.commit_separation(view, &plan.into_changes())
+    }
+
+    /// Separates what `batch` wrote into files that another node moved while they were open.
+    pub(super) fn separate_after_commit(
+        &self,
+        batch: &Batch,
+        view: &View,
+    ) -> VolumeResult<Option<Fixed>> {
+        let mut plan = self.begin_separation(view);
+        for written in &batch.written {
+            if let Over::Shown(opened) = &written.over {
+                plan.add_local_write(opened, batch.stamp.dot())?;
+            }
+        }
+        self.commit_separation(view, &plan.into_changes())
+    }
+
+    fn begin_separation<'a>(&'a self, view: &'a View) -> SeparationPlan<'a, VolumeEvidence<'a>> {
+        let evidence = VolumeEvidence {
+            volume: self,
+            commits: HashMap::new(),
+            unvisited: view.heads.iter().map(|head| head.id).collect(),
+            queued: HashSet::new(),
+        };
+        SeparationPlan::new(
+            Sight {
+                src: self.source(view),
+                state: &view.state,
+            },
+            evidence,
+        )
+    }
+
+    fn commit_separation(&self, view: &View, changes: &[Change]) -> VolumeResult<Option<Fixed>> {
+        if changes.is_empty() {
+            return Ok(None);
+        }
+        let mut live = self.lock();
+        live.numbers.saw(&view.heads);
+        let stamp = live.numbers.next(clock::now_ms());
+        live.numbers.took(stamp);
+        let deed = Deed {
+            stamp,
+            births: live.numbers.births,
+            changes,
+            message: "keep a moved file and the file written at its old name\n",
+        };
+        let reach = chain::Reach::of(live.last_committed.as_ref());
+        drop(live);
+        let stage = Memory::over(view.stage.clone());
+        let prepared = chain::change(&self.desk(), view, &stage, &deed)?;
+        chain::fix(&self.desk(), view, &stage, prepared, reach).map(Some)
+    }
+
+    /// Returns the chunks of the large file with this manifest, in file order.
+    pub(super) fn list_chunks(&self, head: &Oid) -> VolumeResult<Vec<Piece>> {
+        let mut get = |id: &Oid, kind| large::node(&*self.repo, id, kind);
+        Ok(manifest::read(&self.large_head(head)?, &mut get)?.pieces)
+    }
+}
+
+/// Reads history and content for one plan. All lookups share a single walk back from the heads.
+struct VolumeEvidence<'a> {
+    volume: &'a Volume,
+    commits: HashMap<Dot, Oid>,
+    unvisited: VecDeque<Oid>,
+    queued: HashSet<Oid>,
+}
+
+impl VolumeEvidence<'_> {
+    fn compare(&self, old: Bytes, new: Bytes, method: WriteMethod) -> VolumeResult<bool> {
+        if self.is_long(old)? && self.is_long(new)? {
+            let (old, new) = (
+                self.volume.list_chunks(&old.1)?,
+                self.volume.list_chunks(&new.1)?,
+            );
+            return Ok(similarity::is_chunked_edit(&old, &new));
+        }
+        Ok(similarity::is_edit(
+            &self.read_start(old)?,
+            &self.read_start(new)?,
+            method,
+        ))
+    }
+
+    fn is_long(&self, (kind, blob): Bytes) -> VolumeResult<bool> {
+        Ok(kind == Kind::Large
+            && self.volume.large_head(&blob)?.len > u64::from(COMPARED_BYTES_MAX))
+    }
+
+    fn read_start(&self, (kind, blob): Bytes) -> VolumeResult<Vec<u8>> {
+        if kind == Kind::Large {
+            return self.volume.read_large(&blob, 0, COMPARED_BYTES_MAX);
+        }
+        let bytes = self.volume.repo.get(&blob, ObjectKind::Blob)?;
+        Ok(bytes
+            .get(..COMPARED_BYTES_MAX as usize)
+            .unwrap_or(&bytes)
+            .to_vec())
+    }
+}
+
+impl SeparationContext for VolumeEvidence<'_> {
+    fn find_commit(&mut self, dot: Dot) -> crate::record::Result<Option<RecordCommit>> {
+        let objects = &*self.volume.repo;
+        if let Some(id) = self.commits.get(&dot) {
+            return record_commit::decode(objects, id).map(Some);
+        }
+        while let Some(id) = self.unvisited.pop_front() {
+            let commit = record_commit::decode(objects, &id)?;
+            let parents = commit.frontier.iter().copied();
+            self.unvisited
+                .extend(parents.filter(|parent| self.queued.insert(*parent)));
+            self.commits.insert(commit.head.stamp.dot(), id);
+            if commit.head.stamp.dot() == dot {
+                return Ok(Some(commit));
+            }
+        }
+        Ok(None)
+    }
+
+    fn is_edit(&mut self, old: Bytes, new: Bytes, method: WriteMethod) -> Option<bool> {
+        // The writer's node has the new content, and decides when it learns of the move.
+        self.compare(old, new, method)
+            .inspect_err(
+                |error| tracing::debug!(%error, "cannot compare the versions of a moved file"),
+            )
+            .ok()
+    }
+
+    fn mint_id(&mut self) -> FileId {
+        self.volume.lock().mint()
+    }
+}
