@@ -192,7 +192,7 @@ pub(super) fn resolve(args: &Resolve) -> Answer<()> {
             take: parse_take(take)?,
             of,
         })?,
-        None => edit(&mut client, of)?,
+        None => edit(client, &args.show.state.dir(), of)?,
     };
     told(&done, "resolved", args.show.json)
 }
@@ -235,8 +235,10 @@ impl Drop for Scratch {
     }
 }
 
-fn edit(client: &mut Client, of: PathOf) -> Answer<Changed> {
+fn edit(mut client: Client, state: &Path, of: PathOf) -> Answer<Changed> {
     let c = client.checkout(of.clone())?;
+    // The node closes an idle connection, and editing can take any time.
+    drop(client);
     let scratch = Scratch(c.dir.clone());
     let fail = |e: io::Error| Failure::failed(format!("{}: {e}", c.result.display()));
     let before = together(&c)?;
@@ -294,7 +296,7 @@ fn edit(client: &mut Client, of: PathOf) -> Answer<Changed> {
             seen: c.seen.clone(),
         },
     };
-    match client.resolve(what) {
+    match Client::connect(state).and_then(|mut client| client.resolve(what)) {
         Ok(done) => Ok(done),
         Err(f) => Err(keep(scratch, f)),
     }
