@@ -15,10 +15,10 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use fuser::{
-    BsdFileFlags, Errno, FileHandle, FileType, Filesystem, FopenFlags, INodeNo, InitFlags,
-    KernelConfig, LockOwner, OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData,
-    ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyLseek, ReplyOpen, ReplyStatfs,
-    ReplyWrite, ReplyXattr, Request, TimeOrNow, WriteFlags,
+    BsdFileFlags, Errno, FileHandle, Filesystem, FopenFlags, INodeNo, InitFlags, KernelConfig,
+    LockOwner, OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory,
+    ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite,
+    ReplyXattr, Request, TimeOrNow, WriteFlags,
 };
 
 use crate::base::event_helper::RECOGNIZED;
@@ -30,6 +30,7 @@ mod backing;
 mod events;
 mod gate;
 mod linger;
+mod listing;
 mod mount;
 mod mount_state;
 mod notify;
@@ -42,7 +43,7 @@ mod write;
 
 use events::script::{self, HELPER_HANDLE};
 use open::{Opener, writes};
-use reply::{GENERATION, attr, caller, fail, file_type, ns, reply_empty, reply_entry, reply_xattr};
+use reply::{GENERATION, attr, caller, fail, ns, reply_empty, reply_entry, reply_xattr};
 use requester::RequestingThread;
 
 pub use mount::{HandedMount, Mount, MountError, detach};
@@ -625,27 +626,10 @@ impl Filesystem for Adapter {
         ino: INodeNo,
         fh: FileHandle,
         offset: u64,
-        mut reply: ReplyDirectory,
+        reply: ReplyDirectory,
     ) {
         let _inside = self.shared.serve();
-        let list = match self.listing(ino.0, fh.0, offset) {
-            Ok(l) => l,
-            Err(e) => return reply.error(fail("readdir", ino.0, &e)),
-        };
-        let parent = self.fs.parent(ino.0).unwrap_or(ino.0);
-        let dots = [(1, ino.0, "."), (2, parent, "..")];
-        for (cookie, i, name) in dots.into_iter().filter(|d| d.0 > offset) {
-            if reply.add(INodeNo(i), cookie, FileType::Directory, name) {
-                return reply.ok();
-            }
-        }
-        for e in list.iter().filter(|e| e.cookie > offset) {
-            let name = OsStr::from_bytes(e.name.as_bytes());
-            if reply.add(INodeNo(e.ino), e.cookie, file_type(e.kind), name) {
-                break;
-            }
-        }
-        reply.ok();
+        self.serve_readdir(ino, fh, offset, reply);
     }
 
     fn readdirplus(
@@ -654,44 +638,10 @@ impl Filesystem for Adapter {
         ino: INodeNo,
         fh: FileHandle,
         offset: u64,
-        mut reply: ReplyDirectoryPlus,
+        reply: ReplyDirectoryPlus,
     ) {
         let _inside = self.shared.serve();
-        let list = match self.listing(ino.0, fh.0, offset) {
-            Ok(l) => l,
-            Err(e) => return reply.error(fail("readdirplus", ino.0, &e)),
-        };
-        let here = match self.fs.getattr(ino.0) {
-            Ok(s) => attr(&s),
-            Err(e) => return reply.error(fail("readdirplus", ino.0, &e)),
-        };
-        // Entries with number 0 are listed without a reference.
-        let mut given = false;
-        for (cookie, name) in [(1, "."), (2, "..")] {
-            if cookie > offset && reply.add(INodeNo(0), cookie, name, &FOREVER, &here, GENERATION) {
-                return reply.ok();
-            }
-            given |= cookie > offset;
-        }
-        let rest = list.partition_point(|e| e.cookie <= offset);
-        for e in list.iter().skip(rest) {
-            let stat = match self.fs.lookup_entry(ino.0, e) {
-                Ok(Some(s)) => s,
-                Ok(None) => continue,
-                // What was found has references now, which an error would lose: it is told first,
-                // and the next request begins with what failed.
-                Err(_) if given => break,
-                Err(e) => return reply.error(fail("readdirplus", ino.0, &e)),
-            };
-            given = true;
-            let name = OsStr::from_bytes(e.name.as_bytes());
-            let a = attr(&stat);
-            if reply.add(INodeNo(stat.ino), e.cookie, name, &FOREVER, &a, GENERATION) {
-                self.fs.forget(stat.ino, 1);
-                break;
-            }
-        }
-        reply.ok();
+        self.serve_readdirplus(ino, fh, offset, reply);
     }
 
     fn getxattr(&self, _req: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {

@@ -50,6 +50,7 @@ pub mod live;
 mod look;
 pub mod name_change;
 mod names;
+pub mod numbers;
 pub mod place;
 mod push;
 mod reconcile;
@@ -60,6 +61,7 @@ mod root;
 mod separation;
 pub mod size_holds;
 pub mod spill;
+mod startup;
 mod submodule;
 mod threshold;
 pub mod view;
@@ -67,9 +69,10 @@ mod warnings;
 mod worker;
 mod write_detector;
 
-use chain::{Desk, Disk, Numbers};
+use chain::{Desk, Disk};
 use error::VolumeError;
 use live::{Context, Live, Stale};
+use numbers::Numbers;
 use view::{HeadInfo, View};
 
 pub use crate::base::ref_update::RefUpdate;
@@ -277,7 +280,7 @@ impl Volume {
             true => volume.take_over(&found)?,
             false => {
                 volume.forget_handed();
-                recover::recover(&volume, found)?;
+                startup::recover(&volume, found)?;
             }
         }
         volume.start(inbox)?;

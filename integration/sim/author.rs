@@ -16,7 +16,7 @@ use cellfs::record::cache::Cache;
 use cellfs::record::change::{Change, SetField};
 use cellfs::record::model::Kind;
 use cellfs::store::objects::{ObjectKind, Objects, id_of};
-use cellfs::volume::chain::Numbers;
+use cellfs::volume::numbers::Numbers;
 use cellfs::volume::view::View;
 
 use super::plan::Rng;

@@ -24,7 +24,8 @@ use super::transfer::{Library, Transfers};
 use crate::base::id::{Oid, VolumeName};
 use crate::chunk::store::Chunks;
 use crate::store::objects::Objects;
-use crate::volume::large::{Lacking, Meeting, Supply};
+use crate::volume::error::Lacking;
+use crate::volume::large::{Meeting, Supply};
 use crate::volume::{Volume, VolumeResult};
 
 /// A look that failed is tried again after this long.

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use super::chain::{self, Deed, Desk, Fixed};
 use super::inode::{Data, Ino, Inode};
+use super::large::Cut;
 use super::live::{Live, Pending};
 use super::threshold::Thresholds;
 use super::view::{HeadInfo, View};
@@ -531,9 +532,6 @@ pub(super) struct Done {
 
 /// What bytes are in a commit, and their name there.
 pub(super) type Blobs = HashMap<Ino, (Kind, Oid)>;
-
-/// What a file is, and the most bytes that it has as one object, if that is said of it.
-pub(super) type Cut = (Kind, Option<u64>);
 
 /// Puts bytes where a commit finds them: into its stage, or, if they are too many, into the store.
 pub(super) type Keep<'a> =

@@ -2,12 +2,16 @@
 
 use std::ops::Range;
 
-use super::large::Lacking;
 use crate::base::id::Oid;
 use crate::base::name::BadName;
 use crate::chunk::store::ChunkError;
 use crate::journal::JournalError;
 use crate::store::objects::ObjectError;
+
+/// Bytes did not come in time, or nobody has them.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("bytes of a large file did not come: {0}")]
+pub struct Lacking(pub String);
 
 /// See the module. Each variant is one situation; `fs` gives each its errno.
 #[derive(Debug, thiserror::Error)]

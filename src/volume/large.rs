@@ -22,8 +22,7 @@ use std::time::{Duration, Instant};
 use lru::LruCache;
 
 use super::blobs::read_at;
-use super::commit::Cut;
-use super::error::VolumeError;
+use super::error::{Lacking, VolumeError};
 use super::inode::{Data, Ino};
 use super::spill::Spill;
 use super::view::View;
@@ -65,10 +64,8 @@ pub trait Supply: Send + Sync {
     fn fetch(&self, head: Oid, range: Range<u64>, deadline: Instant) -> Result<(), Lacking>;
 }
 
-/// Bytes did not come in time, or nobody has them.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("bytes of a large file did not come: {0}")]
-pub struct Lacking(pub String);
+/// What a file is, and the most bytes that it has as one object, if that is said of it.
+pub(super) type Cut = (Kind, Option<u64>);
 
 /// A large file that came into the view.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -14,11 +14,11 @@ use std::sync::Arc;
 use lru::LruCache;
 use serde::{Deserialize, Serialize};
 
-use super::chain::Numbers;
 use super::error::VolumeError;
 use super::growth_checks::GrowthChecks;
 use super::inode::{Child, Data, Ino, Inode, Inodes, Pages, ROOT_INO, Subdirs, attr_of};
 use super::name_change::NameChange;
+use super::numbers::Numbers;
 use super::view::View;
 use crate::base::id::{FileId, Oid};
 use crate::base::name::EntryName;

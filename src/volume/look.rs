@@ -22,7 +22,6 @@ use super::commit::is_due;
 use super::inode::{Data, Dirty, Ino, Inode};
 use super::live::{Live, null_oid};
 use super::spill::Spill;
-use super::worker::Worker;
 use super::{Volume, VolumeResult};
 use crate::base::clock;
 use crate::chunk::{Survey, cut};
@@ -75,23 +74,23 @@ enum Next {
     Packs,
 }
 
-impl Worker<'_> {
+impl Looking {
     /// Has a large file read that is to be committed, or made a container. A commit takes it when
     /// that is done.
-    pub(super) fn look_beside(&mut self) {
-        if self.looking.is_under_way() {
+    pub(super) fn look_beside(&mut self, volume: &Arc<Volume>) {
+        if self.is_under_way() {
             return;
         }
-        let for_commit = self.volume.begin_next_look();
+        let for_commit = volume.begin_next_look();
         let next = for_commit.or_else(|| {
-            let due = self.volume.due_comparisons(false);
+            let due = volume.due_comparisons(false);
             (!due.is_empty()).then_some(Next::Compare(due))
         });
-        let next = next.or_else(|| self.volume.next_container().map(Next::Container));
-        let Some(next) = next.or_else(|| self.volume.has_repeats().then_some(Next::Packs)) else {
+        let next = next.or_else(|| volume.next_container().map(Next::Container));
+        let Some(next) = next.or_else(|| volume.has_repeats().then_some(Next::Packs)) else {
             return;
         };
-        let (volume, ends) = (self.volume.clone(), self.looking.ends.clone());
+        let (volume, ends) = (volume.clone(), self.ends.clone());
         let of = match &next {
             Next::Commit(s, turn) => Some((s.clone(), *turn)),
             Next::Compare(_) | Next::Container(_) | Next::Packs => None,
@@ -109,7 +108,7 @@ impl Worker<'_> {
                 volume.wake();
             });
         match looks {
-            Ok(t) => self.looking.thread = Some(t),
+            Ok(t) => self.thread = Some(t),
             // It is read when it is committed.
             Err(e) => {
                 tracing::warn!(error = %e, "no thread to read a large file");

@@ -9,14 +9,16 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::chain::{Desk, Numbers};
-use super::commit::{self, Batch, Cut, Keep, Over, Written};
+use super::chain::Desk;
+use super::commit::{self, Batch, Keep, Over, Written};
 use super::derive;
 use super::error::VolumeError;
 use super::inode::{Data, Told};
+use super::large::Cut;
+use super::numbers::Numbers;
 use super::spill::Spill;
 use super::view::{HeadInfo, View};
-use super::{Volume, VolumeResult, large, room};
+use super::{Volume, VolumeResult, large};
 use crate::base::clock;
 use crate::base::durable;
 use crate::base::id::{BranchId, FileId, Oid};
@@ -92,12 +94,12 @@ pub fn replay(
 /// What an earlier run left, as the journal has it.
 #[derive(Debug)]
 pub(super) struct Left {
-    recovered: Recovered,
-    refs: Vec<Oid>,
-    overlay: PathBuf,
-    len_max: u64,
+    pub(super) recovered: Recovered,
+    pub(super) refs: Vec<Oid>,
+    pub(super) overlay: PathBuf,
+    pub(super) len_max: u64,
     /// Of this start: who recovers the same twice makes the same of it.
-    now_ns: i64,
+    pub(super) now_ns: i64,
 }
 
 impl Left {
@@ -112,47 +114,6 @@ impl Left {
 
     fn was_empty(&self) -> bool {
         self.recovered.entries.is_empty() && self.recovered.damage.is_none()
-    }
-}
-
-/// Brings the volume to where it was.
-pub(super) fn recover(volume: &Volume, found: Recovered) -> VolumeResult<()> {
-    if found.torn_bytes > 0 {
-        tracing::info!(bytes = found.torn_bytes, "the journal's torn end was cut");
-    }
-    if let Some(d) = &found.damage {
-        tracing::error!(volume = %volume.name(), "{d}");
-        volume.set_damage(d.to_string());
-    }
-    let left = Left {
-        refs: head_refs(volume),
-        overlay: volume.overlay_dir(),
-        len_max: volume.file_bytes_max(),
-        now_ns: clock::now_ns(),
-        recovered: found,
-    };
-    restore_objects(volume, &left.recovered)?;
-    let (done, numbers) = match replay_left(volume, &volume.desk(), &left, &keep_all(volume)) {
-        Ok(done) => done,
-        Err(e) if e.is_full() && left.recovered.damage.is_none() => {
-            tracing::error!(volume = %volume.name(), error = %e, "nothing is written until there is room");
-            return room::show(volume, left);
-        }
-        Err(e) => return Err(e),
-    };
-    {
-        let mut live = volume.lock();
-        live.numbers = numbers;
-        live.view = done.view.clone();
-        live.last_committed = done.committed;
-    }
-    match finish(volume, &left, done.caught_up) {
-        Err(e) if e.is_full() && left.recovered.damage.is_none() => {
-            tracing::error!(volume = %volume.name(), error = %e, "nothing is written until there is room");
-            room::wait(volume, room::Waits::End(Arc::new(left)));
-            Ok(())
-        }
-        done => done,
     }
 }
 
@@ -316,7 +277,7 @@ fn clear_overlay(volume: &Volume) -> VolumeResult<()> {
 }
 
 /// What the refs of heads name.
-fn head_refs(volume: &Volume) -> Vec<Oid> {
+pub(super) fn head_refs(volume: &Volume) -> Vec<Oid> {
     // The journal names all heads too, so an unreadable ref does not stop the start.
     let entries = fs::read_dir(volume.repo().path().join("refs/cellfs/heads"));
     let texts = entries

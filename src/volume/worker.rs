@@ -223,7 +223,7 @@ impl Worker<'_> {
                 break;
             }
         }
-        self.look_beside();
+        self.looking.look_beside(self.volume);
         Ok(())
     }
 

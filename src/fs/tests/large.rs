@@ -8,9 +8,10 @@ use super::*;
 use crate::chunk::pointer::parse_pointer;
 use crate::record::git_tree;
 use crate::store::objects::{ObjectKind, Objects};
+use crate::volume::error::Lacking;
 use crate::volume::error::VolumeError;
 use crate::volume::inode::Data;
-use crate::volume::large::{Lacking, Supply};
+use crate::volume::large::Supply;
 
 /// Files above this are cut.
 pub(super) const CUT: u64 = 100_000;

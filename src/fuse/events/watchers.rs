@@ -3,30 +3,18 @@
 
 use std::collections::HashSet;
 use std::fs;
-use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use rustix::fs::{Dir, Mode, OFlags};
 
+use crate::base::mount_table;
 use crate::volume::inode::Ino;
 
 /// Returns the kernel's internal device number of the topmost mount at `dir`.
 pub(super) fn device_of(dir: &Path) -> Option<u64> {
-    parse_device(&fs::read("/proc/self/mountinfo").ok()?, dir)
-}
-
-fn parse_device(mountinfo: &[u8], dir: &Path) -> Option<u64> {
-    let escape = |byte: &u8| match byte {
-        b' ' | b'\t' | b'\n' | b'\\' => format!("\\{byte:03o}").into_bytes(),
-        _ => vec![*byte],
-    };
-    let wanted: Vec<u8> = dir.as_os_str().as_bytes().iter().flat_map(escape).collect();
-    mountinfo.rsplit(|byte| *byte == b'\n').find_map(|line| {
-        let mut fields = line.split(|byte| *byte == b' ');
-        let (major, minor) = str::from_utf8(fields.nth(2)?).ok()?.split_once(':')?;
-        let device = major.parse::<u64>().ok()? << 20 | minor.parse::<u64>().ok()?;
-        (fields.nth(1)? == wanted).then_some(device)
-    })
+    let mount = mount_table::mounts_on(dir).pop()?;
+    let (major, minor) = mount.device.split_once(':')?;
+    Some(major.parse::<u64>().ok()? << 20 | minor.parse::<u64>().ok()?)
 }
 
 /// Returns the inodes of a device that the processes visible to this user watch.
@@ -76,11 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn watches_are_matched_to_the_topmost_mount() {
-        let mounts =
-            b"30 1 8:1 / /my\\040cell rw - ext4 a rw\n31 30 0:300 / /my\\040cell rw - fuse b rw\n";
-        assert_eq!(parse_device(mounts, Path::new("/my cell")), Some(300));
-        assert_eq!(parse_device(mounts, Path::new("/my")), None);
+    fn watches_are_matched_by_device() {
         let watch = "inotify wd:1 ino:8000000000000002 sdev:12c mask:fff ignored_mask:0";
         assert_eq!(parse_watch(watch, 300), Some((1 << 63) + 2));
         assert_eq!(parse_watch(watch, 301), None);

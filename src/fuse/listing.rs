@@ -1,0 +1,85 @@
+//! Fills the replies to `readdir` and `readdirplus` from the listing of an open directory.
+//!
+//! Invariant: each entry of a `readdirplus` reply counts as one lookup. Threads: the adapter's.
+
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+
+use fuser::{FileHandle, FileType, INodeNo, ReplyDirectory, ReplyDirectoryPlus};
+
+use super::reply::{GENERATION, attr, fail, file_type};
+use super::{Adapter, FOREVER};
+
+impl Adapter {
+    pub(super) fn serve_readdir(
+        &self,
+        ino: INodeNo,
+        fh: FileHandle,
+        offset: u64,
+        mut reply: ReplyDirectory,
+    ) {
+        let list = match self.listing(ino.0, fh.0, offset) {
+            Ok(l) => l,
+            Err(e) => return reply.error(fail("readdir", ino.0, &e)),
+        };
+        let parent = self.fs.parent(ino.0).unwrap_or(ino.0);
+        let dots = [(1, ino.0, "."), (2, parent, "..")];
+        for (cookie, i, name) in dots.into_iter().filter(|d| d.0 > offset) {
+            if reply.add(INodeNo(i), cookie, FileType::Directory, name) {
+                return reply.ok();
+            }
+        }
+        let rest = list.partition_point(|e| e.cookie <= offset);
+        for e in list.iter().skip(rest) {
+            let name = OsStr::from_bytes(e.name.as_bytes());
+            if reply.add(INodeNo(e.ino), e.cookie, file_type(e.kind), name) {
+                break;
+            }
+        }
+        reply.ok();
+    }
+
+    pub(super) fn serve_readdirplus(
+        &self,
+        ino: INodeNo,
+        fh: FileHandle,
+        offset: u64,
+        mut reply: ReplyDirectoryPlus,
+    ) {
+        let list = match self.listing(ino.0, fh.0, offset) {
+            Ok(l) => l,
+            Err(e) => return reply.error(fail("readdirplus", ino.0, &e)),
+        };
+        let here = match self.fs.getattr(ino.0) {
+            Ok(s) => attr(&s),
+            Err(e) => return reply.error(fail("readdirplus", ino.0, &e)),
+        };
+        // Entries with number 0 are listed without a reference.
+        let mut given = false;
+        for (cookie, name) in [(1, "."), (2, "..")] {
+            if cookie > offset && reply.add(INodeNo(0), cookie, name, &FOREVER, &here, GENERATION) {
+                return reply.ok();
+            }
+            given |= cookie > offset;
+        }
+        let rest = list.partition_point(|e| e.cookie <= offset);
+        for e in list.iter().skip(rest) {
+            let stat = match self.fs.lookup_entry(ino.0, e) {
+                Ok(Some(s)) => s,
+                Ok(None) => continue,
+                // What was found has references now, which an error would lose: it is told first,
+                // and the next request begins with what failed.
+                Err(_) if given => break,
+                Err(e) => return reply.error(fail("readdirplus", ino.0, &e)),
+            };
+            given = true;
+            let name = OsStr::from_bytes(e.name.as_bytes());
+            let a = attr(&stat);
+            if reply.add(INodeNo(stat.ino), e.cookie, name, &FOREVER, &a, GENERATION) {
+                self.fs.forget(stat.ino, 1);
+                break;
+            }
+        }
+        reply.ok();
+    }
+}
