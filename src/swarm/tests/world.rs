@@ -1,6 +1,9 @@
 //! Several swarms in one thread, in virtual time: links with latency and bandwidth, connections
 //! that break, nodes that crash and lose what was not flushed, peers that lie, are silent or slow.
 
+mod outputs;
+mod uplink;
+
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
 use std::sync::Arc;
@@ -9,13 +12,8 @@ use super::Chance;
 use crate::base::id::NodeId;
 use crate::swarm::pieces::{Holding, Pieces};
 use crate::swarm::turns::Ticket;
-use crate::swarm::{
-    Class, Failure, File, Input, Output, READERS_MAX, Reader, Swarm, UNDER_WAY_BYTES_MAX,
-    URGENT_BYTES_MAX, Why, peer,
-};
+use crate::swarm::{Class, Failure, File, Input, READERS_MAX, Reader, Swarm, Why};
 
-/// Bytes that a link sends before it looks who is next.
-const QUANTUM: u32 = 64 << 10;
 const TICK_US: u64 = 50_000;
 const FLUSH_US: u64 = 500_000;
 /// Largest piece.
@@ -151,14 +149,6 @@ pub(super) fn id(n: usize) -> NodeId {
 
 fn index(node: NodeId) -> usize {
     node.0[0].into()
-}
-
-fn class_of(n: u8) -> Class {
-    match n {
-        0 => Class::Urgent,
-        1 => Class::Ahead,
-        _ => Class::Background,
-    }
 }
 
 impl World {
@@ -379,172 +369,6 @@ impl World {
         self.pump(b);
     }
 
-    fn give(&mut self, n: usize, input: Input) {
-        if self.watch {
-            eprintln!("{:>12} {n} <- {input:?}", self.now);
-        }
-        let now = self.now / 1000;
-        let outputs = self.nodes[n].swarm.handle(input, now);
-        let node = &mut self.nodes[n];
-        let under_way = node.swarm.under_way();
-        assert!(
-            under_way <= UNDER_WAY_BYTES_MAX + URGENT_BYTES_MAX,
-            "{under_way} under way"
-        );
-        node.seen.under_way_max = node.seen.under_way_max.max(under_way);
-        for output in outputs {
-            self.carry_out(n, output);
-        }
-    }
-
-    fn carry_out(&mut self, n: usize, output: Output) {
-        if self.watch {
-            eprintln!("{:>12} {n} -> {output:?}", self.now);
-        }
-        let late = self.now + self.latency;
-        match output {
-            Output::AskHolds { peer, files } => {
-                let (conn, up) = self.conn(n, index(peer));
-                assert!(up, "a question to who is not connected");
-                self.push(late, index(peer), n, conn, What::Question(files));
-            }
-            Output::Ask {
-                peer,
-                file,
-                piece,
-                class,
-            } => {
-                let (conn, up) = self.conn(n, index(peer));
-                assert!(up, "asked of who is not connected");
-                let node = &mut self.nodes[n];
-                node.seen.asks += 1;
-                let of = node.asked.entry((file, piece)).or_default();
-                assert!(of.insert(index(peer)), "asked twice of one");
-                let most = if class == Class::Urgent { 2 } else { 1 };
-                assert!(of.len() <= most, "{class:?} asked of {of:?}");
-                let here = node.store.get(&file).is_some_and(|s| s.has(piece));
-                assert!(!here, "asked for what is here");
-                let of_one = node.asked.values().filter(|o| o.contains(&index(peer)));
-                assert!(of_one.count() <= peer::ASKS_MAX, "too much asked of one");
-                self.push(
-                    late,
-                    index(peer),
-                    n,
-                    conn,
-                    What::AskFor(file, piece, class as u8),
-                );
-            }
-            Output::Cancel { peer, file, piece } => {
-                let (conn, up) = self.conn(n, index(peer));
-                self.nodes[n].seen.cancels += 1;
-                if let Some(of) = self.nodes[n].asked.get_mut(&(file, piece)) {
-                    of.remove(&index(peer));
-                }
-                if up {
-                    self.push(late, index(peer), n, conn, What::Cancel(file, piece));
-                }
-            }
-            Output::Ready(reader) => {
-                if let Some((since, file, first)) = self.nodes[n].readers.remove(&reader) {
-                    let here = self.nodes[n].store.get(&file).is_some_and(|s| s.has(first));
-                    assert!(here, "ready, and not here");
-                    let waited = self.now - since;
-                    self.nodes[n].seen.waited.push(waited);
-                }
-            }
-            Output::Done(file) => {
-                let all = self.nodes[n].store.get(&file).is_some_and(Pieces::is_all);
-                assert!(all, "done, and not all here");
-                let now = self.now;
-                self.nodes[n].seen.done_at.insert(file, now);
-            }
-            Output::Stuck(file, why) => {
-                let now = self.now;
-                self.nodes[n].seen.stuck.push((now, file, why));
-            }
-        }
-    }
-
-    /// Sends on, if there is something to send and the line is free.
-    fn pump(&mut self, n: usize) {
-        let node = &mut self.nodes[n];
-        if node.sending.is_some() || !node.alive {
-            return;
-        }
-        let last = node.last_client;
-        let lines = node.queue.iter().filter_map(|(client, line)| {
-            let (class, _) = line.iter().find(|(_, q)| !q.is_empty())?;
-            Some((*class, *client <= last, *client))
-        });
-        let Some((class, _, client)) = lines.min() else {
-            return;
-        };
-        let q = node.queue.get_mut(&client).and_then(|l| l.get_mut(&class));
-        let Some((file, piece, sent)) = q.and_then(VecDeque::pop_front) else {
-            return;
-        };
-        node.last_client = client;
-        node.sending = Some(Sending {
-            client,
-            class,
-            file,
-            piece,
-            sent,
-        });
-        self.send_quantum(n);
-    }
-
-    fn send_quantum(&mut self, n: usize) {
-        let node = &self.nodes[n];
-        let Some(s) = &node.sending else { return };
-        let len = self.files[&s.file][s.piece as usize];
-        let part = QUANTUM.min(len - s.sent);
-        let at = self.now + (u64::from(part) * 1000).div_ceil(node.up);
-        self.push(at, n, n, node.life, What::Quantum);
-    }
-
-    fn quantum(&mut self, n: usize) {
-        let node = &mut self.nodes[n];
-        let Some(s) = &mut node.sending else {
-            self.pump(n);
-            return;
-        };
-        let len = self.files[&s.file][s.piece as usize];
-        let part = QUANTUM.min(len - s.sent);
-        s.sent += part;
-        node.seen.sent += u64::from(part);
-        let (client, file, piece, is_all) = (s.client, s.file, s.piece, s.sent == len);
-        let lies = match node.manner {
-            Manner::Lies(n) => self.chance.one_in(n),
-            _ => false,
-        };
-        let (conn, _) = self.conn(n, client);
-        let there = &mut self.nodes[client];
-        let begins = there.down_free.max(self.now + self.latency);
-        there.down_free = begins + (u64::from(part) * 1000).div_ceil(there.down);
-        let at = there.down_free;
-        if is_all {
-            self.nodes[n].sending = None;
-            self.push(at, client, n, conn, What::Piece(file, piece, !lies, part));
-            self.pump(n);
-        } else {
-            self.push(at, client, n, conn, What::Bytes(part));
-            // What is more urgent goes first, also in the middle of a piece.
-            let node = &mut self.nodes[n];
-            let has_urgent = |l: &Line| l.get(&Class::Urgent).is_some_and(|q| !q.is_empty());
-            if node.queue.values().any(has_urgent)
-                && let Some(s) = node.sending.take()
-            {
-                let line = node.queue.entry(s.client).or_default();
-                let rest = line.entry(s.class).or_default();
-                rest.push_front((s.file, s.piece, s.sent));
-                self.pump(n);
-            } else {
-                self.send_quantum(n);
-            }
-        }
-    }
-
     fn happen(&mut self, e: Event) {
         let over_conn = matches!(
             e.what,
@@ -672,13 +496,6 @@ impl World {
                 }
             }
         }
-    }
-
-    fn queue(&mut self, n: usize, from: usize, file: File, piece: u32, class: u8) {
-        let line = self.nodes[n].queue.entry(from).or_default();
-        let of_class = line.entry(class_of(class)).or_default();
-        of_class.push_back((file, piece, 0));
-        self.pump(n);
     }
 
     fn is_silent(&self, n: usize) -> bool {
