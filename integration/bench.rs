@@ -250,9 +250,37 @@ struct Syncthing {
 }
 
 impl Syncthing {
+    /// Confines Syncthing to loopback before its first start. Its defaults contact public servers.
+    fn write_config(program: &str, home: &Path, listen: u16) {
+        run(Command::new(program)
+            .arg("generate")
+            .arg(format!("--home={}", home.display()))
+            .env("STNODEFAULTFOLDER", "1")
+            .env("HOME", home));
+        let path = home.join("config.xml");
+        let config = std::fs::read_to_string(&path).expect("a generated configuration");
+        let (before, rest) = config.split_once("<options>").expect("an options element");
+        let (_, after) = rest.split_once("</options>").expect("an options element");
+        let options = format!(
+            "<options>
+                <listenAddress>tcp://127.0.0.1:{listen}</listenAddress>
+                <globalAnnounceEnabled>false</globalAnnounceEnabled>
+                <localAnnounceEnabled>false</localAnnounceEnabled>
+                <relaysEnabled>false</relaysEnabled>
+                <natEnabled>false</natEnabled>
+                <crashReportingEnabled>false</crashReportingEnabled>
+                <urAccepted>-1</urAccepted>
+                <autoUpgradeIntervalH>0</autoUpgradeIntervalH>
+                <reconnectionIntervalS>1</reconnectionIntervalS>
+            </options>"
+        );
+        std::fs::write(path, [before, &options, after].concat()).expect("written");
+    }
+
     fn start(program: &str, lab: &Lab, name: &str) -> Self {
         let home = lab.dir(&format!("{name}.home"));
         let (gui, listen) = (free_port(), free_port());
+        Self::write_config(program, &home, listen);
         let log = std::fs::File::create(lab.path(&format!("{name}.log"))).expect("a log");
         let child = Command::new(program)
             .args(["serve", "--no-browser", "--no-restart"])
@@ -311,18 +339,6 @@ impl Syncthing {
     }
 
     fn pair(&self, other: &Self) {
-        let options = serde_json::json!({
-            "listenAddresses": [format!("tcp://127.0.0.1:{}", self.listen)],
-            "globalAnnounceEnabled": false,
-            "localAnnounceEnabled": false,
-            "relaysEnabled": false,
-            "natEnabled": false,
-            "crashReportingEnabled": false,
-            "urAccepted": -1,
-            "autoUpgradeIntervalH": 0,
-            "reconnectionIntervalS": 1,
-        });
-        self.send("PATCH", "/rest/config/options", &options);
         let device = serde_json::json!({
             "deviceID": other.id,
             "addresses": [format!("tcp://127.0.0.1:{}", other.listen)],
