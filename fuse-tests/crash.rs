@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::Duration;
 
-use crate::harness::tree::assert_same;
-use crate::harness::{self, Lab, agree, git, rounds, wait_until};
+use crate::harness::tree::same_soon;
+use crate::harness::{self, Lab, SOON, agree, git, rounds, wait_until};
 
 /// What a writer was promised: a path and what it holds, or that it is gone.
 type Promises = Mutex<Vec<(PathBuf, Option<Vec<u8>>)>>;
@@ -137,7 +137,7 @@ fn killed_while_writing() {
     if !harness::fuse() {
         return;
     }
-    let kills = rounds("CELLFS_TEST_KILLS", 10);
+    let kills = rounds("CELLFS_TEST_KILLS", 5);
     let lab = Lab::with_patience(Duration::from_secs(120 + 10 * kills as u64));
     let mut nodes = lab.cell(2);
     let other = nodes.pop().expect("two");
@@ -151,6 +151,8 @@ fn killed_while_writing() {
                 let (dir, promised) = (&dir, &promised);
                 s.spawn(move || write_until_it_dies(dir, round, who, promised));
             }
+            let progressed = || promised.lock().expect("unpoisoned").len() >= total + 4;
+            wait_until(SOON, progressed, || "no write was acknowledged".to_owned());
             // At no particular moment.
             std::thread::sleep(Duration::from_millis(50 + (round as u64 * 137) % 700));
             node.kill()
@@ -160,9 +162,9 @@ fn killed_while_writing() {
         check(node.dir(), &promised);
         total = promised.lock().expect("unpoisoned").len();
         if round % 5 == 4 || round + 1 == kills {
-            agree(&[&node, &other], "cell", Duration::from_secs(60));
+            agree(&[&node, &other], "cell", SOON);
             check(other.dir(), &promised);
-            assert_same(node.dir(), other.dir());
+            same_soon(node.dir(), other.dir());
         }
     }
     eprintln!("{kills} kills, {total} promises kept");
@@ -211,7 +213,7 @@ fn a_receiver_that_is_killed_gets_the_rest_later() {
     let mut nodes = lab.cell(2);
     let mut b = nodes.pop().expect("two");
     let a = nodes.pop().expect("one");
-    for round in 0..5u64 {
+    for round in 0..rounds("CELLFS_TEST_RECEIVER_KILLS", 2) as u64 {
         let dir = a.dir().to_owned();
         b = std::thread::scope(|s| {
             s.spawn(move || {
@@ -226,12 +228,12 @@ fn a_receiver_that_is_killed_gets_the_rest_later() {
             setup.start()
         });
         wait_until(
-            Duration::from_secs(60),
+            SOON,
             || b.at(format!("r{round}-299")).exists(),
             || format!("round {round}: {:?} {:?}", a.cell(), b.cell()),
         );
-        agree(&[&a, &b], "cell", Duration::from_secs(60));
+        agree(&[&a, &b], "cell", SOON);
     }
-    assert_same(a.dir(), b.dir());
+    same_soon(a.dir(), b.dir());
     git::fsck(&b.repo("cell"));
 }

@@ -3,13 +3,13 @@
 use std::fs::File;
 use std::path::Path;
 use std::process::{Command, Output};
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use rustix::fs::{Mode, OFlags, open};
 use rustix::mount::{MountFlags, mount};
 
-use crate::harness::{self, Lab};
+use crate::harness::cleanup::StopOnDrop;
+use crate::harness::{self, Lab, SOON, wait_until};
 
 /// Mounts, as a node would, and dies at once: nobody holds the device any more.
 fn dead_mount(dir: &Path) {
@@ -32,18 +32,18 @@ fn cellfs(dir: &Path, words: &[&str]) -> Output {
 
 #[test]
 fn umount_takes_dead_mounts_off() {
-    let home = tempfile::tempdir().expect("tempdir");
-    let dir = home.path().join("a b");
-    std::fs::create_dir(&dir).expect("made");
+    let lab = Lab::new();
+    let home = lab.path("");
+    let dir = lab.mount_point("a b");
     dead_mount(&dir);
     dead_mount(&dir);
     let dead = std::fs::metadata(&dir).expect_err("dead");
     assert_eq!(dead.raw_os_error(), Some(libc::ENOTCONN));
     let folder = dir.display().to_string();
-    let out = cellfs(home.path(), &["umount", &folder]);
+    let out = cellfs(&home, &["umount", &folder]);
     assert!(out.status.success(), "{out:?}");
     assert!(std::fs::metadata(&dir).is_ok_and(|m| m.is_dir()));
-    let again = cellfs(home.path(), &["umount", &folder]);
+    let again = cellfs(&home, &["umount", &folder]);
     assert_eq!(again.status.code(), Some(1));
     let said = String::from_utf8_lossy(&again.stderr);
     assert!(said.contains("is not a cellfs mount"), "{said}");
@@ -51,23 +51,24 @@ fn umount_takes_dead_mounts_off() {
 
 #[test]
 fn mount_takes_the_place_of_dead_mounts() {
-    let home = tempfile::tempdir().expect("tempdir");
-    let dir = home.path().join("mnt");
-    std::fs::create_dir(&dir).expect("made");
+    let lab = Lab::new();
+    let home = lab.path("");
+    let dir = lab.mount_point("mnt");
     dead_mount(&dir);
     dead_mount(&dir);
     let folder = dir.display().to_string();
-    let state = home.path().join("state");
+    let state = home.join("state");
     std::fs::write(&state, "in the way").expect("written");
-    let out = cellfs(home.path(), &["mount", &folder]);
+    let out = cellfs(&home, &["mount", &folder]);
     assert_eq!(out.status.code(), Some(1), "{out:?}");
     let dead = std::fs::metadata(&dir).expect_err("nobody writes below it");
     assert_eq!(dead.raw_os_error(), Some(libc::ENOTCONN));
     std::fs::remove_file(&state).expect("removed");
-    let out = cellfs(home.path(), &["mount", &folder, "--listen", "127.0.0.1:0"]);
+    let out = cellfs(&home, &["mount", &folder, "--listen", "127.0.0.1:0"]);
     assert!(out.status.success(), "{out:?}");
+    lab.adopt(&state);
     std::fs::write(dir.join("f"), "text").expect("written");
-    let out = cellfs(home.path(), &["umount", "--all"]);
+    let out = cellfs(&home, &["umount", "--all"]);
     assert!(out.status.success(), "{out:?}");
     assert_eq!(std::fs::read_dir(&dir).expect("read").count(), 0);
 }
@@ -82,20 +83,30 @@ fn nobody_writes_below_a_folder_whose_node_starts_anew() {
     let a = lab.first("n1");
     let dir = a.dir().to_owned();
     let ended = AtomicBool::new(false);
+    let writes = AtomicUsize::new(0);
+    let wait_for_writes = || {
+        let before = writes.load(Ordering::Relaxed);
+        let progressed = || writes.load(Ordering::Relaxed) > before + 10;
+        wait_until(SOON, progressed, || "no write succeeded".to_owned());
+    };
     let (a, written) = std::thread::scope(|s| {
+        let stop_writer = StopOnDrop(&ended);
         let writer = s.spawn(|| {
             let names = (0..).map(|n| format!("f{n}"));
             let names = names.take_while(|_| !ended.load(Ordering::Relaxed));
             let done = names.filter(|name| std::fs::write(dir.join(name), name).is_ok());
+            let done = done.inspect(|_| {
+                writes.fetch_add(1, Ordering::Relaxed);
+            });
             done.collect::<Vec<_>>()
         });
         let mut a = a;
         for _ in 0..5 {
-            std::thread::sleep(Duration::from_millis(100));
+            wait_for_writes();
             a = a.kill().start();
         }
-        std::thread::sleep(Duration::from_millis(100));
-        ended.store(true, Ordering::Relaxed);
+        wait_for_writes();
+        drop(stop_writer);
         (a, writer.join().expect("no panic"))
     });
     assert!(!written.is_empty());

@@ -1,7 +1,7 @@
 //! The demonstration of the README is the script that runs here.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 
 fn top() -> &'static Path {
@@ -23,11 +23,11 @@ fn the_readme_prints_the_demonstration() {
 #[test]
 fn the_demonstration_runs() {
     let home = tempfile::tempdir().expect("a folder");
-    let built = PathBuf::from(env!("CARGO_BIN_EXE_cellfs"));
+    let built = crate::harness::program();
     let path = std::env::var("PATH").expect("a PATH");
     let out = Command::new("timeout")
         .arg("--kill-after=10")
-        .arg("60")
+        .arg("300")
         .arg(top().join("packaging/demo.sh"))
         .env_clear()
         .env(

@@ -89,11 +89,10 @@ fn what_a_forgotten_node_wrote_before_reaches_who_joins_later() {
     late.wait_for("before", "1");
     let all: Vec<&Node> = all.into_iter().chain([&late]).collect();
     agree(&all, "cell", SOON);
-    std::thread::sleep(Duration::from_secs(3));
+    quiet(&all);
     for n in &all {
         assert!(!n.at("since").exists(), "{} took what it wrote", n.name());
     }
-    quiet(&all);
     drop(back);
 }
 

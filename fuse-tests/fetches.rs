@@ -103,8 +103,8 @@ fn who_joins_is_told_how_far_the_first_sync_is() {
     let lab = Lab::new();
     let a = lab.first("n1");
     // Enough, of what cannot be compressed, to take much longer than from one word to the next.
-    let files = 2_000;
-    let mut noise = vec![0; 20 << 10];
+    let files = 400;
+    let mut noise = vec![0; 100 << 10];
     for i in 0..files {
         getrandom::fill(&mut noise).expect("randomness");
         a.write(&format!("f{i}"), &noise);

@@ -7,7 +7,8 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::harness::tree::assert_same;
+use crate::harness::cleanup::StopOnDrop;
+use crate::harness::tree::same_soon;
 use crate::harness::{self, Lab, Node, SOON, agree, cellfs, git, rounds, wait_until};
 
 /// Writes a file that makes a pack of its own, and a small one.
@@ -77,7 +78,7 @@ fn a_peer_that_was_away_gets_all_from_one_that_gathered() {
     assert_eq!(git::git(&node.repo("cell"), &["rev-parse", "side"]), side);
     let back = away.start();
     agree(&[&node, &back], "cell", SOON);
-    assert_same(node.dir(), back.dir());
+    same_soon(node.dir(), back.dir());
     check(&back, &kept);
     // Both go on, and a restart finds all.
     write(&back, &mut kept, 20);
@@ -85,7 +86,7 @@ fn a_peer_that_was_away_gets_all_from_one_that_gathered() {
     let node = node.stop().start();
     agree(&[&node, &back], "cell", SOON);
     check(&node, &kept);
-    assert_same(node.dir(), back.dir());
+    same_soon(node.dir(), back.dir());
     let state = node.state().to_owned();
     node.stop();
     let said = cellfs(&state, &["gc"]);
@@ -102,27 +103,27 @@ fn edits_go_on_while_packs_are_gathered() {
     let mut kept = BTreeMap::new();
     let stop = AtomicBool::new(false);
     std::thread::scope(|s| {
+        let stop_gc = StopOnDrop(&stop);
         let gathering = s.spawn(|| {
             let mut turns = 0;
-            while !stop.load(Ordering::Relaxed) {
+            while turns < 2 || !stop.load(Ordering::Relaxed) {
                 nodes[turns % 2].ask(&["gc"]);
                 turns += 1;
             }
-            turns
         });
-        for i in 0..rounds("CELLFS_TEST_GC_EDITS", 30) {
+        for i in 0..rounds("CELLFS_TEST_GC_EDITS", 12) {
             write(&nodes[i % 2], &mut kept, i);
             nodes[i % 2].wait_for(&format!("small{}", i % 7), &format!("edit {i}\n"));
             agree(&[&nodes[0], &nodes[1]], "cell", SOON);
         }
-        stop.store(true, Ordering::Relaxed);
-        assert!(gathering.join().expect("it gathers") > 1);
+        drop(stop_gc);
+        gathering.join().expect("it gathers");
     });
     for n in &nodes {
         check(n, &kept);
         git::fsck(&n.repo("cell"));
     }
-    assert_same(nodes[0].dir(), nodes[1].dir());
+    same_soon(nodes[0].dir(), nodes[1].dir());
 }
 
 /// strace on a running node: its threads' `when`-th call of these from now on ends it.
@@ -192,7 +193,12 @@ fn sweep(calls: &str, points: &[usize]) {
         check(&node, &kept);
         agree(&[&node, &other], "cell", SOON);
         let incoming = node.repo("cell").join("incoming");
-        assert_eq!(std::fs::read_dir(incoming).expect("a folder").count(), 0);
+        let leftovers = || std::fs::read_dir(&incoming).expect("a folder").count();
+        wait_until(
+            SOON,
+            || leftovers() == 0,
+            || "temporary packs remain".to_owned(),
+        );
     }
     eprintln!("{calls}: the node died {died} times, git {failed} times, {through} got through");
     assert!(died > 0, "nothing was killed");
@@ -200,7 +206,7 @@ fn sweep(calls: &str, points: &[usize]) {
     assert_eq!(packs(&node), 1);
     git::fsck(&node.repo("cell"));
     check(&node, &kept);
-    assert_same(node.dir(), other.dir());
+    same_soon(node.dir(), other.dir());
 }
 
 /// A sample of the points; all of them when the variable says up to where.

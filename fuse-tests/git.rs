@@ -120,7 +120,8 @@ fn a_long_history_pushed_cloned_and_worked_on() {
     );
     fsck(&clone);
     // Work goes on in the folders and in the clone.
-    for i in 0..20 {
+    let pushes = harness::rounds("CELLFS_TEST_GIT_ROUNDS", 6);
+    for i in 0..pushes {
         let path = format!("dir{}/mount-{i}", i % 7);
         let node = all[i % 3];
         node.write(&path, format!("{i}\n"));
@@ -142,7 +143,7 @@ fn a_long_history_pushed_cloned_and_worked_on() {
         fsck(&n.repo("cell"));
     }
     let n = git(&clone, &["rev-list", "--count", "HEAD"]);
-    eprintln!("{n} commits after 20 rounds on 1200");
+    eprintln!("{n} commits after {pushes} rounds on 1200");
 }
 
 #[test]
@@ -249,7 +250,7 @@ fn writes_never_refuse_a_push() {
     b.wait_for("f", "f\n");
     let clone = lab.path("clone");
     git(&lab.path(""), &["clone", "-q", &a.url("cell"), "clone"]);
-    for i in 0..10 {
+    for i in 0..harness::rounds("CELLFS_TEST_GIT_ROUNDS", 6) {
         // After the clone's last fetch both folders were written to.
         a.write("from-a", format!("{i}\n"));
         b.write("from-b", format!("{i}\n"));
@@ -288,7 +289,11 @@ fn a_refused_push_changes_nothing() {
     commit_all(&at("one"), "one");
     git(&at("one"), &["push", "-q", "origin", "main"]);
     agree(&[a, b], "cell", SOON);
-    std::thread::sleep(Duration::from_millis(500));
+    // A node writes its pending refs before it serves a git client.
+    for node in [a, b] {
+        git(&at(""), &["ls-remote", &node.url("cell")]);
+    }
+    agree(&[a, b], "cell", SOON);
     let state = || {
         let refs = |n: &Node| git(&n.repo("cell"), &["for-each-ref"]);
         (a.cell(), b.cell(), refs(a), refs(b))

@@ -10,29 +10,41 @@
 // Paths, because this file is found by a path too.
 #[path = "harness/account.rs"]
 pub(crate) mod account;
+#[path = "harness/cleanup.rs"]
+pub(crate) mod cleanup;
 #[path = "harness/copies.rs"]
 pub(crate) mod copies;
 #[path = "harness/edits.rs"]
 pub(crate) mod edits;
 #[path = "harness/git.rs"]
 pub(crate) mod git;
+#[path = "harness/machine.rs"]
+mod machine;
+#[path = "harness/seeds.rs"]
+pub(crate) mod seeds;
 #[path = "harness/tree.rs"]
 pub(crate) mod tree;
+#[path = "harness/waiting.rs"]
+mod waiting;
 
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{BufRead, BufReader};
-use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant};
 
+use cellfs::control::client::Client;
 use cellfs::control::wire::{Status, Volume};
 use rustix::mount::UnmountFlags;
 use rustix::process::{Pid, Signal};
 use tempfile::TempDir;
+
+use cleanup::{OrphanGuard, TrackedProcess};
+pub(crate) use machine::{cpu_seconds, free_port, memory_mib};
+pub(crate) use waiting::{agree, wait_until};
 
 /// For what normally takes far less than a second.
 pub(crate) const SOON: Duration = Duration::from_secs(90);
@@ -79,26 +91,6 @@ pub(crate) fn rounds(variable: &str, default: usize) -> usize {
         .unwrap_or(default)
 }
 
-/// Waits until `what` holds; fails with what `otherwise` says.
-pub(crate) fn wait_until(
-    within: Duration,
-    mut what: impl FnMut() -> bool,
-    otherwise: impl FnOnce() -> String,
-) -> Duration {
-    let begin = Instant::now();
-    loop {
-        if what() {
-            return begin.elapsed();
-        }
-        assert!(
-            begin.elapsed() < within,
-            "not within {within:?}: {}",
-            otherwise()
-        );
-        std::thread::sleep(Duration::from_millis(10));
-    }
-}
-
 /// Runs a command and fails unless it succeeds; its standard output.
 pub(crate) fn run(command: &mut Command) -> String {
     let out = command.stdin(Stdio::null()).output().expect("it starts");
@@ -112,24 +104,21 @@ pub(crate) fn run(command: &mut Command) -> String {
     String::from_utf8_lossy(&out.stdout).into_owned()
 }
 
-/// A port that is free for UDP and TCP now. Below the range from which the system hands out
-/// ports, so that no connection takes it while a node is down.
-pub(crate) fn free_port() -> u16 {
-    loop {
-        let n = getrandom::u32().expect("randomness");
-        let port = 12_000 + u16::try_from(n % 18_000).expect("small");
-        let at = (Ipv4Addr::LOCALHOST, port);
-        if TcpListener::bind(at).is_ok() && UdpSocket::bind(at).is_ok() {
-            return port;
-        }
-    }
-}
-
 /// What runs, to be ended whatever happens.
 #[derive(Debug, Default)]
 struct Running {
-    pids: Vec<u32>,
+    pids: Vec<TrackedProcess>,
     dirs: Vec<PathBuf>,
+    guard: Option<OrphanGuard>,
+}
+
+impl Running {
+    fn track(&mut self, pid: u32) {
+        if let (Some(process), Some(guard)) = (TrackedProcess::find(pid), &mut self.guard) {
+            guard.track(process);
+            self.pids.push(process);
+        }
+    }
 }
 
 /// The nodes of one test, and a directory for them.
@@ -147,6 +136,8 @@ impl Lab {
     }
 
     pub(crate) fn with_patience(patience: Duration) -> Self {
+        let configured = Duration::from_secs(rounds("CELLFS_TEST_TIMEOUT_S", 0) as u64);
+        let patience = patience.max(PATIENCE).max(configured);
         let running = Arc::new(Mutex::new(Running::default()));
         let done = Arc::new(AtomicBool::new(false));
         let (r, d) = (running.clone(), done.clone());
@@ -165,6 +156,7 @@ impl Lab {
             .prefix("cellfs-test-")
             .tempdir()
             .expect("a temporary directory");
+        running.lock().expect("unpoisoned").guard = Some(OrphanGuard::for_directory(home.path()));
         Self {
             home,
             running,
@@ -230,7 +222,7 @@ impl Lab {
     /// Ends a node in the background with the test, too; its process.
     pub(crate) fn adopt(&self, state: &Path) -> u32 {
         let pid = status(state).pid;
-        self.running.lock().expect("unpoisoned").pids.push(pid);
+        self.running.lock().expect("unpoisoned").track(pid);
         pid
     }
 
@@ -240,7 +232,7 @@ impl Lab {
         let gone = || !Path::new(&format!("/proc/{pid}")).exists();
         wait_until(SOON, gone, || format!("{pid} is still there"));
         let mut running = self.running.lock().expect("unpoisoned");
-        running.pids.retain(|p| *p != pid);
+        running.pids.retain(|p| p.pid != pid);
     }
 
     /// Watches one more folder, to be unmounted at the end.
@@ -259,6 +251,9 @@ impl Drop for Lab {
     fn drop(&mut self) {
         self.done.store(true, Ordering::Relaxed);
         end_all(&self.running);
+        if let Ok(mut running) = self.running.lock() {
+            running.guard = None;
+        }
         if std::thread::panicking() {
             if std::env::var_os("CELLFS_TEST_KEEP").is_some_and(|v| v == "1") {
                 self.home.disable_cleanup(true);
@@ -276,8 +271,8 @@ impl Drop for Lab {
 
 fn end_all(running: &Mutex<Running>) {
     let Ok(running) = running.lock() else { return };
-    for pid in &running.pids {
-        kill_9(*pid);
+    for process in running.pids.iter().filter(|p| p.exists()) {
+        kill_9(process.pid);
     }
     for dir in &running.dirs {
         while rustix::mount::unmount(dir, UnmountFlags::DETACH).is_ok() {}
@@ -382,11 +377,7 @@ impl Setup {
             .stderr(log)
             .spawn()
             .expect("it starts");
-        self.running
-            .lock()
-            .expect("unpoisoned")
-            .pids
-            .push(child.id());
+        self.running.lock().expect("unpoisoned").track(child.id());
         let out = BufReader::new(child.stdout.take().expect("piped"));
         let (told, lines) = mpsc::channel();
         std::thread::spawn(move || {
@@ -423,7 +414,7 @@ impl Starting {
 
     /// As [`Self::ready`]; how it ended, if it ended first.
     pub(crate) fn try_ready(mut self) -> Result<Node, String> {
-        let end = Instant::now() + Duration::from_secs(60);
+        let end = Instant::now() + 2 * SOON;
         let mut said = Vec::new();
         loop {
             let left = end.saturating_duration_since(Instant::now());
@@ -458,7 +449,7 @@ impl Starting {
             }
         };
         let mut running = setup.running.lock().expect("unpoisoned");
-        running.pids.push(pid);
+        running.track(pid);
         drop(running);
         let id = said
             .iter()
@@ -485,9 +476,10 @@ impl Starting {
     }
 }
 
-fn ask_status(state: &Path) -> Result<Status, String> {
-    let out = cellfs(state, &["status", "--json"]);
-    serde_json::from_slice(&out.stdout).map_err(|e| format!("{e}: {out:?}"))
+/// Reads the status from the control socket, because starting a process for each poll is costly.
+pub(crate) fn ask_status(state: &Path) -> Result<Status, String> {
+    let status = Client::connect(state).and_then(|mut client| client.status());
+    status.map_err(|e| format!("{e:?}"))
 }
 
 fn status(state: &Path) -> Status {
@@ -686,68 +678,6 @@ impl Node {
         let mut running = self.setup.running.lock().expect("unpoisoned");
         running
             .pids
-            .retain(|p| *p != self.pid && *p != self.child.id());
-    }
-}
-
-/// CPU seconds of a process so far, with its ended children.
-pub(crate) fn cpu_seconds(pid: u32) -> f64 {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    let rest = stat.rsplit_once(") ").map_or("", |(_, r)| r);
-    let ticks: u32 = rest
-        .split(' ')
-        .skip(11)
-        .take(4)
-        .filter_map(|n| n.parse::<u32>().ok())
-        .sum();
-    f64::from(ticks) / 100.0
-}
-
-/// Memory in use of a process, and its peak, in MiB.
-pub(crate) fn memory_mib(pid: u32) -> (u64, u64) {
-    let text = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    let of = |key: &str| {
-        text.lines()
-            .find_map(|l| l.strip_prefix(key))
-            .and_then(|v| v.trim().trim_end_matches(" kB").parse::<u64>().ok())
-            .unwrap_or(0)
-            / 1024
-    };
-    (of("VmRSS:"), of("VmHWM:"))
-}
-
-/// Waits until all nodes show the same commit of a volume and have nothing left to do.
-pub(crate) fn agree(nodes: &[&Node], volume: &str, within: Duration) -> Duration {
-    let mut last = Vec::new();
-    let begin = Instant::now();
-    loop {
-        last.clear();
-        last.extend(nodes.iter().map(|n| n.volume(volume)));
-        let same = last
-            .iter()
-            .all(|v| v.view.is_some() && v.view == last[0].view && v.dirty == 0 && v.behind == 0);
-        if same {
-            return begin.elapsed();
-        }
-        assert!(
-            begin.elapsed() < within,
-            "no agreement within {within:?}:\n{}",
-            last.iter()
-                .zip(nodes)
-                .map(|(v, n)| format!(
-                    "{}: view {:?} dirty {} behind {} heads {:?}",
-                    n.name(),
-                    v.view,
-                    v.dirty,
-                    v.behind,
-                    v.heads
-                        .iter()
-                        .map(|h| (&h.node[..6], h.seq, &h.id[..8]))
-                        .collect::<Vec<_>>()
-                ))
-                .collect::<Vec<_>>()
-                .join("\n")
-        );
-        std::thread::sleep(Duration::from_millis(20));
+            .retain(|p| p.pid != self.pid && p.pid != self.child.id());
     }
 }

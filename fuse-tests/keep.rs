@@ -11,6 +11,7 @@ use crate::harness::copies::{
     LONG, all, copy, keepers, noise, say, told, wait_for_copy, wait_for_drop, wait_for_file,
     wait_for_same,
 };
+use crate::harness::seeds::fill_seeded;
 use crate::harness::{self, Lab, Node, SOON, rounds, wait_until};
 
 const MIB: usize = 1 << 20;
@@ -35,6 +36,7 @@ fn what_is_not_kept_is_fetched_when_it_is_read_and_comes_when_it_is_pinned() {
     let len = bytes.len() as u64;
     a.write("large", &bytes);
     wait_for_file(&b, "large", bytes.len());
+    wait_for_copy(&b, "large", &a, true);
     // Time for what should not come.
     std::thread::sleep(Duration::from_secs(2));
     let file = told(&b, "large");
@@ -240,9 +242,10 @@ fn two_that_drop_at_once_leave_one_copy() {
         for n in [0, 1] {
             wait_for_copy(&nodes[1 - n], &name, &nodes[n], true);
         }
-        let mut random = [0; 4];
-        getrandom::fill(&mut random).expect("randomness");
-        let [trouble, which, pause, skew] = random.map(usize::from);
+        let mut random = [0; 3];
+        fill_seeded(&mut random);
+        let trouble = round % 3;
+        let [which, pause, skew] = random.map(usize::from);
         let which = which % 2;
         let went: Vec<bool> = std::thread::scope(|s| {
             let drops = nodes.each_ref().map(|node| {
@@ -256,7 +259,7 @@ fn two_that_drop_at_once_leave_one_copy() {
                 })
             });
             std::thread::sleep(Duration::from_millis(pause as u64 * 2));
-            match trouble % 3 {
+            match trouble {
                 0 => {}
                 1 => {
                     nodes[which].signal(Signal::STOP);
@@ -267,7 +270,7 @@ fn two_that_drop_at_once_leave_one_copy() {
             }
             drops.map(|d| d.join().expect("no panic")).to_vec()
         });
-        if trouble % 3 == 2 {
+        if trouble == 2 {
             let [a, b] = nodes;
             nodes = match which {
                 0 => [a.kill().start(), b],

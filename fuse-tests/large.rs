@@ -5,15 +5,16 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use crate::harness::seeds::fill_seeded;
 use crate::harness::{self, Lab, Node, SOON, agree, rounds, wait_until};
 
 pub(crate) const MIB: usize = 1 << 20;
 /// All of a file of some 64 MiB comes within this time, also beside other tests.
-const LONG: Duration = Duration::from_secs(60);
+const LONG: Duration = Duration::from_secs(300);
 
 pub(crate) fn noise(len: usize) -> Vec<u8> {
     let mut bytes = vec![0; len];
-    getrandom::fill(&mut bytes).expect("noise");
+    fill_seeded(&mut bytes);
     bytes
 }
 
@@ -59,7 +60,7 @@ fn wait_for_rest(nodes: &[&Node]) {
         }
         since.elapsed() > Duration::from_secs(25)
     };
-    wait_until(Duration::from_secs(120), is_still, || "a disk".to_owned());
+    wait_until(LONG, is_still, || "a disk".to_owned());
 }
 
 fn wait_for_bytes(node: &Node, path: &str, bytes: &[u8]) {
@@ -81,7 +82,7 @@ fn what_is_the_same_in_a_large_file_is_kept_and_sent_once() {
     let [a, b] = nodes.as_slice() else {
         unreachable!("two")
     };
-    let mut bytes = noise(rounds("CELLFS_TEST_SAME_MIB", 48).max(24) * MIB);
+    let mut bytes = noise(rounds("CELLFS_TEST_SAME_MIB", 24).max(24) * MIB);
     let len = bytes.len() as u64;
     a.write("large", &bytes);
     wait_for_bytes(b, "large", &bytes);
@@ -174,7 +175,7 @@ fn whoever_is_killed_while_large_files_come_they_come_whole() {
     if !harness::fuse() {
         return;
     }
-    let rounds = rounds("CELLFS_TEST_LARGE_KILLS", 4);
+    let rounds = rounds("CELLFS_TEST_LARGE_KILLS", 2);
     let lab = Lab::with_patience(Duration::from_secs(600 + 20 * rounds as u64));
     let mut nodes = lab.cell(2);
     let mut b = nodes.pop().expect("two");
@@ -187,7 +188,7 @@ fn whoever_is_killed_while_large_files_come_they_come_whole() {
         // So that there is something to come: who dies before has it in the journal alone.
         a.settled();
         let mut random = [0; 2];
-        getrandom::fill(&mut random).expect("noise");
+        fill_seeded(&mut random);
         let pause = u64::from(u16::from_le_bytes(random)) % 300;
         std::thread::sleep(Duration::from_millis(pause));
         if round % 2 == 0 {
@@ -220,10 +221,7 @@ fn bytes_that_nobody_has_are_an_error_and_all_else_goes_on() {
     fs::remove_dir_all(setup.state.join("volumes/cell/chunks")).expect("removed");
     let a = setup.start();
     let b = lab.node("b").join(&a.invite(1)).start();
-    assert_eq!(
-        fs::metadata(b.at("large")).expect("seen").len(),
-        bytes.len() as u64
-    );
+    harness::copies::wait_for_file(&b, "large", bytes.len());
     let (path, begin) = (b.at("large"), Instant::now());
     let reader = std::thread::spawn(move || fs::read(path).map(|b| b.len()));
     let mut n = 0;

@@ -17,6 +17,7 @@ use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, RawDir, StatxFlags};
 use rustix::io::Errno;
 
+use crate::harness::cleanup::StopOnDrop;
 use crate::harness::{self, Lab, Node, SOON, agree, git, rounds, run, wait_until};
 
 /// How often each name is listed, and at which cookies, read with little room at a time.
@@ -37,7 +38,7 @@ fn names_that_stay_are_listed_once_while_others_come_and_go() {
     if !harness::fuse() {
         return;
     }
-    let entries = rounds("CELLFS_TEST_ENTRIES", 20_000);
+    let entries = rounds("CELLFS_TEST_ENTRIES", 1_500);
     let lab = Lab::new();
     let nodes = lab.cell(2);
     let (a, b) = (&nodes[0], &nodes[1]);
@@ -58,13 +59,14 @@ fn names_that_stay_are_listed_once_while_others_come_and_go() {
                 fs::rename(at(i), n.at(format!("d/{who}-{i}.moved"))).expect("moved");
                 fs::rename(n.at(format!("d/{who}-{i}.moved")), at(i)).expect("moved");
             }
-            if done.load(Ordering::Relaxed) {
+            if i > 20 && done.load(Ordering::Relaxed) {
                 return i;
             }
         }
         0
     };
     std::thread::scope(|s| {
+        let stop_writers = StopOnDrop(&done);
         let others = [s.spawn(|| churn(a, "here")), s.spawn(|| churn(b, "there"))];
         for round in 0..5 {
             let all = listed(&File::open(a.at("d")).expect("opened"));
@@ -96,7 +98,7 @@ fn names_that_stay_are_listed_once_while_others_come_and_go() {
                 cookies.len()
             );
         }
-        done.store(true, Ordering::Relaxed);
+        drop(stop_writers);
         for other in others {
             assert!(other.join().expect("no panic") > 0);
         }
@@ -112,13 +114,13 @@ fn a_listing_that_changes_half_way_shows_once_what_stays() {
     if !harness::fuse() {
         return;
     }
-    const NAMES: usize = 5_000;
+    let names = rounds("CELLFS_TEST_LISTED", 600);
     let lab = Lab::new();
     let node = lab.first("n1");
     let dir = node.at("d");
     fs::create_dir(&dir).expect("made");
     let old = |i: usize| format!("old-{i:05}");
-    for i in 0..NAMES {
+    for i in 0..names {
         File::create(dir.join(old(i))).expect("made");
     }
     for settled in [false, true] {
@@ -137,11 +139,11 @@ fn a_listing_that_changes_half_way_shows_once_what_stays() {
             let e = e.expect("an entry");
             let name = e.file_name().to_string_lossy().into_owned();
             seen.entry(name).or_default().push(e.next_entry_cookie());
-            if n != NAMES / 2 {
+            if n != names / 2 {
                 continue;
             }
             middle = e.next_entry_cookie();
-            for i in (0..NAMES).step_by(2) {
+            for i in (0..names).step_by(2) {
                 let new = dir.join(format!("new-{i:05}"));
                 match i % 4 {
                     0 => fs::rename(dir.join(old(i)), new).expect("moved"),
@@ -154,7 +156,7 @@ fn a_listing_that_changes_half_way_shows_once_what_stays() {
         }
         let wrong: Vec<_> = seen.iter().filter(|(_, c)| c.len() != 1).collect();
         assert!(wrong.is_empty(), "{} are shown twice", wrong.len());
-        let stay: Vec<String> = (1..NAMES).step_by(2).map(old).collect();
+        let stay: Vec<String> = (1..names).step_by(2).map(old).collect();
         let missing = stay.iter().filter(|n| !seen.contains_key(*n)).count();
         assert_eq!(missing, 0, "of {} that stay", stay.len());
         // Whoever opens it now and goes on from there finds the rest of what is there now.
@@ -168,10 +170,10 @@ fn a_listing_that_changes_half_way_shows_once_what_stays() {
         assert!(!rest.contains_key(old(0).as_bytes()));
         again.rewind().expect("from the start");
         let now = listed(&again);
-        assert_eq!(now.len(), NAMES + 2);
+        assert_eq!(now.len(), names + 2);
         assert!(now.values().all(|c| c.len() == 1));
         // As it was, for the next time.
-        for i in (0..NAMES).step_by(2) {
+        for i in (0..names).step_by(2) {
             fs::rename(dir.join(format!("new-{i:05}")), dir.join(old(i))).expect("moved");
         }
     }

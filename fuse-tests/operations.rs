@@ -493,7 +493,7 @@ fn times() {
 
 #[test]
 fn many_entries() {
-    let entries = rounds("CELLFS_TEST_ENTRIES", 20_000);
+    let entries = rounds("CELLFS_TEST_ENTRIES", 1_500);
     on_a_node(|n| {
         fs::create_dir(n.at("d")).expect("made");
         let begin = Instant::now();

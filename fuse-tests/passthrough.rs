@@ -42,6 +42,8 @@ impl Program {
     fn new() -> Self {
         let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuse-tests/programs/passed.py");
         let mut c = Command::new(tool("python3"));
+        // Tests start dozens of interpreters, and `site` is most of their start-up time.
+        c.arg("-S");
         c.arg(script).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut c = c.spawn().expect("it starts");
         let (to, from) = (c.stdin.take(), c.stdout.take());

@@ -292,6 +292,7 @@ fn the_past_is_a_folder() {
     let first = a.cell().view.expect("a commit");
     std::thread::sleep(Duration::from_millis(2_100));
     let big = "x".repeat(3 << 20);
+    let overwritten = std::time::Instant::now();
     a.write("d/f", &big);
     a.settled();
     let second = a.cell().view.expect("a commit");
@@ -301,7 +302,15 @@ fn the_past_is_a_folder() {
         fs::read_to_string(at(&first[..7], "l")).expect("read"),
         "one"
     );
-    assert_eq!(fs::read_to_string(at("1s", "d/f")).expect("read"), "one");
+    // The age of the first version depends on how long the second commit took.
+    let mut age = String::new();
+    let shows_first = || {
+        age = format!("{}s", overwritten.elapsed().as_secs() + 1);
+        fs::read(at(&age, "d/f")).is_ok_and(|bytes| bytes == b"one")
+    };
+    wait_until(SOON, shows_first, || {
+        "no age shows the first version".into()
+    });
     assert_eq!(fs::read_to_string(at(&second, "d/f")).expect("read"), big);
     assert_eq!(fs::read_to_string(at("main", "d/f")).expect("read"), big);
     let meta = at(&first, "d/f").metadata().expect("there");
@@ -314,8 +323,8 @@ fn the_past_is_a_folder() {
     // What a name like 1s means goes on.
     wait_until(
         SOON,
-        || fs::read(at("1s", "d/f")).is_ok_and(|b| b.len() == big.len()),
-        || "1s ago".into(),
+        || fs::read(at(&age, "d/f")).is_ok_and(|b| b.len() == big.len()),
+        || format!("{age} ago"),
     );
     // By time: now in RFC 3339, by the minute, and a time before.
     let now = harness::run(Command::new("date").args(["-u", "+%Y-%m-%dT%H:%M:%SZ"]));

@@ -5,9 +5,11 @@ use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use crate::harness::cleanup::StopOnDrop;
+use crate::harness::seeds::read_seed;
 use crate::harness::{self, Lab, Node, SOON, agree, git, rounds, run, tool, wait_until};
 
 /// Whether this is what a node wrote to one of the files beside: the same number twice, or nothing
@@ -23,14 +25,7 @@ fn is_whole(text: &str) -> bool {
 /// comes from there: never half of a write, and never an error but for a node that was killed.
 fn beside<T>(here: &Path, other: &Node, work: impl FnOnce() -> T) -> T {
     const FILES: u64 = 50;
-    /// Ends the writer also when the work fails.
-    struct Done<'a>(&'a AtomicBool);
-    impl Drop for Done<'_> {
-        fn drop(&mut self) {
-            self.0.store(true, Ordering::Relaxed);
-        }
-    }
-    let rate = rounds("CELLFS_TEST_BESIDE", 50) as u64;
+    let rate = rounds("CELLFS_TEST_BESIDE", 10) as u64;
     let done = AtomicBool::new(false);
     let is_done = || done.load(Ordering::Relaxed);
     std::thread::scope(|s| {
@@ -39,7 +34,7 @@ fn beside<T>(here: &Path, other: &Node, work: impl FnOnce() -> T) -> T {
             let began = Instant::now();
             for n in 0.. {
                 other.write(&format!("elsewhere/{}", n % FILES), format!("{n} {n}\n"));
-                if is_done() {
+                if n > 0 && is_done() {
                     return n;
                 }
                 let due = began + Duration::from_micros(n * 1_000_000 / rate);
@@ -70,7 +65,7 @@ fn beside<T>(here: &Path, other: &Node, work: impl FnOnce() -> T) -> T {
             came
         });
         let began = Instant::now();
-        let end = Done(&done);
+        let end = StopOnDrop(&done);
         let out = work();
         drop(end);
         let wrote = writer.join().expect("written");
@@ -147,8 +142,9 @@ pub(crate) struct Fsx {
 
 impl Fsx {
     pub(crate) fn start(lab: &Lab, node: &Node, steps: usize) -> Self {
-        let random = getrandom::u32().expect("randomness") as usize;
-        let seed = rounds("CELLFS_TEST_FSX_SEED", random).to_string();
+        static RUNS: AtomicU64 = AtomicU64::new(0);
+        let run_number = RUNS.fetch_add(1, Ordering::Relaxed);
+        let seed = (read_seed("CELLFS_TEST_FSX_SEED") + run_number).to_string();
         let begin = |length: usize| {
             let config = lab.path(&format!("{length}.toml"));
             fs::write(&config, format!("flen = {length}\n{FSX}")).expect("written");
@@ -187,7 +183,7 @@ fn fsx_finds_nothing() {
     if !harness::fuse() {
         return;
     }
-    let steps = rounds("CELLFS_TEST_FSX", 2_000);
+    let steps = rounds("CELLFS_TEST_FSX", 1_000);
     let lab = patient();
     let nodes = lab.cell(2);
     let (a, b) = (&nodes[0], &nodes[1]);
@@ -335,13 +331,25 @@ fn git_works_in_a_folder() {
     let lab = Lab::new();
     let nodes = lab.cell(2);
     let (a, b) = (&nodes[0], &nodes[1]);
-    let here = Path::new(env!("CARGO_MANIFEST_DIR"));
     let origin = git::init(lab.path("origin"));
-    harness::tree::copy(&here.join("src"), &origin);
+    let fill = |directory: &str| {
+        fs::create_dir_all(origin.join(directory)).expect("made");
+        for n in 0..rounds("CELLFS_TEST_GIT_FILES", 15) {
+            let path = format!("{directory}/file{n}");
+            // The first file of each directory is large enough for the overlay.
+            let text = format!("a line of {path}\n").repeat(if n == 0 { 8_000 } else { 10 * n });
+            fs::write(origin.join(path), text).expect("written");
+        }
+    };
+    for directory in ["code/kept", "code/removed", "code/renamed"] {
+        fill(directory);
+    }
+    // Incompressible data makes the pack large enough for passthrough.
+    fs::write(origin.join("binary"), harness::copies::noise(1_200_000)).expect("written");
     let old = git::commit_all(&origin, "one");
-    fs::remove_dir_all(origin.join("src/volume")).expect("removed");
-    fs::rename(origin.join("src/fs"), origin.join("moved")).expect("renamed");
-    harness::tree::copy(&here.join("fuse-tests"), &origin);
+    fs::remove_dir_all(origin.join("code/removed")).expect("removed");
+    fs::rename(origin.join("code/renamed"), origin.join("moved")).expect("renamed");
+    fill("added");
     let new = git::commit_all(&origin, "two");
     let folder = a.at("clone");
     beside(a.dir(), b, || {
@@ -548,7 +556,7 @@ fn a_mapped_file_keeps_what_was_synced() {
     let mut a = nodes.pop().expect("two");
     let all = orders(&[Synced, EditedThere, Evicted, Killed]);
     let step = all.len() / rounds("CELLFS_TEST_MAPPED", 4).clamp(1, all.len());
-    let first = getrandom::u32().expect("randomness") as usize % step;
+    let first = rounds("CELLFS_TEST_SEED", 1) % step;
     for (n, order) in all.into_iter().enumerate().skip(first).step_by(step) {
         // In memory, at the border, in an overlay file.
         let made = [100, 2_621, 2_622, 10_000].map(|many| {

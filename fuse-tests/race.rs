@@ -12,11 +12,12 @@
 use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::Barrier;
+use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 
 use crate::harness::account::{Losses, failures, forgotten, history, line, none, shown};
 use crate::harness::edits::{ALL, How, LINE, Ledger, Token, Writer, files};
+use crate::harness::seeds::read_seed;
 use crate::harness::tree::same_soon;
 use crate::harness::{self, Lab, Node, SOON, agree, git, rounds, wait_until};
 
@@ -48,7 +49,7 @@ impl<'a> Race<'a> {
     }
 
     fn writer(&self, id: u16) -> Writer<'a> {
-        let mut w = Writer::new(self.ledger, id, 0, seed());
+        let mut w = Writer::new(self.ledger, id, 0, read_seed("CELLFS_TEST_RACE_SEED"));
         w.dawdles = true;
         w
     }
@@ -97,15 +98,6 @@ fn end(nodes: Vec<Node>, ledger: &Ledger, most_copies: usize) {
     }
 }
 
-fn seed() -> u64 {
-    let seed = rounds(
-        "CELLFS_TEST_RACE_SEED",
-        getrandom::u32().expect("randomness") as usize,
-    );
-    eprintln!("CELLFS_TEST_RACE_SEED={seed}");
-    seed as u64
-}
-
 fn is_copy(path: &Path) -> bool {
     path.to_string_lossy().contains(".conflict-")
 }
@@ -116,18 +108,18 @@ fn rounds_of<A: Send, B: Send>(
     here: impl Fn(&mut A) + Send,
     there: impl Fn(&mut B) + Send,
 ) {
-    let start = Barrier::new(2);
-    let start = &start;
+    // Unlike a barrier, a channel releases one writer when the other panics.
+    let (start, started) = sync_channel(0);
     std::thread::scope(|s| {
         s.spawn(move || {
             for _ in 0..STEP {
-                start.wait();
+                start.send(()).expect("the other writer is running");
                 here(a);
             }
         });
         s.spawn(move || {
             for _ in 0..STEP {
-                start.wait();
+                started.recv().expect("the other writer is running");
                 there(b);
             }
         });
@@ -143,7 +135,7 @@ fn two_editors_of_one_file() {
     if !harness::fuse() {
         return;
     }
-    let count = all_rounds(320);
+    let count = all_rounds(ALL.len() * ALL.len() * STEP);
     let lab = lab(count);
     let nodes = lab.cell(2);
     let ledger = Ledger::default();
@@ -170,7 +162,7 @@ fn two_editors_of_one_file() {
 /// A log is appended to through one descriptor while it is edited elsewhere, and perhaps here
 /// too; the most copies that there were, and how many edits replaced what nobody had read.
 fn log_against(how: &[How], tail: usize, also_here: bool) -> (usize, usize) {
-    let count = all_rounds(100);
+    let count = all_rounds(ALL.len() * STEP);
     let lab = lab(count);
     let nodes = lab.cell(2);
     let ledger = Ledger::default();
@@ -272,7 +264,7 @@ fn a_file_of_records_held_open_on_both_sides() {
     if !harness::fuse() {
         return;
     }
-    let count = all_rounds(100);
+    let count = all_rounds(ALL.len() * STEP);
     let lab = lab(count);
     let nodes = lab.cell(2);
     let ledger = Ledger::default();

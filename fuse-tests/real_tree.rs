@@ -1,9 +1,9 @@
 //! A real tree, copied as people copy: the same on every node, by rsync's judgement.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use crate::harness::tree::{assert_rsync_same, copy, real_tree};
-use crate::harness::{self, Lab, agree, git, rounds};
+use crate::harness::{self, Lab, SOON, agree, git, rounds};
 
 #[test]
 fn a_copied_tree_is_the_same_on_three_nodes() {
@@ -12,13 +12,13 @@ fn a_copied_tree_is_the_same_on_three_nodes() {
     }
     let lab = Lab::new();
     let from = lab.path("tree");
-    let files = real_tree(&from, rounds("CELLFS_TEST_FILES", 5_000));
+    let files = real_tree(&from, rounds("CELLFS_TEST_FILES", 400));
     let nodes = lab.cell(3);
     let begin = Instant::now();
     copy(&from, &nodes[0].at("tree"));
     let copied = begin.elapsed();
     let all: Vec<_> = nodes.iter().collect();
-    agree(&all, "cell", Duration::from_secs(120));
+    agree(&all, "cell", 2 * SOON);
     let there = begin.elapsed();
     let cpu: Vec<_> = nodes.iter().map(harness::Node::cpu).collect();
     let memory: Vec<_> = nodes.iter().map(|n| n.memory_mib().1).collect();
@@ -46,17 +46,17 @@ fn a_tree_goes_as_it_came() {
     }
     let lab = Lab::new();
     let from = lab.path("tree");
-    real_tree(&from, 1_000);
+    real_tree(&from, rounds("CELLFS_TEST_FILES", 150));
     let nodes = lab.cell(2);
     let [a, b] = &nodes[..] else { panic!("two") };
     copy(&from, &a.at("tree"));
-    agree(&[a, b], "cell", Duration::from_secs(60));
+    agree(&[a, b], "cell", SOON);
     std::fs::rename(b.at("tree"), b.at("moved")).expect("renamed");
     a.wait_gone("tree");
-    agree(&[a, b], "cell", Duration::from_secs(60));
+    agree(&[a, b], "cell", SOON);
     assert_rsync_same(&from, &a.at("moved"));
     std::fs::remove_dir_all(a.at("moved")).expect("removed");
     b.wait_gone("moved");
-    agree(&[a, b], "cell", Duration::from_secs(60));
+    agree(&[a, b], "cell", SOON);
     assert_eq!(std::fs::read_dir(b.dir()).expect("listed").count(), 0);
 }

@@ -18,12 +18,16 @@ fn works_in(node: &Node) -> Child {
     c.spawn().expect("it starts")
 }
 
-fn prepare(node: &Node) {
+/// Creates more entries than one `getdents` call returns, so that a listing spans restarts.
+fn create_wide_directory(node: &Node) {
     let many = node.at("many");
     std::fs::create_dir(&many).expect("made");
-    for n in 0..3000 {
+    for n in 0..1200 {
         std::fs::File::create(many.join(format!("entry{n}"))).expect("made");
     }
+}
+
+fn prepare(node: &Node) {
     // One that the kernel has, and one that goes through the node and is in memory at first.
     node.write("large", vec![b'.'; 6_000_000]);
     node.write("behind", vec![b'.'; 100_000]);
@@ -65,9 +69,12 @@ fn programs_keep_what_they_have_open_while_their_node_starts_anew() {
     let lab = Lab::with_patience(Duration::from_secs(600));
     let mut nodes = lab.cell(2);
     let (b, a) = (nodes.pop().expect("two"), nodes.pop().expect("two"));
+    create_wide_directory(&a);
     prepare(&a);
     let pid = a.pid();
     let mut works = works_in(&a);
+    let has_started = || a.at("log").metadata().is_ok_and(|m| m.len() > 0);
+    wait_until(SOON, has_started, || "the program wrote nothing".to_owned());
     for n in 0..rounds("CELLFS_TEST_RESTARTS", 4) {
         std::thread::sleep(Duration::from_millis(300 + 170 * (n as u64 % 5)));
         assert_eq!(works.try_wait().expect("asked"), None, "it goes on");
@@ -98,15 +105,17 @@ fn fsx_notices_no_restart() {
     let lab = Lab::with_patience(Duration::from_secs(1200));
     let nodes = lab.cell(2);
     let most = rounds("CELLFS_TEST_RESTARTS", 4);
-    let mut fsx = Fsx::start(&lab, &nodes[0], 500 * most);
     let mut times = 0;
-    while fsx.goes_on() && times < most {
-        std::thread::sleep(Duration::from_millis(250));
-        nodes[0].ask(&["restart"]);
-        times += 1;
+    // On a fast machine one run of fsx ends before the last restart.
+    while times < most {
+        let mut fsx = Fsx::start(&lab, &nodes[0], 200 * most);
+        while fsx.goes_on() && times < most {
+            std::thread::sleep(Duration::from_millis(250));
+            nodes[0].ask(&["restart"]);
+            times += 1;
+        }
+        fsx.end();
     }
-    fsx.end();
-    assert!(times > 1, "it took no time");
     agree(&[&nodes[0], &nodes[1]], "cell", 2 * SOON);
     nodes.into_iter().for_each(|n| drop(n.stop()));
 }

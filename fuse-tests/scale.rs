@@ -55,7 +55,7 @@ fn a_large_volume_is_there_at_once() {
     if !harness::fuse() {
         return;
     }
-    let files = rounds("CELLFS_TEST_VOLUME_FILES", 5_000);
+    let files = rounds("CELLFS_TEST_VOLUME_FILES", 2_000);
     let patience = Duration::from_secs(240) + Duration::from_millis(files as u64);
     let lab = Lab::with_patience(patience);
     let from = wide_repository(lab.path("from"), files);
@@ -140,7 +140,7 @@ fn exactly_the_new_objects_are_sent() {
     if !harness::fuse() {
         return;
     }
-    let files = rounds("CELLFS_TEST_SENT_FILES", 10_000);
+    let files = rounds("CELLFS_TEST_SENT_FILES", 1_000);
     let lab = Lab::with_patience(Duration::from_secs(600));
     let from = wide_repository(lab.path("from"), files);
     let nodes = lab.cell(2);

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use rustix::fs::SeekFrom;
 use sha2::Digest;
 
+use crate::harness::cleanup::StopOnDrop;
 use crate::harness::{self, Lab, Node, rounds, wait_until};
 use crate::large::{MIB, came, chunks, noise, wait_for_all};
 
@@ -21,7 +22,7 @@ const PART: usize = 64 << 10;
 
 /// As long as a machine takes that does much else: all of a file of so many MiB comes within this.
 fn patience(mib: usize) -> Duration {
-    Duration::from_secs(120 + mib as u64 / 4)
+    Duration::from_secs(240 + mib as u64 / 4)
 }
 
 /// Bytes that went through the loopback device of this network: what others send there counts.
@@ -110,7 +111,7 @@ fn a_sparse_file_written_all_over_comes_as_what_was_written() {
     if !harness::fuse() {
         return;
     }
-    let mib = rounds("CELLFS_TEST_SPARSE_MIB", 1024);
+    let mib = rounds("CELLFS_TEST_SPARSE_MIB", 384);
     let lab = Lab::with_patience(4 * patience(mib));
     let nodes = lab.cell(2);
     let [a, b] = nodes.as_slice() else {
@@ -185,7 +186,7 @@ fn a_file_that_grows_is_seen_as_what_was_written_so_far() {
     if !harness::fuse() {
         return;
     }
-    let seconds = rounds("CELLFS_TEST_GROW_S", 10);
+    let seconds = rounds("CELLFS_TEST_GROW_S", 6);
     let lab = Lab::with_patience(Duration::from_secs(300 + 2 * seconds as u64));
     let nodes = lab.cell(2);
     let [a, b] = nodes.as_slice() else {
@@ -196,14 +197,19 @@ fn a_file_that_grows_is_seen_as_what_was_written_so_far() {
     let beside = beside.read(true).write(true).create_new(true);
     let beside = &beside.open(lab.path("written")).expect("made");
     let (written, is_done) = (AtomicU64::new(0), AtomicBool::new(false));
+    let saw_growth = AtomicBool::new(false);
     let wire = loopback();
     let (mut looks, mut lens, mut waited) = (0, Vec::new(), Duration::ZERO);
     std::thread::scope(|s| {
         s.spawn(|| {
+            let _stop_reader = StopOnDrop(&is_done);
             let mut file = File::create(a.at("grows")).expect("made");
             let begin = Instant::now();
             let mut next = begin;
-            while begin.elapsed() < Duration::from_secs(seconds as u64) {
+            let target = (seconds * 20 * PART) as u64;
+            let reader_lags =
+                || !saw_growth.load(Ordering::SeqCst) && begin.elapsed() < harness::SOON;
+            while written.load(Ordering::SeqCst) < target || reader_lags() {
                 let part = noise(PART);
                 let at = written.load(Ordering::SeqCst);
                 beside.write_all_at(&part, at).expect("written");
@@ -212,7 +218,6 @@ fn a_file_that_grows_is_seen_as_what_was_written_so_far() {
                 next += Duration::from_millis(50);
                 std::thread::sleep(next.saturating_duration_since(Instant::now()));
             }
-            is_done.store(true, Ordering::SeqCst);
         });
         while !is_done.load(Ordering::SeqCst) {
             std::thread::sleep(Duration::from_millis(100));
@@ -242,6 +247,8 @@ fn a_file_that_grows_is_seen_as_what_was_written_so_far() {
             waited = waited.max(begin.elapsed());
             looks += 1;
             lens.push(len);
+            lens.dedup();
+            saw_growth.store(lens.len() > 2, Ordering::SeqCst);
         }
     });
     let len = written.load(Ordering::SeqCst);
@@ -249,7 +256,6 @@ fn a_file_that_grows_is_seen_as_what_was_written_so_far() {
     wait_for_all(b);
     let wire = loopback() - wire;
     assert_eq!(sha256(&b.at("grows")), sha256(&lab.path("written")));
-    lens.dedup();
     eprintln!(
         "{len} bytes in {seconds} s: {looks} looks at {} lengths, the longest {waited:.1?}; {} bytes of \
          pieces came, {wire} on the wire with all headers; {} and {} on the disks",

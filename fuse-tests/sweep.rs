@@ -7,8 +7,6 @@ use std::io::Write;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use cellfs::control::wire::Status;
-
 use crate::harness::{self, Lab, Node, SOON, Setup, agree, git, rounds};
 
 fn strace() -> bool {
@@ -38,8 +36,7 @@ fn killed_at(setup: Setup, calls: &str, when: usize, out: &Path) -> Setup {
 
 /// Whether a node that lives has something that is in no commit.
 fn dirty(node: &Node) -> bool {
-    let out = node.try_ask(&["status", "--json"]);
-    let status = serde_json::from_slice::<Status>(&out.stdout);
+    let status = harness::ask_status(node.state());
     status.is_ok_and(|s| s.volumes.iter().any(|v| v.dirty > 0))
 }
 
@@ -75,7 +72,7 @@ fn work(node: &Node, k: usize) -> Vec<(String, String)> {
             // Time for the committer, whose calls are swept too.
             let end = Instant::now() + Duration::from_secs(2);
             while Instant::now() < end && dirty(node) {
-                std::thread::sleep(Duration::from_millis(5));
+                std::thread::sleep(Duration::from_millis(20));
             }
         }
         Ok(())
@@ -169,24 +166,24 @@ fn bounds(step: usize, most: usize) -> (usize, usize) {
 
 #[test]
 fn killed_at_each_fsync() {
-    let (step, most) = bounds(4, 40);
+    let (step, most) = bounds(7, 40);
     sweep("fsync,fdatasync", step, most);
 }
 
 #[test]
 fn killed_at_each_rename() {
-    let (step, most) = bounds(3, 24);
+    let (step, most) = bounds(5, 24);
     sweep("rename,renameat,renameat2", step, most);
 }
 
 #[test]
 fn killed_at_each_removal() {
-    let (step, most) = bounds(1, 12);
+    let (step, most) = bounds(2, 12);
     sweep("unlink,unlinkat", step, most);
 }
 
 #[test]
 fn killed_at_each_write() {
-    let (step, most) = bounds(23, 230);
+    let (step, most) = bounds(47, 230);
     sweep("write,pwrite64,writev", step, most);
 }

@@ -59,7 +59,7 @@ fn a_full_disk_loses_nothing_and_mends_when_there_is_room() {
     for (name, bytes) in &kept {
         assert_eq!(fs::read(b.at(name)).expect("read"), *bytes, "{name}");
     }
-    assert!(!warned());
+    wait_until(SOON, || !warned(), || a.ask(&["status"]));
     let a = a.kill().start();
     for (name, bytes) in &kept {
         assert_eq!(fs::read(a.at(name)).expect("read"), *bytes, "{name}");
@@ -140,10 +140,11 @@ fn a_disk_that_is_full_at_the_start_is_shown_and_written_when_there_is_room() {
     fill(&a, &mut kept);
     assert!(kept.len() > 20, "only {} files fit", kept.len());
     holds(&a, &kept, "full");
-    assert_eq!(
-        room(a.dir()),
-        room(&disk),
-        "the folder tells of another disk"
+    // Retried commits change the free space between the two calls.
+    wait_until(
+        SOON,
+        || room(a.dir()) == room(&disk),
+        || "the folder tells of another disk".to_owned(),
     );
     let warned = |a: &Node, what: &str| a.ask(&["status"]).contains(what);
     // What is removed stays in the history: there is no more room than before.

@@ -4,7 +4,7 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::time::Duration;
 
-use crate::harness::tree::assert_same;
+use crate::harness::tree::same_soon;
 use crate::harness::{self, Lab, SOON, agree, git, wait_until};
 
 #[test]
@@ -58,7 +58,7 @@ fn create_edit_rename_delete() {
     a.write("last", "last");
     b.wait_for("last", "last");
     agree(&[a, b], "cell", SOON);
-    assert_same(a.dir(), b.dir());
+    same_soon(a.dir(), b.dir());
     for n in nodes {
         let repo = n.repo("cell");
         n.stop();
@@ -93,7 +93,7 @@ fn both_write_at_once() {
         assert!(a.has(&format!("n2-{i}"), &format!("{i}")));
         assert!(b.has(&format!("n1-{i}"), &format!("{i}")));
     }
-    assert_same(a.dir(), b.dir());
+    same_soon(a.dir(), b.dir());
 }
 
 #[test]
@@ -136,7 +136,7 @@ fn successive_edits_reach_the_second_node() {
     let [a, b] = &nodes[..] else { panic!("two") };
     a.write("f", "start");
     b.wait_for("f", "start");
-    for i in 0..200 {
+    for i in 0..harness::rounds("CELLFS_TEST_EDITS", 50) {
         let text = format!("edit {i}");
         a.write("f", &text);
         b.wait_for("f", &text);

@@ -210,14 +210,18 @@ fn a_get_that_breaks_off_leaves_no_file_and_goes_on_when_its_source_is_back() {
     wait_until(SOON, comes, || "nothing comes".to_owned());
     child.kill().expect("killed");
     child.wait().expect("a child");
-    assert_eq!(count(&dir), 0);
+    // The transfer may finish before the kill arrives.
+    let assert_no_partial_file =
+        || assert!(count(&dir) == 0 || fs::read(&out).is_ok_and(|bytes| bytes == large));
+    assert_no_partial_file();
+    let _ = fs::remove_file(&out);
     let mut child = begin();
     // A fast machine may have all of it by now.
     let enough = (here() + (4 << 20)).min(100 << 20);
     let more = || here() >= enough;
     wait_until(SOON, more, || "no more comes".to_owned());
     let a = a.kill();
-    assert_eq!(count(&dir), 0);
+    assert_no_partial_file();
     let a = a.start();
     let ended = child.wait().expect("a child");
     assert!(ended.success(), "{ended}");

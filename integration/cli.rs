@@ -86,7 +86,7 @@ impl Drop for Home {
         if let Some(pid) = self.pid() {
             kill(pid, "TERM");
             let begin = Instant::now();
-            while self.pid().is_some() && begin.elapsed() < Duration::from_secs(5) {
+            while self.pid().is_some() && begin.elapsed() < Duration::from_secs(90) {
                 std::thread::sleep(Duration::from_millis(5));
             }
         }

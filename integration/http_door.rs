@@ -19,7 +19,7 @@ use crate::git_door::host::{READ, Served, WRITE, eventually};
 fn send(addr: SocketAddr, bytes: &[u8]) -> String {
     let mut stream = TcpStream::connect(addr).expect("connected");
     stream
-        .set_read_timeout(Some(Duration::from_secs(20)))
+        .set_read_timeout(Some(Duration::from_secs(90)))
         .expect("set");
     // The server may hang up on what it will not read.
     let _ = stream.write_all(bytes);

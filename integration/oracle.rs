@@ -5,6 +5,8 @@
 //! tells each difference: release builds take a second each for some thousand files.
 
 use std::collections::BTreeMap;
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
@@ -273,6 +275,12 @@ fn clean_merges_are_those_of_git() {
     let lab = Lab::new();
     let repo = lab.path("repo");
     let merges = made_up(&repo, 40);
+    let changes_mode = |[_, one, two]: &[String; 3]| {
+        git(&repo, &["diff", "--summary", one, two])
+            .0
+            .contains("mode change")
+    };
+    assert!(merges.iter().any(changes_mode));
     let tally = compare(&repo, &merges);
     assert!(
         tally.differ.is_empty() && tally.differ_of_several.is_empty(),
@@ -323,6 +331,11 @@ fn made_up(repo: &Path, count: u64) -> Vec<[String; 3]> {
                 let Ok(text) = std::fs::read_to_string(repo.join(&path)) else {
                     continue;
                 };
+                // The mode change accompanies the edit or rename below, or stands alone.
+                if (n + side + step) % 3 == 0 {
+                    let executable = Permissions::from_mode(0o755);
+                    std::fs::set_permissions(repo.join(&path), executable).expect("chmod succeeds");
+                }
                 match below(8) {
                     0 => std::fs::remove_file(repo.join(&path)).expect("removes"),
                     1 => write(

@@ -121,6 +121,8 @@ fn replay(
     let recoveries = Recoveries::default();
     let (disks, wrong) = (AtomicUsize::new(0), Mutex::new(BTreeMap::new()));
     let mut prefixes = 0;
+    // By default the variants take turns, because each recovery opens the volume twice.
+    let all_variants = std::env::var_os("CELLFS_POWER_EVERY").is_some();
     let events = base.join("events");
     let ours = |c: &Call| -> bool {
         // Only what is below `volumes` is the disk; the rest is the test's own.
@@ -201,7 +203,11 @@ fn replay(
                 Variant::All,
             ];
             let more = !control && (changes % every == 0 || is_sync(c, "/overlay"));
-            let others = if more { &others[..] } else { &[] };
+            let others: &[Variant] = match (more, all_variants) {
+                (false, _) => &[],
+                (true, true) => &others,
+                (true, false) => std::slice::from_ref(&others[changes % others.len()]),
+            };
             for variant in [&[Variant::Least], others].concat() {
                 let image = disk.image(variant);
                 let promises = promises.clone();

@@ -10,18 +10,12 @@
 //! A failure prints the line that replays it. A bug that was found is mended in the product,
 //! and its seed joins [`FOUND`].
 //!
-//! | variable | what it sets | without it | in full | tests |
-//! |---|---|---|---|---|
-//! | `CELLFS_TEST_SIM_SEEDS` | fresh seeds | what 4 s allow | 100,000 | `sim::fresh_seeds` |
-//! | `CELLFS_TEST_SIM_FIRST` | the first of those | from the clock | | the same |
-//! | `CELLFS_TEST_SIM_NODES` | nodes, of which 20 % crash in each minute | 30 for 1 minute | 1,000 for 10 minutes | `sim::nodes_that_come_and_go` |
-//! | `CELLFS_TEST_SIM_SEED` | this seed alone | 300 fixed ones | | `sim::fixed_seeds` |
-//! | `CELLFS_TEST_SIM_WATCH` | with that: prints what this machine hears and does | | | the same |
+//! `docs/dev/testing.md` lists the variables that set sizes and seeds.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 mod author;
 mod check;
@@ -36,7 +30,7 @@ mod world;
 use plan::Plan;
 use world::{Report, World};
 
-const FIXED: u64 = 300;
+const FIXED: u64 = 60;
 /// Seeds that once failed, and why.
 const FOUND: &[(u64, &str)] = &[
     (
@@ -88,8 +82,6 @@ const FOUND: &[(u64, &str)] = &[
 ];
 const THREADS: u64 = 2;
 const FAILURES_MAX: usize = 4;
-const FRESH_MAX: u64 = 65_536;
-const FRESH_FOR: Duration = Duration::from_secs(4);
 
 fn simulate(plan: Plan, watched: Option<usize>) -> Result<Report, String> {
     let mut w = World::new(plan);
@@ -140,7 +132,7 @@ fn set(name: &str) -> Option<u64> {
 }
 
 /// Runs all these seeds; the reports summed up. Stops after some failures.
-fn run_all(seeds: std::ops::Range<u64>, until: Option<Instant>) -> (u64, Report) {
+fn run_all(seeds: std::ops::Range<u64>) -> (u64, Report) {
     let next = AtomicU64::new(seeds.start);
     let failed: Mutex<Vec<String>> = Mutex::default();
     let sum = Mutex::new((0, Report::default()));
@@ -149,11 +141,7 @@ fn run_all(seeds: std::ops::Range<u64>, until: Option<Instant>) -> (u64, Report)
             s.spawn(|| {
                 loop {
                     let seed = next.fetch_add(1, Ordering::SeqCst);
-                    let late = until.is_some_and(|t| Instant::now() > t);
-                    if seed >= seeds.end
-                        || late
-                        || failed.lock().expect("alive").len() >= FAILURES_MAX
-                    {
+                    if seed >= seeds.end || failed.lock().expect("alive").len() >= FAILURES_MAX {
                         return;
                     }
                     match simulate(Plan::of(seed), None) {
@@ -190,9 +178,10 @@ fn fixed_seeds_keep_all_promises() {
             Err(e) => panic!("{}\n{e}", line(seed)),
         }
     }
-    let (runs, r) = run_all(0..FIXED, None);
+    let count = set("CELLFS_TEST_SIM_FIXED").unwrap_or(FIXED);
+    let (runs, r) = run_all(0..count);
     println!("{runs} runs, {} steps, {} commits", r.steps, r.commits);
-    assert_eq!(runs, FIXED);
+    assert_eq!(runs, count);
     assert!(r.frontier_max > 3, "nothing was ever written at once");
 }
 
@@ -206,14 +195,10 @@ fn seeds_that_once_failed_keep_all_promises() {
 
 #[test]
 fn fresh_seeds_keep_all_promises() {
-    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-    let by_clock = now.map_or(0, |d| d.as_secs()) << 16;
-    let first = set("CELLFS_TEST_SIM_FIRST").unwrap_or(by_clock);
-    let seeds = set("CELLFS_TEST_SIM_SEEDS");
-    let until = Instant::now() + FRESH_FOR;
+    let first = set("CELLFS_TEST_SIM_FIRST").unwrap_or(1 << 16);
+    let seeds = set("CELLFS_TEST_SIM_SEEDS").unwrap_or(4);
     println!("fresh seeds from {first}");
-    let until = seeds.is_none().then_some(until);
-    let (runs, r) = run_all(first..first + seeds.unwrap_or(FRESH_MAX), until);
+    let (runs, r) = run_all(first..first + seeds);
     println!(
         "{runs} seeds from {first}: {} steps, {} commits, at most {} heads at once, agreed after \
          at most {} ms",

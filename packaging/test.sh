@@ -24,15 +24,27 @@ echo "$(nproc) cores, $(git --version), $(fusermount3 --version 2>&1)"
 
 if [ "${1-}" = --soak ]; then
     shift
+    seed=${CELLFS_TEST_SEED:-$((RANDOM << 15 | RANDOM))}
+    echo "Repeat these choices with CELLFS_TEST_SEED=$seed"
     # docs/dev/testing.md describes these variables. A value in the environment wins.
     for size in KILLS=100 GC_EDITS=500 SWEEP=400 FAULTS=100 JOURNAL=20000 RACE_ROUNDS=3000 \
         HOUR_S=3600 FSX=334000 SQLITE=20 STRESS_S=20 MAPPED=24 LARGE_KILLS=100 LARGE_MIB=5120 \
-        SPARSE_MIB=20480 GROW_S=600 DROPS=50 PASSED=30 RESTARTS=50 PUSHES=10000; do
+        SPARSE_MIB=20480 GROW_S=600 DROPS=50 PASSED=30 RESTARTS=50 PUSHES=10000 \
+        ENTRIES=100000 LISTED=5000 VOLUME_FILES=1000000 SENT_FILES=10000 FILES=5000 EDITS=200 \
+        CUT_FILES=500 GIT_FILES=200 GIT_ROUNDS=20 RECEIVER_KILLS=10 BESIDE=100 SAME_MIB=256 \
+        QUIET_S=60 STATS_S=10 SEEKS=30 FILM_S=20 SIM_FIXED=300 SIM_SEEDS=100000 SIM_NODES=1000 \
+        COPIES_SEEDS=10000 TIMEOUT_S=14000 {SEED,SIM_FIRST,COPIES_FIRST,PUSHES_SEED}="$seed"; do
         name=CELLFS_TEST_${size%=*}
         export "$name=${!name:-${size#*=}}"
+    done
+    for setting in {PROPTEST_RNG_SEED,CELLFS_SEED,CELLFS_SWARM_FIRST}="$seed" \
+        CELLFS_HISTORIES=1000 CELLFS_SWARM_SEEDS=1000 CELLFS_POWER_EVERY=1; do
+        name=${setting%=*}
+        export "$name=${!name:-${setting#*=}}"
     done
     exec cargo nextest run --locked --release --profile soak "$@"
 fi
 
+export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
 cargo nextest run --locked "$@"
 [ $# != 0 ] || cargo test --locked --doc

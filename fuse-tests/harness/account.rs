@@ -11,7 +11,7 @@ use super::edits::{Book, LINE, Token, files, tokens};
 use super::git;
 
 /// Git is shown new heads within this.
-const SHOWN_WITHIN: Duration = Duration::from_secs(30);
+const SHOWN_WITHIN: Duration = Duration::from_secs(90);
 
 /// What a folder shows.
 #[derive(Debug, Default)]

@@ -12,7 +12,7 @@ pub(crate) const LONG: Duration = Duration::from_secs(90);
 
 pub(crate) fn noise(len: usize) -> Vec<u8> {
     let mut bytes = vec![0; len];
-    getrandom::fill(&mut bytes).expect("noise");
+    super::seeds::fill_seeded(&mut bytes);
     bytes
 }
 

@@ -85,7 +85,10 @@ pub(crate) fn assert_same(a: &Path, b: &Path) {
 /// is new just after the nodes know it. How long that took.
 pub(crate) fn same_soon(a: &Path, b: &Path) -> Duration {
     let begin = Instant::now();
-    while manifest(a) != manifest(b) && begin.elapsed() < TOLD {
+    while begin.elapsed() < TOLD {
+        if manifest(a) == manifest(b) {
+            return begin.elapsed();
+        }
         std::thread::sleep(Duration::from_millis(20));
     }
     assert_same(a, b);

@@ -196,7 +196,10 @@ fn a_write_past_the_node_ends_set_id_bits_and_capabilities_as_on_a_disk() {
                             _ => drop(p.tell("pwrite f 0 STORED")),
                         }
                         drop(p);
-                        std::thread::sleep(LET_GO);
+                        if dir == a.dir() {
+                            std::thread::sleep(LET_GO);
+                            a.settled();
+                        }
                         (mode(&path) & ID_BITS, is_capable(&path))
                     })
                     .into();
@@ -255,11 +258,10 @@ fn what_grows_beyond_the_limit_stays_here_and_is_not_lost() {
         has(&b, "stays", &old) && has(&b, "back", &old),
         "not in a commit"
     );
-    assert_eq!(
-        a.cell().dirty,
-        2,
-        "status says that they wait: {:?}",
-        a.cell()
+    wait_until(
+        SOON,
+        || a.cell().dirty == 2,
+        || format!("status says that they wait: {:?}", a.cell()),
     );
     // One that is cut back is in a commit.
     p.open("f", &a.at("back"), "both");

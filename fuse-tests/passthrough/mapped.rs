@@ -5,6 +5,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use super::{LET_GO, LINE, MANY, MORE, Program, ends_well, lines};
+use crate::harness::seeds::read_seed;
 use crate::harness::{self, Lab, Node, SOON, agree, rounds, wait_until};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -205,7 +206,7 @@ fn all_at_once(mut a: Node, b: Node, cases: &mut [Case]) -> (Node, Node) {
         }
     }
     agree(&[&a, &b], "cell", 2 * SOON);
-    harness::tree::assert_same(a.dir(), b.dir());
+    harness::tree::same_soon(a.dir(), b.dir());
     (a, b)
 }
 
@@ -269,19 +270,15 @@ fn stores_edits_and_kills_in_any_order_lose_nothing() {
     if !harness::fuse() {
         return;
     }
-    let seeds = rounds("CELLFS_TEST_PASSED", 2);
+    let seeds = rounds("CELLFS_TEST_PASSED", 1);
     let lab = Lab::with_patience(std::time::Duration::from_secs(120 + 60 * seeds as u64));
     let mut nodes = lab.cell(2);
     let mut b = nodes.pop().expect("two");
     let mut a = nodes.pop().expect("two");
     for round in 0..seeds {
-        let seed = rounds("CELLFS_TEST_PASSED_SEED", 0) as u64;
-        let seed = match seed {
-            0 => u64::from(getrandom::u32().expect("randomness")) | 1,
-            n => n,
-        };
-        eprintln!("CELLFS_TEST_PASSED_SEED={seed}");
-        let mut chance = Chance(seed);
+        let seed = read_seed("CELLFS_TEST_PASSED_SEED") + round as u64;
+        // Xorshift needs a state other than zero.
+        let mut chance = Chance(2 * seed + 1);
         let killed = 1 + chance.below(7);
         let mut cases = Vec::new();
         for n in 0..10 {

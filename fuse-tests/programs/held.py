@@ -55,7 +55,7 @@ while not select.select([sys.stdin], [], [], 0)[0]:
 gone.seek(0)
 assert gone.read() == b"gone" * 100_000
 names += [e.name for e in listing]
-assert sorted(names) == sorted(f"entry{i}" for i in range(3000)), len(names)
+assert sorted(names) == sorted(f"entry{i}" for i in range(1200)), len(names)
 os.chdir("..")
 for name, number in numbers.items():
     assert os.stat(name).st_ino == number, name

@@ -51,7 +51,7 @@ os.setxattr("size131073", "user.long", b"l" * 3000)
 os.setxattr("suid", "trusted.t", b"root's")
 os.setxattr("d/e", "security.s", b"secure")
 os.setxattr("symbolic", "trusted.link", b"on the link", follow_symlinks=False)
-for n in range(200):
+for n in range(0, 200, 3):
     put(f"d/e/{n}", os.urandom(n * 7))
 # None of this second: rsync leaves a time alone that differs by less.
 ns = 1_600_000_000_123_456_789

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use super::net::{Net, cell, cell_with, namespaces};
 use crate::harness::git::{commit_all, fsck, try_git};
-use crate::harness::tree::{assert_same, manifest};
+use crate::harness::tree::{manifest, same_soon};
 use crate::harness::{Lab, Node, SOON, agree, rounds, run, wait_until};
 
 /// Every content that is in any folder, and those of conflict copies too.
@@ -62,7 +62,7 @@ fn five_nodes_two_sides() {
     if !namespaces() {
         return;
     }
-    let files = rounds("CELLFS_TEST_CUT_FILES", 500);
+    let files = rounds("CELLFS_TEST_CUT_FILES", 100);
     let lab = Lab::new();
     let net = Net::bridge(5);
     let mut nodes = cell_with(&net, &lab, &["--plain-http"]);
@@ -128,11 +128,11 @@ fn five_nodes_two_sides() {
     nodes.push(two.start());
     nodes.push(five.start());
     let all: Vec<&Node> = nodes.iter().collect();
-    agree(&all, "cell", Duration::from_secs(60));
+    agree(&all, "cell", 2 * SOON);
     let took = healed.elapsed();
     eprintln!("five nodes: all the same {took:.1?} after the heal");
     for n in &all[1..] {
-        assert_same(all[0].dir(), n.dir());
+        same_soon(all[0].dir(), n.dir());
     }
     let shown = contents(all[0].dir());
     for text in &written {
@@ -155,7 +155,7 @@ fn five_nodes_two_sides() {
     // Quiet: nobody commits because somebody else did.
     std::thread::sleep(Duration::from_secs(3));
     let before = heads(&all);
-    std::thread::sleep(Duration::from_secs(rounds("CELLFS_TEST_QUIET_S", 10) as u64));
+    std::thread::sleep(Duration::from_secs(rounds("CELLFS_TEST_QUIET_S", 5) as u64));
     assert_eq!(heads(&all), before, "commits without writes");
     agree(&all, "cell", SOON);
     for n in &all {
@@ -292,7 +292,7 @@ fn a_client_carries_content_across_a_cut() {
         assert_eq!(files, wanted, "on {}", n.name());
         assert!(n.at("empty").is_dir(), "git knows nothing of it");
     }
-    assert_same(all[0].dir(), all[1].dir());
+    same_soon(all[0].dir(), all[1].dir());
     for n in &all {
         fsck(&n.repo("cell"));
     }
@@ -321,7 +321,7 @@ fn a_chain_where_only_neighbours_talk() {
     all[4].wait_gone("from-3");
     agree(&all, "cell", SOON);
     for n in &all[1..] {
-        assert_same(all[0].dir(), n.dir());
+        same_soon(all[0].dir(), n.dir());
     }
 }
 
@@ -361,9 +361,7 @@ fn a_lost_announcement_is_repaired() {
         let connected = |n: &&Node| n.status().peers.iter().any(|p| p.state == "connected");
         !all.iter().any(connected)
     };
-    wait_until(Duration::from_secs(60), apart, || {
-        format!("{:?}", all[0].status().peers)
-    });
+    wait_until(2 * SOON, apart, || format!("{:?}", all[0].status().peers));
     net.heal();
     let begin = Instant::now();
     all[1].wait_for("f", "2");

@@ -7,6 +7,7 @@ use crate::harness::copies::{
     keepers, noise, say, told, wait_for_copy, wait_for_file, wait_for_same,
 };
 use crate::harness::edits::Rng;
+use crate::harness::seeds::read_seed;
 use crate::harness::{Lab, rounds};
 
 #[test]
@@ -18,7 +19,7 @@ fn two_that_drop_at_once_while_they_are_cut_off_leave_one_copy() {
     let net = Net::bridge(2);
     let lab = Lab::with_patience(Duration::from_secs(300 + 120 * rounds as u64));
     let nodes: [_; 2] = cell(&net, &lab).try_into().expect("two");
-    let mut rng = Rng(u64::from(getrandom::u32().expect("randomness")));
+    let mut rng = Rng(read_seed("CELLFS_TEST_SEED"));
     let mut outcomes = [0; 2];
     for round in 0..rounds {
         let name = format!("f{round}");
@@ -31,7 +32,7 @@ fn two_that_drop_at_once_while_they_are_cut_off_leave_one_copy() {
             wait_for_copy(&nodes[1 - n], &name, &nodes[n], true);
         }
         let pauses = [0, 1, 2, 3].map(|_| Duration::from_millis(rng.below(400) as u64));
-        let how = rng.below(4);
+        let how = (round + 1) % 4;
         let went: Vec<bool> = std::thread::scope(|s| {
             let drops = [0, 1].map(|n| {
                 let (node, name, pause) = (&nodes[n], name.as_str(), pauses[n]);

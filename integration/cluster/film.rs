@@ -7,8 +7,10 @@ use std::time::{Duration, Instant};
 
 use super::net::{Net, namespaces};
 use super::switch::{Link, Switch};
-use crate::harness::{Lab, rounds, wait_until};
-use crate::lfs_door::client::noise;
+use crate::harness::copies::noise;
+use crate::harness::edits::Rng;
+use crate::harness::seeds::read_seed;
+use crate::harness::{Lab, SOON, rounds, wait_until};
 
 const MIB: usize = 1 << 20;
 /// What a player asks for first.
@@ -55,15 +57,16 @@ fn a_film_that_is_elsewhere_is_watched() {
     a.write("film", &bytes);
     let len = bytes.len() as u64;
     let is_there = || fs::metadata(b.at("film")).is_ok_and(|m| m.len() == len);
-    wait_until(Duration::from_secs(60), is_there, || "the film".to_owned());
+    wait_until(SOON, is_there, || "the film".to_owned());
     let file = File::open(b.at("film")).expect("opened");
     let mut took = Vec::new();
     let mut first = vec![0; FIRST_BYTES];
     // In no order, and each in a stretch of its own.
-    for n in 0..seeks {
-        let stretch = n * 7 % seeks;
-        let chance = u32::from_le_bytes(noise(4).try_into().expect("4 bytes")) as usize;
-        let at = half / seeks * stretch + chance % (half / seeks - 2 * FIRST_BYTES);
+    let mut rng = Rng(read_seed("CELLFS_TEST_SEED"));
+    let mut unread: Vec<usize> = (0..seeks).collect();
+    while !unread.is_empty() {
+        let stretch = unread.swap_remove(rng.below(unread.len()));
+        let at = half / seeks * stretch + rng.below(half / seeks - 2 * FIRST_BYTES);
         let begin = Instant::now();
         file.read_exact_at(&mut first[..1], at as u64)
             .expect("read");
@@ -108,9 +111,7 @@ fn a_film_that_is_elsewhere_is_watched() {
     a.write("other", &other);
     let len = other.len() as u64;
     let is_there = || fs::metadata(b.at("other")).is_ok_and(|m| m.len() == len);
-    wait_until(Duration::from_secs(60), is_there, || {
-        "the other film".to_owned()
-    });
+    wait_until(SOON, is_there, || "the other film".to_owned());
     let file = File::open(b.at("other")).expect("opened");
     let begin = Instant::now();
     file.read_exact_at(&mut first, 11 * MIB as u64)

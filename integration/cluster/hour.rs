@@ -17,10 +17,12 @@ use std::time::{Duration, Instant};
 use super::net::{Net, cell_with, namespaces};
 use super::people::Person;
 use crate::harness::account::{Losses, failures, forgotten, history, line, missing, none, shown};
+use crate::harness::cleanup::StopOnDrop;
 use crate::harness::edits::{Ledger, Rng, Token};
 use crate::harness::git::fsck;
+use crate::harness::seeds::read_seed;
 use crate::harness::tree::same_soon;
-use crate::harness::{Lab, Node, agree, rounds};
+use crate::harness::{Lab, Node, agree, rounds, wait_until};
 
 const NODES: usize = 5;
 /// How long a round is.
@@ -129,10 +131,8 @@ fn an_hour_of_edits_cuts_and_kills() {
     if !namespaces() {
         return;
     }
-    let length = Duration::from_secs(rounds("CELLFS_TEST_HOUR_S", 20) as u64);
-    let seed = getrandom::u32().expect("randomness") as usize;
-    let seed = rounds("CELLFS_TEST_HOUR_SEED", seed) as u64;
-    eprintln!("CELLFS_TEST_HOUR_SEED={seed}");
+    let length = Duration::from_secs(rounds("CELLFS_TEST_HOUR_S", 12) as u64);
+    let seed = read_seed("CELLFS_TEST_HOUR_SEED");
     let lab = Lab::with_patience(length * 2 + Duration::from_secs(1_800));
     let net = Net::bridge(NODES);
     let nodes = cell_with(&net, &lab, &["--plain-http"]);
@@ -159,6 +159,7 @@ fn an_hour_of_edits_cuts_and_kills() {
         let until = end.min(Instant::now() + ROUND);
         let stop = AtomicBool::new(false);
         let story = std::thread::scope(|s| {
+            let _stop_writers = StopOnDrop(&stop);
             for (i, p) in people.iter_mut().enumerate() {
                 let (stop, gate) = (&stop, &cell.gates[i]);
                 s.spawn(move || {
@@ -169,8 +170,15 @@ fn an_hour_of_edits_cuts_and_kills() {
                     }
                 });
             }
-            let story = trouble(&net, &cell, &mut rng, until, &mut peaks);
-            stop.store(true, Ordering::Relaxed);
+            let mut story = trouble(&net, &cell, &mut rng, until, &mut peaks);
+            // Even a short round on a slow machine includes acknowledged writes and a kill.
+            let has_writes = || ledger.book().made.len() > 20;
+            wait_until(HEALED, has_writes, || {
+                "too few lines were written".to_owned()
+            });
+            let victim = rng.below(NODES);
+            cell.kill(victim);
+            story.push(format!("kill {}", victim + 1));
             story
         });
         net.heal();

@@ -3,8 +3,8 @@
 use std::ffi::OsString;
 use std::path::Path;
 use std::process::Command;
-use std::sync::atomic::{AtomicU32, Ordering};
 
+use crate::harness::cleanup::OrphanGuard;
 use crate::harness::{self, run};
 
 /// Whether to run tests that need namespaces. Fails when they cannot be made and nobody said so.
@@ -41,14 +41,14 @@ pub(super) struct Net {
     number: u8,
     count: usize,
     bridged: bool,
+    _guard: OrphanGuard,
 }
 
 fn numbered() -> (String, u8) {
-    static NEXT: AtomicU32 = AtomicU32::new(0);
-    let n = NEXT.fetch_add(1, Ordering::Relaxed);
-    let pid = std::process::id();
-    let number = u8::try_from((pid.wrapping_mul(7) + n) % 250 + 1).expect("small");
-    (format!("cf{}n{n}", pid % 100_000), number)
+    // Process ids repeat, and containers can share `/run/netns`.
+    let random = getrandom::u32().expect("randomness");
+    let number = u8::try_from(random % 250 + 1).expect("small");
+    (format!("cf{random:08x}"), number)
 }
 
 impl Net {
@@ -75,6 +75,9 @@ impl Net {
     /// Namespaces with a TAP device each, for a switch of ours.
     pub(super) fn bare(count: usize, bridged: bool) -> Self {
         let (prefix, number) = numbered();
+        let mut names: Vec<_> = (1..=count).map(|i| format!("{prefix}i{i}")).collect();
+        names.extend(bridged.then(|| format!("{prefix}b")));
+        let guard = OrphanGuard::spawn("for name; do ip netns del $name; done", &names);
         for i in 1..=count {
             sh(&format!(
                 "ip netns add {prefix}i{i}; ip -n {prefix}i{i} link set lo up"
@@ -85,6 +88,7 @@ impl Net {
             number,
             count,
             bridged,
+            _guard: guard,
         }
     }
 

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use super::net::{Net, cell, namespaces};
 use super::switch::{Link, Switch};
-use crate::harness::tree::assert_same;
+use crate::harness::tree::same_soon;
 use crate::harness::{Lab, Node, agree};
 
 #[test]
@@ -21,7 +21,7 @@ fn slow_and_lossy_links() {
     let switch = Switch::start(&net, 3, link);
     let nodes = cell(&net, &lab);
     let all: Vec<&Node> = nodes.iter().collect();
-    let patience = Duration::from_secs(90);
+    let patience = Duration::from_secs(180);
     all[0].write("f", "start");
     let took = agree_files(&all, "f", "start", patience);
     eprintln!("300 ms and 10 % loss: one file on three nodes after {took:.1?}");
@@ -40,7 +40,7 @@ fn slow_and_lossy_links() {
     let took = agree(&all, "cell", patience);
     eprintln!("150 files written on three nodes at once: {took:.1?}");
     for n in &all[1..] {
-        assert_same(all[0].dir(), n.dir());
+        same_soon(all[0].dir(), n.dir());
     }
     drop(nodes);
     drop(switch);

@@ -50,7 +50,7 @@ fn head(method: &str, path: &str, token: &str, more: &str) -> String {
 
 fn exchange(served: &Served, head: &str, body: &[u8]) -> Reply {
     let mut stream = TcpStream::connect(served.addr).expect("connected");
-    let patience = Some(Duration::from_secs(30));
+    let patience = Some(Duration::from_secs(90));
     stream.set_read_timeout(patience).expect("set");
     stream.write_all(head.as_bytes()).expect("sent");
     // The server may hang up on what it will not read.

@@ -3,7 +3,7 @@
 //!
 //! | variable | what it sets | without it |
 //! |---|---|---|
-//! | `CELLFS_TEST_COPIES_SEEDS` | seeds of each test of worlds | 10,000 and 2,000 |
+//! | `CELLFS_TEST_COPIES_SEEDS` | seeds of each test of worlds | 2,000 and 500 |
 //! | `CELLFS_TEST_COPIES_FIRST` | the first of them | 1 |
 //! | `CELLFS_TEST_COPIES_WATCH` | prints what went on in one that fails | |
 

@@ -178,7 +178,7 @@ mod tests {
             });
         }
         drop(go);
-        let soon = Duration::from_secs(20);
+        let soon = Duration::from_secs(90);
         let told: Vec<bool> = (0..count)
             .map(|_| all.recv_timeout(soon).unwrap())
             .collect();

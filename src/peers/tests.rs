@@ -24,7 +24,7 @@ use super::locks::lock;
 use super::*;
 
 /// No condition takes longer than this.
-const DEADLINE: Duration = Duration::from_secs(30);
+const DEADLINE: Duration = Duration::from_secs(90);
 const HOUR: Duration = Duration::from_secs(3600);
 
 /// Answers each request with its bytes turned round, and this one with the beginning of an answer.

@@ -2,7 +2,7 @@
 //!
 //! | variable | what it sets | without it |
 //! |---|---|---|
-//! | `CELLFS_SWARM_SEEDS` | seeds of `whatever_goes_wrong` | 150 |
+//! | `CELLFS_SWARM_SEEDS` | seeds of `whatever_goes_wrong` | 40 |
 //! | `CELLFS_SWARM_FIRST` | the first of them | 1 |
 //! | `CELLFS_SWARM_WATCH` | prints what goes on | |
 

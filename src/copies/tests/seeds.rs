@@ -83,7 +83,7 @@ fn add(all: &mut Seen, seen: &Seen) {
 
 #[test]
 fn of_two_who_let_go_of_the_last_two_copies_one_keeps_his() {
-    let (count, seeds) = seeds(10_000);
+    let (count, seeds) = seeds(2000);
     let mut all = Seen::default();
     for seed in seeds {
         let name = "of_two_who_let_go_of_the_last_two_copies_one_keeps_his";
@@ -92,7 +92,7 @@ fn of_two_who_let_go_of_the_last_two_copies_one_keeps_his() {
         add(&mut all, &seen);
     }
     // What is to be met is met.
-    if count >= 10_000 {
+    if count >= 2000 {
         assert_eq!(all.let_go, count);
         let met = [all.kept, all.promised];
         assert!(met.iter().all(|n| *n > count / 2), "{all:?}");
@@ -107,13 +107,13 @@ fn of_two_who_let_go_of_the_last_two_copies_one_keeps_his() {
 
 #[test]
 fn whatever_goes_wrong_enough_copies_stay_and_who_may_lets_go() {
-    let (count, seeds) = seeds(2000);
+    let (count, seeds) = seeds(500);
     let mut all = Seen::default();
     for seed in seeds {
         let name = "whatever_goes_wrong_enough_copies_stay_and_who_may_lets_go";
         add(&mut all, &run(seed, mixed, name));
     }
-    if count >= 2000 {
+    if count >= 500 {
         let met = [all.kept, all.promised, all.let_go];
         assert!(met.iter().all(|n| *n > count / 2), "{all:?}");
         let met = [

@@ -494,7 +494,7 @@ fn whatever_programs_do_to_large_files_both_nodes_show_the_same() {
 /// `commits` says when there are commits, by a seed of each node; if it does not, time does.
 fn run(found: &[(u64, u64)], mixed: u64, commits: impl Fn(u64) -> Option<Rng>) {
     let first = number("CELLFS_SEED", 0);
-    let fresh = (first..first + number("CELLFS_HISTORIES", 10)).map(|seed| (seed, mixed));
+    let fresh = (first..first + number("CELLFS_HISTORIES", 4)).map(|seed| (seed, mixed));
     for (seed, mixed) in found.iter().copied().chain(fresh) {
         // Seen if it fails.
         eprintln!("seed {seed}");

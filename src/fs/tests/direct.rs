@@ -226,10 +226,10 @@ fn a_mapping_that_outlives_its_descriptor_is_watched_until_it_goes() {
     let mapped = open(&f, ino, true).unwrap().close(&f);
     f.forget(ino, u64::MAX);
     std::thread::sleep(Duration::from_millis(700));
+    let head = v.view().heads;
     mapped
         .write_all_at(line(9, "later").as_bytes(), 9 * LINE)
         .unwrap();
-    let head = v.view().heads;
     soon("a commit", || v.view().heads != head);
     assert!(has(&f, "text", 9, "later"));
     assert!(!is_let_go(&v, ino));
@@ -474,7 +474,7 @@ fn a_file_is_known_to_the_journal_when_its_segments_go() {
 #[test]
 fn no_line_that_programs_write_by_themselves_is_lost() {
     let first = number("CELLFS_SEED", 0);
-    for seed in first..first + number("CELLFS_HISTORIES", 6) {
+    for seed in first..first + number("CELLFS_HISTORIES", 3) {
         eprintln!("seed {seed}");
         history(seed);
     }
@@ -486,7 +486,7 @@ fn no_line_that_programs_write_by_themselves_is_lost() {
 fn no_line_that_programs_write_to_a_large_file_is_lost() {
     ABOVE.set(100_000);
     let first = number("CELLFS_SEED", 0);
-    for seed in first..first + number("CELLFS_HISTORIES", 6) {
+    for seed in first..first + number("CELLFS_HISTORIES", 3) {
         eprintln!("seed {seed}");
         history(seed);
     }

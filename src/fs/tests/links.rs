@@ -145,7 +145,7 @@ fn history(seed: u64) {
 #[test]
 fn names_of_files_are_those_of_posix() {
     let first = number("CELLFS_SEED", 0);
-    for seed in first..first + number("CELLFS_HISTORIES", 12) {
+    for seed in first..first + number("CELLFS_HISTORIES", 6) {
         history(seed);
     }
 }

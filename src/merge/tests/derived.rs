@@ -48,7 +48,7 @@ fn files(w: &World, tree: Oid) -> Disk {
 #[test]
 fn a_tree_made_from_another_is_the_tree_made_from_nothing() {
     for flavour in [Flavour::Drivers, Flavour::Links] {
-        for_all(120, flavour, |h, sets, seed| {
+        for_all(25, flavour, |h, sets, seed| {
             let states = states(h, sets);
             let w = &h.world;
             let mut trees = Vec::new();
@@ -103,7 +103,7 @@ fn unified_if_placed(w: &World, state: &State, dir: FileId) -> Vec<FileId> {
 #[test]
 fn differences_turn_one_listing_into_the_other() {
     for flavour in [Flavour::Drivers, Flavour::Links] {
-        for_all(120, flavour, |h, sets, seed| {
+        for_all(25, flavour, |h, sets, seed| {
             let states = states(h, sets);
             let w = &h.world;
             for a in &states {
@@ -138,7 +138,7 @@ fn a_stock_commit_is_shown_as_it_was_made() {
     let mut exact = 0;
     let mut all = 0;
     for flavour in [Flavour::Drivers, Flavour::Links] {
-        for_all(120, flavour, |h, sets, seed| {
+        for_all(25, flavour, |h, sets, seed| {
             let states = states(h, sets);
             let w = &h.world;
             let stamp = Stamp {

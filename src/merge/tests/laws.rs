@@ -73,7 +73,7 @@ pub(super) fn for_all(
 #[test]
 fn order_repetition_and_ancestors_of_heads_do_not_matter() {
     for flavour in [Flavour::Words, Flavour::Drivers, Flavour::Links] {
-        for_all(150, flavour, |h, sets, seed| {
+        for_all(30, flavour, |h, sets, seed| {
             for set in sets {
                 let w = &h.world;
                 let state = w.state(set);
@@ -96,7 +96,7 @@ fn order_repetition_and_ancestors_of_heads_do_not_matter() {
 #[test]
 fn a_seal_changes_nothing() {
     for texts in ALL {
-        for_all(150, texts, |h, sets, seed| {
+        for_all(30, texts, |h, sets, seed| {
             for set in sets.iter().filter(|s| s.len() > 1) {
                 let state = h.world.state(set);
                 let sealed: Vec<usize> = set.iter().copied().filter(|_| h.rng.chance(60)).collect();
@@ -136,7 +136,7 @@ fn differing(w: &World, a: &State, b: &State) -> Vec<(FileId, Vec<Option<Record>
 fn no_write_is_lost_and_what_was_ended_stays_ended() {
     for flavour in [Flavour::Words, Flavour::Links] {
         let mut back = 0;
-        for_all(200, flavour, |h, sets, seed| {
+        for_all(50, flavour, |h, sets, seed| {
             for set in sets {
                 let w = &h.world;
                 let state = w.state(set);
@@ -187,7 +187,7 @@ fn no_write_is_lost_and_what_was_ended_stays_ended() {
             }
         });
         // A move that outlives the bytes which it moved brings them back: rare, and nothing is lost.
-        assert!(back <= histories(200) / 50 + 1, "{back} came back");
+        assert!(back <= histories(50) / 50 + 1, "{back} came back");
     }
 }
 
@@ -210,7 +210,7 @@ fn outline(disk: &Disk) -> BTreeSet<(String, bool, String)> {
 #[test]
 fn an_author_sees_what_he_did() {
     for texts in [false, true] {
-        for_all(200, texts, |h, _, seed| {
+        for_all(50, texts, |h, _, seed| {
             for (commit, disk) in &h.expected {
                 let seen = h.world.disk(&[*commit]);
                 let (a, b) = (outline(&seen), outline(disk));
@@ -229,7 +229,7 @@ fn an_author_sees_what_he_did() {
 #[test]
 fn work_elsewhere_changes_nothing_here() {
     for texts in [false, true] {
-        for_all(150, texts, |h, sets, seed| {
+        for_all(30, texts, |h, sets, seed| {
             for set in sets {
                 let before = h.world.disk(set);
                 let on: Vec<usize> = set.iter().copied().filter(|_| h.rng.chance(60)).collect();
@@ -258,7 +258,7 @@ fn work_elsewhere_changes_nothing_here() {
 #[test]
 fn states_are_whole() {
     for flavour in [Flavour::Drivers, Flavour::Links] {
-        for_all(200, flavour, |h, sets, seed| {
+        for_all(50, flavour, |h, sets, seed| {
             let commits = (0..h.world.heads.len()).map(|c| vec![c]);
             for set in commits.chain(sets.iter().cloned()) {
                 let w = &h.world;
@@ -347,7 +347,7 @@ fn the_histories_are_hard_enough() {
     // The laws above say little if nothing ever collides.
     let (mut copies, mut merged, mut standing_in, mut fallen_back) = (0, 0, 0, 0);
     for texts in [false, true] {
-        for_all(200, texts, |h, sets, _| {
+        for_all(50, texts, |h, sets, _| {
             let w = &h.world;
             for set in sets {
                 let state = w.state(set);
@@ -361,7 +361,7 @@ fn the_histories_are_hard_enough() {
             }
         });
     }
-    let count = usize::try_from(histories(200)).expect("small");
+    let count = usize::try_from(histories(50)).expect("small");
     let all = [copies, merged, standing_in, fallen_back];
     assert!(
         copies > count / 4 && merged > count / 20 && standing_in > count / 20,

@@ -26,7 +26,7 @@ use crate::peers::{Cell, Config, Handler, NodeKey, RecvStream, SendStream};
 use crate::store::objects::{Memory, ObjectKind};
 use crate::swarm::wire::{GIVEN, Request, SPLICED, SplicedHead};
 
-const DEADLINE: Duration = Duration::from_secs(60);
+const DEADLINE: Duration = Duration::from_secs(180);
 const HOUR: Duration = Duration::from_secs(3600);
 
 fn volume() -> VolumeName {

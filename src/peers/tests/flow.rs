@@ -149,7 +149,8 @@ async fn a_reader_that_is_slow_gets_all() {
     let one = Node::found("one").await;
     let two = Node::join("two", &one.ticket(1).await).await;
     until("linked", || one.has_link(&two) && two.has_link(&one)).await;
-    let bytes: Vec<u8> = (0..6_000_000_u32).flat_map(u32::to_le_bytes).collect();
+    let mut bytes = vec![0; 24_000_000];
+    blake3::Hasher::new().finalize_xof().fill(&mut bytes);
     let (mut send, mut recv) = one.peers.request(two.id()).await.unwrap();
     send.write_all(&bytes).await.unwrap();
     send.shutdown().await.unwrap();

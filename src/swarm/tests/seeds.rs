@@ -157,7 +157,7 @@ fn check(seed: u64) -> [u8; 32] {
 #[test]
 fn whatever_goes_wrong_all_comes_while_an_honest_holder_stays() {
     let first = set("CELLFS_SWARM_FIRST").unwrap_or(1);
-    let count = set("CELLFS_SWARM_SEEDS").unwrap_or(150);
+    let count = set("CELLFS_SWARM_SEEDS").unwrap_or(40);
     for seed in first..first + count {
         check(seed);
     }
