@@ -1,5 +1,7 @@
 //! The task around [`Swarm`]: gives it what happens, does what it decides.
 
+mod tick;
+
 use std::collections::hash_map::Entry as Entries;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
@@ -9,9 +11,7 @@ use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 
 use super::entry::Entry;
-use super::{
-    Coming, Fetch, KEEP_MAX, Lacking, Message, Name, PIECES_MAX, Shared, Status, lock, take,
-};
+use super::{Fetch, KEEP_MAX, Lacking, Message, Name, PIECES_MAX, Shared, take};
 use crate::base::id::{NodeId, Oid, VolumeName};
 use crate::swarm::pieces::Pieces;
 use crate::swarm::{FILES_MAX, File, Input, Output, READERS_MAX, Reader, Swarm, Why};
@@ -589,162 +589,6 @@ impl Core {
             self.keep.push_back((self.now() + AGAIN_MS, name));
             self.start_kept();
         }
-    }
-
-    fn tick(&mut self) {
-        let Some(peers) = self.shared.peers.get().cloned() else {
-            return;
-        };
-        let up: BTreeSet<NodeId> = peers.connected().into_iter().map(|(n, _)| n).collect();
-        let before = std::mem::replace(&mut self.up, up.clone());
-        for peer in before.difference(&up) {
-            self.give(Input::Down(*peer));
-        }
-        for peer in up.difference(&before) {
-            self.give(Input::Up(*peer));
-        }
-        let alive = std::mem::take(&mut *lock(&self.shared.alive));
-        for peer in alive {
-            self.give(Input::Alive(peer));
-        }
-        self.end_waiting();
-        self.give(Input::Tick);
-        self.tasks.retain(|_, t| !t.is_finished());
-        self.close_idle();
-        self.start_kept();
-        self.ripen();
-        self.flush();
-        self.tell_status();
-    }
-
-    /// Whether ticks have nothing to do until the next message arrives.
-    fn is_idle(&self) -> bool {
-        self.open.is_empty()
-            && self.loading.is_empty()
-            && self.keep.is_empty()
-            && self.ripe.is_empty()
-            && self.tasks.is_empty()
-            && self.waiting.is_empty()
-            && lock(&self.shared.unflushed)
-                .values()
-                .all(|u| u.since.is_none())
-    }
-
-    fn end_waiting(&mut self) {
-        let now = Instant::now();
-        let late = self.waiting.iter().filter(|(_, w)| w.fetch.deadline <= now);
-        let late: Vec<u64> = late.map(|(n, _)| *n).collect();
-        for n in late {
-            let Some(w) = self.waiting.remove(&n) else {
-                continue;
-            };
-            for r in &w.readers {
-                self.readers.remove(r);
-                self.give(Input::Unneed(*r));
-            }
-            let at = self.now();
-            let stuck = self.swarm.progress(w.file, at).and_then(|p| p.stuck);
-            refuse(&w.fetch, said(stuck));
-        }
-    }
-
-    fn close_idle(&mut self) {
-        let now = self.now();
-        let busy: HashSet<File> = self.waiting.values().map(|w| w.file).collect();
-        let mut gone = Vec::new();
-        for (file, o) in &mut self.open {
-            if o.keep || o.is_finishing || busy.contains(file) {
-                o.idle_since = None;
-            } else if *o.idle_since.get_or_insert(now) + LINGER_MS <= now {
-                gone.push(*file);
-            }
-        }
-        for file in gone {
-            self.close(file);
-        }
-    }
-
-    /// Makes durable what came, now and then.
-    fn flush(&mut self) {
-        let mut due = Vec::new();
-        for (volume, u) in &mut *lock(&self.shared.unflushed) {
-            let is_old = u.since.is_some_and(|s| s.elapsed() >= FLUSH_AFTER);
-            if u.flushing.is_none() && (is_old || u.bytes >= FLUSH_BYTES) {
-                u.flushing = Some(std::mem::take(&mut u.ids));
-                (u.bytes, u.since) = (0, None);
-                due.push(volume.clone());
-            }
-        }
-        for volume in due {
-            let shared = self.shared.clone();
-            tokio::spawn(async move {
-                let (s, v) = (shared.clone(), volume.clone());
-                let work = tokio::task::spawn_blocking(move || s.flush(&v));
-                let ok = work.await.unwrap_or(false);
-                shared.tell(Message::Flushed(volume, ok)).await;
-            });
-        }
-    }
-
-    fn flushed(&mut self, volume: &VolumeName, ok: bool) {
-        if let Some(u) = lock(&self.shared.unflushed).get_mut(volume) {
-            u.flushing = None;
-        }
-        if ok {
-            return;
-        }
-        // What was not made durable may not be here any more: what lacks is looked for anew.
-        let of = self.open.iter().filter(|(_, o)| o.entry.name.0 == *volume);
-        let of: Vec<_> = of
-            .map(|(f, o)| (*f, o.entry.name.clone(), o.keep))
-            .collect();
-        for (file, name, keep) in of {
-            self.close(file);
-            if keep {
-                self.keep.push_back((self.now() + AGAIN_MS, name));
-            }
-        }
-    }
-
-    fn tell_status(&self) {
-        let now = self.now();
-        let mut s = Status {
-            files: self.open.len() as u64,
-            waiting: self.keep.len() as u64,
-            bytes_done: self.came,
-            ..Status::default()
-        };
-        for (file, o) in &self.open {
-            let Some(p) = self.swarm.progress(*file, now) else {
-                continue;
-            };
-            if o.keep {
-                s.bytes_left += p.left;
-            }
-            s.each.push(Coming {
-                volume: o.entry.name.0.clone(),
-                head: o.entry.name.1,
-                total: p.total,
-                left: p.left,
-                rate: p.rate,
-                stuck: p.stuck.map(|why| said(Some(why))),
-            });
-            if let Some(why) = p.stuck.filter(|_| self.stuck.contains_key(file)) {
-                let (volume, head) = &o.entry.name;
-                s.stuck
-                    .push(format!("volume {volume}, {head}: {}", said(Some(why))));
-            }
-        }
-        for p in self.swarm.paces(now) {
-            if p.under_way > 0 {
-                s.rate += p.rate;
-            }
-            if p.bytes > 0 {
-                let rate = if p.under_way > 0 { p.rate } else { 0 };
-                s.from.push((p.peer, p.bytes, rate));
-            }
-        }
-        *lock(&self.shared.status) = s;
     }
 }
 
