@@ -130,7 +130,7 @@ mod tests {
         for (bytes, cause) in [
             (&b"name = 'B\xfcro'"[..], "UTF-8"),
             ("token = “hidden”".as_bytes(), "typographic"),
-            (b"\ntoken = 'hidden\nhidden'", "line 2"),
+            (b"\ntoken = 'hidden\nhidden'", "on one line"),
             (b"copies = 'two'", "copies"),
         ] {
             let error = read_bytes(bytes).unwrap_err();
