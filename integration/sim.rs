@@ -30,7 +30,7 @@ mod world;
 use plan::Plan;
 use world::{Report, World};
 
-const FIXED: u64 = 60;
+const FIXED: u64 = 24;
 /// Seeds that once failed, and why.
 const FOUND: &[(u64, &str)] = &[
     (

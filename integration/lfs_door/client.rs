@@ -42,7 +42,9 @@ impl Client {
     }
 
     fn command(&self, dir: &Path, words: &[&str]) -> Command {
-        let mut c = git(dir, words);
+        // By default git-lfs retries a failed upload eight times, for more than half a minute.
+        let retries = ["-c", "lfs.transfer.maxretries=3"];
+        let mut c = git(dir, &[&retries[..], words].concat());
         c.env("HOME", self.0.path())
             .env("GIT_SSL_NO_VERIFY", "1")
             .env("GIT_LFS_SKIP_PROGRESS", "1");

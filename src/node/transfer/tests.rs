@@ -441,7 +441,7 @@ async fn pieces_that_a_file_has_often_come_once() {
     let a = Node::found("a").await;
     let b = Node::join("b", &a, Manner::Honest).await;
     let part = noise(3, 3 << 20);
-    let bytes: Vec<u8> = (0..6).flat_map(|_| part.clone()).collect();
+    let bytes = part.repeat(6);
     let survey = survey_of(a.dir.path(), &bytes);
     let distinct: BTreeSet<ChunkId> = survey.pieces.iter().map(|p| p.id).collect();
     assert!(distinct.len() * 2 < survey.pieces.len(), "nothing repeats");

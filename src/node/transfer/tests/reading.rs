@@ -30,6 +30,11 @@ async fn ever_more_is_read_ahead_of_who_reads_on() {
         let end = at + u64::from(piece.len);
         if !b.shelf.chunks.has(&piece.id) {
             b.fetch(head, at..end, DEADLINE).await.unwrap();
+            let arrived = || (survey.pieces.len() - b.lacks(&survey)) as u64;
+            until("every requested chunk", || {
+                arrived() >= a.asked.load(Ordering::Relaxed)
+            })
+            .await;
             rests(&b, &survey).await;
             stops += 1;
         }

@@ -22,10 +22,14 @@ async fn grows(a: &Node, b: &Node, bytes: &[u8], from: usize, by: usize) -> Vec<
         a.has(&bytes[..len], &survey, |_| true);
         a.knows(&survey);
         let head = b.knows(&survey);
-        b.keep_over(head, all.last().map(|(_, h)| *h)).await;
-        until("a version", || b.lacks(&survey) == 0).await;
-        until("its end", || b.transfers.status().files == 0).await;
         all.push((survey, head));
+    }
+    // Chunking happens first: a pause between versions would turn the earlier one into a container.
+    let mut previous = None;
+    for (survey, head) in &all {
+        b.keep_over(*head, previous.replace(*head)).await;
+        until("a version", || b.lacks(survey) == 0).await;
+        until("its end", || b.transfers.status().files == 0).await;
     }
     all
 }
