@@ -221,7 +221,12 @@ pub fn keep(
     content: Option<Oid>,
     deed: &Deed<'_>,
 ) -> VolumeResult<Option<Oid>> {
-    let mut blobs: BTreeSet<Oid> = deed.changes.iter().filter_map(Change::blob).collect();
+    // A submodule's commit is in another repository.
+    let stored = deed
+        .changes
+        .iter()
+        .filter(|c| c.kind() != Some(Kind::Gitlink));
+    let mut blobs: BTreeSet<Oid> = stored.filter_map(Change::blob).collect();
     blobs.retain(|b| !b.is_null());
     if let (Some(content), false) = (content, blobs.is_empty()) {
         let (_, named) = unwritten(stage, &base.stage, content)?;
