@@ -1,5 +1,7 @@
 //! Power loss: a workload is traced, and at every point of the trace the disk is put back as a
 //! power cut could have left it; the volume must open, and miss nothing that was acknowledged.
+//!
+//! The default run samples the points; `packaging/test.sh --soak power::` checks all of them.
 
 mod check;
 mod disk;
@@ -106,9 +108,11 @@ struct Found {
     wrong: BTreeMap<usize, Vec<String>>,
 }
 
-/// Replays a trace; `struck` names the calls that are left out. After each call the disk that
-/// keeps least is looked at; after every `every`th the others too. A `control` looks at the
-/// former alone, now and then, until something is wrong.
+/// Replays a trace without the `struck` calls, and recovers disk images along the way.
+///
+/// The image with only synced data is checked every `CELLFS_TEST_POWER_STRIDE` changes, and images
+/// with more data every `every` changes. A `control` run checks only the first kind, every `every`
+/// changes, and stops at the first loss.
 fn replay(
     base: &Path,
     t: &Trace,
@@ -121,6 +125,7 @@ fn replay(
     let recoveries = Recoveries::default();
     let (disks, wrong) = (AtomicUsize::new(0), Mutex::new(BTreeMap::new()));
     let mut prefixes = 0;
+    let stride = crate::harness::rounds("CELLFS_TEST_POWER_STRIDE", 7).max(1);
     // By default the variants take turns, because each recovery opens the volume twice.
     let all_variants = std::env::var_os("CELLFS_POWER_EVERY").is_some();
     let events = base.join("events");
@@ -208,7 +213,8 @@ fn replay(
                 (true, true) => &others,
                 (true, false) => std::slice::from_ref(&others[changes % others.len()]),
             };
-            for variant in [&[Variant::Least], others].concat() {
+            let least = (control || changes % stride == 0).then_some(Variant::Least);
+            for variant in least.into_iter().chain(others.iter().copied()) {
                 let image = disk.image(variant);
                 let promises = promises.clone();
                 send.send(Job {
