@@ -212,10 +212,13 @@ fn a_commit_that_an_earlier_release_served_stays_an_ancestor() {
     let node = stopped.start();
     let work = clone(&lab, &node, "work");
     assert_eq!(pull(&node, &work), VISIBLE);
-    for ancestor in [served, exported] {
-        git(&work, &["merge-base", "--is-ancestor", &ancestor, "HEAD"]);
+    for ancestor in [&served, &exported] {
+        git(&work, &["merge-base", "--is-ancestor", ancestor, "HEAD"]);
     }
+    // A push from a clone that still has the ignored files does not publish them again.
+    git(&work, &["reset", "-q", "--hard", &served]);
     write(&work, "pushed", "1\n");
-    assert_eq!(push(&work), tip(&node));
+    push(&work);
+    assert_eq!(pull(&node, &work), format!("{VISIBLE} pushed"));
     assert_eq!(node.read(".env"), "SECRET\n");
 }

@@ -159,7 +159,8 @@ impl History {
     /// changed only what git does not see describe it too: a name means one state for ever.
     fn described(&self, now: &Now, content: Oid) -> Result<Option<Oid>> {
         let c = git_commit::read(&*now.stage, &content)?;
-        if let Some(dot) = dot_of(&c) {
+        // `git commit --amend` copies the header, and changes the committer.
+        if let Some(dot) = dot_of(&c).filter(|_| c.author == c.committer) {
             let found = Ancestry::new(self, now.heads.clone());
             return Ok(crate::record::draft::Dots::record_commit(&found, dot)?);
         }

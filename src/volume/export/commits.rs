@@ -4,6 +4,7 @@
 //! compute the same ids. If one folder commit descends from another, its exported form descends
 //! from the other's exported form or equals it.
 
+use std::cell::Cell;
 use std::collections::{BTreeSet, HashSet};
 
 use super::graph::{CommitGenerations, RecordFinder};
@@ -18,7 +19,7 @@ use crate::merge::{escape, shown};
 use crate::record::git_commit::{self, GitCommit};
 use crate::record::model::Kind;
 use crate::record::state::State;
-use crate::record::{Result, Source, commit};
+use crate::record::{Result, Source, commit, git_tree};
 use crate::store::objects::Objects;
 use crate::store::repo::Repo;
 use crate::volume::view::HeadInfo;
@@ -203,7 +204,10 @@ impl CommitExporter {
                 },
             });
         }
+        let is_pushed = |id: &Oid| self.exported(*id).status == ExportStatus::Pushed;
+        let clone_base = Cell::new(input.commit.parents.iter().copied().find(is_pushed));
         let export = TreeExport {
+            was_cloned: &|path| was_cloned(objects, &clone_base, path),
             objects,
             applies_push: input.state.is_some()
                 && input.predecessors.len() > 1
@@ -297,6 +301,27 @@ fn rewrite(
         commit.message = b"Update files\n".to_vec();
     }
     commit.put(objects)
+}
+
+/// Whether the nearest folder commit among the first parents of `base` contains `path`. Moves
+/// `base` to that commit, so that further calls need no walk.
+fn was_cloned(objects: &dyn Objects, base: &Cell<Option<Oid>>, path: &[u8]) -> Result<bool> {
+    while let Some(id) = base.get() {
+        let commit = git_commit::read(objects, &id)?;
+        if dot_of(&commit).is_none() {
+            base.set(commit.parents.first().copied());
+            continue;
+        }
+        let mut tree = commit.tree;
+        for name in path.split(|byte| *byte == b'/') {
+            match git_tree::find(objects, &tree, name)? {
+                Some(entry) if entry.is_tree() => tree = entry.id,
+                other => return Ok(other.is_some()),
+            }
+        }
+        break;
+    }
+    Ok(false)
 }
 
 fn is_large(src: Source<'_>, state: &State, path: &[u8]) -> Result<bool> {

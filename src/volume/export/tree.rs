@@ -32,6 +32,8 @@ pub(super) struct TreeExport<'a> {
     pub(super) is_pointer: &'a dyn Fn(&Oid) -> Result<bool>,
     /// Whether the record at a path is a large file; `None` if the commit has no records.
     pub(super) is_large: &'a dyn Fn(&[u8]) -> Result<Option<bool>>,
+    /// Whether the pusher received a path with a commit of the folder.
+    pub(super) was_cloned: &'a dyn Fn(&[u8]) -> Result<bool>,
 }
 
 /// Observations from one tree's export.
@@ -157,7 +159,7 @@ impl TreeExport<'_> {
         };
         if let Some(entry) = frame.remaining.get(ATTRIBUTES_FILE) {
             frame.hides_attributes = frame.rules.ignores(ATTRIBUTES_FILE, false)
-                && !self.is_tracked(&frame, ATTRIBUTES_FILE, *entry);
+                && !self.is_tracked(&frame, ATTRIBUTES_FILE, *entry)?;
         }
         Ok(frame)
     }
@@ -175,7 +177,7 @@ impl TreeExport<'_> {
         } else if let Some(parent) = self.reusable_parent(frame, &name, entry) {
             let exported = parent.exported.get(&name).filter(|e| !e.is_submodule());
             (exported.copied(), parent.line(&name))
-        } else if self.hides(frame, &name, entry, findings) {
+        } else if self.hides(frame, &name, entry, findings)? {
             findings.hidden_changed |= !frame.parents.iter().any(|p| p.has(&name, entry));
             (None, None)
         } else if entry.is_tree() {
@@ -241,17 +243,19 @@ impl TreeExport<'_> {
         name: &[u8],
         entry: ListedObject,
         findings: &mut ExportFindings,
-    ) -> bool {
+    ) -> Result<bool> {
         let parents = || frame.parents.iter();
         let is_ignored = frame.rules.ignores(name, entry.is_tree());
         if entry.is_tree() {
-            return is_ignored && parents().all(|p| listing::subtree(&p.exported, name).is_none());
+            return Ok(
+                is_ignored && parents().all(|p| listing::subtree(&p.exported, name).is_none())
+            );
         }
         if is_ignored {
-            return !self.is_tracked(frame, name, entry);
+            return Ok(!self.is_tracked(frame, name, entry)?);
         }
         if self.is_refresh || name == ATTRIBUTES_FILE || parents().any(|p| p.exports_file(name)) {
-            return false;
+            return Ok(false);
         }
         // `.gitignore` is briefly absent while an editor saves it and during `rm -r`. A hidden
         // file therefore stays hidden until a refresh, or such a commit would publish the file.
@@ -262,28 +266,33 @@ impl TreeExport<'_> {
             let is_blind = self.applies_push && frame.lost_ignore_file;
             findings.needs_refresh |= !is_blind && parent.rules.ignores(name, false);
         }
-        stays_hidden
+        Ok(stays_hidden)
     }
 
     /// Whether a git client committed this ignored file on purpose, as with `git add --force`.
-    fn is_tracked(&self, frame: &ExportFrame, name: &[u8], entry: ListedObject) -> bool {
-        let is_new = self.applies_push
-            && !frame
-                .parents
-                .iter()
-                .any(|p| !p.is_pushed && p.exports_file(name));
-        frame
+    fn is_tracked(&self, frame: &ExportFrame, name: &[u8], entry: ListedObject) -> Result<bool> {
+        let tracks = |p: &ParentDirectory| p.exports_file(name) && p.rules.ignores(name, false);
+        if !self.applies_push {
+            return Ok(frame.parents.iter().any(tracks));
+        }
+        let Some(pushed) = frame
             .parents
             .iter()
-            .filter(|p| p.is_pushed || !self.applies_push)
-            .any(|p| {
-                let adds_file = is_new
-                    && frame
-                        .parents
-                        .iter()
-                        .all(|p| p.has(name, entry) == p.is_pushed);
-                p.exports_file(name) && (adds_file || p.rules.ignores(name, false))
-            })
+            .find(|p| p.is_pushed && p.exports_file(name))
+        else {
+            return Ok(false);
+        };
+        let folder = || frame.parents.iter().filter(|p| !p.is_pushed);
+        if folder().any(|p| p.exports_file(name)) {
+            return Ok(tracks(pushed));
+        }
+        if !folder().any(|p| p.content.contains_key(name)) {
+            return Ok(true);
+        }
+        // The file is hidden. An outdated clone may still have it from before it was hidden.
+        Ok(tracks(pushed)
+            && pushed.has(name, entry)
+            && !(self.was_cloned)(&frame.rules.path(name))?)
     }
 
     /// Returns a regular file's blob for git, and the generated line that the file needs.
