@@ -456,7 +456,10 @@ impl Volume {
         self.repo.refresh();
         self.export_heads()?;
         self.check_replicable(&updates)?;
-        self.ask(|tx| Work::Push(updates, atomic, tx))
+        let verdicts = self.ask(|tx| Work::Push(updates, atomic, tx))?;
+        // The pusher may look at the folder as soon as git returns.
+        self.shown();
+        Ok(verdicts)
     }
 
     /// Returns when all that was written so far is in a commit.
