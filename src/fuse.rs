@@ -15,18 +15,19 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use fuser::{
-    BsdFileFlags, Errno, FileHandle, Filesystem, FopenFlags, INodeNo, InitFlags, KernelConfig,
-    LockOwner, OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory,
-    ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite,
-    ReplyXattr, Request, TimeOrNow, WriteFlags,
+    BsdFileFlags, Errno, FileHandle, Filesystem, FopenFlags, INodeNo, KernelConfig, LockOwner,
+    OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus,
+    ReplyEmpty, ReplyEntry, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request,
+    TimeOrNow, WriteFlags,
 };
 
 use crate::base::event_helper::RECOGNIZED;
-use crate::fs::{Allocate, DirEntry, Fs, RenameMode, Seek, SetAttr, SetXattr};
+use crate::fs::{DirEntry, Fs, RenameMode, Seek, SetAttr, SetXattr};
 use crate::record::model::Kind;
 use crate::volume::error::VolumeError;
 
 mod backing;
+mod capabilities;
 mod events;
 mod gate;
 mod linger;
@@ -118,57 +119,11 @@ impl Adapter {
             shared: self.shared.clone(),
         }
     }
-
-    /// The listing of an open directory; made anew when read from the start.
-    fn listing(&self, ino: u64, fh: u64, offset: u64) -> crate::fs::Result<Arc<Vec<DirEntry>>> {
-        let lock = || self.listings.lock().unwrap_or_else(PoisonError::into_inner);
-        if offset > 0
-            && let Some(l) = lock().get(&fh)
-        {
-            return Ok(l.clone());
-        }
-        let l = Arc::new(self.fs.list(ino)?);
-        if fh & open::RECORDS_ACCESS != 0 {
-            self.fs.record_access(ino);
-        }
-        lock().insert(fh, l.clone());
-        Ok(l)
-    }
 }
 
 impl Filesystem for Adapter {
     fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> std::io::Result<()> {
-        // FUSE_HANDLE_KILLPRIV_V2: it is for us to end set-id bits and capabilities, and the kernel
-        // need not ask for those before each write.
-        // Not FUSE_ATOMIC_O_TRUNC: with it the kernel drops a file's pages before it sees that it
-        // must refuse, since somebody runs the file.
-        let wanted = [
-            InitFlags::FUSE_PARALLEL_DIROPS,
-            InitFlags::FUSE_DO_READDIRPLUS,
-            InitFlags::FUSE_READDIRPLUS_AUTO,
-            InitFlags::FUSE_CACHE_SYMLINKS,
-            InitFlags::FUSE_EXPLICIT_INVAL_DATA,
-            InitFlags::FUSE_HANDLE_KILLPRIV_V2,
-            // It enforces access control lists, and leaves it to us what new files inherit, so
-            // also the umask.
-            InitFlags::FUSE_POSIX_ACL,
-            InitFlags::FUSE_DONT_MASK,
-        ];
-        let offered = config.capabilities().bits();
-        self.shared.offered.store(offered, Ordering::Relaxed);
-        for flag in wanted {
-            if config.add_capabilities(flag).is_err() {
-                tracing::debug!(?flag, "the kernel does not offer this");
-            }
-        }
-        // What is below may not be stacked itself; we may be.
-        let offered = config.add_capabilities(InitFlags::FUSE_PASSTHROUGH).is_ok();
-        self.shared
-            .backings
-            .works(offered && config.set_max_stack_depth(1).is_ok());
-        if config.set_max_background(64).is_err() {
-            tracing::debug!("the kernel limits background requests");
-        }
+        self.negotiate_capabilities(config);
         Ok(())
     }
 
@@ -510,16 +465,7 @@ impl Filesystem for Adapter {
         reply: ReplyEmpty,
     ) {
         let _inside = self.shared.serve();
-        const PUNCH: i32 = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
-        const ZERO_KEEP: i32 = libc::FALLOC_FL_ZERO_RANGE | libc::FALLOC_FL_KEEP_SIZE;
-        let what = match mode {
-            0 => Ok(Allocate::Grow),
-            libc::FALLOC_FL_KEEP_SIZE => Ok(Allocate::Keep),
-            PUNCH => Ok(Allocate::Punch),
-            libc::FALLOC_FL_ZERO_RANGE => Ok(Allocate::Zero),
-            ZERO_KEEP => Ok(Allocate::ZeroKeep),
-            _ => Err(VolumeError::Unsupported("this way to allocate")),
-        };
+        let what = reply::allocation_of(mode);
         let (ino, thread) = (ino.0, RequestingThread::interruptible(req.pid()));
         let what = what.and_then(|what| self.end_privileges(ino, req.uid() != 0).map(|()| what));
         self.in_turn(thread, ino, move |fs, may| {

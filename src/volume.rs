@@ -39,6 +39,7 @@ mod dots;
 pub mod error;
 pub mod evict;
 mod export;
+mod fetch_content;
 mod git;
 mod growth;
 mod growth_checks;

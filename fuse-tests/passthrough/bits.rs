@@ -159,11 +159,6 @@ fn a_write_past_the_node_ends_set_id_bits_and_capabilities_as_on_a_disk() {
     for who in ["user", "root"] {
         for how in ["write", "map", "capable"] {
             for late in [false, true] {
-                // Who sets them while a program writes past the node has them until another
-                // writer comes.
-                if late && how == "write" {
-                    continue;
-                }
                 let name = format!("{who}-{how}-{late}");
                 std::fs::write(disk.join(&name), lines(MORE)).expect("written");
                 a.write(&name, lines(MORE));

@@ -4,13 +4,32 @@
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
+use std::sync::{Arc, PoisonError};
 
 use fuser::{FileHandle, FileType, INodeNo, ReplyDirectory, ReplyDirectoryPlus};
 
+use super::open::RECORDS_ACCESS;
 use super::reply::{GENERATION, attr, fail, file_type};
 use super::{Adapter, FOREVER};
+use crate::fs::DirEntry;
 
 impl Adapter {
+    /// The listing of an open directory; made anew when read from the start.
+    fn listing(&self, ino: u64, fh: u64, offset: u64) -> crate::fs::Result<Arc<Vec<DirEntry>>> {
+        let lock = || self.listings.lock().unwrap_or_else(PoisonError::into_inner);
+        if offset > 0
+            && let Some(l) = lock().get(&fh)
+        {
+            return Ok(l.clone());
+        }
+        let l = Arc::new(self.fs.list(ino)?);
+        if fh & RECORDS_ACCESS != 0 {
+            self.fs.record_access(ino);
+        }
+        lock().insert(fh, l.clone());
+        Ok(l)
+    }
+
     pub(super) fn serve_readdir(
         &self,
         ino: INodeNo,

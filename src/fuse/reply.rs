@@ -11,7 +11,7 @@ use fuser::{
 
 use super::FOREVER;
 use crate::base::clock;
-use crate::fs::{Caller, Result, Stat, errno};
+use crate::fs::{Allocate, Caller, Result, Stat, errno};
 use crate::record::model::Kind;
 use crate::volume::error::VolumeError;
 
@@ -87,6 +87,20 @@ pub(super) fn attr(s: &Stat) -> FileAttr {
         },
         blksize: 4096,
         flags: 0,
+    }
+}
+
+/// Translates the mode of `fallocate`.
+pub(super) fn allocation_of(mode: i32) -> Result<Allocate> {
+    const PUNCH: i32 = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
+    const ZERO_KEEP: i32 = libc::FALLOC_FL_ZERO_RANGE | libc::FALLOC_FL_KEEP_SIZE;
+    match mode {
+        0 => Ok(Allocate::Grow),
+        libc::FALLOC_FL_KEEP_SIZE => Ok(Allocate::Keep),
+        PUNCH => Ok(Allocate::Punch),
+        libc::FALLOC_FL_ZERO_RANGE => Ok(Allocate::Zero),
+        ZERO_KEEP => Ok(Allocate::ZeroKeep),
+        _ => Err(VolumeError::Unsupported("this way to allocate")),
     }
 }
 

@@ -17,7 +17,7 @@ use std::num::NonZeroUsize;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, Weak};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use lru::LruCache;
 
@@ -27,9 +27,9 @@ use super::inode::{Data, Ino};
 use super::spill::Spill;
 use super::view::View;
 use super::{Volume, VolumeResult};
+use crate::base::descriptors;
 use crate::base::id::{FileId, Oid};
 use crate::base::limit::FILE_BYTES_MAX;
-use crate::base::{descriptors, interrupt};
 use crate::chunk::manifest::{self, Cursor, Head, NODE_BYTES_MAX, NodeKind, Place};
 use crate::chunk::pointer::{self, POINTER_BYTES_MAX};
 use crate::chunk::store::{ChunkError, Chunks};
@@ -46,11 +46,7 @@ const KNOWN_MAX: usize = 64;
 /// Pieces that were read last: who reads on gets the rest of one.
 const PIECES_MAX: usize = 8;
 /// Bytes that are asked for at a time when all of a file is needed.
-const STEP_BYTES: u64 = 64 << 20;
-/// How long a program waits for a step.
-const WAIT: Duration = Duration::from_secs(30);
-/// Who asks again for what did not come waits again after this long.
-const FAILED_FOR: Duration = Duration::from_secs(2);
+pub(super) const STEP_BYTES: u64 = 64 << 20;
 /// What did not come and is kept in mind.
 const FAILED_MAX: usize = 256;
 
@@ -570,7 +566,11 @@ impl Volume {
 
     /// Does something with the container of a file, if all of it is here and nobody takes it away.
     /// One of other pieces is not its container, whatever it is called.
-    fn by_container<T>(&self, k: &Known, work: impl FnOnce(&File) -> T) -> VolumeResult<Option<T>> {
+    pub(super) fn by_container<T>(
+        &self,
+        k: &Known,
+        work: impl FnOnce(&File) -> T,
+    ) -> VolumeResult<Option<T>> {
         let sha256 = k.head.sha256;
         let mut file = k.file.write().unwrap_or_else(PoisonError::into_inner);
         if file.is_none() && !lock(&self.large.leaving).contains(&sha256) {
@@ -667,96 +667,6 @@ impl Volume {
             }
         }
         Ok(out)
-    }
-
-    /// Brings these bytes of a large file. For threads that may wait.
-    ///
-    /// # Errors
-    /// [`VolumeError::Unsupplied`] when they did not come.
-    pub fn bring(&self, head: &Oid, range: Range<u64>) -> VolumeResult<()> {
-        self.fetch(*head, range)
-    }
-
-    fn fetch(&self, head: Oid, range: Range<u64>) -> VolumeResult<()> {
-        let Some(supply) = self.large.supply.get() else {
-            return Err(Lacking("nobody brings them".to_owned()).into());
-        };
-        // The kernel asks once more for what it was to read ahead: nobody waits twice for that.
-        let asked = (head, range.start);
-        if let Some((at, why)) = lock(&self.large.failed).get(&asked)
-            && at.elapsed() < FAILED_FOR
-        {
-            return Err(why.clone().into());
-        }
-        let came = supply.fetch(head, range, Instant::now() + WAIT);
-        if came.is_err() && interrupt::is_requested() {
-            return Err(VolumeError::Interrupted);
-        }
-        let mut failed = lock(&self.large.failed);
-        match &came {
-            Ok(()) => drop(failed.pop(&asked)),
-            Err(why) => drop(failed.put(asked, (Instant::now(), why.clone()))),
-        }
-        Ok(came?)
-    }
-
-    /// Does something that reads, and brings what is lacking for it. For threads that may wait.
-    ///
-    /// # Errors
-    /// [`VolumeError::Unsupplied`] when something did not come.
-    pub(crate) fn supplied<T>(&self, work: impl Fn() -> VolumeResult<T>) -> VolumeResult<T> {
-        let mut before = None;
-        loop {
-            let (head, range) = match work() {
-                Err(VolumeError::Lacking { head, range }) => (head, range),
-                done => return done,
-            };
-            if before.replace((head, range.clone())) == Some((head, range.clone())) {
-                return Err(Lacking("they went again".to_owned()).into());
-            }
-            self.fetch(head, range)?;
-        }
-    }
-
-    /// Brings all of a large file that is lacking. For threads that may wait.
-    ///
-    /// # Errors
-    /// [`VolumeError::Unsupplied`] when something did not come; what came stays.
-    pub fn bring_all(&self, head: &Oid) -> VolumeResult<()> {
-        if lock(&self.large.instead).contains_key(head) {
-            return Ok(());
-        }
-        let k = self.known(head)?;
-        let chunks = self.chunks()?;
-        if self.by_container(&k, |_| ())?.is_some() {
-            return Ok(());
-        }
-        let mut cursor = Cursor::new(&k.head, 0);
-        let mut get = |id: &Oid, kind| node(&*self.repo, id, kind);
-        while let Some(p) = cursor.next(&mut get).map_err(VolumeError::from)? {
-            if !chunks.has(&p.piece.id) {
-                let step = p.at..k.head.len.min(p.at.saturating_add(STEP_BYTES));
-                self.fetch(*head, step)?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Whether something with these bytes may have to wait for some that are not here.
-    ///
-    /// # Errors
-    /// As the store.
-    pub(crate) fn may_lack(&self, data: &Data) -> VolumeResult<bool> {
-        match data {
-            Data::Blob { id, chunked, .. } if *chunked => {
-                if lock(&self.large.instead).contains_key(id) {
-                    return Ok(false);
-                }
-                let k = self.known(id)?;
-                Ok(self.by_container(&k, |_| ())?.is_none())
-            }
-            _ => Ok(false),
-        }
     }
 
     /// What a commit on a full disk would be named by, and where its bytes are until there is room.

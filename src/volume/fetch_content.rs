@@ -1,0 +1,112 @@
+//! Fetches the missing content of large files for callers that may block.
+//!
+//! Invariant: each wait has a deadline, and ends early if the calling program is interrupted.
+//! Threads: any that may block, never under the table's lock.
+
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+use super::error::{Lacking, VolumeError};
+use super::inode::Data;
+use super::large::{STEP_BYTES, lock, node};
+use super::{Volume, VolumeResult};
+use crate::base::id::Oid;
+use crate::base::interrupt;
+use crate::chunk::manifest::Cursor;
+
+/// How long a program waits for a step.
+const WAIT: Duration = Duration::from_secs(30);
+/// Who asks again for what did not come waits again after this long.
+const FAILED_FOR: Duration = Duration::from_secs(2);
+
+impl Volume {
+    /// Brings these bytes of a large file. For threads that may wait.
+    ///
+    /// # Errors
+    /// [`VolumeError::Unsupplied`] when they did not come.
+    pub fn bring(&self, head: &Oid, range: Range<u64>) -> VolumeResult<()> {
+        self.fetch(*head, range)
+    }
+
+    fn fetch(&self, head: Oid, range: Range<u64>) -> VolumeResult<()> {
+        let Some(supply) = self.large.supply.get() else {
+            return Err(Lacking("nobody brings them".to_owned()).into());
+        };
+        // The kernel asks once more for what it was to read ahead: nobody waits twice for that.
+        let asked = (head, range.start);
+        if let Some((at, why)) = lock(&self.large.failed).get(&asked)
+            && at.elapsed() < FAILED_FOR
+        {
+            return Err(why.clone().into());
+        }
+        let came = supply.fetch(head, range, Instant::now() + WAIT);
+        if came.is_err() && interrupt::is_requested() {
+            return Err(VolumeError::Interrupted);
+        }
+        let mut failed = lock(&self.large.failed);
+        match &came {
+            Ok(()) => drop(failed.pop(&asked)),
+            Err(why) => drop(failed.put(asked, (Instant::now(), why.clone()))),
+        }
+        Ok(came?)
+    }
+
+    /// Does something that reads, and brings what is lacking for it. For threads that may wait.
+    ///
+    /// # Errors
+    /// [`VolumeError::Unsupplied`] when something did not come.
+    pub(crate) fn supplied<T>(&self, work: impl Fn() -> VolumeResult<T>) -> VolumeResult<T> {
+        let mut before = None;
+        loop {
+            let (head, range) = match work() {
+                Err(VolumeError::Lacking { head, range }) => (head, range),
+                done => return done,
+            };
+            if before.replace((head, range.clone())) == Some((head, range.clone())) {
+                return Err(Lacking("they went again".to_owned()).into());
+            }
+            self.fetch(head, range)?;
+        }
+    }
+
+    /// Brings all of a large file that is lacking. For threads that may wait.
+    ///
+    /// # Errors
+    /// [`VolumeError::Unsupplied`] when something did not come; what came stays.
+    pub fn bring_all(&self, head: &Oid) -> VolumeResult<()> {
+        if lock(&self.large.instead).contains_key(head) {
+            return Ok(());
+        }
+        let k = self.known(head)?;
+        let chunks = self.chunks()?;
+        if self.by_container(&k, |_| ())?.is_some() {
+            return Ok(());
+        }
+        let mut cursor = Cursor::new(&k.head, 0);
+        let mut get = |id: &Oid, kind| node(&*self.repo, id, kind);
+        while let Some(p) = cursor.next(&mut get).map_err(VolumeError::from)? {
+            if !chunks.has(&p.piece.id) {
+                let step = p.at..k.head.len.min(p.at.saturating_add(STEP_BYTES));
+                self.fetch(*head, step)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether something with these bytes may have to wait for some that are not here.
+    ///
+    /// # Errors
+    /// As the store.
+    pub(crate) fn may_lack(&self, data: &Data) -> VolumeResult<bool> {
+        match data {
+            Data::Blob { id, chunked, .. } if *chunked => {
+                if lock(&self.large.instead).contains_key(id) {
+                    return Ok(false);
+                }
+                let k = self.known(id)?;
+                Ok(self.by_container(&k, |_| ())?.is_none())
+            }
+            _ => Ok(false),
+        }
+    }
+}
