@@ -13,7 +13,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use iroh::endpoint::{
-    BindOpts, ConnectionError, IdleTimeout, Incoming as QuicIncoming, IncomingAddr,
+    BindOpts, ConnectOptions, ConnectionError, IdleTimeout, Incoming as QuicIncoming, IncomingAddr,
     PortmapperConfig, QuicTransportConfig, Side, VarInt, presets,
 };
 use iroh::{Endpoint, EndpointAddr, EndpointId, RelayMode, SecretKey, TransportAddr};
@@ -56,6 +56,8 @@ const MEMBER_STREAMS_MAX: u32 = 256;
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
 const PATH_IDLE_MAX: Duration = Duration::from_secs(8);
 const IDLE_MAX: Duration = Duration::from_secs(8);
+/// The dialler pings a little earlier. With equal intervals the pings of both ends cross.
+const DIALLER_KEEP_ALIVE: Duration = Duration::from_millis(4_850);
 
 /// Why a connection is closed; travels as the QUIC error code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -106,6 +108,26 @@ pub(crate) enum Ended {
     Failed(String),
 }
 
+/// Builds the QUIC settings for one end of a connection.
+fn quic_config(keep_alive: Duration) -> QuicTransportConfig {
+    let mut congestion = CubicConfig::default();
+    congestion.initial_window(FIRST_WINDOW_BYTES);
+    QuicTransportConfig::builder()
+        .congestion_controller_factory(Arc::new(congestion))
+        .max_concurrent_bidi_streams(VarInt::from_u32(1))
+        .max_concurrent_uni_streams(VarInt::from_u32(0))
+        .receive_window(VarInt::from_u32(STRANGER_WINDOW_BYTES))
+        .stream_receive_window(VarInt::from_u32(STREAM_WINDOW_BYTES))
+        .send_window(SEND_WINDOW_BYTES)
+        .datagram_receive_buffer_size(None)
+        .initial_rtt(FIRST_RTT)
+        .keep_alive_interval(keep_alive)
+        .default_path_keep_alive_interval(keep_alive)
+        .default_path_max_idle_timeout(PATH_IDLE_MAX)
+        .max_idle_timeout(IdleTimeout::try_from(IDLE_MAX).ok())
+        .build()
+}
+
 /// The UDP port with all that runs on it.
 #[derive(Debug, Clone)]
 pub(crate) struct Transport {
@@ -117,28 +139,12 @@ impl Transport {
     /// Opens the port.
     pub(crate) async fn bind(key: &NodeKey, listen: SocketAddr) -> Result<Self, PeersError> {
         let failed = |why: String| PeersError::Bind { addr: listen, why };
-        let mut congestion = CubicConfig::default();
-        congestion.initial_window(FIRST_WINDOW_BYTES);
-        let config = QuicTransportConfig::builder()
-            .congestion_controller_factory(Arc::new(congestion))
-            .max_concurrent_bidi_streams(VarInt::from_u32(1))
-            .max_concurrent_uni_streams(VarInt::from_u32(0))
-            .receive_window(VarInt::from_u32(STRANGER_WINDOW_BYTES))
-            .stream_receive_window(VarInt::from_u32(STREAM_WINDOW_BYTES))
-            .send_window(SEND_WINDOW_BYTES)
-            .datagram_receive_buffer_size(None)
-            .initial_rtt(FIRST_RTT)
-            .keep_alive_interval(KEEP_ALIVE)
-            .default_path_keep_alive_interval(KEEP_ALIVE)
-            .default_path_max_idle_timeout(PATH_IDLE_MAX)
-            .max_idle_timeout(IdleTimeout::try_from(IDLE_MAX).ok())
-            .build();
         let mut builder = Endpoint::builder(presets::Minimal)
             .relay_mode(RelayMode::Disabled)
             .portmapper_config(PortmapperConfig::Disabled)
             .secret_key(SecretKey::from_bytes(&key.seed()))
             .alpns(vec![ALPN_PEER.to_vec(), ALPN_JOIN.to_vec()])
-            .transport_config(config)
+            .transport_config(quic_config(KEEP_ALIVE))
             .clear_ip_transports()
             .bind_addr(listen)
             .map_err(|e| failed(e.to_string()))?;
@@ -188,9 +194,16 @@ impl Transport {
     ) -> Result<Conn, String> {
         let id = EndpointId::from_bytes(&node.0).map_err(|e| e.to_string())?;
         let to = EndpointAddr::new(id).with_addrs(addrs.iter().map(|a| TransportAddr::Ip(*a)));
-        match tokio::time::timeout(DIAL_TIMEOUT, self.endpoint.connect(to, alpn)).await {
-            Ok(Ok(conn)) => Ok(Conn(conn)),
-            Ok(Err(e)) => Err(format!("{e:#}")),
+        let options = ConnectOptions::new().with_transport_config(quic_config(DIALLER_KEEP_ALIVE));
+        let connect = async {
+            let connecting = self.endpoint.connect_with_opts(to, alpn, options).await;
+            connecting
+                .map_err(|e| format!("{e:#}"))?
+                .await
+                .map_err(|e| format!("{e:#}"))
+        };
+        match tokio::time::timeout(DIAL_TIMEOUT, connect).await {
+            Ok(connected) => connected.map(Conn),
             Err(_) => Err(format!("no answer in {} s", DIAL_TIMEOUT.as_secs())),
         }
     }
