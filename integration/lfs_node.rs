@@ -137,12 +137,7 @@ fn a_large_file_of_a_folder_is_one_of_git_lfs() {
     is(&clone.join("a.bin"), &first);
     is(&clone.join("small.bin"), b"small");
     client.ok(&clone, &["lfs", "fsck"]);
-    // What no attribute says is git-lfs's stays a text.
-    let text = fs::read_to_string(clone.join("plain")).expect("there");
-    assert!(
-        text.contains(&format!("oid sha256:{}", sha256(&first))),
-        "{text}"
-    );
+    is(&clone.join("plain"), &first);
     assert_eq!(client.ok(&clone, &["status", "--porcelain"]), "");
     // There and back, both ways.
     fs::write(clone.join("a.bin"), &second).expect("written");

@@ -164,6 +164,7 @@ fn a_batch_says_of_each_object_what_to_do() {
         actions["upload"]["href"],
         json!(format!("{base}/{other}?size=5"))
     );
+    assert!(actions["upload"]["header"]["Authorization"].is_string());
     assert_eq!(actions["verify"]["href"], json!(format!("{base}/verify")));
     let huge = json!([{ "oid": other, "size": (1_u64 << 40) + 1 }]);
     let told = batch(&served, "upload", &huge).json();

@@ -1,12 +1,12 @@
 //! The batch request: for many objects at once, what the client is to do.
 
 use hyper::body::Incoming;
-use hyper::{Request, StatusCode};
+use hyper::{Request, StatusCode, header};
 
 use super::route::Caller;
 use super::wire::{
-    Action, Actions, Answered, Asked, Batch, Batched, ObjectError, Told, because, body, json,
-    refused, status,
+    Action, Actions, Answered, Asked, Batch, Batched, ObjectError, Refused, Told, because, body,
+    json, refused, status,
 };
 use super::{BATCH_OBJECTS_MAX, LfsDoor, LfsId, LfsRefusal, OBJECT_BYTES_MAX, Presence};
 use crate::base::id::VolumeName;
@@ -24,27 +24,17 @@ pub(super) async fn answer(
     caller: &Caller,
     base: &str,
 ) -> Answered {
-    let batch: Batch = body(request).await?;
-    let operation = match batch.operation.as_str() {
-        "download" => Operation::Download,
-        "upload" => Operation::Upload,
-        _ => {
-            let why = "the operation is download or upload";
-            return Err(refused(StatusCode::UNPROCESSABLE_ENTITY, why));
-        }
+    // Without the caller's credentials in an action, git-lfs starts each transfer without any.
+    // The 401 then races with the upload, and the client often sees only a closed connection.
+    let credentials = request.headers().get(header::AUTHORIZATION);
+    let credentials =
+        credentials.and_then(|value| Some(("Authorization", value.to_str().ok()?.to_owned())));
+    let action = |path: &str| Action {
+        href: format!("{base}/objects/{path}"),
+        header: credentials.clone().into_iter().collect(),
     };
-    if operation == Operation::Upload {
-        caller.must_write("upload")?;
-    }
-    let transfers = batch.transfers.unwrap_or_default();
-    if !transfers.is_empty() && !transfers.iter().any(|t| t == "basic") {
-        let why = "the only transfer here is basic";
-        return Err(refused(StatusCode::UNPROCESSABLE_ENTITY, why));
-    }
-    if batch.objects.len() > BATCH_OBJECTS_MAX {
-        let why = format!("more than {BATCH_OBJECTS_MAX} objects in one request");
-        return Err(refused(StatusCode::PAYLOAD_TOO_LARGE, why));
-    }
+    let batch: Batch = body(request).await?;
+    let operation = requested_operation(&batch, caller)?;
     let is_sha256 = batch.hash_algo.is_none_or(|h| h == "sha256");
     let checked: Vec<_> = batch
         .objects
@@ -68,7 +58,7 @@ pub(super) async fn answer(
     for (asked, checked) in batch.objects.into_iter().zip(checked) {
         let done = checked.and_then(|(id, size)| {
             let here = presence.next().unwrap_or(Presence::Absent);
-            actions(operation, id, size, here, base)
+            actions(operation, id, size, here, action)
         });
         let (actions, error) = match done {
             Ok(actions) => (actions, None),
@@ -87,6 +77,31 @@ pub(super) async fn answer(
         hash_algo: "sha256",
     };
     Ok(json(StatusCode::OK, &told))
+}
+
+/// Returns the operation of a batch, if the batch as a whole is acceptable.
+fn requested_operation(batch: &Batch, caller: &Caller) -> Result<Operation, Refused> {
+    let operation = match batch.operation.as_str() {
+        "download" => Operation::Download,
+        "upload" => Operation::Upload,
+        _ => {
+            let why = "the operation is download or upload";
+            return Err(refused(StatusCode::UNPROCESSABLE_ENTITY, why));
+        }
+    };
+    if operation == Operation::Upload {
+        caller.must_write("upload")?;
+    }
+    let transfers = batch.transfers.as_deref().unwrap_or_default();
+    if !transfers.is_empty() && !transfers.iter().any(|t| t == "basic") {
+        let why = "the only transfer here is basic";
+        return Err(refused(StatusCode::UNPROCESSABLE_ENTITY, why));
+    }
+    if batch.objects.len() > BATCH_OBJECTS_MAX {
+        let why = format!("more than {BATCH_OBJECTS_MAX} objects in one request");
+        return Err(refused(StatusCode::PAYLOAD_TOO_LARGE, why));
+    }
+    Ok(operation)
 }
 
 fn wrong(status: StatusCode, message: impl Into<String>) -> ObjectError {
@@ -122,7 +137,7 @@ fn actions(
     id: LfsId,
     size: u64,
     here: Presence,
-    base: &str,
+    action: impl Fn(&str) -> Action,
 ) -> Result<Option<Actions>, ObjectError> {
     let here = if id == LfsId::EMPTY {
         Presence::Here(0)
@@ -135,10 +150,9 @@ fn actions(
         let why = format!("object {id} has {len} bytes, not {size}");
         return Err(wrong(StatusCode::UNPROCESSABLE_ENTITY, why));
     }
-    let object = format!("{base}/objects/{id}");
     match (operation, here) {
         (Operation::Download, Presence::Here(_) | Presence::Near(_)) => Ok(Some(Actions {
-            download: Some(Action { href: object }),
+            download: Some(action(&id.to_string())),
             ..Actions::default()
         })),
         (Operation::Download, other) => {
@@ -150,12 +164,8 @@ fn actions(
         }
         (Operation::Upload, Presence::Here(_)) => Ok(None),
         (Operation::Upload, _) => Ok(Some(Actions {
-            upload: Some(Action {
-                href: format!("{object}?size={size}"),
-            }),
-            verify: Some(Action {
-                href: format!("{base}/objects/verify"),
-            }),
+            upload: Some(action(&format!("{id}?size={size}"))),
+            verify: Some(action("verify")),
             ..Actions::default()
         })),
     }

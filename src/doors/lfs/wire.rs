@@ -1,5 +1,6 @@
 //! What git-lfs says and is told: JSON bodies, and errors as its API has them.
 
+use std::collections::BTreeMap;
 use std::io;
 
 use http_body_util::{BodyExt, Limited};
@@ -71,6 +72,8 @@ pub(super) struct Actions {
 #[derive(Debug, Serialize)]
 pub(super) struct Action {
     pub(super) href: String,
+    /// Headers for the request.
+    pub(super) header: BTreeMap<&'static str, String>,
 }
 
 /// Why nothing can be done with one object.
