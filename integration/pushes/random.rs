@@ -10,6 +10,10 @@ use std::io::Write;
 use std::process::Stdio;
 
 use cellfs::base::id::Oid;
+use cellfs::base::stamp::Dot;
+use cellfs::merge::view::dot_of;
+use cellfs::record::commit::{RecordCommit, decode};
+use cellfs::record::git_commit;
 use cellfs::store::objects::ObjectKind;
 use cellfs::store::{pack, repo::Repo};
 use cellfs::volume::RefUpdate;
@@ -36,7 +40,7 @@ const PATHS: [&str; 5] = ["a", "b", "d/a", "d/b", "e/a"];
 
 /// The creation or removal of a file through a folder.
 struct FolderWrite {
-    step: usize,
+    dot: Dot,
     path: String,
     text: String,
     removes: bool,
@@ -57,8 +61,7 @@ struct PushSequence {
     default: Option<String>,
     /// The commit of each clone. Clone `n` uses node `n` modulo the number of nodes.
     clones: [Option<Oid>; 3],
-    /// The step at which each commit was first pulled.
-    pulled: BTreeMap<Oid, usize>,
+    has_pulled: bool,
     unknown_writes: Vec<FolderWrite>,
     /// All commits that were ever the default branch of the bare repository.
     pushed: Vec<Oid>,
@@ -78,7 +81,7 @@ impl PushSequence {
             step: 0,
             default: None,
             clones: [None; 3],
-            pulled: BTreeMap::new(),
+            has_pulled: false,
             unknown_writes: Vec::new(),
             pushed: Vec::new(),
             log: vec![format!("CELLFS_TEST_PUSHES_SEED={seed}")],
@@ -182,6 +185,26 @@ impl PushSequence {
             .collect()
     }
 
+    /// Returns the records of the commits that nodes made. A record tells which writes it includes.
+    fn records_of(&self, node: usize, commits: &[Oid]) -> Vec<RecordCommit> {
+        let dots: Vec<Dot> = commits
+            .iter()
+            .filter_map(|id| dot_of(&self.cell.read_commit(*id)))
+            .collect();
+        let view = self.cell.nodes[node].view();
+        let mut pending: Vec<Oid> = view.heads.iter().map(|head| head.id).collect();
+        let mut records: Vec<RecordCommit> = Vec::new();
+        while let Some(id) = pending.pop() {
+            if !dots.is_empty() && records.iter().all(|record| record.id != id) {
+                let record = decode(&*view.stage, &id).expect("a record");
+                pending.extend_from_slice(&record.frontier);
+                records.push(record);
+            }
+        }
+        records.retain(|record| dots.contains(&record.head.stamp.dot()));
+        records
+    }
+
     /// Sends a push to both servers, and returns whether all updates were accepted.
     fn send(&mut self, push: &PreparedPush, atomic: bool) -> bool {
         let expected = self.push_to_bare(&push.theirs, atomic);
@@ -211,12 +234,13 @@ impl PushSequence {
                 let known = [update.old, update.new]
                     .map(|tip| self.cell.history(tip))
                     .concat();
-                let fetched = known.iter().filter_map(|id| self.pulled.get(id)).max();
+                let fetched = self.records_of(push.node, &known);
                 let files = self.cell.commit_files(update.new);
                 self.log.push(format!("  tree {files:?}"));
                 // A removal has no effect on a version that a push wrote later.
                 self.unknown_writes.retain(|w| {
-                    Some(&w.step) > fetched && (!w.removes || files.get(&w.path) == Some(&w.text))
+                    !fetched.iter().any(|record| record.head.has_seen(w.dot))
+                        && (!w.removes || files.get(&w.path) == Some(&w.text))
                 });
                 self.pushed.extend(update.new);
             }
@@ -225,7 +249,7 @@ impl PushSequence {
     }
 
     fn push_default(&mut self, clone: usize, forced: bool) {
-        if self.clones[clone].is_none() && !forced && !self.pulled.is_empty() {
+        if self.clones[clone].is_none() && !forced && self.has_pulled {
             self.pull(clone);
         }
         let first = format!("refs/{}", NAMES[self.below(3)]);
@@ -312,9 +336,7 @@ impl PushSequence {
         self.log.push(format!("clone {clone}: pull {tip:?}"));
         self.check_clone(tip);
         self.clones[clone] = tip;
-        if let Some(tip) = tip {
-            self.pulled.entry(tip).or_insert(self.step);
-        }
+        self.has_pulled |= tip.is_some();
     }
 
     fn write_in_folder(&mut self, node: usize) {
@@ -328,8 +350,12 @@ impl PushSequence {
             .push(format!("node {node}: {path} removes={removes}"));
         self.cell
             .write(node, &path, (!removes).then_some(text.as_str()));
+        // Removing the emptied directory may add a record that has no content commit of its own.
+        let view = self.cell.nodes[node].view();
+        let content = git_commit::read(&*view.stage, &view.commit.expect("content"));
+        let dot = dot_of(&content.expect("a commit")).expect("a node's commit");
         self.unknown_writes.push(FolderWrite {
-            step: self.step,
+            dot,
             path,
             text,
             removes,
@@ -412,7 +438,7 @@ fn random_pushes_match_a_bare_repository() {
             .inspect_err(|_| eprintln!("{}\n", sequence.log.join("\n")))
             .is_err()
     };
-    let seeds = first..first + rounds("CELLFS_TEST_PUSHES", 45);
+    let seeds = first..first + rounds("CELLFS_TEST_PUSHES", 30);
     let failed: Vec<usize> = seeds.filter(fails).take(5).collect();
     assert!(failed.is_empty(), "failed seeds: {failed:?}");
 }

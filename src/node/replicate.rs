@@ -114,6 +114,7 @@ pub(super) async fn run(
     ] = periods.map(pausable_timer);
     let mut last_input = Instant::now();
     loop {
+        r.publish_backlog();
         let is_fetching = r.is_fetching();
         let is_active = is_fetching || last_input.elapsed() < ACTIVE_FOR;
         tokio::select! {
@@ -169,6 +170,11 @@ impl Runner<'_> {
         for effect in self.core.handle(event, &Members(p), now) {
             self.carry_out(p, effect);
         }
+    }
+
+    /// Publishes how far each volume is behind. A sweep has one event for each volume and peer,
+    /// so this runs once after the sweep, not after each event.
+    fn publish_backlog(&self) {
         let mut behind = self
             .node
             .behind
