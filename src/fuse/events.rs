@@ -16,7 +16,7 @@ mod watchers;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use fuser::Notifier;
@@ -51,6 +51,8 @@ struct ChangeQueue {
 pub(super) struct WatchEvents {
     pub(super) script: ReplayScript,
     helper: HelperProcess,
+    /// Read-locked during each call of the helper; see [`Self::between_calls`].
+    calling: RwLock<()>,
     queue: Mutex<ChangeQueue>,
     changed: Condvar,
 }
@@ -88,6 +90,14 @@ impl WatchEvents {
             .wait_while(self.lock(), |q| q.changes.is_empty() && !q.is_closed);
         let mut queue = queue.unwrap_or_else(PoisonError::into_inner);
         (!queue.is_closed).then(|| std::mem::take(&mut queue.changes))
+    }
+
+    /// Runs `work` while the helper makes no call. Invalidating a name waits uninterruptibly for
+    /// the directory's lock in the kernel. If the node were killed while the helper held that lock
+    /// and awaited an answer, neither process could exit.
+    pub(super) fn between_calls(&self, work: impl FnOnce()) {
+        let _exclusive = self.calling.write();
+        work();
     }
 
     /// Queues changes, oldest first. Never waits.

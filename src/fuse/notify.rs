@@ -54,7 +54,11 @@ impl Notices {
             .name("fuse-notify".to_owned())
             .spawn(move || {
                 while let Some((all, changes)) = theirs.next() {
-                    for s in all {
+                    let (names, inodes): (Vec<_>, Vec<_>) = all
+                        .into_iter()
+                        .partition(|s| matches!(s, Stale::Entry { .. }));
+                    events.between_calls(|| names.iter().for_each(|s| notify(&notifier, s)));
+                    for s in inodes {
                         notify(&notifier, &s);
                         if let Stale::Grown { ino, len, .. } = s {
                             // The padded last page is gone, so the kernel may learn the new size.

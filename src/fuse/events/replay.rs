@@ -16,6 +16,7 @@ use super::plan::{WatchEvent, plan_events};
 use super::script::ScriptedEntry;
 use super::{ChangeBatch, NameKey, WatchEvents};
 use crate::base::event_helper::{HelperCall, HelperPath, HelperRequest};
+use crate::base::name::EntryName;
 use crate::fs::Fs;
 use crate::record::model::Kind;
 use crate::volume::inode::{Ino, ROOT_INO};
@@ -226,8 +227,19 @@ impl<'a> EventReplayer<'a> {
         let WatchEvents { script, helper, .. } = self.events;
         script.set_entries(names.clone());
         let mut answer = Ok(0);
-        for _ in 0..ATTEMPTS {
-            self.forget_entries(&names);
+        // The kernel checks a name again before creating it, and has forgotten a removed name.
+        let may_be_cached = match request.call {
+            HelperCall::CreateFile | HelperCall::CreateDir => names.len() > 1,
+            HelperCall::RemoveFile => {
+                names.len() > 1 || self.fs.peek(change.dir, &change.name).is_some()
+            }
+            _ => true,
+        };
+        for attempt in 0..ATTEMPTS {
+            if may_be_cached || attempt > 0 {
+                self.forget_entries(&names);
+            }
+            let _calling = self.events.calling.read();
             answer = helper.call(script, &request);
             if matches!(answer, Ok(0)) {
                 break;
@@ -235,9 +247,6 @@ impl<'a> EventReplayer<'a> {
             tracing::debug!(?request.call, name = %change.name, ?answer, "an inotify event was not raised");
         }
         script.set_entries(Vec::new());
-        // A listing may have given a scripted entry a long life in the meantime.
-        names.retain(|(_, entry)| !matches!(entry, ScriptedEntry::Absent));
-        self.forget_entries(&names);
         answer.map(|errno| errno == 0)
     }
 
@@ -255,7 +264,12 @@ impl<'a> EventReplayer<'a> {
         let (mut dirs, mut dir) = (Vec::new(), change.dir);
         while dir != ROOT_INO && dirs.len() < DEPTH_MAX {
             let (parent, name) = self.fs.place_of(dir).or_else(|| {
-                let former = self.former_names.get(&dir)?;
+                // The directory's removal or move may still wait for the next batch.
+                let unnamed = (
+                    ROOT_INO,
+                    EntryName::new(format!(".cellfs-unnamed-{dir}")).ok()?,
+                );
+                let former = self.former_names.get(&dir).unwrap_or(&unnamed);
                 names.push((former.clone(), ScriptedEntry::Former(dir)));
                 Some(former.clone())
             })?;
