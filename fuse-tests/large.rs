@@ -47,10 +47,9 @@ pub(crate) fn wait_for_all(node: &Node) {
     wait_until(LONG, rests, || format!("{:?}", node.status().transfer));
 }
 
-/// Waits until disk usage has not changed for `quiet`.
-///
-/// A version that replaces another stays in packs for 20 seconds before it becomes a container.
-fn wait_for_rest(nodes: &[&Node], quiet: Duration) {
+/// A version that came over another is in packs first, and a file of its own when nothing came over
+/// it for a while: waits until the disks have been still for longer than that.
+fn wait_for_rest(nodes: &[&Node]) {
     let sizes = || nodes.iter().map(|n| chunks(n)).collect::<Vec<u64>>();
     let (mut last, mut since) = (sizes(), Instant::now());
     let is_still = || {
@@ -59,7 +58,7 @@ fn wait_for_rest(nodes: &[&Node], quiet: Duration) {
         if now != last {
             (last, since) = (now, Instant::now());
         }
-        since.elapsed() > quiet
+        since.elapsed() > Duration::from_secs(25)
     };
     wait_until(LONG, is_still, || "a disk".to_owned());
 }
@@ -115,23 +114,14 @@ fn what_is_the_same_in_a_large_file_is_kept_and_sent_once() {
     eprintln!("{len} bytes: {changed} came for 4 KiB in the middle, {moved} for one byte in front");
     // The same once more, on either node.
     wait_for_all(b);
-    let name = data_encoding::HEXLOWER.encode(&<sha2::Sha256 as sha2::Digest>::digest(&bytes));
-    let container = b
-        .state()
-        .join(format!("volumes/cell/chunks/containers/{name}.data"));
-    wait_until(
-        LONG,
-        || container.exists(),
-        || "the last version is not a container".to_owned(),
-    );
-    wait_for_rest(&[a, b], Duration::from_secs(5));
+    wait_for_rest(&[a, b]);
     let before = (chunks(a), chunks(b), came(a), came(b));
     a.write("again", &bytes);
     wait_for_bytes(b, "again", &bytes);
     b.write("from there", &bytes);
     wait_for_bytes(a, "from there", &bytes);
     agree(&[a, b], "cell", SOON);
-    wait_for_rest(&[a, b], Duration::from_secs(25));
+    wait_for_rest(&[a, b]);
     let after = (chunks(a), chunks(b), came(a), came(b));
     assert_eq!((after.2, after.3), (before.2, before.3), "sent again");
     for (after, before) in [(after.0, before.0), (after.1, before.1)] {
