@@ -98,8 +98,10 @@ impl Fs {
         self.wrote(&mut live, ino)?;
         drop(live);
         // If the offset was outdated, this mount has cached the bytes in the wrong place.
-        let up_to_date = (at == offset).then_some(self.mount);
-        self.volume.tell(up_to_date, vec![Stale::Content { ino }]);
+        if at != offset {
+            self.volume.tell(None, vec![Stale::Content { ino }]);
+        }
+        self.tell_others(vec![Stale::Content { ino }]);
         Ok(n)
     }
 
