@@ -24,12 +24,18 @@ const FOUND: [u64; 8] = [
     118_277, 121_332, 200_012, 200_829, 408_345, 425_895, 710_383, 718_973,
 ];
 
+/// Seeds of histories with displaced records, which a short seed range lacks.
+const DISPLACING_SEEDS: [u64; 2] = [105, 142];
+
 /// Which histories are tried.
 fn seeds(count: u64) -> Vec<u64> {
     let set = std::env::var("CELLFS_SEED").ok();
     match set.and_then(|s| s.parse::<u64>().ok()) {
         Some(first) => (first..first + histories(count)).collect(),
-        None => (0..histories(count)).chain(FOUND).collect(),
+        None => (0..histories(count))
+            .chain(FOUND)
+            .chain(DISPLACING_SEEDS)
+            .collect(),
     }
 }
 
