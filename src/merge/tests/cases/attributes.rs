@@ -54,9 +54,14 @@ fn a_file_edited_and_replaced_by_a_symbolic_link() {
 /// Modes never conflict, and an edit here and a `chmod` there are both kept.
 #[test]
 fn modes() {
-    for (ta, tb, mode) in [(2, 3, 0o700), (3, 2, 0o644)] {
+    // 644 is the mode that the file has already, so setting it is no change.
+    for (ta, tb, chmod, mode) in [
+        (2, 3, "!/x:mode=640", 0o700),
+        (3, 2, "!/x:mode=640", 0o640),
+        (3, 2, "!/x:mode=644", 0o700),
+    ] {
         let (mut w, o) = start(&["+/x=O"]);
-        let a = w.act(1, &[o], ta, &["!/x:mode=644"]);
+        let a = w.act(1, &[o], ta, &[chmod]);
         let b = w.act(2, &[o], tb, &["!/x:mode=700"]);
         let c = w.act(3, &[o], 1, &["=/x=C"]);
         shows(&mut w, &[a, b, c], &["/x = C"]);
