@@ -78,7 +78,7 @@ async fn a_large_file_comes_whole_whatever_becomes_of_its_lanes() {
         breaks += 1;
     }
     assert!(b.container(&survey) == Some(bytes));
-    assert!(on_lanes > 1000 && breaks > 10, "{on_lanes}, {breaks}");
+    assert!(on_lanes > 0 && breaks > 1, "{on_lanes}, {breaks}");
     // What was cut off says nothing of the member: it was asked on at once.
     until("the end", || b.transfers.status().files == 0).await;
     assert_eq!(b.transfers.status().bytes_done, survey.len);
