@@ -1,5 +1,4 @@
-//! Access control lists through a folder, on two nodes: who is let in, what is inherited, and
-//! programs that carry lists.
+//! POSIX ACLs through mounts on two nodes: enforcement, inheritance, and tools that copy ACLs.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
@@ -11,12 +10,12 @@ use rustix::io::Errno;
 
 use crate::harness::{self, Lab, Node, SOON, agree, run, tool, wait_until};
 
-/// `nobody`.
+/// The uid of the user `nobody`.
 const USER: u32 = 65534;
-/// Somebody else.
+/// The uid of a second unprivileged user.
 const OTHER: u32 = 54321;
 
-/// Whether a line of shell succeeds as this user, who is in no other group.
+/// Returns whether a shell command succeeds as `user`, without supplementary groups.
 fn may(user: u32, line: &str) -> bool {
     let id = [format!("--reuid={user}"), format!("--regid={user}")];
     let out = Command::new(tool("setpriv"))
@@ -38,14 +37,14 @@ fn setfacl(words: &[&str], path: &Path) {
     run(Command::new(tool("setfacl")).args(words).arg(path));
 }
 
-/// The list of a path in one line, numbers for names.
+/// Returns the ACL of a path on a single line, with numeric ids.
 fn acl(path: &Path) -> String {
     let mut c = Command::new(tool("getfacl"));
     let text = run(c.args(["-cpnE"]).arg(path));
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-/// The lists of all that is below a directory.
+/// Returns the ACLs of a directory tree.
 fn acls(dir: &Path) -> String {
     let mut c = Command::new(tool("getfacl"));
     let text = run(c.args(["-RpnE", "."]).current_dir(dir));
@@ -62,7 +61,7 @@ fn chmod(path: &Path, mode: u32) {
     fs::set_permissions(path, Permissions::from_mode(mode)).expect("we may");
 }
 
-/// A folder's test directory that other users may enter.
+/// Creates a test cluster whose directory is accessible to every user.
 fn lab() -> Lab {
     let lab = Lab::new();
     chmod(&lab.path(""), 0o755);
@@ -91,7 +90,7 @@ fn a_list_lets_in_and_keeps_out_on_all_nodes() {
     a.settled();
     let there = || b.at("f").exists() && b.at("open").exists() && mode(&b.at("f")) == 0o640;
     wait_until(SOON, there, || "b lacks them".into());
-    // Each kernel knows by now that there is no list.
+    // These reads make the kernel cache the absence of an ACL in both mounts.
     for n in [a, b] {
         assert!(!reads(USER, &n.at("f")));
         assert!(reads(USER, &n.at("open")));
@@ -109,10 +108,10 @@ fn a_list_lets_in_and_keeps_out_on_all_nodes() {
         assert!(reads(USER, &n.at("f")) && writes(USER, &n.at("f")));
         assert!(!reads(OTHER, &n.at("f")));
         assert!(!reads(USER, &n.at("open")) && reads(OTHER, &n.at("open")));
-        // The bits for the group are the mask.
+        // The group bits show the ACL mask.
         assert_eq!(mode(&n.at("f")), 0o660);
     }
-    // A chmod changes the mask, and so what the list gives.
+    // chmod changes the mask and so limits the ACL entries.
     chmod(&b.at("f"), 0o640);
     let wanted = "user::rw- user:65534:rw- group::--- mask::r-- other::---";
     for n in [b, a] {
@@ -124,7 +123,7 @@ fn a_list_lets_in_and_keeps_out_on_all_nodes() {
     wait_until(SOON, shut, || acl(&b.at("f")));
     chmod(&a.at("f"), 0o660);
     wait_until(SOON, || writes(USER, &b.at("f")), || acl(&b.at("f")));
-    // A list that says no more than bits is not kept, one that is taken away leaves the bits.
+    // An ACL equivalent to the mode bits is not stored. Removing an ACL leaves the mode bits.
     setfacl(&["-b", "-m", "u::rwx,g::r,o::-"], &a.at("f"));
     setfacl(&["-x", "u:65534"], &b.at("open"));
     setfacl(&["-b"], &b.at("open"));
@@ -173,14 +172,14 @@ fn what_is_made_in_a_directory_inherits_its_default_on_all_nodes() {
             shows(n, name, file);
             assert_eq!(mode(&n.at(name)), 0o660, "{name}");
         }
-        // Where nothing is inherited the umask counts.
+        // Without a default ACL, the umask applies.
         wait_until(SOON, || n.at("plain/f").exists(), || "not there".into());
         assert_eq!(
             (mode(&n.at("plain")), mode(&n.at("plain/f"))),
             (0o700, 0o600)
         );
     }
-    // The next level, made on the other node; and by who is let in.
+    // Inheritance continues a level down, on the second node and for a user named in the ACL.
     make(
         &b,
         "mkdir d/e/g; touch d/e/f; cp plain/f d/e/cp; mkdir -m 711 d/e/m",
@@ -201,7 +200,7 @@ fn what_is_made_in_a_directory_inherits_its_default_on_all_nodes() {
         );
         assert_eq!(n.at("d/e/g/by").metadata().expect("there").uid(), USER);
     }
-    // A new file in the place of one that was just removed begins anew.
+    // A recreated file does not get the ACL of the deleted file.
     setfacl(&["-m", "u:54321:rw"], &a.at("d/f"));
     a.settled();
     fs::remove_file(a.at("d/f")).expect("removed");
@@ -212,7 +211,7 @@ fn what_is_made_in_a_directory_inherits_its_default_on_all_nodes() {
     let all = acls(a.dir());
     assert_eq!(acls(b.dir()), all);
     b.stop();
-    // Without a commit, the journal has it.
+    // The journal restores uncommitted ACLs.
     make(&a, "mkdir d/last; touch d/last/f");
     let a = a.kill().start();
     shows(&a, "d/last", dir);
@@ -276,7 +275,7 @@ fn programs_carry_lists() {
             assert_eq!(acls(&n.at(copy)), wanted, "{copy} on {}", n.name());
         }
     }
-    // And out again, from the other node.
+    // Copy the tree back out of the second node's mount.
     let back = lab.path("back");
     run(Command::new("cp").arg("-a").arg(b.at("cp")).arg(&back));
     assert_eq!(acls(&back), wanted);
@@ -316,7 +315,7 @@ fn what_is_no_list_is_refused() {
     assert_eq!(mode(&node.at("f")), 0o754);
     let default = set("system.posix_acl_default", &whole);
     assert_eq!(default, Err(Errno::ACCESS), "a file has no default");
-    // Only an owner may.
+    // Only the owner may set an ACL.
     let line = format!("setfacl -m u:65534:rwx {}", node.at("f").display());
     assert!(!may(USER, &line));
     chown(node.at("f"), Some(USER), Some(USER)).expect("we may");
@@ -348,7 +347,7 @@ fn the_past_has_the_lists_of_then_and_they_come_back() {
         (acl(&then.join("f")), acl(&then)),
         (list.clone(), default.clone())
     );
-    // Others may read it by its bits.
+    // The mode bits apply to users without an ACL entry.
     assert!(reads(OTHER, &then.join("f")));
     assert!(!reads(USER, &then.join("f")));
     let d = node.at("d").display().to_string();

@@ -1,7 +1,7 @@
-//! kill -9 of a node while programs write: what fsync acknowledged is there afterwards.
+//! Data acknowledged by fsync survives `kill -9` of a node under write load.
 //!
-//! SIGKILL keeps what the kernel has; what a loss of power would take is shown by replaying
-//! recorded writes, elsewhere.
+//! SIGKILL leaves the page cache intact. `integration/power.rs` covers power loss by replaying
+//! recorded writes.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;
@@ -13,11 +13,10 @@ use std::time::Duration;
 use crate::harness::tree::same_soon;
 use crate::harness::{self, Lab, SOON, agree, git, rounds, wait_until};
 
-/// What a writer was promised: a path and what it holds, or that it is gone.
+/// Acknowledged operations in order: a path and the content, or `None` for a deletion.
 type Promises = Mutex<Vec<(PathBuf, Option<Vec<u8>>)>>;
 
-/// Writes in ways that programs have until the folder dies; each step is promised when its
-/// fsync returned.
+/// Writes in common patterns until the mount fails. Records every step after fsync returns.
 fn write_until_it_dies(dir: &Path, round: usize, who: usize, promised: &Promises) {
     let promise = |path: &str, bytes: Option<&[u8]>| {
         promised
@@ -40,7 +39,7 @@ fn write_until_it_dies(dir: &Path, round: usize, who: usize, promised: &Promises
             synced(&path, &bytes)?;
             promise(&path, Some(&bytes));
 
-            // Beside, then over, as editors save.
+            // Write a temporary file and rename it over the target, like an editor.
             let tmp = format!("{below}/tmp");
             let text = format!("version {i}");
             synced(&tmp, text.as_bytes())?;
@@ -48,7 +47,7 @@ fn write_until_it_dies(dir: &Path, round: usize, who: usize, promised: &Promises
             File::open(dir.join(&below))?.sync_all()?;
             promise(&format!("{below}/saved"), Some(text.as_bytes()));
 
-            // A log grows.
+            // Append to a log.
             let mut log = OpenOptions::new()
                 .create(true)
                 .append(true)
@@ -58,7 +57,7 @@ fn write_until_it_dies(dir: &Path, round: usize, who: usize, promised: &Promises
             let all: String = (0..=i).map(|k| format!("{k:08}\n")).collect();
             promise(&format!("{below}/log"), Some(all.as_bytes()));
 
-            // In place.
+            // Overwrite in place.
             if i % 5 == 4 {
                 let f = OpenOptions::new()
                     .write(true)
@@ -76,12 +75,12 @@ fn write_until_it_dies(dir: &Path, round: usize, who: usize, promised: &Promises
         }
         Ok(())
     };
-    // The folder has died, which is how this ends.
+    // The loop only ends with an error, when the node is killed.
     let _ = step();
 }
 
-/// Fails unless the last promise of each path is kept. What came after the last promise may be
-/// there or not, so a log may have grown and a file may be in the middle of its next version.
+/// Asserts that the last acknowledged write to every path survived. Later writes may have survived
+/// too, so a log may be longer and a file may be partly updated.
 fn check(dir: &Path, promised: &Promises) {
     let promised = promised.lock().expect("unpoisoned");
     let mut last = std::collections::BTreeMap::new();
@@ -118,7 +117,7 @@ fn check(dir: &Path, promised: &Promises) {
     }
 }
 
-/// Whether the step after the last promise removes this file.
+/// Returns whether the step after the last acknowledged write deletes `path`.
 fn removed_next(path: &Path, promised: &[(PathBuf, Option<Vec<u8>>)]) -> bool {
     let last = promised
         .iter()
@@ -127,7 +126,7 @@ fn removed_next(path: &Path, promised: &[(PathBuf, Option<Vec<u8>>)]) -> bool {
     last.is_some_and(|(_, b)| b.as_ref().is_some_and(|b| b.len() == 150_000))
 }
 
-/// Whether only the write in place that was under way may be the difference.
+/// Returns whether the contents differ only in the range of the in-place overwrite.
 fn differs_by_change(is: &[u8], want: &[u8]) -> bool {
     is.len() == 150_000 && is[..100_000] == want[..100_000] && is[100_007..] == want[100_007..]
 }
@@ -153,7 +152,7 @@ fn killed_while_writing() {
             }
             let progressed = || promised.lock().expect("unpoisoned").len() >= total + 4;
             wait_until(SOON, progressed, || "no write was acknowledged".to_owned());
-            // At no particular moment.
+            // Vary the time of the kill.
             std::thread::sleep(Duration::from_millis(50 + (round as u64 * 137) % 700));
             node.kill()
         });

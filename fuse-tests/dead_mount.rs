@@ -1,4 +1,4 @@
-//! A folder whose node was killed: `umount` takes the dead mount off it, `mount` takes its place.
+//! Dead mounts left by a killed node: `umount` removes a dead mount, and `mount` replaces it.
 
 use std::fs::File;
 use std::path::Path;
@@ -11,7 +11,7 @@ use rustix::mount::{MountFlags, mount};
 use crate::harness::cleanup::StopOnDrop;
 use crate::harness::{self, Lab, SOON, wait_until};
 
-/// Mounts, as a node would, and dies at once: nobody holds the device any more.
+/// Creates a dead mount by mounting and then closing the FUSE device.
 fn dead_mount(dir: &Path) {
     let device = open("/dev/fuse", OFlags::RDWR, Mode::empty()).expect("FUSE, and we may use it");
     let device = File::from(device);
@@ -73,7 +73,7 @@ fn mount_takes_the_place_of_dead_mounts() {
     assert_eq!(std::fs::read_dir(&dir).expect("read").count(), 0);
 }
 
-/// What programs write while a node is dead fails, or is in the folder.
+/// A write during a restart either fails or reaches the volume.
 #[test]
 fn nobody_writes_below_a_folder_whose_node_starts_anew() {
     if !harness::fuse() {

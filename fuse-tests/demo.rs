@@ -1,4 +1,4 @@
-//! The demonstration of the README is the script that runs here.
+//! Runs the demo script and checks that the README shows the same script.
 
 use std::fs;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! What a node wrote outlives its membership, and nothing comes from it afterwards.
+//! Nodes that leave or are removed: earlier writes stay available, and later writes are rejected.
 
 use std::fs;
 use std::io::Write;
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::harness::{self, Lab, Node, SOON, agree, git, wait_until};
 
-/// Nodes that commit nothing while nobody writes: their heads stay the same.
+/// Asserts that idle nodes create no commits for five seconds.
 fn quiet(nodes: &[&Node]) {
     let heads = || -> Vec<_> { nodes.iter().map(|n| n.cell().heads).collect() };
     let before = heads();
@@ -14,7 +14,7 @@ fn quiet(nodes: &[&Node]) {
     assert_eq!(heads(), before, "commits without writes");
 }
 
-/// Waits until all heads of all nodes are by these nodes.
+/// Waits until every head on `nodes` has an author in `nodes`.
 fn covered(nodes: &[&Node]) {
     let by_others = || {
         let known = |id: &String| nodes.iter().any(|n| n.id == *id);
@@ -35,7 +35,7 @@ fn what_a_node_wrote_reaches_who_joins_after_it_left() {
     leaver.write("first", "1");
     let all: Vec<&Node> = nodes.iter().collect();
     all[0].wait_for("first", "1");
-    // Written just before, and not even closed.
+    // The file is still open when the node leaves.
     let mut open = fs::File::create(leaver.at("last")).expect("created");
     open.write_all(b"last words").expect("written");
     leaver.ask(&["leave"]);
@@ -51,7 +51,7 @@ fn what_a_node_wrote_reaches_who_joins_after_it_left() {
     covered(&all);
     agree(&all, "cell", SOON);
     quiet(&all);
-    // Of those who stay, nobody wrote anything since.
+    // The remaining nodes have written nothing since the departure.
     let late = lab.node("late").join(&all[1].invite(1)).start();
     late.wait_for("first", "1");
     late.wait_for("last", "last words");
@@ -81,7 +81,7 @@ fn what_a_forgotten_node_wrote_before_reaches_who_joins_later() {
     agree(&all, "cell", SOON);
     all[0].ask(&["forget", &gone.id]);
     covered(&all);
-    // It goes on for itself, with its key, and comes back with what it wrote then.
+    // The forgotten node keeps writing and tries to reconnect with the same key.
     gone.write("since", "2");
     gone.settled();
     let back = gone.stop().begin().try_ready();
@@ -108,7 +108,7 @@ fn a_head_that_one_offline_node_has_comes_with_it() {
     a.write("f", "1");
     b.wait_for("f", "1");
     c.wait_for("f", "1");
-    // Only the second node takes in what the third wrote last.
+    // Only `b` receives the last write of `c`.
     let a = a.stop();
     c.write("g", "2");
     b.wait_for("g", "2");
@@ -136,7 +136,7 @@ fn a_head_whose_notice_was_lost_is_passed_on_all_the_same() {
     a.write("f", "1");
     b.wait_for("f", "1");
     agree(&[&a, &b], "cell", SOON);
-    // The author's disk is gone, and with the power went the file that proves its words.
+    // The author is gone for good, and `b` loses the signed announcements, as in a power failure.
     a.kill();
     let notices = b.state().join("volumes/cell/notices");
     let b = b.stop();
@@ -166,7 +166,7 @@ fn a_node_does_not_leave_with_what_nobody_else_has() {
         said.contains("would be lost") && said.contains("--force"),
         "{said}"
     );
-    // It is a member still, and its folder is there.
+    // The node is still a member and still mounted.
     assert_eq!(b.read("mine"), "2");
     let a = a.start();
     a.wait_for("mine", "2");

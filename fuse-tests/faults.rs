@@ -1,9 +1,9 @@
-//! A disk that fails: the first fsync, write, rename and so on of a running node fails, then the
-//! second, until a run has so few. `strace` makes them fail, and counts for each thread by itself.
+//! Disk fault injection. `strace` fails the k-th fsync, write, rename or similar call of a running
+//! node, for increasing k until a run makes fewer than k calls. Calls are counted per thread.
 //!
-//! Once or until the disk is sound again; with EIO or for want of room. Each time: what was
-//! acknowledged is there, before and after a `kill -9`; reads go on; the node goes on, or says in
-//! `status` that its journal is poisoned and refuses all writes.
+//! A fault returns EIO or ENOSPC, either once or until `strace` detaches. In every case,
+//! acknowledged data is present before and after `kill -9`, and reads keep working. The node either
+//! recovers, or reports a poisoned journal in `status` and rejects writes.
 
 mod ledger;
 
@@ -20,18 +20,18 @@ use rustix::fs::{FallocateFlags, XattrFlags, setxattr};
 use crate::harness::{self, Lab, Node, SOON, git, rounds, wait_until};
 use ledger::{At, Ledger, XATTR};
 
-/// What fails, and how.
+/// The system calls to fail and the error to return.
 #[derive(Clone, Copy, Debug)]
 struct Fault {
     calls: &'static str,
     error: &'static str,
-    /// From then on, until the disk is sound again.
+    /// Whether later calls fail too, until the injector detaches.
     stays: bool,
-    /// Calls on other files than those of the volume would not be the disk's.
+    /// Whether to fail only calls on the volume's files, sparing sockets and the FUSE device.
     paths: bool,
 }
 
-/// Paths below a volume, as many as a short run may have.
+/// Returns the journal, overlay and pack paths that a short run may use.
 fn paths(node: &Node) -> Vec<PathBuf> {
     let volume = node.state().join("volumes/cell");
     let pid = node.pid();
@@ -46,7 +46,7 @@ fn paths(node: &Node) -> Vec<PathBuf> {
     out
 }
 
-/// strace on a node that runs.
+/// An `strace` process attached to a running node.
 struct Tracer {
     child: Child,
     log: PathBuf,
@@ -84,7 +84,7 @@ impl Tracer {
         Self { child, log }
     }
 
-    /// The disk is sound again. How many calls failed.
+    /// Stops injecting faults and returns the number of failed calls.
     fn detach(mut self) -> usize {
         let pid = i32::try_from(self.child.id()).expect("a pid");
         let pid = rustix::process::Pid::from_raw(pid).expect("a pid");
@@ -103,16 +103,16 @@ impl Drop for Tracer {
     }
 }
 
-/// Somebody who writes and notes what he was told.
+/// Performs file operations and records the results in the model.
 struct Writer<'a> {
     dir: &'a Path,
     ledger: &'a mut Ledger,
-    /// Errors that programs got.
+    /// The failed operations.
     failed: Vec<(String, io::Error)>,
 }
 
 impl Writer<'_> {
-    /// Notes what a call said; errors that a disk does not make are those of an earlier failure.
+    /// Records a failed call. Errors such as ENOENT are consequences of an earlier injected fault.
     fn said<T>(&mut self, what: &str, said: io::Result<T>) -> Option<T> {
         match said {
             Ok(t) => Some(t),
@@ -159,7 +159,7 @@ impl Writer<'_> {
         }
     }
 
-    /// A file that is there, to be written.
+    /// Opens an existing file for writing.
     fn edit(&mut self, path: &str) -> Option<(File, Vec<usize>)> {
         let f = self.open(path, OpenOptions::new().write(true))?;
         Some((f, self.ledger.files(path)))
@@ -187,7 +187,7 @@ impl Writer<'_> {
         }
     }
 
-    /// Opened to be emptied, then written.
+    /// Opens a file with `O_TRUNC` and writes `bytes`.
     fn anew(&mut self, path: &str, bytes: &[u8]) {
         let files = &self.ledger.files(path)[..];
         let f = self.open(path, OpenOptions::new().write(true).truncate(true));
@@ -274,7 +274,7 @@ fn noise(seed: usize, len: usize) -> Vec<u8> {
     bytes
 }
 
-/// Time for the committer, whose calls fail too.
+/// Waits briefly for a commit, so that faults also hit the commit thread.
 fn pause(node: &Node) {
     let end = Instant::now() + Duration::from_millis(400);
     while Instant::now() < end && node.cell().dirty > 0 {
@@ -282,7 +282,7 @@ fn pause(node: &Node) {
     }
 }
 
-/// All kinds of changes, below a directory of their own; the errors that came.
+/// Makes every kind of change in the directory `below` and returns the errors.
 fn work(node: &Node, ledger: &mut Ledger, below: &str, seed: usize) -> Vec<(String, io::Error)> {
     let mut w = Writer {
         dir: node.dir(),
@@ -324,7 +324,7 @@ fn work(node: &Node, ledger: &mut Ledger, below: &str, seed: usize) -> Vec<(Stri
     w.cut(&p("large"), 20);
     w.put(&p("again"), &noise(seed + 9, 140_000));
     w.cut(&p("again"), 400_000);
-    // After the last call only the node's own writes can fail: of those the next call hears.
+    // A failed background write must be reported by the next call.
     let poisoned = is_poisoned(node);
     w.sync_dir(below);
     assert!(
@@ -339,7 +339,7 @@ fn is_poisoned(node: &Node) -> bool {
     node.cell().journal.starts_with("poisoned")
 }
 
-/// One node, at whose disk things fail again and again.
+/// A node subjected to a series of disk faults.
 struct Patient {
     lab: Lab,
     node: Option<Node>,
@@ -366,7 +366,7 @@ impl Patient {
         assert!(wrong.is_empty(), "{when}:\n{}", wrong.join("\n"));
     }
 
-    /// One point; whether anything failed at it.
+    /// Runs the workload with the `k`-th call failing. Returns whether a fault was injected.
     fn point(&mut self, fault: Fault, k: usize) -> bool {
         let node = self.node.take().expect("it runs");
         let below = format!("p{}", self.points);
@@ -377,7 +377,7 @@ impl Patient {
         let what = format!("{fault:?} from {k} in {below}, errors {failed:?}");
         let mut wrong = self.ledger.wrong(node.dir(), &below);
         if fault.stays && fault.calls.contains("open") {
-            // Nor can a pack be opened then that nobody had read from: it is said, and all the rest holds.
+            // While `open` fails, reads from a pack that is not yet open return EIO.
             wrong.retain(|w| !w.ends_with("(os error 5)"));
         }
         assert!(wrong.is_empty(), "{what}: while the disk fails: {wrong:#?}");
@@ -407,7 +407,7 @@ impl Patient {
             let refused = try_late().expect_err("a poisoned journal takes no writes");
             assert_eq!(refused.raw_os_error(), Some(libc::EIO), "{what}: {refused}");
         } else {
-            // The disk is sound: all goes on, and nothing is left to complain of.
+            // Without the fault, writes succeed and the warnings clear.
             try_late().unwrap_or_else(|e| panic!("{what}: {e}, and the disk is sound"));
             let mended = || {
                 let s = node.status();
@@ -427,7 +427,7 @@ impl Patient {
         injected > 0
     }
 
-    /// Some of the points, or all when the variable says up to where.
+    /// Injects at the `sample` points, or at every point up to `CELLFS_TEST_FAULTS`.
     fn sweep(&mut self, fault: Fault, sample: &[usize]) {
         let began = Instant::now();
         let most = rounds("CELLFS_TEST_FAULTS", 0);
@@ -520,8 +520,7 @@ fn a_size_that_fails() {
     );
 }
 
-/// What a start finds: files in commits and in the journal alone, and one that programs wrote to
-/// by themselves.
+/// Writes files for recovery to find: committed, only journaled, and modified by passthrough.
 fn leave(node: &Node) -> Vec<(&'static str, Vec<u8>)> {
     let mut large = noise(7, 600_000);
     node.write("large", &large);
@@ -559,7 +558,8 @@ fn a_start_for_which_there_is_no_room_shows_all_and_goes_on_when_there_is() {
         let setup = node.kill();
         let log = lab.path("trace");
         let _ = fs::remove_file(&log);
-        // The volume's own thread tries again and again, and counts its calls anew.
+        // The volume's worker thread retries, and `strace` counts the calls of that thread
+        // separately.
         let calls = "write,pwrite64,writev";
         let inject = format!("inject={calls}:error=ENOSPC:when={k}..{}", k + 3);
         let mut strace: Vec<OsString> = vec!["strace".into(), "-f".into(), "-o".into()];

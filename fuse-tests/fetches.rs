@@ -1,4 +1,4 @@
-//! Fetches that do not go well, and how far one is.
+//! Stalled fetches and fetch progress.
 
 use std::process::{Command, Stdio};
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use tokio::io::AsyncReadExt;
 
 use crate::harness::{self, Lab, SOON, agree, wait_until};
 
-/// A member that takes requests and never answers.
+/// A member that accepts requests and never responds.
 struct Silent;
 
 #[async_trait]
@@ -26,7 +26,7 @@ impl Handler for Silent {
     }
 }
 
-/// A head that nobody can give but its author, as it is announced.
+/// Encodes a signed announcement of a head that no other node can serve.
 fn announced(key: &NodeKey, cell: NodeId) -> Vec<u8> {
     let mut head = HeadNotice {
         volume: "cell".parse().expect("a name"),
@@ -37,7 +37,7 @@ fn announced(key: &NodeKey, cell: NodeId) -> Vec<u8> {
         signature: Vec::new(),
     };
     head.signature = key.sign(&head.signed_bytes(&cell)).to_vec();
-    // No pack comes with it.
+    // The announcement has no inline pack.
     postcard::to_extend(&(head, None::<Vec<u8>>), vec![1]).expect("encoded")
 }
 
@@ -77,19 +77,19 @@ fn a_silent_member_holds_nobody_up_for_long() {
         asked()
     };
     wait_until(SOON, announce, || format!("{:?}", b.cell()));
-    // While the fetch from it lasts, all else of the volume waits; then it comes.
+    // The stalled fetch blocks the volume's other fetches until the timeout.
     a.write("g", "2");
     let begin = Instant::now();
     b.wait_for("g", "2");
     eprintln!("behind a silent member: {:.1?}", begin.elapsed());
-    // It is left alone for a while: others are not held up again.
+    // The node backs off from the silent member, so later fetches are not delayed.
     for i in 0..10 {
         a.write("f", format!("more {i}"));
         b.wait_for("f", &format!("more {i}"));
     }
     let abandoned = b.log().matches("given up").count();
     assert!((1..=2).contains(&abandoned), "{}", b.log());
-    // Put out, it is not waited for any more.
+    // Nodes stop waiting for the head of a removed member.
     a.ask(&["forget", &id]);
     agree(&[a, b], "cell", SOON);
     runtime.block_on(peers.shutdown());
@@ -102,7 +102,7 @@ fn who_joins_is_told_how_far_the_first_sync_is() {
     }
     let lab = Lab::new();
     let a = lab.first("n1");
-    // Enough, of what cannot be compressed, to take much longer than from one word to the next.
+    // Write enough incompressible data to span several progress reports.
     let files = 400;
     let mut noise = vec![0; 100 << 10];
     for i in 0..files {
@@ -110,7 +110,7 @@ fn who_joins_is_told_how_far_the_first_sync_is() {
         a.write(&format!("f{i}"), &noise);
     }
     a.settled();
-    // As `cellfs mount` starts its node in the background.
+    // Start the node in the background, as `cellfs mount` does.
     let (mut line, stdin) = Watch::pair().expect("a line");
     let state = lab.path("late.state");
     let log = std::fs::File::create(lab.path("late.log")).expect("a log");

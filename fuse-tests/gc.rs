@@ -1,4 +1,4 @@
-//! `cellfs gc` beside everything else, killed at any point, and peers that were away.
+//! `cellfs gc` with concurrent edits, kills at any point, and offline peers.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};
@@ -11,7 +11,7 @@ use crate::harness::cleanup::StopOnDrop;
 use crate::harness::tree::same_soon;
 use crate::harness::{self, Lab, Node, SOON, agree, cellfs, git, rounds, wait_until};
 
-/// Writes a file that makes a pack of its own, and a small one.
+/// Writes a small file and a file large enough to get a separate pack.
 fn write(node: &Node, kept: &mut BTreeMap<String, String>, i: usize) {
     let mut put = |path: String, text: String| {
         node.write(&path, &text);
@@ -54,7 +54,7 @@ fn a_peer_that_was_away_gets_all_from_one_that_gathered() {
     for i in 1..15 {
         write(&node, &mut kept, i);
     }
-    // What a client pushed and nobody mounts.
+    // Push a branch that no mount shows.
     let clone = lab.path("clone");
     git::git(
         &lab.dir("."),
@@ -80,7 +80,7 @@ fn a_peer_that_was_away_gets_all_from_one_that_gathered() {
     agree(&[&node, &back], "cell", SOON);
     same_soon(node.dir(), back.dir());
     check(&back, &kept);
-    // Both go on, and a restart finds all.
+    // Replication continues, and the data survives a restart.
     write(&back, &mut kept, 20);
     node.ask(&["gc"]);
     let node = node.stop().start();
@@ -126,7 +126,7 @@ fn edits_go_on_while_packs_are_gathered() {
     same_soon(nodes[0].dir(), nodes[1].dir());
 }
 
-/// strace on a running node: its threads' `when`-th call of these from now on ends it.
+/// Attaches `strace` to kill the node when a thread makes the `when`-th of `calls`.
 fn trap(node: &Node, calls: &str, when: usize) -> Child {
     let mut child = Command::new("strace")
         .args(["-f", "-o", "/dev/null", "-e", &format!("trace={calls}")])
@@ -140,7 +140,7 @@ fn trap(node: &Node, calls: &str, when: usize) -> Child {
     let mut line = String::new();
     said.read_line(&mut line).expect("a line");
     assert!(line.contains("attached"), "{line}");
-    // It goes on talking of threads.
+    // Drain stderr, where `strace` keeps reporting new threads.
     std::thread::spawn(move || {
         let mut rest = String::new();
         while said.read_line(&mut rest).is_ok_and(|n| n > 0) {
@@ -150,8 +150,8 @@ fn trap(node: &Node, calls: &str, when: usize) -> Child {
     child
 }
 
-/// Kills a node at the first such call of a `gc`, at the second, and so on until one gets
-/// through. What git does on its behalf is swept, too: then only git dies.
+/// Runs `gc` once per entry of `points` and kills the node at that call. If a git child process
+/// reaches the count first, only git dies.
 fn sweep(calls: &str, points: &[usize]) {
     if !harness::fuse() {
         return;
@@ -167,7 +167,7 @@ fn sweep(calls: &str, points: &[usize]) {
             write(&node, &mut kept, turn * 4 + i);
         }
         agree(&[&node, &other], "cell", SOON);
-        // Nothing else is under way.
+        // Let background work finish.
         node.ask(&["log", "-n", "1"]);
         std::thread::sleep(Duration::from_millis(300));
         let mut strace = trap(&node, calls, *k);
@@ -209,7 +209,7 @@ fn sweep(calls: &str, points: &[usize]) {
     same_soon(node.dir(), other.dir());
 }
 
-/// A sample of the points; all of them when the variable says up to where.
+/// Returns `sample`, or every point up to `CELLFS_TEST_SWEEP` (at most 40).
 fn points(sample: &[usize]) -> Vec<usize> {
     match rounds("CELLFS_TEST_SWEEP", 0) {
         0 => sample.to_vec(),

@@ -1,4 +1,4 @@
-//! Stock git beside the mounts.
+//! Standard git clients working alongside mounts.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -10,7 +10,7 @@ use std::time::Duration;
 use crate::harness::git::{command, commit_all, fsck, git, init, rev, try_git};
 use crate::harness::{self, Lab, Node, SOON, agree, wait_until};
 
-/// A repository with so many commits on `main`, a side branch merged now and then.
+/// Creates a repository with `commits` commits on `main`, including periodic merges.
 fn long_history(dir: PathBuf, commits: usize) -> PathBuf {
     let dir = init(dir);
     let mut s = String::new();
@@ -63,7 +63,7 @@ fn long_history(dir: PathBuf, commits: usize) -> PathBuf {
     dir
 }
 
-/// Fails unless the folder shows what a checkout has.
+/// Asserts that the folder matches the checkout.
 fn assert_checkout(checkout: &Path, folder: &Path) {
     let said = harness::run(std::process::Command::new("diff").args([
         "-r".as_ref(),
@@ -119,7 +119,7 @@ fn a_long_history_pushed_cloned_and_worked_on() {
         git(&source, &["rev-list", "--topo-order", "main"]),
     );
     fsck(&clone);
-    // Work goes on in the folders and in the clone.
+    // Alternate edits in the mounts and in the clone.
     let pushes = harness::rounds("CELLFS_TEST_GIT_ROUNDS", 6);
     for i in 0..pushes {
         let path = format!("dir{}/mount-{i}", i % 7);
@@ -251,7 +251,7 @@ fn writes_never_refuse_a_push() {
     let clone = lab.path("clone");
     git(&lab.path(""), &["clone", "-q", &a.url("cell"), "clone"]);
     for i in 0..harness::rounds("CELLFS_TEST_GIT_ROUNDS", 6) {
-        // After the clone's last fetch both folders were written to.
+        // Write to both mounts after the clone's last fetch.
         a.write("from-a", format!("{i}\n"));
         b.write("from-b", format!("{i}\n"));
         a.wait_for("from-b", &format!("{i}\n"));
@@ -310,11 +310,11 @@ fn a_refused_push_changes_nothing() {
         said.contains("fetch first") || said.contains("non-fast-forward"),
         "{said}"
     );
-    // Not a token that may push.
+    // A read-only token cannot push.
     let read = a.ask(&["url"]);
     let out = try_git(&at("one"), &["push", &read, "main:refs/heads/other"]);
     assert!(!out.status.success(), "{out:?}");
-    // No token that anybody gave.
+    // An unknown token is rejected.
     let (scheme, rest) = read.split_once("://").expect("a URL");
     let (_, host) = rest.split_once('@').expect("a token");
     let wrong = format!("{scheme}://cell:{}@{host}", "x".repeat(32));
@@ -322,7 +322,7 @@ fn a_refused_push_changes_nothing() {
     assert!(!out.status.success(), "{out:?}");
     let out = try_git(&at("one"), &["push", &wrong, "main:refs/heads/other"]);
     assert!(!out.status.success(), "{out:?}");
-    // Names that a volume cannot have refuse the whole of an atomic push.
+    // A reserved ref name fails the whole atomic push.
     let out = try_git(
         &at("one"),
         &[
@@ -346,7 +346,7 @@ fn a_refused_push_changes_nothing() {
             n.name()
         );
     }
-    // After a pull it goes.
+    // The push succeeds after a pull.
     git(
         &at("two"),
         &["pull", "-q", "--no-rebase", "--no-edit", "origin", "main"],

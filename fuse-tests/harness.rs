@@ -1,13 +1,12 @@
-//! Real nodes for tests: the `cellfs` program, each with a state directory and a folder.
+//! Test harness that runs real `cellfs` processes, with a state directory and a mount per node.
 //!
-//! A [`Lab`] owns the nodes of one test. It ends them all and takes their mounts off, also when
-//! the test fails; and it kills them when the test takes too long, which frees whatever waits
-//! on a mount of theirs.
+//! A [`TestCluster`] owns a test's nodes, and kills and unmounts the nodes even if the test fails.
+//! A watchdog kills the nodes on timeout, which unblocks any call stuck on a mount.
 
-// Two test programs use it, neither all of it.
+// Two test binaries share the harness, and neither uses every item.
 #![allow(dead_code)]
 
-// Paths, because this file is found by a path too.
+// Explicit paths are needed because the file itself is included with `#[path]`.
 #[path = "harness/account.rs"]
 pub(crate) mod account;
 #[path = "harness/cleanup.rs"]
@@ -46,18 +45,19 @@ use cleanup::{OrphanGuard, TrackedProcess};
 pub(crate) use machine::{cpu_seconds, free_port, memory_mib};
 pub(crate) use waiting::{agree, wait_until};
 
-/// For what normally takes far less than a second.
+/// Timeout for events that normally take far less than a second.
 pub(crate) const SOON: Duration = Duration::from_secs(90);
-/// A test that takes longer is ended.
+/// Default watchdog timeout.
 const PATIENCE: Duration = Duration::from_secs(420);
 
-/// The program under test, possibly another build of it.
+/// Returns the binary under test. `CELLFS_TEST_PROGRAM` selects a different build.
 pub(crate) fn program() -> PathBuf {
     std::env::var_os("CELLFS_TEST_PROGRAM")
         .map_or_else(|| env!("CARGO_BIN_EXE_cellfs").into(), PathBuf::from)
 }
 
-/// Whether to run tests with mounts. Fails when there is no FUSE and nobody said so.
+/// Returns whether to run tests that mount. Panics if FUSE is missing and `CELLFS_NO_FUSE` is not
+/// set.
 pub(crate) fn fuse() -> bool {
     if std::env::var_os("CELLFS_NO_FUSE").is_some_and(|v| v == "1") {
         eprintln!("skipped: CELLFS_NO_FUSE=1");
@@ -70,7 +70,7 @@ pub(crate) fn fuse() -> bool {
     true
 }
 
-/// A program that tests need. Fails when it is not here.
+/// Returns the path of a required tool. Panics if the tool is not installed.
 pub(crate) fn tool(name: &str) -> PathBuf {
     let home = std::env::var_os("CARGO_HOME").map(PathBuf::from);
     let home = home.or_else(|| Some(PathBuf::from(std::env::var_os("HOME")?).join(".cargo")));
@@ -83,7 +83,7 @@ pub(crate) fn tool(name: &str) -> PathBuf {
     found.unwrap_or_else(|| panic!("{name} is not installed: packaging/setup.sh --for-tests"))
 }
 
-/// How often something is to be repeated: a default, or what an environment variable says.
+/// Returns a repeat count from an environment variable, or the default.
 pub(crate) fn rounds(variable: &str, default: usize) -> usize {
     std::env::var(variable)
         .ok()
@@ -91,7 +91,7 @@ pub(crate) fn rounds(variable: &str, default: usize) -> usize {
         .unwrap_or(default)
 }
 
-/// Runs a command and fails unless it succeeds; its standard output.
+/// Runs a command, asserts success, and returns the standard output.
 pub(crate) fn run(command: &mut Command) -> String {
     let out = command.stdin(Stdio::null()).output().expect("it starts");
     assert!(
@@ -104,7 +104,7 @@ pub(crate) fn run(command: &mut Command) -> String {
     String::from_utf8_lossy(&out.stdout).into_owned()
 }
 
-/// What runs, to be ended whatever happens.
+/// Processes to kill and directories to unmount at the end of a test.
 #[derive(Debug, Default)]
 struct Running {
     pids: Vec<TrackedProcess>,
@@ -121,7 +121,7 @@ impl Running {
     }
 }
 
-/// The nodes of one test, and a directory for them.
+/// The nodes and the temporary directory of a test.
 #[derive(Debug)]
 pub(crate) struct Lab {
     home: TempDir,
@@ -165,7 +165,7 @@ impl Lab {
         }
     }
 
-    /// A directory that lives as long as the test.
+    /// Returns a path in the test's temporary directory.
     pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.home.path().join(name)
     }
@@ -177,7 +177,7 @@ impl Lab {
         dir
     }
 
-    /// A node that is not started yet.
+    /// Returns a builder for a new node.
     pub(crate) fn node(&self, name: &str) -> Setup {
         let log = self.path(&format!("{name}.log"));
         self.logs.lock().expect("unpoisoned").push(log.clone());
@@ -202,12 +202,12 @@ impl Lab {
         }
     }
 
-    /// Starts a node with a folder, the first of a cell.
+    /// Starts a node with a mount, founding a new cell.
     pub(crate) fn first(&self, name: &str) -> Node {
         self.node(name).start()
     }
 
-    /// `n` nodes of one cell.
+    /// Starts a cell of `n` nodes.
     pub(crate) fn cell(&self, n: usize) -> Vec<Node> {
         let first = self.first("n1");
         let ticket = first.invite(n);
@@ -219,14 +219,14 @@ impl Lab {
         nodes
     }
 
-    /// Ends a node in the background with the test, too; its process.
+    /// Registers a daemonized node for cleanup and returns the pid.
     pub(crate) fn adopt(&self, state: &Path) -> u32 {
         let pid = status(state).pid;
         self.running.lock().expect("unpoisoned").track(pid);
         pid
     }
 
-    /// Kills a node that was adopted, and waits until it is gone.
+    /// Kills an adopted node and waits for the process to exit.
     pub(crate) fn kill(&self, pid: u32) {
         kill_9(pid);
         let gone = || !Path::new(&format!("/proc/{pid}")).exists();
@@ -235,7 +235,7 @@ impl Lab {
         running.pids.retain(|p| p.pid != pid);
     }
 
-    /// Watches one more folder, to be unmounted at the end.
+    /// Creates a directory to be unmounted at the end of the test.
     pub(crate) fn mount_point(&self, name: &str) -> PathBuf {
         let dir = self.dir(name);
         self.running
@@ -313,37 +313,37 @@ impl Setup {
         self
     }
 
-    /// Another address and port.
+    /// Sets the listen address.
     pub(crate) fn listen(mut self, at: &str) -> Self {
         at.clone_into(&mut self.listen);
         self
     }
 
-    /// Without a folder.
+    /// Runs the node without a mount.
     pub(crate) fn serve(mut self) -> Self {
         self.mount = false;
         self
     }
 
-    /// More words for the command line.
+    /// Appends command-line arguments.
     pub(crate) fn words<S: Into<OsString>>(mut self, words: impl IntoIterator<Item = S>) -> Self {
         self.words.extend(words.into_iter().map(Into::into));
         self
     }
 
-    /// Another build of the program.
+    /// Uses a different binary.
     pub(crate) fn program(mut self, program: PathBuf) -> Self {
         self.program = program;
         self
     }
 
-    /// A program that runs the node, as `strace` or `nsenter` do.
+    /// Runs the node under a wrapper such as `strace` or `nsenter`.
     pub(crate) fn under<S: Into<OsString>>(mut self, wrap: impl IntoIterator<Item = S>) -> Self {
         self.wrap = wrap.into_iter().map(Into::into).collect();
         self
     }
 
-    /// Starts the node and waits until its folder answers.
+    /// Starts the node and waits until ready.
     pub(crate) fn start(self) -> Node {
         self.begin().ready()
     }
@@ -396,7 +396,7 @@ impl Setup {
     }
 }
 
-/// A node that was started and perhaps is not ready.
+/// A spawned node that may not be ready yet.
 #[derive(Debug)]
 pub(crate) struct Starting {
     setup: Setup,
@@ -405,14 +405,14 @@ pub(crate) struct Starting {
 }
 
 impl Starting {
-    /// Waits until the node said all it says when it is ready, its git URL last.
+    /// Waits for the node's startup output, which ends with the git URL.
     pub(crate) fn ready(self) -> Node {
         let name = self.setup.name.clone();
         self.try_ready()
             .unwrap_or_else(|e| panic!("node {name} did not start: {e}"))
     }
 
-    /// As [`Self::ready`]; how it ended, if it ended first.
+    /// Like [`Self::ready`], but returns an error if the node exits or times out.
     pub(crate) fn try_ready(mut self) -> Result<Node, String> {
         let end = Instant::now() + 2 * SOON;
         let mut said = Vec::new();
@@ -434,14 +434,14 @@ impl Starting {
             }
         }
         let mut setup = self.setup;
-        // Members know one another by now; the ticket is used.
+        // The ticket is spent, and a restart does not need to join again.
         setup.join = None;
         let pid = if setup.wrap.is_empty() {
             self.child.id()
         } else {
             match ask_status(&setup.state) {
                 Ok(status) => status.pid,
-                // It may have ended since.
+                // The node may have exited since.
                 Err(e) => {
                     let ended = self.child.wait().expect("a child");
                     return Err(format!("{ended}, and {e}"));
@@ -465,12 +465,12 @@ impl Starting {
         })
     }
 
-    /// Waits for the end of a node that ends by itself; its exit code.
+    /// Waits for the node to exit and returns the exit code.
     pub(crate) fn end(mut self) -> Option<i32> {
         self.child.wait().expect("a child").code()
     }
 
-    /// Where it writes its log.
+    /// Returns the path of the node's log.
     pub(crate) fn log_path(&self) -> PathBuf {
         self.setup.log.clone()
     }
@@ -496,20 +496,20 @@ pub(crate) fn cellfs(state: &Path, words: &[&str]) -> Output {
         .expect("it starts")
 }
 
-/// A node that runs.
+/// A running node.
 #[derive(Debug)]
 pub(crate) struct Node {
     setup: Setup,
     child: Child,
     pid: u32,
-    /// Its id.
+    /// The node id.
     pub(crate) id: String,
-    /// The lines that it printed when it was ready.
+    /// The lines printed at startup.
     pub(crate) said: Vec<String>,
 }
 
 impl Node {
-    /// A path in its folder.
+    /// Returns a path in the node's mount.
     pub(crate) fn at(&self, path: impl AsRef<Path>) -> PathBuf {
         self.setup.dir.join(path)
     }
@@ -544,12 +544,12 @@ impl Node {
         self.state().join("volumes").join(volume).join("git")
     }
 
-    /// Runs a command on it, whatever comes of it.
+    /// Runs a `cellfs` command against the node, without checking the exit status.
     pub(crate) fn try_ask(&self, words: &[&str]) -> Output {
         cellfs(&self.setup.state, words)
     }
 
-    /// Runs a command on it that must succeed; what it printed.
+    /// Runs a `cellfs` command against the node, asserts success, and returns the output.
     pub(crate) fn ask(&self, words: &[&str]) -> String {
         let out = self.try_ask(words);
         assert!(
@@ -563,12 +563,12 @@ impl Node {
             .to_owned()
     }
 
-    /// A ticket for so many nodes.
+    /// Returns a ticket valid for `uses` joins.
     pub(crate) fn invite(&self, uses: usize) -> String {
         self.ask(&["invite", "--uses", &uses.max(1).to_string()])
     }
 
-    /// A git URL that may push.
+    /// Returns a git URL with push access.
     pub(crate) fn url(&self, volume: &str) -> String {
         self.ask(&["url", "--write", "--volume", volume])
     }
@@ -577,7 +577,7 @@ impl Node {
         status(&self.setup.state)
     }
 
-    /// The volume `cell` as `status` has it.
+    /// Returns the status of the volume `cell`.
     pub(crate) fn cell(&self) -> Volume {
         self.volume("cell")
     }
@@ -597,12 +597,12 @@ impl Node {
             .unwrap_or_else(|e| panic!("{}:{path}: {e}", self.name()))
     }
 
-    /// Whether a file holds these bytes.
+    /// Returns whether a file has the given content.
     pub(crate) fn has(&self, path: &str, bytes: &str) -> bool {
         std::fs::read(self.at(path)).is_ok_and(|b| b == bytes.as_bytes())
     }
 
-    /// Waits until a file holds these bytes.
+    /// Waits until a file has the given content.
     pub(crate) fn wait_for(&self, path: &str, bytes: &str) {
         wait_until(
             SOON,
@@ -624,7 +624,7 @@ impl Node {
         );
     }
 
-    /// Waits until all that was written is in commits.
+    /// Waits until every write is committed.
     pub(crate) fn settled(&self) {
         wait_until(
             SOON,
@@ -633,7 +633,7 @@ impl Node {
         );
     }
 
-    /// Kills the node at once and leaves its dead mount.
+    /// Kills the node with SIGKILL, leaving a dead mount.
     pub(crate) fn kill(mut self) -> Setup {
         kill_9(self.pid);
         self.child.wait().expect("a child");
@@ -641,7 +641,7 @@ impl Node {
         self.setup
     }
 
-    /// Ends the node, which may have died already; whether it ended in order.
+    /// Sends SIGTERM to a possibly dead node. Returns whether the exit was clean.
     pub(crate) fn end(mut self) -> bool {
         send(self.pid, Signal::TERM);
         let status = self.child.wait().expect("a child");
@@ -649,7 +649,7 @@ impl Node {
         status.success()
     }
 
-    /// Ends the node in order.
+    /// Stops the node and asserts a clean exit.
     pub(crate) fn stop(mut self) -> Setup {
         send(self.pid, Signal::TERM);
         let status = self.child.wait().expect("a child");
@@ -663,17 +663,17 @@ impl Node {
         self.setup
     }
 
-    /// CPU seconds that it used.
+    /// Returns the CPU seconds used.
     pub(crate) fn cpu(&self) -> f64 {
         cpu_seconds(self.pid)
     }
 
-    /// Memory in use, and its peak, in MiB.
+    /// Returns the current and peak resident memory in MiB.
     pub(crate) fn memory_mib(&self) -> (u64, u64) {
         memory_mib(self.pid)
     }
 
-    /// Its pid may belong to somebody else from now on.
+    /// Removes the pid from the cleanup list, since pids are reused.
     fn forget(&self) {
         let mut running = self.setup.running.lock().expect("unpoisoned");
         running

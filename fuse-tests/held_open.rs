@@ -1,5 +1,4 @@
-//! What who has a file open can rely on: a remote edit arrives while he has changed its bytes, his node
-//! is busy with something else.
+//! Guarantees for open files when a remote edit arrives or the node is unresponsive.
 
 use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::FileExt;
@@ -19,8 +18,8 @@ fn text(first: &str, last: &str) -> String {
     lines.join("\n") + "\n"
 }
 
-/// Opens `f` on `b`, changes its last line, lets `change` happen on `a`, and waits until `b` knows
-/// of it.
+/// Opens `f` on `b` and edits the last line, then runs `change` on `a` and waits until the change
+/// reaches `b`.
 fn held(lab: &Lab, change: impl FnOnce(&Node)) -> (Vec<Node>, File) {
     let nodes = lab.cell(2);
     let (a, b) = (&nodes[0], &nodes[1]);
@@ -179,7 +178,7 @@ fn who_has_opened_a_small_file_need_not_ask_for_its_bytes() {
     let bytes = text("first", "last").repeat(30);
     a.write("f", &bytes);
     a.settled();
-    // A mount whose kernel knows nothing yet.
+    // Restart to get a cold kernel cache.
     let a = a.stop().start();
     let file = File::open(a.at("f")).expect("opened");
     a.signal(Signal::STOP);

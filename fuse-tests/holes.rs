@@ -1,5 +1,4 @@
-//! Holes in files, the room that files take, and copies within a folder: what programs are told is
-//! what readers see.
+//! Sparse files, block counts and copies within a mount: reported holes must match the content.
 
 use std::fs::{self, File};
 use std::io::Read;
@@ -13,7 +12,7 @@ use crate::harness::{self, Lab, SOON, agree, run, wait_until};
 
 const MIB: u64 = 1 << 20;
 
-/// The bytes that are not in a hole, as programs find them.
+/// Returns the data ranges reported by `SEEK_DATA` and `SEEK_HOLE`.
 fn extents(f: &File) -> Vec<(u64, u64)> {
     let end = f.metadata().expect("there").len();
     let mut out = Vec::new();
@@ -57,7 +56,7 @@ fn no_program_takes_bytes_for_a_hole() {
     assert_eq!(end, Err(Errno::NXIO));
     let end = rustix::fs::seek(&f, rustix::fs::SeekFrom::Data(20 * MIB));
     assert_eq!(end, Err(Errno::NXIO));
-    // What somebody maps into a hole, and the kernel has told nobody of, is copied.
+    // A copy includes data stored into a hole through a mapping, even before writeback.
     let script = "import mmap, subprocess, sys\n\
         p, to = sys.argv[1:]\n\
         f = open(p, 'r+b'); m = mmap.mmap(f.fileno(), 0); f.close()\n\
@@ -81,7 +80,7 @@ fn no_program_takes_bytes_for_a_hole() {
         .expect("runs");
     assert!(unpacked.stdout == wanted);
     drop(f);
-    // Also when nobody writes, before a commit has it and afterwards.
+    // Check the closed file too, before and after the commit.
     for settled in [false, true] {
         if settled {
             node.settled();
@@ -105,7 +104,7 @@ fn no_program_takes_bytes_for_a_hole() {
     node.stop();
 }
 
-/// A large file that is opened again is written to past the node, where the kernel can.
+/// A reopened large file uses passthrough if the kernel supports it.
 #[test]
 fn what_is_written_past_the_node_is_found_and_copied() {
     if !harness::fuse() {
@@ -140,7 +139,7 @@ fn what_is_written_past_the_node_is_found_and_copied() {
         [0, 3 * MIB, 8 * MIB - 1, 9 * MIB].map(is_in) == [true; 4],
         "{found:?}"
     );
-    // Into a new file, and within the file, while it is open.
+    // Copy from the open file, into a new file and within the same file.
     let to = open("copy");
     let copy = |from: &File, mut at: u64, to: &File, mut to_at: u64, mut len: u64| {
         while len > 0 {

@@ -1,5 +1,4 @@
-//! Which bytes of large files are on which node: not kept, pinned, for a tag, dropped, and never
-//! fewer copies than are wanted.
+//! Placement of large files: on-demand fetches, pins, tags, drops and the minimum number of copies.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -37,7 +36,7 @@ fn what_is_not_kept_is_fetched_when_it_is_read_and_comes_when_it_is_pinned() {
     a.write("large", &bytes);
     wait_for_file(&b, "large", bytes.len());
     wait_for_copy(&b, "large", &a, true);
-    // Time for what should not come.
+    // Leave time for an unwanted download to show up.
     std::thread::sleep(Duration::from_secs(2));
     let file = told(&b, "large");
     assert_eq!(
@@ -51,19 +50,19 @@ fn what_is_not_kept_is_fetched_when_it_is_read_and_comes_when_it_is_pinned() {
         !keeps && here > 0 && here < len / 2,
         "{here} of {len} for 4 KiB"
     );
-    // All that was read, and no promise that it stays: it does not count.
+    // A fully read file is only cached and does not count as a copy.
     assert!(fs::read(b.at("large")).expect("read") == bytes);
     assert_eq!(copy(&told(&b, "large"), &b), (false, len));
     let pinned = say(&b, "pin", "large").expect("pinned");
     assert_eq!((pinned.files, pinned.bytes), (1, len));
     assert!(b.ask(&["status", "--follow"]).contains("all is here"));
     wait_for_copy(&a, "large", &b, true);
-    // What was said outlives the node, and another one may go then.
+    // The pin survives a restart, so `a` may drop the file.
     let b = b.kill().start();
     wait_for_copy(&b, "large", &b, true);
     let why = b.ask(&["why", b.at("large").to_str().expect("UTF-8")]);
     assert!(
-        why.contains("is to be kept here: that was said of large"),
+        why.contains("is to be kept here: a pin or drop rule covers large"),
         "{why}"
     );
     let dropped = wait_for_drop(&a, "large");
@@ -73,7 +72,7 @@ fn what_is_not_kept_is_fetched_when_it_is_read_and_comes_when_it_is_pinned() {
         fs::read(a.at("large")).expect("read") == bytes,
         "from there"
     );
-    // Nothing is said any more: it goes as soon as another one keeps it.
+    // After the unpin, `b` drops the file as soon as `a` retains a copy.
     say(&b, "unpin", "large").expect("unpinned");
     say(&a, "pin", "").expect("pinned");
     wait_for_copy(&b, "large", &a, true);
@@ -95,7 +94,7 @@ fn what_is_written_where_it_is_not_kept_goes_when_another_has_it() {
         b.write(&format!("f{n}"), bytes);
     }
     b.settled();
-    // Nobody else has them.
+    // `b` has the only copies.
     let refused = say(&b, "drop", "f0").expect_err("the only copy");
     assert!(
         refused.contains("0 other nodes have promised to keep a copy; 1 must"),
@@ -111,7 +110,7 @@ fn what_is_written_where_it_is_not_kept_goes_when_another_has_it() {
         wait_for_copy(&a, &name, &b, false);
         assert!(fs::read(a.at(&name)).expect("read") == *bytes);
     }
-    // Two of them are more than the cache holds; none is open.
+    // Two files exceed the cache size, and no file is open.
     let here = || -> u64 {
         let all = all(&b, "").files;
         all.iter().map(|f| copy(f, &b).1).sum()
@@ -124,11 +123,11 @@ fn what_is_written_where_it_is_not_kept_goes_when_another_has_it() {
     for (n, bytes) in files.iter().enumerate() {
         assert!(fs::read(b.at(format!("f{n}"))).expect("read") == *bytes);
     }
-    // Who is the only one that keeps some does not leave.
+    // The node with the only retained copy cannot leave.
     let refused = a.try_ask(&["leave"]);
     let why = String::from_utf8_lossy(&refused.stderr).into_owned();
     assert!(!refused.status.success() && why.contains("f0"), "{why}");
-    // The same bytes, written once more: nobody has promised anything for these.
+    // Content written again is retained again, because no peer has promised a copy.
     a.stop();
     fs::remove_file(b.at("f1")).expect("removed");
     b.write("again", &files[1]);
@@ -168,11 +167,11 @@ fn files_are_kept_by_the_nodes_with_their_tag() {
         assert!(fs::read(n.at("x.bin")).expect("read") == bin);
         assert!(fs::read(n.at("x.iso")).expect("read") == iso);
     }
-    // All see what the others are for.
+    // Tags are visible to peers.
     let tags = || a.ask(&["tags"]);
     wait_until(SOON, || tags().contains("berlin, ssd"), tags);
     assert!(b.try_ask(&["tags", "--set", "a b"]).status.code() == Some(2));
-    // Other rules, other tags.
+    // Placement follows changes to attributes and tags.
     a.write(".gitattributes", "*.iso keep=ssd\n");
     wait_for_copy(&a, "x.iso", &b, true);
     wait_for_copy(&a, "x.bin", &b, false);
@@ -220,7 +219,7 @@ fn what_the_disk_damaged_comes_again_from_another_node() {
     assert!(fs::read(b.at("large")).expect("read") == bytes);
 }
 
-/// Both are told to drop the same file at once; one is stopped for a while, or dies.
+/// Two nodes drop the same file concurrently, while a random node may be paused or killed.
 #[test]
 fn two_that_drop_at_once_leave_one_copy() {
     if !harness::fuse() {
@@ -279,7 +278,7 @@ fn two_that_drop_at_once_leave_one_copy() {
         }
         assert!(went.iter().filter(|w| **w).count() < 2, "both went");
         outcomes[went.iter().filter(|w| **w).count()] += 1;
-        // Whoever kept it has all of it, and it can be read everywhere.
+        // A complete copy remains, and every node can read the file.
         let keepers = || keepers(&nodes, &name, bytes.len());
         assert!(keepers() >= 1, "{:?}", told(&nodes[0], &name));
         wait_for_same(&nodes, &name, &bytes);

@@ -1,4 +1,4 @@
-//! Large files on real nodes: whole, changed, sparse, while nodes die, and when nobody has them.
+//! Large files on real nodes: transfers, edits, sparse files, kills and unavailable content.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -9,7 +9,7 @@ use crate::harness::seeds::fill_seeded;
 use crate::harness::{self, Lab, Node, SOON, agree, rounds, wait_until};
 
 pub(crate) const MIB: usize = 1 << 20;
-/// All of a file of some 64 MiB comes within this time, also beside other tests.
+/// Timeout for transferring about 64 MiB while other tests run.
 const LONG: Duration = Duration::from_secs(300);
 
 pub(crate) fn noise(len: usize) -> Vec<u8> {
@@ -18,12 +18,12 @@ pub(crate) fn noise(len: usize) -> Vec<u8> {
     bytes
 }
 
-/// Bytes of large files that came to a node since it started.
+/// Returns the bytes of large files downloaded since the node started.
 pub(crate) fn came(node: &Node) -> u64 {
     node.status().transfer.map_or(0, |t| t.bytes_done)
 }
 
-/// What a directory takes on the disk.
+/// Returns the disk usage of a directory in bytes.
 fn disk(dir: &Path) -> u64 {
     let out = harness::run(std::process::Command::new("du").arg("-sk").arg(dir));
     let kib = out
@@ -37,7 +37,7 @@ pub(crate) fn chunks(node: &Node) -> u64 {
     disk(&node.state().join("volumes/cell/chunks"))
 }
 
-/// All of it is here: nothing comes any more.
+/// Waits until the node has no active or queued downloads.
 pub(crate) fn wait_for_all(node: &Node) {
     let rests = || {
         node.status()
@@ -47,8 +47,8 @@ pub(crate) fn wait_for_all(node: &Node) {
     wait_until(LONG, rests, || format!("{:?}", node.status().transfer));
 }
 
-/// A version that came over another is in packs first, and a file of its own when nothing came over
-/// it for a while: waits until the disks have been still for longer than that.
+/// Waits until the chunk stores stop changing size. A new version of a file goes into packs first
+/// and becomes a container after a quiet period, so the wait must outlast that period.
 fn wait_for_rest(nodes: &[&Node]) {
     let sizes = || nodes.iter().map(|n| chunks(n)).collect::<Vec<u64>>();
     let (mut last, mut since) = (sizes(), Instant::now());
@@ -98,13 +98,13 @@ fn what_is_the_same_in_a_large_file_is_kept_and_sent_once() {
     file.write_all_at(&bytes[20 * MIB..][..4096], 20 * MIB as u64)
         .expect("written");
     drop(file);
-    // Who reads does not wait until it is known what is like it.
+    // Do not read yet: a read would fetch whole chunks without waiting for delta bases.
     wait_until(LONG, || came(b) > once, || "a change".to_owned());
     wait_for_all(b);
     wait_for_bytes(b, "large", &bytes);
     let changed = came(b) - once;
     assert!(changed < 64 << 10, "{changed} bytes for 4 KiB");
-    // One byte in front of all.
+    // Prepend a byte, shifting the whole content.
     bytes.insert(0, 7);
     a.write("large.new", &bytes);
     fs::rename(a.at("large.new"), a.at("large")).expect("renamed");
@@ -112,7 +112,7 @@ fn what_is_the_same_in_a_large_file_is_kept_and_sent_once() {
     let moved = came(b) - once - changed;
     assert!(moved < 4 * MIB as u64, "{moved} bytes for one");
     eprintln!("{len} bytes: {changed} came for 4 KiB in the middle, {moved} for one byte in front");
-    // The same once more, on either node.
+    // Write duplicates of the file on both nodes.
     wait_for_all(b);
     wait_for_rest(&[a, b]);
     let before = (chunks(a), chunks(b), came(a), came(b));
@@ -185,7 +185,7 @@ fn whoever_is_killed_while_large_files_come_they_come_whole() {
         let bytes = noise(24 * MIB + round * 1000);
         let name = format!("large{}", round % 3);
         a.write(&name, &bytes);
-        // So that there is something to come: who dies before has it in the journal alone.
+        // Commit first: a file that is only in the journal is not transferred.
         a.settled();
         let mut random = [0; 2];
         fill_seeded(&mut random);
@@ -216,7 +216,7 @@ fn bytes_that_nobody_has_are_an_error_and_all_else_goes_on() {
     let bytes = noise(6 * MIB);
     a.write("large", &bytes);
     a.settled();
-    // The disk loses it.
+    // Simulate the loss of the chunk store.
     let setup = a.stop();
     fs::remove_dir_all(setup.state.join("volumes/cell/chunks")).expect("removed");
     let a = setup.start();
@@ -235,7 +235,7 @@ fn bytes_that_nobody_has_are_an_error_and_all_else_goes_on() {
     let error = read.expect_err("nobody has it").raw_os_error();
     assert_eq!(error, Some(libc::EIO));
     assert!(n > 3, "{n} in {:?}", begin.elapsed());
-    // It is written anew, and there again.
+    // Rewriting the file makes the content available again.
     a.write("large", &bytes);
     wait_for_bytes(&b, "large", &bytes);
 }

@@ -1,4 +1,4 @@
-//! Files with several names, through the kernel.
+//! Hard links through a mount.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -8,7 +8,7 @@ use std::process::Command;
 use crate::harness::tree::assert_same;
 use crate::harness::{self, Lab, SOON, agree, git, run, wait_until};
 
-/// Inode, number of names and bytes.
+/// Returns the inode number, link count and content.
 fn found(at: &Path) -> Option<(u64, u64, String)> {
     let m = fs::symlink_metadata(at).ok()?;
     Some((m.ino(), m.nlink(), fs::read_to_string(at).ok()?))
@@ -40,7 +40,7 @@ fn names_of_a_file_are_one_file_on_all_nodes() {
     let there = found(&b.at("f")).expect("there");
     assert_eq!((there.1, there.2.as_str()), (2, "two"));
     assert_eq!(found(&b.at("d/g")), Some(there));
-    // What the other does to names is seen in what this kernel knows of the file.
+    // Remote links and unlinks update the link count cached by the kernel.
     let kept = fs::File::open(a.at("d/g")).expect("opened");
     let names = || kept.metadata().map_or(0, |m| m.nlink());
     assert_eq!((names(), names_of(&a.at("f"))), (2, 2));
@@ -50,12 +50,12 @@ fn names_of_a_file_are_one_file_on_all_nodes() {
     fs::hard_link(b.at("d/g"), b.at("h")).expect("linked");
     wait_until(SOON, || names() == 2, || format!("{} names", names()));
     assert_eq!(found(&a.at("h")), found(&a.at("d/g")));
-    // An edit by one name from elsewhere is seen by the other.
+    // A remote edit is visible through every link.
     b.write("h", "three");
     let by_other = || fs::read_to_string(a.at("d/g")).unwrap_or_default();
     wait_until(SOON, || by_other() == "three", by_other);
     drop(kept);
-    // Names that are in no commit yet survive a crash; so does what was taken away.
+    // Uncommitted links and unlinks survive a crash.
     a.write("tmp", "late");
     fs::hard_link(a.at("tmp"), a.at("kept")).expect("linked");
     fs::remove_file(a.at("tmp")).expect("removed");
@@ -93,15 +93,15 @@ fn programs_that_link_find_what_they_expect() {
     sh(
         "cd one && git fsck --strict --full && git status --porcelain > ../status && ! [ -s ../status ]",
     );
-    // A local clone shares its objects by links.
+    // A local clone hard-links the objects.
     sh("git clone -q --local one two && cd two && git fsck --strict --full");
     let object = sh("cd two && find .git/objects -type f -path '*/??/*' | head -n 1");
     let object = a.at("two").join(object.trim());
     assert_eq!(names_of(&object), 2, "{object:?}");
-    // A tree of links, and the tree it came from gone.
+    // A hard-linked copy outlives the original tree.
     sh("cp -al one three && rm -rf one && cd three && git fsck --strict --full && cat 1 60");
     assert_eq!(names_of(&a.at("three/1")), 1);
-    // rsync keeps them, and sees no difference.
+    // rsync preserves hard links and then finds no difference.
     sh("mkdir src && cd src && echo x > a && ln a b && mkdir d && ln a d/c && ln -s a l");
     sh("rsync -aH src/ dst/");
     let inode = |p: &str| found(&a.at(p)).map(|f| (f.0, f.1));

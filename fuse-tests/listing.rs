@@ -1,5 +1,5 @@
-//! Names in a directory: listed while others come and go, odd ones, and how programs hear of
-//! changes; and what a folder does not have, which programs do without.
+//! Directory listings under concurrent changes, unusual names, change notification, and fallbacks
+//! for unsupported features.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -20,7 +20,7 @@ use rustix::io::Errno;
 use crate::harness::cleanup::StopOnDrop;
 use crate::harness::{self, Lab, Node, SOON, agree, git, rounds, run, wait_until};
 
-/// How often each name is listed, and at which cookies, read with little room at a time.
+/// Lists a directory with a small buffer. Returns the cookies of every occurrence of a name.
 fn listed(dir: &File) -> BTreeMap<Vec<u8>, Vec<u64>> {
     let mut room = [MaybeUninit::uninit(); 2_000];
     let mut entries = RawDir::new(dir, &mut room);
@@ -76,7 +76,7 @@ fn names_that_stay_are_listed_once_while_others_come_and_go() {
             assert_eq!(stays.count(), entries, "round {round}");
             let dots = [&b"."[..], b".."].map(|n| all.get(n).map_or(0, Vec::len));
             assert_eq!(dots, [1, 1]);
-            // From a cookie of then, a new descriptor lists what came after it.
+            // A new descriptor can resume the listing from an old cookie.
             let mut cookies: Vec<(u64, &[u8])> = all
                 .iter()
                 .filter(|(n, _)| n.starts_with(b"stays-"))
@@ -108,7 +108,7 @@ fn names_that_stay_are_listed_once_while_others_come_and_go() {
     }
 }
 
-/// A directory that is half read when half of its names go and as many others come.
+/// Half of the entries are replaced in the middle of a listing.
 #[test]
 fn a_listing_that_changes_half_way_shows_once_what_stays() {
     if !harness::fuse() {
@@ -159,7 +159,7 @@ fn a_listing_that_changes_half_way_shows_once_what_stays() {
         let stay: Vec<String> = (1..names).step_by(2).map(old).collect();
         let missing = stay.iter().filter(|n| !seen.contains_key(*n)).count();
         assert_eq!(missing, 0, "of {} that stay", stay.len());
-        // Whoever opens it now and goes on from there finds the rest of what is there now.
+        // A new descriptor resumes from the cookie and sees the current entries.
         let mut again = File::open(&dir).expect("opened");
         again.seek(SeekFrom::Start(middle)).expect("sought");
         let rest = listed(&again);
@@ -172,7 +172,7 @@ fn a_listing_that_changes_half_way_shows_once_what_stays() {
         let now = listed(&again);
         assert_eq!(now.len(), names + 2);
         assert!(now.values().all(|c| c.len() == 1));
-        // As it was, for the next time.
+        // Restore the names for the next round.
         for i in (0..names).step_by(2) {
             fs::rename(dir.join(format!("new-{i:05}")), dir.join(old(i))).expect("moved");
         }
@@ -252,7 +252,7 @@ fn names_of_any_bytes_are_names_on_all_nodes() {
     b.stop();
 }
 
-/// What a watch of a directory tells, as (name, what).
+/// Returns the pending inotify events as (name, flags).
 fn told(watch: &std::os::fd::OwnedFd) -> Vec<(String, ReadFlags)> {
     let mut room = [MaybeUninit::uninit(); 4096];
     let mut reader = inotify::Reader::new(watch, &mut room);
@@ -287,7 +287,7 @@ fn inotify_tells_what_is_done_in_this_folder() {
     f.write_all(b"x").expect("written");
     drop(f);
     expect(&[("f", ReadFlags::MODIFY), ("f", ReadFlags::CLOSE_WRITE)]);
-    // The node's own doings, as commits, are nobody's.
+    // Background work such as a commit raises no events.
     node.settled();
     fs::read(dir.join("f")).expect("read");
     expect(&[]);
@@ -365,7 +365,7 @@ fn what_a_folder_has_not_programs_do_without() {
         assert f.read() == b'x'";
     run(Command::new("python3").args(["-c", script]).arg(node.dir()));
     assert_eq!(fs::read_dir(node.dir()).expect("listed").count(), 0);
-    // When a file was made nobody is told.
+    // Birth time is not reported.
     node.write("f", "f");
     let wanted = StatxFlags::BASIC_STATS | StatxFlags::BTIME;
     let s = rustix::fs::statx(CWD, node.at("f"), AtFlags::empty(), wanted).expect("there");

@@ -1,4 +1,4 @@
-//! Conflicts are seen and settled, merges are seen and undone.
+//! Listing and resolving conflicts, and listing and undoing merges.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -10,8 +10,8 @@ use serde_json::Value;
 use crate::harness::tree::assert_same;
 use crate::harness::{self, Lab, Node, SOON, agree, git, program, wait_until};
 
-/// Two nodes that agree on what `before` did, then each did something that the other did not know
-/// of, and now agree again.
+/// Starts two nodes and replicates `before`. Then runs `here` and `there` on the disconnected nodes
+/// and waits for convergence.
 fn cut(
     lab: &Lab,
     before: impl FnOnce(&Node),
@@ -45,7 +45,7 @@ pub(crate) fn json(n: &Node, words: &[&str]) -> Value {
     serde_json::from_str(&n.ask(&words)).expect("JSON")
 }
 
-/// What a command that must fail said, and its exit code.
+/// Runs a command that must fail. Returns the exit code and stderr.
 pub(crate) fn refused(n: &Node, words: &[&str]) -> (Option<i32>, String) {
     let out = n.try_ask(words);
     assert!(!out.status.success(), "{words:?}: {out:?}");
@@ -82,7 +82,7 @@ fn conflict_in(lab: &Lab) -> (Node, Node) {
     )
 }
 
-/// The path of the only copy.
+/// Returns the path of the only conflict copy.
 fn copy_of(n: &Node) -> String {
     let all = json(n, &["conflicts"]);
     let copies = all["conflicts"][0]["copies"].as_array().expect("copies");
@@ -101,7 +101,7 @@ fn a_conflict_is_listed_and_settled_everywhere() {
     let one = &all["conflicts"][0];
     assert_eq!(all["conflicts"].as_array().map(Vec::len), Some(1), "{all}");
     assert_eq!(one["path"], "d/f.txt");
-    // The later one has the name.
+    // The later version keeps the name.
     assert_eq!(
         (&one["main"]["name"], &one["main"]["size"]),
         (&"n2".into(), &9.into())
@@ -113,7 +113,7 @@ fn a_conflict_is_listed_and_settled_everywhere() {
     assert!(early.as_i64() > Some(1_700_000_000) && early.as_i64() <= late.as_i64());
     let copy = copy_of(&a);
     assert_eq!(a.read(&copy), "from one\n");
-    // The same in the folder, on the other node, too; by the path of a directory.
+    // The second node shows the same list in `.cellfs/conflicts` and when filtering by directory.
     let listed: Value = serde_json::from_str(&b.read(".cellfs/conflicts")).expect("JSON");
     assert_eq!(listed["conflicts"], all["conflicts"]);
     let below = b.at("d");
@@ -157,7 +157,7 @@ fn a_conflict_is_listed_and_settled_everywhere() {
         assert_eq!(names(&n.at("d")), ["f.txt"]);
         assert_eq!(json(n, &["conflicts"])["conflicts"], Value::Array(vec![]));
     }
-    // What lost is in the history still.
+    // The losing version stays in the history.
     let repo = a.repo("cell");
     a.stop();
     git::fsck(&repo);
@@ -191,13 +191,13 @@ fn a_conflict_is_settled_by_node_or_by_editing() {
             .output()
             .expect("it starts")
     };
-    // Nothing edited, an editor that fails, marks left in: nothing happens.
+    // The conflict stays if the editor changes nothing, fails, or leaves conflict markers.
     for script in ["true", "exit 3", "echo more >> \"$2\""] {
         let out = editor(script);
         assert_eq!(out.status.code(), Some(1), "{script}: {out:?}");
         assert_eq!(b.read(&copy), "from one\n");
     }
-    // Somebody else is faster.
+    // A second command resolves the conflict while the editor is open.
     let faster = format!(
         "echo mine > \"$2\"; CELLFS_STATE={} {} resolve {path} --take main",
         b.state().display(),
@@ -221,7 +221,7 @@ fn a_conflict_is_settled_by_node_or_by_editing() {
             .output()
             .expect("it starts")
     };
-    // The editor sees both versions, what they have in common once.
+    // The editor shows both versions, with common lines only once.
     let seen = lab.path("seen");
     let script = format!(
         "cp \"$1\" {}; printf '1\\nboth\\n' > \"$1\"",
@@ -248,7 +248,7 @@ fn a_conflict_is_settled_by_node_or_by_editing() {
         0
     );
 
-    // By the node that wrote it, with its mode.
+    // Choosing a version by author also takes the mode.
     let (a, b) = apart(
         a,
         b,
@@ -281,7 +281,7 @@ fn two_who_settle_one_conflict_at_once_are_both_heard() {
             n.ask(&["resolve", "d/f.txt", "--volume", "cell", "--take", &what]);
         }
     };
-    // Different choices: one conflict, between the two.
+    // Different choices produce a new conflict.
     let (a, b) = apart(a, b, take(&copy), take("main"));
     let all = json(&a, &["conflicts"]);
     assert_eq!(all["conflicts"].as_array().map(Vec::len), Some(1), "{all}");
@@ -290,17 +290,17 @@ fn two_who_settle_one_conflict_at_once_are_both_heard() {
     both.sort();
     assert_eq!(both, ["from one\n", "from two\n"]);
     assert_eq!(names(&a.at("d")).len(), 2);
-    // The same choice: settled.
+    // Equal choices resolve the conflict.
     let (a, b) = apart(a, b, take(&copy), take(&copy));
     assert_same(a.dir(), b.dir());
     assert_eq!(names(&a.at("d")), ["f.txt"]);
     assert_eq!(json(&b, &["conflicts"])["conflicts"], Value::Array(vec![]));
-    // Two new files of one name.
+    // Two new files with the same name.
     let write = |text: &'static str| move |n: &Node| n.write("new", text);
     let (a, b) = apart(a, b, write("a"), write("b"));
     let copy = copy_of(&a);
     let (a, b) = apart(a, b, take_new(&copy), |b| b.write("new", "b, edited"));
-    // The choice of one and the edit of the other are both there.
+    // A resolution and a concurrent edit both survive.
     let copy = copy_of(&a);
     let mut both = [b.read("new"), b.read(&copy)];
     both.sort();
@@ -321,7 +321,7 @@ pub(crate) fn lines(first: &str, last: &str) -> String {
     all.join("\n") + "\n"
 }
 
-/// A directory that never was without its file.
+/// Creates `dir` by a rename, so that no commit shows `dir` empty.
 fn made_whole(n: &Node, name: &str) {
     fs::create_dir(n.at("new")).expect("made");
     n.write(&format!("new/{name}"), name);
@@ -387,7 +387,7 @@ fn merges_are_listed_with_what_undoes_them() {
     ];
     assert_eq!(look(&a), expected);
     assert_eq!(look(&b), expected);
-    // Also when somebody went on from there, and once only.
+    // After a later edit, every merge is still listed exactly once.
     a.write("text", merged.replace("line 7", "LINE 7"));
     agree(&[&a, &b], "cell", SOON);
     assert_eq!(look(&b), expected);
@@ -398,7 +398,7 @@ fn merges_are_listed_with_what_undoes_them() {
         Some(1)
     );
 
-    // The very commands that are printed.
+    // Run the undo commands exactly as printed.
     let all = json(&a, &["merges"]);
     let undo = |what: &str, who: &str| -> String {
         let m = all["merges"].as_array().expect("a list").iter();

@@ -1,4 +1,4 @@
-//! Folders: the commands that make them and take them away, several at once, dead ones.
+//! The `mount` and `umount` commands, multiple mounts, and dead mounts.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -34,7 +34,7 @@ fn mount_returns_when_the_folder_answers() {
     assert_eq!(words, ["node", "join", "git"], "{said}");
     let again = cellfs(&state, &["mount", &folder]);
     assert_eq!(again.status.code(), Some(1), "{again:?}");
-    // Nor may another node put its folder on top.
+    // A second node cannot mount over the folder either.
     let other = lab.path("other.state");
     let on_top = cellfs(&other, &["mount", &folder, "--listen", "127.0.0.1:0"]);
     assert_eq!(on_top.status.code(), Some(1), "{on_top:?}");
@@ -45,7 +45,7 @@ fn mount_returns_when_the_folder_answers() {
     assert!(!mounted(&dir));
     let out = cellfs(&state, &["status"]);
     assert_eq!(out.status.code(), Some(4), "the node has ended: {out:?}");
-    // What was written is there the next time.
+    // The data is present after a remount.
     let out = cellfs(&state, &["mount", &folder, "--listen", &listen]);
     assert!(out.status.success(), "{out:?}");
     assert_eq!(fs::read(dir.join("x")).expect("read"), b"x");
@@ -100,7 +100,7 @@ fn two_folders_of_one_node_show_the_same() {
     node.write("before", "1");
     node.ask(&["mount", &other.display().to_string()]);
     assert_eq!(fs::read(other.join("before")).expect("read"), b"1");
-    // Both kernels' caches are warm, so each change must be told to the other.
+    // The kernel caches are warm, so every change must invalidate the other mount.
     for i in 0..50 {
         let text = format!("{i}");
         node.write("a", &text);
@@ -158,7 +158,7 @@ fn read_only() {
     node.stop();
 }
 
-/// The options of a mount, as the kernel has them.
+/// Returns the mount options reported by the kernel.
 fn options(dir: &Path) -> String {
     let table = fs::read_to_string("/proc/self/mountinfo").expect("Linux");
     let dir = format!(" {} ", dir.display());
@@ -278,7 +278,7 @@ fn after_a_kill_mount_takes_the_dead_mount_off() {
         .sync_all()
         .expect("synced");
     let setup = node.kill();
-    // Not by its attributes: the kernel has them cached.
+    // Probe with `read_dir`, because the kernel answers `stat` from the cache.
     let dead = fs::read_dir(&setup.dir).expect_err("dead");
     assert_eq!(dead.raw_os_error(), Some(libc::ENOTCONN));
     let node = setup.start();
@@ -303,7 +303,7 @@ fn somebody_elses_umount() {
     let folder = node.dir().display().to_string();
     node.ask(&["mount", &folder]);
     assert_eq!(node.read("f"), "f");
-    // A busy folder goes away at once, and what is open stays usable until it is closed.
+    // A busy mount is detached at once. Open files stay usable until closed.
     let held = fs::File::open(node.at("f")).expect("opened");
     node.ask(&["umount", &folder]);
     assert!(!mounted(node.dir()));

@@ -1,4 +1,4 @@
-//! What programs do with files, on one node; and that it is the same after a restart.
+//! File operations on a single node, with the results checked again after a restart.
 
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{ErrorKind, Read, Seek, SeekFrom, Write};
@@ -11,11 +11,11 @@ use rustix::fs::{AtFlags, CWD, RenameFlags, Timespec, Timestamps};
 use crate::harness::tree::{assert_same, manifest};
 use crate::harness::{self, Lab, Node, git, rounds};
 
-/// Files with more bytes are pointers in git.
+/// Files above this size are git-lfs pointers in git.
 const LARGE_ABOVE: u64 = 4 << 20;
 
-/// Runs `what` on the folder of a node, then looks whether a restart shows the same, and whether
-/// the store is as git wants it.
+/// Runs a test body on a mounted node. Then checks the folder after a restart, `git fsck`, and the
+/// content of a clone.
 fn on_a_node(what: impl FnOnce(&Node)) {
     if !harness::fuse() {
         return;
@@ -38,7 +38,7 @@ fn on_a_node(what: impl FnOnce(&Node)) {
             continue;
         }
         let cloned = manifest_of(&clone, path);
-        // What git-lfs would put the bytes in the place of.
+        // The clone has git-lfs pointers instead of large files.
         if node
             .at(path)
             .symlink_metadata()
@@ -113,7 +113,7 @@ fn create_write_read() {
 #[test]
 fn read_and_write_at_random() {
     on_a_node(|n| {
-        // Beyond what is kept in memory, so that both ways of keeping bytes are met.
+        // Exceed the in-memory limit, to cover in-memory content and overlay files.
         let mut model = vec![0u8; 300_000];
         let mut f = OpenOptions::new()
             .read(true)
@@ -237,7 +237,7 @@ fn rename_files_and_directories() {
         fs::rename(n.at("empty/e/f"), n.at("moved")).expect("to another directory");
         assert_eq!(n.read("moved"), "f");
 
-        // As editors do: write beside, then rename over.
+        // Write a temporary file and rename it over the target, like an editor.
         for i in 0..20 {
             fs::write(n.at("b.tmp"), format!("{i}")).expect("written");
             fs::rename(n.at("b.tmp"), n.at("b")).expect("renamed over");
@@ -285,7 +285,7 @@ fn rename_with_flags() {
     });
 }
 
-/// What a file of zeros and bytes holds after room in it was set aside or given up, on ext4 too.
+/// Every `fallocate` mode gives the same content as on the local file system.
 #[test]
 fn room_and_holes() {
     use rustix::fs::FallocateFlags as F;
@@ -520,7 +520,7 @@ fn many_entries() {
                 .enumerate()
                 .all(|(i, s)| *s == format!("entry-{i:06}"))
         );
-        // What is removed while somebody lists must not hide what is not.
+        // Deleting entries during a listing must not hide the remaining entries.
         let mut kept = 0;
         for (i, e) in fs::read_dir(n.at("d")).expect("listed").enumerate() {
             let e = e.expect("an entry");
@@ -572,8 +572,7 @@ m[0:4] = b'last'; m.flush(); m.close()
     });
 }
 
-/// What a program writes to a mapping of its own is nobody else's, whether the file's bytes go
-/// through the node or past it.
+/// Stores to a private mapping never reach the file, with or without passthrough.
 #[test]
 fn a_private_mapping_changes_no_file() {
     on_a_node(|n| {
@@ -634,7 +633,7 @@ fn statfs_and_fsync() {
 fn what_is_not_there_says_so() {
     on_a_node(|n| {
         fs::write(n.at("f"), "x").expect("written");
-        // Either it works or the error is one that programs know.
+        // The call must succeed or fail with a standard errno.
         match fs::hard_link(n.at("f"), n.at("g")) {
             Ok(()) => assert_eq!(n.read("g"), "x"),
             Err(e) => assert!(

@@ -1,7 +1,7 @@
-//! All of it as an ordinary user: `fusermount3` mounts and unmounts, nobody else may look in.
+//! Running as an unprivileged user: `fusermount3` mounts and unmounts, and the mount is private.
 //!
-//! Run as root, for it becomes another user; and it lets all users open `/dev/fuse`, as they may
-//! on any machine where they can mount.
+//! The tests need root to switch users. They also make `/dev/fuse` world-accessible, as on any
+//! machine that allows user mounts.
 
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{PermissionsExt, chown};
@@ -11,11 +11,11 @@ use std::process::{Command, Output, Stdio};
 
 use crate::harness::{self, Lab, free_port};
 
-/// `nobody`, whom every machine has and who owns nothing.
+/// The uid of `nobody`, a user that exists everywhere and owns no files.
 pub(crate) const USER: u32 = 65534;
 
-/// Lets all users open the device; as before when dropped. One at a time has it, so that nobody
-/// takes it from another.
+/// Makes `/dev/fuse` world-accessible and restores the mode on drop. Holds a file lock, so that a
+/// concurrent test cannot restore the mode too early.
 pub(crate) struct Device(Option<u32>, File);
 
 impl Device {
@@ -41,7 +41,7 @@ impl Drop for Device {
     }
 }
 
-/// A user with a copy of the program and a place of his own.
+/// An unprivileged user with a home directory and a copy of the binary.
 pub(crate) struct User {
     home: PathBuf,
     program: PathBuf,
@@ -54,7 +54,7 @@ impl User {
         fs::set_permissions(&top, Permissions::from_mode(0o755)).expect("we may");
         let home = lab.dir("home");
         chown(&home, Some(USER), Some(USER)).expect("we may");
-        // The build may be where only root can look.
+        // The build directory may be readable only by root.
         let program = lab.path("cellfs");
         fs::copy(harness::program(), &program).expect("copied");
         Self {
@@ -77,14 +77,14 @@ impl User {
             .expect("it starts")
     }
 
-    /// Runs `cellfs`, which must succeed; what it printed.
+    /// Runs `cellfs`, asserts success and returns stdout.
     pub(crate) fn cellfs(&self, words: &[&str]) -> String {
         let out = self.run(&self.program, words);
         assert!(out.status.success(), "cellfs {words:?}: {out:?}");
         String::from_utf8(out.stdout).expect("UTF-8")
     }
 
-    /// Runs a script, which must succeed; what it printed.
+    /// Runs a shell script, asserts success and returns stdout.
     pub(crate) fn sh(&self, script: &str) -> String {
         let out = self.run("sh", &["-ec", script]);
         assert!(out.status.success(), "{script}: {out:?}");
@@ -147,7 +147,7 @@ fn mounts_writes_reads_and_unmounts() {
          cat a/l"
     );
     assert_eq!(user.sh(&script), "hello\nmore\n");
-    // Lists of his own, and what they hand on.
+    // The user can set ACLs, and default ACLs are inherited.
     let script = format!(
         "cd {folder}/a; umask 077; mkdir shared; setfacl -m u:12345:r,g:54321:rw b/g
          setfacl -d -m u:12345:rx shared; mkdir shared/d; : > shared/f; chmod g-w b/g
@@ -160,17 +160,17 @@ fn mounts_writes_reads_and_unmounts() {
          default:user:12345:r-x default:group::--- default:mask::r-x default:other::--- \
          user::rw- user:12345:r-x group::--- mask::r-- other::--- "
     );
-    // Not even root: the kernel asks nobody but the one who mounted.
+    // Without `allow_other`, the kernel denies access even to root.
     let root = fs::read_dir(&dir).expect_err("root looks in");
     assert_eq!(root.raw_os_error(), Some(libc::EACCES));
 
-    // A second folder, which the running node takes in.
+    // Add a second mount to the running node.
     let other = lab.mount_point("other");
     chown(&other, Some(USER), Some(USER)).expect("we may");
     let second = other.display().to_string();
     user.cellfs(&["mount", &second]);
     assert_eq!(user.sh(&format!("cat {second}/a/l")), "hello\nmore\n");
-    // Started anew it serves both, to who was in them before.
+    // A restart preserves the mounts, open files and working directories.
     let script = format!("cd {second}/a; exec 3< l; read -r first <&3; {{}}; cat <&3; cat l");
     let restart = format!("{} restart", user.program.display());
     assert_eq!(
@@ -180,7 +180,7 @@ fn mounts_writes_reads_and_unmounts() {
     user.cellfs(&["umount", &second]);
     assert!(mounts(&other).is_empty());
 
-    // One that belongs to somebody else is refused in words, and nothing is left of it.
+    // Mounting on another user's directory fails with a message and leaves no mount.
     let foreign = lab.mount_point("foreign").display().to_string();
     let refused = user.run(&user.program, &["mount", &foreign]);
     assert_eq!(refused.status.code(), Some(1), "{refused:?}");
@@ -188,7 +188,7 @@ fn mounts_writes_reads_and_unmounts() {
     assert!(said.contains(&foreign), "{said}");
     assert!(mounts(Path::new(&foreign)).is_empty());
 
-    // The node dies; the next mount takes the dead folder off.
+    // After a kill, the next mount replaces the dead mount.
     lab.kill(node);
     assert_eq!(mounts(&dir).len(), 1);
     user.mount(&dir);

@@ -1,7 +1,7 @@
-//! Large files that the kernel hands to programs past the node.
+//! FUSE passthrough: the kernel reads and writes large files without the node.
 //!
-//! What programs do is done by `programs/passed.py`: a mapping of Rust's would be unsafe, one of
-//! Python's would keep a descriptor.
+//! `programs/passed.py` performs the file operations. A mapping in Rust would need `unsafe`, and
+//! Python's `mmap` module would keep a descriptor open.
 
 #[path = "passthrough/bits.rs"]
 mod bits;
@@ -23,19 +23,19 @@ use crate::harness::{self, Lab, Node, SOON, agree, git, tool, wait_until};
 use crate::ordinary_user::{Device, USER, User};
 
 const LINE: usize = 50;
-/// Lines of a file that writers get by themselves, and one that readers get, too.
+/// Line counts that make a file large enough for passthrough: for writers, and for readers too.
 const MANY: usize = 4_000;
 const MORE: usize = 25_000;
-/// A file that nobody is looking at any more is let go within this, and some.
+/// Time for the node to unbind an unused passthrough file, with a margin.
 const LET_GO: Duration = Duration::from_millis(800);
 
-/// Lines without zeros.
+/// Returns numbered lines without NUL bytes.
 fn lines(many: usize) -> Vec<u8> {
     let all: String = (0..many).map(|n| format!("{n:->49}\n")).collect();
     all.into_bytes()
 }
 
-/// A program that is told what to do.
+/// A child process that performs file operations on command.
 struct Program(Child, ChildStdin, BufReader<ChildStdout>);
 
 impl Program {
@@ -51,7 +51,7 @@ impl Program {
         Self(c, to.expect("piped"), from)
     }
 
-    /// One that has a file open as `f`.
+    /// Starts a process with `path` open as `f`.
     fn with(path: &Path, way: &str) -> Self {
         let mut p = Self::new();
         p.open("f", path, way);
@@ -66,7 +66,7 @@ impl Program {
         writeln!(self.1, "{line}").expect("told");
     }
 
-    /// What it found, or the error.
+    /// Reads the result of a command: the output or the errno name.
     fn end(&mut self) -> Result<String, String> {
         let mut answer = String::new();
         self.2.read_line(&mut answer).expect("answered");
@@ -95,14 +95,14 @@ impl Drop for Program {
     }
 }
 
-/// Reads that a process made so far: each request of the kernel is one.
+/// Returns the number of read calls made by a process. Every FUSE request takes a read.
 fn requests(pid: u32) -> u64 {
     let io = fs::read_to_string(format!("/proc/{pid}/io")).expect("it runs");
     let n = io.lines().find_map(|l| l.strip_prefix("syscr: "));
     n.and_then(|n| n.parse().ok()).expect("a number")
 }
 
-/// Writes a file and waits until it is in a commit.
+/// Writes a file and waits for the commit.
 fn made(node: &Node, name: &str, many: usize) -> Vec<u8> {
     let bytes = lines(many);
     node.write(name, &bytes);
@@ -114,7 +114,7 @@ fn has(node: &Node, name: &str, bytes: &[u8]) -> bool {
     fs::read(node.at(name)).is_ok_and(|is| is == bytes)
 }
 
-/// Waits until all of them show these bytes.
+/// Waits until the file has the given content on every node.
 fn shown(nodes: &[&Node], name: &str, bytes: &[u8]) {
     for node in nodes {
         let is = || fs::read(node.at(name)).map(|b| b.len());
@@ -137,7 +137,7 @@ fn ends_well(nodes: Vec<Node>) {
 const BURST: u64 = 4_000;
 const PAGES: u64 = 300;
 
-/// How many requests writes and uncached reads of a file raise.
+/// Returns the numbers of FUSE requests caused by writes and by uncached reads.
 fn raised(pid: u32, write: &Path, read: &Path, as_user: bool) -> (u64, u64) {
     let (mut p, mut q) = (Program::new(), Program::new());
     if as_user {
@@ -265,7 +265,7 @@ fn a_folder_that_is_mounted_twice_has_one_file() {
     word(&mut bytes, 2_000, "through-the-first");
     word(&mut bytes, 1_000, "through-the-other");
     assert!(has(a, "f", &bytes));
-    // What one makes longer is longer in the other, within the time that a look takes.
+    // The second mount sees the new size within a polling interval.
     p.tell(&format!("pwrite f {} LONGER", bytes.len()));
     let long = bytes.len() as u64 + 6;
     assert_eq!(q.tell(&format!("pread f {} 10", bytes.len())), "LONGER");
@@ -276,7 +276,7 @@ fn a_folder_that_is_mounted_twice_has_one_file() {
     );
     eprintln!("the new size is in the other mount after {took:?}");
     bytes.extend_from_slice(b"LONGER");
-    // Mapped by the one, written by the other.
+    // Map the file through the second mount and write through the first.
     q.tell("map m f");
     q.tell("close f");
     q.tell("store m 100 MAPPED");
@@ -292,7 +292,7 @@ fn a_folder_that_is_mounted_twice_has_one_file() {
     ends_well(nodes);
 }
 
-/// Descriptors of a node but for those of its cache, which keeps some, and those of overlay files.
+/// Returns a node's descriptor counts: the total without cache files, and overlay files alone.
 fn descriptors(pid: u32) -> (usize, usize) {
     let all = fs::read_dir(format!("/proc/{pid}/fd")).expect("it runs");
     let links = all.filter_map(|e| fs::read_link(e.ok()?.path()).ok());
@@ -301,7 +301,8 @@ fn descriptors(pid: u32) -> (usize, usize) {
     (links.len() - of("/cache/"), of("/overlay/"))
 }
 
-/// Waits until a node has about as many as before: connections come and go.
+/// Waits until no overlay file is open and the descriptor count is near `before`. The margin allows
+/// for connections.
 fn none_left(node: &Node, before: usize) {
     let good = || {
         let (all, overlay) = descriptors(node.pid());
@@ -311,7 +312,7 @@ fn none_left(node: &Node, before: usize) {
     wait_until(SOON, good, is);
 }
 
-/// Bytes of files that have no name any more and that somebody holds, on a disk of its own.
+/// Returns the bytes used by deleted but open files. `top` must be a dedicated file system.
 fn held(top: &Path) -> u64 {
     let v = rustix::fs::statvfs(top).expect("mounted");
     let used = (v.f_blocks - v.f_bfree) * v.f_frsize;
@@ -332,7 +333,7 @@ fn thousands_of_opens_leave_no_descriptors_and_no_files_in_the_kernel() {
             .args(["-t", "tmpfs", "-o", "size=900m", "none"])
             .arg(&disk),
     );
-    // What has no name is seen.
+    // Check that the measurement detects a deleted open file.
     let scratch = disk.join("scratch");
     fs::write(&scratch, lines(MORE)).expect("written");
     let file = fs::File::open(&scratch).expect("opened");
@@ -345,7 +346,7 @@ fn thousands_of_opens_leave_no_descriptors_and_no_files_in_the_kernel() {
         node.write(name, lines(MORE));
     }
     node.settled();
-    // One open of each, so that what stays from a first open does not count.
+    // Open every file once before taking the baseline, to exclude first-open costs.
     let opens = |many: usize| {
         let mut all: Vec<Program> = (0..6).map(|_| Program::new()).collect();
         for (n, name) in names.iter().enumerate() {

@@ -1,4 +1,4 @@
-//! The past of a folder and of a file is read, compared and brought back.
+//! Reading, comparing and restoring earlier versions of files and directories.
 
 use std::ffi::OsStr;
 use std::fs::{self, Permissions};
@@ -96,7 +96,7 @@ fn a_file_is_followed_through_moves_deletes_and_restores() {
     let past = past_of(a, "e/f");
     assert_eq!(past[..2], [pair("deleted", "e/f"), pair("mode", "e/f")]);
     assert_eq!(past.len(), 16);
-    // Back by the commit of the edit: it is the same file, at the path that is asked for.
+    // Restoring from the edit's commit brings back the same file identity at the requested path.
     let edited = all["log"][3]["id"].as_str().expect("an id").to_owned();
     b.ask(&["restore", "f10", "--at", &edited[..12], "--volume", "cell"]);
     assert_eq!(b.read("f10"), "two");
@@ -105,7 +105,7 @@ fn a_file_is_followed_through_moves_deletes_and_restores() {
     assert_eq!(past[..2], [pair("restored", "f10"), pair("deleted", "e/f")]);
     assert_eq!(past.len(), 17);
 
-    // A directory's log is what touched anything in it.
+    // The log of a directory covers every entry below the directory.
     assert!(a.ask(&["log", "e", "--volume", "cell"]).lines().count() >= 2);
     let said = refused(a, &["log", "never", "--volume", "cell"]).1;
     assert!(said.contains("never was"), "{said}");
@@ -159,9 +159,9 @@ fn two_times_are_compared() {
     assert_eq!(a.ask(&["diff", &before, "main", path]), diff("f"));
     for (from, said) in [
         ("2001-01-01", "nothing was written before"),
-        ("2999-01-01T00:00", "has not come yet"),
-        ("yesterday", "no time, commit, branch or tag"),
-        ("ffffffffffff", "no time, commit, branch or tag"),
+        ("2999-01-01T00:00", "is in the future"),
+        ("yesterday", "not a time, commit, branch or tag"),
+        ("ffffffffffff", "not a time, commit, branch or tag"),
     ] {
         let (code, told) = refused(&a, &["diff", from, "main", path]);
         assert_eq!(code, Some(1));
@@ -198,13 +198,14 @@ fn a_directory_comes_back_as_it_was() {
     a.settled();
     agree(&[a, b], "cell", SOON);
     let was = manifest(&a.at("d"));
-    // Git does not see 0640: if a commit of its own has it, the view is the commit before it.
+    // Use the head, not the view: git cannot represent mode 0640, so a commit with only the chmod
+    // leaves the view unchanged.
     let commit = a.cell().heads[0].id.clone();
     let at = format!(".cellfs/at/{commit}/d");
     assert_same(&a.at(&at), &a.at("d"));
     assert_same(&b.at(&at), &a.at("d"));
 
-    // Everything about it changes.
+    // Change the directory in every way.
     b.write("d/f", "other");
     b.write("d/new", "n");
     fs::remove_dir_all(b.at("d/sub")).expect("removed");
@@ -220,7 +221,7 @@ fn a_directory_comes_back_as_it_was() {
     b.ask(&["restore", "d", "--at", &commit, "--volume", "cell"]);
     agree(&[a, b], "cell", SOON);
     let now = manifest(&a.at("d"));
-    // A directory's own time is that of then only where nothing was put into it since.
+    // Ignore directory mtimes, which change when entries are added.
     let facts = |m: &std::collections::BTreeMap<_, harness::tree::Entry>| -> Vec<_> {
         m.iter()
             .map(|(p, e): (&std::path::PathBuf, _)| (p.clone(), e.mode, e.content.clone()))
@@ -236,13 +237,13 @@ fn a_directory_comes_back_as_it_was() {
         };
     assert_eq!(files(&now), files(&was));
     assert_eq!(a.read("left"), "l", "what lives elsewhere stays there");
-    // What was moved within it was moved back; what was gone is what it was.
+    // Moved and deleted files keep their history when restored.
     let past = past_of(a, "d/moved/i");
     assert_eq!(past.last().map(|p| p.0.as_str()), Some("created"));
     assert!(past.iter().any(|p| p.1 == "d/elsewhere/i"), "{past:?}");
     assert_eq!(past_of(a, "d/sub/deep/h")[0].0, "restored");
 
-    // A directory that is gone, with the one above it.
+    // Restore a directory whose parent is deleted too.
     fs::remove_dir_all(a.at("d")).expect("removed");
     a.settled();
     a.ask(&["restore", "d/sub", "--at", &commit, "--volume", "cell"]);
@@ -255,7 +256,7 @@ fn a_directory_comes_back_as_it_was() {
     agree(&[a, b], "cell", SOON);
     assert_same(a.dir(), b.dir());
 
-    // What is in the way, and what never was.
+    // Restore fails if the path never existed or an entry blocks the path.
     let said = refused(
         a,
         &["restore", "nothing", "--at", &commit, "--volume", "cell"],
@@ -320,13 +321,13 @@ fn the_past_is_a_folder() {
         Path::new("d/f")
     );
     assert_same(&at(&second, ""), a.dir());
-    // What a name like 1s means goes on.
+    // A relative time such as `1s` moves with the clock.
     wait_until(
         SOON,
         || fs::read(at(&age, "d/f")).is_ok_and(|b| b.len() == big.len()),
         || format!("{age} ago"),
     );
-    // By time: now in RFC 3339, by the minute, and a time before.
+    // Absolute times: RFC 3339, minute precision, and times outside the history.
     let now = harness::run(Command::new("date").args(["-u", "+%Y-%m-%dT%H:%M:%SZ"]));
     assert_eq!(
         fs::read(at(now.trim(), "d/f")).expect("read").len(),
@@ -350,7 +351,7 @@ fn the_past_is_a_folder() {
     ] {
         assert_eq!(errno(at(none, "").read_dir()), Some(libc::ENOENT), "{none}");
     }
-    // Nobody wanders in.
+    // Recursive tools do not see `.cellfs`.
     assert_eq!(names(a.dir()), ["d", "l"]);
     let grep = Command::new("grep")
         .args(["-rl", "one"])
@@ -362,14 +363,14 @@ fn the_past_is_a_folder() {
     assert_eq!(find, "");
     assert_eq!(names(&a.at(".cellfs")), ["at", "conflicts"]);
     assert_eq!(names(&a.at(".cellfs/at")), Vec::<String>::new());
-    // Whoever wants to can.
+    // Recursive tools work on an explicit snapshot path.
     let find = harness::run(Command::new("find").arg(at(&first, "")).arg("-ls"));
     assert_eq!(find.lines().count(), 4, "{find}");
     let to = lab.dir("copy");
     harness::run(Command::new("cp").arg("-a").arg(at(&first, "d")).arg(&to));
     assert_eq!(fs::read_to_string(to.join("d/f")).expect("read"), "one");
 
-    // Nothing in it changes.
+    // Snapshots are read-only.
     let erofs = Some(libc::EROFS);
     assert_eq!(errno(fs::write(at(&first, "d/f"), "x")), erofs);
     assert_eq!(errno(fs::write(at(&first, "d/new"), "x")), erofs);
@@ -392,10 +393,10 @@ fn the_past_is_a_folder() {
     assert_eq!(errno(fs::write(a.at(".cellfs"), "x")), Some(libc::EISDIR));
     fs::create_dir(a.at("mine")).expect("made");
     assert_eq!(errno(fs::rename(a.at("mine"), a.at(".cellfs"))), erofs);
-    // Only at the top.
+    // The name is reserved only at the root.
     fs::create_dir(a.at("mine/.cellfs")).expect("made");
     assert_eq!(names(&a.at("mine")), [".cellfs"]);
-    // A reader of the past keeps what it reads.
+    // An open snapshot file does not change when the branch moves.
     let held = fs::File::open(at("main", "d/f")).expect("opened");
     a.write("d/f", "later");
     assert_eq!(std::io::read_to_string(held).expect("read"), big);
@@ -429,7 +430,7 @@ fn git_names_the_past_and_cannot_have_its_name() {
         assert!(out.status.success(), "{script}: {out:?}");
         String::from_utf8_lossy(&out.stdout).trim().to_owned()
     };
-    // Three commits at once: the middle one was never what a folder showed.
+    // Push three commits at once, so that no mount ever shows the middle commit.
     ok(
         "echo 2 > f; git commit -qam 2; git tag two; chmod +x f; echo 3 > f; git commit -qam 3; \
         git checkout -q -b side/way; mkdir d; echo s > d/s; git add d; git commit -qm s; \
@@ -455,7 +456,7 @@ fn git_names_the_past_and_cannot_have_its_name() {
     assert_eq!(a.read("f"), "2\n");
     a.ask(&["restore", "d", "--at", "side/way", "--volume", "cell"]);
     assert_eq!(a.read("d/s"), "s\n");
-    // The name is the folder's own.
+    // A push cannot create the reserved name `.cellfs`.
     let out = sh(
         "git pull -q --no-edit origin main; mkdir .cellfs; echo x > .cellfs/x; git add .cellfs; \
                   git commit -qm own; git push -q origin main",

@@ -1,4 +1,4 @@
-//! What we did not write about POSIX: `pjdfstest`, while a second node changes other files.
+//! POSIX conformance: runs `pjdfstest` while a second node changes unrelated files.
 
 use std::collections::BTreeSet;
 use std::fs::{self, Permissions};
@@ -22,10 +22,10 @@ allow_remount = false
 entries = [["nobody", "nogroup"], ["daemon", "daemon"]]
 "#;
 
-/// What fails, and why.
+/// Expected failures, as (case, reason).
 const FAILS: [(&str, &str); 0] = [];
 
-/// Cases of which fewer would mean that they did not run.
+/// The minimum number of passing cases. Fewer means that the suite did not run fully.
 const CASES_MIN: usize = 375;
 
 #[test]
@@ -102,7 +102,7 @@ fn a_program_that_runs_is_not_truncated() {
     runs.kill().expect("ended");
     runs.wait().expect("ended");
     assert_eq!(fs::read(&program).expect("read"), bytes);
-    // A file that nobody runs has no bytes then, as on other file systems of Linux.
+    // After the process exits, the same open truncates the file, as on any Linux file system.
     drop(truncate(&program).expect("opened"));
     assert_eq!(fs::read(&program).expect("read"), b"");
     a.stop();

@@ -1,5 +1,5 @@
-//! Programs that we did not write, in a folder while a second node writes other files: `fsx`,
-//! SQLite, `rsync`, `tar`, `git`, `cargo`, `make`, `stress-ng`; and a file that is mapped.
+//! Third-party programs in a mount while a second node writes unrelated files: `fsx`, SQLite,
+//! `rsync`, `tar`, `git`, `cargo`, `make` and `stress-ng`. Also covers memory-mapped files.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -12,8 +12,7 @@ use crate::harness::cleanup::StopOnDrop;
 use crate::harness::seeds::read_seed;
 use crate::harness::{self, Lab, Node, SOON, agree, git, rounds, run, tool, wait_until};
 
-/// Whether this is what a node wrote to one of the files beside: the same number twice, or nothing
-/// yet.
+/// Returns whether `text` is empty or a complete background write: the same number twice.
 fn is_whole(text: &str) -> bool {
     match text.trim_end().split_once(' ') {
         Some((one, two)) => text.ends_with('\n') && one == two && !one.is_empty(),
@@ -21,8 +20,8 @@ fn is_whole(text: &str) -> bool {
     }
 }
 
-/// Does this in a folder while another node writes beside it, and somebody reads in the folder what
-/// comes from there: never half of a write, and never an error but for a node that was killed.
+/// Runs `work` while `other` writes files and a thread reads the files in `here`. The reader must
+/// never see a partial write, and no error except from a missing file or a killed node.
 fn beside<T>(here: &Path, other: &Node, work: impl FnOnce() -> T) -> T {
     const FILES: u64 = 50;
     let rate = rounds("CELLFS_TEST_BESIDE", 10) as u64;
@@ -79,7 +78,7 @@ fn beside<T>(here: &Path, other: &Node, work: impl FnOnce() -> T) -> T {
     })
 }
 
-/// What takes longer than other tests when a variable says so, and ends then, too.
+/// Creates a test cluster, with a longer timeout if an environment variable scales the tests up.
 fn patient() -> Lab {
     let larger = std::env::vars_os().any(|(k, _)| {
         let key = k.to_string_lossy();
@@ -101,7 +100,7 @@ fn python(name: &str) -> Command {
     c
 }
 
-/// Both nodes have the same, and their repositories are whole.
+/// Waits for convergence, stops the nodes and runs `git fsck` on the first repository.
 fn ends_well(nodes: Vec<Node>) {
     let all: Vec<&Node> = nodes.iter().collect();
     agree(&all, "cell", 2 * SOON);
@@ -130,11 +129,10 @@ copy_file_range = 3
 max = 65536
 ";
 
-/// It leaves what it maps mapped, and each change of the file takes longer for it.
+/// Steps per `fsx` run. `fsx` leaks mappings, which slow down every later change to the file.
 const FSX_STEPS_MAX: usize = 20_000;
 
-/// `fsx` on a file that stays in memory while it is written, on one that leaves it and comes back, and
-/// on a large one.
+/// `fsx` processes on three files: below the in-memory limit, crossing the limit, and far above.
 pub(crate) struct Fsx {
     running: Vec<Child>,
     seed: String,
@@ -166,7 +164,7 @@ impl Fsx {
         self.running.iter_mut().any(runs)
     }
 
-    /// Waits for its end; it must have found nothing.
+    /// Waits for the processes and asserts success.
     pub(crate) fn end(self) {
         for child in self.running {
             let out = child.wait_with_output().expect("it ends");
@@ -195,7 +193,7 @@ fn fsx_finds_nothing() {
     ends_well(nodes);
 }
 
-/// What runs is killed when the test ends, however it does.
+/// Kills a child process on drop.
 struct Killed(Child);
 
 impl Drop for Killed {
@@ -238,7 +236,7 @@ fn sqlite_loses_no_transaction() {
                     format!("{mode}: {} transactions", count(mode))
                 });
             }
-            // In turns the programs die and the node does.
+            // Alternate between killing the writers and killing the node.
             if n % 2 == 0 {
                 drop(began);
                 return a;
@@ -255,7 +253,7 @@ fn sqlite_loses_no_transaction() {
     ends_well(vec![a, b]);
 }
 
-/// The archive of a tree, with all that `tar` can know of it.
+/// Archives a tree with full metadata.
 fn archive(dir: &Path, to: &Path) {
     run(Command::new(tool("tar"))
         .args(["--xattrs", "--xattrs-include=*", "--sort=name"])
@@ -267,7 +265,7 @@ fn archive(dir: &Path, to: &Path) {
         .arg("."));
 }
 
-/// Fails unless `rsync` and `tar` see the same in two trees.
+/// Asserts that `rsync` and `tar` find no difference between two trees.
 fn assert_alike(lab: &Lab, a: &Path, b: &Path) {
     let slash = |p: &Path| format!("{}/", p.display());
     let said = run(Command::new(tool("rsync"))
@@ -307,7 +305,7 @@ fn rsync_and_tar_keep_everything() {
             .arg(a.at("unpacked"))
             .arg("-xpf")
             .arg(&packed));
-        // It does not pack sockets.
+        // `tar` skips sockets.
         fs::remove_file(a.at("copy/socket")).expect("removed");
         run(Command::new("touch")
             .args(["-r"])
@@ -316,7 +314,7 @@ fn rsync_and_tar_keep_everything() {
     });
     agree(&[a, b], "cell", 2 * SOON);
     for part in ["copy", "unpacked"] {
-        // Attributes above a page may be told to a kernel a moment later.
+        // Attributes larger than a page may reach the kernel with a short delay.
         harness::tree::same_soon(&a.at(part), &b.at(part));
         assert_alike(&lab, &a.at(part), &b.at(part));
     }
@@ -444,8 +442,8 @@ fn programs_are_built_in_a_folder() {
     ends_well(nodes);
 }
 
-/// Of `stress-ng`, those that verify what files do, and end soon: not `link` and `dirdeep`, which
-/// give one file thousands of names.
+/// The `stress-ng` stressors that verify file operations and finish quickly. Excludes `link` and
+/// `dirdeep`, which create thousands of links to a file.
 const STRESSORS: &str = "chmod chown copy-file dentry dir dup fallocate fcntl filename flock \
     fstat getdent hdd io iomix lockf mmap open readahead rename seek sendfile symlink sync-file \
     utime xattr";
@@ -462,7 +460,7 @@ fn stress_ng_finds_nothing() {
     let seconds = rounds("CELLFS_TEST_STRESS_S", 1).to_string();
     fs::create_dir(a.at("stress")).expect("made");
     beside(a.dir(), b, || {
-        // By fours: each is to run for a while, not to have all of the machine.
+        // Run four stressors at a time, to give each some CPU time without overloading the machine.
         let names: Vec<&str> = STRESSORS.split_whitespace().collect();
         for some in names.chunks(4) {
             let mut stress = Command::new(&program);
@@ -483,7 +481,7 @@ fn stress_ng_finds_nothing() {
     ends_well(nodes);
 }
 
-/// A program that has a file mapped, and no descriptor of it.
+/// A process that maps a file and closes the descriptor.
 struct Mapper(Child, ChildStdin, BufReader<ChildStdout>);
 
 impl Mapper {
@@ -543,7 +541,8 @@ fn lines(many: usize) -> Vec<u8> {
     all.into_bytes()
 }
 
-/// A file is mapped, its descriptor closed, and stored to; then all of this happens in each order.
+/// Maps a file, closes the descriptor and stores to the mapping. Then applies the events in
+/// different orders.
 #[test]
 fn a_mapped_file_keeps_what_was_synced() {
     if !harness::fuse() {
@@ -558,7 +557,7 @@ fn a_mapped_file_keeps_what_was_synced() {
     let step = all.len() / rounds("CELLFS_TEST_MAPPED", 4).clamp(1, all.len());
     let first = rounds("CELLFS_TEST_SEED", 1) % step;
     for (n, order) in all.into_iter().enumerate().skip(first).step_by(step) {
-        // In memory, at the border, in an overlay file.
+        // Sizes: in memory, on either side of the limit, and in an overlay file.
         let made = [100, 2_621, 2_622, 10_000].map(|many| {
             let name = format!("mapped{n}-{many}");
             let old = lines(many);
@@ -610,7 +609,7 @@ fn a_mapped_file_keeps_what_was_synced() {
     ends_well(vec![a, b]);
 }
 
-/// Changes a line of each file on `b` that the mapping does not, and waits until `a` shows it.
+/// Edits a line untouched by the mapping in every file on `b`, and waits for the edit on `a`.
 fn edit_there(a: &Node, b: &Node, made: &[(String, Vec<u8>)]) {
     for (name, _) in made {
         let path = b.at(name);
@@ -620,7 +619,7 @@ fn edit_there(a: &Node, b: &Node, made: &[(String, Vec<u8>)]) {
     }
     for (name, _) in made {
         let shows = || fs::read(a.at(name)).is_ok_and(|is| is.starts_with(b"THERE"));
-        // One that is written to here stays what it is until its writer is done.
+        // Limit the wait: a file with a local writer does not change until the writer finishes.
         let begin = Instant::now();
         while !shows() && begin.elapsed() < Duration::from_secs(2) {
             std::thread::sleep(Duration::from_millis(10));
@@ -628,8 +627,8 @@ fn edit_there(a: &Node, b: &Node, made: &[(String, Vec<u8>)]) {
     }
 }
 
-/// Whether these bytes are in the file or in a copy beside it, which are as long as it was and have
-/// no zeros that nobody wrote.
+/// Returns whether the file or a conflict copy contains the given bytes. Asserts that every version
+/// has length `len` and no NUL bytes.
 fn versions(node: &Node, name: &str, len: usize, what: &[u8]) -> bool {
     let entries = fs::read_dir(node.dir()).expect("read");
     let names = entries.map(|e| e.expect("read").file_name());

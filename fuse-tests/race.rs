@@ -1,13 +1,14 @@
-//! One file is edited through two folders at once, in the ways that programs save and write.
+//! Concurrent edits of a file through two mounts, using common save and write patterns.
 //!
-//! What cannot be merged, records that both write or the same last line, is kept in copies: one for
-//! each version that nobody had seen who wrote on. A log that others edit elsewhere makes hardly any.
+//! Edits to the same record or the same last line cannot merge. Every such version that no later
+//! writer has seen becomes a conflict copy. Appending to a log while a peer edits earlier lines
+//! creates almost no copies.
 //!
-//! `CELLFS_TEST_RACE_ROUNDS` sets how long they go on.
+//! `CELLFS_TEST_RACE_ROUNDS` sets the number of rounds.
 //!
-//! Commits fall anywhere. Every so many rounds all stop, both nodes must come to show the same,
-//! and each acknowledged line must be in the file or in a listed copy, unless a writer who had
-//! read it took it away; at the end all are in the history of both nodes.
+//! Commits happen at arbitrary points. The writers pause periodically and the nodes must converge.
+//! Every acknowledged line must then be in the file or in a listed conflict copy, unless a writer
+//! read and deleted the line. At the end, every line must be in the history of both nodes.
 
 use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::FileExt;
@@ -21,14 +22,14 @@ use crate::harness::seeds::read_seed;
 use crate::harness::tree::same_soon;
 use crate::harness::{self, Lab, Node, SOON, agree, git, rounds, wait_until};
 
-/// Rounds from one look to the next.
+/// The number of rounds between checks.
 const STEP: usize = 10;
 
 fn all_rounds(default: usize) -> usize {
     rounds("CELLFS_TEST_RACE_ROUNDS", default)
 }
 
-/// Two nodes and what is known of what was written to them.
+/// Two nodes and the ledger of acknowledged writes.
 struct Race<'a> {
     nodes: &'a [Node],
     ledger: &'a Ledger,
@@ -54,7 +55,7 @@ impl<'a> Race<'a> {
         w
     }
 
-    /// All stopped: what must hold. The copies that there are.
+    /// Checks the invariants while the writers are paused. Returns the conflict copies.
     fn look(&mut self, about: &str) -> Vec<PathBuf> {
         let both = [&self.nodes[0], &self.nodes[1]];
         agree(&both, "cell", SOON);
@@ -79,7 +80,7 @@ impl<'a> Race<'a> {
     }
 }
 
-/// All that was acknowledged is in the history of both.
+/// Stops the nodes and asserts that both histories contain every acknowledged line.
 fn end(nodes: Vec<Node>, ledger: &Ledger, most_copies: usize) {
     let book = ledger.book();
     eprintln!(
@@ -92,7 +93,7 @@ fn end(nodes: Vec<Node>, ledger: &Ledger, most_copies: usize) {
         let repo = n.repo("cell");
         n.stop();
         git::fsck(&repo);
-        // The third writer is at the first node.
+        // The third writer uses the first node.
         let forgotten = forgotten(&book, &history(&repo), |who| who % 2);
         none("lines are in no commit", &forgotten);
     }
@@ -102,7 +103,7 @@ fn is_copy(path: &Path) -> bool {
     path.to_string_lossy().contains(".conflict-")
 }
 
-/// Each does its part once a round, both at the same moment.
+/// Runs `STEP` rounds, starting the two actions simultaneously in every round.
 fn rounds_of<A: Send, B: Send>(
     (a, b): (&mut A, &mut B),
     here: impl Fn(&mut A) + Send,
@@ -159,8 +160,8 @@ fn two_editors_of_one_file() {
     end(nodes, &ledger, most);
 }
 
-/// A log is appended to through one descriptor while it is edited elsewhere, and perhaps here
-/// too; the most copies that there were, and how many edits replaced what nobody had read.
+/// Appends to an open log while the peer, and optionally a local writer, edits the log. Returns the
+/// peak number of conflict copies and the number of edits that replaced unread lines.
 fn log_against(how: &[How], tail: usize, also_here: bool) -> (usize, usize) {
     let count = all_rounds(ALL.len() * STEP);
     let lab = lab(count);
@@ -171,7 +172,7 @@ fn log_against(how: &[How], tail: usize, also_here: bool) -> (usize, usize) {
     for w in [&mut b, &mut c] {
         (w.tail, w.most, w.greed) = (tail, usize::MAX, 10);
     }
-    // At the log's own node nobody may move the place where it is written just now.
+    // The local editor only replaces lines, so that the append offset does not move.
     c.greed = 100;
     let (at_a, at_b) = (nodes[0].at("log"), nodes[1].at("log"));
     a.fill(&at_a, 100, false).expect("written");
@@ -200,7 +201,7 @@ fn log_against(how: &[How], tail: usize, also_here: bool) -> (usize, usize) {
         }
         race.look(&format!("a log against {how:?}"));
     }
-    // What is written through the descriptor reaches the file that has the name.
+    // Writes through the descriptor must reach the main file, not a conflict copy.
     let last = a.log(&at_a, &held).expect("logged");
     held.sync_all().expect("synced");
     let among = |path: &Path| fs::read(path).is_ok_and(|t| has(&t, last));
@@ -225,7 +226,7 @@ fn has(text: &[u8], token: Token) -> bool {
     text.split(|b| *b == b'\n').any(|l| *l == line[..LINE - 1])
 }
 
-/// Copies that may be there for a while.
+/// The number of temporary conflict copies allowed.
 const COPIES_MAX: usize = 3;
 
 #[test]
@@ -235,7 +236,7 @@ fn a_log_held_open_goes_into_the_file_that_others_edit() {
     }
     let edits = [How::InPlace, How::Renamed, How::Truncated];
     let (most, blind) = log_against(&edits, 30, false);
-    // Who replaces lines that he never saw, while the log goes on below them, makes one more.
+    // An edit that replaces unread lines while the log grows may add a conflict copy.
     let allowed = COPIES_MAX + blind;
     assert!(most <= allowed, "{most} copies, {blind} blind edits");
 }
@@ -288,7 +289,7 @@ fn a_file_of_records_held_open_on_both_sides() {
                 let at = 1 + a.rng.below(RECORDS);
                 let [_, new] = a.record(&paths[0], &held, at).expect("written");
                 mine[at * LINE..][..LINE].copy_from_slice(&new.line());
-                // Nobody else's bytes are ever seen through it.
+                // The descriptor never shows remote writes.
                 let mut now = vec![0; mine.len()];
                 held.read_exact_at(&mut now, 0).expect("read");
                 assert!(now == **mine, "a mix of versions");

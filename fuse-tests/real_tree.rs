@@ -1,4 +1,4 @@
-//! A real tree, copied as people copy: the same on every node, by rsync's judgement.
+//! Copies a real source tree into a mount and compares every node's folder using rsync.
 
 use std::time::Instant;
 
@@ -31,7 +31,7 @@ fn a_copied_tree_is_the_same_on_three_nodes() {
     for m in memory {
         assert!(m < 200, "a node took {m} MiB");
     }
-    // The same after a restart, from the store instead of from what was written just now.
+    // Restart, so that reads come from the store instead of recent writes.
     for n in nodes {
         let n = n.stop().start();
         assert_rsync_same(&from, &n.at("tree"));

@@ -1,4 +1,4 @@
-//! A node starts anew under programs that have files open: they notice nothing but that it took a while.
+//! `cellfs restart` while programs have files open: the programs see only a delay.
 
 use std::io::Write;
 use std::process::{Child, Command, Stdio};
@@ -9,7 +9,7 @@ use cellfs::control::client::Client;
 use crate::harness::{self, Lab, Node, SOON, agree, git, rounds, tool, wait_until};
 use crate::programs::Fsx;
 
-/// A program that works in a folder, with files of all sorts open.
+/// Starts a process that works in the mount with several kinds of files open.
 fn works_in(node: &Node) -> Child {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/fuse-tests/programs/held.py");
     let mut c = Command::new(tool("python3"));
@@ -28,13 +28,13 @@ fn create_wide_directory(node: &Node) {
 }
 
 fn prepare(node: &Node) {
-    // One that the kernel has, and one that goes through the node and is in memory at first.
+    // `large` uses passthrough. `behind` goes through the node and starts in memory.
     node.write("large", vec![b'.'; 6_000_000]);
     node.write("behind", vec![b'.'; 100_000]);
     node.settled();
 }
 
-/// All that it did is there, on both nodes.
+/// Asserts that both nodes have the workload's writes.
 fn check(a: &Node, b: &Node, times: usize) {
     a.settled();
     agree(&[a, b], "cell", 2 * SOON);
@@ -163,7 +163,7 @@ fn a_program_that_cannot_take_over_does_not() {
     let a = lab.first("n1");
     a.write("f", "text");
     for (other, why) in [
-        ("/bin/true", "it is no cellfs"),
+        ("/bin/true", "it is not a cellfs binary"),
         ("/nowhere", "No such file"),
     ] {
         let client = Client::connect(a.state()).expect("it answers");

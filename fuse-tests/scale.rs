@@ -1,4 +1,4 @@
-//! What it costs follows what changes, not how much there is.
+//! Costs scale with the size of a change, not with the size of the volume.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 
 use crate::harness::{self, Lab, Node, Setup, agree, git, rounds};
 
-/// Files of one directory of [`wide_repository`].
+/// Files per directory in [`wide_repository`].
 const FILES_A_DIRECTORY: usize = 20;
 
-/// A bare repository whose `main` has at least so many files, a few in each directory.
+/// Creates a bare repository with at least `files` files on `main`, in small directories.
 fn wide_repository(at: PathBuf, files: usize) -> PathBuf {
     fs::create_dir_all(&at).expect("made");
     git::git(&at, &["init", "-q", "--bare", "-b", "main"]);
@@ -43,7 +43,7 @@ fn wide_directory(d: usize) -> String {
     format!("a{}/b{}/c{d}", d % 50, d / 50 % 20)
 }
 
-/// Starts a node; the time until its folder answered.
+/// Starts a node and measures the time until the mount responds.
 fn timed_start(setup: Setup) -> (Node, Duration) {
     let begin = Instant::now();
     let node = setup.start();
@@ -78,7 +78,7 @@ fn a_large_volume_is_there_at_once() {
 
     let mut setup = node.stop();
     let mut best = Duration::MAX;
-    // The machine may do other things, too.
+    // Take the best of three runs, because the machine may be busy.
     for _ in 0..3 {
         let (node, took) = timed_start(setup);
         best = best.min(took);
@@ -110,14 +110,14 @@ fn a_large_volume_is_there_at_once() {
     node.stop();
 }
 
-/// The record commit of a volume that one node writes to.
+/// Returns the only head of a volume with a single writer.
 fn head(n: &Node) -> String {
     let heads = n.cell().heads;
     assert_eq!(heads.len(), 1, "{heads:?}");
     heads[0].id.clone()
 }
 
-/// The objects of each pack of a repository, by the pack's name.
+/// Returns the object ids of every pack in a repository, by index path.
 fn packs(repo: &Path) -> BTreeMap<PathBuf, Vec<String>> {
     let all = fs::read_dir(repo.join("objects/pack")).expect("listed");
     let all = all.map(|e| e.expect("an entry").path());
@@ -163,7 +163,7 @@ fn exactly_the_new_objects_are_sent() {
         harness::wait_until(harness::SOON, || head(a) != old, || "no commit".to_owned());
         agree(&[a, b], "cell", harness::SOON);
         let new = head(a);
-        // Small ones are in the journal at first, where git does not see them.
+        // Small commits start in the journal, which git cannot read.
         for n in [a, b] {
             let there = ["cat-file", "-e", &new];
             let packed = || git::try_git(&n.repo("cell"), &there).status.success();
@@ -186,7 +186,7 @@ fn exactly_the_new_objects_are_sent() {
     }
 }
 
-/// Requests that the kernel sent to a node under strace, each with the beginning of its bytes.
+/// Returns the first bytes of every FUSE request in an `strace` log.
 fn requests(log: &Path) -> Vec<Vec<u8>> {
     let text = fs::read_to_string(log).expect("a trace");
     let mut waits = BTreeSet::new();
@@ -199,7 +199,7 @@ fn requests(log: &Path) -> Vec<Vec<u8>> {
         let from_kernel = if call.starts_with("<... ") {
             waits.remove(thread)
         } else {
-            // `/dev/fuse`, in the hexadecimal that all strings are written in.
+            // `/dev/fuse`, hex-encoded by `strace -xx`.
             call.contains(r"<\x2f\x64\x65\x76\x2f\x66\x75\x73\x65>")
         };
         if !from_kernel {
@@ -244,7 +244,7 @@ fn a_quiet_folder_asks_nothing() {
     };
     stat_all();
     std::thread::sleep(Duration::from_secs(1));
-    // A name that is asked for nowhere else divides the trace.
+    // Lookups of unique names mark positions in the trace.
     let mark = |name: &str| a.at(name).metadata().expect_err("no such name");
     mark("mark-1");
     for _ in 0..rounds {

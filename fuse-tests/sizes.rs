@@ -1,5 +1,4 @@
-//! Large files at their real sizes: small here, as large as a variable says. What they cost is
-//! printed.
+//! Large files at sizes set by environment variables, small by default. The tests print the costs.
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
@@ -15,17 +14,17 @@ use crate::harness::cleanup::StopOnDrop;
 use crate::harness::{self, Lab, Node, rounds, wait_until};
 use crate::large::{MIB, came, chunks, noise, wait_for_all};
 
-/// A node has no more memory than this, however large a file is.
+/// The memory limit of a node, regardless of file size.
 const MEMORY_MIB: u64 = 300;
-/// Bytes of one append, and of one place that is written in a sparse file.
+/// The size in bytes of an append, and of an extent in the sparse file.
 const PART: usize = 64 << 10;
 
-/// As long as a machine takes that does much else: all of a file of so many MiB comes within this.
+/// Returns the timeout for transferring `mib` MiB on a busy machine.
 fn patience(mib: usize) -> Duration {
     Duration::from_secs(240 + mib as u64 / 4)
 }
 
-/// Bytes that went through the loopback device of this network: what others send there counts.
+/// Returns the byte count of the loopback device, including unrelated traffic.
 fn loopback() -> u64 {
     let text = fs::read_to_string("/proc/net/dev").unwrap_or_default();
     let line = text.lines().find_map(|l| l.trim().strip_prefix("lo:"));
@@ -38,7 +37,7 @@ fn wait_for_len(node: &Node, path: &str, len: u64, within: Duration) {
     wait_until(within, is_there, || format!("{path} on {}", node.name()));
 }
 
-/// All of it is here: it is seen, and nothing comes any more.
+/// Waits until the file has length `len` and downloads have finished.
 fn wait_for_file(node: &Node, path: &str, len: u64, within: Duration) {
     wait_for_len(node, path, len, within);
     let rests = || {
@@ -119,7 +118,7 @@ fn a_sparse_file_written_all_over_comes_as_what_was_written() {
     };
     let len = (mib * MIB) as u64;
     let count = (mib / 100).max(8);
-    // One place in each part of the file, anywhere in it, so that none meets another.
+    // Write a random extent per stride, so that extents never overlap.
     let stride = len / count as u64;
     let places = (0..count as u64).map(|n| {
         let chance = u64::from_le_bytes(noise(8).try_into().expect("8 bytes"));
@@ -142,7 +141,7 @@ fn a_sparse_file_written_all_over_comes_as_what_was_written() {
     for (at, bytes) in &places {
         file.read_exact_at(&mut part, *at).expect("read");
         assert!(part == *bytes, "at {at}");
-        // What is before and behind it was not written.
+        // The bytes around the extent must be zero.
         let behind = at + PART as u64;
         let end = (at / stride + 1) * stride;
         let rest = usize::try_from(end - behind).unwrap_or(PART).min(PART);
@@ -153,7 +152,7 @@ fn a_sparse_file_written_all_over_comes_as_what_was_written() {
         file.read_exact_at(&mut part[..before], from).expect("read");
         assert!(part[..before].iter().all(|b| *b == 0), "before {at}");
     }
-    // Where the data is that this node tells of, and so where it is not.
+    // Sum the ranges reported as data by the receiver.
     let mut data = 0;
     let mut at = 0;
     while let Ok(from) = rustix::fs::seek(&file, SeekFrom::Data(at)) {
@@ -172,7 +171,7 @@ fn a_sparse_file_written_all_over_comes_as_what_was_written() {
         chunks(b),
     );
     assert!(same);
-    // A place meets two pieces at most, of 1 MiB at most.
+    // An extent touches at most two chunks of at most 1 MiB.
     let most = (count as u64 * 2 + 2) << 20;
     assert!(came(b) < most, "zeros were sent: {}", came(b));
     for n in [a, b] {
@@ -192,7 +191,7 @@ fn a_file_that_grows_is_seen_as_what_was_written_so_far() {
     let [a, b] = nodes.as_slice() else {
         unreachable!("two")
     };
-    // What is written is beside, too: it may be more than memory holds.
+    // Keep the reference copy on disk, because the data may not fit in memory.
     let mut beside = File::options();
     let beside = beside.read(true).write(true).create_new(true);
     let beside = &beside.open(lab.path("written")).expect("made");
@@ -230,7 +229,7 @@ fn a_file_that_grows_is_seen_as_what_was_written_so_far() {
             assert!(len <= most, "{len} of {most}");
             let before = lens.last().copied().unwrap_or(0);
             assert!(len >= before, "{before} became {len}");
-            // All of it at first; then the end, and a part somewhere.
+            // Check the start, a random range and the end.
             let chance = u64::from_le_bytes(noise(8).try_into().expect("8 bytes"));
             let parts = [
                 (0, 4 << 20),
@@ -264,7 +263,7 @@ fn a_file_that_grows_is_seen_as_what_was_written_so_far() {
         chunks(a),
         chunks(b),
     );
-    // Not a copy of all of it for each of the versions.
+    // The store must not hold a full copy per version.
     for n in [a, b] {
         let (is, most) = (chunks(n), 3 * len + (8 << 20));
         assert!(is < most, "{is} bytes on {} for {len}", n.name());

@@ -1,4 +1,4 @@
-//! Pipes, sockets and devices: names that hold no bytes.
+//! Special files: FIFOs, sockets and devices.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -15,7 +15,7 @@ fn make(at: &Path, kind: FileType, mode: u32, device: (u32, u32)) {
     mknodat(CWD, at, kind, Mode::from_raw_mode(mode), device).expect("made");
 }
 
-/// What kind of thing is at a path, its permissions and its device number.
+/// Returns the mode, including the file type, and the device number.
 fn found(at: &Path) -> Option<(u32, u64)> {
     let m = fs::symlink_metadata(at).ok()?;
     Some((m.mode(), m.rdev()))
@@ -66,7 +66,7 @@ fn pipes_and_sockets_work_and_devices_have_their_numbers_on_all_nodes() {
         || same(b.dir()),
         || format!("{names:?} on the other node"),
     );
-    // What is in no commit yet survives a crash.
+    // Uncommitted changes survive a crash.
     make(&a.at("late"), FileType::Fifo, 0o600, (0, 0));
     fs::rename(a.at("null"), a.at("zero")).expect("renamed");
     fs::remove_file(a.at("socket")).expect("removed");
@@ -80,7 +80,7 @@ fn pipes_and_sockets_work_and_devices_have_their_numbers_on_all_nodes() {
     );
     assert_eq!(found(&a.at("zero")), before[1]);
     assert_eq!(found(&a.at("socket")), None);
-    // One that another is renamed over goes, whatever both are.
+    // A rename replaces the target regardless of the file types.
     a.write("file", "text");
     fs::rename(a.at("file"), a.at("late")).expect("renamed");
     fs::rename(a.at("pipe"), a.at("zero")).expect("renamed");

@@ -1,10 +1,9 @@
-//! The order of system calls: nothing is announced, and no push is answered, before what it
-//! names is on disk.
+//! System call ordering: data is durable before a node announces a head or acknowledges a push.
 //!
-//! The node runs under strace, which also makes each of its fsyncs take long: were something
-//! announced before an fsync ended, another node, or git, would know of it meanwhile.
+//! The node runs under `strace`, which delays every fsync. A premature announcement would reach the
+//! peer or git client during the delay.
 
-// The tests of power loss read traces, too.
+// The trace parser is shared with the power-loss tests.
 #[expect(dead_code, reason = "some of it is for the replay")]
 #[path = "../integration/power/trace.rs"]
 mod trace;
@@ -19,7 +18,7 @@ use sha2::Digest;
 use crate::harness::{self, Lab, git};
 use trace::{Call, Trace};
 
-/// How long each fsync takes at least.
+/// The delay added to every fsync.
 const FSYNC: Duration = Duration::from_millis(150);
 
 fn strace(to: &Path) -> Vec<OsString> {
@@ -47,13 +46,13 @@ fn is_sync(c: &Call) -> bool {
     matches!(c.name.as_str(), "fsync" | "fdatasync") && c.ret == 0
 }
 
-/// Where a call among those from `from` on ended, by its place in the trace.
+/// Returns the index of the first matching call at or after `from`. Calls are in completion order.
 fn find(t: &Trace, from: usize, what: &str, is: impl Fn(&Call) -> bool) -> usize {
     let found = t.calls.iter().skip(from).position(is);
     from + found.unwrap_or_else(|| panic!("no {what} after call {from} of {}", t.calls.len()))
 }
 
-/// The calls that make a large commit durable, in their order, from `from` on; the last one.
+/// Finds the sequence of calls that makes a large commit durable. Returns the last call's index.
 fn large_commit(t: &Trace, from: usize) -> usize {
     let ends = |c: &Call, e: &str| path(c).to_string_lossy().ends_with(e);
     let within = |c: &Call, d: &str| path(c).to_string_lossy().contains(d);
@@ -78,7 +77,7 @@ fn large_commit(t: &Trace, from: usize) -> usize {
     })
 }
 
-/// The same of a small commit, whose objects go to the journal.
+/// Like `large_commit`, for a small commit whose objects go to the journal.
 fn small_commit(t: &Trace, from: usize) -> usize {
     let journal = |c: &Call| path(c).to_string_lossy().contains("/journal/");
     let objects = find(t, from, "entry with objects", |c| {
@@ -93,8 +92,8 @@ fn small_commit(t: &Trace, from: usize) -> usize {
     })
 }
 
-/// A node under strace writes an edit; another must not know of it before the call that
-/// `durable` finds ended. `fsyncs` of them come one after the other.
+/// Writes `edit` on a traced node and asserts that the peer sees the edit only after the call found
+/// by `durable`. `fsyncs` is the expected number of sequential fsyncs.
 fn order_of_an_edit(edit: &str, fsyncs: f64, durable: fn(&Trace, usize) -> usize) {
     if !harness::fuse() {
         return;
@@ -146,7 +145,7 @@ fn no_ok_to_a_push_before_its_objects_are_durable() {
     let a = lab.node("a").under(strace(&log)).start();
     let client = git::init(lab.path("client"));
     std::fs::write(client.join("pushed"), "pushed\n").expect("written");
-    // One blob, one tree, one commit.
+    // The commit creates three objects: blob, tree and commit.
     git::commit_all(&client, "three objects");
     let began = now();
     git::git(&client, &["push", "-q", &a.url("cell"), "main"]);
@@ -160,7 +159,7 @@ fn no_ok_to_a_push_before_its_objects_are_durable() {
         matches!(c.name.as_str(), "write" | "writev" | "sendto" | "sendmsg")
             && c.args.iter().any(|a| says(&a.bytes))
     });
-    // What git brought, by the last name that it gave in the packs' directory.
+    // Find the pushed pack by git's last step: moving the index into the pack directory.
     let is_pack = |c: &Call| {
         let to = |a: &trace::Arg| {
             let to = String::from_utf8_lossy(&a.bytes).into_owned();

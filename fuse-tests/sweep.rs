@@ -1,5 +1,5 @@
-//! A node is killed at its first fsync, at its second, and so on until it gets through: the same
-//! for renames, removals and writes. `strace` does it, and counts for each thread by itself.
+//! Kills a node at the k-th fsync, rename, unlink or write, for increasing k until a run completes.
+//! `strace` injects the kill and counts calls per thread.
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -18,7 +18,7 @@ fn strace() -> bool {
     there
 }
 
-/// Runs the node so that its `when`-th call of these ends it.
+/// Configures the node to be killed at the `when`-th of `calls`.
 fn killed_at(setup: Setup, calls: &str, when: usize, out: &Path) -> Setup {
     let words: Vec<OsString> = vec![
         "strace".into(),
@@ -34,16 +34,16 @@ fn killed_at(setup: Setup, calls: &str, when: usize, out: &Path) -> Setup {
     setup.under(words)
 }
 
-/// Whether a node that lives has something that is in no commit.
+/// Returns whether the node is running and has uncommitted changes.
 fn dirty(node: &Node) -> bool {
     let status = harness::ask_status(node.state());
     status.is_ok_and(|s| s.volumes.iter().any(|v| v.dirty > 0))
 }
 
-/// Ends the text of a file that was removed.
+/// The suffix that marks a recorded file as deleted.
 const GONE: &str = ", gone";
 
-/// What is done while the node may die at any call. What was acknowledged, in order.
+/// Writes files until done or killed. Returns the acknowledged writes in order.
 fn work(node: &Node, k: usize) -> Vec<(String, String)> {
     let mut kept = Vec::new();
     let mut go = || -> std::io::Result<()> {
@@ -69,7 +69,7 @@ fn work(node: &Node, k: usize) -> Vec<(String, String)> {
             let big = format!("{k:04} {i}").repeat(30_000);
             synced("big", &big)?;
             kept.push(("big".into(), big));
-            // Time for the committer, whose calls are swept too.
+            // Wait for the commit, so that kills also hit the commit thread.
             let end = Instant::now() + Duration::from_secs(2);
             while Instant::now() < end && dirty(node) {
                 std::thread::sleep(Duration::from_millis(20));
@@ -78,7 +78,7 @@ fn work(node: &Node, k: usize) -> Vec<(String, String)> {
         Ok(())
     };
     if let Err(e) = go() {
-        // The node died, which is what is wanted.
+        // Only errors caused by the kill are expected.
         let dead = e.raw_os_error() == Some(libc::ENOTCONN)
             || e.raw_os_error() == Some(libc::ECONNABORTED);
         assert!(dead, "the node lives and says: {e}");
@@ -93,12 +93,12 @@ fn check(node: &Node, kept: &[(String, String)]) {
     }
     for (path, text) in last {
         let is = match fs::read_to_string(node.at(path)) {
-            // Removed, whether or not that was acknowledged.
+            // The deletion may have happened without being acknowledged.
             Err(e) if e.kind() == std::io::ErrorKind::NotFound && path == "passing" => continue,
             is => is.unwrap_or_else(|e| format!("{e}")),
         };
-        // A later version may have come through without being acknowledged.
-        // `big` is written in place, and `passing` made anew: empty at first, which may come through, too.
+        // An unacknowledged later version may have survived. `big` is truncated and `passing` is
+        // recreated, so either may be empty.
         let later = match path.as_str() {
             "saved" => is > *text,
             "big" | "passing" => is > *text || is.is_empty(),
@@ -112,7 +112,7 @@ fn check(node: &Node, kept: &[(String, String)]) {
     }
 }
 
-/// Kills at the first such call, the second and so on, until a run gets through.
+/// Kills at every `step`-th call up to `most`, until a run completes.
 fn sweep(calls: &str, step: usize, most: usize) {
     if !harness::fuse() || !strace() {
         return;
@@ -130,7 +130,7 @@ fn sweep(calls: &str, step: usize, most: usize) {
         let plain = setup.clone();
         let starting = killed_at(setup, calls, k, &trace).begin();
         match starting.try_ready() {
-            // It died while it started.
+            // The node was killed during startup.
             Err(_) => killed += 1,
             Ok(node) => {
                 kept.extend(work(&node, k));
@@ -156,7 +156,7 @@ fn sweep(calls: &str, step: usize, most: usize) {
     git::fsck(&node.repo("cell"));
 }
 
-/// A sample of the points; all of them when the variable says up to where.
+/// Returns the step and limit of a sweep. `CELLFS_TEST_SWEEP` selects every point up to that value.
 fn bounds(step: usize, most: usize) -> (usize, usize) {
     match rounds("CELLFS_TEST_SWEEP", 0) {
         0 => (step, most),

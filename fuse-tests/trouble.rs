@@ -1,4 +1,4 @@
-//! What machines do to a node: a disk that is full or was so at the start, a clock that is off.
+//! Machine problems: a full disk at run time or at startup, and clock skew.
 
 use std::fs;
 use std::io::{self, Write};
@@ -68,7 +68,7 @@ fn a_full_disk_loses_nothing_and_mends_when_there_is_room() {
     run(fsck.args(["fsck", "--strict"]).current_dir(a.repo("cell")));
 }
 
-/// An ext4 of so many MiB, without blocks that are root's alone.
+/// Mounts an ext4 file system of `mib` MiB without reserved blocks.
 fn small_ext4(lab: &Lab, mib: u64) -> PathBuf {
     let image = lab.path("image");
     let file = fs::File::create(&image).expect("an image");
@@ -84,8 +84,7 @@ fn small_ext4(lab: &Lab, mib: u64) -> PathBuf {
     disk
 }
 
-/// Writes files of these sizes in turn until there is no room, also not a moment later; those
-/// that were acknowledged.
+/// Writes ever smaller files until the disk stays full. Adds the acknowledged files to `kept`.
 fn fill(a: &Node, kept: &mut Vec<(String, Vec<u8>)>) {
     let mut refused = 0;
     for size in [700_000, 150_000, 20_000, 900, 5] {
@@ -101,7 +100,8 @@ fn fill(a: &Node, kept: &mut Vec<(String, Vec<u8>)>) {
                     assert_eq!(e.kind(), io::ErrorKind::StorageFull, "{e}");
                     refused += 1;
                     std::thread::sleep(Duration::from_millis(150));
-                    // It may be there without its bytes. A name of another round is not this one.
+                    // The failed file may exist without content. Free the name for the next
+                    // attempt.
                     let aside = format!("refused-{}-{size}-{refused}", kept.len());
                     let _ = fs::rename(a.at(&name), a.at(aside));
                 }
@@ -147,7 +147,7 @@ fn a_disk_that_is_full_at_the_start_is_shown_and_written_when_there_is_room() {
         || "the folder tells of another disk".to_owned(),
     );
     let warned = |a: &Node, what: &str| a.ask(&["status"]).contains(what);
-    // What is removed stays in the history: there is no more room than before.
+    // Deleting a file frees no space, because the history keeps the content.
     let (gone, _) = kept.remove(0);
     let (before, _) = room(&disk);
     if fs::remove_file(a.at(&gone)).is_ok() {
@@ -186,7 +186,8 @@ fn a_disk_that_is_full_at_the_start_is_shown_and_written_when_there_is_room() {
     a.stop();
 }
 
-/// What a program that held a file open gets from it, and whoever goes by the path.
+/// Holds a file open while `end` stops the node. Returns the errnos of calls on the old descriptor
+/// after the next start, and the errno of a lookup while the node is down.
 fn held_over_a_restart(end: impl Fn(Node) -> Setup) -> (Vec<Option<i32>>, Option<i32>) {
     let lab = Lab::new();
     let a = lab.first("a");
@@ -205,7 +206,7 @@ fn held_over_a_restart(end: impl Fn(Node) -> Setup) -> (Vec<Option<i32>>, Option
         code(held.sync_all()),
         code(held.metadata().map(drop)),
     ];
-    // Who opens it again goes on; nothing acknowledged is missing.
+    // Reopening works, and no acknowledged data is lost.
     assert_eq!(a.read("held"), "BEFORE");
     a.write("held", "again");
     assert_eq!(a.read("held"), "again");
@@ -221,7 +222,7 @@ fn who_holds_a_file_over_a_restart_has_to_open_it_again() {
     let not_connected = Some(libc::ENOTCONN);
     let (held, by_path) = held_over_a_restart(Node::stop);
     assert_eq!(held, vec![not_connected; 3], "after an end in order");
-    // The folder was taken off: the directory below it is there.
+    // A clean stop unmounts the folder and exposes the underlying directory.
     assert_eq!(by_path, Some(libc::ENOENT));
     let (held, by_path) = held_over_a_restart(Node::kill);
     assert_eq!(held, vec![not_connected; 3], "after a kill");
@@ -239,7 +240,7 @@ fn a_clock_an_hour_off_refuses_no_write_and_is_told() {
     let b = lab.node("b").under(ahead).join(&a.invite(1)).start();
     b.write("x", "by b, an hour ahead");
     a.wait_for("x", "by b, an hour ahead");
-    // What came after it comes after it, whatever the clocks say.
+    // Causal order wins over the wall clock.
     a.write("x", "then by a");
     b.wait_for("x", "then by a");
     agree(&[&a, &b], "cell", SOON);

@@ -1,4 +1,4 @@
-//! What is done in one folder appears in the other.
+//! Replication of changes between mounts on different nodes.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
@@ -114,7 +114,7 @@ fn a_node_that_was_away_catches_up() {
     let c = away.start();
     c.wait_for("while-away", "2");
     c.wait_for("before", "3");
-    // Alone, it still reads and writes; then it meets the others again.
+    // An isolated node still reads and writes, and syncs when the peers return.
     let away: Vec<_> = nodes.into_iter().map(harness::Node::stop).collect();
     c.write("alone", "4");
     assert_eq!(c.read("before"), "3");
@@ -158,7 +158,7 @@ fn nothing_is_committed_when_nothing_is_written() {
     }
     let all: Vec<_> = nodes.iter().collect();
     agree(&all, "cell", SOON);
-    // What follows from the last writes, such as a seal, has its time.
+    // Leave time for follow-up work such as a checkpoint commit.
     std::thread::sleep(Duration::from_secs(3));
     let heads = || -> Vec<_> { nodes.iter().map(|n| n.cell().heads).collect() };
     let before = heads();

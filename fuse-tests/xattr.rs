@@ -1,4 +1,4 @@
-//! Extended attributes through a folder, on two nodes; and what a write takes away from a file.
+//! Extended attributes through mounts on two nodes, and the clearing of privileges on write.
 
 use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
@@ -26,14 +26,14 @@ fn get(path: &Path, name: &str) -> Result<Vec<u8>, Errno> {
 fn all(path: &Path) -> BTreeMap<String, Vec<u8>> {
     let mut room = vec![0; 64 << 10];
     let n = match listxattr(path, room.as_mut_slice()) {
-        // The file itself is still on its way.
+        // The file has not replicated yet.
         Err(Errno::NOENT) => return BTreeMap::new(),
         n => n.expect("listed"),
     };
     let names = room[..n].split(|b| *b == 0).filter(|n| !n.is_empty());
     let names = names.map(|n| String::from_utf8_lossy(n).into_owned());
     let each = names.filter_map(|n| match get(path, &n) {
-        // Another node took it away meanwhile.
+        // A peer removed the attribute after the listing.
         Err(Errno::NODATA) => None,
         value => Some((n, value.expect("is there"))),
     });
@@ -72,7 +72,7 @@ fn attributes_are_kept_merged_and_replicated() {
     let same = || all(&b.at("f")) == wanted && get(&b.at(""), "user.top").is_ok();
     wait_until(SOON, same, || format!("{:?}", all(&b.at("f")).keys()));
     assert_eq!(get(&b.at("d"), "user.dir").expect("there"), b"dir");
-    // Each by itself: what is set here and there is set.
+    // Attributes merge independently by name.
     set(&f, "user.here", b"a").expect("set");
     set(&b.at("f"), "user.there", b"b").expect("set");
     removexattr(b.at("f"), "user.long").expect("removed");
@@ -91,7 +91,7 @@ fn attributes_are_kept_merged_and_replicated() {
     };
     wait_until(SOON, both, || format!("{:?}", all(&f).keys()));
     agree(&[a, b], "cell", SOON);
-    // An ordinary file has them, a symbolic link and a device have not.
+    // Symbolic links and devices cannot have `user.` attributes.
     symlink("f", a.at("l")).expect("made");
     let refused = lsetxattr(a.at("l"), "user.x", b"1", XattrFlags::empty());
     assert_eq!(refused, Err(Errno::PERM));
@@ -117,10 +117,10 @@ fn attributes_survive_a_kill_and_go_with_the_file_that_is_saved() {
     set(&node.at("g"), "user.kept", b"kept").expect("set");
     node.settled();
     set(&node.at("new"), "user.new", b"new").expect("set");
-    // As editors save: the name has the attributes of the file that came.
+    // After an editor-style save, the path has the attributes of the new file.
     fs::rename(node.at("new"), node.at("f")).expect("renamed");
     fs::rename(node.at("g"), node.at("h")).expect("renamed");
-    // Made again, it has none; what was moved aside keeps its own.
+    // A recreated file has no attributes. A renamed file keeps the old attributes.
     for name in ["made", "aside"] {
         node.write(name, name);
         set(&node.at(name), "user.kept", b"kept").expect("set");
@@ -189,7 +189,7 @@ fn cp_and_rsync_carry_attributes() {
     node.stop();
 }
 
-/// Runs a line of shell as `nobody`.
+/// Runs a shell command as `nobody`.
 fn as_nobody(line: &str) -> io::Result<bool> {
     let out = Command::new("setpriv")
         .args([
@@ -211,7 +211,7 @@ fn who_writes_to_a_file_takes_its_privileges_away() {
     }
     let lab = Lab::new();
     let node = lab.first("n1");
-    // A large one that is opened again is written to past the node.
+    // A reopened large file uses passthrough.
     for (name, len) in [("f", 10), ("large", 3_000_000)] {
         node.write(name, vec![b'x'; len]);
         privileges_end(&node, name);
@@ -223,7 +223,7 @@ fn privileges_end(node: &Node, name: &str) {
     let f = node.at(name);
     let path = f.display().to_string();
     let mode = || fs::metadata(&f).expect("there").mode() & 0o7777;
-    // A file's capabilities, revision 2, none of them set.
+    // An empty set of file capabilities, revision 2.
     let mut none = vec![0u8; 20];
     none[3] = 2;
     let arm = || {
@@ -244,7 +244,7 @@ fn privileges_end(node: &Node, name: &str) {
         assert_eq!(mode(), 0o777, "{line}");
         assert_eq!(get(&f, "security.capability"), Err(Errno::NODATA), "{line}");
     }
-    // Root keeps the bits by a write, nobody by giving the file away.
+    // A write by root keeps the set-id bits. chown always clears the bits.
     arm();
     fs::write(&f, "root").expect("written");
     assert_eq!(mode(), 0o6777);

@@ -1,4 +1,4 @@
-//! The main job, timed beside an rsync daemon and Syncthing: `packaging/bench.sh` runs it.
+//! Benchmarks tree replication against an rsync daemon and Syncthing. Run by `packaging/bench.sh`.
 
 mod large;
 mod one_reader;
@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use crate::harness::tree::{assert_rsync_same, copy, manifest, real_tree};
 use crate::harness::{self, Lab, Node, agree, cpu_seconds, free_port, memory_mib, rounds, run};
 
-/// What one program did.
+/// The measurements for a tool.
 #[derive(Debug)]
 struct Figures {
     who: String,
@@ -85,7 +85,7 @@ fn table(all: &[Figures]) -> String {
     out
 }
 
-/// Waits, without sleeping long, until `path` holds `text`.
+/// Polls at short intervals until `path` contains `text`.
 fn seen(path: &Path, text: &str) {
     let end = Instant::now() + Duration::from_secs(60);
     while std::fs::read(path).map_or(true, |b| b != text.as_bytes()) {
@@ -124,7 +124,7 @@ fn cellfs(lab: &Lab, tree: &Path) -> Figures {
     }
 }
 
-/// Ends a rival, whatever happens.
+/// Kills the process of a compared tool on drop.
 struct Rival(Child);
 
 impl Drop for Rival {
@@ -143,7 +143,7 @@ fn there(program: &str) -> bool {
     there
 }
 
-/// CPU seconds of this process's ended children.
+/// Returns the CPU seconds used by exited child processes.
 fn children_cpu() -> f64 {
     let all = cpu_seconds(std::process::id());
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
@@ -157,7 +157,7 @@ fn children_cpu() -> f64 {
     all - f64::from(own) / 100.0
 }
 
-/// An rsync daemon, and what it is sent.
+/// An rsync daemon with source and destination directories.
 struct Daemon {
     child: Rival,
     port: u16,
@@ -355,11 +355,11 @@ impl Syncthing {
         self.send("POST", "/rest/config/folders", &folder);
     }
 
-    /// With the process that it forks.
+    /// Returns the pids of Syncthing and the forked child.
     fn pids(&self) -> Vec<u32> {
         let id = self.child.0.id();
         let mut all = vec![id];
-        // Any of its threads may have forked.
+        // Any thread may have forked.
         let threads = std::fs::read_dir(format!("/proc/{id}/task"));
         for t in threads.into_iter().flatten().filter_map(Result::ok) {
             let children = std::fs::read_to_string(t.path().join("children"));
@@ -373,7 +373,8 @@ impl Syncthing {
         all
     }
 
-    /// Two that share a folder, if there is one.
+    /// Starts two instances that share a folder. Returns `None` if Syncthing or curl is not
+    /// installed.
     fn two(lab: &Lab) -> Option<(Self, Self)> {
         let program =
             std::env::var("CELLFS_BENCH_SYNCTHING").unwrap_or_else(|_| "syncthing".to_owned());

@@ -1,5 +1,5 @@
-//! A volume of a million files, and a directory of two hundred thousand: how long things take, and
-//! how much memory both nodes have by then. `packaging/bench.sh big` runs it.
+//! Measures time and memory on two nodes for a volume of 1,000,000 files and a directory of
+//! 200,000. Run by `packaging/bench.sh big`.
 
 use std::fs;
 use std::path::Path;
@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 
 use crate::harness::{self, Lab, Node, rounds};
 
-/// Files of one directory of the million.
+/// Files per directory in the large tree.
 const FILES_A_DIRECTORY: usize = 20;
-/// Who makes files at once.
+/// The number of threads creating files.
 const MAKERS: usize = 2;
 
 struct Pair {
@@ -18,7 +18,7 @@ struct Pair {
 }
 
 impl Pair {
-    /// Does something and prints what it took; memory is of now and at most, each node's, in MiB.
+    /// Runs `act`, then prints the duration and the current and peak memory per node in MiB.
     fn timed<T>(&self, what: &str, act: impl FnOnce(&Self) -> T) -> T {
         let begin = Instant::now();
         let done = act(self);
@@ -41,7 +41,7 @@ impl Pair {
         self.nodes[1].dir()
     }
 
-    /// An edit of one node's, until the other shows it.
+    /// Prints the median time until an edit in `from` is visible in `to`.
     fn edit(&self, what: &str, from: &Path, to: &Path, path: &str) {
         let mut times: Vec<f64> = (0..5)
             .map(|n| {

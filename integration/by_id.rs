@@ -1,4 +1,4 @@
-//! Bytes by their ids, with real nodes: added, got from another, kept through kills.
+//! Content-addressed storage on real nodes: `add`, `get` from a peer, and durability across kills.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,7 +9,8 @@ use serde_json::Value;
 use crate::harness::{Lab, Node, SOON, program, run, wait_until};
 use crate::lfs_door::client::{noise, sha256};
 
-/// Of `hello world` and a newline, of no bytes, of the git object with the first: by Python.
+/// CIDs computed independently in Python: `hello world` with a newline, the empty file, and the git
+/// blob of the first.
 const HELLO: &str = "bafkreifjjcie6lypi6ny7amxnfftagclbuxndqonfipmb64f2km2devei4";
 const NOTHING: &str = "bafkreihdwdcefgh4dqkjv67uzcmw7ojee6xedzdetojuzjevtenxquvyku";
 const HELLO_BLOB: &str = "baf4bcfb3ddsrfw5htzgigag5bcxlg74ookfy3li";
@@ -28,7 +29,7 @@ fn add(node: &Node, path: &Path) -> String {
     node.ask(&["add", text(path)])
 }
 
-/// Gets bytes that must be these.
+/// Asserts that `cellfs get` returns `bytes` for `id`.
 fn is_got(lab: &Lab, node: &Node, id: &str, bytes: &[u8]) {
     let dir = lab.dir("got");
     let out = dir.join("out");
@@ -43,7 +44,7 @@ fn count(dir: &Path) -> usize {
     fs::read_dir(dir).map_or(0, Iterator::count)
 }
 
-/// What a command that must fail says, and its exit code.
+/// Runs a command that must fail. Returns stderr and the exit code.
 fn refused(node: &Node, words: &[&str]) -> (String, i32) {
     said(&node.try_ask(words))
 }
@@ -60,7 +61,7 @@ fn stat(node: &Node, id: &str) -> Value {
     serde_json::from_str(&json).expect("JSON")
 }
 
-/// Two nodes of one cell that know of one another.
+/// Starts two connected nodes.
 fn two(lab: &Lab) -> (Node, Node) {
     let a = lab.node("a").serve().start();
     let b = lab.node("b").serve().join(&a.invite(1)).start();
@@ -85,7 +86,7 @@ fn what_is_added_on_one_node_is_got_on_another_and_outlives_the_first() {
     assert_eq!(add(&a, &hello), HELLO);
     assert_eq!(add(&a, &file(&lab, "nothing", b"")), NOTHING);
     let left = add(&a, &file(&lab, "left", b"nobody gets this"));
-    // Nothing of it is in the folder or in git.
+    // Added files appear neither in the folder nor in git.
     assert_eq!(a.cell().dirty, 0);
     assert_eq!(a.cell().view, None);
 
@@ -116,7 +117,7 @@ fn what_is_added_on_one_node_is_got_on_another_and_outlives_the_first() {
     is_got(&lab, &b, NOTHING, b"");
     assert_eq!(b.try_ask(&["get", HELLO, "-"]).stdout, b"hello world\n");
     a.stop();
-    // From what is here alone, by a node that was killed since.
+    // The local copies survive a kill and work without the source.
     let b = b.kill().start();
     is_got(&lab, &b, &large_id, &large);
     is_got(&lab, &b, &middle_id, &middle);
@@ -149,7 +150,7 @@ fn what_is_added_survives_a_kill_right_after_and_what_is_not_whole_leaves_nothin
             is_got(&lab, &node, id, bytes);
         }
     }
-    // Some of it came, then whoever sent it died, and then the node.
+    // Interrupt an upload by killing the client, then by killing the node.
     let adding = node.state().join("volumes/cell/adding");
     let begin = |node: &Node| {
         Command::new(program())
@@ -181,7 +182,7 @@ fn what_is_added_survives_a_kill_right_after_and_what_is_not_whole_leaves_nothin
     assert_eq!(child.wait().expect("a child").code(), Some(4));
     add(&node, &file(&lab, "f", b"f"));
     assert_eq!(count(&adding), 0);
-    // git's own tidying takes nothing away.
+    // `gc` keeps added files.
     let id = add(&node, &file(&lab, "g", &noise(1 << 20)));
     node.ask(&["gc"]);
     let g = fs::read(lab.path("g")).expect("there");
@@ -216,7 +217,7 @@ fn a_get_that_breaks_off_leaves_no_file_and_goes_on_when_its_source_is_back() {
     assert_no_partial_file();
     let _ = fs::remove_file(&out);
     let mut child = begin();
-    // A fast machine may have all of it by now.
+    // A fast machine may have finished the download already.
     let enough = (here() + (4 << 20)).min(100 << 20);
     let more = || here() >= enough;
     wait_until(SOON, more, || "no more comes".to_owned());
@@ -259,7 +260,7 @@ fn what_is_wrong_is_said_and_files_that_are_there_stay() {
         2,
         "an id is a CID that begins with bafkrei",
     );
-    fails(&["get", HELLO, text(&dir), "--force"], 1, "is no file");
+    fails(&["get", HELLO, text(&dir), "--force"], 1, "is not a regular file");
     fails(&["get", HELLO, "/nowhere/out"], 1, "/nowhere/out");
     fails(
         &["get", HELLO, "-", "--volume", "other"],
@@ -277,7 +278,7 @@ fn what_is_wrong_is_said_and_files_that_are_there_stay() {
     assert_eq!(count(&dir), 1);
     node.ask(&["get", HELLO, text(&out), "--force"]);
     assert_eq!(fs::read(&out).expect("there"), b"hello world\n");
-    // A disk that damages bytes is found out before they have a name.
+    // Corruption is detected before the output file appears.
     let large = noise(6 << 20);
     let id = add(&node, &file(&lab, "large", &large));
     let data = format!("volumes/cell/chunks/containers/{}.data", sha256(&large));
@@ -310,7 +311,7 @@ fn git_objects_are_got_by_their_ids_too() {
         );
         assert_eq!(told["pieces"], Value::Null);
     }
-    // It is not kept, as what a tree or a commit names would not be here.
+    // A fetched git object is not stored, because a tree or commit would reference missing objects.
     assert_eq!(stat(&b, HELLO_BLOB)["length_here"], 0);
     assert_eq!(stat(&a, HELLO_BLOB)["length_here"], 12);
     a.stop();
@@ -340,7 +341,7 @@ fn a_full_disk_is_said_and_leaves_room() {
     node.stop();
 }
 
-/// Files in directories, by their paths.
+/// Creates a directory tree. Returns the root and the file paths.
 fn tree(lab: &Lab, files: usize) -> (PathBuf, Vec<PathBuf>) {
     let top = lab.dir("tree");
     let mut all = Vec::new();
@@ -359,7 +360,7 @@ fn lines(record: &Path) -> Vec<String> {
     text.lines().map(str::to_owned).collect()
 }
 
-/// Bytes of a node's packs of chunks.
+/// Returns the total size of a node's chunk packs in bytes.
 fn size(node: &Node) -> u64 {
     let packs = node.state().join("volumes/cell/chunks/packs");
     let all = fs::read_dir(packs).expect("there").flatten();
@@ -428,18 +429,18 @@ fn an_import_that_was_killed_goes_on_and_adds_nothing_twice() {
         (added, told.trim()),
         (0, "0 added, 300 known from the record, 0 failed")
     );
-    // By a link to the directory they are other paths, and the bytes are kept already.
+    // Importing through a symlink gives new paths but stores no new content.
     let link = lab.path("link");
     std::os::unix::fs::symlink(&top, &link).expect("made");
     let kept = size(&node);
     let listed = node.ask(&["import", text(&link)]);
     assert_eq!((listed.lines().count(), size(&node)), (files.len(), kept));
-    // What changed is added again, and what is new.
+    // Only changed and new files are added.
     fs::write(&files[5], b"changed").expect("written");
     fs::write(top.join("new"), b"new").expect("written");
     assert_eq!(import().0, 2);
     assert_eq!(import().0, 0);
-    // The node goes: the rest is for later.
+    // Without a running node, the import exits with code 4.
     fs::write(&files[5], b"changed again").expect("written");
     let setup = node.stop();
     let out = crate::harness::cellfs(&setup.state, &words);

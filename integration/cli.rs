@@ -1,4 +1,4 @@
-//! The command line and the control socket, with a stand-in for the node.
+//! The command line and the control socket, tested against a fake node.
 
 mod fake;
 mod keep;
@@ -32,7 +32,7 @@ impl From<Output> for Said {
     }
 }
 
-/// A state directory and a folder; the node on it ends with the test.
+/// A state directory and a mount point. Stops the node on drop.
 struct Home {
     dir: tempfile::TempDir,
     state: PathBuf,
@@ -212,7 +212,7 @@ fn people_and_scripts_see_members_log_and_conflicts() {
     let both = home.json(&["conflicts", "--json"]);
     assert_eq!(both["conflicts"].as_array().map(Vec::len), Some(2));
     assert!(home.ok(&["conflicts"]).contains("WRITTEN"));
-    // With a volume's name a path is from that volume's root.
+    // With `--volume`, a path is relative to the volume's root.
     let said = home.run(&["resolve", "d/f", "--take", "node:n2", "--volume", "v"]);
     assert_eq!(said.code, 1);
     assert!(
@@ -299,7 +299,7 @@ fn one_node_for_one_state() {
         );
         assert!(said.err.starts_with(&what), "{}", said.err);
     }
-    // Killed, it leaves a socket behind that nobody answers; the next one replaces it.
+    // A killed node leaves a stale socket, which the next node replaces.
     kill(pid, "KILL");
     eventually("the lock is free", || home.pid().is_none());
     assert!(home.state.join("control.sock").exists());
@@ -426,7 +426,7 @@ fn help_version_and_readers_who_go() {
     assert_eq!(version["v"], 1);
     assert_eq!(version["peer"], cellfs::peers::PROTOCOL_VERSION);
     assert_eq!(version["disk"]["journal"], 1);
-    // `sh` closes standard output's reader before anything is written.
+    // The read end of the pipe closes before the program writes.
     let program = env!("CARGO_BIN_EXE_cellfs");
     let script = format!("{{ sleep 0.2; {program} version; echo $? >&2; }} | true; sleep 0.5");
     let out = Command::new("sh")
@@ -459,7 +459,7 @@ fn the_shipped_program_runs_hooks_only_for_git() {
 
 fn ask(state: &Path, bytes: &[u8]) -> String {
     let mut stream = UnixStream::connect(state.join("control.sock")).expect("connected");
-    // The node may hang up on what it will not read.
+    // The node may close the connection before reading an invalid request fully.
     let _ = stream.write_all(bytes);
     let _ = stream.shutdown(std::net::Shutdown::Write);
     let mut answer = String::new();

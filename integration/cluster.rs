@@ -1,6 +1,6 @@
-//! Several nodes in network namespaces of one machine: cuts, chains, slow and lossy links.
+//! Nodes in network namespaces on a single machine: partitions, chains, and slow or lossy links.
 //!
-//! Needs root, `ip` and `nft`; fails without them unless `CELLFS_NO_NETNS=1`.
+//! The tests need root, `ip` and `nft`, and fail otherwise. `CELLFS_NO_NETNS=1` skips the tests.
 
 mod converge;
 mod drops;

@@ -1,11 +1,11 @@
-//! Deriving the view of a large tree, timed beside git's merge: `packaging/bench.sh` runs it.
+//! Benchmarks view derivation on a large tree against `git merge-tree`. Run by
+//! `packaging/bench.sh`.
 //!
-//! The tree is made of the product's own commits. *cold* is a repository just opened, with empty
-//! caches and no pack open: what a node pays once after it started. *warm* is a node that has
-//! derived other views of the tree and wrote one of the sides: what the others wrote is read for
-//! the first time. The files are in the page cache in all cases. git is a process for each merge, as
-//! it always is, on the same trees, rolled into one pack. Processor time of less than some
-//! milliseconds is too short for the kernel to tell.
+//! The production commit code builds the tree. *cold* uses a newly opened repository with empty
+//! caches and no open packs, as after a node starts. *warm* models a node that has derived earlier
+//! views and wrote the first head, but reads the remaining heads for the first time. The files are
+//! always in the page cache. git runs as a process per merge, on the same trees in a single pack.
+//! The kernel cannot resolve CPU times below a few milliseconds.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -30,12 +30,12 @@ use cellfs::volume::{Identity, VolumeResult};
 
 use crate::harness::{Lab, git, rounds, run};
 
-/// Directories: these at the top, each with 99 in it.
+/// The number of top-level directories, and of subdirectories in each.
 const TOPS: u64 = 50;
 const BELOW: u64 = 99;
 const DIRS: u64 = TOPS * (BELOW + 1);
 
-/// A repository whose journal forgets: all is in packs before anything is timed.
+/// A repository with a no-op journal. Objects are packed before any measurement.
 pub(super) struct Bench {
     pub(super) repo: Arc<Repo>,
     cache: Cache,
@@ -73,7 +73,7 @@ pub(super) fn stamp(branch: u64, seq: u64) -> Stamp {
     }
 }
 
-/// The commit of all files.
+/// The dot of the commit that creates the tree.
 pub(super) const BASE: Dot = Dot {
     branch: BranchId(1),
     seq: 1,
@@ -83,10 +83,10 @@ fn id(n: u64) -> FileId {
     FileId { branch: 1, n }
 }
 
-/// Where files begin among the ids.
+/// The first id used for files. Directories have the lower ids.
 const FIRST: u64 = DIRS + 1;
 
-/// A file of the tree.
+/// Returns the id of the `n`-th file.
 pub(super) fn file(n: u64) -> FileId {
     id(FIRST + n)
 }
@@ -132,7 +132,7 @@ impl Bench {
         fixed.view
     }
 
-    /// All files and directories in one commit.
+    /// Creates the whole tree in a single commit.
     pub(super) fn tree(&self, files: u64) -> View {
         let empty = derive::derive(self.objects(), &self.cache, Vec::new()).expect("nothing");
         let stage = Memory::over(empty.stage.clone());
@@ -169,7 +169,7 @@ impl Bench {
         self.commit(&empty, stamp(1, 1), &stage, &changes)
     }
 
-    /// One commit that edits these files.
+    /// Edits `files` in a single commit.
     fn edit(&self, base: &View, branch: u64, files: impl Iterator<Item = u64>) -> HeadInfo {
         let stage = Memory::over(base.stage.clone());
         let mut changes = Vec::new();
@@ -195,13 +195,13 @@ impl Bench {
         derive::read_head(Source::new(&*objects, &self.cache), id).expect("a head")
     }
 
-    /// The first head is one's own; the others come. Time on the clock, of the processor, and
-    /// of finding the names that changed; what is shown.
+    /// Merges the remote heads into the view of the first, local head. Returns the timings and the
+    /// merged view.
     fn derive(&self, base: &State, heads: &[Oid]) -> (Took, View) {
         let (own, others) = heads.split_first().expect("a head");
         let own = vec![self.head(*own)];
         let from = derive::derive(self.objects(), &self.cache, own).expect("a view");
-        // Who wrote it has what it changed at hand.
+        // Warm the cache with the local changes, as on the node that wrote them.
         let src = Source::new(&*from.stage, &self.cache);
         diff(src, base, &from.state, &|_| true).expect("reads");
         let (begin, cpu) = (Instant::now(), own_cpu());
@@ -224,20 +224,20 @@ struct Took {
     names: Duration,
 }
 
-/// Processor time of this thread.
+/// Returns the CPU time of the current thread.
 fn own_cpu() -> Duration {
     let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
     let ns = text.split(' ').next().and_then(|n| n.parse().ok());
     Duration::from_nanos(ns.unwrap_or_default())
 }
 
-/// What is merged: heads, the first of them one's own.
+/// The heads to merge in every round. The first head is local.
 struct Case {
     name: &'static str,
     rounds: Vec<Vec<HeadInfo>>,
 }
 
-/// Files spread over all, no two cases or sides alike.
+/// Returns `count` evenly spaced file numbers, offset by `turn` to keep cases and sides distinct.
 fn spread(files: u64, count: u64, turn: u64) -> impl Iterator<Item = u64> {
     let step = files / count;
     (0..count).map(move |i| i * step + turn % step)
@@ -287,7 +287,7 @@ fn ms(d: Duration) -> String {
     format!("{:.2}", d.as_secs_f64() * 1e3)
 }
 
-/// What git makes of the same heads, and how long it takes. More than two are merged one by one.
+/// Merges the heads pairwise with git. Returns the duration and the resulting tree.
 fn by_git(repo: &std::path::Path, heads: &[HeadInfo]) -> (Duration, String) {
     let contents: Vec<String> = heads
         .iter()
@@ -325,7 +325,7 @@ fn beside_git_merge_tree() {
     let cases = cases(&writer, &base, files);
     writer.repo.settle().expect("a pack");
     drop(writer);
-    // What git merges: the content alone, in one pack.
+    // Give git only the content commits, in a single pack.
     let rival = lab.path("rival.git");
     for (n, h) in cases
         .iter()
@@ -370,7 +370,7 @@ fn beside_git_merge_tree() {
             let (t, view) = reader.derive(&base.state, &ids);
             let (by, tree) = by_git(&rival, heads);
             assert_eq!(tree, view.tree.to_string(), "git merges to the same tree");
-            // The first warms both.
+            // The first round is a warm-up.
             if n > 0 {
                 took.push(t);
                 gits.push(by);

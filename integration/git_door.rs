@@ -1,4 +1,4 @@
-//! Stock git against the git door, over HTTP, before a plain bare repository.
+//! A standard git client against the git gateway over HTTP, backed by a plain bare repository.
 
 pub(crate) mod host;
 
@@ -7,7 +7,7 @@ use std::process::{Command, Output};
 
 use host::{READ, Served, WRITE};
 
-/// git as a client: nobody's configuration, a fixed author, nobody to ask for a password.
+/// Returns a git command with no user configuration, a fixed author and no password prompts.
 pub(crate) fn git(dir: &Path, words: &[&str]) -> Command {
     let mut c = Command::new("git");
     c.args(["-c", "init.defaultBranch=main", "-c", "gc.auto=0"])
@@ -53,7 +53,7 @@ fn commit(repo: &Path, file: &str, text: &str) -> String {
     ok(repo, &["rev-parse", "HEAD"])
 }
 
-/// A door with a repository of one commit in it, and a clone.
+/// Starts a gateway, pushes a commit and creates a clone.
 fn begun() -> (Served, tempfile::TempDir) {
     let served = Served::start();
     let home = tempfile::tempdir().expect("tempdir");
@@ -184,7 +184,7 @@ fn a_large_push_streams_and_a_large_fetch_too() {
     );
     let again = std::fs::read(home.path().join("again/big")).expect("there");
     assert!(again == bytes);
-    // One pack for each push, nothing loose: synced, and little in number.
+    // Every push creates a single pack and no loose objects, so there are few files to sync.
     let count = ok(&served.repo("cell"), &["count-objects", "-v"]);
     assert!(
         count.contains("count: 0\n") && count.contains("packs: 2"),
@@ -197,7 +197,7 @@ fn many_refs_are_listed_and_negotiated_with_gzip() {
     let (served, home) = begun();
     let clone = home.path().join("clone");
     let head = ok(&clone, &["rev-parse", "HEAD"]);
-    // Packed at once: a file for each is slow on some disks.
+    // Write packed refs directly, because loose refs are slow on some disks.
     let refs: String = (0..1_500)
         .map(|n| format!("{head} refs/tags/t{n:04}\n"))
         .collect();
@@ -438,7 +438,7 @@ fn our_own_refs_are_hidden_and_what_was_handed_out_stays_wanted() {
     );
 }
 
-/// git processes at work on a repository.
+/// Returns the number of processes working on `repo`.
 fn at_work(repo: &Path) -> usize {
     let repo = repo.display().to_string();
     let all = std::fs::read_dir("/proc").expect("proc");
@@ -473,7 +473,7 @@ fn a_client_that_goes_takes_its_git_with_it() {
     stream.write_all(body.as_bytes()).expect("sent");
     let repo = served.repo("cell");
     host::eventually("git is at work", || at_work(&repo) > 0);
-    // It waits for a client that does not read.
+    // git blocks while the client does not read.
     std::thread::sleep(std::time::Duration::from_millis(300));
     assert!(at_work(&repo) > 0);
     drop(stream);

@@ -1,5 +1,5 @@
-//! What history costs on the disk: 10,000 one-line edits, each a commit, as a node keeps them and
-//! after `cellfs gc`. `packaging/bench.sh` runs it.
+//! Measures the disk usage of 10,000 single-line commits, before and after `cellfs gc`. Run by
+//! `packaging/bench.sh`.
 
 use std::collections::HashMap;
 use std::time::Instant;
@@ -14,7 +14,7 @@ use cellfs::store::repack::{PACKS_WANTED_MAX, packs, repack};
 use crate::derive::{BASE, Bench, file, stamp};
 use crate::harness::{Lab, rounds};
 
-/// Files in the tree, files that are edited in turn, lines of each.
+/// The numbers of files in the tree, of edited files, and of lines per edited file.
 const FILES: u64 = 10_000;
 const EDITED: u64 = 100;
 const LINES: u64 = 100;
@@ -62,7 +62,7 @@ fn small_edits() {
             Change::Field { id, field },
         ];
         view = b.commit(&view, at, &stage, &changes);
-        // As a node does with an edit now and then.
+        // Write a pack per commit, as a node does when edits are infrequent.
         b.repo.settle().expect("a pack");
         if n % 64 == 0 && packs(&path).expect("packs") > PACKS_WANTED_MAX {
             repack(&b.repo).expect("fewer");

@@ -1,4 +1,4 @@
-//! The HTTP port: who may ask for what, with and without TLS, and garbage.
+//! The HTTP gateway: access rules with and without TLS, and malformed requests.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
@@ -15,13 +15,13 @@ use tokio_rustls::server::StartHandshake;
 use crate::git_door::git;
 use crate::git_door::host::{READ, Served, WRITE, eventually};
 
-/// What comes back for these bytes.
+/// Sends raw bytes and returns the response.
 fn send(addr: SocketAddr, bytes: &[u8]) -> String {
     let mut stream = TcpStream::connect(addr).expect("connected");
     stream
         .set_read_timeout(Some(Duration::from_secs(90)))
         .expect("set");
-    // The server may hang up on what it will not read.
+    // The server may close the connection before reading an invalid request fully.
     let _ = stream.write_all(bytes);
     let mut answer = Vec::new();
     let _ = stream.read_to_end(&mut answer);
@@ -38,7 +38,7 @@ fn basic(token: &str) -> String {
     format!("Authorization: Basic {pair}\r\n")
 }
 
-/// An address of this machine that is not a loopback one, if it has any.
+/// Returns a local non-loopback address, if any.
 fn outer_ip() -> Option<IpAddr> {
     let socket = UdpSocket::bind("0.0.0.0:0").ok()?;
     socket.connect("192.0.2.1:9").ok()?;
@@ -56,7 +56,7 @@ fn this_machine_gets_everything() {
     );
     let host = "Host: 127.0.0.1:1\r\n";
     assert!(get(served.addr, "/v1/status", host).contains("{\"pid\":1}"));
-    // A page in a browser that calls this machine by a name of its own gets nothing.
+    // A foreign host name needs a token, which prevents DNS rebinding.
     let rebound = get(served.addr, "/v1/status", "Host: evil.example:1\r\n");
     assert!(rebound.starts_with("HTTP/1.1 401"), "{rebound}");
     let with = format!("Host: evil.example\r\n{}", basic(READ));
@@ -93,7 +93,7 @@ fn other_machines_get_one_page_unless_they_are_let_in() {
     assert!(get(at(&open), refs, &headers).starts_with("HTTP/1.1 404"));
 }
 
-/// Counts connections that are not for HTTP.
+/// Counts non-HTTP connections.
 struct Counted(AtomicUsize);
 
 #[async_trait]
@@ -107,7 +107,7 @@ impl Lanes for Counted {
     }
 }
 
-/// Whether a handshake with this ALPN leads to a certificate.
+/// Returns whether a TLS handshake offering `alpn` succeeds.
 fn asks_for(port: u16, alpn: &str) -> bool {
     let mut client = Command::new("openssl");
     client.args(["s_client", "-connect", &format!("127.0.0.1:{port}")]);
@@ -126,7 +126,7 @@ fn one_port_speaks_tls_and_plain() {
         site.tls = Some(tls);
         site.lanes = Some(lanes.clone());
     });
-    // What a client of TLS asks for says whose it is.
+    // ALPN selects the handler of a TLS connection.
     for (asks, is_other) in [("http/1.1", false), ("http/1.1,other/1", true)] {
         let before = lanes.0.load(Ordering::Relaxed);
         assert_eq!(asks_for(served.addr.port(), asks), !is_other);
@@ -219,11 +219,11 @@ fn connections_and_silent_clients_are_bounded() {
     let served = Served::start_with("127.0.0.1:0", |site| site.lanes = Some(lanes.clone()));
     let connected = |_| TcpStream::connect(served.addr).expect("connected");
     let mut open: Vec<_> = (0..CONNECTIONS_MAX).map(connected).collect();
-    // HTTP has no room any more, and other nodes have.
+    // Bulk connections are still accepted at the HTTP connection limit.
     asks_for(served.addr.port(), "other/1");
     assert_eq!(lanes.0.load(Ordering::Relaxed), 1);
     open.extend((0..50).map(connected));
-    // The last one is closed at once; the first ones when their time is up.
+    // Excess connections are closed at once, and idle connections after a timeout.
     let mut byte = [0];
     let last = open.last_mut().expect("many");
     last.set_read_timeout(Some(Duration::from_secs(5)))

@@ -1,4 +1,4 @@
-//! git-lfs's server: stock git-lfs against it, and what no git-lfs would send.
+//! The git-lfs gateway, tested with the standard client and with invalid requests.
 
 mod api;
 pub(crate) mod client;
@@ -14,7 +14,7 @@ use crate::git_door::both;
 use crate::git_door::host::{READ, Served, WRITE};
 use crate::http_door::certificate;
 
-/// A door, and a repository with these files of git-lfs in it, pushed.
+/// Starts a gateway and pushes a repository with the given git-lfs files.
 fn pushed(files: &[(&str, &[u8])]) -> (Served, Client) {
     let served = Served::start();
     let client = Client::new();
@@ -58,7 +58,7 @@ fn what_git_lfs_pushes_a_clone_gets_back() {
         is(&clone.join(name), bytes);
     }
     client.ok(&clone, &["lfs", "fsck"]);
-    // Once more, and a change: only that is sent.
+    // A second push uploads only the new file.
     let first = client.path("first");
     std::fs::write(first.join("d.bin"), b"another").expect("written");
     client.commit(&first, "another");
@@ -205,7 +205,7 @@ fn locks_are_taken_shown_kept_and_given_back() {
     client.ok(ben, &["lfs", "lock", "b.bin"]);
     let said = client.ok(anna, &["lfs", "locks", "--path", "b.bin"]);
     assert!(said.contains("b.bin") && !said.contains("a.bin"), "{said}");
-    // What somebody else has locked is not pushed.
+    // A file locked by a different user cannot be pushed.
     std::fs::write(ben.join("b.bin"), b"mine").expect("written");
     client.commit(ben, "mine");
     client.ok(ben, &["push", "-q", "origin", "main"]);
@@ -217,7 +217,7 @@ fn locks_are_taken_shown_kept_and_given_back() {
     );
     assert!(said.contains("a.bin") && said.contains("anna"), "{said}");
     let said = client.fails(ben, &["lfs", "unlock", "a.bin"]);
-    assert!(said.contains("the lock is of anna"), "{said}");
+    assert!(said.contains("the lock is held by anna"), "{said}");
     client.ok(ben, &["lfs", "unlock", "--force", "a.bin"]);
     client.ok(ben, &["lfs", "unlock", "b.bin"]);
     assert_eq!(client.ok(anna, &["lfs", "locks"]), "");

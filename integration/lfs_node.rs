@@ -1,4 +1,4 @@
-//! Stock git-lfs against real nodes.
+//! The standard git-lfs client against real nodes.
 
 use std::fs;
 use std::io::Write;
@@ -16,7 +16,7 @@ const SKIP: [&str; 4] = [
     "filter.lfs.process=git-lfs filter-process --skip",
 ];
 
-/// A node without a folder, and a repository with these files pushed to it.
+/// Starts a node without a mount and pushes a repository with `files`.
 fn pushed(lab: &Lab, files: &[(&str, &[u8])]) -> (Node, Client) {
     let node = lab.node("a").serve().start();
     let client = Client::new();
@@ -35,7 +35,7 @@ fn clone(client: &Client, node: &Node, name: &str) {
     client.ok(&client.home(), &["clone", "-q", &url, name]);
 }
 
-/// A clone with pointers in the place of large files.
+/// Clones without replacing git-lfs pointers by content.
 fn clone_pointers(client: &Client, node: &Node, name: &str) {
     let url = node.url("cell");
     let words = [&SKIP[..], &["clone", "-q", &url, name]].concat();
@@ -82,7 +82,7 @@ fn large_files_go_round_through_a_node_and_outlive_it() {
     node.stop();
 }
 
-/// What the main branch of a node is.
+/// Returns the `ls-remote` line for a node's `main`.
 fn main_of(client: &Client, node: &Node) -> String {
     let words = ["ls-remote", &node.url("cell"), "refs/heads/main"];
     client.ok(&client.home(), &words)
@@ -95,7 +95,7 @@ fn what_is_pushed_to_one_node_is_had_from_another() {
     let (node, client) = pushed(&lab, &[("a.bin", &small), ("b.bin", &large)]);
     let other = lab.node("b").join(&node.invite(1)).start();
     let there = other.dir().to_owned();
-    // Nobody has to pull before the next push.
+    // The client can push again without pulling.
     let first = client.path("first");
     fs::write(first.join("text"), "two").expect("written");
     client.commit(&first, "more");
@@ -106,7 +106,7 @@ fn what_is_pushed_to_one_node_is_had_from_another() {
     wait_until(SOON, is_there, || dir.display().to_string());
     is(&there.join("a.bin"), &small);
     is(&there.join("b.bin"), &large);
-    // Also when its own copy is all that there is.
+    // The peer serves the files after the first node stops.
     node.stop();
     clone(&client, &other, "cloned");
     let cloned = client.path("cloned");
@@ -139,7 +139,7 @@ fn a_large_file_of_a_folder_is_one_of_git_lfs() {
     client.ok(&clone, &["lfs", "fsck"]);
     is(&clone.join("plain"), &first);
     assert_eq!(client.ok(&clone, &["status", "--porcelain"]), "");
-    // There and back, both ways.
+    // Changes flow from the clone to the mount and back.
     fs::write(clone.join("a.bin"), &second).expect("written");
     fs::rename(clone.join("plain"), clone.join("moved")).expect("renamed");
     client.commit(&clone, "changed and moved");
@@ -164,7 +164,7 @@ fn what_is_not_on_a_node_is_said_and_can_be_pushed_again() {
     let lab = Lab::new();
     let large = noise(5 << 20);
     let (node, client) = pushed(&lab, &[("a.bin", b"a"), ("b.bin", &large)]);
-    // It is nowhere when the disk lost it; what is known is that there was something.
+    // Delete the content but keep the index entry, as after disk damage.
     let mut setup = node.kill();
     let chunks = setup.state.join("volumes/cell/chunks/containers");
     let data = chunks.join(format!("{}.data", sha256(&large)));
@@ -211,7 +211,7 @@ fn an_upload_to_a_node_that_dies_or_has_no_room_leaves_nothing() {
     fs::write(first.join("a.bin"), &kept).expect("written");
     client.commit(&first, "small enough");
     client.ok(&first, &["push", "-q", "origin", "HEAD:refs/heads/main"]);
-    // It dies while one comes.
+    // Kill the node during an upload.
     let head = format!(
         "PUT /cell.git/info/lfs/objects/{} HTTP/1.1\r\nHost: x\r\nContent-Length: 8000000\r\n\
          Authorization: Basic {}\r\n\r\n",

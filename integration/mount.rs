@@ -1,10 +1,8 @@
-//! A folder, timed beside the disk that it is kept on (ext4) and bindfs: `packaging/bench.sh mount`
-//! runs it.
+//! Benchmarks a mount against the underlying ext4 and bindfs. Run by `packaging/bench.sh mount`.
 //!
-//! All that is compared lies on one disk, an ext4 image in memory where there are loop devices.
-//! Each measurement is made on one system after the other, again and again, so that what else the
-//! machine does meanwhile weighs on all of them. What a measurement needs is made before its clock
-//! starts, and waited for until it is in commits and on the disk.
+//! The file systems share a disk: an ext4 image in memory if loop devices are available. Rounds
+//! alternate between the file systems, so that background load affects them equally. Input files
+//! are created, committed and synced before the clock starts.
 
 use std::fmt::Write as _;
 use std::fs::File;
@@ -20,7 +18,7 @@ mod work;
 
 use work::{Work, World};
 
-/// Megabytes below which memory is not used as a disk.
+/// The minimum free memory in MiB for an in-memory disk image.
 const MEMORY_MIN_MIB: u64 = 6 << 10;
 
 #[test]
@@ -59,7 +57,7 @@ fn beside_ext4_and_bindfs() {
     println!("load at the end: {}", load.trim());
 }
 
-/// How long it took on each system, the rounds in order.
+/// Returns the durations of a workload, by file system and round.
 fn measure(
     work: &Work,
     world: &World,
@@ -114,8 +112,8 @@ fn median(times: &[Duration]) -> f64 {
     middle.map_or(f64::NAN, Duration::as_secs_f64)
 }
 
-/// A line of the table: what ext4 did at its best; of what is compared its speed as a part of
-/// that, best by best and median by median; what a node used of the processors at least. And whether ours misses its goal by both.
+/// Formats a table row: the best ext4 rate, the relative speeds by best and by median, and the
+/// minimum CPU time per node. Also returns whether cellfs misses the goal by both measures.
 fn row(work: &Work, world: &World, taken: &[Vec<Duration>], systems: &[System]) -> (String, bool) {
     let (amount, unit) = (work.amount)(world);
     let native = taken.first().map_or(&[][..], Vec::as_slice);
@@ -143,17 +141,17 @@ fn row(work: &Work, world: &World, taken: &[Vec<Duration>], systems: &[System]) 
     (line, is_below)
 }
 
-/// What all that is compared lies on.
+/// The disk shared by the compared file systems.
 #[derive(Debug)]
 struct Disk {
     dir: PathBuf,
     what: String,
-    /// Removed with its last user.
+    /// The image file, deleted on drop.
     _image: Option<tempfile::NamedTempFile>,
 }
 
 impl Disk {
-    /// An image on a file system in memory, if that can be mounted; else a directory.
+    /// Mounts an in-memory image, or falls back to a plain directory.
     fn new(lab: &Lab) -> Self {
         let dir = lab.mount_point("disk");
         let image = match Self::image(&dir) {
@@ -218,21 +216,21 @@ impl Disk {
     }
 }
 
-/// A file system that is timed.
+/// A file system under measurement.
 #[derive(Debug)]
 struct System {
     who: String,
     root: PathBuf,
     disk: File,
     what: What,
-    /// Processor seconds of a node for what was measured last, with its commits, by rounds.
+    /// The node's CPU seconds per round of the last workload, including commits.
     used: Vec<f64>,
 }
 
 #[derive(Debug)]
 enum What {
     Native,
-    /// `None` while it is started again.
+    /// `None` during a restart.
     Cellfs(Option<Box<Node>>),
     Bindfs(PathBuf, Option<Child>),
 }
@@ -287,17 +285,17 @@ impl System {
         }
     }
 
-    /// Nothing that was done before is left to do.
+    /// Waits until earlier writes are committed and synced.
     fn quiet(&self) {
         if let What::Cellfs(Some(node)) = &self.what {
             node.settled();
-            // Packs are written, and git is shown them, when nothing came for a while.
+            // The node writes packs and refs after a short idle period.
             std::thread::sleep(Duration::from_millis(150));
         }
         rustix::fs::syncfs(&self.disk).expect("synced");
     }
 
-    /// A process and a mount that know nothing yet. The disk below stays as it is.
+    /// Restarts the process and the mount to clear their caches. The underlying disk stays warm.
     fn fresh(&mut self) {
         let root = self.root.clone();
         match &mut self.what {
@@ -327,7 +325,7 @@ impl System {
     }
 }
 
-/// Takes a mount off, and waits for its process.
+/// Unmounts and waits for the file system process to exit.
 fn end(root: &Path, child: Option<Child>) {
     let Some(mut child) = child else { return };
     let _ = rustix::mount::unmount(root, UnmountFlags::DETACH);

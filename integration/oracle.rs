@@ -1,8 +1,8 @@
-//! Our merge beside git's: of two commits that git merges cleanly, the same tree must come out.
+//! git as a merge oracle: when git merges two commits cleanly, cellfs must produce the same tree.
 //!
-//! Without more, merges that this test makes up. `CELLFS_TEST_ORACLE=REPOSITORY` takes the last
-//! two-parent merges of a history instead, `CELLFS_TEST_ORACLE_MERGES` of them (500), and
-//! tells each difference: release builds take a second each for some thousand files.
+//! By default the test generates the merges. `CELLFS_TEST_ORACLE=REPOSITORY` replays the last
+//! `CELLFS_TEST_ORACLE_MERGES` (default 500) two-parent merges of a repository and prints the
+//! differences. With a few thousand files, a release build takes about a second per merge.
 
 use std::collections::BTreeMap;
 use std::fs::Permissions;
@@ -28,7 +28,7 @@ use cellfs::store::objects::{Memory, Object, ObjectError, ObjectKind, Objects};
 
 use crate::harness::{Lab, rounds};
 
-/// The objects of a repository, read only.
+/// Read-only access to the objects of a repository.
 struct Repository(gix::ThreadSafeRepository);
 
 impl Objects for Repository {
@@ -52,7 +52,7 @@ impl Objects for Repository {
     }
 }
 
-/// The record commits of one merge.
+/// The record commits of a merge, by dot.
 #[derive(Default)]
 struct Known(BTreeMap<Dot, Oid>);
 
@@ -62,7 +62,7 @@ impl Dots for Known {
     }
 }
 
-/// Runs git; its output and whether it said yes.
+/// Runs git. Returns stdout and whether the command succeeded.
 fn git(repo: &Path, args: &[&str]) -> (String, bool) {
     let out = Command::new("git")
         .arg("-C")
@@ -82,7 +82,7 @@ struct Merger {
     objs: Memory,
     cache: Cache,
     known: Known,
-    /// Commits made so far.
+    /// The number of commits created so far.
     made: u64,
 }
 
@@ -100,7 +100,7 @@ impl Merger {
         Source::new(&self.objs, &self.cache)
     }
 
-    /// What a commit of stock git with this tree makes of what these heads show, as a head.
+    /// Imports `tree` as a git commit on top of the heads `on`. Returns the new head.
     fn commit(&mut self, on: &[Head], tree: Oid) -> Head {
         self.made += 1;
         let branch = self.made;
@@ -146,7 +146,7 @@ impl Merger {
     }
 }
 
-/// Paths at which two trees differ, with what each has there.
+/// Returns the paths that differ between two trees, with the entries of both sides.
 fn differences(objs: &dyn Objects, a: Oid, b: Oid) -> Vec<String> {
     let mut out = Vec::new();
     let mut todo = vec![(String::new(), Some(a), Some(b))];
@@ -180,21 +180,21 @@ fn differences(objs: &dyn Objects, a: Oid, b: Oid) -> Vec<String> {
     out
 }
 
-/// What became of all merges.
+/// The results of the compared merges.
 #[derive(Debug, Default)]
 struct Tally {
-    /// git merged cleanly and so did we, to the same tree.
+    /// Clean git merges that match the cellfs result.
     equal: usize,
-    /// git asks, and we have a tree.
+    /// Merges skipped because git reports a conflict.
     asked: usize,
-    /// The same, but git had to make up a base of several.
+    /// Matching merges with several merge bases.
     equal_of_several: usize,
-    /// git merged cleanly, to another tree.
+    /// Clean git merges that differ from the cellfs result.
     differ: Vec<String>,
-    /// The same on several bases. Where these conflict with one another, git goes on with a base
-    /// that has conflict markers in it; we have no base then, and both sides are kept.
-    /// And as all that is known here of the history is the bases and one commit below them, what was
-    /// undone between these and done again on one side looks undone on the other.
+    /// Differing merges with several merge bases. Two causes are expected. If the bases conflict,
+    /// git uses a virtual base with conflict markers, while cellfs uses no base and keeps both
+    /// sides. Also, the test imports only the bases and a common ancestor, so a change reverted
+    /// between those commits and redone on one side looks reverted on the opposite side.
     differ_of_several: Vec<String>,
 }
 
@@ -245,7 +245,7 @@ fn compare(repo: &Path, merges: &[[String; 3]]) -> Tally {
     tally
 }
 
-/// Merge, first and second parent of the last merges of a history.
+/// Returns the latest merges of a repository as [merge, first parent, second parent].
 fn last_merges(repo: &Path, count: usize) -> Vec<[String; 3]> {
     let args = [
         "log",
@@ -292,8 +292,8 @@ fn clean_merges_are_those_of_git() {
     );
 }
 
-/// Merges of two sides that edit, add, remove, rename and change modes, and of what the two made
-/// of each other.
+/// Generates merges of branches that edit, add, remove and rename files, and criss-cross merges of
+/// the same branches.
 fn made_up(repo: &Path, count: u64) -> Vec<[String; 3]> {
     std::fs::create_dir_all(repo).expect("a directory");
     assert!(git(repo, &["init", "-q"]).1);
@@ -356,7 +356,7 @@ fn made_up(repo: &Path, count: u64) -> Vec<[String; 3]> {
             commit("side")
         });
         let [one, two] = sides;
-        // Each merges the other, and goes on in a file that both have.
+        // Criss-cross: both sides merge the opposite side, then edit a shared file.
         let crossed = [[&one, &two], [&two, &one]].map(|[on, other]| {
             assert!(git(repo, &["checkout", "-q", "--detach", on]).1);
             let who = ["-c", "user.name=a", "-c", "user.email=a@b"];

@@ -1,4 +1,4 @@
-//! What is delivered beside the program: the sample configuration and the systemd unit.
+//! Files shipped with the binary: the sample configuration and the systemd unit.
 
 use std::fs;
 use std::path::Path;
@@ -59,7 +59,7 @@ fn systemd_has_nothing_to_say_against_the_unit() {
         .output();
     let out = out.expect("systemd-analyze runs: apt-get install systemd");
     let said = String::from_utf8_lossy(&out.stderr);
-    // It warns of units of the machine, too; ours are named.
+    // Ignore warnings about unrelated units on the machine.
     let ours: Vec<&str> = said.lines().filter(|l| l.contains("cellfs")).collect();
     assert!(out.status.success() && ours.is_empty(), "{said}");
 }

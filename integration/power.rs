@@ -20,8 +20,8 @@ use trace::{Call, Step, Trace};
 
 const ENV_BASE: &str = "CELLFS_POWER_BASE";
 const ENV_PHASE: &str = "CELLFS_POWER_PHASE";
-/// The disks that keep more than they must are looked at after each so many calls; this many
-/// are told by `CELLFS_POWER_EVERY`.
+/// Interval, in calls, for checking disks that keep unsynced data. `CELLFS_POWER_EVERY` overrides
+/// the value.
 const EVERY: usize = 17;
 
 #[test]
@@ -33,7 +33,7 @@ fn program() {
     if let Ok(n) = std::env::var(ENV_PHASE) {
         let n: usize = n.parse().expect("a number");
         workload::PHASES[n](&base);
-        // As a kill would end it.
+        // Exit without cleanup, as if killed.
         std::process::exit(0);
     }
     for n in 0..workload::PHASES.len() {
@@ -57,13 +57,13 @@ fn again() -> Command {
     c
 }
 
-/// Runs the workload under strace, in a directory of its own.
+/// Runs the workload under strace in a temporary directory.
 fn record() -> (tempfile::TempDir, PathBuf, Trace) {
     for _ in 0..5 {
         let dir = tempfile::tempdir().expect("tempdir");
         let base = dir.path().canonicalize().expect("there");
         let trace = record_in(&base);
-        // A thread that was within a call when its process ended: once more.
+        // Retry if a process exited while a thread was inside a call.
         if trace.cut == 0 {
             return (dir, base, trace);
         }
@@ -130,7 +130,7 @@ fn replay(
     let all_variants = std::env::var_os("CELLFS_POWER_EVERY").is_some();
     let events = base.join("events");
     let ours = |c: &Call| -> bool {
-        // Only what is below `volumes` is the disk; the rest is the test's own.
+        // Only paths under `volumes` are modelled. The rest belongs to the test.
         let here = base.join("volumes");
         let is = |p: &Path| p.starts_with(&here) || p == base;
         let mut paths = c.args.iter().flat_map(|a| {
@@ -245,7 +245,7 @@ fn replay(
     (found, disk)
 }
 
-/// The model's idea of the disk at the end must be the disk.
+/// Asserts that the model's final state equals the real disk.
 fn compare(base: &Path, disk: &Disk) {
     let model = disk.now();
     let mut real = BTreeMap::new();
@@ -316,7 +316,7 @@ fn nothing_acknowledged_is_lost_by_power_loss_at_any_point() {
     compare(&base, &disk);
     assert!(found.wrong.is_empty(), "{}", describe(&t, &found));
     assert!(found.prefixes > 300, "too little was traced");
-    // The check sees something: without these fsyncs, something acknowledged is lost.
+    // Control: without the fsyncs, the check must detect lost data.
     for below in ["/objects/pack", "/journal", "/overlay"] {
         let (found, _) = replay(&base, &t, &|c| is_sync(c, below), 20, true);
         assert!(

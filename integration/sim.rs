@@ -31,7 +31,7 @@ use plan::Plan;
 use world::{Report, World};
 
 const FIXED: u64 = 24;
-/// Seeds that once failed, and why.
+/// Seeds that once failed, with the cause.
 const FOUND: &[(u64, &str)] = &[
     (
         117_654_968_664_075,
@@ -95,7 +95,7 @@ fn simulate(plan: Plan, watched: Option<usize>) -> Result<Report, String> {
     done.map_err(|e| format!("{e}\nat {} ms\n{}", w.now, check::story(&w)))
 }
 
-/// Runs until all agree and nothing happens any more.
+/// Runs until the nodes converge and stay quiet.
 fn to_the_end(w: &mut World) -> Result<Report, String> {
     let busy = w.plan.busy;
     w.run_until(busy + 200)?;
@@ -105,7 +105,8 @@ fn to_the_end(w: &mut World) -> Result<Report, String> {
         let agreed = check::agree(w);
         let at = w.now;
         if agreed.is_ok() {
-            // What follows from the heal itself, as a head whose notice is lost, may still come.
+            // Late effects of the healing may still arrive, such as a head whose announcement was
+            // lost.
             let before = check::commits(w);
             w.run_until(w.now + w.plan.quiet)?;
             if check::agree(w).is_ok() && before == check::commits(w) {
@@ -131,7 +132,7 @@ fn set(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
-/// Runs all these seeds; the reports summed up. Stops after some failures.
+/// Runs the seeds and sums the reports. Stops after a few failures.
 fn run_all(seeds: std::ops::Range<u64>) -> (u64, Report) {
     let next = AtomicU64::new(seeds.start);
     let failed: Mutex<Vec<String>> = Mutex::default();

@@ -1,14 +1,15 @@
-//! Large files as chunks: where a file is cut, what lists its chunks, and where their bytes are.
+//! Chunked storage for large files.
 //!
-//! [`cut`] cuts a file where its content says so and names each piece by its BLAKE3, the whole
-//! by its SHA-256. [`manifest`] keeps the list of the pieces as a tree of small git objects, so
-//! that a small change of a large file is a small change of the list. [`mod@pointer`] is what git has
-//! in the file's place. [`store`] keeps the bytes on disk.
+//! [`cut`] splits a file at content-defined boundaries, hashing chunks with BLAKE3 and the whole
+//! file with SHA-256. [`manifest`] stores the chunk list as a tree of small git objects, so a small
+//! edit changes little of the manifest. [`mod@pointer`] is the git-lfs pointer standing in for the
+//! file in git trees. [`store`] keeps the chunk data on disk.
 //!
-//! Invariants: equal content has equal pieces and an equal manifest, wherever and however often
-//! it was surveyed. Bytes that the store hands out for a name hash to that name. No threads but
-//! the one that [`cut::survey`] starts and ends; everything is synchronous, callers bring the
-//! threads. Formats, and what was rejected: `chunk/DESIGN.md`.
+//! Invariants: equal content yields equal chunks and an equal manifest on every node. Data returned
+//! by the store hashes to the requested id.
+//!
+//! The API is synchronous. Only [`cut::chunk_file`] starts a (scoped) thread. See `chunk/DESIGN.md`
+//! for formats and rejected alternatives.
 
 pub mod cut;
 pub mod manifest;
@@ -21,13 +22,14 @@ use std::str::FromStr;
 
 use crate::base::id::BadId;
 
-/// Smallest piece, but for the last one of a file.
+/// Minimum chunk size, except for the last chunk of a file.
 pub const PIECE_BYTES_MIN: u32 = 64 << 10;
-/// Where a cut becomes likelier. Pieces of content without repetition are 317 KiB in the mean.
+/// Target chunk size: beyond this size a boundary becomes more likely. Chunks of random data
+/// average 317 KiB.
 pub const PIECE_BYTES_USUAL: u32 = 256 << 10;
-/// Largest piece.
+/// Maximum chunk size.
 pub const PIECE_BYTES_MAX: u32 = 1 << 20;
-/// Longest file that is cut into pieces.
+/// Maximum size of a chunked file.
 pub const FILE_BYTES_MAX: u64 = 1 << 40;
 
 macro_rules! hash_name {
@@ -61,40 +63,40 @@ macro_rules! hash_name {
 }
 
 hash_name!(
-    /// The name of a chunk: the BLAKE3 of its bytes.
+    /// Identifies a chunk by the BLAKE3 hash of the content.
     ChunkId,
-    "the name of a chunk"
+    "a chunk id"
 );
 hash_name!(
-    /// The name of a whole file: the SHA-256 of its bytes, as large-file pointers of git have it.
+    /// Identifies a whole file by SHA-256, as in git-lfs pointers.
     Sha256,
     "a SHA-256"
 );
 
 impl ChunkId {
-    /// The name of these bytes.
+    /// Computes the id of a chunk.
     #[must_use]
     pub fn of(bytes: &[u8]) -> Self {
         Self(blake3::hash(bytes).into())
     }
 }
 
-/// A part of a file between two cuts.
+/// The id and length of a chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Piece {
-    /// Names the bytes.
+    /// Hash of the chunk content.
     pub id: ChunkId,
-    /// How many they are; never 0.
+    /// Length in bytes. Never 0.
     pub len: u32,
 }
 
-/// What a file is made of.
+/// The result of chunking and hashing a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Survey {
-    /// Bytes of the file; the sum of the pieces.
+    /// File size in bytes, equal to the sum of the chunk lengths.
     pub len: u64,
-    /// Names the whole.
+    /// Hash of the whole file.
     pub sha256: Sha256,
-    /// The pieces, in the order of the file.
+    /// The chunks in file order.
     pub pieces: Vec<Piece>,
 }

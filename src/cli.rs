@@ -1,9 +1,9 @@
-//! The `cellfs` command: from arguments to requests and back to a person.
+//! The `cellfs` command: parses arguments, sends requests and prints results.
 //!
-//! Commands block and have no runtime; they ask the node of a state directory through
-//! [`crate::control::client`]. Only `mount` and `serve` may become a node: then the
-//! [`Daemon`] that `main` hands in runs in this process (`-f`) or in a copy of it in the
-//! background. Standard output has what was asked for, standard error everything else.
+//! Commands block, have no async runtime, and reach the node through [`crate::control::client`].
+//! Only `mount` and `serve` can start a node. The [`NodeRunner`] passed by `main` then runs in the
+//! same process (`-f`) or in a background child. Results go to standard output, and everything else
+//! to standard error.
 
 mod args;
 mod beside;
@@ -40,16 +40,16 @@ use crate::control::wire::Invite;
 use args::{Args, Verb};
 use output::Out;
 
-/// What turns checked options into a running node.
+/// Runs a node with validated options.
 ///
-/// Blocks until the node has drained and ended, on SIGTERM, on SIGINT or by request. Calls
-/// [`Readiness::ready`] when the folder answers; an error before that is told to the starter
-/// by the caller.
+/// Blocks until the node has shut down, after SIGTERM, SIGINT or a request. Calls
+/// [`ReadinessReporter::ready`] once the folder responds. The caller reports earlier errors to the
+/// starter.
 pub trait Daemon: Sync {
     /// Runs the node.
     ///
     /// # Errors
-    /// Why it could not run, or why it ended.
+    /// Fails if the node cannot start or stops abnormally.
     fn run(&self, options: Options, readiness: Readiness) -> Answer<()>;
 }
 
@@ -59,10 +59,10 @@ impl<F: Fn(Options, Readiness) -> Answer<()> + Sync> Daemon for F {
     }
 }
 
-/// How a background node is started: the command that runs these arguments once more.
+/// Builds the command that starts a background node with the given arguments.
 pub type Respawn<'a> = &'a dyn Fn(&[OsString]) -> std::io::Result<Command>;
 
-/// What a command may need from its process.
+/// The process-level inputs available to commands.
 #[derive(Clone, Copy)]
 struct Process<'a> {
     args: &'a [OsString],
@@ -80,7 +80,7 @@ pub fn main(args: impl IntoIterator<Item = OsString>, daemon: &dyn Daemon) -> Ex
     ExitCode::from(code.number())
 }
 
-/// As [`main`], with another way to start a background node.
+/// Like [`main`], with a custom way to spawn a background node.
 pub fn main_with(
     args: impl IntoIterator<Item = OsString>,
     daemon: &dyn Daemon,
@@ -116,7 +116,7 @@ pub fn main_with(
     }
 }
 
-/// A panic is a bug of ours, and told as one.
+/// Converts a panic into an error with the exit code for bugs.
 fn caught(run: impl FnOnce() -> Answer<()>) -> Answer<()> {
     std::panic::catch_unwind(std::panic::AssertUnwindSafe(run)).unwrap_or_else(|panic| {
         let said = panic
@@ -125,11 +125,11 @@ fn caught(run: impl FnOnce() -> Answer<()>) -> Answer<()> {
             .or_else(|| panic.downcast_ref::<&str>().copied())
             .unwrap_or("no message");
         Err(Failure::bug(format!("a bug in cellfs: {said}"))
-            .hint("please report it, with what the log or the lines above say"))
+            .hint("please report it, with the log or the output above"))
     })
 }
 
-/// Prints a failure as people see it. Nothing is said to a reader who has gone.
+/// Prints an error and the hint to standard error. A broken pipe prints nothing.
 fn complain(failure: &Failure) {
     if failure.code == Code::BrokenPipe {
         return;
@@ -141,7 +141,7 @@ fn complain(failure: &Failure) {
     }
 }
 
-/// Help and version go to standard output; wrong usage is an error like any other.
+/// Prints help and version to standard output, and usage errors to standard error.
 fn explain(e: &clap::Error) -> Code {
     let text = e.render().to_string();
     if e.use_stderr() {

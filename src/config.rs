@@ -1,7 +1,7 @@
-//! From flags, environment and file to checked options: default < file < environment < flag.
+//! Builds validated node options. Precedence: default < file < environment < flag.
 //!
-//! The keys of the TOML file are the long names of the flags; an unknown key is an error
-//! that names the nearest one. Nothing here starts anything.
+//! The TOML keys are the long flag names. An unknown key is an error suggesting the nearest known
+//! key. The module starts nothing.
 
 mod file;
 pub mod paths;
@@ -19,42 +19,42 @@ use crate::base::{duration, size};
 
 pub use file::KEYS;
 
-/// The port of peers (UDP) and of HTTP (TCP).
+/// The default port for peers (UDP) and HTTP (TCP).
 pub const PORT: u16 = 3838;
-/// The volume that `mount` shows when nobody says which.
+/// The default volume.
 pub const VOLUME: &str = "cell";
-/// What is logged when nobody says what.
+/// The default log filter.
 pub const LOG: &str = "warn,cellfs=info";
-/// How many other nodes keep a large file before it is let go, when nobody says how many.
+/// The default for `--copies`: the number of peers required to retain a file before a local drop.
 pub const COPIES: u32 = 1;
-/// At most so many.
+/// The maximum for `--copies`.
 pub const COPIES_MAX: u32 = 16;
 /// Longest name of a node, in bytes.
 pub const NODE_NAME_BYTES_MAX: usize = 256;
 /// How long a new node waits for a member to answer, unless `join-timeout` is set.
 pub const JOIN_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// How log lines look.
+/// The format of log lines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     #[default]
     Text,
-    /// One JSON object a line.
+    /// A JSON object per line.
     Json,
 }
 
-/// Of which large files all bytes are kept here. Of others what is read is fetched when it is read.
+/// Selects the large files retained locally. The remaining files are fetched on demand.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Keep {
-    /// Of all.
+    /// Every file.
     #[default]
     All,
-    /// Of those that are pinned here.
+    /// Pinned files.
     Pinned,
-    /// Of those, and of those that are for one of this node's tags.
+    /// Pinned files, and files assigned to a tag of the node.
     Tagged,
 }
 
@@ -77,7 +77,7 @@ pub struct TlsFiles {
     pub key: PathBuf,
 }
 
-/// What one source says: flags, environment or file. Absent where it says nothing.
+/// The settings from a single source: flags, environment or file. Unset values are `None`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
 pub struct Source {
@@ -87,7 +87,7 @@ pub struct Source {
     pub join_timeout: Option<String>,
     /// A token for `join`.
     pub token: Option<String>,
-    /// The volume to show.
+    /// The volume to mount.
     pub volume: Option<String>,
     /// The state directory.
     pub state: Option<PathBuf>,
@@ -95,7 +95,7 @@ pub struct Source {
     pub listen: Option<String>,
     /// Certificate of the HTTP port.
     pub tls_cert: Option<PathBuf>,
-    /// Its key.
+    /// Private key of the HTTP port.
     pub tls_key: Option<PathBuf>,
     /// Whether other machines may use HTTP without TLS.
     pub plain_http: Option<bool>,
@@ -105,11 +105,11 @@ pub struct Source {
     pub read_only: Option<bool>,
     /// Options of the mount, as `mount -o` spells them.
     pub options: Option<OneOrMany>,
-    /// Which large files are kept here.
+    /// The retention policy for large files.
     pub keep: Option<Keep>,
-    /// Room for what is not kept.
+    /// The size limit of the large-file cache.
     pub cache_size: Option<String>,
-    /// How many other nodes keep a file before it is let go here.
+    /// Number of peers required to retain a file before a local drop.
     pub copies: Option<u32>,
     /// Filter of log lines.
     pub log: Option<String>,
@@ -117,7 +117,7 @@ pub struct Source {
     pub log_format: Option<LogFormat>,
 }
 
-/// One text or several, as TOML may write it.
+/// A TOML string or array of strings.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(untagged)]
 pub enum OneOrMany {
@@ -136,7 +136,7 @@ impl From<OneOrMany> for Vec<String> {
     }
 }
 
-/// What a node runs with. Checked: paths are absolute, TLS files come in pairs.
+/// The validated options of a node. Paths are absolute, and TLS files come in pairs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
     /// The folder to mount; none for `serve`.
@@ -147,7 +147,7 @@ pub struct Options {
     pub join_timeout: Duration,
     /// A token for `join`.
     pub token: Option<String>,
-    /// The volume to show.
+    /// The volume to mount.
     pub volume: VolumeName,
     /// The state directory.
     pub state: PathBuf,
@@ -157,28 +157,27 @@ pub struct Options {
     pub tls: Option<TlsFiles>,
     /// Whether other machines may use HTTP without TLS.
     pub plain_http: bool,
-    /// The node's name, for people.
+    /// The node's display name.
     pub name: String,
     /// Whether writes through the mount are refused.
     pub read_only: bool,
     /// Options of the mount.
     pub mount: MountOptions,
-    /// Which large files are kept here.
+    /// The retention policy for large files.
     pub keep: Keep,
-    /// Bytes of large files that are not kept here and may be here all the same; none: as many as
-    /// there is room for.
+    /// The size limit of the large-file cache. With `None`, only free disk space limits the cache.
     pub cache_bytes: Option<u64>,
-    /// How many other nodes must have promised to keep a large file before it is let go here.
+    /// Number of promises from peers required before dropping a local copy.
     pub copies: u32,
     /// Filter of log lines.
     pub log: String,
     /// Form of log lines.
     pub log_format: LogFormat,
-    /// Where relative paths began.
+    /// The working directory at startup.
     pub started_in: PathBuf,
 }
 
-/// Why there are no options.
+/// An invalid configuration.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConfigError {
@@ -187,7 +186,7 @@ pub enum ConfigError {
     Read {
         /// The file.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying error.
         source: std::io::Error,
     },
     /// The file is not TOML, or a value is of the wrong type.
@@ -195,42 +194,42 @@ pub enum ConfigError {
     Syntax {
         /// The file.
         path: PathBuf,
-        /// What the parser said.
+        /// The parser's message.
         why: String,
     },
-    /// A key that we do not know.
+    /// The file has an unknown key.
     #[error("configuration {}: unknown key `{key}`", path.display())]
     UnknownKey {
         /// The file.
         path: PathBuf,
         /// The key.
         key: String,
-        /// The known key nearest to it.
+        /// The most similar known key.
         nearest: Option<&'static str>,
     },
-    /// A secret that others can read.
+    /// The file holds a secret and is readable by other users.
     #[error("configuration {} holds a token or a ticket and can be read by other users", path.display())]
     OpenSecret {
         /// The file.
         path: PathBuf,
     },
-    /// A value that cannot be used.
+    /// A value is invalid.
     #[error("{key} {value:?}: {why}")]
     Value {
         /// The key, as a flag.
         key: &'static str,
-        /// What it was given.
+        /// The given value.
         value: String,
-        /// What is wrong with it.
+        /// The reason.
         why: String,
     },
-    /// Only one of certificate and key.
+    /// A TLS certificate lacks the key, or the reverse.
     #[error("--{0} is given without --{1}")]
     HalfTls(&'static str, &'static str),
 }
 
 impl ConfigError {
-    /// What mends it.
+    /// Returns a hint for fixing the error.
     #[must_use]
     pub fn hint(&self) -> Option<String> {
         match self {
@@ -261,12 +260,12 @@ impl Source {
     /// Reads a configuration file.
     ///
     /// # Errors
-    /// When it cannot be read, is not TOML, or has a key that we do not know.
+    /// Fails if the file is unreadable, is not TOML, has an unknown key or exposes a secret.
     pub fn read(path: &Path) -> Result<Self, ConfigError> {
         file::read(&resolve_path("--config", path.to_owned())?)
     }
 
-    /// What this source says, and what `below` says where this one is silent.
+    /// Fills the unset values from the lower-priority layer `below`.
     #[must_use]
     pub fn over(self, below: Self) -> Self {
         Self {
@@ -290,10 +289,10 @@ impl Source {
         }
     }
 
-    /// Checks, and fills in what nobody said.
+    /// Validates the values and applies the defaults.
     ///
     /// # Errors
-    /// When a value cannot be used.
+    /// Fails if a value is invalid.
     pub fn options(self, dir: Option<PathBuf>) -> Result<Options, ConfigError> {
         let volume = self.volume.unwrap_or_else(|| VOLUME.to_owned());
         let tls = match (self.tls_cert, self.tls_key) {
@@ -401,7 +400,7 @@ fn absolute(path: PathBuf) -> PathBuf {
     std::path::absolute(&path).unwrap_or(path)
 }
 
-/// `ADDR:PORT`, `ADDR`, `[V6]:PORT`, `:PORT` or nothing.
+/// Parses `ADDR:PORT`, `ADDR`, `[V6]:PORT`, `:PORT` or an empty string.
 fn listen(text: &str) -> Result<SocketAddr, ConfigError> {
     let any = std::net::IpAddr::from([0, 0, 0, 0]);
     if text.is_empty() {

@@ -1,14 +1,13 @@
-//! How commands talk to the node of a state directory, and how the node owns it.
+//! The control socket between commands and the node, and the lock on the state directory.
 //!
-//! A node holds `<state>/lock` for its life and answers on `<state>/control.sock` (mode
-//! 0600): one JSON request a line, one JSON answer a line, each with the protocol's version; bytes
-//! of files between them as [`flow`] says.
-//! [`node::Node`] is what the node implements; [`server`] serves it; [`client`] is what
-//! commands use, without a runtime; [`readiness`] is how a node that starts tells its
-//! starter how it goes.
+//! A running node holds `<state>/lock` and listens on `<state>/control.sock` (mode 0600). Requests
+//! and responses are JSON lines carrying the protocol version. File content travels between the
+//! lines, framed by [`byte_stream`]. The daemon implements [`node::ControlApi`], [`server`] serves
+//! the API, and commands use [`client`]. [`readiness`] reports startup progress to the starting
+//! command.
 //!
-//! Invariant: lines and connections are bounded; foreign bytes give an error answer, never
-//! a panic. The server runs on the caller's tokio runtime; the client blocks its thread.
+//! Invariants: line length and connection count are bounded, and malformed input yields an error
+//! response, never a panic. The server runs on the caller's tokio runtime. The client blocks.
 
 pub mod client;
 pub mod failure;
@@ -25,7 +24,7 @@ pub mod wire;
 pub const PROTOCOL_VERSION: u32 = 1;
 /// Longest request or answer, in bytes.
 pub const LINE_BYTES_MAX: usize = 1 << 20;
-/// Most connections served at once; more wait in the kernel's queue.
+/// Maximum number of concurrent connections. Further connections wait in the listen backlog.
 pub const CONNECTIONS_MAX: usize = 64;
 /// Name of the socket in a state directory.
 pub const SOCKET_NAME: &str = "control.sock";

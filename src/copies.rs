@@ -1,38 +1,43 @@
-//! Who may let go of a copy of a large file. No sockets, no disk, no clock, no chance of its own:
-//! `handle(input, now) -> outputs`.
+//! Decides when a node may drop its copy of a large file. A deterministic state machine without
+//! I/O: `handle(input, now) -> outputs`.
 //!
-//! A node lets go of its copy when as many others as are wanted have looked at theirs, and have
-//! promised, durably, to keep it while the promise stands. A promise is to one attempt of one
-//! node. It ends when that node says that the attempt is over, or is no member any more; never by
-//! a clock, as nobody knows how long a node that is silent will take to do what it may.
+//! A node drops a copy once the required number of peers have verified their copies and durably
+//! promised to retain the file. A promise belongs to a single attempt of a single node. The promise
+//! ends when the node reports the attempt as over, or stops being a member. A promise never times
+//! out, because a silent node may act on the promise arbitrarily late.
 //!
-//! Invariant: from [`Output::Go`] to [`Input::Done`] so many others as were wanted hold the file
-//! and cannot let go of it. So copies never get fewer than that by letting go, whatever is lost,
-//! late, twice or out of order, and whoever crashes.
+//! Invariant: from [`CopyOutput::Proceed`] until [`CopyInput::Done`], the required number of peers
+//! hold the file and cannot drop the file. Dropping therefore never reduces the copies below the
+//! requirement, despite crashes and lost, late, duplicated or reordered messages.
 //!
-//! Why it holds. Who has an attempt on promises nothing on that file, and who has promised begins
-//! none; what a check saw before an attempt counts for nothing after it. A promise is on the disk
-//! before it is told. An attempt is never on again when it was over, also by a crash: so "it is not
-//! on" is true for ever, however late it comes. Of two that want to let go of the last two copies
-//! neither is promised anything, and both try again, each after a time by chance.
+//! The invariant follows from four rules:
+//! - A node with an active attempt makes no promise for the file, and a node with a promise starts
+//!   no attempt.
+//! - Starting an attempt invalidates the file's running checks.
+//! - A promise is durable before being sent.
+//! - An ended attempt never resumes, even after a crash, so a late "not active" reply is still
+//!   true.
 //!
-//! One promise of an attempt takes the place of one of another attempt of the same node only when
-//! that node said that the old one is over. Of two questions the later one to come need not be the
-//! later one asked: if it took the place at once, a question that was late would take away what the
-//! attempt that is on counts on.
+//! If the holders of the last two copies try to drop simultaneously, neither gets a promise, and
+//! the nodes retry after random delays.
 //!
-//! What the owner keeps to:
-//! - Attempts have numbers that this node never used before, also before a restart.
-//! - Each [`Output::Check`] is answered by one [`Input::Checked`], each [`Output::Go`] by one
-//!   [`Input::Done`]. What a `Go` allowed and was not done before a restart is not done after it.
-//! - [`Input::IsOn`] is what the peer said. If it could not be asked, there is none.
-//! - Nothing comes in of who is no member, and after a start a [`Input::Gone`] comes of each who
-//!   was promised something and is none.
-//! - Outputs are carried out in their order. One that stands behind [`Output::Note`] waits for it.
+//! A promise replaces a promise to the same node only after the node has reported the old attempt
+//! as over. Requests can be reordered, so a stale request could otherwise displace the promise for
+//! the active attempt.
 //!
-//! The node itself may be among the peers of an attempt: as an attempt is on here it is promised
-//! nothing, and does not count. Callers bring time as milliseconds of any monotonic clock, and a
-//! [`Input::Tick`] every second or so. One task owns it. [`wire`] is what goes between nodes.
+//! The caller must:
+//! - Never reuse an attempt number, even across restarts.
+//! - Answer every [`CopyOutput::Check`] with exactly one [`CopyInput::Checked`], and every
+//!   [`CopyOutput::Proceed`] with exactly one [`CopyInput::Done`]. A `Proceed` expires at a
+//!   restart.
+//! - Send [`CopyInput::AttemptStatus`] only for an actual reply from the peer.
+//! - Pass no input from non-members, and after a start send [`CopyInput::Gone`] for every former
+//!   member holding a promise.
+//! - Execute outputs in order, finishing [`CopyOutput::Persist`] before the following outputs.
+//!
+//! An attempt's peers may include the local node, which refuses because of the active attempt. A
+//! single task owns the state machine, supplies monotonic time in milliseconds, and sends
+//! [`CopyInput::Tick`] about every second. [`wire`] defines the messages.
 
 #[cfg(test)]
 mod tests;
@@ -42,229 +47,227 @@ use std::collections::BTreeMap;
 
 use crate::base::id::NodeId;
 
-/// What this node promised, which the owner keeps on its disk: of a file, who may let go of it, by
-/// which of his attempts.
+/// The local node's promises, as file to peer to attempt number. Persisted by the caller.
 pub type Promises<F> = BTreeMap<F, BTreeMap<NodeId, u64>>;
 
-/// Attempts of this node that are on at a time: each asks all peers at once, and what one of them
-/// holds up nobody else can let go of.
+/// Maximum number of active local attempts. An attempt contacts every peer and blocks the peers
+/// from dropping the file.
 pub const ATTEMPTS_MAX: usize = 256;
-/// Checks under way, those that count for nothing any more among them: each reads from the disk.
+/// Maximum number of running checks, including invalidated checks. A check reads from disk.
 pub const CHECKS_MAX: usize = 64;
-/// Promises that stand. All are written at each [`Output::Note`]: some MiB.
+/// Maximum number of promises. Every [`CopyOutput::Persist`] writes the whole table, up to a few
+/// MiB.
 pub const PROMISES_MAX: usize = 65_536;
-/// Inquiries a tick. All promises have their turn in [`INQUIRE_MS`]; after a start not all at once.
+/// Maximum number of inquiries per tick. Covers every promise within [`INQUIRE_MS`] and avoids a
+/// burst after a start.
 pub const INQUIRIES_MAX: usize = 4096;
-/// How old a promise is when its peer is asked whether it still needs it, and how long until it is
-/// asked again: longer than nearly all attempts take.
+/// Age of a promise at the first inquiry, and the interval between inquiries. Longer than almost
+/// any attempt.
 pub const INQUIRE_MS: u64 = 30_000;
-/// How long until it is asked again if that peer asks for another promise on the file. The old one
-/// is in its way then.
+/// The shorter inquiry interval used when an old promise blocks the peer's new request.
 const INQUIRE_SOON_MS: u64 = 1000;
 
-/// What happens.
+/// An event for the state machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Input<F> {
-    /// This node wants to let go of its copy of a file.
+    /// Starts an attempt to drop the local copy of a file.
     LetGo {
-        /// Of which.
+        /// The file.
         file: F,
-        /// A number that this node never used before, also before a restart.
+        /// A number never used before by the node, even before a restart.
         attempt: u64,
-        /// How many others have to promise. None is one.
+        /// The required number of promises. Zero is treated as 1.
         wanted: u32,
-        /// Who may.
+        /// The peers to ask.
         peers: Vec<NodeId>,
-        /// Until when they may. After it the file stays.
+        /// The deadline for promises. Afterwards the attempt fails.
         until: u64,
     },
-    /// A peer wants a promise.
+    /// A peer requests a promise.
     Asked {
-        /// Who.
+        /// The sender.
         peer: NodeId,
-        /// On which file.
+        /// The file.
         file: F,
-        /// For which of its attempts.
+        /// The peer's attempt number.
         attempt: u64,
     },
-    /// The answer to [`Output::Check`].
+    /// The result of [`CopyOutput::Check`].
     Checked {
-        /// For whom.
+        /// The requesting peer.
         peer: NodeId,
-        /// Which file.
+        /// The file.
         file: F,
-        /// For which of its attempts.
+        /// The peer's attempt number.
         attempt: u64,
-        /// Whether all of it is here, sound, durable, and counts.
+        /// Whether the local copy is complete, intact, durable and retained.
         sound: bool,
     },
-    /// A peer's answer to [`Output::Ask`].
+    /// A peer's answer to [`CopyOutput::Ask`].
     Answered {
-        /// Who.
+        /// The sender.
         peer: NodeId,
-        /// On which file.
+        /// The file.
         file: F,
-        /// For which of our attempts.
+        /// The local attempt number.
         attempt: u64,
-        /// Whether it promised. It did not, too, if it could not be asked.
+        /// Whether the peer promised. False if the peer was unreachable.
         promised: bool,
     },
-    /// What [`Output::Go`] allowed was done, durably, or could not be done and will not be.
+    /// The drop allowed by [`CopyOutput::Proceed`] is durable, or was abandoned for good.
     Done {
-        /// Which file.
+        /// The file.
         file: F,
-        /// By which attempt.
+        /// The local attempt number.
         attempt: u64,
     },
-    /// A peer is done with an attempt.
+    /// A peer has ended an attempt.
     Released {
-        /// Who.
+        /// The sender.
         peer: NodeId,
-        /// On which file.
+        /// The file.
         file: F,
-        /// With which.
+        /// The peer's attempt number.
         attempt: u64,
     },
-    /// A peer asks whether an attempt of ours is on.
+    /// A peer asks whether a local attempt is active.
     Inquired {
-        /// Who.
+        /// The sender.
         peer: NodeId,
-        /// On which file.
+        /// The file.
         file: F,
-        /// Which.
+        /// The local attempt number.
         attempt: u64,
     },
-    /// A peer's answer to [`Output::Inquire`].
+    /// A peer's answer to [`CopyOutput::Inquire`].
     IsOn {
-        /// Who.
+        /// The sender.
         peer: NodeId,
-        /// On which file.
+        /// The file.
         file: F,
-        /// Which of its attempts.
+        /// The peer's attempt number.
         attempt: u64,
-        /// Whether it is on.
+        /// Whether the attempt is active.
         on: bool,
     },
-    /// A node is no member any more. What was promised to it is void, and what it promised counts
-    /// for nothing from now on.
+    /// A node is no longer a member. Promises to and from the node are void.
     Gone(NodeId),
     /// Time passed.
     Tick,
 }
 
-/// What is to be done.
+/// An action for the caller to execute.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Output<F> {
     /// Ask a peer for a promise.
     Ask {
-        /// Whom.
+        /// The recipient.
         peer: NodeId,
-        /// On which file.
+        /// The file.
         file: F,
-        /// For which of our attempts.
+        /// The local attempt number.
         attempt: u64,
     },
-    /// Look whether all of a file is here, sound, durable, and counts.
+    /// Check whether the local copy is complete, intact, durable and retained.
     Check {
-        /// For whom.
+        /// The requesting peer.
         peer: NodeId,
-        /// Which file.
+        /// The file.
         file: F,
-        /// For which of its attempts.
+        /// The peer's attempt number.
         attempt: u64,
     },
-    /// Make the promises durable, before what stands behind this is carried out. Nothing does if
-    /// promises only went: should one come back after a crash, its peer will say that it is over.
+    /// Make the promises durable before executing the following outputs. No output depends on a
+    /// removal: an inquiry clears a promise resurrected by a crash.
     Note,
-    /// Tell a peer whether it is promised what it asked for. If it asked twice while its file was
-    /// looked at, this is for both.
+    /// Answer a peer's promise request. Also answers duplicates received during the check.
     Answer {
-        /// Whom.
+        /// The recipient.
         peer: NodeId,
-        /// On which file.
+        /// The file.
         file: F,
-        /// For which of its attempts.
+        /// The peer's attempt number.
         attempt: u64,
-        /// Whether it is.
+        /// Whether the promise is made.
         promised: bool,
     },
-    /// Enough have promised: the copy may be let go.
+    /// Enough peers have promised, so the copy may be dropped.
     Go {
-        /// Of which file.
+        /// The file.
         file: F,
-        /// By which attempt.
+        /// The local attempt number.
         attempt: u64,
     },
     /// Tell a peer that an attempt is over.
     Release {
-        /// Whom.
+        /// The recipient.
         peer: NodeId,
-        /// On which file.
+        /// The file.
         file: F,
-        /// Which.
+        /// The local attempt number.
         attempt: u64,
     },
-    /// Ask a peer whether an attempt of its is on.
+    /// Ask a peer whether its attempt is active.
     Inquire {
-        /// Whom.
+        /// The recipient.
         peer: NodeId,
-        /// On which file.
+        /// The file.
         file: F,
-        /// Which.
+        /// The peer's attempt number.
         attempt: u64,
     },
-    /// Tell a peer whether an attempt of ours is on.
+    /// Tell a peer whether a local attempt is active.
     On {
-        /// Whom.
+        /// The recipient.
         peer: NodeId,
-        /// On which file.
+        /// The file.
         file: F,
-        /// Which.
+        /// The local attempt number.
         attempt: u64,
-        /// Whether it is.
+        /// Whether the attempt is active.
         on: bool,
     },
-    /// The copy stays, and the attempt is over.
+    /// The attempt failed, and the copy stays.
     Kept {
-        /// Of which file.
+        /// The file.
         file: F,
-        /// By which attempt.
+        /// The local attempt number.
         attempt: u64,
-        /// Why.
+        /// The reason.
         why: Why,
     },
 }
 
-/// Why a copy stays.
+/// Why a copy cannot be dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Why {
-    /// It is promised to a peer.
+    /// The copy is promised to a peer.
     Promised(NodeId),
-    /// So many promised, and so many were wanted.
+    /// The number of promises received, and the number required.
     Under(u32, u32),
-    /// An attempt on it is on already.
+    /// The file already has an active attempt.
     Busy,
-    /// Too many attempts are on.
+    /// Too many attempts are active.
     TooMany,
 }
 
-/// What a peer said to an attempt.
+/// A peer's reply to an attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Said {
     Nothing,
     Yes,
-    /// Once it said no, that is what counts.
+    /// A refusal is final for the attempt.
     No,
 }
 
-/// An attempt of ours.
+/// A local attempt to drop a copy.
 #[derive(Debug)]
 struct Attempt {
     number: u64,
     wanted: u32,
     until: u64,
     asked: BTreeMap<NodeId, Said>,
-    /// It was told that the copy may be let go.
+    /// `Proceed` was emitted.
     is_going: bool,
 }
 
@@ -275,22 +278,22 @@ impl Attempt {
     }
 }
 
-/// See [`crate::copies`].
+/// The state machine for promises and drop attempts.
 #[derive(Debug)]
 pub struct Copies<F> {
     promises: Promises<F>,
     promises_len: usize,
-    /// When each was made, or its peer last asked about it. Those without are of before the start.
+    /// The time of a promise's creation or last inquiry. Promises loaded at startup have no entry.
     since: Promises<F>,
     attempts: BTreeMap<F, Attempt>,
-    /// Checks under way, and whether they count. One that does not stays until its answer came,
-    /// which could be taken for that of a later one else.
+    /// Running checks, and whether the result is still valid. An invalidated check stays until
+    /// answered, so the result cannot be mistaken for a later check's result.
     checks: BTreeMap<(F, NodeId, u64), bool>,
     start: Option<u64>,
 }
 
 impl<F: Ord + Clone> Copies<F> {
-    /// With what this node promised before it started.
+    /// Creates the state machine from the persisted promises.
     #[must_use]
     pub fn new(promises: Promises<F>) -> Self {
         let promises: Promises<F> = promises
@@ -307,26 +310,26 @@ impl<F: Ord + Clone> Copies<F> {
         }
     }
 
-    /// What this node promised.
+    /// Returns the local node's promises.
     #[must_use]
     pub fn promises(&self) -> &Promises<F> {
         &self.promises
     }
 
-    /// Whether an attempt of ours on a file is on.
+    /// Returns whether the file has an active local attempt.
     #[must_use]
     pub fn is_on(&self, file: &F) -> bool {
         self.attempts.contains_key(file)
     }
 
-    /// Who counts on this node keeping a file.
+    /// Returns the peers relying on the local copy.
     #[must_use]
     pub fn promised_to(&self, file: &F) -> Vec<NodeId> {
         let to = self.promises.get(file);
         to.into_iter().flat_map(BTreeMap::keys).copied().collect()
     }
 
-    /// Takes an input at `now` (milliseconds) and returns what is to be done.
+    /// Handles an input at time `now`, in milliseconds, and returns the actions to execute.
     pub fn handle(&mut self, input: Input<F>, now: u64) -> Vec<Output<F>> {
         self.start.get_or_insert(now);
         let mut out = Vec::new();
@@ -423,7 +426,7 @@ impl<F: Ord + Clone> Copies<F> {
             out.push(Output::Kept { file, attempt, why });
             return;
         }
-        // What a check saw may be gone when it is answered.
+        // Invalidate running checks: the copy may be gone before a check completes.
         for ((of, ..), counts) in &mut self.checks {
             *counts &= *of != file;
         }
@@ -453,7 +456,7 @@ impl<F: Ord + Clone> Copies<F> {
             });
             return;
         }
-        // It is probably over, and what said so was lost.
+        // The old attempt has probably ended, and the release was lost.
         if let Some(old) = standing.filter(|old| *old != attempt)
             && self.last_look(&file, peer).saturating_add(INQUIRE_SOON_MS) <= now
         {
@@ -478,7 +481,7 @@ impl<F: Ord + Clone> Copies<F> {
     ) {
         let counts = self.checks.remove(&(file.clone(), peer, attempt)) == Some(true);
         let is_free = match self.standing(&file, peer) {
-            // Whether the other one is over its peer alone can say.
+            // Only the peer can declare the earlier attempt over.
             Some(standing) => standing == attempt,
             None => self.promises_len < PROMISES_MAX,
         };
@@ -530,7 +533,7 @@ impl<F: Ord + Clone> Copies<F> {
         }
     }
 
-    /// Whether an attempt may go, goes on, or is over.
+    /// Approves or fails an attempt once the outcome is certain.
     fn decide(&mut self, file: &F, now: u64, out: &mut Vec<Output<F>>) {
         let Some(a) = self.attempts.get_mut(file).filter(|a| !a.is_going) else {
             return;
@@ -559,7 +562,7 @@ impl<F: Ord + Clone> Copies<F> {
         }
     }
 
-    /// An attempt is over. Who did not answer yet may have promised all the same.
+    /// Ends an attempt and releases every peer, since a silent peer may also have promised.
     fn end(&mut self, file: &F, out: &mut Vec<Output<F>>) {
         if let Some(a) = self.attempts.remove(file) {
             out.extend(a.asked.keys().map(|peer| Output::Release {
@@ -570,7 +573,7 @@ impl<F: Ord + Clone> Copies<F> {
         }
     }
 
-    /// An attempt of a peer is over.
+    /// Handles the end of a peer's attempt.
     fn is_over(&mut self, peer: NodeId, file: &F, attempt: u64, out: &mut Vec<Output<F>>) {
         if let Some(counts) = self.checks.get_mut(&(file.clone(), peer, attempt)) {
             *counts = false;
@@ -633,12 +636,12 @@ impl<F: Ord + Clone> Copies<F> {
         });
     }
 
-    /// The attempt for which a peer was promised a file.
+    /// Returns the attempt number of the promise to `peer`, if any.
     fn standing(&self, file: &F, peer: NodeId) -> Option<u64> {
         self.promises.get(file)?.get(&peer).copied()
     }
 
-    /// When a promise was made, or its peer last asked about it.
+    /// Returns the time of a promise's creation or last inquiry.
     fn last_look(&self, file: &F, peer: NodeId) -> u64 {
         let since = self.since.get(file).and_then(|s| s.get(&peer));
         since.copied().or(self.start).unwrap_or(0)

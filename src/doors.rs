@@ -1,8 +1,8 @@
-//! Ways in beside the mount: HTTP, and git over it.
+//! Gateways: access to volumes over HTTP.
 //!
-//! [`http`] owns the port and decides who may ask; [`git`] serves volumes to stock git, and
-//! [`lfs`] their large files to stock git-lfs. What is behind the doors is given by traits that
-//! the node implements. Everything here runs on the caller's tokio runtime.
+//! [`http`] owns the port and restricts access. [`git`] serves volumes to git clients, and [`lfs`]
+//! serves large files to git-lfs. The node supplies the data by implementing traits. Runs on the
+//! caller's tokio runtime.
 
 pub mod git;
 pub mod http;

@@ -1,9 +1,10 @@
-//! Merge drivers: how two versions of one file's bytes become one.
+//! Merge drivers: three-way merges of file content.
 //!
-//! A driver is chosen by path from `.gitattributes` (`merge=NAME`). Invariant: what comes out
-//! follows from the bytes alone, whatever bytes come in: no driver reads a clock, a setting or
-//! another file, none panics, and each result holds what both sides changed, or there is no
-//! result and both versions stay. No threads.
+//! `.gitattributes` selects the driver by path (`merge=NAME`).
+//!
+//! Invariant: the result depends only on the input bytes. Drivers never panic and never read a
+//! clock, a setting or a file. A result contains the changes of both sides; without a result the
+//! versions are kept separately. Starts no threads.
 
 pub mod attributes;
 mod entries;
@@ -19,37 +20,37 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 /// Larger files are not merged.
 pub const BYTES_MAX: usize = 1 << 20;
-/// A NUL byte this near to the start means that a file is not text, as in git.
+/// As in git, a NUL within this many leading bytes marks a file as binary.
 const SNIFF_BYTES: usize = 8000;
 
-/// What is done with versions that were written without knowing of each other.
+/// A strategy for merging concurrent versions of a file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Driver {
-    /// Lines that only one side changed are taken from it; if both changed the same ones, all
-    /// versions stay, the latest under the name and the others as copies.
+    /// Merges by line. If changes overlap, the latest version keeps the name and the rest become
+    /// conflict copies.
     #[default]
     Text,
-    /// As text; where both changed the same lines, the lines of both, the earlier side's first.
+    /// Like `Text`, but concatenates overlapping changes, earlier side first.
     Union,
-    /// The latest version alone. The others are in history only.
+    /// Last writer wins. Earlier versions remain only in history.
     Lww,
-    /// No merge: all versions stay.
+    /// Never merges. Every version is kept.
     Binary,
-    /// As text, and if that fails by keys of objects.
+    /// Like `Text`, falling back to a merge by object keys.
     Json,
-    /// As text, and if that fails by keys and tables.
+    /// Like `Text`, falling back to a merge by keys and tables.
     Toml,
-    /// As text, and if that fails by keys of block mappings.
+    /// Like `Text`, falling back to a merge by block mapping keys.
     Yaml,
-    /// A name that means nothing here: no merge, which is the safe outcome.
+    /// An unrecognized driver name. Treated like `Binary` to avoid data loss.
     Unknown(String),
 }
 
-/// Names that `merge=` may have.
+/// Valid values of the `merge` attribute.
 pub const NAMES: [&str; 7] = ["text", "union", "lww", "binary", "json", "toml", "yaml"];
 
 impl Driver {
-    /// The driver of that name.
+    /// Returns the driver called `name`.
     #[must_use]
     pub fn named(name: &str) -> Self {
         match name {
@@ -64,15 +65,15 @@ impl Driver {
         }
     }
 
-    /// Both sides' changes of the base in one; `a` is the earlier side. `None`: they cannot be
-    /// had in one. [`Driver::Lww`] is not decided here, for it has no base.
+    /// Merges `a` (the earlier side) and `b` against `base`. Returns `None` on conflict.
+    /// [`MergeDriver::Lww`] needs no base and is handled by the caller.
     #[must_use]
     pub fn merge(&self, a: &[u8], base: &[u8], b: &[u8]) -> Option<Vec<u8>> {
         if ![a, base, b].into_iter().all(is_text) {
             return None;
         }
-        // A bug in a parser must not keep every node of a cell from showing anything: it counts
-        // as a conflict, on every node alike.
+        // A parser bug would otherwise block the view on every node. Treat a panic as a
+        // deterministic conflict.
         let merged = catch_unwind(AssertUnwindSafe(|| match self {
             Self::Text => lines::merge(a, base, b),
             Self::Union => lines::union(a, base, b),

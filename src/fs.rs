@@ -1,9 +1,9 @@
-//! POSIX semantics on a volume: what the operations of a mount mean. No kernel types here;
-//! tests call it without a mount.
+//! POSIX file system operations on a volume. The module uses no FUSE types, so tests can run
+//! without a mount.
 //!
-//! Invariant: each operation that changes something appends one journal entry, then changes
-//! the table, both under the volume's lock, in that order and visibly in one function; the
-//! caller is answered after that. Threads: any number of FUSE workers.
+//! Invariant: a modifying operation appends a single journal entry and then updates the inode
+//! table, under the table lock and within the same function. The reply comes afterwards. Threads:
+//! any number of FUSE workers.
 
 use std::sync::Arc;
 
@@ -51,31 +51,31 @@ pub use xattr::SetXattr;
 /// Result of an operation.
 pub type Result<T> = std::result::Result<T, VolumeError>;
 
-/// Who asks: decides the owner and the permission bits of what is created.
+/// Credentials of the calling process, which determine the owner and mode of new files.
 #[derive(Debug, Clone, Copy)]
 pub struct Caller {
     /// User id.
     pub uid: u32,
     /// Group id.
     pub gid: u32,
-    /// Permission bits that it does not give, where nothing else says what to give.
+    /// Permission bits to clear, unless a default ACL applies.
     pub umask: u32,
 }
 
-/// What the kernel is told of an inode.
+/// An inode's attributes as reported to the kernel.
 #[derive(Debug, Clone, Copy)]
 pub struct Stat {
-    /// Number.
+    /// Inode number.
     pub ino: Ino,
     /// Type.
     pub kind: Kind,
     /// Times and permissions.
     pub attr: Attr,
-    /// Bytes.
+    /// Size in bytes.
     pub size: u64,
-    /// Room they take, in units of 512 bytes.
+    /// Allocated space, in 512-byte blocks.
     pub blocks: u64,
-    /// Names it has.
+    /// Number of hard links.
     pub nlink: u32,
     /// Owner.
     pub uid: u32,
@@ -83,7 +83,7 @@ pub struct Stat {
     pub gid: u32,
 }
 
-/// What `setattr` asks for.
+/// The attributes to change in a `setattr` call.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct SetAttr {
     /// Permission bits.
@@ -100,7 +100,7 @@ pub struct SetAttr {
     pub mtime: Option<i64>,
 }
 
-/// One mount of a volume.
+/// The file system behind a single mount of a volume.
 #[derive(Debug, Clone)]
 pub struct Fs {
     volume: Arc<Volume>,
@@ -124,7 +124,7 @@ impl Fs {
         }
     }
 
-    /// The volume that is mounted.
+    /// Returns the mounted volume.
     #[must_use]
     pub fn volume(&self) -> &Arc<Volume> {
         &self.volume
@@ -134,14 +134,14 @@ impl Fs {
         if self.read_only {
             return Err(VolumeError::ReadOnly);
         }
-        // Not all bytes go through the journal; nothing is written that it could not make last.
+        // Overlay writes bypass the journal, so check explicitly that the journal still works.
         Ok(self.volume.may_write()?)
     }
 
     fn stat_of(&self, i: &Inode) -> Stat {
         let nlink = match (i.removed, i.kind) {
             (true, _) => 0,
-            // To count them means to read it; 1 is for directories that are not counted.
+            // Counting subdirectories requires a listing. By convention, 1 means unknown.
             (false, Kind::Dir) => match i.subdirs {
                 Subdirs::Count(n) => n.saturating_add(2),
                 Subdirs::Unknown => 1,
@@ -171,7 +171,7 @@ impl Fs {
         Ok(self.stat_of(live.inode(ino)?))
     }
 
-    /// The root's attributes live in a record of its own.
+    /// Reloads the attributes from the root record if `ino` is the root.
     fn refresh_root(&self, live: &mut Live, ino: Ino) -> Result<()> {
         if ino == crate::volume::inode::ROOT_INO {
             self.volume.load_root(live)?;
@@ -192,10 +192,11 @@ impl Fs {
         Ok(Some(self.stat_of(live.inode(ino)?)))
     }
 
-    /// Changes attributes.
+    /// Changes an inode's attributes.
     ///
     /// # Errors
-    /// `ReadOnly`, the journal's, `Stale`, `IsDir` for the size of a directory.
+    /// Fails with `ReadOnly`, `IsDir` for the size of a directory, a stale inode, or a journal
+    /// error.
     pub fn setattr(&self, ino: Ino, set: SetAttr) -> Result<Stat> {
         self.may_change(ino)?;
         let (mut live, moved) = match set.size {
@@ -243,7 +244,7 @@ impl Fs {
         ids
     }
 
-    /// Tells the other mounts of this volume on this machine what this one changed.
+    /// Invalidates cache entries in the volume's other local mounts.
     fn tell_others(&self, mut stale: Vec<Stale>) {
         if self.volume.has_several_mounts() {
             self.add_write_notices(&mut stale);
@@ -251,11 +252,10 @@ impl Fs {
         self.volume.tell(Some(self.mount), stale);
     }
 
-    /// Totals of the disk under the volume: (block size, blocks, free, available) and file
-    /// counts.
+    /// Returns the statistics of the file system that stores the volume.
     ///
     /// # Errors
-    /// As the system call.
+    /// Fails if `statvfs` fails.
     pub fn statfs(&self) -> Result<rustix::fs::StatVfs> {
         Ok(rustix::fs::statvfs(self.volume.dir()).map_err(std::io::Error::from)?)
     }
@@ -272,10 +272,10 @@ impl Fs {
         self.volume.read(&data, 0, u32::MAX)
     }
 
-    /// Whether an inode is shown as a conflict copy.
+    /// Returns whether an inode is shown as a conflict copy.
     ///
     /// # Errors
-    /// `Stale`.
+    /// Fails with `ESTALE` if the inode does not exist.
     pub fn is_copy(&self, ino: Ino) -> Result<bool> {
         let live = self.volume.lock();
         Ok(live.inode(ino)?.shown.role != Role::Main)

@@ -1,10 +1,12 @@
-//! The kernel's door: translates FUSE requests to calls of [`crate::fs`] and back. No semantics
-//! live here.
+//! The FUSE adapter: translates kernel requests into calls to [`crate::fs`], which holds the
+//! semantics.
 //!
-//! Invariants: attributes and names are cached by the kernel for ever and invalidated exactly,
-//! by one thread per mount that holds no lock and serves no request (anything else deadlocks). Bytes
-//! are put into its cache only for who opens a file that nobody else has open ([`Fs::offer`]).
-//! Threads: the kernel adapter's workers, one notifier.
+//! Invariants: the kernel caches attributes and names indefinitely, and every change is invalidated
+//! explicitly. A dedicated thread per mount sends the invalidations; sending under a lock or while
+//! serving a request would deadlock. The page cache is prefilled only for a file's sole opener
+//! ([`VolumeFs::prefill_page_cache`]).
+//!
+//! Threads: the FUSE workers and the notifier.
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -50,12 +52,12 @@ use requester::RequestingThread;
 pub use mount::{HandedMount, Mount, MountError, detach};
 pub use resume::devices;
 
-/// The kernel may keep what it knows until told otherwise.
+/// Cache lifetime of entries that are invalidated explicitly.
 const FOREVER: Duration = Duration::from_secs(365 * 24 * 3600);
-/// What a name like `10min` means, it means for so long.
+/// Cache lifetime of relative snapshot names such as `10min`.
 const A_WHILE: Duration = Duration::from_secs(1);
 
-/// See the module.
+/// Implements the FUSE operations for a mount. See the module documentation.
 #[derive(Debug)]
 struct Adapter {
     fs: Fs,
@@ -63,7 +65,7 @@ struct Adapter {
     shared: Arc<Shared>,
 }
 
-/// What of an adapter its mount knows, too: a process that takes the mount over goes on with it.
+/// State shared between the adapter and the mount handle, and carried over in a handover.
 #[derive(Debug, Default)]
 struct Shared {
     events: Arc<events::WatchEvents>,
@@ -74,18 +76,18 @@ struct Shared {
     /// Serves uncached appends, which wait for the kernel but never for the network.
     appenders: wait::Waiters,
     mount: mount_state::MountState,
-    /// Takes bytes that nobody has asked for yet.
+    /// Notifier for prefilling the page cache.
     pages: OnceLock<fuser::Notifier>,
-    /// Handles of directories that were given out.
+    /// Counter for allocating directory handles.
     handles: AtomicU64,
-    /// What the kernel can do.
+    /// The capability flags offered by the kernel.
     offered: AtomicU64,
 }
 
-/// A request is worked on until this is dropped.
+/// Guard held while a request is being served.
 #[derive(Debug)]
 struct Serving<'a> {
-    // In this order: who looks out for the next one is not inside any more.
+    // Drop order matters: leave the gate before busy-polling for the next request.
     _inside: gate::Inside<'a>,
     _linger: linger::Linger<'a>,
 }
@@ -141,7 +143,7 @@ impl Filesystem for Adapter {
         match self.fs.lookup(parent.0, name.as_bytes()) {
             Ok(Some(s)) => reply.entry(&valid, &attr(&s), GENERATION),
             Ok(None) => {
-                // Number 0 lets the kernel remember that there is no such name.
+                // Inode number 0 makes the kernel cache a negative entry.
                 reply.entry(&valid, &attr(&reply::NO_ENTRY), GENERATION);
             }
             Err(e) => reply.error(fail("lookup", parent.0, &e)),
@@ -185,7 +187,7 @@ impl Filesystem for Adapter {
         if self.is_event_helper(req) {
             return script::reply_unchanged(&self.fs, ino.0, reply);
         }
-        // A new size brings the time of now along.
+        // Resizing already sets the mtime to now.
         let by_size = size.is_some() && matches!(mtime, Some(TimeOrNow::Now));
         let set = SetAttr {
             mode,
@@ -195,7 +197,7 @@ impl Filesystem for Adapter {
             atime: atime.map(ns),
             mtime: mtime.filter(|_| !by_size).map(ns),
         };
-        // Who gives a file away, or makes it shorter, may not give set-id bits.
+        // A chown, or an unprivileged truncate, clears the set-id bits.
         let given = (uid.is_some() || gid.is_some()) && mode.is_none();
         // The kernel announces a passthrough write to a set-id file by a request that sets nothing.
         let is_empty = mode.is_none() && atime.is_none() && mtime.is_none();
@@ -215,7 +217,7 @@ impl Filesystem for Adapter {
             Ok(s) => reply.attr(&FOREVER, &attr(&s)),
             Err(e) => reply.error(fail("setattr", ino, &e)),
         };
-        // Only what is left of a file that is cut is needed.
+        // Only truncating to a non-zero size needs the content.
         match size {
             Some(len) if len > 0 => self.in_turn(thread, ino, answer),
             _ => answer(&self.fs, Ok(())),
@@ -262,7 +264,7 @@ impl Filesystem for Adapter {
         let r = match kind {
             Some(Kind::File) => self.fs.create(parent.0, name, mode, who, false),
             Some(kind) => self.fs.mknod(parent.0, name, kind, mode, who),
-            None => Err(VolumeError::Invalid("a node of no known kind")),
+            None => Err(VolumeError::Invalid("unknown file type for mknod")),
         };
         reply_entry("mknod", parent.0, r, reply);
     }
@@ -363,7 +365,7 @@ impl Filesystem for Adapter {
             f if f.is_empty() => self.fs.rename(from, to, RenameMode::Replace),
             RenameFlags::RENAME_NOREPLACE => self.fs.rename(from, to, RenameMode::NoReplace),
             RenameFlags::RENAME_EXCHANGE => self.fs.exchange(from, to),
-            _ => Err(VolumeError::Invalid("a way to rename")),
+            _ => Err(VolumeError::Invalid("unknown rename flags")),
         };
         reply_empty("rename", parent.0, done, reply);
     }
@@ -485,7 +487,7 @@ impl Filesystem for Adapter {
         reply: ReplyEmpty,
     ) {
         let _inside = self.shared.serve();
-        // The kernel need not tell of each close: the last one is what counts.
+        // ENOSYS stops further flush requests. Only the final release matters.
         reply.error(Errno::ENOSYS);
     }
 
@@ -503,7 +505,7 @@ impl Filesystem for Adapter {
         if fh.0 == HELPER_HANDLE {
             return reply.ok();
         }
-        // A handle of `create` counts as a writer whatever its flags say.
+        // A handle from `create` counts as a writer regardless of the flags.
         let write = writes(flags) || fh.0 == 1;
         if fh.0 == open::PREFILLED_HANDLE {
             self.shared.invalidate_attributes(ino.0);
@@ -645,7 +647,7 @@ impl Filesystem for Adapter {
         let what = match whence {
             libc::SEEK_DATA => Ok(Seek::Data),
             libc::SEEK_HOLE => Ok(Seek::Hole),
-            _ => Err(VolumeError::Invalid("a way to seek")),
+            _ => Err(VolumeError::Invalid("unknown whence value for lseek")),
         };
         let at = u64::try_from(offset).map_err(|_| VolumeError::PastEnd);
         let found = what.and_then(|what| self.fs.seek(ino.0, fh.0, what, at?));

@@ -1,14 +1,11 @@
-//! What was: the past of a volume, of one of its files, and of its merges; and what brings some
-//! of it back.
+//! History queries: snapshots of a volume, file logs, merge reports, and the changes for a restore.
 //!
-//! The record commits are all there is to know; nothing is kept beside them but caches of a fixed
-//! size, apart from those of the mounts, so that who walks through the past does not slow down who
-//! works in the present. Walks go from the latest commit to the earliest, in the order of their
-//! stamps, which agrees with causality, and end as soon as what was asked for is found.
+//! Record commits are the only data source. The caches have a fixed size and are separate from the
+//! mounts' caches, so browsing history does not slow down current work. Walks go from newest to
+//! oldest in stamp order, which respects causality, and stop as early as possible.
 //!
-//! Invariant: nothing here writes. What is to change is told as changes, which a volume makes a
-//! commit of: so all of history stays. Whatever is read follows from the commits alone: every
-//! node that has the same ones gives the same answer. Threads: any.
+//! Invariants: the module never writes. A restore is returned as changes for the volume to commit,
+//! so history is never rewritten. Nodes with the same commits give the same answers. Threads: any.
 
 use std::num::NonZeroUsize;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -38,33 +35,33 @@ mod timeline;
 pub use error::HistoryError;
 pub use timeline::Origin;
 
-/// Result of this room.
+/// Result of a history query.
 pub type Result<T> = std::result::Result<T, HistoryError>;
 
-/// Puts bytes where the commit to come finds them.
+/// Callback that stages a blob for the next commit.
 pub type Keep<'a> = dyn FnMut(&Oid, Arc<Vec<u8>>) -> Result<()> + 'a;
 
-/// Record commits kept in mind: 250 bytes each.
+/// Capacity of the commit cache, at 250 bytes per commit.
 const STEPS_MAX: usize = 32_768;
-/// Room for nodes of each of the two tries.
+/// Cache size for trie nodes, per trie.
 const NODES_BYTES_MAX: usize = 4 << 20;
 
-/// A record commit, as far as walks look at it.
+/// The parts of a record commit needed for history walks.
 #[derive(Debug)]
 pub struct Step {
-    /// Its id.
+    /// The record commit's id.
     pub id: Oid,
-    /// Its name and time.
+    /// The commit's dot and time.
     pub stamp: Stamp,
-    /// Who made it.
+    /// The authoring node.
     pub node: NodeId,
-    /// The content commit that it describes.
+    /// The corresponding content commit.
     pub content: Option<Oid>,
-    /// The state that it pins.
+    /// The state after the commit.
     pub state: State,
-    /// Files born on its branch so far.
+    /// Number of file ids allocated on the branch.
     pub births: u64,
-    /// The record commits that it was made on.
+    /// The parent record commits.
     pub frontier: Vec<Oid>,
 }
 
@@ -82,28 +79,28 @@ impl From<RecordCommit> for Step {
     }
 }
 
-/// What a volume shows at the moment.
+/// A volume's current view, as the starting point of history queries.
 #[derive(Debug, Clone)]
 pub struct Now {
-    /// Its heads.
+    /// The frontier.
     pub heads: Vec<Oid>,
-    /// What they make together.
+    /// The merged state.
     pub state: State,
-    /// The content commit of that.
+    /// The view's content commit.
     pub commit: Option<Oid>,
-    /// Reads the repository, and holds what was derived and is not on disk.
+    /// Derived objects that are not on disk, layered over the repository.
     pub stage: Arc<Memory>,
 }
 
 struct Caches {
     steps: Mutex<LruCache<Oid, Arc<Step>>>,
     records: Cache,
-    /// The conflicts of the state that was looked at last.
+    /// The conflicts of the most recently queried state.
     conflicts: Mutex<Option<(State, Arc<Vec<conflicts::Conflict>>)>>,
     listings: Mutex<past::Listings>,
 }
 
-/// The history of one volume. Clones share its caches.
+/// The history of a volume. Clones share the caches.
 #[derive(Clone)]
 pub struct History {
     repo: Arc<Repo>,
@@ -112,12 +109,12 @@ pub struct History {
 
 impl std::fmt::Debug for History {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("History").finish_non_exhaustive()
+        f.debug_struct("VolumeHistory").finish_non_exhaustive()
     }
 }
 
 impl History {
-    /// The history that a repository holds.
+    /// Creates a history reader for a repository.
     #[must_use]
     pub fn new(repo: Arc<Repo>) -> Self {
         let n = |n| NonZeroUsize::new(n).unwrap_or(NonZeroUsize::MIN);
@@ -132,7 +129,7 @@ impl History {
         }
     }
 
-    /// Where records are read that `objs` reads.
+    /// Returns a record source over `objs` that uses the history's cache.
     pub(crate) fn source<'a>(&'a self, objs: &'a dyn Objects) -> Source<'a> {
         Source::new(objs, &self.caches.records)
     }
@@ -142,13 +139,13 @@ impl History {
         l.unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A stage for what is derived.
+    /// Returns an empty stage for derived objects.
     fn stage(&self) -> Arc<Memory> {
         let below: Arc<dyn Objects> = self.repo.clone();
         Arc::new(Memory::over(below))
     }
 
-    /// A record commit.
+    /// Loads a record commit through the cache.
     fn step(&self, id: &Oid) -> Result<Arc<Step>> {
         let lock = || {
             let steps = self.caches.steps.lock();
@@ -162,10 +159,10 @@ impl History {
         Ok(step)
     }
 
-    /// Bytes of an object that is on disk or in `stage`.
+    /// Returns the size of an object on disk or in `stage`.
     ///
     /// # Errors
-    /// When it is missing.
+    /// Fails if the object is missing.
     pub fn size(&self, stage: &Memory, id: &Oid) -> Result<u64> {
         if let Some(o) = stage.staged(id) {
             return Ok(o.data.len() as u64);
@@ -173,10 +170,10 @@ impl History {
         Ok(self.repo.size(id)?)
     }
 
-    /// Bytes of a large file, by the head of its manifest; 0 if that is none.
+    /// Returns the size of a large file, or 0 if `head` is not a valid manifest head.
     ///
     /// # Errors
-    /// When it is missing.
+    /// Fails if the object is missing.
     pub fn large_size(&self, stage: &Memory, head: &Oid) -> Result<u64> {
         let head = stage.get(head, ObjectKind::Blob)?;
         Ok(manifest::head(&head).map_or(0, |h| h.len))

@@ -1,15 +1,15 @@
-//! The write-ahead log of what was written on this node and is not yet in a commit.
+//! The write-ahead log for local changes that are not committed yet.
 //!
-//! Invariants: an entry is in the log before the kernel is answered; it is durable before an
-//! `fsync` is answered. Recovery yields a prefix of what was appended, never a damaged entry.
-//! After a failed write or fsync the log is poisoned: nothing is appended any more, because
-//! the kernel may have dropped the pages that it could not write. Threads: any; appends are
-//! serialised by a mutex, fsyncs of several callers share one system call.
-//! Nothing that the disk damaged is removed: it is kept in `journal/damaged`.
+//! Invariants: an entry is appended before the kernel gets a reply, and is durable before an
+//! `fsync` returns. Recovery yields a prefix of the appended entries, never a damaged entry. A
+//! failed write or fsync poisons the log and stops further appends, because the kernel may have
+//! dropped the unwritten pages. Damaged segments are moved to `journal/damaged`, never deleted.
 //!
-//! On disk: `journal/<first number, 16 hex digits>.log`, each
-//! `"cellfsJ1"` then frames `length u32 le | crc32 u32 le | postcard entry`.
-//! An entry's number is the file's first number plus its place in the file.
+//! Threads: any. A mutex serializes appends, and concurrent syncs share a system call.
+//!
+//! On disk: segments named `journal/<first number, 16 hex digits>.log`. A segment is `"cellfsJ1"`
+//! followed by frames `length u32 le | crc32 u32 le | postcard entry`. An entry's number is the
+//! segment's first number plus the entry's index.
 
 pub mod entry;
 mod log;

@@ -1,4 +1,4 @@
-//! cellfs: one folder on every node, whose history is git.
+//! cellfs: a replicated folder with git as the history store.
 #![doc = include_str!("ARCHITECTURE.md")]
 
 pub mod base;

@@ -1,12 +1,13 @@
-//! One pure function from a set of heads to what everybody shows.
+//! Computes the view as a pure function of a set of heads.
 //!
-//! Invariant: results depend on the heads alone, not on the order in which they came, on who
-//! asks, or on which of their ancestors are named too. Nothing here fails for what users did,
-//! and no bytes that somebody wrote are lost: what cannot have its name is shown beside it.
-//! The records do the merging ([`join`]); the rest derives: what a name shows ([`shown`]), what
-//! an author's wish means ([`intent`]), git's tree of it ([`project`]), what changed
-//! ([`diff`]), the commits that say so ([`view`]) and what stock git's commits mean
-//! ([`stock`]). No threads, no disk, no clock.
+//! Invariant: the result depends only on the heads, not on arrival order, the computing node, or
+//! redundantly listed ancestors. User actions never make a merge fail or lose content: the loser of
+//! a name conflict appears as a conflict copy.
+//!
+//! [`join`] merges the records. The remaining modules build on the merged state: visible entries
+//! ([`visible`]), user operations as changes ([`intent`]), git trees ([`project`]), differences
+//! ([`diff`]), content commits ([`view`]) and imports of pushed commits ([`git_import`]). Uses no
+//! threads, disk or clock.
 
 pub mod ahead;
 pub mod diff;

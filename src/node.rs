@@ -1,9 +1,10 @@
-//! The daemon: the one place where all rooms meet.
+//! The daemon, which connects the modules of the crate.
 //!
-//! Wires volumes to peers, git, HTTP, control and mounts; owns start, supervision and the
-//! order of the end: mounts detached, journals flushed into commits, peers told. Invariant: an
-//! announcement leaves only after its commit is durable here. Threads: one tokio runtime for
-//! sockets and child processes, one thread per volume, the kernel adapter's workers.
+//! Wires volumes to peers, git, HTTP, the control socket and mounts. Owns startup, supervision and
+//! the shutdown order: detach mounts, commit journals, notify peers.
+//!
+//! Invariant: a commit is announced only after the commit is durable locally. Threads: a tokio
+//! runtime for sockets and child processes, a thread per volume, and the FUSE workers.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -55,10 +56,10 @@ mod whereabouts;
 
 pub use start::run;
 
-/// Volumes that one node carries at most: a peer cannot make it fill its disk with empty ones.
+/// Maximum number of volumes per node, so a peer cannot fill the disk with empty volumes.
 const VOLUMES_MAX: usize = 1024;
 
-/// Files with more bytes than this are cut into pieces, which come one by one.
+/// Files above this size in bytes are split into chunks, and the chunks are transferred separately.
 const LARGE_ABOVE: u64 = 4 << 20;
 
 /// The running node.
@@ -67,7 +68,7 @@ pub(crate) struct NodeInner {
     key: NodeKey,
     peers: OnceLock<Arc<Peers>>,
     volumes: RwLock<BTreeMap<VolumeName, Arc<Volume>>>,
-    /// Held while a volume is opened, so that it is opened once.
+    /// Held while opening a volume, to avoid opening a volume twice.
     opening: Mutex<()>,
     /// Why volumes on disk could not be opened.
     open_failures: Mutex<BTreeMap<VolumeName, String>>,
@@ -76,34 +77,34 @@ pub(crate) struct NodeInner {
     core: mpsc::Sender<replicate::Message>,
     tokens: tokens::Tokens,
     behind: Mutex<BTreeMap<VolumeName, usize>>,
-    /// What is being fetched.
+    /// The running fetch of git objects, per volume.
     fetches: Mutex<BTreeMap<VolumeName, Arc<fetching::Fetching>>>,
-    /// Bytes of large files that come and go.
+    /// Uploads and downloads of large-file content.
     transfers: transfer::Transfers,
-    /// Volumes whose large files are to be looked at.
+    /// Volumes waiting for a scan of large files.
     looks: keep::Looks,
-    /// Which of those are wanted here.
+    /// The large files to retain locally, per volume.
     desks: keep::desk::Desks,
-    /// What this node is for.
+    /// The node's tags, used by `--keep tagged`.
     tags: keep::tags::Tags,
-    /// Some file is not wanted any more.
+    /// Wakes the eviction task when a file is no longer wanted.
     tidying: tokio::sync::Notify,
-    /// What is promised to others, and who lets go here.
+    /// Promises made to peers, and local attempts to drop a copy.
     copies: copies::Promises,
     skews: Mutex<BTreeMap<NodeId, i64>>,
-    /// Large files that came by git-lfs, of the volumes where somebody asked for some.
+    /// Large-file indexes per volume, opened on first use.
     shelves: Mutex<BTreeMap<VolumeName, Arc<shelf::Shelf>>>,
-    /// What is kept in mind of volumes' pasts.
+    /// History caches per volume.
     histories: Mutex<BTreeMap<VolumeName, History>>,
     /// Cached checks of each volume's `.gitattributes` files.
     attribute_scanners: Mutex<BTreeMap<VolumeName, AttributeScanner>>,
     /// Stops the task that retries the addresses of `--join` when it is replaced.
     reconnecting: Mutex<Option<DropGuard>>,
-    /// What the process before this one left for it.
+    /// State inherited from the previous process after a restart.
     before: restart::Before,
-    /// What this process is to become.
+    /// The prepared restart, if any.
     next: Mutex<Option<restart::Next>>,
-    /// This node is about to leave the cell: nothing new is taken in.
+    /// Set while the node leaves the cell. New writes are refused.
     leaving: AtomicBool,
     stop: CancellationToken,
     me: std::sync::Weak<Self>,
@@ -115,7 +116,7 @@ impl std::fmt::Debug for NodeInner {
     }
 }
 
-/// Tells the replicator what a volume committed.
+/// Forwards a volume's commits to the replicator.
 struct ToCore {
     core: mpsc::Sender<replicate::Message>,
 }
@@ -124,7 +125,7 @@ impl Outlet for ToCore {
     fn committed(&self, volume: &VolumeName, head: &HeadInfo, pack: Option<Vec<u8>>) {
         let m = replicate::Message::Committed(volume.clone(), head.clone(), pack);
         if self.core.blocking_send(m).is_err() {
-            tracing::debug!("a commit after the end of the replicator");
+            tracing::debug!("commit not announced: the replicator has stopped");
         }
     }
 }
@@ -146,7 +147,7 @@ impl NodeInner {
         self.peers.get()
     }
 
-    /// A volume that is carried here.
+    /// Returns the open volume with the given name.
     fn volume(&self, name: &VolumeName) -> Option<Arc<Volume>> {
         let v = self.volumes.read().unwrap_or_else(PoisonError::into_inner);
         v.get(name).cloned()
@@ -157,12 +158,12 @@ impl NodeInner {
         v.values().cloned().collect()
     }
 
-    /// What is being fetched, by volume.
+    /// Locks the table of running fetches.
     fn fetches(&self) -> MutexGuard<'_, BTreeMap<VolumeName, Arc<fetching::Fetching>>> {
         self.fetches.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Opens a volume, made if need be. Blocking.
+    /// Opens a volume, creating the volume if necessary. Blocking.
     fn try_open_volume(&self, name: &VolumeName) -> Answer<Arc<Volume>> {
         let _one = self.opening.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(v) = self.volume(name) {
@@ -170,7 +171,7 @@ impl NodeInner {
         }
         if self.all_volumes().len() >= VOLUMES_MAX {
             return Err(Failure::failed(format!(
-                "this node carries {VOLUMES_MAX} volumes already, the most it may"
+                "this node has reached the limit of {VOLUMES_MAX} volumes"
             )));
         }
         let who = Identity {
@@ -208,12 +209,12 @@ impl NodeInner {
         let notices = self.load_notices(name);
         let m = replicate::Message::Opened(name.clone(), notices);
         if self.core.blocking_send(m).is_err() {
-            tracing::debug!("a volume after the end of the replicator");
+            tracing::debug!("volume not registered: the replicator has stopped");
         }
         Ok(v)
     }
 
-    /// The large files of a volume, opened if need be. Blocking.
+    /// Returns a volume's large-file index, opening the index on first use. Blocking.
     fn shelf(&self, volume: &Arc<Volume>) -> Result<Arc<shelf::Shelf>, shelf::ShelfError> {
         let mut all = self.shelves.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(s) = all.get(volume.name()) {
@@ -228,14 +229,15 @@ impl NodeInner {
         self.volumes_dir().join(name.as_str()).join("notices")
     }
 
-    /// The signed heads that were known when the node last ran, so that it can pass them on
-    /// while their authors are away.
+    /// Loads the head announcements saved by the last run. The node relays them while the authors
+    /// are offline.
     fn load_notices(&self, name: &VolumeName) -> Vec<HeadNotice> {
         let bytes = std::fs::read(self.notices_path(name)).unwrap_or_default();
         postcard::from_bytes(&bytes).unwrap_or_default()
     }
 
-    /// Not synced: a lost notice is heard again, or its head covered (`replicator::cover`).
+    /// Saves head announcements without fsync. A lost announcement is received again, or a cover
+    /// commit replaces the head (`replicator::cover`).
     fn save_notices(&self, name: &VolumeName, heads: &Vec<HeadNotice>) {
         let saved = postcard::to_stdvec(heads)
             .map_err(std::io::Error::other)
@@ -246,7 +248,7 @@ impl NodeInner {
                 std::fs::rename(tmp, path)
             });
         if let Err(e) = saved {
-            tracing::warn!(volume = %name, error = %e, "known heads were not saved");
+            tracing::warn!(volume = %name, error = %e, "cannot save head announcements");
         }
     }
 
@@ -258,7 +260,7 @@ impl NodeInner {
         let me = self
             .me
             .upgrade()
-            .ok_or_else(|| Failure::failed("the node is ending"))?;
+            .ok_or_else(|| Failure::failed("the node is shutting down"))?;
         tokio::task::spawn_blocking(move || work(&me))
             .await
             .map_err(|e| Failure::bug(format!("a task died: {e}")))?

@@ -87,10 +87,10 @@ pub use self::nodeinfo::{Found, NodeInfo, fetch_node_info};
 pub use self::ticket::{NodeAddr, Ticket, Token};
 pub use self::transport::{RecvStream, SendStream};
 
-/// How long a leaving node waits for others to take note.
+/// How long a leaving node waits for peers to process the departure.
 const LEAVE_LINGER: Duration = Duration::from_secs(2);
 
-/// The running room.
+/// Handle to the running peer network.
 pub struct Peers {
     core: Arc<Core>,
 }
@@ -108,10 +108,10 @@ impl Drop for Peers {
 }
 
 impl Peers {
-    /// Opens the port and starts all tasks on the current tokio runtime.
+    /// Binds the port and starts the tasks on the current tokio runtime.
     ///
     /// # Errors
-    /// The port is taken, or files of the state directory cannot be read or written.
+    /// Fails if the port is taken, or if the state directory cannot be read or written.
     pub async fn start(
         config: Config,
         cell: Cell,
@@ -141,31 +141,31 @@ impl Peers {
         Ok((Arc::new(Self { core }), from))
     }
 
-    /// This node.
+    /// Returns the local node's id.
     #[must_use]
     pub fn node(&self) -> NodeId {
         self.core.me
     }
 
-    /// The cell: the founder's public key.
+    /// Returns the cell id: the founder's public key.
     #[must_use]
     pub fn cell(&self) -> NodeId {
         self.core.cell
     }
 
-    /// The generation of this start: larger than that of any start before.
+    /// Returns the generation, a number that increases with every start.
     #[must_use]
     pub fn generation(&self) -> u64 {
         self.core.generation
     }
 
-    /// The UDP address that we listen on.
+    /// Returns the bound UDP address.
     #[must_use]
     pub fn local_addr(&self) -> SocketAddr {
         self.core.transport.local_addr()
     }
 
-    /// What `GET /v1/node` answers, and nothing else may be added.
+    /// Returns the response to the unauthenticated `GET /v1/node`. Do not add fields.
     #[must_use]
     pub fn node_info(&self) -> NodeInfo {
         NodeInfo {
@@ -175,7 +175,7 @@ impl Peers {
         }
     }
 
-    /// Signs bytes with the node's key. The caller puts a domain in front.
+    /// Signs bytes with the node's key. The caller must prepend a domain separator.
     #[must_use]
     pub fn sign(&self, message: &[u8]) -> [u8; 64] {
         self.core.key().sign(message)
@@ -197,10 +197,10 @@ impl Peers {
         Ok(())
     }
 
-    /// Opens a stream both ways to a member; its [`Handler`] serves the other end.
+    /// Opens a bidirectional stream to a member's [`PeerRequestHandler`].
     ///
     /// # Errors
-    /// There is no connection to it now, or it broke.
+    /// Fails if the member is not connected or the connection breaks.
     pub async fn request(&self, peer: NodeId) -> Result<(SendStream, RecvStream), PeersError> {
         let link = self.core.link(peer).ok_or(PeersError::NotConnected(peer))?;
         link.ask(Ask::Owner)
@@ -208,11 +208,11 @@ impl Peers {
             .map_err(|_| PeersError::NotConnected(peer))
     }
 
-    /// As [`Self::request`], for an answer of many bytes: on a lane, if the member is near and can
-    /// be reached by TCP. What is not urgent waits for one to be free.
+    /// Like [`Self::request`], for large responses. Uses a bulk connection if the member is nearby
+    /// and reachable over TCP. A non-urgent request waits for a free bulk connection.
     ///
     /// # Errors
-    /// As [`Self::request`].
+    /// See [`Self::request`].
     pub async fn request_bytes(
         &self,
         peer: NodeId,
@@ -233,16 +233,16 @@ impl Peers {
         }
     }
 
-    /// By which ALPN a client of the TCP port asks for a lane: [`Self::answer_lane`].
+    /// The ALPN name selecting a bulk connection on the TCP port. See [`Self::accept_bulk`].
     pub const LANE: &'static [u8] = lanes::ALPN_LANE;
 
-    /// Takes a connection to the TCP port of the same number, by which a member asks for pieces of
-    /// large files. Returns when the handshake is over; who is no connected member is refused in it.
+    /// Accepts a bulk connection on the node's TCP port and returns after the TLS handshake. The
+    /// handshake fails unless the client is a connected member.
     pub async fn answer_lane(&self, begun: StartHandshake<TcpStream>) {
         lane_serve::answer(&self.core, begun).await;
     }
 
-    /// Members that are connected now, the nearest first, with their round-trip times.
+    /// Returns the connected members with round-trip times, nearest first.
     #[must_use]
     pub fn connected(&self) -> Vec<(NodeId, Duration)> {
         let mut all: Vec<_> = self
@@ -255,7 +255,7 @@ impl Peers {
         all
     }
 
-    /// Bytes that were sent over the connection to a member, of whatever kind.
+    /// Returns the total bytes sent to a member, over QUIC and bulk connections.
     #[cfg(test)]
     pub(crate) fn sent(&self, to: NodeId) -> u64 {
         let on_lanes = |l: &link::Link| l.lanes.sent.load(std::sync::atomic::Ordering::Relaxed);
@@ -263,35 +263,35 @@ impl Peers {
         link.map_or(0, |l| l.conn.sent() + on_lanes(&l))
     }
 
-    /// Sets a key of this node's state, which all members will see.
+    /// Sets a key in the node's gossiped state.
     ///
     /// # Errors
-    /// Key or value are too large, there are too many keys, or the key is reserved.
+    /// Fails if the key or value is too large, the key is reserved, or there are too many keys.
     pub fn set_state(&self, key: &str, value: &str) -> Result<(), PeersError> {
         self.core.gossip.set(key, Some(value.to_owned()))
     }
 
-    /// Deletes a key of this node's state.
+    /// Deletes a key from the node's gossiped state.
     ///
     /// # Errors
-    /// The key cannot be one.
+    /// Fails if the key is invalid.
     pub fn delete_state(&self, key: &str) -> Result<(), PeersError> {
         self.core.gossip.set(key, None)
     }
 
-    /// The states of all members as known here, those out of reach too.
+    /// Returns the last known gossiped state of every member, reachable or not.
     #[must_use]
     pub fn states(&self) -> BTreeMap<NodeId, BTreeMap<String, String>> {
         self.core.gossip.states(self.core.me)
     }
 
-    /// Everybody in the cell, those that left or were forgotten or wait for admission too.
+    /// Lists the members, including departed, forgotten and pending nodes.
     #[must_use]
     pub fn members(&self) -> Vec<Member> {
         members::list(&self.core)
     }
 
-    /// Whether a node is a member by the log as known here.
+    /// Returns whether a node is a member according to the local log.
     #[must_use]
     pub fn is_member(&self, node: NodeId) -> bool {
         self.core.is_member(node)
@@ -303,10 +303,11 @@ impl Peers {
         self.core.with_roll(|r| r.forgotten_heads(node))
     }
 
-    /// Makes a ticket for `uses` nodes. `addrs` replace this node's own addresses in it.
+    /// Issues a ticket for `uses` nodes. Non-empty `addrs` replace the node's addresses in the
+    /// ticket.
     ///
     /// # Errors
-    /// The ledger cannot be written.
+    /// Fails if the invite ledger cannot be written.
     pub async fn invite(
         &self,
         uses: u32,
@@ -327,11 +328,11 @@ impl Peers {
         Ok(self.ticket(token, expires_s, addrs))
     }
 
-    /// A ticket for one node, to be shown to whoever has not asked for one: the last such
-    /// ticket, while nobody has used it and it is good for `at_least`, or a new one.
+    /// Returns the single-use ticket printed at mount time. Reuses the previous ticket if unused
+    /// and still valid for `at_least`.
     ///
     /// # Errors
-    /// The ledger cannot be written.
+    /// Fails if the invite ledger cannot be written.
     pub async fn shown_invite(
         &self,
         expires: Duration,
@@ -423,18 +424,20 @@ impl Peers {
         refusals
     }
 
-    /// Admits the node that shows this code, wherever in the cell it waits.
+    /// Admits the node waiting with the pairing code at any member.
     ///
     /// # Errors
-    /// No node waits with this code, or the log cannot be written.
+    /// Fails if no pending node has the code, or if the log cannot be written.
     pub async fn admit(&self, code: &str) -> Result<NodeId, PeersError> {
         admit::admit(&self.core, code).await
     }
 
-    /// Throws a node out for good. `heads` is an opaque note on its last heads that count.
+    /// Permanently revokes a node's membership. `heads` is an opaque note of the node's last
+    /// accepted heads.
     ///
     /// # Errors
-    /// The node is unknown or this one, the note is too large, or the log cannot be written.
+    /// Fails if the node is unknown or is the local node, the note is too large, or the log cannot
+    /// be written.
     pub async fn forget(&self, node: NodeId, heads: Vec<u8>) -> Result<(), PeersError> {
         let core = &self.core;
         if node == core.me {
@@ -461,10 +464,10 @@ impl Peers {
         core.save().await
     }
 
-    /// Leaves the cell: tells the others, waits shortly until they know, and stops.
+    /// Leaves the cell: notifies the peers, waits briefly, and shuts down.
     ///
     /// # Errors
-    /// The log cannot be written.
+    /// Fails if the log cannot be written.
     pub async fn leave(&self) -> Result<(), PeersError> {
         let core = &self.core;
         let (ends, keep) = core.with_roll(|r| (r.certificates_of(core.me), r.signed_by(core.me)));
@@ -480,7 +483,7 @@ impl Peers {
             .set_own(gossip::KEY_LEAVING, Some("1".to_owned()));
         core.learn(vec![Statement::sign(core.key(), &body)], None);
         core.save().await?;
-        // Each member closes its link when it has read the statement.
+        // A member closes the link after reading the statement.
         let _ = tokio::time::timeout(LEAVE_LINGER, async {
             let mut changes = core.changes.subscribe();
             while !core.links().is_empty() && changes.changed().await.is_ok() {}
@@ -490,24 +493,24 @@ impl Peers {
         Ok(())
     }
 
-    /// Stops: peers see this node go at once, and it stays a member.
+    /// Shuts down and notifies the peers. The node remains a member.
     pub async fn shutdown(&self) {
         self.core.shut().await;
     }
 
-    /// Cuts (or mends) the connection to a node from this side: for tests and experiments.
+    /// Blocks or unblocks connections to a node, to simulate a partition.
     pub fn set_cut(&self, node: NodeId, on: bool) {
         self.core.set_cut(node, on);
     }
 
-    /// Cuts a list of statements to what fits; those about connected nodes are kept first. (A
-    /// node that signed thousands must still be forgettable; what does not fit is void.)
+    /// Truncates a statement list to the limit, preferring certificates of connected nodes. Omitted
+    /// statements become void. The limit keeps a node with thousands of statements revocable.
     fn bounded_keep(&self, mut keep: Vec<statement::StatementId>) -> Vec<statement::StatementId> {
         if keep.len() > KEEP_MAX {
             tracing::warn!(
                 statements = keep.len(),
                 kept = KEEP_MAX,
-                "not all can be kept"
+                "too many statements to keep; the rest become void"
             );
             let connected: HashSet<_> = self
                 .connected()

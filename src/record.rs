@@ -1,9 +1,11 @@
-//! What git trees cannot hold: one record per file, in tries that git stores for us.
+//! Per-file records with the metadata missing from git trees, stored in tries of git objects.
 //!
-//! A state is two tries (file id to record, and directory and name to file id) and a blob of
-//! refs; a record commit pins it. Invariant: the objects are a pure function of the entries in
-//! them, so equal states have equal ids on every node. No threads, no disk: objects come and
-//! go through [`crate::store::objects::Objects`].
+//! A state consists of two tries (file id to record; directory and name to file id) and a blob of
+//! refs. A record commit references a state.
+//!
+//! Invariant: the objects are a pure function of the entries, so equal states have equal ids on
+//! every node. Starts no threads and accesses storage only through
+//! [`crate::store::objects::ObjectStore`].
 
 pub mod attributes;
 mod author;
@@ -33,26 +35,26 @@ use crate::store::objects::{ObjectError, Objects};
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RecordError {
-    /// The objects below could not be used.
+    /// An underlying git object is missing, malformed or inaccessible.
     #[error("records could not be read or written: {0}")]
     Objects(#[from] ObjectError),
-    /// A commit that is no record commit, or one that contradicts itself.
-    #[error("commit {id} is no record commit: {why}")]
+    /// The commit is not a record commit or is inconsistent.
+    #[error("commit {id} is not a valid record commit: {why}")]
     Commit {
         /// The commit.
         id: Oid,
-        /// What is wrong with it.
+        /// Description of the defect.
         why: &'static str,
     },
-    /// More parents than one commit may have.
+    /// The commit would exceed the parent limit.
     #[error("a record commit has at most {max} parents, this one would have {count}")]
     TooManyParents {
-        /// How many there would be.
+        /// The required number of parents.
         count: usize,
-        /// How many there may be.
+        /// The limit.
         max: usize,
     },
-    /// A value that has no encoding.
+    /// Serialization failed.
     #[error("a record could not be encoded: {0}")]
     Encode(postcard::Error),
 }
@@ -67,21 +69,20 @@ impl RecordError {
     }
 }
 
-/// Result of this room.
+/// Result of record operations.
 pub type Result<T> = std::result::Result<T, RecordError>;
 
-/// Where records are read from and put to: the objects, with a cache of decoded ones before
-/// them.
+/// An object store paired with a cache of decoded trie nodes.
 #[derive(Clone, Copy)]
 pub struct Source<'a> {
-    /// The objects.
+    /// The underlying object store.
     pub objs: &'a dyn Objects,
     /// Decoded nodes of the tries.
     pub cache: &'a cache::Cache,
 }
 
 impl<'a> Source<'a> {
-    /// A source over `objs`.
+    /// Pairs `objs` with `cache`.
     #[must_use]
     pub fn new(objs: &'a dyn Objects, cache: &'a cache::Cache) -> Self {
         Self { objs, cache }
@@ -90,6 +91,6 @@ impl<'a> Source<'a> {
 
 impl std::fmt::Debug for Source<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Source").finish_non_exhaustive()
+        f.debug_struct("RecordStore").finish_non_exhaustive()
     }
 }

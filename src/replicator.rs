@@ -16,16 +16,16 @@ use serde::{Deserialize, Serialize};
 use crate::base::id::{BranchId, NodeId, Oid, VolumeName};
 use crate::record::model::oid_bytes;
 
-/// A head as it is told to others. Signed by its author over [`HeadNotice::signed_bytes`].
+/// Announces a head to peers. Signed by the author over [`HeadAnnouncement::signed_bytes`].
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct HeadNotice {
-    /// Which volume.
+    /// The head's volume.
     pub volume: VolumeName,
-    /// Who wrote it.
+    /// The author.
     pub node: NodeId,
-    /// On which branch.
+    /// The head's branch.
     pub branch: BranchId,
-    /// Its place there.
+    /// The sequence number within the branch.
     pub seq: u64,
     /// The record commit.
     #[serde(with = "oid_bytes")]
@@ -35,7 +35,7 @@ pub struct HeadNotice {
 }
 
 impl HeadNotice {
-    /// What the signature is over.
+    /// Returns the bytes covered by the signature.
     #[must_use]
     pub fn signed_bytes(&self, cell: &NodeId) -> Vec<u8> {
         let mut b = b"cellfs head 1\0".to_vec();
@@ -49,5 +49,5 @@ impl HeadNotice {
     }
 }
 
-/// Notices in the gossiped state of one volume.
+/// Maximum number of gossiped heads per volume.
 pub const GOSSIPED_HEADS_MAX: usize = 12;

@@ -1,7 +1,9 @@
-//! Objects on disk: one bare git repository per volume.
+//! On-disk git object storage: a bare repository per volume.
 //!
-//! Invariant: whatever is left on disk passes `git fsck --strict`; an object is durable before
-//! anything that names it is, in a pack or in the log of the caller ([`tail`]). Everything here is synchronous; callers bring the threads.
+//! Invariants: the repository always passes `git fsck --strict`. An object is durable, in a pack or
+//! in the caller's journal ([`tail`]), before any reference to the object is durable.
+//!
+//! The API is synchronous and runs on the caller's threads.
 
 pub mod check;
 pub mod closure;

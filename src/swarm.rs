@@ -1,23 +1,23 @@
-//! Large files from many peers at once: which pieces are asked of whom, and when. No sockets, no
-//! disk, no clock, no chance of its own: `handle(input, now) -> outputs`, the same for the same
-//! inputs and seed.
+//! Schedules chunk downloads from many peers. A deterministic state machine without I/O:
+//! `handle(input, now) -> outputs`.
 //!
-//! What readers wait for is asked first, of whoever should give it soonest, and of a second peer
-//! when it is late; then what they will read next; then, of files that are to be kept, what fewest
-//! peers hold. Each peer has a window (`swarm/peer.rs`). A peer that is silent, fails or lies is
-//! put aside for a while, and what was asked of it is asked of others.
+//! Chunks that block a reader are requested first, from the peer expected to deliver soonest, and
+//! from a second peer when late. Read-ahead comes next, then the rarest chunks of background
+//! downloads. Every peer has a request window (`peer.rs`). A silent, failing or lying peer is
+//! suspended for a while, and its requests are reassigned.
 //!
-//! Invariants: a piece is asked of one peer at a time, but for what a reader waits for and is
-//! late, which is asked of two. What is under way, from one peer and from all, and what is kept in
-//! mind is bounded. What is wanted and held by a peer that is honest and stays up comes. Nothing
-//! here is kept over a restart: what arrived is in the store, and the owner says what lacks.
+//! Invariants: a chunk is requested from a single peer at a time, or from two peers if urgent and
+//! late. Bytes in flight, per peer and in total, and memory are bounded. A wanted chunk eventually
+//! arrives if an honest holder stays connected. The scheduler has no persistent state: after a
+//! restart, the caller reports the missing chunks.
 //!
-//! A piece may come as fewer bytes than it has. What is under way, windows and rates are counted
-//! as if it had not: a window then holds as many pieces as come in its time. What came from whom
-//! is counted as it came.
+//! A chunk may arrive as a smaller delta. Bytes in flight, windows and rates count the full chunk
+//! length, so a window holds as many chunks as arrive in the window's time. Per-peer totals count
+//! the transmitted bytes.
 //!
-//! Callers bring time as milliseconds of any monotonic clock, and a [`Input::Tick`] every 50 ms or
-//! so. One task owns it. [`wire`] is what goes between nodes, [`turns`] who is served next.
+//! A single task owns the scheduler, supplies monotonic time in milliseconds, and sends
+//! [`SchedulerInput::Tick`] about every 50 ms. [`wire`] defines the messages, and [`upload_queue`]
+//! orders uploads.
 
 mod file;
 mod peer;
@@ -37,219 +37,218 @@ use file::Wanted;
 use peer::Peer;
 use pieces::{Holding, Pieces};
 
-/// A file, by a number that its owner gave it. Files of smaller numbers come first.
+/// A caller-assigned file number. Lower numbers are downloaded first.
 pub type File = u64;
-/// Somebody who waits for a part of a file, by a number that its owner gave it.
+/// A caller-assigned number for a reader waiting for part of a file.
 pub type Reader = u64;
 
-/// Files that are worked on at a time. The owner keeps the others.
+/// Maximum number of open files. The caller queues further files.
 pub const FILES_MAX: usize = 64;
-/// Readers that wait at a time.
+/// Maximum number of waiting readers.
 pub const READERS_MAX: usize = 256;
-/// Bytes that are under way from all peers together.
+/// Maximum bytes in flight across peers.
 pub const UNDER_WAY_BYTES_MAX: u64 = 32 << 20;
-/// What readers wait for may be under way beyond that.
+/// Additional bytes in flight allowed for urgent chunks.
 pub const URGENT_BYTES_MAX: u64 = 8 << 20;
-/// Files that a peer is asked about in one question.
+/// Maximum number of files per availability query.
 pub const ASK_FILES_MAX: usize = 64;
-/// Peers that are kept in mind.
+/// Maximum number of tracked peers.
 const PEERS_MAX: usize = 4096;
 
-/// How urgent it is.
+/// The priority of a chunk request, most urgent first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Class {
-    /// A reader waits for it.
+    /// A reader is blocked on the chunk.
     Urgent,
-    /// A reader will want it next.
+    /// Read-ahead.
     Ahead,
-    /// It is to be kept.
+    /// Part of a background download.
     Background,
 }
 
-/// Why a piece did not come.
+/// Why a chunk request failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Failure {
-    /// The peer has not got it.
+    /// The peer does not have the chunk.
     Absent,
-    /// The peer has too much to do.
+    /// The peer's upload queue is full.
     Busy,
-    /// What came was something else.
+    /// The response was malformed or failed the hash check.
     Lie,
-    /// The connection broke, or the answer did.
+    /// The connection or the response broke off.
     Cut,
-    /// It came, and our own disk did not take it.
+    /// Writing the chunk to the local disk failed.
     Disk,
 }
 
-/// What happens.
+/// An event for the scheduler.
 #[derive(Debug, Clone)]
 pub enum Input {
-    /// A file is wanted: the lengths of its pieces, and which lack. If `keep`, all of it; else
-    /// what readers wait for.
+    /// Registers a file. Without `keep`, only chunks needed by readers are downloaded.
     Open {
-        /// Which.
+        /// The file.
         file: File,
-        /// The length of each piece.
+        /// The chunk lengths.
         lens: Arc<[u32]>,
-        /// What is not here.
+        /// The chunks missing locally.
         lacking: Pieces,
-        /// Whether all of it is wanted.
+        /// Whether to download the whole file.
         keep: bool,
     },
-    /// From now on all of a file is wanted, or not.
+    /// Turns the background download of a file on or off.
     Keep(File, bool),
-    /// A file is not wanted any more, also by readers.
+    /// Removes a file and its readers.
     Drop(File),
     /// A reader waits.
     Need {
-        /// Who.
+        /// The reader.
         reader: Reader,
-        /// For which file.
+        /// The file being read.
         file: File,
-        /// For these pieces.
+        /// The required chunks.
         pieces: Range<u32>,
-        /// What it will probably want next.
+        /// The chunks to read ahead.
         ahead: Range<u32>,
-        /// Until when. After it nobody waits.
+        /// The time at which the reader gives up.
         deadline: u64,
     },
-    /// A reader waits no more, and wants nothing next.
+    /// Removes a reader and its read-ahead.
     Unneed(Reader),
     /// A connection to a peer is up.
     Up(NodeId),
-    /// It is down. What was asked of it will not come.
+    /// A peer disconnected. Its outstanding requests are lost.
     Down(NodeId),
-    /// A peer says what it holds.
+    /// A peer answered an availability query.
     Holds {
-        /// Who.
+        /// The responding peer.
         peer: NodeId,
-        /// Of which file.
+        /// The file.
         file: File,
-        /// What.
+        /// The peer's chunks.
         what: Holding,
     },
-    /// A peer was asked what it holds, and did not say.
+    /// An availability query failed.
     Silent {
-        /// Who.
+        /// The queried peer.
         peer: NodeId,
-        /// Of which files.
+        /// The queried files.
         files: Vec<File>,
     },
-    /// Bytes come from a peer.
+    /// A peer is sending bytes.
     Alive(NodeId),
-    /// A piece came, was checked, and is in the store.
+    /// A chunk was received, verified and stored.
     Came {
-        /// From whom.
+        /// The sending peer.
         peer: NodeId,
-        /// Of which file.
+        /// The file.
         file: File,
-        /// Which.
+        /// The chunk index.
         piece: u32,
-        /// How many bytes came for it: less than it has if it was told by others.
+        /// The transmitted bytes. A delta is shorter than the chunk.
         bytes: u32,
     },
-    /// A piece is in the store, and did not come from a peer.
+    /// A chunk was found in the local store.
     Here {
-        /// Of which file.
+        /// The file.
         file: File,
-        /// Which.
+        /// The chunk index.
         piece: u32,
     },
-    /// A piece did not come.
+    /// A chunk request failed.
     Failed {
-        /// From whom.
+        /// The requested peer.
         peer: NodeId,
-        /// Of which file.
+        /// The file.
         file: File,
-        /// Which.
+        /// The chunk index.
         piece: u32,
-        /// Why.
+        /// The cause.
         why: Failure,
     },
     /// Time passed.
     Tick,
 }
 
-/// What is to be done.
+/// An action for the caller to execute.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Output {
-    /// Ask a peer what it holds of these files.
+    /// Ask a peer for its chunks of the files.
     AskHolds {
-        /// Whom.
+        /// The peer to query.
         peer: NodeId,
-        /// Of which.
+        /// The files to query.
         files: Vec<File>,
     },
-    /// Ask a peer for a piece.
+    /// Request a chunk from a peer.
     Ask {
-        /// Whom.
+        /// The peer to ask.
         peer: NodeId,
-        /// Of which file.
+        /// The file.
         file: File,
-        /// Which.
+        /// The chunk index.
         piece: u32,
-        /// How urgent it is.
+        /// The request's priority.
         class: Class,
     },
-    /// A piece is not wanted from this peer any more. If it comes all the same, it counts.
+    /// Cancel a request. A chunk arriving anyway is still accepted.
     Cancel {
-        /// From whom.
+        /// The requested peer.
         peer: NodeId,
-        /// Of which file.
+        /// The file.
         file: File,
-        /// Which.
+        /// The chunk index.
         piece: u32,
     },
-    /// All that a reader waits for is here. What it will want next is fetched until its deadline.
+    /// A reader's chunks are stored. Read-ahead continues until the reader's deadline.
     Ready(Reader),
-    /// All of a file is here.
+    /// A file is complete.
     Done(File),
-    /// Nobody can be asked for what lacks of a file. Told once, until something comes again.
+    /// No peer can supply a file's missing chunks. Reported once per stall.
     Stuck(File, Why),
 }
 
-/// Why a file does not get on.
+/// Why a download is stalled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Why {
     /// No peer is connected.
     NoPeer,
-    /// None of the connected peers holds what lacks.
+    /// No connected peer has the missing chunks.
     NobodyHolds,
-    /// Who holds what lacks failed, and is asked again later.
+    /// The peers with the missing chunks are suspended after failures.
     PutAside,
-    /// Our own disk does not take it.
+    /// Writes to the local disk fail.
     Disk,
 }
 
-/// How far a file is.
+/// The download progress of a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Progress {
-    /// Bytes that lacked when it was opened.
+    /// Bytes missing when the file was opened.
     pub total: u64,
-    /// Bytes that still lack.
+    /// Bytes still missing.
     pub left: u64,
-    /// Bytes of pieces a second of late.
+    /// Recent rate in chunk bytes per second.
     pub rate: u64,
-    /// Bytes that came, by whom they came from.
+    /// Bytes received per peer.
     pub from: Vec<(NodeId, u64)>,
-    /// Why it does not get on, if so.
+    /// The reason, if the download is stalled.
     pub stuck: Option<Why>,
 }
 
-/// How a peer does.
+/// Download statistics for a peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pace {
-    /// Who.
+    /// The peer.
     pub peer: NodeId,
-    /// Bytes of pieces a second of late.
+    /// Recent rate in chunk bytes per second.
     pub rate: u64,
-    /// Bytes that came since the start.
+    /// Total bytes received.
     pub bytes: u64,
-    /// Bytes that are under way.
+    /// Bytes requested and not yet received.
     pub under_way: u64,
-    /// Bytes that may be.
+    /// The current limit on bytes in flight.
     pub window: u64,
-    /// Whether it is put aside because it lied.
+    /// Whether the peer is suspended for sending corrupt data.
     pub lied: bool,
 }
 
@@ -259,28 +258,28 @@ struct Need {
     pieces: Range<u32>,
     ahead: Range<u32>,
     deadline: u64,
-    /// It was told that all is here; what it will want next comes all the same.
+    /// The reader was notified. Only the read-ahead remains.
     is_ready: bool,
 }
 
-/// See [`crate::swarm`].
+/// Decides when to request a chunk and from which peer.
 #[derive(Debug)]
 pub struct Swarm {
     files: BTreeMap<File, Wanted>,
     peers: BTreeMap<NodeId, Peer>,
     needs: BTreeMap<Reader, Need>,
-    /// Whom a piece is asked of.
+    /// The peers with an outstanding request, per chunk.
     asked_of: BTreeMap<(File, u32), Vec<NodeId>>,
     under_way: u64,
-    /// Bytes that may be asked of a second peer.
+    /// Remaining byte budget for duplicate requests to a second peer.
     spare: u64,
-    /// Somebody may have to be asked what he holds.
+    /// Set when availability queries may be due.
     asks_holds: bool,
     chance: u64,
 }
 
 impl Swarm {
-    /// A swarm whose choices follow from `seed`.
+    /// Creates a scheduler whose random choices follow from `seed`.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self {
@@ -295,7 +294,7 @@ impl Swarm {
         }
     }
 
-    /// Takes an input at `now` (milliseconds) and returns what is to be done.
+    /// Handles an input at time `now`, in milliseconds, and returns the actions to execute.
     pub fn handle(&mut self, input: Input, now: u64) -> Vec<Output> {
         let mut out = Vec::new();
         match input {
@@ -407,7 +406,7 @@ impl Swarm {
         }
     }
 
-    /// Tells those who waited and have all, and forgets those who will want nothing more.
+    /// Notifies satisfied readers, and removes readers whose read-ahead is complete.
     fn look_at_readers(&mut self, out: &mut Vec<Output>) {
         let files = &self.files;
         self.needs.retain(|reader, n| {
@@ -430,7 +429,7 @@ impl Swarm {
                 return;
             }
         }
-        // What was asked over another connection does not come over this one.
+        // Requests on a previous connection are lost.
         self.down(peer);
         let p = self.peers.entry(peer).or_insert_with(|| Peer::new(now));
         p.comes_up(now);
@@ -510,7 +509,7 @@ impl Swarm {
                 p.has_not(now);
             }
             Failure::Busy => p.rests(now, BUSY_MS),
-            // One that was taken back or cancelled was cut by ourselves.
+            // Do not blame the peer for a request cancelled locally.
             Failure::Cut if was_asked => p.fails(now),
             Failure::Cut => {}
             Failure::Disk => f.disk_failed(now),
@@ -521,7 +520,7 @@ impl Swarm {
         }
     }
 
-    /// Nothing that was asked of a peer will come, or is wanted, from it.
+    /// Forgets a peer's outstanding requests.
     fn take_back(&mut self, peer: NodeId) {
         let asked = self.peers.get(&peer).map(|p| p.asked.keys().copied());
         let asked: Vec<_> = asked.into_iter().flatten().collect();
@@ -539,7 +538,7 @@ impl Swarm {
         }
     }
 
-    /// A piece is not asked of a peer any more. Says whether it was.
+    /// Forgets a request. Returns whether the request was outstanding.
     fn forget_ask(&mut self, peer: NodeId, file: File, piece: u32) -> bool {
         let p = self.peers.get_mut(&peer);
         let Some(asked) = p.and_then(|p| p.forget(file, piece)) else {
@@ -581,7 +580,7 @@ impl Swarm {
         u32::try_from(n).unwrap_or(0)
     }
 
-    /// How far a file is.
+    /// Returns a file's download progress.
     #[must_use]
     pub fn progress(&self, file: File, now: u64) -> Option<Progress> {
         let f = self.files.get(&file)?;
@@ -594,7 +593,7 @@ impl Swarm {
         })
     }
 
-    /// How the peers do that are connected.
+    /// Returns statistics for the connected peers.
     #[must_use]
     pub fn paces(&self, now: u64) -> Vec<Pace> {
         let up = self.peers.iter().filter(|(_, p)| p.up);
@@ -609,15 +608,16 @@ impl Swarm {
         .collect()
     }
 
-    /// Bytes that are under way.
+    /// Returns the total bytes in flight.
     #[must_use]
     pub fn under_way(&self) -> u64 {
         self.under_way
     }
 }
 
-/// Of what comes, one part in so many may be asked of a second peer, and at first so much.
+/// The budget for duplicate requests grows by the received bytes divided by this ratio. The budget
+/// starts at its maximum.
 const SPARE: u64 = 20;
 const SPARE_BYTES_MAX: u64 = 8 << 20;
-/// A peer that has too much to do is left alone for this long.
+/// Backoff for a peer reporting a full queue.
 const BUSY_MS: u64 = 200;

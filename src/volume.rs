@@ -1,10 +1,11 @@
-//! One volume on one node: its repository, its journal, the table behind its mounts, and the
-//! thread that commits, merges and moves the view.
+//! A volume on a single node: the git repository, the journal, the inode table behind the mounts,
+//! and the worker thread that commits, merges and advances the view.
 //!
-//! Invariants: only the volume's own thread changes the view, by one swap under the lock.
-//! Objects are durable before a head record, a head record before an announcement. The lock is
-//! never held during an fsync, a network wait or a kernel notice. Threads: one per volume, plus
-//! the callers' own.
+//! Invariants: only the worker changes the view, with a single swap under the table lock. Objects
+//! are durable before the head record, and the head record is durable before the announcement. The
+//! table lock is never held during an fsync, a network wait or a kernel notification.
+//!
+//! Threads: a worker per volume, plus the callers' threads.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -83,42 +84,42 @@ pub use push::RefVerdict;
 /// Result of an operation on a volume.
 pub type VolumeResult<T> = Result<T, VolumeError>;
 
-/// Which mount of a volume.
+/// Identifies a mount of a volume.
 pub type MountId = u64;
 
-/// Messages to the worker that may wait. Senders of wake-ups never block: one waiting wake-up
-/// is as good as many, so there is one. Senders of requests wait for room.
+/// Capacity of the worker's queue. Wake-ups are coalesced and never block the sender. Requests
+/// block while the queue is full.
 const WORK_QUEUE: usize = 256;
 
-/// Tells the kernel of one mount that it holds outdated names or attributes. Called by a
-/// thread that holds no lock.
+/// Invalidates names and attributes that the kernel caches for a mount. The calling thread holds no
+/// lock.
 pub trait Invalidate: Send + Sync {
-    /// Forget these.
+    /// Asks the kernel to drop the given cache entries.
     fn invalidate(&self, stale: &[Stale]);
 
-    /// Returns when the kernel has forgotten what it was told to, or soon in any case. Not for
-    /// threads that serve the kernel or hold a lock.
+    /// Waits until the kernel has processed earlier invalidations, with a short timeout. Must not
+    /// be called while serving a kernel request or holding a lock.
     fn settled(&self) {}
 }
 
-/// What a volume tells the node that carries it.
+/// Callback through which a volume reports new local commits to the node.
 pub trait Outlet: Send + Sync {
-    /// A commit of ours is durable: announce it. `pack` holds what it adds to its parents, if
-    /// that is little.
+    /// Called when a local commit is durable and can be announced. For a small commit, `pack` holds
+    /// the new objects.
     fn committed(&self, volume: &VolumeName, head: &HeadInfo, pack: Option<Vec<u8>>);
 }
 
-/// Who we are, for a volume.
+/// The local node as an author of commits.
 #[derive(Debug, Clone)]
 pub struct Identity {
     /// The node's key.
     pub node: NodeId,
-    /// The node's name, for authors of commits.
+    /// The node's name, used as the git author name.
     pub name: String,
 }
 
 impl Identity {
-    /// The address that goes with the name.
+    /// Returns the git author's email address.
     #[must_use]
     pub fn email(&self) -> String {
         format!("{}@cellfs", self.node.short())
@@ -140,7 +141,7 @@ enum Work {
     Stop(SyncSender<VolumeResult<()>>),
 }
 
-/// See the module.
+/// A replicated tree as stored and served by the local node. See the module documentation.
 pub struct Volume {
     name: VolumeName,
     dir: PathBuf,
@@ -150,9 +151,9 @@ pub struct Volume {
     journal: Journal,
     live: Mutex<Live>,
     work: SyncSender<Work>,
-    /// A wake-up waits for the worker.
+    /// Set while a wake-up is in the worker's queue.
     woken: AtomicBool,
-    /// It sleeps on.
+    /// Makes the worker ignore wake-ups.
     #[cfg(test)]
     still: AtomicBool,
     notices: RwLock<BTreeMap<MountId, Arc<dyn Invalidate>>>,
@@ -161,8 +162,8 @@ pub struct Volume {
     blobs: blobs::Blobs,
     large: large::Large,
     away: away::Away,
-    /// Held to write while bytes of large files go, to read while some are put that are in no
-    /// commit yet.
+    /// Write-locked during eviction of large-file content. Read-locked while storing content that
+    /// no commit references yet.
     letting: RwLock<()>,
     refs: ref_files::RefCache,
     published: hand_out::PublishState,
@@ -172,7 +173,7 @@ pub struct Volume {
     worker: Mutex<Option<JoinHandle<()>>>,
     trouble: Mutex<Option<String>>,
     damage: OnceLock<String>,
-    /// What is recovered when there is room; see [`room`].
+    /// Recovery work postponed until disk space is available; see [`disk_full`].
     left: Mutex<Option<room::Waits>>,
     waits: AtomicBool,
 }
@@ -186,11 +187,10 @@ impl std::fmt::Debug for Volume {
 }
 
 impl Volume {
-    /// Opens or creates the volume kept in `dir`, recovers what a crash left, and starts its
-    /// thread.
+    /// Opens or creates the volume stored in `dir`, runs crash recovery, and starts the worker.
     ///
     /// # Errors
-    /// As the file system, the store and the journal.
+    /// Fails on a file system, object store or journal error.
     pub fn open(
         dir: &Path,
         name: VolumeName,
@@ -200,10 +200,10 @@ impl Volume {
         Self::open_with(dir, name, who, outlet, large::NEVER)
     }
 
-    /// The same, whose files with more bytes than `large_above` are cut into chunks.
+    /// Like [`Volume::open`], but splits files of more than `large_above` bytes into chunks.
     ///
     /// # Errors
-    /// As [`Volume::open`].
+    /// See [`Volume::open`].
     pub fn open_with(
         dir: &Path,
         name: VolumeName,
@@ -214,10 +214,10 @@ impl Volume {
         Self::open_as(dir, name, who, outlet, large_above, false)
     }
 
-    /// The same for one that the process before this one handed over: see [`handed`].
+    /// Opens a volume handed over by the previous process; see [`handover`].
     ///
     /// # Errors
-    /// As [`Volume::open`].
+    /// See [`Volume::open`].
     pub fn open_handed(
         dir: &Path,
         name: VolumeName,
@@ -297,37 +297,37 @@ impl Volume {
         Ok(())
     }
 
-    /// Its name.
+    /// Returns the volume's name.
     #[must_use]
     pub fn name(&self) -> &VolumeName {
         &self.name
     }
 
-    /// Where it is kept.
+    /// Returns the directory where the volume is stored.
     #[must_use]
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// Its repository.
+    /// Returns the git repository.
     #[must_use]
     pub fn repo(&self) -> &Arc<Repo> {
         &self.repo
     }
 
-    /// Decoded records of its states.
+    /// Returns the cache of decoded records.
     #[must_use]
     pub fn cache(&self) -> &Cache {
         &self.cache
     }
 
-    /// Its journal.
+    /// Returns the journal.
     #[must_use]
     pub fn journal(&self) -> &Journal {
         &self.journal
     }
 
-    /// The node that carries it.
+    /// Returns the id of the local node.
     #[must_use]
     pub fn node(&self) -> NodeId {
         self.who.node
@@ -337,7 +337,7 @@ impl Volume {
         &self.who
     }
 
-    /// What commits of this volume are made with.
+    /// Returns the context for creating commits in the volume.
     pub(crate) fn desk(&self) -> Desk<'_> {
         Desk {
             objects: self.repo.clone(),
@@ -347,7 +347,8 @@ impl Volume {
         }
     }
 
-    /// The table. A thread that died with the lock left at worst a name that is out of date.
+    /// Locks the inode table. Poisoning is ignored: a panic under the lock leaves at worst a stale
+    /// name.
     pub(crate) fn lock(&self) -> MutexGuard<'_, Live> {
         self.live.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -367,7 +368,7 @@ impl Volume {
         Source::new(objs, &self.cache)
     }
 
-    /// Appends an entry and notes its metadata changes for the next commit.
+    /// Appends a journal entry and queues the entry's metadata changes for the next commit.
     pub(crate) fn log(&self, live: &mut Live, mut patches: Vec<Patch>) -> VolumeResult<u64> {
         let submodules = live.add_submodule_changes(self.source(&live.view), &mut patches)?;
         let changes: Vec<_> = patches
@@ -385,8 +386,9 @@ impl Volume {
         Ok(n)
     }
 
-    /// Bytes that a change names and only the view derives go to the journal before it: the view
-    /// that the change goes into may be one that derives others.
+    /// Journals the blobs that `changes` reference and that exist only in the view's stage (merge
+    /// results). The changes may be committed on a later view, which need not derive the same
+    /// blobs.
     fn hold_named(&self, live: &Live, changes: &[Change]) -> VolumeResult<()> {
         let mut objects = Vec::new();
         for blob in changes.iter().filter_map(Change::blob) {
@@ -403,7 +405,7 @@ impl Volume {
         Disk::hold(self, pack, objects)
     }
 
-    /// Something waits for a commit.
+    /// Wakes the worker because there is work to commit.
     pub(crate) fn wake(&self) {
         if self.woken.swap(true, Ordering::AcqRel) {
             return;
@@ -411,7 +413,7 @@ impl Volume {
         if let Err(e) = self.work.try_send(Work::Wake) {
             self.woken.store(false, Ordering::Release);
             if matches!(e, TrySendError::Disconnected(_)) {
-                tracing::debug!("wake-up after the end");
+                tracing::debug!("ignoring a wake-up: the volume's worker has stopped");
             }
         }
     }
@@ -422,19 +424,19 @@ impl Volume {
         rx.recv().map_err(|_| VolumeError::Stopped)?
     }
 
-    /// Takes in heads whose closure is durable here, and returns when the view shows them.
+    /// Admits heads whose closure is durable locally. Returns once the view includes the heads.
     ///
     /// # Errors
-    /// As the store; nothing is changed then.
+    /// Fails on an object store error, leaving the view unchanged.
     pub fn admit(&self, heads: Vec<Oid>) -> VolumeResult<()> {
         self.ask(|tx| Work::Heads(heads, tx))
     }
 
-    /// If any of these is a head of the view, makes a commit without changes on top, a head of
-    /// this node's own.
+    /// Creates a cover commit (an empty local commit on top of the view) if any of `heads` is in
+    /// the frontier.
     ///
     /// # Errors
-    /// As the store and the journal.
+    /// Fails on an object store or journal error.
     pub fn cover(&self, heads: Vec<Oid>) -> VolumeResult<()> {
         self.ask(|tx| Work::Cover(heads, tx))
     }
@@ -448,11 +450,11 @@ impl Volume {
         self.ask(Work::HandOut)
     }
 
-    /// Applies what a git client pushed; its objects are in the repository, durable. When
-    /// `atomic`, all updates are accepted or none.
+    /// Applies the ref updates of a git push. The pushed objects must be durable in the repository.
+    /// With `atomic`, a single rejected update rejects the whole push.
     ///
     /// # Errors
-    /// As the store; a single ref's refusal is its verdict.
+    /// Fails on an object store error. A rejected ref is reported as a verdict, not as an error.
     pub fn push(&self, updates: Vec<RefUpdate>, atomic: bool) -> VolumeResult<Vec<RefVerdict>> {
         self.repo.refresh();
         self.export_heads()?;
@@ -463,18 +465,18 @@ impl Volume {
         Ok(verdicts)
     }
 
-    /// Returns when all that was written so far is in a commit.
+    /// Waits until every earlier write is committed.
     ///
     /// # Errors
-    /// As the store and the journal.
+    /// Fails on an object store or journal error.
     pub fn flush_all(&self) -> VolumeResult<()> {
         self.ask(Work::Flush)
     }
 
-    /// Commits what is left and ends the thread.
+    /// Commits the remaining changes and stops the worker.
     ///
     /// # Errors
-    /// As [`Volume::flush_all`]; the journal still holds what could not be committed.
+    /// See [`Volume::flush_all`]. Uncommitted changes remain in the journal.
     pub fn stop(&self) -> VolumeResult<()> {
         let done = self.ask(Work::Stop);
         let handle = self
@@ -485,31 +487,32 @@ impl Volume {
         if let Some(h) = handle
             && h.join().is_err()
         {
-            tracing::error!(volume = %self.name, "the volume's thread died");
+            tracing::error!(volume = %self.name, "the volume's worker thread panicked");
         }
         done
     }
 
-    /// What is shown now.
+    /// Returns the current view.
     #[must_use]
     pub fn view(&self) -> View {
         self.lock().view.clone()
     }
 
-    /// Number of files that are not in a commit yet.
+    /// Returns the number of files with uncommitted changes.
     #[must_use]
     pub fn dirty(&self) -> usize {
         self.lock().dirty_count()
     }
 
-    /// Why commits fail at the moment, if they do; what was written is in the journal.
+    /// Returns the reason why commits currently fail, if any. Uncommitted writes remain in the
+    /// journal.
     #[must_use]
     pub fn trouble(&self) -> Option<String> {
         let t = self.trouble.lock();
         t.unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// What the disk did to the journal, as this run found it.
+    /// Describes the journal corruption found at startup, if any.
     #[must_use]
     pub fn damage(&self) -> Option<&str> {
         self.damage.get().map(String::as_str)
@@ -523,13 +526,13 @@ impl Volume {
         *self.trouble.lock().unwrap_or_else(PoisonError::into_inner) = why;
     }
 
-    /// A mount wants to be told of changes.
+    /// Registers a mount for cache invalidations.
     pub fn watch(&self, mount: MountId, to: Arc<dyn Invalidate>) {
         let mut n = self.notices.write().unwrap_or_else(PoisonError::into_inner);
         n.insert(mount, to);
     }
 
-    /// A mount ended.
+    /// Unregisters a mount.
     pub fn unwatch(&self, mount: MountId) {
         let mut n = self.notices.write().unwrap_or_else(PoisonError::into_inner);
         n.remove(&mount);
@@ -546,7 +549,7 @@ impl Volume {
         self.notices.read().is_ok_and(|mounts| mounts.len() > 1)
     }
 
-    /// Tells all mounts but one.
+    /// Sends invalidations to every mount apart from `except`.
     pub(crate) fn tell(&self, but: Option<MountId>, stale: Vec<Stale>) {
         let to: Vec<Arc<dyn Invalidate>> = {
             let n = self.notices.read().unwrap_or_else(PoisonError::into_inner);
@@ -560,7 +563,8 @@ impl Volume {
         }
     }
 
-    /// Returns when all mounts show what the view shows; see [`Invalidate::settled`].
+    /// Waits until every mount shows the current view; see
+    /// [`CacheInvalidator::wait_until_applied`].
     fn shown(&self) {
         let to: Vec<Arc<dyn Invalidate>> = {
             let n = self.notices.read().unwrap_or_else(PoisonError::into_inner);
@@ -579,7 +583,7 @@ impl Volume {
         self.spills.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// The path of an inode from the root, for messages; what has no name is `?`.
+    /// Returns an inode's path from the root, for messages. The path of an unlinked inode is empty.
     #[must_use]
     pub fn path_of(live: &Live, ino: inode::Ino) -> Vec<EntryName> {
         let mut out = Vec::new();

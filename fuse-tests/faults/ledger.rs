@@ -1,5 +1,5 @@
-//! What a folder may hold after calls some of which failed: what succeeded is there, what failed
-//! is there or is not.
+//! Model of a folder under faults: a successful call takes effect, and a failed call may or may
+//! not.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -7,26 +7,26 @@ use std::path::Path;
 
 use rustix::fs::getxattr;
 
-/// The attribute that the tests set.
+/// The extended attribute set by the tests.
 pub(crate) const XATTR: &str = "user.fault";
 
-/// What is at a name.
+/// The entry at a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum At {
     Nothing,
     Dir,
-    /// A file, by its number in the ledger: two names of one file have one number.
+    /// A file, by index in the model. Hard links share an index.
     File(usize),
 }
 
-/// Bytes of a file, and the attribute.
+/// The content and extended attribute of a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Version {
     pub(crate) bytes: Vec<u8>,
     pub(crate) xattr: Option<Vec<u8>>,
 }
 
-/// See the module. Of each thing, all that it may be.
+/// The possible states of every path and file.
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
     names: BTreeMap<String, Vec<At>>,
@@ -40,13 +40,13 @@ fn add<T: PartialEq>(to: &mut Vec<T>, one: T) {
 }
 
 impl Ledger {
-    /// What may be at a name.
+    /// Returns the possible entries at `path`.
     pub(crate) fn at(&self, path: &str) -> Vec<At> {
         let known = self.names.get(path).cloned();
         known.unwrap_or_else(|| vec![At::Nothing])
     }
 
-    /// The files that may be at a name.
+    /// Returns the possible files at `path`.
     pub(crate) fn files(&self, path: &str) -> Vec<usize> {
         let file = |a: &At| match a {
             At::File(n) => Some(*n),
@@ -55,7 +55,7 @@ impl Ledger {
         self.at(path).iter().filter_map(file).collect()
     }
 
-    /// A new file that is nowhere yet.
+    /// Adds an empty file without a name and returns the index.
     pub(crate) fn fresh(&mut self) -> usize {
         let bytes = Vec::new();
         let xattr = None;
@@ -63,12 +63,12 @@ impl Ledger {
         self.files.len() - 1
     }
 
-    /// A name came to be something, or a call that should have done so failed.
+    /// Records an attempt to set the entry at `path`.
     pub(crate) fn name(&mut self, path: &str, is: At, done: bool) {
         self.name_any(path, vec![is], done);
     }
 
-    /// As [`Self::name`], of which is not known which of these it is.
+    /// Like [`Self::set_entry`], with several candidates for the new entry.
     pub(crate) fn name_any(&mut self, path: &str, is: Vec<At>, done: bool) {
         let known = self.names.entry(path.to_owned());
         let known = known.or_insert_with(|| vec![At::Nothing]);
@@ -80,7 +80,7 @@ impl Ledger {
         }
     }
 
-    /// The same with a directory and all that is below it.
+    /// Records an attempt to rename a directory tree.
     pub(crate) fn moved_dir(&mut self, from: &str, to: &str, done: bool) {
         let below: Vec<(String, Vec<At>)> = (self.names.iter())
             .filter(|(n, _)| n.starts_with(&format!("{from}/")) || *n == from)
@@ -92,7 +92,7 @@ impl Ledger {
         }
     }
 
-    /// The one of these files that there is was changed, or a call that should have done so failed.
+    /// Records an attempt to modify a file. `files` lists the candidates for the file.
     pub(crate) fn change(&mut self, files: &[usize], done: bool, how: impl Fn(&mut Version)) {
         for file in files {
             self.change_one(*file, done && files.len() == 1, &how);
@@ -115,8 +115,8 @@ impl Ledger {
         self.files[file] = after;
     }
 
-    /// What is wrong with a folder; names that do not begin with `below` are not looked at, and
-    /// without it those that nobody made are not.
+    /// Returns the differences between `dir` and the model, for paths starting with `below`.
+    /// Unexpected entries are reported only if `below` is not empty.
     pub(crate) fn wrong(&self, dir: &Path, below: &str) -> Vec<String> {
         let mut wrong = Vec::new();
         let mut known: Vec<&str> = Vec::new();
@@ -200,7 +200,8 @@ fn crc(b: &[u8]) -> u32 {
     })
 }
 
-/// A write that failed may have written a part: then each byte is that of some version.
+/// Returns whether the content matches a candidate. A failed write may be partial, so a bytewise
+/// mix of candidates also matches.
 fn is_one_of(bytes: &[u8], xattr: Option<&Vec<u8>>, may: &[Version]) -> bool {
     let may: Vec<&Version> = (may.iter()).filter(|v| v.xattr.as_ref() == xattr).collect();
     if may.iter().any(|v| v.bytes == bytes) {

@@ -1,4 +1,4 @@
-//! Whether all that the ledger has is where it must be.
+//! Checks the ledger of written lines against a mount and against git history.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ffi::OsString;
@@ -10,20 +10,20 @@ use std::time::{Duration, Instant};
 use super::edits::{Book, LINE, Token, files, tokens};
 use super::git;
 
-/// Git is shown new heads within this.
+/// Timeout for new heads to appear in git refs.
 const SHOWN_WITHIN: Duration = Duration::from_secs(90);
 
-/// What a folder shows.
+/// The lines and files found in a mount.
 #[derive(Debug, Default)]
 pub(crate) struct Shown {
     pub(crate) tokens: BTreeSet<Token>,
     pub(crate) files: usize,
     pub(crate) copies: usize,
-    /// Lines that nobody wrote, and marks of merges.
+    /// Corrupt lines and conflict markers.
     pub(crate) wrong: Vec<String>,
 }
 
-/// Reads all files of a folder.
+/// Reads every file in a mount.
 pub(crate) fn shown(dir: &Path) -> Shown {
     let mut all = Shown::default();
     for path in files(dir) {
@@ -38,23 +38,23 @@ pub(crate) fn shown(dir: &Path) -> Shown {
     all
 }
 
-/// Acknowledged lines that nobody who had read them took away and that are not there.
+/// Returns the acknowledged lines that are absent and were not deliberately removed.
 pub(crate) fn missing(book: &Book, shown: &BTreeSet<Token>) -> Vec<Token> {
     let absent = |t: &&Token| !shown.contains(t) && !book.gone.contains_key(t);
     book.made.keys().filter(absent).copied().collect()
 }
 
-/// Finds lines that are lost, from one look to the next.
+/// Detects lost lines across successive checks.
 #[derive(Debug, Default)]
 pub(crate) struct Losses {
-    /// Lines that blind edits took.
+    /// Lines overwritten by blind edits.
     pub(crate) excused: BTreeSet<Token>,
     blind: usize,
 }
 
 impl Losses {
-    /// What is wrong with what is shown: missing lines that no blind edit since the last look can
-    /// have taken, as none was made at a name that the line ever was in.
+    /// Returns the lost lines. A missing line is excused if a blind edit since the last check hit a
+    /// file name that has held the line.
     pub(crate) fn look(
         &mut self,
         book: &Book,
@@ -85,8 +85,8 @@ impl Losses {
     }
 }
 
-/// Names of the files that a line ever was in. All that is shown is in a commit, but git may be
-/// shown the latest heads a moment later.
+/// Returns the names of the files that ever held a line. Retries, because git refs lag behind the
+/// latest commits.
 fn names_of(repo: &Path, token: Token) -> BTreeSet<OsString> {
     let line = token.line();
     let text = String::from_utf8_lossy(line.get(..LINE - 1).unwrap_or_default()).into_owned();
@@ -105,8 +105,8 @@ fn names_of(repo: &Path, token: Token) -> BTreeSet<OsString> {
     }
 }
 
-/// Acknowledged lines that are not in the history, but for those that their own node overwrote:
-/// it may do so before it commits.
+/// Returns the acknowledged lines missing from history. Lines overwritten on the same node are
+/// exempt, since no commit may have come between.
 pub(crate) fn forgotten(
     book: &Book,
     history: &HashSet<Token>,
@@ -123,13 +123,13 @@ pub(crate) fn forgotten(
         .collect()
 }
 
-/// Errors that no program should have met.
+/// Returns the unexpected errors seen by writers.
 pub(crate) fn failures(book: &Book) -> Vec<String> {
     let bad = |k: &&String| k.contains("uncategorized");
     book.counts.keys().filter(bad).cloned().collect()
 }
 
-/// All lines of all files of all commits that a repository's refs reach.
+/// Returns the lines of every blob reachable from a repository's refs.
 pub(crate) fn history(repo: &Path) -> HashSet<Token> {
     let mut list = git::command(
         repo,
@@ -166,13 +166,13 @@ pub(crate) fn history(repo: &Path) -> HashSet<Token> {
     found
 }
 
-/// Fails with the first of what is wrong.
+/// Asserts that `wrong` is empty, printing the first 20 items otherwise.
 pub(crate) fn none(what: &str, wrong: &[String]) {
     let some: Vec<&String> = wrong.iter().take(20).collect();
     assert!(wrong.is_empty(), "{} {what}:\n{some:#?}", wrong.len());
 }
 
-/// Counts in one line.
+/// Formats counters as a single line.
 pub(crate) fn line(counts: &BTreeMap<String, usize>) -> String {
     let parts: Vec<String> = counts.iter().map(|(k, n)| format!("{k} {n}")).collect();
     parts.join(", ")

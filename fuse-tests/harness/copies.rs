@@ -1,4 +1,4 @@
-//! Who has the bytes of large files, and who is to have them.
+//! Helpers for querying and changing where large files are stored.
 
 use std::fs;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use cellfs::control::wire::{FileAt, Pinned, Whereabouts};
 
 use super::{Node, wait_until};
 
-/// What is not wanted goes within this time, also beside other tests.
+/// Timeout for evicting unwanted content, allowing for concurrent tests.
 pub(crate) const LONG: Duration = Duration::from_secs(90);
 
 pub(crate) fn noise(len: usize) -> Vec<u8> {
@@ -22,14 +22,14 @@ pub(crate) fn all(node: &Node, path: &str) -> Whereabouts {
     serde_json::from_str(&told).unwrap_or_else(|e| panic!("{e}: {told}"))
 }
 
-/// What is told of one file.
+/// Returns the `cellfs where` report for a single file.
 pub(crate) fn told(node: &Node, path: &str) -> FileAt {
     let mut all = all(node, path);
     assert_eq!(all.files.len(), 1, "{all:?}");
     all.files.remove(0)
 }
 
-/// Whether a node's copy counts, and how much of it is there, as another one tells.
+/// Returns whether a node retains the file, and how many bytes the node has, according to a report.
 pub(crate) fn copy(file: &FileAt, of: &Node) -> (bool, u64) {
     let found = file.nodes.iter().find(|h| h.node == of.id);
     found.map_or((false, 0), |h| (h.keeps, h.bytes))
@@ -49,13 +49,13 @@ pub(crate) fn wait_for_file(node: &Node, path: &str, len: usize) {
     wait_until(LONG, is_there, || format!("{path} on {}", node.name()));
 }
 
-/// Waits until a node's copy counts, or does not.
+/// Waits until `by` reports the retention state `keeps` for node `of`.
 pub(crate) fn wait_for_copy(by: &Node, path: &str, of: &Node, keeps: bool) {
     let is_so = || copy(&told(by, path), of).0 == keeps;
     wait_until(LONG, is_so, || format!("{:?}", told(by, path)));
 }
 
-/// Drops, also if others are not connected yet.
+/// Retries `cellfs drop` until enough peers are connected.
 pub(crate) fn wait_for_drop(node: &Node, path: &str) -> Pinned {
     let mut last = say(node, "drop", path);
     wait_until(
@@ -72,14 +72,14 @@ pub(crate) fn wait_for_drop(node: &Node, path: &str) -> Pinned {
     last.expect("dropped")
 }
 
-/// How many of these nodes keep all of a file.
+/// Counts the nodes that retain a complete copy of a file.
 pub(crate) fn keepers(nodes: &[Node], path: &str, len: usize) -> usize {
     let all = nodes.iter().map(|n| copy(&told(n, path), n));
     all.filter(|(keeps, here)| *keeps && *here == len as u64)
         .count()
 }
 
-/// Waits until all of these nodes read the same.
+/// Waits until every node reads `bytes` at `path`.
 pub(crate) fn wait_for_same(nodes: &[Node], path: &str, bytes: &[u8]) {
     for n in nodes {
         let is_same = || fs::read(n.at(path)).is_ok_and(|b| b == bytes);

@@ -1,10 +1,10 @@
-//! Edits that can be accounted for: every line that is written is there once, says who wrote it,
-//! and is in a ledger, together with which lines its writer had read and took away.
+//! Auditable edits. Every written line is unique, identifies the writer, and is recorded in a
+//! ledger along with the lines that the writer read and removed.
 //!
-//! A writer reads before it replaces, as editors do, and knows afterwards whether what it replaced
-//! is what it had read: through the same descriptor, by the inode number, or because the inode
-//! that it read has lost its last name. Where that fails, nobody knows what was replaced: such an
-//! edit is *blind*, and counted.
+//! Like an editor, a writer reads a file before replacing the content. The writer then verifies
+//! that the replaced file is the file read: by using the same descriptor, comparing inode numbers,
+//! or checking that the old inode is unlinked. If the check fails, the replaced content is unknown
+//! and the edit counts as *blind*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, OpenOptions};
@@ -17,14 +17,14 @@ use std::time::Duration;
 
 use rustix::fs::{AtFlags, StatxFlags};
 
-/// Length of a line with its end.
+/// Length of a line, including the newline.
 pub(crate) const LINE: usize = 32;
-/// Files are kept about so short.
+/// Approximate maximum number of lines per file.
 const LINES_MAX: usize = 60;
-/// What begins a file that is no text, one line long.
+/// Header line that makes a file binary.
 pub(crate) const BINARY: &[u8; LINE] = b"\0 a file of records, not a text\n";
 
-/// A line: who wrote it, and which of its writer's it is.
+/// Identifies a line by writer and sequence number.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) struct Token {
     pub(crate) writer: u16,
@@ -39,7 +39,7 @@ impl Token {
         text.as_bytes().try_into().expect("32 bytes")
     }
 
-    /// The token of a line without its end.
+    /// Parses a line without the newline.
     pub(crate) fn of(line: &[u8]) -> Option<Self> {
         let text = std::str::from_utf8(line).ok()?;
         let mut parts = text.strip_prefix('+')?.split('-');
@@ -50,7 +50,7 @@ impl Token {
     }
 }
 
-/// The tokens of a file, and the lines that nobody wrote.
+/// Returns a file's valid tokens and corrupt lines.
 pub(crate) fn tokens(bytes: &[u8]) -> (Vec<Token>, Vec<String>) {
     let mut torn = Vec::new();
     let found = bytes
@@ -71,7 +71,7 @@ fn text(of: &[Token]) -> Vec<u8> {
     of.iter().flat_map(|t| t.line()).collect()
 }
 
-/// Numbers that follow from a seed (splitmix64).
+/// A seeded random number generator (splitmix64).
 #[derive(Debug, Clone)]
 pub(crate) struct Rng(pub(crate) u64);
 
@@ -89,24 +89,24 @@ impl Rng {
     }
 }
 
-/// What was written and what was taken away, by all writers.
+/// Thread-safe record of the lines written and removed by the writers.
 #[derive(Debug, Default)]
 pub(crate) struct Ledger(Mutex<Book>);
 
-/// See [`Ledger`].
+/// The contents of an [`EditLedger`].
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Book {
-    /// Acknowledged lines, with what wrote them.
+    /// Acknowledged lines, with a description of the edit.
     pub(crate) made: BTreeMap<Token, String>,
-    /// Lines that somebody who had read them took away, or may have: who, and how.
+    /// Lines possibly removed after being read, with the writer and the edit.
     pub(crate) gone: BTreeMap<Token, (u16, String)>,
-    /// Paths at which an edit replaced nobody knows what.
+    /// Paths of blind edits.
     pub(crate) blind: Vec<PathBuf>,
-    /// How often what was done, and how it ended.
+    /// Number of edits by operation and outcome.
     pub(crate) counts: BTreeMap<String, usize>,
 }
 
-/// What an edit does: the lines that were read, those that are new, and those left.
+/// The lines that an edit read, added and kept.
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Edit {
     seen: Vec<Token>,
@@ -119,7 +119,7 @@ impl Ledger {
         self.0.lock().expect("unpoisoned").clone()
     }
 
-    /// Enters an edit: `Ok` says whether what was replaced is what had been read.
+    /// Records an edit. `Ok(false)` marks a blind edit.
     fn enter(&self, who: u16, what: &str, path: &Path, edit: &Edit, done: &io::Result<bool>) {
         let mut book = self.0.lock().expect("unpoisoned");
         let end = match done {
@@ -137,7 +137,7 @@ impl Ledger {
             book.blind.push(path.to_owned());
         }
         let taken = edit.seen.iter().filter(|t| {
-            // What failed may have taken away everything.
+            // A failed edit may have removed every line.
             done.is_err() || !edit.left.contains(t)
         });
         let taken: Vec<_> = taken.map(|t| (*t, (who, about.clone()))).collect();
@@ -156,20 +156,20 @@ pub(crate) enum How {
 
 pub(crate) const ALL: [How; 4] = [How::InPlace, How::Renamed, How::Truncated, How::Append];
 
-/// Somebody who edits.
+/// Makes random edits and records the edits in a ledger.
 #[derive(Debug)]
 pub(crate) struct Writer<'a> {
     ledger: &'a Ledger,
     pub(crate) rng: Rng,
     id: u16,
     next: u32,
-    /// Percent of the edits that take lines away.
+    /// Percentage of edits that replace a line instead of inserting.
     pub(crate) greed: usize,
-    /// A file with more lines is cut.
+    /// A file with more lines is shortened.
     pub(crate) most: usize,
-    /// So many last lines are left alone.
+    /// Number of trailing lines left unedited.
     pub(crate) tail: usize,
-    /// Whether to stop now and then in the middle of an edit.
+    /// Whether to pause randomly during edits.
     pub(crate) dawdles: bool,
 }
 
@@ -196,7 +196,7 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Sometimes a moment passes, seldom so long that an open file is committed.
+    /// Sleeps at random, occasionally long enough for an open file to be committed.
     fn dawdle(&mut self) {
         if self.dawdles {
             let us = match self.rng.below(200) {
@@ -208,7 +208,7 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// What to write in place of these lines.
+    /// Returns a random edit of `seen` and the resulting lines.
     fn change(&mut self, seen: &[Token]) -> (Edit, Vec<Token>) {
         let mut lines = seen.to_vec();
         let token = self.token();
@@ -225,7 +225,7 @@ impl<'a> Writer<'a> {
         (edit(seen, &[token], &lines), lines)
     }
 
-    /// Makes a file that is not there, or fails.
+    /// Creates a new file. Fails if the file exists.
     pub(crate) fn create(&mut self, path: &Path) -> io::Result<()> {
         let lines: Vec<Token> = (0..=self.rng.below(8)).map(|_| self.token()).collect();
         let done = File::create_new(path).and_then(|mut f| f.write_all(&text(&lines)));
@@ -233,7 +233,7 @@ impl<'a> Writer<'a> {
         self.enter("create", path, &entry, done.map(|()| true))
     }
 
-    /// One edit of a file.
+    /// Edits a file once.
     pub(crate) fn edit(&mut self, path: &Path, how: How) -> io::Result<()> {
         let mut entry = Edit::default();
         let done = match how {
@@ -302,7 +302,7 @@ impl<'a> Writer<'a> {
         Ok(true)
     }
 
-    /// Writes a line through a descriptor that is kept open, as to a log.
+    /// Appends a line through a long-lived descriptor, as for a log file.
     pub(crate) fn log(&mut self, path: &Path, mut f: &File) -> io::Result<Token> {
         let token = self.token();
         let done = f.write_all(&token.line()).and_then(|()| self.sync(f));
@@ -311,8 +311,8 @@ impl<'a> Writer<'a> {
         Ok(token)
     }
 
-    /// Writes a record over one of a file of records, through an open descriptor; the one that
-    /// was there.
+    /// Overwrites a fixed-size record through an open descriptor. Returns the old and the new
+    /// token.
     pub(crate) fn record(&mut self, path: &Path, f: &File, at: usize) -> io::Result<[Token; 2]> {
         let mut old = [0; LINE];
         f.read_exact_at(&mut old, (at * LINE) as u64)?;
@@ -325,7 +325,7 @@ impl<'a> Writer<'a> {
         Ok([old, new])
     }
 
-    /// Writes a new file of so many lines or records.
+    /// Writes a new file with the given number of lines or records.
     pub(crate) fn fill(&mut self, path: &Path, lines: usize, binary: bool) -> io::Result<()> {
         let made: Vec<Token> = (0..lines).map(|_| self.token()).collect();
         let head: &[u8] = if binary { BINARY } else { &[] };
@@ -370,8 +370,8 @@ impl<'a> Writer<'a> {
         self.enter("rename", to, &entry, done)
     }
 
-    /// Edits a text that is kept elsewhere, as in a working tree of git; what to enter once it
-    /// counts.
+    /// Edits a file outside the mount, as in a git working tree. Returns the edit, to record after
+    /// the push.
     pub(crate) fn edit_outside(&mut self, path: &Path) -> io::Result<Edit> {
         let seen = tokens(&fs::read(path)?).0;
         let (entry, lines) = self.change(&seen);
@@ -385,7 +385,7 @@ impl<'a> Writer<'a> {
         Ok(edit(&[], &[token], &[token]))
     }
 
-    /// Enters what was done in other ways.
+    /// Records an edit in the ledger.
     pub(crate) fn enter(
         &mut self,
         what: &str,
@@ -398,7 +398,7 @@ impl<'a> Writer<'a> {
     }
 }
 
-/// An edit by the lines before and after.
+/// Builds an edit from the lines read, added and kept.
 pub(crate) fn edit(seen: &[Token], made: &[Token], left: &[Token]) -> Edit {
     Edit {
         seen: seen.to_vec(),
@@ -421,14 +421,14 @@ fn has_grown(mut f: &File) -> io::Result<bool> {
     Ok(writer.metadata()?.len() > f.stream_position()?)
 }
 
-/// Whether the inode has lost its last name, as the node knows it and not only the kernel.
+/// Returns whether the inode is unlinked, bypassing the kernel's attribute cache.
 fn is_nameless(f: &File) -> io::Result<bool> {
     let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_FORCE_SYNC;
     let s = rustix::fs::statx(f, c"", flags, StatxFlags::NLINK)?;
     Ok(s.stx_nlink == 0)
 }
 
-/// All plain files below a directory.
+/// Returns the files below a directory, recursively.
 pub(crate) fn files(dir: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     let mut todo = vec![dir.to_owned()];

@@ -1,11 +1,11 @@
-//! Stock git, as people use it.
+//! Helpers for running git as a client.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
 use super::run;
 
-/// `git`, untouched by this user's configuration.
+/// Returns a `git` command that ignores the user's configuration.
 pub(crate) fn command(dir: &Path, words: &[&str]) -> Command {
     let mut c = Command::new("git");
     c.arg("-C")
@@ -22,12 +22,12 @@ pub(crate) fn command(dir: &Path, words: &[&str]) -> Command {
     c
 }
 
-/// Runs git, which must succeed; what it printed, without the last line's end.
+/// Runs git, asserts success, and returns the trimmed output.
 pub(crate) fn git(dir: &Path, words: &[&str]) -> String {
     run(&mut command(dir, words)).trim_end().to_owned()
 }
 
-/// Runs git, whatever comes of it.
+/// Runs git without checking the exit status.
 pub(crate) fn try_git(dir: &Path, words: &[&str]) -> Output {
     command(dir, words).output().expect("git starts")
 }
@@ -39,14 +39,14 @@ pub(crate) fn init(dir: PathBuf) -> PathBuf {
     dir
 }
 
-/// Commits all that is in the working tree; the commit's id.
+/// Commits the whole working tree and returns the commit id.
 pub(crate) fn commit_all(dir: &Path, message: &str) -> String {
     git(dir, &["add", "-A"]);
     git(dir, &["commit", "-q", "-m", message]);
     git(dir, &["rev-parse", "HEAD"])
 }
 
-/// Fails unless a node's repository is as stock git wants it.
+/// Asserts that a repository passes `git fsck --strict`.
 pub(crate) fn fsck(repo: &Path) {
     let out = try_git(repo, &["fsck", "--strict", "--full", "--no-dangling"]);
     let said = String::from_utf8_lossy(&out.stderr);
@@ -63,7 +63,7 @@ pub(crate) fn fsck(repo: &Path) {
     );
 }
 
-/// Fails unless two repositories have the same value for a ref.
+/// Resolves a revision, or returns `None` if unknown.
 pub(crate) fn rev(repo: &Path, name: &str) -> Option<String> {
     let out = try_git(repo, &["rev-parse", "--verify", "--quiet", name]);
     out.status

@@ -17,8 +17,8 @@ fn reserve_port(port: u16) -> bool {
     }
 }
 
-/// A port that is free for UDP and TCP now. Below the range from which the system hands out
-/// ports, so that no connection takes it while a node is down.
+/// Returns a port that is free for UDP and TCP. The port is below the ephemeral range, so no
+/// connection takes the port while a node is down.
 pub(crate) fn free_port() -> u16 {
     loop {
         let n = getrandom::u32().expect("randomness");
@@ -30,7 +30,7 @@ pub(crate) fn free_port() -> u16 {
     }
 }
 
-/// CPU seconds of a process so far, with its ended children.
+/// Returns the CPU seconds used by a process and its reaped children.
 pub(crate) fn cpu_seconds(pid: u32) -> f64 {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     let rest = stat.rsplit_once(") ").map_or("", |(_, r)| r);
@@ -43,7 +43,7 @@ pub(crate) fn cpu_seconds(pid: u32) -> f64 {
     f64::from(ticks) / 100.0
 }
 
-/// Memory in use of a process, and its peak, in MiB.
+/// Returns the current and peak resident memory of a process in MiB.
 pub(crate) fn memory_mib(pid: u32) -> (u64, u64) {
     let text = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let of = |key: &str| {

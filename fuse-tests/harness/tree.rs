@@ -1,4 +1,4 @@
-//! Trees to copy, and what is in a folder.
+//! Helpers for building and comparing directory trees.
 
 use std::collections::BTreeMap;
 use std::os::unix::ffi::OsStrExt;
@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 
 use super::run;
 
-/// How long a kernel may show what it was told to forget.
+/// Time allowed for invalidations to reach the kernel.
 const TOLD: Duration = Duration::from_secs(60);
 
-/// What is at a path, as `ls` and `cat` show it.
+/// The mode, mtime and content hash of a path.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Entry {
     pub(crate) mode: u32,
@@ -57,7 +57,7 @@ fn walk(dir: &Path, below: &Path, all: &mut BTreeMap<PathBuf, Entry>) {
     }
 }
 
-/// Fails and names the paths in which two folders differ.
+/// Asserts that two directories are equal, listing the differing paths otherwise.
 pub(crate) fn assert_same(a: &Path, b: &Path) {
     let (x, y) = (manifest(a), manifest(b));
     if x == y {
@@ -81,8 +81,7 @@ pub(crate) fn assert_same(a: &Path, b: &Path) {
     );
 }
 
-/// As [`assert_same`], for folders that were written to a moment ago: their kernels are told what
-/// is new just after the nodes know it. How long that took.
+/// Like [`assert_same`], but waits for pending kernel invalidations. Returns the time waited.
 pub(crate) fn same_soon(a: &Path, b: &Path) -> Duration {
     let begin = Instant::now();
     while begin.elapsed() < TOLD {
@@ -110,12 +109,12 @@ pub(crate) fn assert_rsync_same(a: &Path, b: &Path) {
     );
 }
 
-/// Copies as people do.
+/// Copies with `cp -a`.
 pub(crate) fn copy(from: &Path, to: &Path) {
     run(Command::new("cp").arg("-a").arg(from).arg(to));
 }
 
-/// A tree of at least so many files, of real sources, with symlinks, in `to`.
+/// Fills `to` with at least `files` real source files and a few symlinks.
 pub(crate) fn real_tree(to: &Path, files: usize) -> usize {
     std::fs::create_dir_all(to).expect("made");
     let mut roots = sources();
@@ -126,7 +125,7 @@ pub(crate) fn real_tree(to: &Path, files: usize) -> usize {
             break;
         }
         let n = count(&root);
-        // One huge package would make the tree, and the test, much larger than asked for.
+        // A huge package would make the tree much larger than requested.
         if n > files {
             continue;
         }
@@ -147,7 +146,7 @@ pub(crate) fn real_tree(to: &Path, files: usize) -> usize {
     have
 }
 
-/// Directories of sources: what a variable names, else what cargo unpacked, and documentation.
+/// Returns source directories: `CELLFS_TEST_TREE`, or else cargo's registry and `/usr/share/doc`.
 fn sources() -> Vec<PathBuf> {
     if let Some(dir) = std::env::var_os("CELLFS_TEST_TREE") {
         return vec![dir.into()];
@@ -172,7 +171,7 @@ fn entries(dir: &Path) -> Vec<PathBuf> {
         .filter(|p| p.is_dir() && !p.is_symlink())
         .filter(|p| {
             let name = p.file_name().unwrap_or_default();
-            // What git keeps to itself is another test's matter.
+            // Separate tests cover `.git` directories.
             name.as_bytes() != b".git"
         })
         .collect()

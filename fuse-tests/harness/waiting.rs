@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use super::Node;
 
-/// Waits until `what` holds; fails with what `otherwise` says.
+/// Waits until `condition` holds. On timeout, panics with the message from `otherwise`.
 pub(crate) fn wait_until(
     within: Duration,
     mut what: impl FnMut() -> bool,
@@ -29,7 +29,7 @@ pub(crate) fn wait_until(
     }
 }
 
-/// Waits until all nodes show the same commit of a volume and have nothing left to do.
+/// Waits until the nodes show the same commit of a volume, with nothing left to commit or fetch.
 pub(crate) fn agree(nodes: &[&Node], volume: &str, within: Duration) -> Duration {
     let mut last = Vec::new();
     let mut agreed_before = false;

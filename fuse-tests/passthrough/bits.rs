@@ -1,4 +1,4 @@
-//! Times, set-id bits and capabilities of files that the kernel has.
+//! Timestamps, set-id bits and capabilities of passthrough files.
 
 use std::fs::{File, FileTimes, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
@@ -44,7 +44,7 @@ fn a_write_is_a_new_time_at_once() {
         let (s, t) = (mtime(&source), mtime(&target));
         assert!(s > t, "round {n}: {s:?} {t:?}: make would not make it");
     }
-    // A store to a mapping tells nobody: it is seen at the next look.
+    // A store to a mapping raises no request. The next poll detects the change.
     p.tell("map m f");
     a.write("target", "made of the source");
     std::thread::sleep(Duration::from_millis(20));
@@ -87,7 +87,7 @@ fn a_time_that_is_set_holds_while_the_file_is_open_and_afterwards() {
             "cut" => drop(p.tell("ftruncate f 180000")),
             _ => {}
         }
-        // At once, so that nobody had looked before.
+        // Set the time before the node can poll the file.
         set_mtime(&path, then);
         assert_eq!(mtime(&path), then, "{name}, at once");
         ps.push((name, p));
@@ -112,7 +112,7 @@ fn a_time_that_is_set_holds_while_the_file_is_open_and_afterwards() {
     hold(&a, "after a restart");
     agree(&[&a, &b], "cell", SOON);
     hold(&b, "on the other node, after a restart");
-    // A write after it is later.
+    // A later write advances the mtime.
     let mut p = Program::with(&a.at("quiet"), "both");
     set_mtime(&a.at("quiet"), then);
     p.tell("pwrite f 0 LATER");
@@ -143,7 +143,7 @@ fn is_capable(path: &Path) -> bool {
     getxattr(path, CAPABILITY, &mut [0; 100]).is_ok()
 }
 
-/// What is left of set-id bits and capabilities after a write; as files on a disk have it.
+/// Compares set-id bits and capabilities after a write with the local file system.
 #[test]
 fn a_write_past_the_node_ends_set_id_bits_and_capabilities_as_on_a_disk() {
     if !harness::fuse() {
@@ -155,7 +155,7 @@ fn a_write_past_the_node_ends_set_id_bits_and_capabilities_as_on_a_disk() {
     let disk = lab.dir("disk");
     std::fs::set_permissions(lab.path(""), Permissions::from_mode(0o755)).expect("we may");
     let mut wrong = Vec::new();
-    // Who writes, how, and whether the bits are set when he has the file open already.
+    // Vary the user, the kind of write, and whether the bits are set after the open.
     for who in ["user", "root"] {
         for how in ["write", "map", "capable"] {
             for late in [false, true] {
@@ -216,7 +216,7 @@ fn a_write_past_the_node_ends_set_id_bits_and_capabilities_as_on_a_disk() {
     ends_well(nodes);
 }
 
-/// Beyond what a commit can hold.
+/// The size limit for a committed file.
 const LIMIT: u64 = 1 << 40;
 
 #[test]
@@ -239,7 +239,7 @@ fn what_grows_beyond_the_limit_stays_here_and_is_not_lost() {
         p.tell("fsync f");
         assert_eq!(p.tell("size f"), (LIMIT + 3).to_string());
         assert_eq!(p.tell(&format!("pread f {LIMIT} 9")), "END");
-        // By the node it is refused.
+        // `ftruncate` goes through the node, which enforces the limit.
         let refused = p.ask(&format!("ftruncate f {}", LIMIT + 100));
         assert_eq!(refused, Err("EFBIG".to_owned()));
     }
@@ -258,7 +258,7 @@ fn what_grows_beyond_the_limit_stays_here_and_is_not_lost() {
         || a.cell().dirty == 2,
         || format!("status says that they wait: {:?}", a.cell()),
     );
-    // One that is cut back is in a commit.
+    // A file truncated below the limit is committed.
     p.open("f", &a.at("back"), "both");
     p.tell(&format!("ftruncate f {}", old.len()));
     p.tell("close f");
@@ -266,7 +266,7 @@ fn what_grows_beyond_the_limit_stays_here_and_is_not_lost() {
     new[..7].copy_from_slice(b"CHANGED");
     shown(&[&a, &b], "back", &new);
     drop((p, q));
-    // A restart puts the other aside, whole.
+    // A restart moves the oversized file to `aside/` intact.
     a = a.stop().start();
     let aside = a.state().join("volumes/cell/aside");
     let kept: Vec<_> = std::fs::read_dir(&aside)

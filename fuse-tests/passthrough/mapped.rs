@@ -1,4 +1,4 @@
-//! Mappings of files that the kernel has, and all that happens beside them, in many orders.
+//! Memory mappings of passthrough files, interleaved with closes, remote edits and kills.
 
 use std::fs;
 use std::os::unix::fs::FileExt;
@@ -10,21 +10,21 @@ use crate::harness::{self, Lab, Node, SOON, agree, rounds, wait_until};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Event {
-    /// To the mapping; when it is gone, by the descriptor.
+    /// Stores to the mapping, or writes to the descriptor after `munmap`.
     Store,
     Msync,
     Munmap,
     Close,
-    /// The other node changes the file, and this one has heard of it.
+    /// A remote edit of the file reaches the local node.
     EditedThere,
-    /// Nobody does anything for as long as it takes to let a file go.
+    /// Waits long enough for the node to unbind an unused file.
     LetGo,
-    /// The node is killed, and started again. Programs open and map what they had.
+    /// The node is killed and restarted. Processes reopen and remap the files.
     Killed,
 }
 use Event::{Close, EditedThere, Killed, LetGo, Msync, Munmap, Store};
 
-/// One file, and what happens to it.
+/// A file and a sequence of events.
 struct Case {
     name: String,
     len: usize,
@@ -32,9 +32,9 @@ struct Case {
     program: Program,
     open: bool,
     mapped: bool,
-    /// What has to be there at the end.
+    /// The strings that must be present at the end.
     written: Vec<String>,
-    /// So many of them were before the program opened the file, and may be in a copy.
+    /// The number of `written` entries from before the last open. A conflict copy may hold these.
     earlier: usize,
 }
 
@@ -94,7 +94,7 @@ impl Case {
         }
     }
 
-    /// What a mapping shows is what was stored to it, and no zeros.
+    /// Asserts that the mapping shows the local stores and no NUL bytes.
     fn sees_its_own(&mut self, when: usize) {
         if !self.mapped {
             return;
@@ -112,7 +112,7 @@ impl Case {
         }
     }
 
-    /// All that was written, in the file or in copies beside it.
+    /// Returns the written strings found in neither the file nor a conflict copy.
     fn lacks(&self, node: &Node) -> Vec<String> {
         let entries = fs::read_dir(node.dir()).expect("listed");
         let names = entries.map(|e| e.expect("an entry").file_name());
@@ -137,7 +137,7 @@ impl Case {
     }
 }
 
-/// Lets all cases go their ways at the same time, and compares.
+/// Runs the cases in lockstep, then checks the results on both nodes.
 fn all_at_once(mut a: Node, b: Node, cases: &mut [Case]) -> (Node, Node) {
     for case in &*cases {
         a.write(&case.name, lines(case.len / LINE));
@@ -151,7 +151,7 @@ fn all_at_once(mut a: Node, b: Node, cases: &mut [Case]) -> (Node, Node) {
             case.happens(step, &b);
         }
         if is(EditedThere, cases) {
-            // The other node's commit is here, wherever it is shown.
+            // The marker proves that the remote commit has arrived.
             let mark = format!("mark-{}-{step}", cases[0].name);
             b.settled();
             b.write(&mark, "edited");
@@ -187,7 +187,7 @@ fn all_at_once(mut a: Node, b: Node, cases: &mut [Case]) -> (Node, Node) {
     a.settled();
     b.settled();
     agree(&[&a, &b], "cell", 3 * SOON);
-    // What was stored last is seen at the next look.
+    // The last store becomes visible at the next poll.
     for case in &*cases {
         for node in [&a, &b] {
             wait_until(
@@ -235,12 +235,12 @@ fn each_order_of_store_close_unmap_and_edit_keeps_all() {
     let mut nodes = lab.cell(2);
     let b = nodes.pop().expect("two");
     let a = nodes.pop().expect("two");
-    // After an unmapping a store is a write, if there is a descriptor.
+    // After `munmap`, a store becomes a write if the descriptor is still open.
     let mut cases: Vec<Case> = orders(&[Store, Close, Munmap, EditedThere])
         .into_iter()
         .enumerate()
         .map(|(n, mut order)| {
-            // One more store at the end, or what is left of it.
+            // End with a store, which is skipped without a mapping or descriptor.
             order.push(Store);
             Case::new(
                 format!("f{n:02}"),
@@ -253,7 +253,7 @@ fn each_order_of_store_close_unmap_and_edit_keeps_all() {
     ends_well(vec![a, b]);
 }
 
-/// Numbers that follow from a seed.
+/// A seeded pseudorandom number generator.
 struct Chance(u64);
 
 impl Chance {

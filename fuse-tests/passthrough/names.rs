@@ -1,5 +1,4 @@
-//! What happens to files that the kernel has: they are cut, renamed, removed, linked, their node
-//! dies.
+//! Passthrough files under truncation, rename, unlink, hard links and kills of the node.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -58,7 +57,7 @@ fn cut_grown_punched_and_appended_as_on_a_disk() {
         let len = a.at("f").metadata().expect("there").len();
         assert_eq!(len, want.len() as u64, "{step}");
     }
-    // Cut by its name, while it is open.
+    // Truncate through a second descriptor while the file is open.
     for f in [&a.at("f"), &disk] {
         let file = fs::OpenOptions::new().write(true).open(f).expect("opened");
         file.set_len(250_000).expect("cut");
@@ -82,7 +81,7 @@ fn cut_grown_punched_and_appended_as_on_a_disk() {
     let all: BTreeSet<&str> = text.lines().collect();
     assert_eq!(all.len(), 6_000, "each line once");
     shown(&[a, b], "f", &is);
-    // Who begins with an empty file.
+    // Open with `O_TRUNC`.
     let mut p = Program::with(&a.at("f"), "trunc");
     p.tell("pwrite f 0 SHORT");
     drop(p);
@@ -143,7 +142,7 @@ fn renamed_over_removed_and_linked_while_programs_have_it() {
     fs::remove_file(a.at("linked")).expect("removed");
     s.tell("pwrite f 200 THE-LAST");
     put(&mut linked, 200, "THE-LAST");
-    // What a program has stays what it is while all of it is committed and looked at.
+    // Commits and polls do not change the content of open files.
     std::thread::sleep(2 * LET_GO);
     assert_eq!(r.tell("pread f 0 11"), "STILL-THERE");
     assert_eq!(q.tell("load m 200 5"), "AFTER");
@@ -196,11 +195,11 @@ fn what_is_written_before_and_after_a_kill_is_kept() {
             want.push(bytes);
             programs.push(p);
         }
-        // Before it looked, or while it commits, or afterwards.
+        // Kill before the poll, during the commit, or afterwards.
         std::thread::sleep(std::time::Duration::from_millis(round * 600));
         let setup = a.kill();
         git::fsck(&setup.state.join("volumes/cell/git"));
-        // What goes through the node is refused; the kernel does not end what it gave away.
+        // Calls that need the node fail. The kernel does not revoke passthrough access.
         let dead = Err("ENOTCONN".to_owned());
         for (n, p) in programs.iter_mut().enumerate() {
             for what in ["fsync f", "size f", "ftruncate f 5"] {
@@ -216,10 +215,10 @@ fn what_is_written_before_and_after_a_kill_is_kept() {
             shown(&[&a, &b], &name(n), bytes);
         }
         if round == 1 {
-            // What was put aside is looked at by each start.
+            // Every start rescans `aside/`.
             a = a.kill().start();
         }
-        // What such a program writes later still is no part of the folder, and is not lost.
+        // Later writes to an old descriptor do not reach the volume, but are kept in `aside/`.
         let aside = a.state().join("volumes/cell/aside");
         let kept = || {
             let all = fs::read_dir(&aside).into_iter().flatten();
@@ -228,7 +227,7 @@ fn what_is_written_before_and_after_a_kill_is_kept() {
         };
         let late = programs[0].ask("pwrite f 12000 TOO-LATE").is_ok();
         assert_eq!(programs[0].ask("fsync f"), dead);
-        // The same programs go on with descriptors of the new folder.
+        // The same processes reopen the files through the new mount.
         for (n, p) in programs.iter_mut().enumerate() {
             p.open("g", &a.at(name(n)), "both");
             p.tell("pwrite g 20000 AGAIN");
@@ -239,7 +238,7 @@ fn what_is_written_before_and_after_a_kill_is_kept() {
             shown(&[&a, &b], &name(n), bytes);
         }
         drop(programs);
-        // The others wrote nothing: what they had is in the history.
+        // Unmodified files are deleted from `aside/`, because the history has the content.
         let others = |k: &[Vec<u8>]| k.len() <= usize::from(late) + before;
         wait_until(
             SOON,

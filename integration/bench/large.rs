@@ -1,4 +1,4 @@
-//! One large file, and 4 KiB inside it, beside an rsync daemon and Syncthing.
+//! Benchmarks a large file and a 4 KiB edit against an rsync daemon and Syncthing.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -8,20 +8,20 @@ use super::*;
 const MIB: usize = 1 << 20;
 const CHANGE: usize = 4096;
 
-/// What one program did with the file.
+/// The measurements for a tool.
 struct Large {
     who: &'static str,
-    /// Until the copy was made, until all was on the other side, and until a change was.
+    /// The times for the local copy, the full transfer, and the transfer of the edit.
     copy: Duration,
     all: Duration,
     change: Duration,
     cpu: f64,
     memory: u64,
-    /// Bytes through the loopback device, of the file and of the change.
+    /// Loopback traffic in bytes, for the file and for the edit.
     wire: (u64, u64),
 }
 
-/// Bytes that went through the loopback device.
+/// Returns the byte count of the loopback device.
 fn loopback() -> u64 {
     let text = std::fs::read_to_string("/proc/net/dev").unwrap_or_default();
     let line = text.lines().find_map(|l| l.trim().strip_prefix("lo:"));
@@ -39,7 +39,7 @@ fn make(path: &Path, mib: usize) {
     file.sync_all().expect("synced");
 }
 
-/// Writes over the middle of the file; what is there now.
+/// Overwrites part of the file with random data and returns the data.
 fn change(path: &Path, at: u64) -> Vec<u8> {
     let mut new = vec![0; CHANGE];
     getrandom::fill(&mut new).expect("noise");

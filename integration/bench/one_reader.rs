@@ -1,5 +1,4 @@
-//! One reader who wants a large file that another node has: through the folder, by its id, and as
-//! a file that is kept.
+//! Benchmarks a single reader of a remote large file: through the mount, by id, and by pinning.
 
 use std::fs::File;
 use std::io::Read;

@@ -1,4 +1,4 @@
-//! `cellfs` with a stand-in for its node: this test program run once more.
+//! The `cellfs` CLI with a fake node, run by re-executing the test binary.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -27,14 +27,14 @@ use sha2::Digest;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-/// What the test harness prints before the program's own output.
+/// The text printed by the test harness before the program's output.
 pub(crate) const NOISE: &str = "\nrunning 1 test\ntest cli::fake::program ... ";
-/// How the stand-in misbehaves.
+/// The environment variable that selects a failure mode of the fake node.
 pub(crate) const ENV_KIND: &str = "CELLFS_FAKE";
 const ENV_ARGS: &str = "CELLFS_FAKE_ARGS";
 const BETWEEN: &str = "\u{1f}";
 
-/// `cellfs` with these words.
+/// Returns a command that runs the CLI with the given arguments.
 pub(crate) fn cellfs(words: &[&str]) -> Command {
     let mut c = Command::new(std::env::current_exe().expect("a test program"));
     c.args(["--exact", "cli::fake::program", "--ignored", "--nocapture"])
@@ -94,7 +94,7 @@ fn node(options: Options, readiness: Readiness) -> Answer<()> {
     })
 }
 
-/// Says `abc` of whatever is asked for, unless it is a git object: then it fails behind the `a`.
+/// Streams `abc` for any file id. For a git object id, fails after the `a`.
 struct Says(Cid, u8);
 
 #[async_trait]
@@ -240,7 +240,7 @@ impl Node for Fake {
             copies: vec![Version::default()],
             ..Conflict::default()
         };
-        // Two answers, to be put together.
+        // Return two pages, which the CLI must combine.
         Ok(Conflicts {
             conflicts: if what.skip < 2 { vec![one] } else { Vec::new() },
             total: 2,
@@ -329,7 +329,7 @@ impl Node for Fake {
                 length: 20_000_000,
                 kept: false,
                 because: "--keep pinned".to_owned(),
-                coming: Some("what is read of it is fetched when it is read".to_owned()),
+                coming: Some("content is fetched when it is read".to_owned()),
                 nodes: vec![holder("a", 5_000_000, false), holder("b", 20_000_000, true)],
             }],
             more: 2,

@@ -1,4 +1,4 @@
-//! What is printed of where large files are.
+//! The output of the commands for large-file placement.
 
 use super::Home;
 
@@ -13,14 +13,14 @@ fn where_large_files_are_is_told_to_people_and_programs() {
         "media/film  20 MB",
         "a (5000 kB of 20 MB, not kept), b (all)",
         "and 2 files more",
-        "not to be asked now: c",
+        "unreachable: c",
     ] {
         assert!(told.contains(part), "{told}");
     }
     let told = ask("why");
     for part in [
         "it is not to be kept here: --keep pinned",
-        "not all of it is here; what is read of it",
+        "not all of it is here; content is fetched",
     ] {
         assert!(told.contains(part), "{told}");
     }

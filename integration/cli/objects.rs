@@ -1,4 +1,4 @@
-//! Bytes by their ids: what goes over the socket, with a stand-in for the node.
+//! `add`, `get` and `import` over the control socket, with a fake node.
 
 use std::fs;
 use std::io::Write;
@@ -6,7 +6,7 @@ use std::process::Stdio;
 
 use super::Home;
 
-/// Of `abc`.
+/// The CID of `abc`.
 const ABC: &str = "bafkreif2pall7dybz7vecqka3zo24irdwabwdi4wc55jznaq75q7eaavvu";
 
 fn home() -> Home {
@@ -54,7 +54,7 @@ fn bytes_go_to_the_node_and_come_from_it() {
 fn nothing_is_left_of_bytes_that_are_others_or_stop() {
     let home = home();
     let out = home.dir.path().join("out").display().to_string();
-    // The stand-in says that all files are `abc`.
+    // The fake node returns `abc` for every file id.
     let other = home.run(&["get", &"00".repeat(32), &out]);
     assert!(
         other.code == 1 && other.err.contains("damaged"),

@@ -1,4 +1,4 @@
-//! Whatever the network does, all nodes come to show the same.
+//! Nodes converge after network failures.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -11,7 +11,7 @@ use crate::harness::git::{commit_all, fsck, try_git};
 use crate::harness::tree::{manifest, same_soon};
 use crate::harness::{Lab, Node, SOON, agree, rounds, run, wait_until};
 
-/// Every content that is in any folder, and those of conflict copies too.
+/// Returns the content hashes of the files below `dir`, including conflict copies.
 fn contents(dir: &Path) -> BTreeSet<String> {
     manifest(dir).into_values().map(|e| e.content).collect()
 }
@@ -24,8 +24,8 @@ fn heads(nodes: &[&Node]) -> Vec<Vec<(String, u64)>> {
     nodes.iter().map(of).collect()
 }
 
-/// git beside a node: it runs in that machine's namespace, and yet comes from another address
-/// than loopback, so that the nodes need `--plain-http`.
+/// Runs git in a node's namespace. The source address is not loopback, so the node needs
+/// `--plain-http`.
 fn git(net: &Net, machine: usize, words: &[&str]) {
     let mut c = Command::new("nsenter");
     c.args(net.inside(machine).get(1..).expect("a namespace"));
@@ -48,7 +48,7 @@ fn push(net: &Net, machine: usize, from: &Path) {
     git(net, machine, &["-C", from, "push", "-q", "origin", "main"]);
 }
 
-/// Whether a pushed commit is in the history of some head that the node shows.
+/// Returns whether `commit` is an ancestor of any head of the node.
 fn has_commit(n: &Node, commit: &str) -> bool {
     let within = |content: &str| {
         let words = ["merge-base", "--is-ancestor", commit, content];
@@ -73,7 +73,7 @@ fn five_nodes_two_sides() {
         agree(&all, "cell", SOON);
         [1, 3].map(|machine| (machine, clone(&net, &lab, &all, machine)))
     };
-    // Two on one side, three on the other.
+    // Partition the nodes into groups of two and three.
     let side = |i: usize| i <= 2;
     net.only(|a, b| side(a) == side(b));
     let mut written = BTreeSet::new();
@@ -118,7 +118,7 @@ fn five_nodes_two_sides() {
     agree(&right, "cell", SOON);
     assert_ne!(left[0].cell().view, right[0].cell().view, "the cut cuts");
 
-    // One node of each side dies while the sides meet again.
+    // Kill a node on each side while the partition heals.
     net.heal();
     let healed = Instant::now();
     std::thread::sleep(Duration::from_millis(300));
@@ -152,7 +152,7 @@ fn five_nodes_two_sides() {
         );
     }
 
-    // Quiet: nobody commits because somebody else did.
+    // A remote commit must not trigger a local commit.
     std::thread::sleep(Duration::from_secs(3));
     let before = heads(&all);
     std::thread::sleep(Duration::from_secs(rounds("CELLFS_TEST_QUIET_S", 5) as u64));
@@ -161,7 +161,7 @@ fn five_nodes_two_sides() {
     for n in &all {
         fsck(&n.repo("cell"));
     }
-    // Any one of them may go, the others still agree.
+    // The remaining nodes still converge when a node fails.
     let gone = nodes.remove(0).kill();
     nodes[0].write("after", "after\n");
     let all: Vec<&Node> = nodes.iter().collect();
@@ -219,7 +219,7 @@ fn pushes_on_both_sides_of_a_cut() {
     }
 }
 
-/// A client takes what one side wrote to the other side, which cannot know the records of it.
+/// A client clones from one side of a partition and pushes to the side that lacks the records.
 #[test]
 fn a_client_carries_content_across_a_cut() {
     if !namespaces() {
@@ -245,7 +245,7 @@ fn a_client_carries_content_across_a_cut() {
     fs::remove_file(one.at("back")).expect("removed");
     one.settled();
     let client = clone(&net, &lab, &all, 1);
-    // What the first side goes on with, nobody carries.
+    // This edit comes after the clone, so the client does not carry it.
     one.write("new/deep/file", format!("ONE\n{}", &nine[2..]));
     fs::write(
         client.join("edited"),
@@ -352,8 +352,8 @@ fn a_lost_announcement_is_repaired() {
     let all: Vec<&Node> = nodes.iter().collect();
     all[0].write("f", "1");
     all[1].wait_for("f", "1");
-    // Written and announced while the other hears nothing, for so long that no connection is
-    // left which would send it again; nothing is written afterwards.
+    // Write during a partition that outlasts every connection, so that the announcement is never
+    // retransmitted. No later write triggers a new announcement.
     net.only(|_, _| false);
     all[0].write("f", "2");
     all[0].settled();

@@ -1,4 +1,4 @@
-//! Two nodes with the only two copies of a file let go of it at once, while the network is cut.
+//! Two nodes concurrently drop the only two copies of a file during a network partition.
 
 use std::time::Duration;
 

@@ -1,5 +1,4 @@
-//! A film that is elsewhere, over 50 ms there and back: looked into here and there, and watched.
-//! How long that takes is printed.
+//! Seeks in and plays a remote video over a link with a 50 ms round trip. Prints the latencies.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -13,9 +12,9 @@ use crate::harness::seeds::read_seed;
 use crate::harness::{Lab, SOON, rounds, wait_until};
 
 const MIB: usize = 1 << 20;
-/// What a player asks for first.
+/// The size of a player's first read.
 const FIRST_BYTES: usize = 16 << 10;
-/// What it reads at a time as it goes on, and how much in a second.
+/// The read size and the data rate during playback.
 const STEP_BYTES: usize = 128 << 10;
 const BYTES_A_SECOND: usize = 4_000_000;
 
@@ -51,7 +50,7 @@ fn a_film_that_is_elsewhere_is_watched() {
     let a = net.node(&lab, 1).start();
     let b = net.node(&lab, 2).join(&a.invite(1));
     let b = b.words(["--keep", "pinned"]).start();
-    // Looked into in its first half, watched in the second, so that nothing was read before.
+    // Seek in the first half and play the second half, so that playback starts uncached.
     let half = (watched + 8 * MIB).max(seeks * 4 * MIB);
     let bytes = noise(2 * half);
     a.write("film", &bytes);
@@ -61,7 +60,7 @@ fn a_film_that_is_elsewhere_is_watched() {
     let file = File::open(b.at("film")).expect("opened");
     let mut took = Vec::new();
     let mut first = vec![0; FIRST_BYTES];
-    // In no order, and each in a stretch of its own.
+    // Seek to separate regions in scattered order.
     let mut rng = Rng(read_seed("CELLFS_TEST_SEED"));
     let mut unread: Vec<usize> = (0..seeks).collect();
     while !unread.is_empty() {
@@ -73,7 +72,7 @@ fn a_film_that_is_elsewhere_is_watched() {
         took.push(begin.elapsed());
         file.read_exact_at(&mut first, at as u64).expect("read");
         assert!(first == bytes[at..][..FIRST_BYTES], "at {at}");
-        // The player goes on for a moment.
+        // Simulate a moment of playback.
         std::thread::sleep(Duration::from_millis(200));
     }
     eprintln!(
@@ -83,7 +82,7 @@ fn a_film_that_is_elsewhere_is_watched() {
     eprintln!("{seeks} places, until the first byte: {}", ms(&took));
     let mut steps = Vec::new();
     let mut step = vec![0; STEP_BYTES];
-    // A player that has waited goes on from there.
+    // A stall delays the rest of the playback schedule.
     let (begin, mut late) = (Instant::now(), Duration::ZERO);
     for at in (0..watched).step_by(STEP_BYTES) {
         let due = Duration::from_secs_f64(at as f64 / BYTES_A_SECOND as f64) + late;
@@ -106,7 +105,8 @@ fn a_film_that_is_elsewhere_is_watched() {
         stalls.count(),
         steps.len(),
     );
-    // Another film, over a connection that has done much: who has it is to be asked first.
+    // Open a second video on the warm connection. The node must first query which peers have the
+    // file.
     let other = noise(24 * MIB);
     a.write("other", &other);
     let len = other.len() as u64;

@@ -1,13 +1,13 @@
-//! Five nodes, edits of all kinds on all of them, cuts, kills: for a while or for an hour.
+//! Soak test: five nodes with random edits, partitions and kills.
 //!
-//! A run is made of rounds. In a round everybody edits while the network is cut in changing ways
-//! and nodes are killed; at its end the cuts are healed, all nodes must come to show the same,
-//! and each acknowledged line must be there, or taken away by somebody who had read it. At the
-//! end of the run all of them must be in the history of each node, whose repository must pass
-//! `git fsck --strict`.
+//! In a round, users edit on every node while partitions change and nodes are killed. Then the
+//! network heals and the nodes must converge. Every acknowledged line must be present, unless a
+//! user read and deleted the line. After the last round, every node's history must contain every
+//! line, and the repositories must pass `git fsck --strict`.
 //!
-//! `CELLFS_TEST_HOUR_S=3600 cargo test --release --test integration an_hour -- --nocapture` is an
-//! hour of it; `CELLFS_TEST_HOUR_SEED` repeats the choices of a run, though not its timing.
+//! To run for an hour:
+//! `CELLFS_TEST_HOUR_S=3600 cargo test --release --test integration an_hour -- --nocapture`.
+//! `CELLFS_TEST_HOUR_SEED` repeats the random choices of a run, but not the timing.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,16 +25,16 @@ use crate::harness::tree::same_soon;
 use crate::harness::{Lab, Node, agree, rounds, wait_until};
 
 const NODES: usize = 5;
-/// How long a round is.
+/// The duration of a round.
 const ROUND: Duration = Duration::from_secs(60);
-/// Nodes that were cut off agree again within this.
+/// The time allowed for convergence after a partition heals.
 const HEALED: Duration = Duration::from_secs(180);
-/// What no node may exceed.
+/// Per-node limits on descriptors and memory.
 const FDS_MAX: usize = 1_000;
 const MIB_MAX: u64 = 1_000;
 
-/// The nodes of a run. Who uses a node's folder holds its gate, so that nobody writes to the
-/// place where it is not mounted.
+/// The nodes of a run. A user holds a node's gate while editing, so that no write reaches the
+/// underlying directory during a restart.
 struct Cell {
     nodes: Vec<Mutex<Option<Node>>>,
     gates: Vec<RwLock<()>>,
@@ -52,7 +52,7 @@ impl Cell {
         }
     }
 
-    /// Kills a node in the middle of whatever it does, and starts it again.
+    /// Kills and restarts a node.
     fn kill(&self, i: usize) {
         let mut at = self.nodes[i].lock().expect("unpoisoned");
         let setup = at.take().expect("it runs").kill();
@@ -61,7 +61,7 @@ impl Cell {
     }
 }
 
-/// What goes wrong in a round, one thing after the other.
+/// Injects random faults until the deadline. Returns descriptions of the faults.
 fn trouble(
     net: &Net,
     cell: &Cell,
@@ -107,7 +107,7 @@ fn trouble(
     story
 }
 
-/// The most memory and descriptors that any node had.
+/// The peak memory and descriptor count of any node.
 #[derive(Debug, Default)]
 struct Peaks {
     mib: u64,
@@ -225,7 +225,7 @@ fn an_hour_of_edits_cuts_and_kills() {
     assert!(peaks.fds <= FDS_MAX && peaks.mib <= MIB_MAX, "{peaks:?}");
 }
 
-/// What must hold at the end of each round.
+/// Checks the invariants at the end of a round.
 fn check(
     ledger: &Ledger,
     losses: &mut Losses,
@@ -257,7 +257,7 @@ fn check(
     let lost = losses.look(&book, &shown.tokens, &all[0].repo("cell"));
     none("lines are lost", &lost);
     none("programs met errors", &failures(&book));
-    // The check is one that can fail.
+    // Verify that the check detects a missing line.
     if let Some(t) = shown
         .tokens
         .iter()

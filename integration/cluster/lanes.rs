@@ -1,4 +1,4 @@
-//! Large files go by TCP between nodes that are near, and all the same where no TCP gets through.
+//! Large files use TCP bulk connections between nearby nodes, and QUIC when TCP is blocked.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -9,7 +9,7 @@ use crate::http_door::certificate;
 
 const LEN: usize = 24 << 20;
 
-/// Bytes that came to a namespace by TCP and by UDP since its counters were made.
+/// Returns the TCP and UDP bytes received by a namespace since the counters were created.
 fn came(net: &Net, i: usize) -> [u64; 2] {
     let ns = net.name(i);
     ["tcp", "udp"].map(|way| {
@@ -21,7 +21,8 @@ fn came(net: &Net, i: usize) -> [u64; 2] {
     })
 }
 
-/// Writes a file on one node; how long it took to the other, and what came there by which way.
+/// Writes a file on the first node. Returns the transfer time and the TCP and UDP bytes received by
+/// the second node.
 fn sends(net: &Net, nodes: &[Node], name: &str) -> (Duration, [u64; 2]) {
     let bytes = copies::noise(LEN);
     let (before, began) = (came(net, 2), Instant::now());
@@ -60,7 +61,7 @@ fn large_files_go_by_tcp_and_where_that_is_closed_by_udp() {
         ))
     };
     close();
-    // The port speaks HTTPS, too.
+    // Serve HTTPS on the same port.
     let (cert, key) = certificate(&lab.dir("tls"));
     let words = [
         "--tls-cert",
@@ -76,7 +77,7 @@ fn large_files_go_by_tcp_and_where_that_is_closed_by_udp() {
         "{tcp} and {udp} bytes in {took:?}"
     );
     sh(&format!("ip netns exec {ns} nft delete table inet shut"));
-    // It is tried again by itself, when there is something to ask for.
+    // The node retries TCP during later downloads.
     let end = Instant::now() + Duration::from_secs(180);
     let mut n = 0;
     loop {
@@ -87,7 +88,7 @@ fn large_files_go_by_tcp_and_where_that_is_closed_by_udp() {
         }
         assert!(Instant::now() < end, "{tcp} and {udp} bytes in {took:?}");
     }
-    // Closed while lanes are open: what is asked for on them is asked for again.
+    // Block TCP while bulk connections are open. The stalled requests are retried over QUIC.
     close();
     let (took, [_, udp]) = sends(&net, &nodes, "closed again");
     assert!(udp > len, "{udp} bytes in {took:?}");

@@ -1,4 +1,4 @@
-//! Network namespaces on one bridge, and cuts between them.
+//! Bridged network namespaces and partitions.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -7,7 +7,8 @@ use std::process::Command;
 use crate::harness::cleanup::OrphanGuard;
 use crate::harness::{self, run};
 
-/// Whether to run tests that need namespaces. Fails when they cannot be made and nobody said so.
+/// Returns whether to run tests that need namespaces. Panics if namespaces are unavailable and the
+/// tests are not explicitly disabled.
 pub(super) fn namespaces() -> bool {
     if !harness::fuse() {
         return false;
@@ -34,7 +35,7 @@ pub(super) fn sh(script: &str) -> String {
     run(Command::new("sh").args(["-ec", script]))
 }
 
-/// Namespaces, each with one interface `eth0` that has an address `10.79.N.I/24`.
+/// A set of namespaces. Namespace I has an interface `eth0` with address `10.79.N.I/24`.
 #[derive(Debug)]
 pub(super) struct Net {
     prefix: String,
@@ -52,7 +53,7 @@ fn numbered() -> (String, u8) {
 }
 
 impl Net {
-    /// Namespaces that all see one another through a bridge, in a namespace of its own.
+    /// Creates namespaces connected by a bridge in a separate namespace.
     pub(super) fn bridge(count: usize) -> Self {
         let net = Self::bare(count, true);
         let p = &net.prefix;
@@ -72,7 +73,7 @@ impl Net {
         net
     }
 
-    /// Namespaces with a TAP device each, for a switch of ours.
+    /// Creates unconnected namespaces, to be attached to a bridge or the user-space switch.
     pub(super) fn bare(count: usize, bridged: bool) -> Self {
         let (prefix, number) = numbered();
         let mut names: Vec<_> = (1..=count).map(|i| format!("{prefix}i{i}")).collect();
@@ -92,7 +93,7 @@ impl Net {
         }
     }
 
-    /// Gives `eth0` of a namespace its address.
+    /// Assigns the address of `eth0` in namespace `i`.
     pub(super) fn address(&self, i: usize) {
         let (ns, ip) = (self.name(i), self.ip(i));
         sh(&format!(
@@ -108,20 +109,20 @@ impl Net {
         format!("10.79.{}.{i}", self.number)
     }
 
-    /// What runs a program in a namespace's network; its mounts stay everybody's.
+    /// Returns the command prefix for entering network namespace `i`. Mounts stay shared.
     pub(super) fn inside(&self, i: usize) -> [OsString; 2] {
         let path = Path::new("/run/netns").join(self.name(i));
         ["nsenter".into(), format!("--net={}", path.display()).into()]
     }
 
-    /// A node in a namespace.
+    /// Returns a builder for a node in namespace `i`.
     pub(super) fn node(&self, lab: &harness::Lab, i: usize) -> harness::Setup {
         lab.node(&format!("n{i}"))
             .listen(&format!("{}:3838", self.ip(i)))
             .under(self.inside(i))
     }
 
-    /// Each namespace hears only those for which `hears(me, other)`.
+    /// Drops packets from `other` to `me` unless `hears(me, other)`.
     pub(super) fn only(&self, hears: impl Fn(usize, usize) -> bool) {
         for i in 1..=self.count {
             let ns = self.name(i);
@@ -144,7 +145,7 @@ impl Net {
         }
     }
 
-    /// Takes all cuts away.
+    /// Removes every partition.
     pub(super) fn heal(&self) {
         for i in 1..=self.count {
             sh(&format!("ip netns exec {} nft flush ruleset", self.name(i)));
@@ -162,12 +163,12 @@ impl Drop for Net {
     }
 }
 
-/// Several nodes of one cell, one in each namespace.
+/// Starts a cell with a node in every namespace.
 pub(super) fn cell(net: &Net, lab: &harness::Lab) -> Vec<harness::Node> {
     cell_with(net, lab, &[])
 }
 
-/// As [`cell`], with more words for each command line.
+/// Like [`cell`], with extra command-line arguments.
 pub(super) fn cell_with(net: &Net, lab: &harness::Lab, words: &[&str]) -> Vec<harness::Node> {
     let first = net.node(lab, 1).words(words.iter().copied()).start();
     let ticket = first.invite(net.count);

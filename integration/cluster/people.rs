@@ -1,4 +1,4 @@
-//! People who edit in a node's folder and push to its git door.
+//! Simulated users that edit in a mount and push to the node's git gateway.
 
 use std::ffi::OsString;
 use std::fs;
@@ -11,13 +11,13 @@ use crate::harness::Node;
 use crate::harness::edits::{ALL, Edit, Ledger, Rng, Writer, files};
 use crate::harness::git;
 
-/// Above so many files more are removed than made.
+/// Above this number of files, deletions outnumber creations.
 const FILES: usize = 60;
 const DIRS: usize = 10;
-/// Above so many copies they are cleared away now and then.
+/// Above this number of conflict copies, users start deleting copies.
 const COPIES: usize = 10;
 
-/// Somebody at one node.
+/// A user working on a single node.
 #[derive(Debug)]
 pub(super) struct Person<'a> {
     writer: Writer<'a>,
@@ -51,13 +51,13 @@ impl<'a> Person<'a> {
         &mut self.writer.rng
     }
 
-    /// Thinks before the next edit.
+    /// Sleeps for a random time before the next edit.
     pub(super) fn rest(&mut self) {
         let ms = self.rng().below(1_000) as u64;
         std::thread::sleep(Duration::from_millis(ms));
     }
 
-    /// Does one thing. What fails is in the ledger as such.
+    /// Performs a random operation. The ledger records failures.
     pub(super) fn act(&mut self) {
         let files = self.plain();
         let dirs = self.dirs();
@@ -93,7 +93,7 @@ impl<'a> Person<'a> {
             }
             (_, None) => Ok(()),
         };
-        // The ledger has it; a folder that died is nobody's to wait for.
+        // The ledger has the error. Back off briefly, because the mount may be dead.
         if done.is_err() {
             std::thread::sleep(Duration::from_millis(20));
         }
@@ -104,7 +104,7 @@ impl<'a> Person<'a> {
         from.get(at).cloned()
     }
 
-    /// A new name, also one that somebody else may think of.
+    /// Returns a file name from a small pool, so that names collide between users.
     fn name(&mut self) -> String {
         let n = self.rng().below(40);
         format!("{}{n}.txt", ["note", "list", "plan"][n % 3])
@@ -119,7 +119,7 @@ impl<'a> Person<'a> {
         all.filter(|p| !hidden(p)).collect()
     }
 
-    /// The directories, the folder itself first.
+    /// Returns the directories of the mount, starting with the root.
     fn dirs(&self) -> Vec<PathBuf> {
         let mut found = vec![self.dir.clone()];
         let mut at = 0;
@@ -137,7 +137,7 @@ impl<'a> Person<'a> {
         found
     }
 
-    /// Makes, moves or removes a directory.
+    /// Creates, moves or removes a directory.
     fn directory(&mut self, dirs: &[PathBuf], into: &Path) -> io::Result<()> {
         let name = format!("dir{}", self.rng().below(12));
         let to = into.join(name);
@@ -175,7 +175,7 @@ impl<'a> Person<'a> {
         ))
     }
 
-    /// Edits a few files of a clone and pushes that.
+    /// Edits a few files in a clone and pushes the commit.
     fn push(&mut self) -> io::Result<()> {
         if !self.clone.join(".git").is_dir() {
             fs::create_dir_all(&self.clone)?;
@@ -229,7 +229,7 @@ fn is_copy(path: &Path) -> bool {
     path.to_string_lossy().contains(".conflict-")
 }
 
-/// Enters what takes no line away.
+/// Records an operation that deletes no lines.
 fn note(writer: &mut Writer<'_>, what: &str, path: &Path, done: io::Result<()>) -> io::Result<()> {
     writer.enter(what, path, &Edit::default(), done.map(|()| true))
 }

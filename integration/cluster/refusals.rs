@@ -1,4 +1,4 @@
-//! Who does not belong to the cell gets nothing, and learns why only what helps.
+//! Access control: a non-member gets no data, only enough of a reason to fix the problem.
 
 use std::io::{Read, Write};
 use std::net::{TcpStream, UdpSocket};
@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use crate::harness::{self, Lab, SOON, agree, wait_until};
 
-/// Starts a node that the cell must refuse; what it said.
+/// Starts a node that the cell must refuse. Returns the node's log.
 fn refused(setup: harness::Setup) -> String {
     refused_with(setup, "5")
 }
 
-/// Starts a node that must end with this exit code; what it said.
+/// Starts a node that must exit with `code`. Returns the node's log.
 fn refused_with(setup: harness::Setup, code: &str) -> String {
     let starting = setup.serve().begin();
     let log = starting.log_path();
@@ -43,7 +43,7 @@ fn tickets_and_tokens() {
     assert!(said.contains("expired"), "{said}");
 
     let host = a.status().listen;
-    // Of the issuer, and with another secret.
+    // A token with the right issuer and a wrong secret.
     let mut wrong = a.ask(&["invite", "--token"]);
     let at = wrong.len() - 8;
     let other = if wrong.get(at..=at) == Some("a") {
@@ -55,13 +55,13 @@ fn tickets_and_tokens() {
     let said = refused(lab.node("wrong").join(&host).words(["--token", &wrong]));
     assert!(said.contains("token"), "{said}");
 
-    // A ticket of another cell lets into that one, and only into that one.
+    // A ticket admits a node only to the issuing cell.
     let other = lab.node("other").start();
     let ticket = other.invite(1);
     let d = lab.node("n4").join(&ticket).start();
     assert_eq!(d.status().cell, other.status().cell);
     assert!(!d.at("secret").exists());
-    // With that state it cannot be in this cell too, and says so.
+    // A state directory cannot join a second cell.
     let said = refused_with(d.stop().join(&a.invite(1)), "1");
     assert!(said.contains("another cell"), "{said}");
     assert_eq!(a.status().peers.len(), 1);
@@ -81,10 +81,10 @@ fn a_code_is_shown_once_and_lets_in_who_is_admitted() {
     let a = lab.first("n1");
     a.write("f", "1");
     let setup = lab.node("n2").join(&a.status().listen);
-    // Without a terminal the first try tells the code.
+    // Without a terminal, the first attempt prints the code and fails.
     let said = refused(setup.clone());
     let shown = |said: &str| {
-        // Lines for people; in front, the log is among them.
+        // Skip log lines, which a foreground node mixes with user-facing output.
         let lines = said.lines().filter(|l| !l.contains("cellfs::"));
         lines.filter(|l| l.contains("pairing code")).count()
     };
@@ -118,7 +118,7 @@ fn a_forgotten_node_gets_nothing() {
     let c = nodes.pop().expect("three");
     nodes[0].write("before", "1");
     c.wait_for("before", "1");
-    // It keeps a ticket that it issued itself.
+    // The node issues a ticket before being forgotten.
     let hers = c.invite(2);
     nodes[0].ask(&["forget", &c.id]);
     for n in &nodes {
@@ -138,7 +138,7 @@ fn a_forgotten_node_gets_nothing() {
     nodes[0].write("after", "2");
     nodes[1].wait_for("after", "2");
     let setup = c.kill();
-    // It kept its key and comes back.
+    // The forgotten node restarts with the same key.
     if let Ok(back) = setup.begin().try_ready() {
         std::thread::sleep(Duration::from_secs(3));
         assert!(!back.at("after").exists(), "it got what was written later");
@@ -147,7 +147,7 @@ fn a_forgotten_node_gets_nothing() {
         for n in &nodes {
             assert!(!n.at("hers").exists(), "{} took what it wrote", n.name());
         }
-        // Whom it lets in is let in nowhere else.
+        // The cell rejects a node admitted by the forgotten node.
         if let Ok(late) = lab.node("late").join(&hers).begin().try_ready() {
             std::thread::sleep(Duration::from_secs(2));
             assert!(!late.at("after").exists());
@@ -214,7 +214,7 @@ fn garbage_at_the_port() {
     a.write("f", "1");
     b.wait_for("f", "1");
     let listen = a.status().listen;
-    // The first garbage fills what is allocated once.
+    // Warm up first, to exclude one-time allocations.
     garbage(&listen, 2_000, 200);
     std::thread::sleep(Duration::from_secs(1));
     let before = a.memory_mib().0;
@@ -237,7 +237,7 @@ fn garbage(listen: &str, datagrams: usize, connections: usize) {
     let mut bytes = vec![0; 1400];
     for i in 0..datagrams {
         getrandom::fill(&mut bytes).expect("randomness");
-        // Some look like the long header of QUIC version 1, a first packet.
+        // Give some datagrams the long header of a QUIC version 1 Initial packet.
         if i % 3 == 0 {
             bytes[..6].copy_from_slice(&[0xc3, 0, 0, 0, 1, 8]);
         }

@@ -1,6 +1,6 @@
-//! A switch in user space, between TAP devices: links with delay and loss.
+//! A user-space switch between TAP devices that adds delay and loss.
 //!
-//! The kernels on which these tests run need not have `netem`.
+//! The test machine's kernel may lack `netem`.
 
 use std::collections::{BinaryHeap, HashMap};
 use std::fs::File;
@@ -14,15 +14,15 @@ use std::time::{Duration, Instant};
 use super::net::Net;
 use crate::harness::run;
 
-/// Frames that wait; more are dropped, as a router does.
+/// The maximum number of queued frames. Further frames are dropped.
 const QUEUE_MAX: usize = 20_000;
 
-/// How links are.
+/// The delay and loss of every link.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Link {
-    /// One way.
+    /// The one-way delay.
     pub(super) delay: Duration,
-    /// In 1,000 frames.
+    /// Lost frames per 1,000.
     pub(super) loss: u32,
 }
 
@@ -40,12 +40,12 @@ struct Shared {
     stop: AtomicBool,
 }
 
-/// Runs until it is dropped.
+/// Forwards frames until dropped.
 #[derive(Debug)]
 pub(super) struct Switch(Arc<Shared>);
 
 impl Switch {
-    /// Connects the namespaces of a net that has no bridge.
+    /// Connects the namespaces of a network without a bridge.
     pub(super) fn start(net: &Net, count: usize, link: Link) -> Self {
         let shared = Arc::new(Shared {
             queue: Mutex::default(),
@@ -119,7 +119,7 @@ fn deliver(shared: &Shared, taps: &[Arc<File>]) {
             Some(f) if f.due.0.0 <= now => {
                 let f = queue.pop().expect("peeked");
                 drop(queue);
-                // A device that is down loses the frame, as a cable would.
+                // The frame is lost if the device is down.
                 let _ = (&*taps[f.port]).write(&f.bytes);
                 queue = shared.queue.lock().expect("unpoisoned");
                 continue;
@@ -135,7 +135,7 @@ fn mac(frame: &[u8], at: usize) -> Option<[u8; 6]> {
     frame.get(at..at + 6)?.try_into().ok()
 }
 
-/// The end of a TAP device that is `eth0` of a namespace.
+/// Creates a TAP device as `eth0` of namespace `i` and returns the device file.
 #[expect(
     unsafe_code,
     reason = "the ioctl that names a TAP device has no safe wrapper"

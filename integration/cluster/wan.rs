@@ -1,4 +1,4 @@
-//! Far apart: 300 ms there and back, one frame in ten lost.
+//! A poor WAN link: 300 ms round trip and 10 % frame loss.
 
 use std::time::{Duration, Instant};
 

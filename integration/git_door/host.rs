@@ -1,4 +1,4 @@
-//! A host for the git door: a plain bare repository for each volume, two fixed tokens.
+//! A fake host for the git gateway: a plain bare repository per volume and two fixed tokens.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -26,7 +26,7 @@ pub(crate) struct Pushed {
 
 pub(crate) struct Host {
     pub(crate) dir: PathBuf,
-    /// Whether no large file finds room.
+    /// Whether git-lfs uploads fail with a full disk.
     pub(crate) is_full: AtomicBool,
     hand_outs: AtomicUsize,
     pushes: Mutex<Vec<Pushed>>,
@@ -160,7 +160,7 @@ impl Pages for Host {
     }
 }
 
-/// A host with its doors open on a port of this machine.
+/// The gateways of a fake host, listening on a local port.
 pub(crate) struct Served {
     pub(crate) addr: SocketAddr,
     pub(crate) host: Arc<Host>,
@@ -175,7 +175,7 @@ impl Served {
         Self::start_with("127.0.0.1:0", |_| {})
     }
 
-    /// On another address, with other settings.
+    /// Starts the server on `addr`, with settings adjusted by `change`.
     pub(crate) fn start_with(addr: &str, change: impl FnOnce(&mut Site)) -> Self {
         let dir = tempfile::tempdir().expect("tempdir");
         let host = Arc::new(Host {
@@ -249,7 +249,7 @@ impl Drop for Served {
     }
 }
 
-/// Waits up to ten seconds.
+/// Polls a condition and panics after ten seconds.
 pub(crate) fn eventually(what: &str, mut is: impl FnMut() -> bool) {
     let begin = Instant::now();
     while !is() {

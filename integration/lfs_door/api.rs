@@ -1,4 +1,4 @@
-//! Requests that no git-lfs sends: wrong, too large, cut off, hostile.
+//! Raw git-lfs API requests, including invalid, oversized, truncated and hostile requests.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -12,7 +12,7 @@ use crate::git_door::host::{READ, Served, WRITE, eventually};
 
 const MEDIA_TYPE: &str = "application/vnd.git-lfs+json";
 
-/// What came back.
+/// A parsed HTTP response.
 pub(crate) struct Reply {
     pub(crate) status: u16,
     pub(crate) head: String,
@@ -30,7 +30,7 @@ impl Reply {
         serde_json::from_slice(&self.body).unwrap_or_else(|e| panic!("{e}: {}", self.text()))
     }
 
-    /// An error, as the API has them.
+    /// Asserts an API error response with `status` and returns the message.
     fn error(&self, status: u16) -> String {
         assert_eq!(self.status, status, "{}", self.text());
         let said = self.json();
@@ -53,7 +53,7 @@ fn exchange(served: &Served, head: &str, body: &[u8]) -> Reply {
     let patience = Some(Duration::from_secs(90));
     stream.set_read_timeout(patience).expect("set");
     stream.write_all(head.as_bytes()).expect("sent");
-    // The server may hang up on what it will not read.
+    // The server may close the connection before reading an invalid request fully.
     let _ = stream.write_all(body);
     reply(&mut stream)
 }
@@ -76,7 +76,7 @@ fn api(volume: &str, rest: &str) -> String {
     format!("/{volume}.git/info/lfs/{rest}")
 }
 
-/// A request with a JSON body.
+/// Sends a request with a JSON body.
 pub(crate) fn json(
     served: &Served,
     method: &str,
@@ -108,7 +108,7 @@ fn batch(served: &Served, operation: &str, objects: &Value) -> Reply {
     json(served, "POST", "cell", "objects/batch", WRITE, &body)
 }
 
-/// A door with one object behind it, and the object.
+/// Starts a gateway and uploads an object. Returns the server, the content and the object id.
 fn begun() -> (Served, Vec<u8>, String) {
     let served = Served::start();
     let bytes = noise(300_000);
@@ -157,7 +157,7 @@ fn a_batch_says_of_each_object_what_to_do() {
         .map(|o| o["error"]["code"].as_u64())
         .collect();
     assert_eq!(codes, [none, none, wrong, none, wrong, wrong, wrong]);
-    // What is here is not sent again.
+    // Stored objects get no upload action.
     assert!(objects[0].get("actions").is_none() && objects[3].get("actions").is_none());
     let actions = &objects[1]["actions"];
     assert_eq!(
@@ -412,7 +412,7 @@ fn what_is_not_what_it_was_said_to_be_is_not_taken() {
         200
     );
     assert_eq!(served.objects("cell").0.len(), 2);
-    // Once more does no harm.
+    // Uploads are idempotent.
     assert_eq!(
         put(&served, &format!("objects/{id}"), bytes.len(), &bytes).status,
         200
@@ -533,7 +533,7 @@ fn locks_are_as_the_api_has_them_and_outlive_the_node() {
     unlock(id, "garbage").error(400);
     assert_eq!(unlock(id, "{\"force\":false}").json()["lock"], first);
     unlock(id, "{}").error(404);
-    // Another door on the same directory knows them.
+    // The locks are stored on disk.
     let kept = std::fs::read_to_string(served.lfs("cell").join("locks")).expect("kept");
     let kept: Value = serde_json::from_str(&kept).expect("json");
     assert_eq!(kept["locks"].as_object().map(serde_json::Map::len), Some(5));

@@ -1,4 +1,4 @@
-//! git with git-lfs as a client: a home of its own with git-lfs set up in it.
+//! A git client with git-lfs configured in a private home directory.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -7,14 +7,14 @@ use sha2::Digest;
 
 use crate::git_door::{both, git};
 
-/// Bytes that nothing else has.
+/// Returns random bytes.
 pub(crate) fn noise(len: usize) -> Vec<u8> {
     let mut bytes = vec![0; len];
     getrandom::fill(&mut bytes).expect("chance");
     bytes
 }
 
-/// The name of an object.
+/// Returns the git-lfs object id of `bytes`.
 pub(crate) fn sha256(bytes: &[u8]) -> String {
     data_encoding::HEXLOWER.encode(&sha2::Sha256::digest(bytes))
 }
@@ -55,7 +55,7 @@ impl Client {
         self.command(dir, words).output().expect("git runs")
     }
 
-    /// What a success printed.
+    /// Runs git, asserts success and returns stdout.
     pub(crate) fn ok(&self, dir: &Path, words: &[&str]) -> String {
         let out = self.run(dir, words);
         assert!(out.status.success(), "git {words:?}: {}", both(&out));
@@ -63,14 +63,14 @@ impl Client {
         said.trim_end().to_owned()
     }
 
-    /// All that a success printed.
+    /// Runs git, asserts success and returns stdout and stderr.
     pub(crate) fn both(&self, dir: &Path, words: &[&str]) -> String {
         let out = self.run(dir, words);
         assert!(out.status.success(), "git {words:?}: {}", both(&out));
         both(&out)
     }
 
-    /// What a failure printed.
+    /// Runs git, asserts failure and returns stdout and stderr.
     pub(crate) fn fails(&self, dir: &Path, words: &[&str]) -> String {
         let out = self.run(dir, words);
         let said = both(&out);
@@ -78,7 +78,7 @@ impl Client {
         said
     }
 
-    /// What a success printed, with all that it sent and got.
+    /// Runs git with HTTP tracing, asserts success and returns the output.
     pub(crate) fn traced(&self, dir: &Path, words: &[&str]) -> String {
         let mut c = self.command(dir, words);
         c.env("GIT_TRACE", "1").env("GIT_CURL_VERBOSE", "1");
@@ -88,7 +88,7 @@ impl Client {
         said
     }
 
-    /// A new repository, in which `*.bin` are large files.
+    /// Creates a repository that tracks `*.bin` with git-lfs.
     pub(crate) fn repo(&self, name: &str) -> PathBuf {
         let dir = self.path(name);
         std::fs::create_dir(&dir).expect("made");

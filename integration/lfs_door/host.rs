@@ -1,4 +1,4 @@
-//! The git door's host for large files, too: a directory of files for each volume.
+//! git-lfs support for the fake gateway host: a directory of objects per volume.
 
 use std::fs::File;
 use std::io;
@@ -84,12 +84,12 @@ impl LfsHost for Host {
 }
 
 impl Served {
-    /// What is kept of a volume's large files.
+    /// Returns the git-lfs directory of a volume.
     pub(crate) fn lfs(&self, volume: &str) -> PathBuf {
         self.host.dir.join(format!("{volume}.lfs"))
     }
 
-    /// The names of the objects of a volume, and how many files are coming.
+    /// Returns the stored object ids of a volume and the number of uploads in progress.
     pub(crate) fn objects(&self, volume: &str) -> (Vec<String>, usize) {
         let names = |dir: &Path| {
             let all = std::fs::read_dir(dir).into_iter().flatten().flatten();

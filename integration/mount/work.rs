@@ -1,4 +1,4 @@
-//! What is timed: each by what it needs, and what it does.
+//! The workloads of the mount benchmark.
 
 use std::fmt;
 use std::fs::{self, File, OpenOptions};
@@ -14,25 +14,25 @@ use crate::harness::{rounds, run};
 const MIB: usize = 1 << 20;
 const PAGE: usize = 4096;
 
-/// Something that is timed.
+/// A timed operation and the setup steps.
 pub(super) struct Work {
-    /// How the table calls it.
+    /// The row label in the result table.
     pub(super) name: &'static str,
-    /// Whether the mount is made anew before it.
+    /// Whether to remount before the run.
     pub(super) fresh: bool,
-    /// The least part of ext4's speed that was aimed at.
+    /// The target speed as a fraction of ext4's speed.
     pub(super) goal: Option<f64>,
-    /// How much is done, and its unit for a second.
+    /// Returns the amount of work and the unit of the rate.
     pub(super) amount: fn(&World) -> (f64, &'static str),
-    /// Makes what it needs.
+    /// Creates the input files.
     pub(super) prepare: fn(&World, &Path, usize),
-    /// What was done on the same mount before, without a clock.
+    /// Runs untimed on the same mount, just before the measurement.
     pub(super) warm: fn(&World, &Path),
-    /// Does it, and tells how long that took.
+    /// Runs the workload and returns the duration.
     pub(super) run: fn(&World, &Path, usize) -> Duration,
 }
 
-/// Sizes, and what all systems are given.
+/// The sizes and input data shared by every file system.
 #[derive(Debug)]
 pub(super) struct World {
     files: usize,
@@ -41,12 +41,12 @@ pub(super) struct World {
     loops: usize,
     threads: usize,
     entries: usize,
-    /// A tree as a tar file, and the same as a git repository.
+    /// Tar archives of a source tree, without and with a git repository.
     tar: PathBuf,
     repository: PathBuf,
-    /// Its bytes are what large files hold.
+    /// The bytes of `tar`, used as content for large files.
     bytes: Vec<u8>,
-    /// Pages of a large file, in no order.
+    /// Random page numbers within the large file.
     pages: Vec<u64>,
     names: Vec<String>,
 }
@@ -71,7 +71,7 @@ fn timed(what: impl FnOnce()) -> Duration {
     begin.elapsed()
 }
 
-/// The same numbers at each run.
+/// Returns a deterministic pseudorandom sequence.
 fn numbers(mut seed: u64) -> impl Iterator<Item = u64> {
     std::iter::repeat_with(move || {
         seed = seed.wrapping_mul(6_364_136_223_846_793_005);
@@ -119,7 +119,7 @@ impl World {
         }
     }
 
-    /// A piece of a large file; no two files are the same.
+    /// Returns a 1 MiB block of file content, unique per `n` and `round`.
     fn piece(&self, n: usize, round: usize) -> Vec<u8> {
         let at = n * MIB % self.bytes.len();
         let mut piece = Vec::with_capacity(2 * MIB);
@@ -212,7 +212,7 @@ fn have_read(w: &World, at: &Path) {
     read_large(w, at, 0);
 }
 
-/// Somebody looked at its end: a large file that was committed has to be unpacked for that.
+/// Reads the last byte, so that a committed large file is unpacked before the measurement.
 fn have_looked(w: &World, at: &Path) {
     let file = File::open(at.join("large")).expect("opened");
     file.read_at(&mut [0], w.large as u64 - 1).expect("read");
@@ -246,7 +246,7 @@ fn write_pages(w: &World, at: &Path, round: usize) -> Duration {
     wrote + timed(|| drop(file))
 }
 
-/// Runs Python, which prints seconds.
+/// Runs a Python script that prints a duration in seconds.
 fn python(script: &str, at: &Path) -> Duration {
     let said = run(Command::new("python3").args(["-c", script]).current_dir(at));
     let seconds = said.trim().parse::<f64>();
@@ -366,7 +366,7 @@ fn have_missed(w: &World, at: &Path) {
     missing(w, at, 0);
 }
 
-/// Runs a program, whose output nobody reads.
+/// Times a command and discards the output.
 fn program(line: &[&str], at: &Path) -> Duration {
     let mut c = Command::new(line[0]);
     c.args(&line[1..])
@@ -415,7 +415,7 @@ fn have_tree(w: &World, at: &Path, _: usize) {
 }
 
 fn grep(_: &World, at: &Path, _: usize) -> Duration {
-    // Some package's documentation says so, or the last file does not.
+    // Ignore the exit status, which depends on whether any file matches.
     program(&["sh", "-c", "grep -rc nobody-wrote-this tree || true"], at)
 }
 
@@ -486,8 +486,8 @@ fn sqlite_rollback(_: &World, at: &Path, _: usize) -> Duration {
     python(&DATABASE.replace("MODE", "delete"), at)
 }
 
-/// What a mail server does, as filebench has it: a mail comes, is answered, read, and another one
-/// is deleted.
+/// A mail server workload modelled on filebench: create, append to and read a message, then delete
+/// an older message.
 fn mail(w: &World, at: &Path, _: usize) -> Duration {
     let dir = at.join("mail");
     let _ = fs::remove_dir_all(&dir);
@@ -521,7 +521,7 @@ fn mail(w: &World, at: &Path, _: usize) -> Duration {
     })
 }
 
-/// All of it, in the order of the table.
+/// The workloads in table order.
 pub(super) const ALL: &[Work] = &[
     Work {
         name: "write 1 MiB pieces, new file",

@@ -1,4 +1,4 @@
-//! Puts a disk back, opens the volume on it and compares.
+//! Restores a disk image, recovers the volume, and compares the result with the workload's log.
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use super::disk::{Image, Variant};
 use super::workload;
 
-/// A state of a path: bytes, gone, or a directory.
+/// The state of a path: absent, a directory, or file content.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum State {
     Gone,
@@ -16,24 +16,24 @@ pub(crate) enum State {
     Bytes(Arc<Vec<u8>>),
 }
 
-/// What the log said about a path.
+/// The logged states of a path.
 #[derive(Debug, Default, Clone)]
 struct Path1 {
     states: Vec<State>,
-    /// The last state that was reached for sure.
+    /// Index of the last completed state.
     done: usize,
-    /// The last state that was acknowledged.
+    /// Index of the last acknowledged state.
     acked: Option<usize>,
 }
 
-/// The log so far.
+/// The workload's log up to the current point.
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Promises {
     paths: BTreeMap<String, Path1>,
 }
 
 impl Promises {
-    /// Takes in one line.
+    /// Applies a log line.
     pub(crate) fn line(&mut self, line: &str, states: &Path) {
         let words: Vec<&str> = line.split('\t').collect();
         match words.as_slice() {
@@ -77,14 +77,13 @@ impl Promises {
     }
 }
 
-/// What a disk looked like after recovery.
+/// The paths visible after recovery, or the recovery error.
 pub(crate) type Outcome = Result<BTreeMap<String, State>, String>;
 
-/// Files above this are in the overlay while they are written: of what was not synced any
-/// part may be there.
+/// Larger files are written to the overlay, where any subset of unsynced writes may survive.
 const SMALL: usize = 128 << 10;
 
-/// Whether each byte is that of some state since the acknowledged one.
+/// Returns whether every byte comes from some state since the last acknowledgement.
 fn is_mix(got: &[u8], states: &[State]) -> bool {
     let states: Vec<&[u8]> = states
         .iter()
@@ -101,7 +100,7 @@ fn is_mix(got: &[u8], states: &[State]) -> bool {
     large && states.len() > 1 && got.len() >= shortest && got.iter().enumerate().all(byte)
 }
 
-/// What is wrong with what was recovered.
+/// Returns the violations in a recovered state.
 pub(crate) fn judge(p: &Promises, v: Variant, got: &Outcome) -> Vec<String> {
     let got = match got {
         Ok(g) => g,
@@ -118,7 +117,7 @@ pub(crate) fn judge(p: &Promises, v: Variant, got: &Outcome) -> Vec<String> {
         let may = h.states.get(from..).unwrap_or_default();
         let fits = may.contains(is)
             || matches!(is, State::Bytes(b) if v != Variant::All && is_mix(b, may))
-            // Never acknowledged: the name is there, what it names is not.
+            // An unacknowledged file may exist without the content.
             || (h.acked.is_none() && v != Variant::All && may.iter().any(|s| matches!(s, State::Bytes(_))) && matches!(is, State::Bytes(b) if b.iter().all(|b| *b == 0)));
         if !fits {
             wrong.push(format!(
@@ -158,7 +157,7 @@ fn say(s: &State) -> String {
     }
 }
 
-/// Recovered disks, by what was on them.
+/// Cache of recovery outcomes, by image fingerprint.
 #[derive(Debug, Default)]
 pub(crate) struct Recoveries {
     known: Mutex<HashMap<u128, Arc<OnceLock<Outcome>>>>,
@@ -206,7 +205,7 @@ impl Recoveries {
             let refs = v.repo().refs().map_err(|e| e.to_string())?;
             v.stop().map_err(|e| format!("it does not stop: {e}"))?;
             drop(v);
-            // Once more: a recovery must not leave anything to recover.
+            // Reopen: a second recovery must change nothing.
             let v = workload::open(&at, 1).map_err(|e| format!("it does not open again: {e}"))?;
             let again = workload::shown(&workload::mount(&v))
                 .map_err(|e| format!("it cannot be read again: {e}"))?;

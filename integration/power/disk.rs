@@ -1,8 +1,8 @@
-//! A model of a disk that forgets what was not fsynced.
+//! A model of a disk that loses unsynced data.
 //!
-//! A file keeps its bytes as of its last fsync, a directory its names as of its last fsync; a
-//! new file is not in its directory before that directory was fsynced, and a removed one still
-//! is. What an fsync keeps is what was there when it began.
+//! File content and directory entries persist as of the respective last fsync. So creating or
+//! removing a file persists only after an fsync of the directory. An fsync covers the changes made
+//! before the call began.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsString;
@@ -38,7 +38,7 @@ struct File {
     kept: Bytes,
     waiting: Vec<Op>,
     pos: u64,
-    /// Numbers of the two states, for comparing disks without comparing bytes.
+    /// Version numbers of the two states, for comparing disks cheaply.
     now_is: u64,
     kept_is: u64,
 }
@@ -59,24 +59,24 @@ enum Node {
     Dir(Dir),
 }
 
-/// What survives of names that were not fsynced, and of bytes.
+/// Selects the unsynced names and data that survive a crash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Variant {
-    /// Nothing of either: the disk that keeps no more than it must.
+    /// Only synced names and data.
     Least,
-    /// As `Least`, but files have the sizes they had, with zeros at the end.
+    /// Like `Least`, but files keep the new size, padded with zeros.
     LeastZeros,
-    /// All names, but bytes as in `Least`: a journal of metadata that runs ahead of data.
+    /// Every name, but only synced data, as with metadata journaling.
     Names,
-    /// All names, and sizes with zeros at the end.
+    /// Every name and size, with unsynced growth as zeros.
     NamesZeros,
-    /// A part of everything, by this seed.
+    /// A random subset, chosen by the seed.
     Some(u64),
-    /// Everything: the process was killed, the machine was not.
+    /// Everything, as after a process crash.
     All,
 }
 
-/// What a disk held: paths below the root with their bytes; none for directories.
+/// A disk state: relative paths with content, or `None` for directories.
 #[derive(Debug, Default)]
 pub(crate) struct Image {
     pub(crate) entries: Vec<(PathBuf, Option<Bytes>)>,
@@ -89,7 +89,7 @@ pub(crate) struct Disk {
     root: PathBuf,
     nodes: Vec<Node>,
     states: u64,
-    /// Fsyncs under way: what was waiting when they began.
+    /// Fsyncs in progress: the node and the number of pending changes at the start.
     syncs: HashMap<usize, (usize, usize)>,
 }
 
@@ -99,7 +99,7 @@ fn is_dir_flag(a: Option<&Arg>) -> bool {
     a.is_some_and(|a| a.text.contains("O_DIRECTORY"))
 }
 
-/// A small generator: the same numbers for the same seed.
+/// A small deterministic random generator.
 fn next(seed: &mut u64) -> u64 {
     *seed = seed
         .wrapping_mul(6_364_136_223_846_793_005)
@@ -189,7 +189,7 @@ impl Disk {
         true
     }
 
-    /// A call begins.
+    /// Records the start of a call.
     pub(crate) fn began(&mut self, index: usize, c: &Call) {
         if matches!(c.name.as_str(), "fsync" | "fdatasync")
             && let Some(path) = c.args.first().and_then(|a| a.path.as_deref())
@@ -236,7 +236,7 @@ impl Disk {
         true
     }
 
-    /// A call ended. Tells whether it changed the disk, or what would survive.
+    /// Applies a finished call. Returns whether the current or the durable state changed.
     pub(crate) fn ended(&mut self, index: usize, c: &Call) -> bool {
         if c.ret < 0 {
             return false;
@@ -348,7 +348,7 @@ impl Disk {
         true
     }
 
-    /// The disk after a crash now.
+    /// Returns the disk state after a crash at the current point.
     pub(crate) fn image(&self, v: Variant) -> Image {
         let mut out = Image::default();
         let mut print = blake3::Hasher::new();
@@ -423,15 +423,15 @@ impl Disk {
         }
     }
 
-    /// The bytes, for a comparison with the real disk.
+    /// Returns the current contents, for comparison with the real disk.
     pub(crate) fn now(&self) -> BTreeMap<PathBuf, Option<Bytes>> {
         self.image(Variant::All).entries.into_iter().collect()
     }
 }
 
 impl File {
-    /// A part of what was not fsynced: any part, but of overlay files the beginning, so that
-    /// they are as they were at some time.
+    /// Applies a random subset of the unsynced writes. An overlay file gets a prefix, to match some
+    /// earlier state.
     fn part(&self, path: &Path, seed: &mut u64) -> Bytes {
         let mut out = self.kept.as_ref().clone();
         let overlay = path.components().any(|c| c.as_os_str() == "overlay");

@@ -1,14 +1,14 @@
-//! Reads what `strace -f -y -xx` wrote: calls in the order in which they ended.
+//! Parses the output of `strace -f -y -xx` into calls, in order of completion.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
-/// The calls that change a disk or make it keep a change; `pwritev` is the test's own.
+/// The system calls that modify or sync files. `pwritev` is left out for the test's own use.
 pub(crate) const CALLS: &str = "open,openat,creat,write,pwrite64,writev,lseek,\
 rename,renameat,renameat2,link,linkat,symlink,symlinkat,unlink,unlinkat,rmdir,mkdir,mkdirat,\
 truncate,ftruncate,fallocate,copy_file_range,sendfile,splice,fsync,fdatasync,sync_file_range";
 
-/// An argument: its text, the path of its descriptor, the bytes of its strings.
+/// A call argument: the text, the path of a descriptor, and decoded string bytes.
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Arg {
     pub(crate) text: String,
@@ -21,13 +21,13 @@ pub(crate) struct Call {
     pub(crate) name: String,
     pub(crate) args: Vec<Arg>,
     pub(crate) ret: i64,
-    /// The path of the descriptor that it returned.
+    /// The path of the returned descriptor.
     pub(crate) ret_path: Option<PathBuf>,
-    /// Seconds since 1970 when it ended, if the trace has times (`-ttt`) and durations (`-T`).
+    /// End time in seconds since 1970, if the trace has times (`-ttt`) and durations (`-T`).
     pub(crate) time: f64,
 }
 
-/// A call began or ended. Calls that nothing interrupted do both at once.
+/// The start or end of a call. The two steps are adjacent for an uninterrupted call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Step {
     Began(usize),
@@ -38,7 +38,7 @@ pub(crate) enum Step {
 pub(crate) struct Trace {
     pub(crate) calls: Vec<Call>,
     pub(crate) steps: Vec<Step>,
-    /// Calls that a death cut: it is not known how far they came.
+    /// Number of calls interrupted by process exit, with unknown effect.
     pub(crate) cut: usize,
 }
 
@@ -64,7 +64,7 @@ fn path_of(bytes: Vec<u8>) -> PathBuf {
     PathBuf::from(std::ffi::OsString::from_vec(bytes))
 }
 
-/// Arguments up to the closing bracket, and what follows it.
+/// Parses arguments up to the closing parenthesis. Also returns the remaining text.
 fn arguments(text: &[u8]) -> (Vec<Arg>, &[u8]) {
     let mut args = vec![Arg::default()];
     let mut depth = 0;
@@ -137,7 +137,7 @@ fn call(text: &[u8]) -> Option<Call> {
     })
 }
 
-/// The seconds at the end of a line, as `<0.150021>`; 0 if there are none.
+/// Parses a trailing duration such as `<0.150021>`, or returns 0.
 fn duration(line: &[u8]) -> f64 {
     let text = line.strip_suffix(b">").and_then(|l| {
         let from = l.iter().rposition(|b| *b == b'<')?;
@@ -150,7 +150,7 @@ fn duration(line: &[u8]) -> f64 {
 pub(crate) fn read(file: &Path) -> Trace {
     let text = std::fs::read(file).expect("a trace");
     let mut out = Trace::default();
-    // What is under way, by thread: its text, and the place kept for its beginning.
+    // Unfinished calls by thread: the text so far, and the slot reserved for the start step.
     let mut open: HashMap<Vec<u8>, (Vec<u8>, usize)> = HashMap::new();
     let mut began = Vec::new();
     let mut ended: HashMap<usize, usize> = HashMap::new();
@@ -194,7 +194,7 @@ pub(crate) fn read(file: &Path) -> Trace {
             None => (body.to_vec(), None),
         };
         let Some(mut c) = call(&whole) else { continue };
-        // A line that nothing interrupted has the time of its beginning.
+        // The timestamp of an uninterrupted call is the start time.
         c.time = time + if n.is_none() { duration(&whole) } else { 0.0 };
         let index = out.calls.len();
         out.calls.push(c);

@@ -1,5 +1,5 @@
-//! What is traced: a volume that is written, killed and opened again, and a log beside it of
-//! what was about to be done (`S path state`), was done (`D`) and was acknowledged (`A path`).
+//! The traced workload: writes to a volume, with kills and restarts. A separate log records
+//! intended states (`S path state`), completions (`D`) and acknowledgements (`A path`).
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -19,7 +19,7 @@ use cellfs::volume::inode::{Ino, ROOT_INO};
 use cellfs::volume::view::HeadInfo;
 use cellfs::volume::{Identity, Outlet, RefUpdate, Volume};
 
-/// All of them, in order; each is a process of its own that dies at the end.
+/// The phases in order. Every phase runs in a new process that exits abruptly.
 pub(crate) const PHASES: [fn(&Path); 3] = [first, second, third];
 
 const ME: Caller = Caller {
@@ -47,15 +47,16 @@ pub(crate) fn mount(v: &Arc<Volume>) -> Fs {
     Fs::new(v.clone(), 1, false, ME)
 }
 
-/// The attribute that is set.
+/// The extended attribute used by the workload.
 const XATTR: &[u8] = b"user.power";
 
-/// What stands for the attribute of a file among what is shown.
+/// Returns the pseudo-path that represents a file's extended attribute.
 fn attribute(path: &str) -> String {
     format!(":attribute of {path}")
 }
 
-/// Everything that is shown, also attributes: bytes of files, targets of links, none for directories.
+/// Returns the visible paths and attributes, with file content or link target. Directories map to
+/// `None`.
 pub(crate) fn shown(f: &Fs) -> Result<BTreeMap<String, Option<Vec<u8>>>, String> {
     let mut out = BTreeMap::new();
     let mut queue = vec![(String::new(), ROOT_INO)];
@@ -84,7 +85,7 @@ pub(crate) fn shown(f: &Fs) -> Result<BTreeMap<String, Option<Vec<u8>>>, String>
     Ok(out)
 }
 
-/// The name of a state in the log; its bytes are kept in a file of that name.
+/// Returns the log name of a content state, which is also the name of the file storing the content.
 pub(crate) fn state_name(bytes: &[u8]) -> String {
     blake3::hash(bytes).to_hex()[..24].to_owned()
 }
@@ -94,11 +95,11 @@ struct Run {
     f: Fs,
     log: RefCell<File>,
     states: PathBuf,
-    /// What each file holds.
+    /// The expected content by path.
     files: RefCell<BTreeMap<String, Vec<u8>>>,
 }
 
-/// Writes a file by a call that is not traced, to keep the trace small.
+/// Writes a file with an untraced call, to keep the trace small.
 fn keep(path: &Path, b: &[u8]) {
     if path.exists() {
         return;
@@ -146,7 +147,7 @@ impl Run {
             .expect("logged");
     }
 
-    /// About to be so; `None`: gone.
+    /// Logs the intended next state of a path. `None` means removed.
     fn will(&self, path: &str, to: Option<&[u8]>) {
         let name = match to {
             None => "-".to_owned(),
@@ -220,7 +221,7 @@ impl Run {
         ino
     }
 
-    /// Writes in pieces, as the kernel does.
+    /// Writes in blocks of 128 KiB, like the kernel.
     fn write(&self, path: &str, ino: Ino, at: usize, data: &[u8]) {
         for (n, part) in data.chunks(128 << 10).enumerate() {
             let at = at + n * (128 << 10);
@@ -319,7 +320,7 @@ impl Run {
         self.done();
     }
 
-    /// Writes by one name of a file, which is shown by the other, too.
+    /// Writes through a hard link, expecting the change under the second name too.
     fn write_linked(&self, path: &str, other: &str, ino: Ino, at: usize, data: &[u8]) {
         let mut b = self.now(other);
         b.resize(b.len().max(at + data.len()), 0);
@@ -328,7 +329,7 @@ impl Run {
         self.write(path, ino, at, data);
     }
 
-    /// An fsync of a directory: all names are acknowledged, and these files with them.
+    /// Syncs a directory and logs `paths` as acknowledged.
     fn fsync_dir(&self, paths: &[&str]) {
         self.f.fsync_dir().expect("synced");
         for p in paths {
@@ -336,13 +337,13 @@ impl Run {
         }
     }
 
-    /// Everything is in a commit.
+    /// Commits everything and logs every path as acknowledged.
     fn commit(&self) {
         self.v.flush_all().expect("committed");
         self.acked("*");
     }
 
-    /// Waits until the volume's thread has committed all but `left` files.
+    /// Waits until at most `left` files are uncommitted.
     fn settle(&self, left: usize) {
         let began = Instant::now();
         while self.v.dirty() > left && began.elapsed() < Duration::from_millis(800) {
@@ -351,7 +352,7 @@ impl Run {
         std::thread::sleep(Duration::from_millis(30));
     }
 
-    /// What others wrote is about to be shown.
+    /// Logs the states expected after admitting remote changes.
     fn will_show(&self, theirs: &BTreeMap<String, Option<Vec<u8>>>) {
         for (path, b) in theirs {
             match b {
@@ -386,7 +387,7 @@ fn first(base: &Path) {
     writes_during_commits(&r);
     peers(&r, base);
     push(&r);
-    // Left for the next start: nothing of it was synced.
+    // Leave unsynced changes for the next start.
     let late = r.create("late");
     r.write("late", late, 0, b"late");
     r.mkdir("late-dir");
@@ -436,7 +437,7 @@ fn names_and_small_files(r: &Run) {
     r.settle(0);
 }
 
-/// Files that move to the overlay, between fsyncs of others that make the journal durable.
+/// Moves files to the overlay, interleaved with unrelated fsyncs that make the journal durable.
 fn large_files(r: &Run) {
     let small = r.create("small");
     let sync_journal = |n: u32| {
@@ -450,7 +451,7 @@ fn large_files(r: &Run) {
         r.write("other", other, 0, &bytes(n, 10));
         r.fsync("other", other);
     };
-    // Born small and acknowledged, then grown.
+    // Created small and acknowledged, then grown.
     let big = r.create("big");
     r.write("big", big, 0, &bytes(2, 100_000));
     r.fsync("big", big);
@@ -461,7 +462,7 @@ fn large_files(r: &Run) {
     r.write("big", big, 10, b"over");
     sync_journal(3);
     r.commit();
-    // Written on, open, after a commit.
+    // Written again after a commit, while still open.
     r.write("big", big, 1000, b"again");
     sync_journal(4);
     sync_overlay(5);
@@ -482,7 +483,7 @@ fn large_files(r: &Run) {
     sync_overlay(7);
     r.fsync("grow", grow);
     r.close(grow);
-    // Large from the first byte, replaced by a large one.
+    // Large from the start, then replaced by a large file.
     r.put("new", &bytes(7, 300_000), true);
     r.put("tmp", &bytes(8, 200_000), true);
     r.rename("tmp", "new");
@@ -517,7 +518,7 @@ fn links_and_attributes(r: &Run) {
     r.settle(0);
 }
 
-/// Large files that become shorter, in the overlay and out of it.
+/// Truncates large files, before and after a commit.
 fn shrinking_files(r: &Run) {
     r.put("shrinks", &bytes(30, 260_000), true);
     r.resize("shrinks", 150_000);
@@ -539,7 +540,7 @@ fn shrinking_files(r: &Run) {
     r.commit();
 }
 
-/// Files that stay open while others are committed.
+/// Keeps files open across commits.
 fn held_files(r: &Run) {
     r.put("held", b"held: first version, committed", true);
     r.commit();
@@ -562,7 +563,7 @@ fn held_files(r: &Run) {
     r.settle(0);
 }
 
-/// Writes that meet the commit of the write before.
+/// Writes that race with the commit of the previous write.
 fn writes_during_commits(r: &Run) {
     let ino = r.create("race");
     r.write("race", ino, 0, &[b'.'; 40]);
@@ -584,7 +585,7 @@ fn writes_during_commits(r: &Run) {
     r.close(ino);
 }
 
-/// Another node's edits come in, are merged with ours, and what was merged is edited.
+/// Merges remote edits with local edits, then edits the result.
 fn peers(r: &Run, base: &Path) {
     let text: String = (0..40).map(|n| format!("line {n}\n")).collect();
     r.put("text", text.as_bytes(), true);
@@ -615,11 +616,11 @@ fn peers(r: &Run, base: &Path) {
     r.will_show(&theirs);
     pull(&b, &r.v);
     r.done();
-    // The merged bytes are in no object yet.
+    // The merge result is not in the store yet.
     let ino = r.open("text", false);
     r.write("text", ino, 0, b"Line");
     r.fsync("text", ino);
-    // More comes while it is open.
+    // A further remote commit arrives while the file is open.
     other.put("theirs", b"of the other node, again", false);
     b.flush_all().expect("committed");
     r.will("theirs", Some(b"of the other node, again"));
@@ -632,11 +633,11 @@ fn peers(r: &Run, base: &Path) {
     b.stop().expect("stopped");
 }
 
-/// What receive-pack does, and then what the node does.
+/// Simulates a push: indexes a pack like receive-pack, then updates the ref.
 fn push(r: &Run) {
     let git = |dir: &Path, args: &[&str], input: &[u8]| {
         let mut c = Command::new("git");
-        // Absolute names: the trace is read without working directories.
+        // Use absolute paths, because the trace parser does not track working directories.
         c.arg("--git-dir").arg(dir).current_dir("/");
         c.args(["-c", "core.fsync=all"]).args(args);
         for who in ["AUTHOR", "COMMITTER"] {
@@ -692,7 +693,7 @@ fn push(r: &Run) {
     }
 }
 
-/// After a crash: numbers of overlay files begin anew, and git clients come.
+/// After a crash: reuses overlay numbers and serves git requests.
 fn second(base: &Path) {
     let r = Run::start(base);
     r.v.hand_out().expect("handed out");
@@ -707,7 +708,7 @@ fn second(base: &Path) {
     r.settle(0);
 }
 
-/// A push that moves a ref before anything was committed in this run.
+/// Deletes a ref by a push, before the run's first commit.
 fn push_nothing(r: &Run) {
     let name = ":refs/heads/pushed-0";
     let at = r.v.repo().get_ref(&name[1..]);
@@ -723,7 +724,7 @@ fn push_nothing(r: &Run) {
     r.acked(name);
 }
 
-/// Packs are rolled up.
+/// Repacks the repository.
 fn third(base: &Path) {
     let r = Run::start(base);
     cellfs::store::repack::repack(r.v.repo()).expect("rolled up");

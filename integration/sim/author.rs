@@ -1,7 +1,7 @@
-//! What people do in their folders: an act on what is shown, as the journal and the commit see it.
+//! Generates random user operations on a view, as journal patches and commit changes.
 //!
-//! Each write puts a token of its own into a file of some lines. An act that takes a token out of
-//! what its author saw ends it; a token that nobody ended must be shown somewhere for ever.
+//! Every write adds a unique token to a file. An operation that removes a visible token *ends* the
+//! token. A token that was never ended must stay visible somewhere.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,24 +21,24 @@ use cellfs::volume::view::View;
 
 use super::plan::Rng;
 
-/// Names and directories: few, so that they collide.
+/// Few names, to provoke collisions.
 const NAMES: [&str; 4] = ["p", "q", "d", "e"];
 const LINES: usize = 6;
 const DEPTH_MAX: usize = 4;
 
-/// What one operation is to the journal and to the commit.
+/// A user operation, as journal patches and as commit changes.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Act {
     pub(super) patches: Vec<Patch>,
     pub(super) changes: Vec<Change>,
     pub(super) blobs: Vec<Vec<u8>>,
-    /// Tokens put into files, and tokens taken out of what was shown.
+    /// The tokens added and the visible tokens removed.
     pub(super) wrote: BTreeSet<u64>,
     pub(super) ended: BTreeSet<u64>,
     pub(super) note: String,
 }
 
-/// Everything that a view shows, by path.
+/// The entries of a view, by path.
 pub(super) type Tree = BTreeMap<String, Shown>;
 
 pub(super) fn tree(view: &View, cache: &Cache) -> Tree {
@@ -69,7 +69,7 @@ pub(super) fn tokens(text: &str) -> BTreeSet<u64> {
         .collect()
 }
 
-/// One who acts on a view.
+/// A simulated user working on a view.
 pub(super) struct Author<'a> {
     pub(super) view: &'a View,
     pub(super) cache: &'a Cache,
@@ -100,7 +100,7 @@ impl Author<'_> {
         *self.token
     }
 
-    /// An act at random; none if nothing applies.
+    /// Returns a random operation, or `None` if several attempts find nothing applicable.
     pub(super) fn act(&mut self) -> Option<Act> {
         let all = tree(self.view, self.cache);
         for _ in 0..6 {
@@ -288,7 +288,7 @@ impl Author<'_> {
         Some(self.meta(changes, BTreeSet::new(), format!("make {at}/")))
     }
 
-    /// Moves a file, perhaps over another, or a directory to where nothing is.
+    /// Renames a file, possibly over an existing file, or renames a directory to a free name.
     fn rename(&mut self, all: &Tree, kind: Kind) -> Option<Act> {
         let from = self.some(all, kind)?;
         let (path, dirs) = self.some_dir(all);
@@ -314,7 +314,7 @@ impl Author<'_> {
         Some(self.meta(changes, ended, format!("rename {from} {to}")))
     }
 
-    /// Saves as editors do: a copy beside the file, moved over it.
+    /// Saves like an editor, by renaming a file over the target.
     fn save_over(&mut self, all: &Tree) -> Option<Act> {
         let (from, to) = (self.some(all, Kind::File)?, self.some(all, Kind::File)?);
         if from == to {

@@ -1,4 +1,4 @@
-//! What was promised, and whether it was kept.
+//! The invariants checked by the simulator.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
@@ -15,22 +15,23 @@ use super::node::Node;
 use super::plan::Ms;
 use super::world::World;
 
-/// What was done, acknowledged and forgotten.
+/// Record of attempted commits, acknowledged writes and disk rollbacks.
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
-    /// What each commit that was tried was to do, at which machine. It came to be if it is in the history.
+    /// The machine and action of every attempted commit. An attempt succeeded if the dot is in the
+    /// history.
     tried: BTreeMap<Dot, (usize, Act)>,
-    /// Which commit was announced under each name.
+    /// The commit announced for a dot.
     announced: BTreeMap<Dot, Oid>,
-    /// Tokens whose write was acknowledged: by which machine, when.
+    /// Acknowledged tokens, with the machine and the time.
     acknowledged: Vec<(u64, usize, Ms)>,
-    /// Machines that forgot what they did since.
+    /// Machines that lost the data written since the given time.
     forgot: Vec<(usize, Ms)>,
-    /// Nodes that are no members any more.
+    /// Former members.
     pub(super) gone: BTreeSet<NodeId>,
-    /// Nodes that came later.
+    /// Number of nodes that joined after the start.
     pub(super) joined: usize,
-    /// What liars heard.
+    /// Announcements received by dishonest nodes.
     pub(super) overheard: Vec<(HeadNotice, Option<Vec<u8>>)>,
 }
 
@@ -52,7 +53,7 @@ impl Ledger {
         self.forgot.push((m, since));
     }
 
-    /// A name is given once, whatever a disk forgot.
+    /// Checks that a dot is never reused, even after a disk rollback.
     pub(super) fn announced(&mut self, head: &HeadNotice) -> Result<(), String> {
         let dot = Dot {
             branch: head.branch,
@@ -70,7 +71,7 @@ impl Ledger {
     }
 }
 
-/// Whether all that the heads of a node need is on its disk.
+/// Checks that the closure of a node's heads is on the node's disk.
 pub(super) fn heads_are_whole(n: &Node) -> Result<BTreeSet<Oid>, String> {
     let mut seen = HashSet::new();
     let run = n.run.as_ref().ok_or("it does not run")?;
@@ -92,7 +93,7 @@ fn honest(w: &World) -> impl Iterator<Item = &Node> {
     w.nodes.iter().filter(|n| !n.liar && !n.left)
 }
 
-/// Whether all show the same; says who does not.
+/// Checks that the honest nodes have the same view. The error names a differing node.
 pub(super) fn agree(w: &World) -> Result<(), String> {
     let mut first: Option<&Node> = None;
     for n in honest(w) {
@@ -124,12 +125,12 @@ pub(super) fn agree(w: &World) -> Result<(), String> {
     Ok(())
 }
 
-/// Commits that honest nodes made so far.
+/// Counts the commits made by honest nodes.
 pub(super) fn commits(w: &World) -> u64 {
     honest(w).map(|n| n.disk.commits()).sum()
 }
 
-/// Everything that must be so when all is quiet.
+/// Checks the invariants that must hold at quiescence.
 pub(super) fn all(w: &World) -> Result<(), String> {
     agree(w)?;
     let few = honest(w).take(if w.nodes.len() > 100 { 5 } else { usize::MAX });
@@ -145,7 +146,7 @@ pub(super) fn all(w: &World) -> Result<(), String> {
     if branches.len() != run.view.heads.len() {
         return Err("two heads of one branch".to_owned());
     }
-    // A machine's earlier heads are below its last one, but for what it forgot.
+    // A machine has at most one head, plus one per rollback.
     let most = w.nodes.len() + w.ledger.forgot.len();
     if branches.len() > most {
         return Err(format!("{} heads of {most} machines", branches.len()));
@@ -153,7 +154,7 @@ pub(super) fn all(w: &World) -> Result<(), String> {
     let seen = run.view.seen();
     history_is_meant(w, n)?;
 
-    // Nothing that was acknowledged is lost.
+    // No acknowledged write is lost.
     let all = tree(&run.view, &run.cache);
     let mut shown = BTreeSet::new();
     for s in all.values().filter(|s| s.dirs.is_empty()) {
@@ -168,7 +169,7 @@ pub(super) fn all(w: &World) -> Result<(), String> {
             let kind = cellfs::store::objects::ObjectKind::Blob;
             !objects.contains(&cellfs::store::objects::id_of(kind, b))
         });
-        // An act that changed nothing leaves nothing.
+        // An action without effect need not leave a blob.
         if missing.is_some() && act.wrote.iter().any(|t| shown.contains(t)) {
             return Err(format!("{} is shown and not in the history", act.note));
         }
@@ -190,7 +191,7 @@ pub(super) fn all(w: &World) -> Result<(), String> {
     Ok(())
 }
 
-/// No commit is in the history that nobody meant to make, and a seal changes nothing.
+/// Checks that every commit in the history was attempted by the stated author.
 fn history_is_meant(w: &World, n: &Node) -> Result<(), String> {
     let run = n.run.as_ref().ok_or("it does not run")?;
     let mut met = BTreeSet::new();
@@ -212,7 +213,7 @@ fn history_is_meant(w: &World, n: &Node) -> Result<(), String> {
     Ok(())
 }
 
-/// A head for people: its commit, its author's machines, its place on its branch.
+/// Formats a head: commit id, author's machines, branch and sequence number.
 fn name_of(w: &World, h: &HeadInfo) -> String {
     let id = h.id.to_string();
     let by: Vec<usize> = (0..w.nodes.len())
@@ -222,7 +223,7 @@ fn name_of(w: &World, h: &HeadInfo) -> String {
     format!("{:.8} by {by:?} ..{at}/{}", id, h.stamp.seq)
 }
 
-/// What a run is about, for people.
+/// Describes the plan and the machines' heads, for failure messages.
 pub(super) fn story(w: &World) -> String {
     let plan = format!("{:?}", w.plan);
     let nodes = w.nodes.iter().enumerate().map(|(m, n)| {

@@ -1,6 +1,5 @@
-//! A disk in memory: objects in packs, which last, and a journal of which only what was synced
-//! is sure to be there after a crash. It can be told to die at its n-th use, to be cut back to an
-//! older state, and to be copied.
+//! An in-memory disk. Packs are durable, but a crash may drop unsynced journal entries. The disk
+//! can fail at the n-th operation, roll back to an older image, or be cloned.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,33 +15,33 @@ use cellfs::volume::chain::Disk;
 
 use super::plan::Rng;
 
-/// All objects that any simulated disk has: equal ones are kept once.
+/// Objects shared across the simulated disks, to save memory.
 pub(super) type Pool = Arc<Mutex<HashMap<Oid, Object>>>;
 
 #[derive(Debug, Clone, Default)]
 struct Inner {
     packs: HashMap<Oid, Object>,
-    /// Objects that the journal alone holds.
+    /// Objects stored only in the journal.
     tail: HashMap<Oid, Object>,
     journal: BTreeMap<u64, Entry>,
     last: u64,
     synced: u64,
-    /// Signed notices, kept as the node does: not synced.
+    /// Signed head announcements. Not synced, as in the daemon.
     notices: Vec<HeadNotice>,
-    /// It dies at this use from now.
+    /// Number of operations left until the disk fails.
     fuse: Option<u32>,
     dead: bool,
 }
 
-/// See the module.
+/// A simulated journal and object store.
 pub(super) struct SimDisk {
     inner: Mutex<Inner>,
     pool: Pool,
-    /// Head records that were ever written.
+    /// Total number of head records written.
     commits: AtomicU64,
 }
 
-/// What of a disk a crash would leave.
+/// The durable state of a disk.
 #[derive(Debug, Clone)]
 pub(super) struct Image(Inner);
 
@@ -67,7 +66,7 @@ impl SimDisk {
         self.inner.lock().expect("no panic under the lock")
     }
 
-    /// Dies at its n-th use from now.
+    /// Makes the disk fail after `n` further operations.
     pub(super) fn die_at(&self, n: u32) {
         self.lock().fuse = Some(n);
     }
@@ -80,7 +79,7 @@ impl SimDisk {
         self.lock().dead
     }
 
-    /// What is sure to last.
+    /// Returns the state guaranteed to survive a crash.
     pub(super) fn image(&self) -> Image {
         let d = self.lock();
         let mut image = Inner {
@@ -96,7 +95,7 @@ impl SimDisk {
         Image(image)
     }
 
-    /// Power is lost: of what was not synced, some first part may be there.
+    /// Simulates a power loss, keeping a random prefix of the unsynced entries.
     pub(super) fn crash(&self, rng: &mut Rng) {
         let mut d = self.lock();
         let unsynced = d.last.saturating_sub(d.synced);
@@ -109,7 +108,7 @@ impl SimDisk {
         d.restore();
     }
 
-    /// Comes back as it was.
+    /// Resets the disk to an earlier image.
     pub(super) fn roll_back(&self, to: &Image) {
         *self.lock() = to.0.clone();
     }
@@ -127,7 +126,7 @@ impl SimDisk {
         self.lock().notices = notices.to_vec();
     }
 
-    /// Whether a commit of ours would survive a crash now.
+    /// Returns whether a head would survive a crash now.
     pub(super) fn outlives_a_crash(&self, head: &Oid) -> bool {
         let d = self.lock();
         let mut lasting = d.journal.range(..=d.synced);
@@ -138,8 +137,7 @@ impl SimDisk {
         })
     }
 
-    /// All that waits becomes durable; with `opening`, which stands for all that the journal said,
-    /// it is begun anew.
+    /// Makes everything durable. With a `preamble`, also replaces the journal's entries.
     pub(super) fn settle(&self, opening: Option<Vec<Entry>>) {
         let mut d = self.lock();
         if d.dead {
@@ -171,7 +169,7 @@ impl SimDisk {
 }
 
 impl Inner {
-    /// As a restart does: what the journal alone holds goes into packs.
+    /// Moves journal-only objects into packs, like a restart.
     fn restore(&mut self) {
         self.tail.clear();
         self.fuse = None;

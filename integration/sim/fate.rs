@@ -1,5 +1,5 @@
-//! What befalls machines: people write, power is lost, disks come back older than they were or
-//! twice, nodes leave, and in the end all is healed.
+//! Machine events: user writes, power loss, disk rollback and cloning, departures, and the final
+//! healing.
 
 use super::disk::SimDisk;
 use super::world::{LOOK, What, World};
@@ -14,7 +14,7 @@ impl World {
         let Some(m) = self.some_honest() else {
             return Ok(());
         };
-        // One act at a time: the one before is committed first.
+        // A node has at most one pending action, so commit the previous action first.
         let now = self.now;
         let done = self.nodes[m].commit(now);
         self.done(m, done)?;
@@ -40,7 +40,7 @@ impl World {
         self.report.crashes += 1;
         self.account(m);
         let n = &mut self.nodes[m];
-        // It may crash again while it starts.
+        // `run` is `None` if the machine crashes during startup.
         if let Some(run) = n.run.take() {
             self.limbo.remove(&m);
             if let Some(p) = run.pending {
@@ -72,7 +72,7 @@ impl World {
         let now = self.now;
         let started = self.nodes[m].start(&mut self.rng, now);
         if started.is_err() {
-            // Its disk died again while it started.
+            // The disk may have failed again during startup.
             let dead = self.nodes[m].disk.is_dead();
             return match started {
                 Err(e) if !dead => Err(format!("machine {m} does not start: {e}")),
@@ -104,7 +104,7 @@ impl World {
         Ok(())
     }
 
-    /// A machine appears with a copy of another one's disk and key.
+    /// Adds a machine with a copy of an existing machine's disk and key.
     pub(super) fn twin(&mut self) {
         let Some(of) = self.some_honest() else { return };
         let n = &self.nodes[of];
@@ -119,7 +119,7 @@ impl World {
         self.after(pause, What::Start(m));
     }
 
-    /// A node goes for good; the others hear of it at different times.
+    /// Removes a node permanently. Peers learn of the removal at different times.
     pub(super) fn leave(&mut self) {
         let honest = (0..self.nodes.len()).filter(|m| {
             let n = &self.nodes[*m];
@@ -147,7 +147,7 @@ impl World {
         self.review_all(m, false);
     }
 
-    /// Nothing more is written, nothing more goes wrong.
+    /// Stops writes and faults, and restores connectivity.
     pub(super) fn heal(&mut self) {
         self.busy = false;
         self.plan.loss = 0;

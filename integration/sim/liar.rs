@@ -1,4 +1,4 @@
-//! Members that lie: about what they have, what others wrote, and what they send.
+//! Dishonest members, which send false announcements and bad fetch responses.
 
 use cellfs::base::id::{BranchId, Oid};
 use cellfs::replicator::HeadNotice;
@@ -15,7 +15,7 @@ impl World {
         id_of(ObjectKind::Blob, &self.rng.next().to_le_bytes())
     }
 
-    /// A notice by a liar, well signed.
+    /// Returns an announcement validly signed by machine `m`.
     fn notice_by(&mut self, m: usize, branch: BranchId, seq: u64, id: Oid) -> HeadNotice {
         let mut n = HeadNotice {
             volume: volume(),
@@ -29,7 +29,7 @@ impl World {
         n
     }
 
-    /// One lie.
+    /// Performs a random misbehaviour.
     pub(super) fn lie(&mut self, m: usize) -> Result<(), String> {
         if !self.nodes[m].is_up() || self.nodes[m].mute {
             return Ok(());
@@ -39,33 +39,33 @@ impl World {
         let mut heads = Vec::new();
         let mut with = None;
         match (self.rng.below(7), heard) {
-            // A head that nobody has.
+            // Announce a nonexistent head.
             (0, _) => {
                 let branch = BranchId(self.rng.below(3) + 1);
                 let seq = self.rng.between(1, 1 << 40);
                 heads.push(self.notice_by(m, branch, seq, id));
             }
-            // Another one's head, signed by nobody.
+            // Announce a peer's head with an invalid signature.
             (1, Some((mut head, _))) => {
                 head.seq += self.rng.between(1, 1000);
                 head.id = id;
                 heads.push(head);
             }
-            // Another one's branch as its own, far ahead.
+            // Claim a peer's branch, with a huge sequence number.
             (2, Some((head, _))) => {
                 heads.push(self.notice_by(m, head.branch, head.seq + (1 << 30), id));
             }
-            // What was said before, with a pack of something else.
+            // Replay an announcement with an unrelated pack.
             (3, Some((head, _))) => {
                 heads.push(head);
                 with = self.ledger.overheard.first().and_then(|(_, p)| p.clone());
             }
-            // Another one's commit as its own.
+            // Claim a peer's commit.
             (4, Some((head, pack))) => {
                 heads.push(self.notice_by(m, head.branch, head.seq + 1, head.id));
                 with = pack;
             }
-            // A commit that it made.
+            // Announce a genuine commit.
             (_, _) => {
                 let (now, mut token) = (self.now, self.token);
                 let n = &mut self.nodes[m];
@@ -89,8 +89,8 @@ impl World {
         Ok(())
     }
 
-    /// A commit in another node's name, whose signature the liar does not have. Nothing of the
-    /// liar comes after it: what it builds on it, it vouches for.
+    /// Forges a commit in a peer's name, without a valid signature. The liar then stays silent,
+    /// because a signed descendant would vouch for the forgery.
     pub(super) fn forge(&mut self) -> Result<(), String> {
         let m = self.plan.nodes - 1;
         if !self.nodes[m].is_up() {
@@ -108,7 +108,7 @@ impl World {
         let view = self.nodes[m].run.as_ref().map(|r| r.view.clone());
         for h in view.into_iter().flat_map(|v| v.heads.as_ref().clone()) {
             let mut n = self.notice_by(m, h.stamp.branch, h.stamp.seq, h.id);
-            // Well signed, in its own name: that is no notice of this commit either.
+            // A valid signature in the liar's own name must not authenticate the commit either.
             let own = n.clone();
             n.node = h.node;
             n.signature = signature(me, &n);
@@ -118,7 +118,7 @@ impl World {
         Ok(())
     }
 
-    /// What a liar answers; silence if `None`.
+    /// Returns a liar's response to a fetch, or `None` for no response.
     pub(super) fn false_answer(
         &mut self,
         m: usize,
@@ -150,7 +150,7 @@ impl World {
         }
     }
 
-    /// The same pack with a commit of another node in it, without what that needs.
+    /// Adds a peer's commit to a pack, without the commit's closure.
     fn with_more(&mut self, good: Vec<u8>) -> Vec<u8> {
         let Some((head, Some(theirs))) = self.rng.pick(&self.ledger.overheard) else {
             return good;

@@ -1,5 +1,5 @@
-//! The network between the machines: connections, announcements that are lost, doubled and
-//! overtaken, gossip, partitions and one-way cuts.
+//! The simulated network: connections, gossip, partitions, one-way cuts, and lost, duplicated or
+//! reordered announcements.
 
 use std::sync::Arc;
 
@@ -36,7 +36,7 @@ impl World {
         self.after(pause, deliver);
     }
 
-    /// Tells all connected members, as far as the network lets it.
+    /// Sends an announcement to the connected members, subject to loss and duplication.
     pub(super) fn flood(&mut self, m: usize, head: &HeadNotice, pack: Option<Arc<Vec<u8>>>) {
         if self.rng.permille(self.plan.deaf) {
             return;
@@ -58,7 +58,7 @@ impl World {
         }
     }
 
-    /// Sets what a node gossips: as many of the first as fit.
+    /// Sets a node's gossiped heads, truncated to the size limit.
     pub(super) fn set_state(&mut self, m: usize, mut heads: Vec<HeadNotice>) {
         self.nodes[m].disk.keep_notices(&heads);
         let size = |h: &Vec<HeadNotice>| {
@@ -90,7 +90,7 @@ impl World {
         let count = self.nodes.len();
         for _ in 0..2 {
             let to = self.rng.index(count);
-            // Both ways, as a handshake.
+            // Gossip is a two-way exchange.
             if to != m && self.is_connected(m, to) && !self.rng.permille(self.plan.loss) {
                 self.send(m, to, Message::States(states.clone()));
                 if let Some(run) = &self.nodes[to].run {
@@ -141,7 +141,7 @@ impl World {
         self.after(pause, What::Review(a.min(b), a.max(b)));
     }
 
-    /// Brings a connection to what the network and the machines allow, and tells both sides.
+    /// Opens or closes a connection to match reachability, and notifies the endpoints.
     pub(super) fn review(&mut self, a: usize, b: usize) -> Result<(), String> {
         let (id_a, id_b) = (self.nodes[a].id(), self.nodes[b].id());
         if id_a == id_b {
@@ -156,7 +156,7 @@ impl World {
         }
         if is.is_some() {
             self.up.remove(&(a, b));
-            // A twin may still be there under the name.
+            // A clone with the same node id may still be connected.
             for (m, other) in [(a, id_b), (b, id_a)] {
                 let same = self.ids.get(&other).cloned().unwrap_or_default();
                 if !same.iter().any(|p| self.is_connected(m, *p)) {
@@ -208,7 +208,7 @@ impl World {
         self.after(next, What::Partition(!on));
     }
 
-    /// One direction between two machines is lost for a while.
+    /// Temporarily drops traffic in one direction between two machines.
     pub(super) fn cut(&mut self) {
         let next = self.rng.below(2 * self.plan.cut_every);
         self.after(next, What::Cut);

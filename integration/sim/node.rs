@@ -1,6 +1,6 @@
-//! One machine of a simulation: a disk, and while it runs the machine of the replicator and what
-//! a volume's thread does. Decisions are the product's own code; here is only the order in which
-//! a volume's thread and the node's tasks call it.
+//! A simulated machine: a disk and, while running, the replication state machine and a model of the
+//! volume worker. Production code makes the decisions; the module only reproduces the daemon's
+//! order of calls.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -30,16 +30,16 @@ use super::plan::{Ms, Rng};
 
 /// Virtual time begins here: milliseconds since 1970.
 const EPOCH_MS: u64 = 1_700_000_000_000;
-/// A view of several heads is handed out as a new commit at most this often.
+/// Minimum interval between checkpoint commits for git clients.
 const SEAL_EVERY: Ms = 200;
-/// Bytes of decoded nodes that a machine keeps.
+/// Size of a machine's record cache in bytes.
 const CACHE: usize = 512 << 10;
 
 pub(super) fn volume() -> VolumeName {
     "cell".parse().expect("a volume's name")
 }
 
-/// A signature that a liar cannot make for others, as he does not know what is hashed with it.
+/// A keyed hash that stands in for a signature. Liars never compute the hash for a peer's id.
 pub(super) fn signature(of: NodeId, head: &HeadNotice) -> Vec<u8> {
     let mut h = blake3::Hasher::new_derive_key("the secret of a simulated node");
     h.update(&of.0);
@@ -49,7 +49,7 @@ pub(super) fn signature(of: NodeId, head: &HeadNotice) -> Vec<u8> {
     out
 }
 
-/// What a node knows of the members.
+/// A node's view of the membership.
 #[derive(Debug, Clone)]
 pub(super) struct Roll {
     pub(super) me: NodeId,
@@ -71,14 +71,14 @@ impl Cell for Roll {
     }
 }
 
-/// A gossiped state: of which start of its node, which version, what it says.
+/// A node's gossiped heads, versioned by start count and update count.
 #[derive(Debug, Clone)]
 pub(super) struct Gossiped {
     pub(super) version: (u64, u64),
     pub(super) heads: Arc<Vec<HeadNotice>>,
 }
 
-/// Something written that is in no commit yet.
+/// A journaled action that is not committed yet.
 #[derive(Debug, Clone)]
 pub(super) struct Pending {
     pub(super) act: Act,
@@ -86,7 +86,7 @@ pub(super) struct Pending {
     stamp: Option<Stamp>,
 }
 
-/// What a node does while it runs; gone with a crash.
+/// The volatile state of a running node, lost in a crash.
 pub(super) struct Run {
     pub(super) machine: Machine,
     pub(super) numbers: Numbers,
@@ -94,31 +94,30 @@ pub(super) struct Run {
     pub(super) cache: Cache,
     pub(super) pending: Option<Pending>,
     last: Option<Committed>,
-    /// Fetches under way: what is wanted from whom.
+    /// Fetches in progress, with the wanted heads and the known history.
     pub(super) fetches: BTreeMap<u64, (Vec<HeadNotice>, Known)>,
     pub(super) states: BTreeMap<NodeId, Gossiped>,
     sealed: Option<Ms>,
 }
 
-/// See the module.
+/// A simulated machine. See the module documentation.
 pub(super) struct Node {
     pub(super) disk: Arc<SimDisk>,
     pub(super) who: Identity,
     pub(super) roll: Roll,
-    /// Its clock is off by this.
+    /// Clock offset in milliseconds.
     pub(super) skew: i64,
     pub(super) run: Option<Run>,
     /// Counts starts.
     pub(super) starts: u64,
     pub(super) liar: bool,
-    /// A liar that says no more.
+    /// A liar that has stopped sending.
     pub(super) mute: bool,
-    /// Gone for good.
+    /// The node has left permanently.
     pub(super) left: bool,
-    /// Commits that were tried, for the checks: what each was to do; nothing, if what a crash
-    /// had left.
+    /// Attempted commits with the intended action, for the checks. `None` marks a recovery commit.
     pub(super) tried: Vec<(Dot, Option<Act>)>,
-    /// Notices that turned out false.
+    /// Announcements found to be false.
     pub(super) lies: Vec<HeadNotice>,
 }
 
@@ -183,7 +182,7 @@ impl Node {
         (EPOCH_MS + now).saturating_add_signed(self.skew)
     }
 
-    /// The notice of a commit by this node's key.
+    /// Signs an announcement with the node's key.
     fn notice(&self, h: &HeadInfo) -> HeadNotice {
         let mut n = HeadNotice {
             volume: volume(),
@@ -197,7 +196,7 @@ impl Node {
         n
     }
 
-    /// Gives the machine an event. Nothing happens on a node that does not run.
+    /// Feeds an event to the state machine, if the node is running.
     pub(super) fn give(&mut self, event: Event, now: Ms) -> Vec<Effect> {
         let Some(run) = &mut self.run else {
             return Vec::new();
@@ -205,7 +204,7 @@ impl Node {
         run.machine.handle(event, &self.roll, now)
     }
 
-    /// Starts it on what its disk holds.
+    /// Starts the node, recovering from the disk.
     pub(super) fn start(&mut self, rng: &mut Rng, now: Ms) -> VolumeResult<Vec<Effect>> {
         let cache = Cache::new(CACHE);
         let mut numbers = Numbers::begin(rng.next());
@@ -240,7 +239,7 @@ impl Node {
         Ok(self.give(Event::Opened { shown, notices }, now))
     }
 
-    /// Something is written through the mount. Returns it if it was fsynced.
+    /// Performs a random user action. Returns the action if fsynced.
     pub(super) fn act(
         &mut self,
         rng: &mut Rng,
@@ -276,7 +275,7 @@ impl Node {
         Ok(None)
     }
 
-    /// Commits what was written.
+    /// Commits the pending action.
     pub(super) fn commit(&mut self, now: Ms) -> VolumeResult<Vec<Effect>> {
         let wall = self.wall(now);
         let Some(run) = &mut self.run else {
@@ -335,7 +334,7 @@ impl Node {
         self.give(Event::Committed(notice, fixed.pack), now)
     }
 
-    /// A commit without changes on the view.
+    /// Creates a checkpoint commit on the view.
     fn seal(&mut self, now: Ms) -> VolumeResult<Vec<Effect>> {
         let wall = self.wall(now);
         let Some(run) = &mut self.run else {
@@ -358,7 +357,7 @@ impl Node {
         Ok(self.publish(fixed, now))
     }
 
-    /// Covers heads, if they are still shown.
+    /// Creates a cover commit if any of `heads` is still in the frontier.
     pub(super) fn cover(&mut self, heads: &[Oid], now: Ms) -> VolumeResult<Vec<Effect>> {
         let mut out = self.commit(now)?;
         let shown = self.run.as_ref().map(|r| r.view.heads.clone());
@@ -369,7 +368,7 @@ impl Node {
         Ok(out)
     }
 
-    /// A git client asks for the view.
+    /// Simulates a git client fetching the view.
     pub(super) fn hand_out(&mut self, now: Ms) -> VolumeResult<Vec<Effect>> {
         let mut out = self.commit(now)?;
         let Some(run) = &mut self.run else {
@@ -386,7 +385,7 @@ impl Node {
         Ok(out)
     }
 
-    /// Takes in heads whose closure is here.
+    /// Admits heads whose closure is present.
     fn admit(&mut self, heads: &[Oid], now: Ms) -> VolumeResult<Vec<Effect>> {
         let out = self.commit(now)?;
         if let Some(run) = &mut self.run {
@@ -399,7 +398,7 @@ impl Node {
         Ok(out)
     }
 
-    /// Shows the heads whose packs came with them; the others are to be asked for.
+    /// Admits the heads announced with a sufficient pack. Returns the heads still to fetch.
     pub(super) fn unpack(
         &mut self,
         want: Vec<Wanted>,
@@ -423,7 +422,8 @@ impl Node {
         Ok((rest, out))
     }
 
-    /// What of a head can be shown by the pack that came with it, which may turn out false.
+    /// Verifies a head against the announced pack. Returns `None` if the pack is invalid or
+    /// insufficient.
     fn take(&mut self, pack: &[u8], head: &HeadNotice) -> VolumeResult<Option<Judged>> {
         let Some(run) = &self.run else {
             return Ok(None);
@@ -441,7 +441,7 @@ impl Node {
         }
     }
 
-    /// What is here of what a peer asks for, and the pack of it.
+    /// Answers a fetch with the available heads and a pack.
     pub(super) fn answer(&self, want: &[Oid], have: &Known) -> (Vec<Oid>, Vec<u8>) {
         let Some(run) = &self.run else {
             return Default::default();
@@ -455,7 +455,7 @@ impl Node {
         (ids, pack)
     }
 
-    /// Takes in an answer; whether it is good.
+    /// Processes a fetch response and returns whether the response was valid.
     pub(super) fn receive(
         &mut self,
         want: &[HeadNotice],
@@ -491,7 +491,7 @@ impl Node {
         }
     }
 
-    /// What waits for a pack and for a sync gets them; now and then the journal begins anew.
+    /// Packs and syncs pending data, and sometimes restarts the journal.
     pub(super) fn settle(&mut self, rng: &mut Rng) {
         let Some(run) = &self.run else { return };
         if !self.disk.unsettled() {

@@ -1,12 +1,12 @@
-//! What a seed decides: how many nodes, what goes wrong, how much is written. All numbers come
-//! from one small generator (splitmix64), equal on every machine.
+//! Derives a run's node count, faults and write rate from a seed. The generator (splitmix64) is
+//! platform independent.
 
 use cellfs::base::id::NodeId;
 
 /// Milliseconds of virtual time.
 pub(super) type Ms = u64;
 
-/// Numbers that follow from a seed.
+/// A seeded random number generator.
 #[derive(Debug, Clone)]
 pub(super) struct Rng(u64);
 
@@ -23,12 +23,12 @@ impl Rng {
         z ^ (z >> 31)
     }
 
-    /// Less than `n`.
+    /// Returns a number less than `n`.
     pub(super) fn below(&mut self, n: u64) -> u64 {
         self.next() % n.max(1)
     }
 
-    /// An index into `len` things.
+    /// Returns an index less than `len`.
     pub(super) fn index(&mut self, len: usize) -> usize {
         usize::try_from(self.below(len as u64)).expect("an index")
     }
@@ -37,7 +37,7 @@ impl Rng {
         from + self.below(to - from + 1)
     }
 
-    /// True this often of a thousand.
+    /// Returns true with the given probability in thousandths.
     pub(super) fn permille(&mut self, often: u64) -> bool {
         self.below(1000) < often
     }
@@ -50,50 +50,49 @@ impl Rng {
     }
 }
 
-/// What happens in a run. Each seed turns on some of the faults, so that none always hides
-/// behind another.
+/// The parameters of a run. A seed enables only some faults, so no fault is always masked.
 #[derive(Debug, Clone)]
 pub(super) struct Plan {
     pub(super) seed: u64,
     /// Machines at the start.
     pub(super) nodes: usize,
-    /// Writing and faults go on for this long.
+    /// Duration of the phase with writes and faults.
     pub(super) busy: Ms,
-    /// Then all must agree after this long: a peer that is silent once is left alone for a minute.
+    /// Time allowed for convergence. Long, because an unresponsive peer is avoided for a minute.
     pub(super) settle: Ms,
-    /// And nothing more is committed for this long, in which all still agree.
+    /// How long the nodes must stay converged without new commits.
     pub(super) quiet: Ms,
-    /// Mean pause between two acts, of the whole cell.
+    /// Mean interval between user actions, across the cell.
     pub(super) act_every: Ms,
     /// Mean one-way latency.
     pub(super) latency: Ms,
-    /// Messages lost and doubled, of a thousand.
+    /// Rates of message loss and duplication, in thousandths.
     pub(super) loss: u64,
     pub(super) doubled: u64,
-    /// Announcements are lost as a whole, of a thousand: gossip alone must do.
+    /// Rate of entirely lost announcements, in thousandths. Gossip must compensate.
     pub(super) deaf: u64,
-    /// Mean pauses between faults; none if 0.
+    /// Mean intervals between faults. 0 disables the fault.
     pub(super) partition_every: Ms,
     pub(super) cut_every: Ms,
     pub(super) crash_every: Ms,
-    /// Crashes that bring back an older disk, of a thousand.
+    /// Share of crashes that roll the disk back, in thousandths.
     pub(super) amnesia: u64,
-    /// Clocks are off by up to this much.
+    /// Maximum clock skew.
     pub(super) skew: Ms,
-    /// Machines that copy another one's disk and key.
+    /// Number of machines cloned with disk and key.
     pub(super) twins: usize,
-    /// Members that lie.
+    /// Number of dishonest members.
     pub(super) liars: usize,
-    /// The last of those ends with a commit in another node's name.
+    /// Whether the last liar finally forges a commit in a peer's name.
     pub(super) forges: bool,
-    /// Nodes that go for good, each followed by one that joins.
+    /// Number of nodes that leave and are replaced by new nodes.
     pub(super) leavers: usize,
-    /// Git clients that ask for the view, mean pause; none if 0.
+    /// Mean interval between git clones. 0 disables clones.
     pub(super) clone_every: Ms,
-    /// Pauses between gossip rounds and between sweeps of all that is gossiped.
+    /// Intervals between gossip rounds and between rescans of the gossiped state.
     pub(super) gossip_every: Ms,
     pub(super) sweep_every: Ms,
-    /// Crash of one node of all: this share of a thousand a minute instead of `crash_every`.
+    /// Share of the nodes crashing per minute, in thousandths. An alternative to `crash_every`.
     pub(super) churn: u64,
 }
 
@@ -141,7 +140,7 @@ impl Plan {
         }
     }
 
-    /// Many nodes that come and go.
+    /// Returns a plan with many nodes and constant churn.
     pub(super) fn large(seed: u64, nodes: usize, churn: u64, busy: Ms) -> Self {
         Self {
             seed,
@@ -171,7 +170,7 @@ impl Plan {
     }
 }
 
-/// The id of a simulated node; the lowest byte of what its key would be is free to the eye.
+/// Returns the id of simulated node `n`. The last byte is `n`, for readability.
 pub(super) fn node_id(n: usize) -> NodeId {
     let mut id = *blake3::hash(&n.to_le_bytes()).as_bytes();
     id[31] = u8::try_from(n % 256).expect("a byte");

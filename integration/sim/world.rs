@@ -1,5 +1,5 @@
-//! The world of a simulation: virtual time, the network between the machines, and what happens
-//! to them. One queue of events, ordered by time and then by number; one generator.
+//! The simulator's event loop: a queue ordered by virtual time and insertion order, and a single
+//! random generator.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
@@ -18,15 +18,14 @@ use super::disk::{Image, Pool, SimDisk};
 use super::node::{Gossiped, Node, Roll, frontier};
 use super::plan::{Ms, Plan, Rng, node_id};
 
-/// A fetch of which nothing comes is found dead by the replicator after 20 s; one whose peer
-/// says so, at once.
+/// Interval of replicator ticks. A silent fetch times out after 20 s; a rejected fetch fails
+/// immediately.
 const TICK: Ms = 50;
 pub(super) const LOOK: Ms = 500;
-/// Commits that are tried in a run, for each machine: who commits for a commit of others, and is
-/// answered so, has no end.
+/// Limit on commit attempts per machine. Detects nodes endlessly answering commits with commits.
 const COMMITS_OF_ONE_MAX: usize = 300;
 
-/// What goes over the network.
+/// A message on the simulated network.
 #[derive(Debug, Clone)]
 pub(super) enum Message {
     Announce {
@@ -38,7 +37,8 @@ pub(super) enum Message {
     Ask {
         fetch: u64,
         asker: usize,
-        /// How often it had started: who died waits for no answer, and counts anew.
+        /// The requester's start count. Fetch ids restart after a crash, so older requests are
+        /// dropped.
         start: u64,
         want: Vec<Oid>,
         have: Known,
@@ -50,8 +50,8 @@ pub(super) enum Message {
     },
 }
 
-/// What happens at a time. Machines are named by their numbers, and by their starts where an
-/// event is for one run only.
+/// A scheduled event. Machines are identified by index, plus the start count for an event tied to a
+/// single run.
 #[derive(Debug)]
 pub(super) enum What {
     Deliver {
@@ -88,7 +88,7 @@ pub(super) enum What {
 
 type Queued = Reverse<(Ms, u64, Slot)>;
 
-/// An event in the queue, which compares by nothing but its place.
+/// Wraps a queued event so the event does not affect the ordering.
 #[derive(Debug)]
 struct Slot(What);
 
@@ -112,7 +112,7 @@ impl Ord for Slot {
     }
 }
 
-/// What a run came to.
+/// Statistics of a run.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Report {
     pub(super) trace: u64,
@@ -120,11 +120,11 @@ pub(super) struct Report {
     pub(super) commits: u64,
     pub(super) crashes: u64,
     pub(super) frontier_max: usize,
-    /// How long after the last write all agreed.
+    /// Time from the end of writing to convergence.
     pub(super) agreed_after: Ms,
 }
 
-/// See the module.
+/// The complete state of a simulation.
 pub(super) struct World {
     pub(super) plan: Plan,
     pub(super) rng: Rng,
@@ -138,16 +138,16 @@ pub(super) struct World {
     pub(super) pool: Pool,
     pub(super) group: Vec<u8>,
     pub(super) cuts: BTreeSet<(usize, usize)>,
-    /// Connections that are up, with the starts of both sides.
+    /// Open connections, with the endpoints' start counts.
     pub(super) up: BTreeMap<(usize, usize), (u64, u64)>,
     ticking: BTreeSet<usize>,
     pub(super) snapshots: Vec<(usize, Ms, Image, Option<Act>)>,
-    /// Acts that were in no commit when their node crashed.
+    /// Actions left uncommitted by a crash, by machine.
     pub(super) limbo: BTreeMap<usize, Act>,
     pub(super) ids: BTreeMap<NodeId, Vec<usize>>,
     members: Arc<BTreeSet<NodeId>>,
     trace: blake3::Hasher,
-    /// A machine whose doings are printed.
+    /// The machine whose events and effects are printed.
     pub(super) watched: Option<usize>,
     /// The last token written.
     pub(super) token: u64,
@@ -182,7 +182,7 @@ impl World {
         for n in 0..w.plan.nodes {
             let disk = SimDisk::new(w.pool.clone());
             let m = w.add(disk, node_id(n));
-            // Liars are the last ones.
+            // The last machines are the liars.
             w.nodes[m].liar = n >= w.plan.nodes - w.plan.liars;
             let at = w.rng.below(200);
             w.after(at, What::Start(m));
@@ -191,7 +191,7 @@ impl World {
         w
     }
 
-    /// What the plan has in store.
+    /// Schedules the plan's initial events.
     fn faults(&mut self) {
         let p = self.plan.clone();
         self.after(300, What::Act);
@@ -255,14 +255,14 @@ impl World {
         self.trace.update(what);
     }
 
-    /// Prints what happens at the machine that is watched.
+    /// Prints an event or effect of the watched machine.
     fn watch(&self, m: usize, what: &dyn std::fmt::Debug) {
         if self.watched == Some(m) {
             println!("{} ms: {what:?}", self.now);
         }
     }
 
-    /// Runs until this time. An error says which promise was broken.
+    /// Runs until time `end`. An error names the violated invariant.
     pub(super) fn run_until(&mut self, end: Ms) -> Result<(), String> {
         while let Some(Reverse((at, _, _))) = self.queue.peek()
             && *at <= end
@@ -398,7 +398,7 @@ impl World {
         Ok(())
     }
 
-    /// An honest machine that runs.
+    /// Picks a random honest, running machine.
     pub(super) fn some_honest(&mut self) -> Option<usize> {
         let fit = (0..self.nodes.len()).filter(|m| {
             let n = &self.nodes[*m];
@@ -408,14 +408,14 @@ impl World {
         self.rng.pick(&fit)
     }
 
-    /// Gives a machine an event and carries out what it decides.
+    /// Feeds an event to a machine and executes the effects.
     pub(super) fn tell(&mut self, m: usize, event: Event) -> Result<(), String> {
         self.watch(m, &event);
         let effects = self.nodes[m].give(event, self.now);
         self.carry_out(m, effects)
     }
 
-    /// Carries out what an action of a node led to; a node whose disk died crashes.
+    /// Executes the effects of a node's action, or crashes the node if the disk failed.
     pub(super) fn done(&mut self, m: usize, done: VolumeResult<Vec<Effect>>) -> Result<(), String> {
         match done {
             Ok(effects) => self.carry_out(m, effects),
@@ -457,7 +457,7 @@ impl World {
                 }
                 Effect::Gossip { heads, .. } => self.set_state(m, heads),
                 Effect::GiveUp(_) => {
-                    // What it says afterwards counts for nothing, and may come.
+                    // A late response may still arrive, and must be harmless.
                     if self.rng.permille(500)
                         && let Some(run) = &mut self.nodes[m].run
                     {
@@ -492,7 +492,7 @@ impl World {
         }
         let n = &self.nodes[m];
         if let Some(run) = &n.run {
-            // What people see here, they see after a loss of power.
+            // A visible local commit must survive a power loss.
             let own = run.view.heads.iter();
             let own = own.filter(|h| h.stamp.branch == run.numbers.branch);
             if let Some(h) = own.clone().find(|h| !n.disk.outlives_a_crash(&h.id)) {
@@ -512,8 +512,8 @@ impl World {
         Ok(())
     }
 
-    /// Merges are not published: a commit without changes is for heads that members can vouch
-    /// for no more.
+    /// Checks that a cover commit for non-members' heads covers no member's head. Ordinary merges
+    /// are not published.
     fn may_cover(&self, m: usize, heads: &[Oid], orphans: Orphans) -> Result<(), String> {
         let n = &self.nodes[m];
         let mut shown = n.run.iter().flat_map(|r| r.view.heads.iter());
@@ -536,7 +536,7 @@ impl World {
             .collect();
         let lost = self.rng.permille(self.plan.loss / 4);
         let Some(to) = self.rng.pick(&peers).filter(|_| !lost) else {
-            // A refusal, or silence.
+            // The request is rejected or gets no response.
             if self.rng.permille(800) {
                 self.after(100, What::Fetched(m, start, fetch, false));
             }
@@ -603,7 +603,7 @@ impl World {
                     self.ledger.overheard(head, pack.as_deref());
                     return Ok(());
                 }
-                // What bears one's own name is not heard.
+                // A node ignores messages from the same node id.
                 if from == self.nodes[to].id() {
                     return Ok(());
                 }

@@ -1,13 +1,13 @@
-//! A cache that is bounded by what it holds in bytes, not by how many values it has.
+//! An LRU cache bounded by total size in bytes instead of entry count.
 
 use std::hash::Hash;
 
 use lru::LruCache;
 
-/// Of the room, one value may take this part.
+/// A single value may use at most the capacity divided by this number.
 const PART: usize = 8;
 
-/// The most recently used values that fit.
+/// An LRU cache with a capacity in bytes.
 #[derive(Debug)]
 pub struct BytesLru<K: Hash + Eq, V> {
     values: LruCache<K, (V, usize)>,
@@ -16,7 +16,7 @@ pub struct BytesLru<K: Hash + Eq, V> {
 }
 
 impl<K: Hash + Eq, V> BytesLru<K, V> {
-    /// A cache of at most `max` bytes.
+    /// Creates a cache of at most `max` bytes.
     #[must_use]
     pub fn new(max: usize) -> Self {
         Self {
@@ -26,24 +26,24 @@ impl<K: Hash + Eq, V> BytesLru<K, V> {
         }
     }
 
-    /// A value, which is the most recently used one from now on.
+    /// Returns a value and marks the value as most recently used.
     pub fn get(&mut self, key: &K) -> Option<&V> {
         self.values.get(key).map(|(v, _)| v)
     }
 
-    /// A value, as if nobody had asked.
+    /// Returns a value without changing the eviction order.
     #[must_use]
     pub fn peek(&self, key: &K) -> Option<&V> {
         self.values.peek(key).map(|(v, _)| v)
     }
 
-    /// Whether it is here.
+    /// Returns whether `key` is cached.
     #[must_use]
     pub fn contains(&self, key: &K) -> bool {
         self.values.contains(key)
     }
 
-    /// Keeps a value of so many bytes; one that would take much of the room is not kept.
+    /// Inserts a value of size `bytes`. Skips values larger than an eighth of the capacity.
     pub fn put(&mut self, key: K, value: V, bytes: usize) {
         if bytes > self.max / PART {
             return;

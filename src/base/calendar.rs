@@ -1,6 +1,6 @@
-//! Dates and times as people write them, in UTC unless they say otherwise.
+//! Parses and formats human-readable dates and times. The default time zone is UTC.
 
-/// Days from 1970-01-01 to a date of the Gregorian calendar.
+/// Returns the number of days from 1970-01-01 to a Gregorian date.
 fn days(year: i64, month: i64, day: i64) -> i64 {
     // Howard Hinnant's days_from_civil.
     let y = if month <= 2 { year - 1 } else { year };
@@ -12,9 +12,9 @@ fn days(year: i64, month: i64, day: i64) -> i64 {
     era * 146_097 + doe - 719_468
 }
 
-/// Year, month and day of a day counted from 1970-01-01.
+/// Converts days since 1970-01-01 to year, month and day.
 fn date(days: i64) -> (i64, i64, i64) {
-    // Howard Hinnant's civil_from_days; beyond what it can hold nobody reads a date.
+    // Howard Hinnant's civil_from_days. The clamp prevents overflow.
     let z = days.clamp(-1_000_000_000, 1_000_000_000) + 719_468;
     let era = z.div_euclid(146_097);
     let doe = z.rem_euclid(146_097);
@@ -26,7 +26,7 @@ fn date(days: i64) -> (i64, i64, i64) {
     (yoe + era * 400 + i64::from(month <= 2), month, day)
 }
 
-/// A time in seconds since 1970, as `2026-11-21 07:55:03Z`.
+/// Formats seconds since 1970 as `2026-11-21 07:55:03Z`.
 #[must_use]
 pub fn show(seconds: i64) -> String {
     let (year, month, day) = date(seconds.div_euclid(86_400));
@@ -39,15 +39,15 @@ pub fn show(seconds: i64) -> String {
     )
 }
 
-/// A number of so many digits at the start, and the rest.
+/// Parses `n` leading digits. Returns the number and the remaining text.
 fn digits(text: &str, n: usize) -> Option<(i64, &str)> {
     let (head, rest) = text.split_at_checked(n)?;
     let all = head.bytes().all(|b| b.is_ascii_digit());
     all.then(|| head.parse().ok().map(|v| (v, rest)))?
 }
 
-/// The first millisecond since 1970 that a text covers, and how many it does: `2026-11-21` is a
-/// day, `2026-11-21T10:00` a minute. Without a zone it is UTC. `None`: not a time.
+/// Parses an absolute time into a start (ms since 1970) and a span (ms): `2026-11-21` spans a day,
+/// `2026-11-21T10:00` a minute. Defaults to UTC. Returns `None` for invalid text.
 fn moment(text: &str) -> Option<(i64, i64)> {
     let (year, rest) = digits(text, 4)?;
     let (month, rest) = digits(rest.strip_prefix('-')?, 2)?;
@@ -83,7 +83,7 @@ fn moment(text: &str) -> Option<(i64, i64)> {
     Some((at - zone(rest)? * 60_000, span))
 }
 
-/// Minutes by which a zone is ahead of UTC.
+/// Parses a time zone into minutes ahead of UTC.
 fn zone(text: &str) -> Option<i64> {
     if matches!(text, "" | "Z" | "z") {
         return Some(0);
@@ -99,7 +99,7 @@ fn zone(text: &str) -> Option<i64> {
     fits.then_some(sign * (hours * 60 + minutes))
 }
 
-/// Milliseconds in `10min`, `1h`, `30s`, `2d`, `3w`, also with `ago` behind.
+/// Parses `10min`, `1h`, `30s`, `2d` or `3w`, with an optional `ago` suffix, into milliseconds.
 fn ago(text: &str) -> Option<i64> {
     let text = text.trim().to_ascii_lowercase();
     // Hexadecimal digits are an abbreviated commit id, except for a short number of days.
@@ -113,9 +113,10 @@ fn ago(text: &str) -> Option<i64> {
     i64::try_from(seconds).ok()?.checked_mul(1_000)
 }
 
-/// The first and the last millisecond since 1970 that a text means, where it is `now` now:
-/// `2026-11-21T10:00`, with seconds, fraction and zone of RFC 3339 or without, `2026-11-21`,
-/// `10min`, `1h ago`. `None`: not a time.
+/// Parses a time and returns the first and last millisecond (since 1970) of the period.
+///
+/// Accepts `2026-11-21`, `2026-11-21T10:00` with optional RFC 3339 seconds, fraction and zone, and
+/// times relative to `now` such as `10min` or `1h ago`. Returns `None` for invalid text.
 #[must_use]
 pub fn parse(text: &str, now: i64) -> Option<(i64, i64)> {
     if let Some(span) = ago(text) {

@@ -1,12 +1,14 @@
-//! Names of bytes that say what the bytes are: CIDs of version 1, in base32, as IPFS writes them.
+//! Content identifiers: CIDv1 in base32, compatible with IPFS.
 //!
-//! | of | codec | hash |
+//! | content | codec | hash |
 //! |---|---|---|
-//! | a file's bytes | `raw`, 0x55 | SHA-256, 0x12 |
-//! | a git object | `git-raw`, 0x78 | SHA-1, 0x11 |
+//! | file content | `raw`, 0x55 | SHA-256, 0x12 |
+//! | git object | `git-raw`, 0x78 | SHA-1, 0x11 |
 //!
-//! A hash in hexadecimal digits, as `sha256sum` and git print it, is read, too. Invariant: what is
-//! written is read as the same, and there is one text with a `b` in front for each. No threads.
+//! The parser also accepts hexadecimal hashes as printed by `sha256sum` and git.
+//!
+//! Invariant: formatting and parsing round-trip, and a CID has a single base32 spelling. Starts no
+//! threads.
 
 use std::fmt;
 use std::str::FromStr;
@@ -16,36 +18,36 @@ use serde::{Deserialize, Serialize};
 
 use super::id::Oid;
 
-/// Base32 in lower case, without padding.
+/// Multibase prefix for lowercase base32 without padding.
 const BASE32: char = 'b';
 const VERSION: u8 = 1;
-/// Codec, hash and length of the hash.
+/// Codec, hash function and digest length.
 const RAW_SHA256: [u8; 3] = [0x55, 0x12, 32];
 const GIT_SHA1: [u8; 3] = [0x78, 0x11, 20];
-/// Longest text that is looked at: no id that is read here is longer.
+/// Length of the longest supported id. Longer text is rejected without parsing.
 const TEXT_BYTES_MAX: usize = 64;
 
-/// What bytes are.
+/// A content identifier.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum Cid {
-    /// Those of a file, by their SHA-256.
+    /// File content, identified by SHA-256.
     File([u8; 32]),
-    /// Those of a git object, by git's id.
+    /// A git object, identified by object id.
     Git(Oid),
 }
 
-/// Text that is no id of bytes.
+/// The text is not a valid content identifier.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is no id: {1}")]
+#[error("{0:?} is not a valid id: {1}")]
 pub struct BadCid(pub String, pub &'static str);
 
-/// What ids look like, for people.
+/// Describes the accepted id formats, for error hints.
 pub const FORMS: &str = "an id is a CID that begins with bafkrei (a file) or baf4bcf (a git \
                          object), a SHA-256 of 64 hexadecimal digits, or a git id of 40";
 
 impl Cid {
-    /// Version, codec, hash, its length, and it.
+    /// Encodes version, codec, hash function, digest length and digest.
     fn encode(&self) -> Vec<u8> {
         let (kind, hash) = match self {
             Self::File(sha256) => (RAW_SHA256, &sha256[..]),
@@ -59,21 +61,21 @@ impl Cid {
 
     fn decode(bytes: &[u8]) -> Result<Self, &'static str> {
         let [VERSION, codec, hash, len, digest @ ..] = bytes else {
-            return Err("it is no CID of version 1");
+            return Err("not a version 1 CID");
         };
         let file = || Some(Self::File(digest.try_into().ok()?));
         let git = || Some(Self::Git(Oid::from(<[u8; 20]>::try_from(digest).ok()?)));
         match [*codec, *hash, *len] {
-            RAW_SHA256 => file().ok_or("it is cut off, or too long"),
-            GIT_SHA1 => git().ok_or("it is cut off, or too long"),
-            [0x55 | 0x78, ..] => Err("it is by another hash"),
-            _ => Err("it is neither of the bytes of a file nor of a git object"),
+            RAW_SHA256 => file().ok_or("the digest has the wrong length"),
+            GIT_SHA1 => git().ok_or("the digest has the wrong length"),
+            [0x55 | 0x78, ..] => Err("the CID uses another hash function"),
+            _ => Err("the CID identifies neither a file nor a git object"),
         }
     }
 
     fn parse(text: &str) -> Result<Self, &'static str> {
         if text.len() > TEXT_BYTES_MAX {
-            return Err("it is too long");
+            return Err("too long");
         }
         if let Ok(bytes) = HEXLOWER_PERMISSIVE.decode(text.as_bytes()) {
             if let Ok(sha256) = <[u8; 32]>::try_from(&bytes[..]) {
@@ -83,13 +85,13 @@ impl Cid {
                 return Ok(Self::Git(Oid::from(id)));
             }
         }
-        let other = "it begins neither with b nor is it a hash of 40 or 64 digits";
+        let other = "expected a CID starting with b, or a hash of 40 or 64 hex digits";
         let rest = text.strip_prefix(BASE32).ok_or(other)?;
         if rest.bytes().any(|b| b.is_ascii_uppercase()) {
-            return Err("it has capital letters");
+            return Err("a CID must be lowercase");
         }
         let bytes = BASE32_NOPAD.decode(rest.to_ascii_uppercase().as_bytes());
-        Self::decode(&bytes.map_err(|_| "it is not base32 to its end")?)
+        Self::decode(&bytes.map_err(|_| "invalid base32")?)
     }
 }
 
@@ -126,7 +128,7 @@ impl From<Cid> for String {
 mod tests {
     use super::*;
 
-    /// Of no bytes, of `hello world` and a newline, of 1 MiB of zeros: SHA-256, CID, by Python.
+    /// SHA-256 and CID, computed with Python, of an empty file, `hello world\n` and 1 MiB of zeros.
     const FILES: [(&str, &str); 3] = [
         (
             "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855",
@@ -141,7 +143,7 @@ mod tests {
             "bafkreibq4fevl27rgurgnxbp7adh42aqiyd6ouflxhj3gzmcxcxzbh6lla",
         ),
     ];
-    /// Of the blob without bytes, of `hello world` and a newline, of the empty tree.
+    /// Object id and CID of the empty blob, the blob `hello world\n` and the empty tree.
     const GIT: [(&str, &str); 3] = [
         (
             "e69de29bb2d1d6434b8b29ae775ad8c2e48c5391",
@@ -190,15 +192,15 @@ mod tests {
         let why = |text: &str| text.parse::<Cid>().unwrap_err().1;
         assert_eq!(why(""), why("hello"));
         assert_eq!(why(&good.to_uppercase()), why("Bafkrei"));
-        assert_eq!(why(&good[..good.len() - 10]), "it is cut off, or too long");
-        assert_eq!(why(&format!("{good}a")), "it is not base32 to its end");
-        assert_eq!(why(&"b".repeat(1 << 20)), "it is too long");
-        // IPFS's of a directory, and one by SHA-512.
+        assert_eq!(why(&good[..good.len() - 10]), "the digest has the wrong length");
+        assert_eq!(why(&format!("{good}a")), "invalid base32");
+        assert_eq!(why(&"b".repeat(1 << 20)), "too long");
+        // An IPFS directory CID and a SHA-512 CID.
         let dir = Cid::decode(&[&[1, 0x70, 0x12, 32][..], &[7; 32]].concat());
         assert!(dir.unwrap_err().contains("neither"));
         let other = Cid::decode(&[&[1, 0x55, 0x13, 64][..], &[7; 64]].concat());
         assert!(other.unwrap_err().contains("another hash"));
-        // The first version: base58, without a letter for it.
+        // CIDv0: base58 without a multibase prefix.
         assert!(
             "QmdfTbBqBPQ7VNxZEYEj14VmRuZBkqFbiwReogJgS1zR1n"
                 .parse::<Cid>()

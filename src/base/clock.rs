@@ -1,8 +1,8 @@
-//! The one place that reads the wall clock.
+//! The crate's only access to the wall clock.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// Nanoseconds since 1970, negative before.
+/// Returns nanoseconds since 1970, negative for earlier times.
 #[must_use]
 pub fn now_ns() -> i64 {
     match SystemTime::now().duration_since(UNIX_EPOCH) {
@@ -11,7 +11,7 @@ pub fn now_ns() -> i64 {
     }
 }
 
-/// Milliseconds since 1970; 0 before.
+/// Returns milliseconds since 1970, or 0 for earlier times.
 #[must_use]
 pub fn now_ms() -> u64 {
     u64::try_from(now_ns() / 1_000_000).unwrap_or(0)

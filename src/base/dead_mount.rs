@@ -1,11 +1,11 @@
-//! A folder whose file system has lost the process that answered for it.
+//! Detects FUSE mounts left behind by a dead server process.
 
 use std::path::Path;
 
 use rustix::io::Errno;
 
-/// Whether what is mounted on `dir` is of a process that has ended. Attributes would not tell: the
-/// kernel has them cached.
+/// Returns whether the process serving the mount at `dir` has exited. Uses `statfs` because the
+/// kernel answers `stat` from the attribute cache.
 #[must_use]
 pub fn is_dead(dir: &Path) -> bool {
     let dead = [Errno::NOTCONN, Errno::CONNABORTED];

@@ -1,8 +1,9 @@
-//! Directories and small files that survive a power cut once the call returns.
+//! Creates directories and small files durably: the result survives a power loss once the call
+//! returns.
 //!
-//! A new name is on disk only when its directory was fsynced; that of a directory made with
-//! its parents, only when each parent was. What exists is synced too: an earlier run may have
-//! died between making it and syncing it.
+//! A new directory entry is durable only after an fsync of the parent directory, so every created
+//! ancestor needs an fsync. Existing directories are synced too, because an earlier run may have
+//! crashed between mkdir and fsync.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, ErrorKind, Write};
@@ -19,26 +20,26 @@ fn parent(path: &Path) -> &Path {
     }
 }
 
-/// Makes the names in a directory durable.
+/// Makes the entries of a directory durable.
 ///
 /// # Errors
-/// As the file system.
+/// Fails on I/O errors.
 pub fn sync_dir(dir: &Path) -> io::Result<()> {
     open_with_eviction(|| File::open(dir))?.sync_all()
 }
 
-/// Makes a directory and the parents that it lacks.
+/// Durably creates a directory and any missing parents.
 ///
 /// # Errors
-/// As the file system.
+/// Fails on I/O errors.
 pub fn dirs(path: &Path) -> io::Result<()> {
     dirs_with(path, 0o777)
 }
 
-/// As [`dirs`], with permissions for what is made.
+/// Like [`create_dirs`], with `mode` as the permissions of new directories.
 ///
 /// # Errors
-/// As the file system.
+/// Fails on I/O errors.
 pub fn dirs_with(path: &Path, mode: u32) -> io::Result<()> {
     let up = parent(path);
     match DirBuilder::new().mode(mode).create(path) {
@@ -48,8 +49,8 @@ pub fn dirs_with(path: &Path, mode: u32) -> io::Result<()> {
             return dirs_with(path, mode);
         }
         Err(e) if path.is_dir() => {
-            // Who may use a directory may not always read the one above it.
-            tracing::trace!(path = %path.display(), error = %e, "directory is there");
+            // A user with access to a directory may lack read permission on the parent.
+            tracing::trace!(path = %path.display(), error = %e, "directory already exists");
             return match sync_dir(up) {
                 Err(e) if e.kind() == ErrorKind::PermissionDenied => Ok(()),
                 done => done,
@@ -60,10 +61,10 @@ pub fn dirs_with(path: &Path, mode: u32) -> io::Result<()> {
     sync_dir(up)
 }
 
-/// Writes a file whole or not at all: beside it, fsync, rename, fsync of the directory.
+/// Replaces a file atomically: writes a sibling file, fsyncs, renames, then fsyncs the directory.
 ///
 /// # Errors
-/// As the file system. The old file is there then, or the new one.
+/// Fails on I/O errors, leaving either the old or the new file.
 pub fn replace(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     let mut name = path.file_name().unwrap_or_default().to_os_string();
     name.push(".new");

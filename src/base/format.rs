@@ -1,40 +1,40 @@
-//! Versions of what nodes say to each other and of what they keep: one list for all rooms, so
-//! that `cellfs version` can name them. Whoever changes a format changes its number here.
+//! Version numbers of the wire protocols and storage formats, as printed by `cellfs version`.
+//! Increment the number here when changing a format.
 
-/// What nodes speak among each other; named in the first frame of a connection.
+/// The peer protocol. Sent in the first frame of a connection.
 pub const PEER_PROTOCOL: u16 = 2;
-/// The journal; in its magic.
+/// The journal. Stored in the magic number.
 pub const JOURNAL: u8 = 1;
-/// Record commits; the first byte of their heads.
+/// Record commits. Stored as the first byte of the `head` blob.
 pub const RECORDS: u8 = 2;
-/// Leaves of the tries of records and names; their first byte.
+/// Leaves of the record and name tries. Stored as the first byte.
 pub const TRIES: u8 = 2;
-/// Branches and tags of a volume; the first byte of their blob.
+/// Branches and tags of a volume. Stored as the first byte of the blob.
 pub const REFS: u8 = 1;
-/// How views are derived; in a header of derived commits.
+/// The algorithm for deriving views. Stored in a header of derived commits.
 pub const MERGE: u8 = 2;
-/// Frames between nodes, and the membership's files; their first byte.
+/// Peer frames and membership files. Stored as the first byte.
 pub const CELL: u8 = 1;
-/// Packs, indices and containers of chunks; in their magics.
+/// Chunk packs, indexes and containers. Stored in the magic numbers.
 pub const CHUNKS: u8 = 1;
-/// Manifests of large files; the first byte of each node.
+/// Large-file manifests. Stored as the first byte of every manifest node.
 pub const MANIFESTS: u8 = 1;
-/// Locks that git-lfs takes; in their file.
+/// git-lfs locks. Stored in the lock file.
 pub const LFS_LOCKS: u8 = 1;
-/// Which manifest is of which large file that came by git-lfs; in the file's magic.
+/// The large-file index (SHA-256 to manifest). Stored in the magic number.
 pub const LFS_HEADS: u8 = 1;
 
-/// Which large files need not be here; in the file's magic.
+/// The `away` file, listing large files as cached or retained. Stored in the magic number.
 pub const AWAY: u8 = 1;
-/// Paths that are kept on a node, or are not; in the file's magic.
+/// Pinned and unpinned paths. Stored in the magic number.
 pub const PINS: u8 = 1;
-/// What was promised to nodes that let go of their copies; the first byte of the file.
+/// Promises made to nodes dropping a copy. Stored as the first byte of the file.
 pub const PROMISES: u8 = 1;
 
-/// What a node that starts anew hands to the next process: the tables of its volumes.
+/// The inode tables passed from a restarting node to the next process.
 pub const HANDED: u8 = 2;
 
-/// What is on disk, by name.
+/// Names and versions of the on-disk formats.
 pub const DISK: [(&str, u8); 14] = [
     ("away", AWAY),
     ("cell", CELL),

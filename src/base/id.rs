@@ -10,12 +10,12 @@ use super::limit;
 /// A git object id (SHA-1, collision-checked by git and gix alike).
 pub type Oid = gix::ObjectId;
 
-/// A node: its ed25519 public key. Never an address, never a host name.
+/// Identifies a node by ed25519 public key, independent of address and host name.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeId(pub [u8; 32]);
 
 impl NodeId {
-    /// The first ten hex digits: enough to tell the nodes of a cell apart on a screen.
+    /// Returns the first ten hex digits, enough to distinguish the nodes of a cell in output.
     #[must_use]
     pub fn short(&self) -> String {
         self.to_string().chars().take(10).collect()
@@ -46,12 +46,12 @@ impl FromStr for NodeId {
     }
 }
 
-/// Text that is not the id it should be.
+/// An id failed to parse. Holds the expected kind of id and the rejected text.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{1:?} is not {0}")]
 pub struct BadId(pub &'static str, pub String);
 
-/// One linear chain of commits by one node: drawn at random, extended by nobody else.
+/// Random id of a linear chain of commits. Only the creating node extends the chain.
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Debug, Default,
 )]
@@ -63,17 +63,17 @@ impl fmt::Display for BranchId {
     }
 }
 
-/// A file or directory, for life: kept through renames and edits, never used again.
+/// Permanent id of a file or directory. Survives renames and edits and is never reused.
 ///
-/// `n` counts the files born on a branch, so that ids born together sort together; files
-/// that came by stock git have a hash of their path in both halves.
+/// `n` counts the files created on a branch, so files created together sort together. For files
+/// imported from git, the two fields hold a hash of the path.
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Debug, Default,
 )]
 pub struct FileId {
-    /// The branch that minted the id, or half of a hash.
+    /// The creating branch, or the first half of the path hash.
     pub branch: u64,
-    /// Place among the branch's births, or the other half of the hash.
+    /// Creation counter within the branch, or the second half of the path hash.
     pub n: u64,
 }
 
@@ -81,7 +81,7 @@ impl FileId {
     /// The root directory of every volume.
     pub const ROOT: Self = Self { branch: 0, n: 0 };
 
-    /// The id as one number, in sort order.
+    /// Returns the id as an integer with the same sort order.
     #[must_use]
     pub fn as_u128(self) -> u128 {
         (u128::from(self.branch) << 64) | u128::from(self.n)
@@ -94,9 +94,10 @@ impl fmt::Display for FileId {
     }
 }
 
-/// The name of a volume: what stands before `.git` in its URL.
+/// The name of a volume, as used before `.git` in the volume's URL.
 ///
-/// ASCII letters, digits, `.`, `_` and `-`; no leading dot or dash; no `.git` or `.lock` end.
+/// Consists of ASCII letters, digits, `.`, `_` and `-`. Must not start with a dot or dash, contain
+/// `..`, or end in `.`, `.git` or `.lock`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Debug)]
 #[serde(try_from = "String", into = "String")]
 pub struct VolumeName(String);

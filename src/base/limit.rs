@@ -1,4 +1,4 @@
-//! Bounds on what others may send and on what we keep. Each says its unit in its name.
+//! Limits on received and stored data. Constant names include the unit.
 
 /// Longest name of a directory entry, as on Linux.
 pub const NAME_BYTES_MAX: usize = 255;
@@ -6,21 +6,23 @@ pub const NAME_BYTES_MAX: usize = 255;
 pub const SYMLINK_BYTES_MAX: usize = 4095;
 /// Longest volume name.
 pub const VOLUME_NAME_BYTES_MAX: usize = 100;
-/// Most records in one leaf of a record trie.
+/// Maximum number of records in a trie leaf.
 pub const TRIE_LEAF_ENTRIES_MAX: usize = 64;
-/// Largest object that a peer may send outside a large-file transfer.
+/// Largest object accepted from a peer outside a large-file transfer.
 pub const OBJECT_BYTES_MAX: u64 = 4 << 30;
-/// Largest file: its bytes are one git object, which is made in memory.
+/// Largest file stored as a single git blob. Blobs are built in memory.
 pub const FILE_BYTES_MAX: u64 = 2 << 30;
-/// Files up to this size live in memory and in the journal while they are dirty.
+/// Largest dirty file held in memory and in the journal.
 pub const SMALL_FILE_BYTES_MAX: u64 = 128 << 10;
-/// Commits whose objects are at most this large, not compressed, go to the journal first.
+/// Largest commit (uncompressed object size) written to the journal instead of a separate pack.
 pub const LOGGED_COMMIT_BYTES_MAX: usize = 64 << 10;
-/// Packs up to this size travel with the announcement of their commit.
+/// Largest pack sent inline with a head announcement.
 pub const CARRIED_PACK_BYTES_MAX: usize = 16 << 10;
-/// Commits that a head knows by their content only; of more it knows the last.
+/// Maximum number of unrecorded commits (known by content only) listed in a head. The latest are
+/// kept.
 pub const CARRIED_COMMITS_MAX: usize = 256;
-/// Files whose ids a content commit names; of a larger one those who lack its records give ids.
+/// Maximum number of file ids listed in a content commit. For a larger commit, a node without the
+/// records assigns new ids.
 pub const NAMED_IDS_MAX: usize = 4096;
-/// Parents of one commit that we mint.
+/// Maximum number of parents of a commit created by cellfs.
 pub const PARENTS_MAX: usize = 64;

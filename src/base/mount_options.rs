@@ -1,32 +1,32 @@
-//! Options of a mount, as `mount -o` and `/etc/fstab` spell them.
+//! Mount options in the syntax of `mount -o` and `/etc/fstab`.
 
 use serde::{Deserialize, Serialize};
 
-/// What the kernel is to do differently for one folder.
+/// Kernel options for a mount.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MountOptions {
     /// Refuse writes.
     pub read_only: bool,
-    /// Run no programs from the folder.
+    /// Forbid executing programs from the mount.
     pub no_exec: bool,
-    /// Do not note when a file is read.
+    /// Do not update file access times.
     pub no_atime: bool,
-    /// Do not note when a directory is read.
+    /// Do not update directory access times.
     pub no_dir_atime: bool,
     /// As if every file were opened with `O_SYNC`.
     pub sync: bool,
-    /// Let other users in. Root's folders do anyway.
+    /// Allow access by other users. Always enabled for mounts made by root.
     pub allow_other: bool,
 }
 
-/// Words of `/etc/fstab` that are for others: whoever mounts, and when.
+/// fstab options meant for `mount` or the init system. Accepted and ignored.
 const FOR_OTHERS: &[&str] = &[
     "defaults", "auto", "noauto", "user", "nouser", "users", "owner", "group", "nofail", "_netdev",
     "comment", "remount", "user_id", "group_id", "silent", "loud",
 ];
 
-/// Words for what is so in any case.
+/// Options accepted without effect because the behaviour is fixed.
 const ALWAYS: &[&str] = &[
     "nosuid",
     "nodev",
@@ -42,11 +42,11 @@ const ALWAYS: &[&str] = &[
 ];
 
 impl MountOptions {
-    /// Takes in a word, as `noexec` or `_netdev`; the last one on a matter counts. False: there
-    /// is no such option.
+    /// Applies an option such as `noexec` or `_netdev`. Later options override earlier options.
+    /// Returns `false` for an unknown option.
     ///
     /// # Errors
-    /// What cannot be had, and why.
+    /// Returns the reason if the option is known but unsupported.
     pub fn set(&mut self, word: &str) -> Result<bool, String> {
         match word {
             "ro" => self.read_only = true,
@@ -62,7 +62,8 @@ impl MountOptions {
             "allow_other" => self.allow_other = true,
             "suid" | "dev" => {
                 return Err(format!(
-                    "{word} cannot be had: other nodes write to the folder, so it is always no{word}"
+                    "{word} is not supported: other nodes write to the folder, so the mount is \
+                     always no{word}"
                 ));
             }
             _ if ALWAYS.contains(&word) => {}

@@ -6,33 +6,33 @@ use serde::{Deserialize, Serialize};
 
 use super::limit::NAME_BYTES_MAX;
 
-/// The name at the top of every mounted folder under which the past and the conflicts are. No
-/// file can have it there.
+/// Name of the virtual directory exposing history and conflicts. Reserved in the root of every
+/// mount.
 pub const OWN_NAME: &[u8] = b".cellfs";
 
-/// One valid name in a directory: 1 to 255 bytes, any but `/` and NUL, not `.` or `..`.
+/// A valid directory entry name: 1 to 255 bytes, without `/` or NUL, and not `.` or `..`.
 ///
 /// The bytes need not be UTF-8.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "Vec<u8>", into = "Vec<u8>")]
 pub struct EntryName(Box<[u8]>);
 
-/// Bytes that cannot name a directory entry.
+/// Error for an invalid directory entry name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BadName {
     /// Longer than 255 bytes.
-    #[error("a name has at most 255 bytes, this one has {0}")]
+    #[error("file name is {0} bytes long; the limit is 255")]
     TooLong(usize),
-    /// Empty, `.`, `..`, or with a `/` or a NUL in it.
-    #[error("{0:?} cannot be the name of a file")]
+    /// The name is empty, `.` or `..`, or contains `/` or NUL.
+    #[error("{0:?} is not a valid file name")]
     Forbidden(String),
 }
 
 impl EntryName {
-    /// Parses the bytes of a name.
+    /// Validates a name.
     ///
     /// # Errors
-    /// [`BadName`] says what is wrong with the bytes.
+    /// See [`InvalidName`].
     pub fn new(bytes: impl Into<Vec<u8>>) -> Result<Self, BadName> {
         let bytes = bytes.into();
         if bytes.len() > NAME_BYTES_MAX {

@@ -1,4 +1,4 @@
-//! Paths in a volume, as they travel in JSON.
+//! Paths within a volume, with JSON serialization.
 
 use std::fmt;
 
@@ -6,17 +6,17 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::name::{BadName, EntryName};
 
-/// A path from a volume's root, without a slash at either end; empty for the root itself.
+/// A path relative to the volume root, without leading or trailing slash. Empty for the root.
 ///
-/// In JSON it is a string, or an array of bytes if it is not UTF-8.
+/// Serializes as a string, or as a byte array if the path is not UTF-8.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct VolumePath(Vec<u8>);
 
 impl VolumePath {
-    /// A path; slashes at the ends, doubled ones and `.` are left out.
+    /// Parses a path, dropping `.` components and leading, trailing and repeated slashes.
     ///
     /// # Errors
-    /// When a part of it cannot be a name.
+    /// Fails if a component is not a valid name.
     pub fn new(bytes: &[u8]) -> Result<Self, BadName> {
         let mut path = Self::default();
         for part in bytes.split(|b| *b == b'/') {
@@ -27,7 +27,7 @@ impl VolumePath {
         Ok(path)
     }
 
-    /// A path of these names.
+    /// Builds a path from components.
     #[must_use]
     pub fn of(names: &[EntryName]) -> Self {
         let mut path = Self::default();
@@ -37,7 +37,7 @@ impl VolumePath {
         path
     }
 
-    /// A name in the directory that this path leads to.
+    /// Returns the path with `name` appended.
     #[must_use]
     pub fn join(&self, name: &EntryName) -> Self {
         if self.0.is_empty() {
@@ -46,25 +46,25 @@ impl VolumePath {
         Self([self.0.as_slice(), b"/", name.as_bytes()].concat())
     }
 
-    /// The bytes.
+    /// Returns the path as bytes.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
 
-    /// Whether it is the root.
+    /// Returns whether the path is the volume root.
     #[must_use]
     pub fn is_root(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The path as a word for a shell.
+    /// Returns the path quoted for a shell.
     #[must_use]
     pub fn for_shell(&self) -> String {
         quoted(&self.0)
     }
 
-    /// The names on the way.
+    /// Returns the path components.
     #[must_use]
     pub fn names(&self) -> Vec<EntryName> {
         let parts = self.0.split(|b| *b == b'/');
@@ -72,7 +72,7 @@ impl VolumePath {
     }
 }
 
-/// A word for a shell.
+/// Quotes `path` as a single shell argument.
 fn quoted(path: &[u8]) -> String {
     let plain = |b: &u8| b.is_ascii_alphanumeric() || b"/._-+:@%,=".contains(b);
     if !path.is_empty() && path.iter().all(plain) && !path.starts_with(b"-") {

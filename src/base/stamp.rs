@@ -1,18 +1,18 @@
-//! Stamps and dots: which commit did an operation, and which operation is later.
+//! Dots identify the commit of an operation. Stamps add a time to order operations.
 
 use serde::{Deserialize, Serialize};
 
 use super::id::BranchId;
 
-/// A hybrid logical clock reading: milliseconds since 1970 in the upper 48 bits, a counter
-/// in the lower 16. Later than every reading that its maker had seen.
+/// A hybrid logical clock reading: milliseconds since 1970 in the upper 48 bits, a counter in the
+/// lower 16. A new reading exceeds every reading the node has seen.
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Debug, Default,
 )]
 pub struct Hlc(pub u64);
 
 impl Hlc {
-    /// The next reading of a clock that has seen `self` and whose wall says `wall_ms`.
+    /// Returns the next reading after `self`, given the wall clock time `wall_ms`.
     #[must_use]
     pub fn tick(self, wall_ms: u64) -> Self {
         Self((wall_ms << 16).max(self.0.saturating_add(1)))
@@ -25,33 +25,33 @@ impl Hlc {
     }
 }
 
-/// Names a commit of a branch, and through it each operation which that commit did.
+/// Identifies a commit on a branch, and thereby the commit's operations.
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Debug, Default,
 )]
 pub struct Dot {
     /// The branch.
     pub branch: BranchId,
-    /// The commit's place on it, from 1.
+    /// Position of the commit on the branch, starting at 1.
     pub seq: u64,
 }
 
-/// A dot with its time. Its order is W of the merge rules: later clock, then branch, then seq;
-/// it is total, equal on every node, and agrees with causality.
+/// A dot with a timestamp. Stamps sort by clock, then branch, then sequence number (order W of the
+/// merge rules). The order is total, identical on every node, and consistent with causality.
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Debug, Default,
 )]
 pub struct Stamp {
-    /// When, by the hybrid clock of the commit's author.
+    /// The author's hybrid clock at commit time.
     pub hlc: Hlc,
-    /// Which branch.
+    /// The branch of the commit.
     pub branch: BranchId,
-    /// Which commit of it.
+    /// Position of the commit on the branch.
     pub seq: u64,
 }
 
 impl Stamp {
-    /// The stamp without its time.
+    /// Returns the stamp without the timestamp.
     #[must_use]
     pub fn dot(self) -> Dot {
         Dot {

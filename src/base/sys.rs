@@ -1,6 +1,6 @@
-//! System calls for which no library has a safe function. The only unsafe code of the product.
+//! System calls without a safe library wrapper. Contains the only unsafe code in the product.
 //!
-//! Invariant: each block says why it is sound. No threads.
+//! Invariant: every unsafe block has a soundness argument. Starts no threads.
 
 #![expect(unsafe_code, reason = "see the module")]
 
@@ -8,13 +8,14 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 
-/// Whether anybody can write to a file: by a descriptor, or by a mapping whose descriptor is
-/// closed. `file` must be open for reading only. The answer stays true while nobody opens the file.
+/// Returns whether any process can write to the file, through a descriptor or through a mapping
+/// that outlived the descriptor. `file` must be open read-only. The result holds until the file is
+/// opened again.
 ///
 /// # Errors
-/// As `fcntl`; file systems without leases have none.
+/// Fails if `fcntl` fails, for example on a file system without leases.
 pub fn has_writers(file: &File) -> io::Result<bool> {
-    // SAFETY: the descriptor is open as long as `file` is, and F_SETLEASE takes a number.
+    // SAFETY: `file` keeps the descriptor open, and F_SETLEASE takes an integer argument.
     let set = |to: libc::c_int| match unsafe { libc::fcntl(file.as_raw_fd(), libc::F_SETLEASE, to) }
     {
         0 => Ok(()),
@@ -37,39 +38,40 @@ fn done(returned: libc::c_int) -> io::Result<()> {
     }
 }
 
-/// A descriptor that the process before this one, of the same id, left open for it.
+/// Takes ownership of a descriptor inherited across `exec`.
 ///
 /// # Errors
-/// When it is not open.
+/// Fails if the descriptor is not open.
 pub fn inherit(number: RawFd) -> io::Result<OwnedFd> {
-    // SAFETY: F_SETFD takes a number, and fails for one that is not open.
+    // SAFETY: F_SETFD takes an integer argument and fails cleanly on a closed descriptor.
     done(unsafe { libc::fcntl(number, libc::F_SETFD, libc::FD_CLOEXEC) })?;
-    // SAFETY: it is open, and who left it says that nobody else knows of it.
+    // SAFETY: the descriptor is open, and the previous process image guarantees exclusive
+    // ownership.
     Ok(unsafe { OwnedFd::from_raw_fd(number) })
 }
 
-/// Leaves a descriptor open for the program that this process will become.
+/// Keeps a descriptor open across `exec`.
 ///
 /// # Errors
-/// When it is not open.
+/// Fails if the descriptor is not open.
 pub fn bequeath(number: RawFd) -> io::Result<()> {
-    // SAFETY: F_SETFD takes a number, and fails for one that is not open.
+    // SAFETY: F_SETFD takes an integer argument and fails cleanly on a closed descriptor.
     done(unsafe { libc::fcntl(number, libc::F_SETFD, 0) })
 }
 
-/// Another descriptor of what this one is of.
+/// Duplicates a descriptor.
 ///
 /// # Errors
-/// When it is not open, or there are too many.
+/// Fails if the descriptor is not open or the descriptor limit is reached.
 pub fn duplicate(number: RawFd) -> io::Result<OwnedFd> {
-    // SAFETY: F_DUPFD_CLOEXEC takes a number, and fails for one that is not open.
+    // SAFETY: F_DUPFD_CLOEXEC takes an integer argument and fails cleanly on a closed descriptor.
     let new = unsafe { libc::fcntl(number, libc::F_DUPFD_CLOEXEC, 0) };
     done(new)?;
-    // SAFETY: it was made just now.
+    // SAFETY: the descriptor was just created and has no owner yet.
     Ok(unsafe { OwnedFd::from_raw_fd(new) })
 }
 
-/// Whether a descriptor has something to read, or is closed. Does not wait.
+/// Returns whether a descriptor is readable or closed, without blocking.
 pub fn is_ready(number: RawFd) -> bool {
     poll_now(number, libc::POLLIN)
 }
@@ -85,34 +87,34 @@ fn poll_now(number: RawFd, events: libc::c_short) -> bool {
         events,
         revents: 0,
     };
-    // SAFETY: it is one, and poll takes any number.
+    // SAFETY: the pointer refers to exactly one `pollfd`, and `poll` accepts any descriptor number.
     unsafe { libc::poll(&raw mut one, 1, 0) != 0 }
 }
 
-/// From now on a descriptor is of what another one is.
+/// Makes `target` refer to the same open file as `source`.
 ///
 /// # Errors
-/// As `dup3`.
+/// Fails if `dup3` fails.
 pub fn replace(this: BorrowedFd<'_>, by: BorrowedFd<'_>) -> io::Result<()> {
-    // SAFETY: both are open, and `this` stays so: its owner notices nothing but what it is of.
+    // SAFETY: both descriptors are open. `target` stays open; only the underlying file changes.
     done(unsafe { libc::dup3(by.as_raw_fd(), this.as_raw_fd(), libc::O_CLOEXEC) })
 }
 
-/// The kernel's connection of a mount forgets a file that it was handed.
+/// Unregisters a passthrough backing file from a FUSE connection.
 ///
 /// # Errors
-/// When it has none of this number.
+/// Fails if the backing id is unknown.
 pub fn close_backing(connection: BorrowedFd<'_>, number: u32) -> io::Result<()> {
     /// `_IOW(229, 2, u32)`.
     const CLOSE: libc::Ioctl = 0x4004_e502;
-    // SAFETY: the descriptor is open, and the request reads a number of four bytes.
+    // SAFETY: the descriptor is open, and the ioctl reads a single `u32`.
     done(unsafe { libc::ioctl(connection.as_raw_fd(), CLOSE, &raw const number) })
 }
 
-/// What the kernel's connection of a mount knows by this number already, to answer with.
+/// Wraps a backing id already registered with the FUSE connection, for use in an open reply.
 #[must_use]
 pub fn known_backing(reply: &fuser::ReplyOpen, number: u32) -> fuser::BackingId {
-    // SAFETY: it is closed once, by what is returned; a number that is none only makes the kernel
-    // refuse the answer.
+    // SAFETY: only the returned value closes the id. An invalid id merely makes the kernel reject
+    // the reply.
     unsafe { reply.wrap_backing(number) }
 }

@@ -1,14 +1,14 @@
-//! Where a file is cut, and the names of what lies between the cuts.
+//! Splits a file into content-defined chunks and hashes the chunks.
 //!
-//! FastCDC, 2020 edition, normalization level 1. The cut points are a format: two nodes that cut
-//! one content differently share nothing, so tests pin them.
+//! Uses FastCDC (2020 edition) with normalization level 1. Chunk boundaries are part of the storage
+//! format and pinned by tests: nodes with different boundaries would share no chunks.
 //!
-//! Invariant: from a cut on, where the next one is follows from the bytes behind it alone: those
-//! up to the next cut and two more, or all up to the end. Everything here rests on that: a hole
-//! of zeros need not be read, and cutting anew ends where a new cut meets an old one.
+//! Invariant: the end of a chunk depends only on the chunk's bytes and the next two bytes (or the
+//! end of the file). Holes therefore need not be read, and re-chunking can stop once a new boundary
+//! coincides with an old boundary.
 //!
-//! Memory: three blocks of 3 MiB and what is left of one, 10 MiB at most. Threads: the caller's
-//! reads, cuts and hashes pieces; a second one, which ends with the call, hashes the whole.
+//! Memory: three 3 MiB buffers plus a remainder, at most 10 MiB. Threads: the calling thread reads,
+//! splits and hashes chunks while a scoped thread computes the file's SHA-256.
 
 mod prefix_hashes;
 
@@ -27,14 +27,14 @@ use super::{ChunkId, FILE_BYTES_MAX, Piece, Sha256, Survey};
 use super::{PIECE_BYTES_MAX, PIECE_BYTES_MIN, PIECE_BYTES_USUAL};
 use crate::base::sha256::Sha256Hasher;
 
-/// Bytes read at once.
+/// Bytes per read.
 const BLOCK_BYTES: usize = 2 << 20;
-/// Blocks that exist at most.
+/// Maximum number of read buffers.
 const BLOCKS: usize = 3;
-/// Zeros to hash, few enough to stay in the nearest cache.
+/// Zeros for hashing holes. Small enough to stay in the L1 cache.
 static ZEROS: [u8; 16 << 10] = [0; 16 << 10];
 
-/// Sizes that pieces have. Only tests have others than the format's.
+/// FastCDC parameters. Only tests deviate from the standard sizes.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Cutter {
     min: usize,
@@ -56,12 +56,13 @@ impl Cutter {
         }
     }
 
-    /// That of the format.
+    /// Returns the chunker defined by the storage format.
     pub(crate) fn standard() -> Self {
         Self::new(PIECE_BYTES_MIN, PIECE_BYTES_USUAL, PIECE_BYTES_MAX)
     }
 
-    /// Length of the first piece of bytes that go on for `max`, or to the end of the file.
+    /// Returns the length of the first chunk. `bytes` must be at least `max` long or reach the end
+    /// of the file.
     fn first(&self, bytes: &[u8]) -> usize {
         let (_, len) = fastcdc::v2020::cut(
             bytes,
@@ -76,18 +77,18 @@ impl Cutter {
         len
     }
 
-    /// Cuts off the first piece. The bytes must not be none.
+    /// Splits off and hashes the first chunk. `bytes` must not be empty.
     fn piece<'a>(&self, bytes: &'a [u8]) -> (Piece, &'a [u8]) {
         let (piece, rest) = bytes.split_at(self.first(bytes));
         let named = Piece {
             id: ChunkId::of(piece),
-            len: u32::try_from(piece.len()).expect("at most the largest piece"),
+            len: u32::try_from(piece.len()).expect("a chunk length fits in u32"),
         };
         (named, rest)
     }
 
-    /// Cuts off all pieces that what may follow cannot change; what is left is shorter than a
-    /// largest piece. With `last`, nothing follows and nothing is left.
+    /// Splits off every chunk unaffected by later data and returns the remainder, shorter than
+    /// `max`. With `last`, the file ends here and the remainder is empty.
     fn pieces<'a>(&self, mut bytes: &'a [u8], last: bool, out: &mut Vec<Piece>) -> &'a [u8] {
         while !bytes.is_empty() && (last || bytes.len() >= self.max) {
             let (piece, rest) = self.piece(bytes);
@@ -102,8 +103,8 @@ impl Cutter {
     }
 }
 
-/// Where a file has bytes and where it has holes. The file system is asked once for each run: some
-/// look through all of it to answer.
+/// Finds the data and hole extents of a file. Seeks only once per extent, because some file systems
+/// scan the whole extent to answer.
 struct Runs<'a> {
     file: &'a File,
     len: u64,
@@ -111,7 +112,7 @@ struct Runs<'a> {
     end: u64,
 }
 
-/// A run of a file.
+/// A range of data or a hole.
 enum Run {
     Bytes(Range<u64>),
     Zeros(Range<u64>),
@@ -127,8 +128,8 @@ impl<'a> Runs<'a> {
         }
     }
 
-    /// What begins at `at`, which is below the length and not below that of the last call. A file
-    /// system that knows no holes has none.
+    /// Returns the extent starting at `at`. Offsets must be below the file length and must not
+    /// decrease between calls. Without hole support, the whole file is data.
     fn at(&mut self, at: u64) -> io::Result<Run> {
         if at >= self.end {
             (self.is_hole, self.end) = self.ask(at)?;
@@ -162,13 +163,13 @@ fn length(file: &File) -> io::Result<u64> {
     if len > FILE_BYTES_MAX {
         return Err(io::Error::new(
             io::ErrorKind::FileTooLarge,
-            format!("{len} bytes are more than the {FILE_BYTES_MAX} of the longest file"),
+            format!("the file has {len} bytes; the limit is {FILE_BYTES_MAX}"),
         ));
     }
     Ok(len)
 }
 
-/// What the thread that hashes the whole gets.
+/// Input for the SHA-256 thread.
 enum Part {
     /// A block, the range to hash, and the key of the file's content up to the end of the range.
     Bytes(Vec<u8>, Range<usize>, blake3::Hash),
@@ -185,7 +186,7 @@ fn hash_zeros(hash: &mut Sha256Hasher, mut len: u64) {
     }
 }
 
-/// Hashes what comes, and gives the blocks back.
+/// Hashes the received parts and returns the buffers for reuse.
 fn hash_whole(parts: &Receiver<Part>, back: &SyncSender<Vec<u8>>) -> Sha256 {
     let mut hash = ResumingHasher::default();
     for part in parts {
@@ -199,7 +200,7 @@ fn hash_whole(parts: &Receiver<Part>, back: &SyncSender<Vec<u8>>) -> Sha256 {
                 if !fresh.is_empty() {
                     hash.append_block(&block[fresh], prefix);
                 }
-                // Nobody waits for blocks at the end.
+                // The reader drops the receiver at the end of the file.
                 let _nobody = back.send(block);
             }
         }
@@ -207,14 +208,14 @@ fn hash_whole(parts: &Receiver<Part>, back: &SyncSender<Vec<u8>>) -> Sha256 {
     Sha256(hash.state.finish())
 }
 
-/// The blocks that a survey reads into, one after the other.
+/// Reusable read buffers shared with the SHA-256 thread.
 struct Blocks {
     made: usize,
     back: Receiver<Vec<u8>>,
 }
 
 impl Blocks {
-    /// A block of some bytes; waits for one that the other thread has done with.
+    /// Returns a buffer, waiting for the SHA-256 thread if every buffer is in use.
     fn next(&mut self) -> io::Result<Vec<u8>> {
         if self.made == BLOCKS {
             return self.back.recv().map_err(|_| died());
@@ -225,33 +226,31 @@ impl Blocks {
 }
 
 fn died() -> io::Error {
-    io::Error::other("the thread that hashes the file died")
+    io::Error::other("the SHA-256 thread panicked")
 }
 
-/// Reads a file once: its length, the name of the whole, and its pieces.
+/// Computes the length, SHA-256 and chunks of a file in a single pass.
 ///
-/// Who writes to the file meanwhile gets the survey of some mixture of what was there, but all
-/// of it of the same. Takes as long as the slower of two: cutting and hashing the pieces, or
-/// hashing the whole. Holes are not read; their zeros are hashed for the whole. The position of
-/// `file` moves.
+/// Under concurrent writes the result may mix old and new data, but the SHA-256 and the chunks
+/// always describe the same bytes. Chunking and SHA-256 run in parallel. Holes are hashed as zeros
+/// without being read. Changes the position of `file`.
 ///
 /// # Errors
-/// As the file system; when the file became shorter; when it is longer than
-/// [`FILE_BYTES_MAX`].
+/// Fails on I/O errors, if the file shrinks, or if the file exceeds [`FILE_BYTES_MAX`].
 pub fn survey(file: &File) -> io::Result<Survey> {
     survey_with(&Cutter::standard(), file, &mut |_, _| Ok(()))
 }
 
-/// The same, and hands out each piece with its bytes, in order, but for the largest piece of zeros:
-/// whoever keeps them has exactly what the survey names, whoever wrote to the file meanwhile.
+/// Like [`chunk_file`], but also passes the chunks to `on_chunk` in order. The maximum-size zero
+/// chunk may be skipped. The passed bytes match the result even under concurrent writes.
 ///
 /// # Errors
-/// As [`survey`] and `each`, whose first error ends it.
+/// See [`chunk_file`]. Also stops at the first error of `on_chunk`.
 pub fn survey_into(file: &File, each: &mut Each<'_>) -> io::Result<Survey> {
     survey_with(&Cutter::standard(), file, each)
 }
 
-/// What is done with a piece and its bytes.
+/// Receives a chunk and the chunk's bytes.
 pub type Each<'a> = dyn FnMut(&Piece, &[u8]) -> io::Result<()> + 'a;
 
 pub(crate) fn survey_with(cutter: &Cutter, file: &File, each: &mut Each<'_>) -> io::Result<Survey> {
@@ -267,6 +266,7 @@ pub(crate) fn survey_with(cutter: &Cutter, file: &File, each: &mut Each<'_>) -> 
             back: blocks,
         };
         let pieces = read_pieces(cutter, (file, len), &mut blocks, &give, each);
+        // Closing the channels ends the SHA-256 thread, also after a read error.
         drop(give);
         drop(blocks);
         let sha256 = whole.join().map_err(|_| died())?;
@@ -287,7 +287,7 @@ fn read_pieces(
 ) -> io::Result<Vec<Piece>> {
     let give = |part| give.send(part).map_err(|_| died());
     let mut out = Vec::new();
-    // What no cut ends yet: shorter than a largest piece.
+    // Bytes after the last boundary. Always shorter than the maximum chunk size.
     let mut rest: Vec<u8> = Vec::new();
     // The hashing thread stops at cuts, except after a hole: then it has this much of `rest`.
     let mut hashed = 0;
@@ -335,7 +335,7 @@ fn read_pieces(
     Ok(out)
 }
 
-/// Hands out pieces that bytes begin with.
+/// Passes consecutive chunks from the start of `bytes` to the callback.
 fn hand_out(mut bytes: &[u8], pieces: &[Piece], each: &mut Each<'_>) -> io::Result<()> {
     for p in pieces {
         let (piece, rest) = bytes.split_at(p.len as usize);
@@ -345,7 +345,7 @@ fn hand_out(mut bytes: &[u8], pieces: &[Piece], each: &mut Each<'_>) -> io::Resu
     Ok(())
 }
 
-/// Cuts what is left of what came before, and so many zeros behind it.
+/// Chunks the remainder `rest` followed by a hole of `zeros` bytes.
 fn cut_zeros(
     cutter: &Cutter,
     mut zeros: u64,
@@ -373,7 +373,8 @@ fn cut_zeros(
         hand_out(rest, &out[known..], each)?;
         rest.drain(..rest.len() - left);
         if left <= of_zeros && zeros > 0 {
-            // The cut is within the hole: count what is behind it among the zeros again.
+            // The boundary lies inside the hole. Count the remainder as part of the hole to reach
+            // the fast path.
             zeros += left as u64;
             of_zeros = 0;
             rest.clear();
@@ -382,10 +383,10 @@ fn cut_zeros(
     Ok(())
 }
 
-/// The name of a whole file: what [`survey`] finds, without its pieces. Holes are not read.
+/// Computes the SHA-256 of a file without chunking. Holes are not read.
 ///
 /// # Errors
-/// As [`survey`].
+/// See [`chunk_file`].
 pub fn sha256(file: &File) -> io::Result<Sha256> {
     let len = length(file)?;
     let mut hash = Sha256Hasher::default();
@@ -410,7 +411,7 @@ pub fn sha256(file: &File) -> io::Result<Sha256> {
     Ok(Sha256(hash.finish()))
 }
 
-/// Ranges in order that do not touch.
+/// Sorts ranges and merges overlapping or adjacent ranges.
 fn in_order(changed: &[Range<u64>]) -> Vec<Range<u64>> {
     let mut sorted: Vec<_> = changed.iter().filter(|r| !r.is_empty()).cloned().collect();
     sorted.sort_unstable_by_key(|r| r.start);
@@ -424,7 +425,7 @@ fn in_order(changed: &[Range<u64>]) -> Vec<Range<u64>> {
     out
 }
 
-/// Bytes of a file around a place, read a few pieces at a time.
+/// A sliding read buffer holding a few chunks of a file.
 struct Window<'a> {
     file: &'a File,
     len: u64,
@@ -433,7 +434,8 @@ struct Window<'a> {
 }
 
 impl Window<'_> {
-    /// So many bytes from `at` on, or all to the end. It only ever moves forward.
+    /// Returns at least `want` bytes from `at`, or the rest of the file. `at` must not decrease
+    /// between calls.
     fn from(&mut self, at: u64, want: usize) -> io::Result<&[u8]> {
         let past = usize::try_from(at - self.at).unwrap_or(usize::MAX);
         self.bytes.drain(..past.min(self.bytes.len()));
@@ -450,12 +452,13 @@ impl Window<'_> {
     }
 }
 
-/// The pieces of a file that had the pieces `old`, when it differs in these ranges at most; its
-/// length may differ, too. What [`survey`] finds, but only what changed is read, and what
-/// follows it until a cut meets an old one: some pieces for each range, and a copy of the list.
+/// Re-chunks a file that had the chunks `old` and differs only in `changed` and in length.
+///
+/// Returns the same chunks as [`chunk_file`], but reads a changed range only until the boundaries
+/// realign. Costs a few chunks per range plus a copy of the list.
 ///
 /// # Errors
-/// As [`survey`].
+/// See [`chunk_file`].
 pub fn resurvey(file: &File, old: &[Piece], changed: &[Range<u64>]) -> io::Result<Vec<Piece>> {
     resurvey_with(&Cutter::standard(), file, old, changed)
 }
@@ -471,7 +474,7 @@ fn resurvey_with(
     let mut changed = changed.to_vec();
     changed.push(was.min(len)..was.max(len));
     let changed = in_order(&changed);
-    // A cut was found where it is by looking at two bytes behind it at most.
+    // A boundary depends on up to two bytes after the boundary.
     let same = |from: u64, end: u64| {
         let first = changed.partition_point(|r| r.end <= from);
         changed.get(first).is_none_or(|r| r.start >= end + 2)

@@ -1,18 +1,19 @@
-//! The list of a file's pieces as a tree of small git objects.
+//! Manifests: the chunk list of a file, stored as a tree of small git objects.
 //!
-//! Leaves are blobs that list pieces, what is above them are git trees whose entries are the
-//! nodes below, in the order of the file. A small blob, the head, names the file and the top
-//! tree. git walks all of it as it walks any directory: it is kept, packed and sent by git's own
-//! rules, and `git fsck` finds nothing in it. Where a node ends follows from the names in it, not
-//! from its place: what is inserted or removed changes the nodes around it and those above.
+//! Leaves are blobs listing chunks. Inner nodes are git trees listing child nodes in file order.
+//! The head is a small blob with the file's SHA-256 and the id of the top tree. git treats a
+//! manifest like any directory for reachability, packing, transfer and `git fsck`. Node boundaries
+//! depend on entry hashes instead of positions, so an insertion or deletion changes only nearby
+//! nodes and ancestors.
 //!
-//! Invariants: equal surveys have equal heads. What is read back adds up: in each node to what
-//! its parent says, in the top to the length of the file. Bytes of others never make it open
-//! more nodes than one for 16 pieces of a file of that length, nor go deeper than
-//! [`LEVELS_MAX`]. No threads.
+//! Invariants: equal files have equal heads. Readers check a node's totals against the parent
+//! entry, and the top tree against the file length. Untrusted input cannot make a reader open more
+//! than one node per 16 chunks of the declared length, or descend beyond [`LEVELS_MAX`]. Starts no
+//! threads.
 //!
-//! With n pieces, [`write()`] and [`read`] take O(n), [`piece_at`] O(log n), [`diff`] O(log n) for
-//! each change. Nodes have 16 to 256 entries, 64 in the mean; byte maps in `chunk/DESIGN.md`.
+//! With n chunks, [`write()`] and [`read`] take O(n), [`chunk_at`] O(log n), and [`diff`] O(log n)
+//! per change. Nodes have 16 to 256 entries, 64 on average. See `chunk/DESIGN.md` for the byte
+//! layout.
 
 mod walk;
 
@@ -25,91 +26,91 @@ use super::{ChunkId, FILE_BYTES_MAX, PIECE_BYTES_MAX, PIECE_BYTES_MIN, Piece, Sh
 use crate::base::format;
 use crate::base::id::Oid;
 
-/// Fewest entries of a node that is not the last of its level.
+/// Minimum entries per node, except for the last node of a level.
 const ENTRIES_MIN: usize = 16;
-/// Most entries of a node.
+/// Maximum entries per node.
 const ENTRIES_MAX: usize = 256;
-/// Behind the fewest, one entry in so many ends its node.
+/// Past the minimum, an entry ends a node with a probability of 1 in this number.
 const ENDS: u16 = 48;
-/// Most entries of the top, which ends nowhere.
+/// Maximum entries of the top tree. The top tree ignores boundaries.
 const TOP_ENTRIES_MAX: usize = 128;
-/// Levels above the leaves at most: enough for [`FILE_BYTES_MAX`], whatever it is made of.
+/// Maximum number of levels above the leaves. Sufficient for any content up to [`FILE_BYTES_MAX`].
 pub const LEVELS_MAX: u8 = 6;
 
-/// Bytes of a piece in a leaf: name and length.
+/// Size of a leaf entry: chunk id and length.
 const PIECE_BYTES: usize = 36;
-/// Bytes of a head.
+/// Size of an encoded head.
 pub const HEAD_BYTES: usize = 62;
-/// An entry of a tree says in its name which it is, and how many bytes and pieces are below.
+/// Length of a tree entry name. The name encodes the entry index and the byte and chunk totals of
+/// the subtree.
 const NAME_BYTES: usize = 26;
-/// Longest node.
+/// Maximum size of an encoded node.
 pub const NODE_BYTES_MAX: usize = 8 + ENTRIES_MAX * (28 + NAME_BYTES);
 
-/// What a node is to git.
+/// The git object kind of a manifest node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum NodeKind {
     /// A head or a leaf.
     Blob,
-    /// What is between them.
+    /// An inner node.
     Tree,
 }
 
-/// What is wrong with a manifest.
+/// A format violation in a manifest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum BadManifest {
-    /// Of another version.
-    #[error("version {0} of manifests is not known here")]
+    /// The format version is unsupported.
+    #[error("unsupported manifest version {0}")]
     Version(u8),
-    /// Not a whole number of entries, or too many or few.
-    #[error("{0} bytes cannot be a head or node")]
+    /// The node has a partial entry, or too many or too few entries.
+    #[error("invalid manifest node size of {0} bytes")]
     Size(usize),
-    /// More or fewer levels than there can be, or entries of another level than they should be.
-    #[error("nothing like that is at level {0}")]
+    /// The level is out of range or does not match the entries.
+    #[error("invalid manifest level {0}")]
     Level(u8),
-    /// An entry of a tree whose name is not that of an entry there.
-    #[error("entry {0} has a name that it cannot have")]
+    /// A tree entry has an invalid name.
+    #[error("entry {0} has an invalid name")]
     Name(usize),
-    /// A node that should have ended elsewhere.
-    #[error("a node ends behind {0} entries, and should not")]
+    /// The node does not end at the canonical boundary.
+    #[error("invalid node boundary after {0} entries")]
     End(usize),
-    /// A piece, a node or a file of a length that none has.
-    #[error("a length of {0} bytes cannot be one")]
+    /// A chunk, node or file length is out of range.
+    #[error("invalid length of {0} bytes")]
     Length(u64),
-    /// A node that does not hold the bytes that its parent says, or a top that does not hold its
-    /// file.
-    #[error("{0} bytes are listed where {1} should be")]
+    /// The byte total differs from the parent entry or, for the top tree, from the file length.
+    #[error("node lists {0} bytes, expected {1}")]
     Sum(u64, u64),
-    /// A node that does not hold the pieces that its parent says.
-    #[error("{0} pieces are listed where {1} should be")]
+    /// The chunk count differs from the parent entry.
+    #[error("node lists {0} chunks, expected {1}")]
     Count(u64, u64),
 }
 
-/// Why a manifest was not read.
+/// Error from reading a manifest.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError<E> {
-    /// A node could not be got.
+    /// A node could not be loaded.
     #[error("a node of a manifest is missing")]
     Get(#[source] E),
-    /// A node is wrong; which one.
-    #[error("node {0} of a manifest is wrong")]
+    /// The node with the given id is invalid.
+    #[error("manifest node {0} is invalid")]
     Bad(Oid, #[source] BadManifest),
 }
 
-/// What the head says of the whole.
+/// The head of a manifest, describing the whole file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Head {
-    /// Bytes of the file.
+    /// File size in bytes.
     pub len: u64,
-    /// Names the file.
+    /// Hash of the file content.
     pub sha256: Sha256,
-    /// The tree that all else is below.
+    /// Id of the top tree.
     pub top: Oid,
-    /// How many levels that tree is above the leaves; at least one.
+    /// Height of the top tree above the leaves. At least 1.
     pub level: u8,
 }
 
-/// A node as its parent names it.
+/// A parent's entry for a child node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Child {
     id: Oid,
@@ -123,40 +124,40 @@ enum Entries {
     Children(Vec<Child>),
 }
 
-/// Where a node stands.
+/// The position of a node in the manifest tree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Side {
-    /// It is the top.
+    /// The top tree.
     Top,
-    /// Nothing of the file is behind it.
+    /// The last node of a level.
     Last,
-    /// Something is.
+    /// A node with a successor on the same level.
     Inner,
 }
 
-/// Where to get nodes: their bytes without git's header. Whoever answers should refuse what is
-/// longer than [`NODE_BYTES_MAX`] before reading it.
+/// Loads the content of a node, without the git header. Implementations should reject objects
+/// larger than [`NODE_BYTES_MAX`] before reading.
 pub type Get<'a, E> = dyn FnMut(&Oid, NodeKind) -> Result<Arc<Vec<u8>>, E> + 'a;
 
-/// Reads an id or number from the front; the caller has measured the bytes.
+/// Splits `N` bytes off the front of `bytes`.
 fn take<'a, const N: usize>(bytes: &mut &'a [u8]) -> Option<&'a [u8; N]> {
     let (head, rest) = bytes.split_first_chunk::<N>()?;
     *bytes = rest;
     Some(head)
 }
 
-/// Whether a node may end behind an entry of this name.
+/// Returns whether a node may end after an entry with the given hash.
 fn ends(name: &[u8]) -> bool {
     let two = name.first_chunk().copied().unwrap_or_default();
     u16::from_le_bytes(two).is_multiple_of(ENDS)
 }
 
-/// git's mode of what a tree of this level lists, and the space behind it.
+/// Returns the git mode, with trailing space, of the entries in a tree at `level`.
 fn mode(level: u8) -> &'static [u8] {
     if level == 1 { b"100644 " } else { b"40000 " }
 }
 
-/// The number in the hexadecimal digits of a name, which are written in one way only.
+/// Parses `N` hex digits. Accepts only lowercase to keep names canonical.
 fn hex<const N: usize>(bytes: &mut &[u8]) -> Option<u64> {
     take::<N>(bytes)?.iter().try_fold(0, |n: u64, digit| {
         let digit = match digit {
@@ -238,6 +239,7 @@ impl Entries {
         if count > most || (count == 0 && side != Side::Top) {
             return Err(BadManifest::Size(bytes.len()));
         }
+        // Accept only the boundaries chosen by `write`, so a node has a single valid encoding.
         if side != Side::Top {
             let cut = (ENTRIES_MIN..count).find(|n| ends(entries.name(n - 1)));
             let is_end = cut.is_none()
@@ -296,6 +298,7 @@ impl Entries {
             if index != n as u64 || *nul != [0] {
                 return Err(bad);
             }
+            // Only the last chunk of the file may be shorter than the minimum.
             let short = u64::from(side != Side::Inner && n + 1 == count);
             let least = pieces.saturating_sub(short) * u64::from(PIECE_BYTES_MIN);
             let most = pieces * u64::from(PIECE_BYTES_MAX);
@@ -309,10 +312,10 @@ impl Entries {
     }
 }
 
-/// What a head's bytes say of the whole; opens nothing. For judging whether to read the rest.
+/// Parses a head without loading any node, so callers can check the length first.
 ///
 /// # Errors
-/// When these are the bytes of no head.
+/// Fails if the bytes are not a valid head.
 pub fn head(bytes: &[u8]) -> Result<Head, BadManifest> {
     let size = BadManifest::Size(bytes.len());
     let mut rest = bytes;
@@ -342,7 +345,7 @@ pub fn head(bytes: &[u8]) -> Result<Head, BadManifest> {
 }
 
 impl Head {
-    /// The bytes of the head, as [`head`] reads them.
+    /// Encodes the head. The inverse of [`parse_head`].
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![format::MANIFESTS, self.level];
@@ -353,7 +356,7 @@ impl Head {
     }
 }
 
-/// Where nodes of such entries end: each is `from..to`.
+/// Splits `entries` into nodes at content-defined boundaries.
 fn nodes<T>(entries: &[T], ends: impl Fn(&T) -> bool) -> Vec<&[T]> {
     let mut out = Vec::with_capacity(entries.len() / 32 + 1);
     let mut rest = entries;
@@ -367,11 +370,11 @@ fn nodes<T>(entries: &[T], ends: impl Fn(&T) -> bool) -> Vec<&[T]> {
     out
 }
 
-/// Writes the manifest of a file: `put` keeps each node for git, head last, and names it. Gives
-/// the names of head and top. With `put`s that only hash it says what they would be.
+/// Writes the manifest of a file and returns the ids of the head and the top tree. `put` stores (or
+/// only hashes) a node and returns the id. The head is written last.
 ///
 /// # Errors
-/// Those of `put`.
+/// Returns the first error of `put`.
 pub fn write<E>(
     survey: &Survey,
     put: &mut dyn FnMut(NodeKind, Vec<u8>) -> Result<Oid, E>,
@@ -399,8 +402,8 @@ pub fn write<E>(
     Ok((put(NodeKind::Blob, head.encode())?, top))
 }
 
-/// The name of the head that [`write()`] would write: equal for equal pieces, length and SHA-256, for no
-/// others.
+/// Computes the id of the head [`write()`] would write. The id uniquely identifies chunks, length
+/// and SHA-256.
 #[must_use]
 pub fn name(survey: &Survey) -> Oid {
     let mut put = |kind, bytes: Vec<u8>| {
@@ -408,7 +411,7 @@ pub fn name(survey: &Survey) -> Oid {
             NodeKind::Blob => gix::object::Kind::Blob,
             NodeKind::Tree => gix::object::Kind::Tree,
         };
-        // It fails only on a detected SHA-1 collision attack, whose bytes get a name that none has.
+        // Hashing fails only on a detected SHA-1 collision attack. Such content gets the null id.
         let id = gix::objs::compute_hash(gix::hash::Kind::Sha1, kind, &bytes);
         Ok::<_, Infallible>(id.unwrap_or_else(|_| Oid::null(gix::hash::Kind::Sha1)))
     };
@@ -428,7 +431,7 @@ fn node<E>(
     Ok(Child {
         id,
         bytes,
-        pieces: u32::try_from(pieces).expect("a file has fewer"),
+        pieces: u32::try_from(pieces).expect("a chunk count fits in u32"),
     })
 }
 

@@ -1,16 +1,16 @@
-//! What git has in the place of a large file: the pointer text of git-lfs, version 1.
+//! git-lfs pointers (version 1), stored in git trees in place of large files.
 //!
-//! Invariant: there is one text for a file, and only that text is read as one. So a pointer can
-//! be made again from what it says. A pointer with extensions is none here: what it names is not
-//! what the file holds. An empty file is its own pointer. No threads.
+//! Invariant: only the canonical text is accepted, so a pointer can be regenerated from hash and
+//! length. Pointers with extensions are rejected because the hash does not describe the file
+//! content. The pointer of an empty file is empty. Starts no threads.
 
 use super::Sha256;
 use super::manifest::Head;
 
-/// A text of this length is no pointer any more.
+/// Exclusive upper bound on the size of a pointer.
 pub const POINTER_BYTES_MAX: usize = 1024;
 
-/// The pointer to the file of a manifest.
+/// Returns the pointer text for a manifest's file.
 #[must_use]
 pub fn pointer(head: &Head) -> Vec<u8> {
     text(&head.sha256, head.len)
@@ -23,7 +23,7 @@ fn text(sha256: &Sha256, len: u64) -> Vec<u8> {
     format!("version https://git-lfs.github.com/spec/v1\noid sha256:{sha256}\nsize {len}\n").into()
 }
 
-/// Name and length of the file that a pointer stands for, if this is one as git-lfs writes it.
+/// Parses a canonical git-lfs pointer into SHA-256 and length.
 #[must_use]
 pub fn parse_pointer(bytes: &[u8]) -> Option<(Sha256, u64)> {
     if bytes.len() >= POINTER_BYTES_MAX {
@@ -33,7 +33,7 @@ pub fn parse_pointer(bytes: &[u8]) -> Option<(Sha256, u64)> {
     let find = |key: &str| lines.clone().find_map(|l| l.strip_prefix(key));
     let sha256: Sha256 = find("oid sha256:")?.parse().ok()?;
     let len: u64 = find("size ")?.parse().ok()?;
-    // git-lfs counts with a sign.
+    // git-lfs stores sizes as signed 64-bit integers.
     let is_one = i64::try_from(len).is_ok_and(|len| len > 0) && text(&sha256, len) == bytes;
     is_one.then_some((sha256, len))
 }
@@ -111,7 +111,7 @@ mod tests {
         assert_eq!(parse_pointer(&bytes), None);
     }
 
-    /// What git-lfs says to a text.
+    /// Validates `text` with the real git-lfs.
     fn git_lfs_accepts(text: &[u8]) -> bool {
         let mut git = Command::new("git")
             .args(["lfs", "pointer", "--check", "--strict", "--stdin"])

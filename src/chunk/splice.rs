@@ -1,45 +1,47 @@
-//! A piece told by one that is like it: what is taken of that, and the bytes between.
+//! Delta encoding: a splice describes a chunk as literal bytes and copies from a similar base.
 //!
-//! A splice is a list of steps, each of 12 bytes and what it brings (little-endian):
+//! A splice is a sequence of steps. A step has a 12-byte little-endian header followed by literal
+//! bytes:
 //!
-//! | bytes | |
+//! | bytes | field |
 //! |---|---|
-//! | 4 | how many bytes of the piece come next, as they are, behind the three numbers |
-//! | 4, 4 | from where on, and how much, of what is like it is taken then |
+//! | 4 | number of literal bytes following the header |
+//! | 4, 4 | offset and length of the base range copied after the literal bytes |
 //!
-//! It ends where the piece is whole. What is like it may be several pieces, one behind the other.
+//! The splice ends when the chunk is complete. The base may be a concatenation of several chunks.
 //!
-//! Who makes one looks for blocks of what is like it at every place of the piece, by a rolling
-//! hash, and first where the last one would go on: what was overwritten in place, put in, taken
-//! out or moved is found, however often. Invariants: what [`apply`] gives is the piece for every
-//! splice that [`make`] made of it; foreign bytes give an error or some piece of the length that
-//! was asked for, whose name then tells. Memory: what is like it by [`LIKE_BYTES_MAX`], an index of
-//! an eighth of that, the piece and half of it. No threads.
+//! The encoder first tries to continue the previous match, then looks up base blocks with a rolling
+//! hash at every offset. The search handles any number of overwrites, insertions, deletions and
+//! moves.
+//!
+//! Invariants: [`apply`] inverts [`encode`]. Untrusted input yields an error or output of the
+//! requested length; the caller verifies the hash. Memory: the base (up to [`BASE_BYTES_MAX`]), an
+//! index an eighth the size of the base, and 1.5 times the chunk. Starts no threads.
 
-/// Bytes that a splice takes from, together.
+/// Maximum total size of the base.
 pub const LIKE_BYTES_MAX: usize = 2 << 20;
-/// Pieces that those are, at most.
+/// Maximum number of chunks in the base.
 pub const LIKES_MAX: usize = 4;
 
-/// Three numbers.
+/// Size of a step header: three `u32` values.
 const STEP_BYTES: usize = 12;
-/// What is looked for, and how far apart blocks begin of what is like the piece.
+/// Size and alignment of the indexed base blocks.
 const BLOCK: usize = 128;
-/// Where the last block would go on, so many equal bytes are worth a step.
+/// Minimum match length when continuing at the offset of the previous match.
 const SAME: usize = 32;
-/// Odd, and with bits everywhere.
+/// Hash multipliers: odd, with well-distributed bits.
 const BASE: u64 = 0x2545_f491_4f6c_dd1d;
 const SPREAD: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// Most bytes of a splice of a piece of this length: a longer one is not worth it.
+/// Returns the largest splice size worth sending instead of the chunk.
 #[must_use]
 pub fn bytes_max(piece_len: usize) -> usize {
     piece_len / 2
 }
 
-/// Bytes that are no splice.
+/// Error for a malformed splice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("this is no splice: {0}")]
+#[error("invalid splice: {0}")]
 pub struct BadSplice(&'static str);
 
 fn hash(block: &[u8]) -> u64 {
@@ -47,7 +49,7 @@ fn hash(block: &[u8]) -> u64 {
     block.iter().fold(0, add)
 }
 
-/// What the first of a block's bytes adds to its hash.
+/// Weight of a block's first byte in the rolling hash.
 const FIRST: u64 = {
     let (mut power, mut n) = (1u64, 1);
     while n < BLOCK {
@@ -57,13 +59,13 @@ const FIRST: u64 = {
     power
 };
 
-/// The hash of the block one byte further on.
+/// Advances the rolling hash by a byte.
 fn roll(hash: u64, goes: u8, comes: u8) -> u64 {
     let less = hash.wrapping_sub(FIRST.wrapping_mul(u64::from(goes)));
     less.wrapping_mul(BASE).wrapping_add(u64::from(comes))
 }
 
-/// Where blocks are, by their hashes: one of those that share a slot.
+/// Maps block hashes to base offsets. On a slot collision the first block wins.
 struct Index {
     slots: Vec<u32>,
     shift: u32,
@@ -95,7 +97,7 @@ impl Index {
     }
 }
 
-/// How many bytes two have in common in front.
+/// Returns the length of the common prefix.
 fn in_front(a: &[u8], b: &[u8]) -> usize {
     const STEP: usize = 64;
     let steps = a.chunks_exact(STEP).zip(b.chunks_exact(STEP));
@@ -104,7 +106,7 @@ fn in_front(a: &[u8], b: &[u8]) -> usize {
     same + rest.take_while(|(a, b)| a == b).count()
 }
 
-/// The same at their ends.
+/// Returns the length of the common suffix.
 fn behind(a: &[u8], b: &[u8]) -> usize {
     let all = a.iter().rev().zip(b.iter().rev());
     all.take_while(|(a, b)| a == b).count()
@@ -121,14 +123,15 @@ fn put(out: &mut Vec<u8>, new: &[u8], from: usize, count: usize) {
     out.extend_from_slice(new);
 }
 
-/// A splice of a piece, if there is one of at most so many bytes. Of what is like it,
-/// [`LIKE_BYTES_MAX`] count.
+/// Encodes `chunk` against the first [`BASE_BYTES_MAX`] bytes of `base`. Returns `None` if the
+/// splice would exceed `max_len`.
 #[must_use]
 pub fn make(like: &[u8], piece: &[u8], most: usize) -> Option<Vec<u8>> {
     let like = like.get(..LIKE_BYTES_MAX).unwrap_or(like);
     let index = Index::of(like);
     let mut out = Vec::new();
-    // What is told of the piece, and what of the other would come next.
+    // `encoded` is the length of the chunk prefix already written. `next` is the base offset after
+    // the last match.
     let (mut told, mut next) = (0, 0);
     let mut at = 0;
     let mut rolled: Option<u64> = None;
@@ -155,6 +158,7 @@ pub fn make(like: &[u8], piece: &[u8], most: usize) -> Option<Vec<u8>> {
             }
             continue;
         };
+        // Extend the match backward and forward.
         let back = behind(piece.get(told..at)?, like.get(..from)?);
         let count = in_front(rest, like.get(from..)?);
         put(
@@ -175,13 +179,13 @@ pub fn make(like: &[u8], piece: &[u8], most: usize) -> Option<Vec<u8>> {
     (out.len() <= most).then_some(out)
 }
 
-/// The piece of this length that a splice makes of what is like it.
+/// Reconstructs a chunk of `len` bytes from a base and a splice.
 ///
 /// # Errors
-/// When it makes none.
+/// Fails if the splice is malformed or produces a different length.
 pub fn apply(like: &[u8], splice: &[u8], len: u32) -> Result<Vec<u8>, BadSplice> {
-    const SHORT: BadSplice = BadSplice("it ends too early");
-    const LONG: BadSplice = BadSplice("it makes too much");
+    const SHORT: BadSplice = BadSplice("truncated input");
+    const LONG: BadSplice = BadSplice("output exceeds the chunk length");
     let len = len as usize;
     let mut out = Vec::with_capacity(len);
     let mut left = splice;
@@ -198,12 +202,12 @@ pub fn apply(like: &[u8], splice: &[u8], len: u32) -> Result<Vec<u8>, BadSplice>
         let end = from.checked_add(count).ok_or(LONG)?;
         let taken = like
             .get(from..end)
-            .ok_or(BadSplice("it takes what is not there"))?;
+            .ok_or(BadSplice("copy range is outside the base"))?;
         if new.len() + count > len - out.len() {
             return Err(LONG);
         }
         if new.is_empty() && count == 0 {
-            return Err(BadSplice("a step does nothing"));
+            return Err(BadSplice("empty step"));
         }
         out.extend_from_slice(new);
         out.extend_from_slice(taken);
@@ -221,7 +225,7 @@ mod tests {
 
     use super::*;
 
-    /// Bytes without repetition.
+    /// Returns reproducible pseudorandom bytes.
     fn noise(seed: u64, len: usize) -> Vec<u8> {
         let mut out = vec![0; len];
         let mut hash = blake3::Hasher::new();
@@ -234,7 +238,7 @@ mod tests {
         u32::try_from(bytes.len()).unwrap()
     }
 
-    /// The length of a splice, which makes the piece.
+    /// Encodes a splice, checks the round trip and returns the splice length.
     fn told(like: &[u8], piece: &[u8]) -> Option<usize> {
         let splice = make(like, piece, bytes_max(piece.len()))?;
         assert!(splice.len() <= bytes_max(piece.len()));
@@ -290,7 +294,7 @@ mod tests {
                     }
                 }
             }
-            // Between two edits a part of a block may not be found, and needs a step of its own.
+            // A partial block between two edits may go unmatched and needs an extra step.
             let most = brings + (edits.len() + 1) * (STEP_BYTES + 2 * BLOCK);
             match told(&like, &piece) {
                 Some(n) => prop_assert!(n <= most, "{n} of {most}"),
@@ -342,10 +346,10 @@ mod tests {
         let all = noise(1, 600_000);
         let mut whole = all.clone();
         whole[300_000..304_096].copy_from_slice(&noise(2, 4096));
-        // The cut between both went.
+        // The edit removed a chunk boundary.
         let n = told(&all, &whole).unwrap();
         assert!(n < 4200, "{n}");
-        // A cut came: neither begins where the other does.
+        // The edit added a chunk boundary.
         for part in [&whole[..302_000], &whole[302_000..]] {
             let n = told(&all, part).unwrap();
             assert!(n < 2300, "{n}");
@@ -365,7 +369,7 @@ mod tests {
         assert_eq!(told(&noise(1, 300_000), &noise(2, 300_000)), None);
         assert_eq!(told(&[], &noise(2, 3000)), None);
         assert_eq!(told(&noise(1, 3000), &[7]), None);
-        // Half of it is.
+        // A match of only half the chunk is not enough.
         let half = [noise(1, 150_000), noise(2, 150_000)].concat();
         assert_eq!(told(&noise(1, 300_000), &half), None);
     }

@@ -1,25 +1,26 @@
-//! Chunks on disk: in packs, and in containers, which are whole large files as they are.
+//! On-disk chunk storage, in packs and in containers. A container is a verbatim copy of a whole
+//! large file.
 //!
-//! A large file that is in use is one container: its bytes are there once, in one file that
-//! programs can be given to read. Its chunks can be read by their names as well. When the
-//! container goes, the chunks that are wanted and are nowhere else move into packs.
+//! A large file in active use is stored once, as a container that programs can read directly. The
+//! container's chunks are also readable by id. Evicting a container moves the still wanted chunks
+//! into packs, unless stored elsewhere.
 //!
-//! Invariants: bytes that are read by a name hash to it; what does not is taken out and said to
-//! be damaged, once. What [`Chunks::flush`] returned for is there after a loss of power, until it
-//! is removed. After an error the store is as sound as before. Who opens a container's file reads
-//! it unchecked: that is sound as far as its pieces were when they were filled in or scrubbed.
+//! Invariants: data read by id hashes to the id. A damaged chunk is removed and reported once. Data
+//! stored before a successful [`ChunkStore::flush`] survives a power loss. The store stays
+//! consistent after any error. Direct reads of a container are unverified and rely on the checks
+//! made when filling and scrubbing.
 //!
-//! Memory: 48 bytes for each chunk in a hash table that is between half and seven eighths full,
-//! and 48 for each piece of a container: about 350 MB for each TB. Opening reads the indices, not
-//! the chunks: 44 bytes for each chunk, 36 for each piece.
+//! Memory: 48 bytes per chunk in a hash table with a load of 1/2 to 7/8, plus 48 bytes per
+//! container chunk: about 350 MB per TB. Opening reads only the indexes: 44 bytes per packed chunk
+//! and 36 per container chunk.
 //!
-//! Threads: any; reads and writes of bytes of containers and reads of packs hold no lock, an
-//! append to a pack holds that of the table for one write. What reorganises (`flush`, `adopt`,
-//! `begin`, `evict`, `remove`, `reclaim`, `scrub`) takes turns. Lock order: turn, table.
-//! One process opens a directory at a time; the caller sees to that.
+//! Threads: any. Container I/O and pack reads hold no lock. A pack append holds the table lock
+//! during the write. The maintenance lock serializes `flush`, `adopt`, `create_container`, `evict`,
+//! `remove` and `reclaim`; `scrub` has a separate lock. Lock order: maintenance, table. The caller
+//! must ensure a single process per directory.
 //!
-//! Descriptors: one for each pack and container with something that is not flushed, and 64 of
-//! those at most; who would open one more flushes. Reads open and close.
+//! Descriptors: packs and containers with unflushed data stay open, up to 64. Exceeding the limit
+//! triggers a flush. Reads open and close the file.
 
 mod care;
 mod container;
@@ -45,36 +46,36 @@ use super::{ChunkId, PIECE_BYTES_MAX, Sha256};
 use crate::base::descriptors::cache_capacity;
 use crate::base::durable;
 
-/// A pack takes no more above this size.
+/// Maximum size of a pack.
 const PACK_BYTES_MAX: u64 = 256 << 20;
-/// Files with something that is not flushed, which stay open until it is.
+/// Maximum number of files kept open because of unflushed data.
 const OPEN_FILES_MAX: usize = 64;
 
-/// Why the store did not do something. It is sound, and what it says is here is here.
+/// Error from the chunk store. The store remains consistent after any error.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ChunkError {
-    /// No room on the disk.
+    /// The disk is full.
     #[error("no space left on the disk that holds the chunks")]
     Full,
-    /// The disk failed. What was put or filled in since the last flush may be gone again: what
-    /// [`Chunks::has`] says counts.
+    /// An I/O error. Chunks stored since the last flush may be lost; check with
+    /// [`ChunkStore::has`].
     #[error("could not {0}")]
     Io(&'static str, #[source] io::Error),
-    /// Bytes that do not hash to the name that they were given for, or that no chunk has.
-    #[error("these are not the bytes of chunk {0}")]
+    /// The bytes do not hash to the given id, or have an invalid length.
+    #[error("data does not match the hash of chunk {0}")]
     Mismatch(ChunkId),
-    /// The bytes here were not what they should be, and are not here any more.
-    #[error("chunk {0} was damaged on disk and was taken out")]
+    /// The stored chunk was corrupt and has been removed.
+    #[error("chunk {0} was damaged on disk and was removed")]
     Damaged(ChunkId),
-    /// A file or a container that is not what its list of pieces says.
-    #[error("{0} is not what its list of pieces says")]
+    /// A file or container does not match the chunk list.
+    #[error("{0} does not match its manifest")]
     Survey(Sha256),
-    /// No such container or piece of it.
-    #[error("there is no container {0} with piece {1}")]
+    /// The container or the chunk index does not exist.
+    #[error("there is no container {0} with chunk {1}")]
     Absent(Sha256, u32),
-    /// A chunk that is needed and not here.
-    #[error("chunk {0} is not here")]
+    /// A required chunk is not in the store.
+    #[error("chunk {0} is not stored locally")]
     Lacking(ChunkId),
 }
 
@@ -85,7 +86,7 @@ fn failed(what: &'static str) -> impl Fn(io::Error) -> ChunkError {
     }
 }
 
-/// Where a chunk is read from.
+/// The location used for reading a chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Spot {
     Pack { pack: u32, at: u32, len: u32 },
@@ -96,18 +97,18 @@ enum Spot {
 struct Table {
     chunks: HashMap<ChunkId, Spot>,
     packs: Packs,
-    /// The pack that takes what comes.
+    /// The pack receiving new chunks.
     active: Option<u32>,
-    /// Numbers from here on are free: one that a pack had is not given to another.
+    /// The next unused pack number. Numbers are not reused.
     next_pack: u32,
-    /// Containers by numbers that are never used again while the store is open.
+    /// Containers by slot number. Slots are not reused while the store is open.
     containers: BTreeMap<u32, Container>,
     slots: HashMap<Sha256, u32>,
     next_slot: u32,
 }
 
 impl Table {
-    /// Says where a chunk is read from now, and counts it there.
+    /// Sets or clears the location of a chunk and updates the packs' live byte counts.
     fn place(&mut self, id: ChunkId, to: Option<Spot>) {
         let from = match to {
             Some(spot) => self.chunks.insert(id, spot),
@@ -128,7 +129,8 @@ impl Table {
         }
     }
 
-    /// Takes a chunk out of the pack that it is in; it stays in a container that has it, too.
+    /// Removes a packed chunk from the table and queues a tombstone. Copies in containers are
+    /// untouched.
     fn take_out(&mut self, id: ChunkId) {
         let Some(Spot::Pack { pack, at, len }) = self.chunks.get(&id).copied() else {
             return;
@@ -144,7 +146,7 @@ impl Table {
         }
     }
 
-    /// Whether a chunk is here, and will be when a container that is leaving has left.
+    /// Returns whether a chunk is stored outside any container under eviction.
     fn holds(&self, id: &ChunkId) -> bool {
         match self.chunks.get(id) {
             Some(Spot::Pack { .. }) => true,
@@ -155,8 +157,8 @@ impl Table {
         }
     }
 
-    /// Finds the containers that have some chunks whose place is not known any more, and takes
-    /// those chunks out of the set. Looks through all pieces of all containers.
+    /// Points the chunks in `ids` at copies in containers and removes the found chunks from `ids`.
+    /// Scans every container.
     fn find_again(&mut self, ids: &mut HashSet<ChunkId>) {
         let mut found = Vec::new();
         for (slot, c) in &self.containers {
@@ -174,7 +176,7 @@ impl Table {
         }
     }
 
-    /// Notes that a piece of a container is there, or is not.
+    /// Marks a container chunk as present or absent.
     fn mark(&mut self, slot: u32, index: u32, there: bool) {
         if let Some(c) = self.containers.get_mut(&slot) {
             c.set(index, there);
@@ -182,14 +184,14 @@ impl Table {
         }
     }
 
-    /// Files that are open.
+    /// Counts the open packs and containers.
     fn open_files(&self) -> usize {
         let packs = self.packs.values().filter(|p| p.file.is_some()).count();
         let all = self.containers.values();
         packs + all.filter(|c| c.file.is_some()).count()
     }
 
-    /// Whether a chunk of so many bytes would need a pack that is not open.
+    /// Returns whether appending `frame` bytes requires opening a pack.
     fn opens_pack(&self, frame: u64, pack_bytes_max: u64) -> bool {
         let active = self.active.and_then(|n| self.packs.get(&n));
         active.is_none_or(|p| p.file.is_none() || p.end + frame > pack_bytes_max)
@@ -203,8 +205,8 @@ impl Table {
         slot
     }
 
-    /// Reads the chunks of a complete container from it. What packs have of them is of no more
-    /// use: a large file is on disk once.
+    /// Registers the chunks of a container. For a complete container, also drops the copies in
+    /// packs so the file is stored only once.
     fn prefer(&mut self, slot: u32) {
         let Some(c) = self.containers.get(&slot).filter(|c| !c.leaving) else {
             return;
@@ -225,24 +227,24 @@ impl Table {
     }
 }
 
-/// What a store holds.
+/// Usage statistics of a chunk store.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Stats {
-    /// Chunks that can be read.
+    /// Number of readable chunks.
     pub chunks: u64,
-    /// Packs.
+    /// Number of packs.
     pub packs: u64,
-    /// Bytes in packs that chunks are read from, with their frames.
+    /// Pack bytes in use, including frame headers.
     pub live_bytes: u64,
-    /// Bytes in packs that nothing is read from any more.
+    /// Pack bytes no longer in use.
     pub dead_bytes: u64,
     /// Containers, complete or not.
     pub containers: u64,
-    /// Bytes of pieces that are in containers.
+    /// Total size of the chunks present in containers.
     pub container_bytes: u64,
 }
 
-/// See [`crate::chunk::store`].
+/// The chunk store of a volume. See [`crate::chunk::store`].
 #[derive(Debug)]
 pub struct Chunks {
     dir: PathBuf,
@@ -254,10 +256,10 @@ pub struct Chunks {
 }
 
 impl Chunks {
-    /// Opens the store in a directory, or makes one.
+    /// Opens or creates the store in `dir`.
     ///
     /// # Errors
-    /// As the file system. Damage is no error: what is damaged is not here.
+    /// Fails on I/O errors. Damaged data counts as absent instead of causing an error.
     pub fn open(dir: &Path) -> Result<Self, ChunkError> {
         Self::open_with(dir, PACK_BYTES_MAX)
     }
@@ -271,7 +273,7 @@ impl Chunks {
         };
         Ok(Self {
             dir: dir.to_owned(),
-            table: Mutex::new(read().map_err(failed("open the store of chunks"))?),
+            table: Mutex::new(read().map_err(failed("open the chunk store"))?),
             turn: Mutex::default(),
             scrub: Mutex::default(),
             damage: AtomicU64::new(0),
@@ -279,7 +281,7 @@ impl Chunks {
         })
     }
 
-    /// The table is changed by steps that each leave it true; who died left it so.
+    /// Locks the table. Poisoning is ignored because every update step leaves the table consistent.
     fn table(&self) -> MutexGuard<'_, Table> {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -288,20 +290,20 @@ impl Chunks {
         self.turn.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether a chunk is here, as far as is known without reading it. The largest piece of zeros
-    /// always is.
+    /// Returns whether a chunk is stored, without verifying the data. The maximum-size zero chunk
+    /// is always present.
     #[must_use]
     pub fn has(&self, id: &ChunkId) -> bool {
         whole::is_zeros(id) || self.table().holds(id)
     }
 
-    /// Chunks that were found damaged since the store was opened, by whoever read them.
+    /// Returns the number of damaged chunks detected since opening the store.
     #[must_use]
     pub fn damage(&self) -> u64 {
         self.damage.load(Ordering::Relaxed)
     }
 
-    /// What is here.
+    /// Returns usage statistics.
     #[must_use]
     pub fn stats(&self) -> Stats {
         let t = self.table();
@@ -317,12 +319,14 @@ impl Chunks {
         }
     }
 
-    /// Puts a chunk into a pack if it is not here, and says whether it was new. If it was, it
-    /// survives the death of the process from now on; that of the machine, or if a container that
-    /// is being filled has it, after a [`Chunks::flush`].
+    /// Stores a chunk in a pack unless already present. Returns whether the chunk was new.
+    ///
+    /// A new chunk survives a process crash immediately, and a power loss after
+    /// [`ChunkStore::flush`]. A chunk already in a partially filled container needs the flush in
+    /// either case.
     ///
     /// # Errors
-    /// When these are not its bytes, or as the disk.
+    /// Fails on I/O errors or if `bytes` does not match `id`.
     pub fn put(&self, id: &ChunkId, bytes: &[u8]) -> Result<bool, ChunkError> {
         let fits = (1..=PIECE_BYTES_MAX as usize).contains(&bytes.len());
         if self.has(id) {
@@ -340,6 +344,7 @@ impl Chunks {
             self.flush()?;
             t = self.table();
         }
+        // A concurrent call may have stored the chunk while the table was unlocked.
         if t.holds(id) {
             return Ok(false);
         }
@@ -347,7 +352,7 @@ impl Chunks {
         Ok(true)
     }
 
-    /// Puts checked bytes into the pack that takes what comes, and reads them from there.
+    /// Appends verified bytes to the active pack and updates the chunk's location.
     fn append(&self, t: &mut Table, id: &ChunkId, bytes: &[u8]) -> Result<(), ChunkError> {
         let len = u32::try_from(bytes.len()).map_err(|_| ChunkError::Mismatch(*id))?;
         let frame = pack::FRAME_HEAD + u64::from(len);
@@ -357,7 +362,7 @@ impl Chunks {
             Some(n) => n,
             None => {
                 let n = t.next_pack;
-                let made = pack::create(&self.dir, n).map_err(failed("make a pack"))?;
+                let made = pack::create(&self.dir, n).map_err(failed("create a chunk pack"))?;
                 t.next_pack += 1;
                 t.packs.insert(n, made);
                 n
@@ -375,13 +380,13 @@ impl Chunks {
             let done = disk::write(&path, &file, bytes, p.end + pack::FRAME_HEAD)
                 .and_then(|()| disk::write(&path, &file, &head, p.end));
             if done.is_err() {
-                // If this fails, too, the next frame overwrites what is there.
+                // If truncation fails too, the next frame overwrites the partial frame.
                 let _first_error_counts = disk::set_len(&path, &file, p.end);
             }
             done.map(|()| file)
         };
         let file = write().map_err(failed("write a chunk"))?;
-        let at = u32::try_from(p.end).expect("packs are shorter");
+        let at = u32::try_from(p.end).expect("a pack offset fits in u32");
         p.file = Some(file);
         p.pending.push(Record {
             id: *id,
@@ -394,10 +399,10 @@ impl Chunks {
         Ok(())
     }
 
-    /// The bytes of a chunk, if it is here.
+    /// Reads and verifies a chunk. Returns `None` if the chunk is absent.
     ///
     /// # Errors
-    /// When it was damaged, or as the disk.
+    /// Fails on I/O errors or if the chunk is damaged.
     pub fn read(&self, id: &ChunkId) -> Result<Option<Vec<u8>>, ChunkError> {
         if whole::is_zeros(id) {
             return Ok(Some(vec![0; PIECE_BYTES_MAX as usize]));
@@ -411,7 +416,7 @@ impl Chunks {
             {
                 return read.map(Some).map_err(failed("read a chunk"));
             }
-            // Who reorganises moves chunks first and removes files then: look again.
+            // Maintenance relocates chunks before deleting files, so retry if the location changed.
             if self.table().chunks.get(id) != Some(&spot) {
                 continue;
             }
@@ -425,11 +430,11 @@ impl Chunks {
         }
     }
 
-    /// So many bytes of a chunk from one on, as far as it has them. The whole chunk is read, as
-    /// its name says nothing of a part.
+    /// Reads up to `len` bytes of a chunk from offset `at`. Reads the whole chunk internally to
+    /// verify the hash.
     ///
     /// # Errors
-    /// As [`Chunks::read`].
+    /// See [`ChunkStore::read`].
     pub fn read_part(
         &self,
         id: &ChunkId,
@@ -443,7 +448,7 @@ impl Chunks {
         }))
     }
 
-    /// What is at the place of a chunk, unchecked.
+    /// Returns the location and the unverified bytes of a chunk.
     fn look(&self, id: &ChunkId) -> Option<(Spot, io::Result<Vec<u8>>)> {
         let t = self.table();
         let spot = *t.chunks.get(id)?;
@@ -462,7 +467,7 @@ impl Chunks {
         })
     }
 
-    /// Takes out what is damaged; a container may have the chunk, too.
+    /// Drops a damaged copy of a chunk and falls back to a copy in a container, if any.
     fn quarantine(&self, id: &ChunkId, spot: Spot) {
         tracing::error!(chunk = %id, ?spot, "damaged on disk");
         self.damage.fetch_add(1, Ordering::Relaxed);
@@ -479,7 +484,7 @@ impl Chunks {
     }
 }
 
-/// Whether a failed read means that the bytes are not there, rather than that the disk failed.
+/// Returns whether a read error indicates missing data rather than a disk failure.
 fn is_damage(e: &io::Error) -> bool {
     matches!(
         e.kind(),
@@ -491,7 +496,7 @@ fn read_table(dir: &Path, pack_bytes_max: u64) -> io::Result<Table> {
     let mut t = Table::default();
     for n in pack::numbers(dir)? {
         let Some((p, records)) = pack::open(dir, n)? else {
-            tracing::error!(pack = n, "not a pack; it is in lost/");
+            tracing::error!(pack = n, "invalid chunk pack; moving it to lost/");
             let path = pack::pack_path(dir, n);
             let name = path.file_name().unwrap_or_default();
             disk::rename(&path, &dir.join("lost").join(name))?;
@@ -504,7 +509,7 @@ fn read_table(dir: &Path, pack_bytes_max: u64) -> io::Result<Table> {
         for r in records {
             let (at, len) = (r.at, r.len);
             let spot = Spot::Pack { pack: n, at, len };
-            // The newest counts: what came again after damage, or what was moved here.
+            // The latest record wins: the chunk may have been moved, or stored again after damage.
             if !r.gone {
                 t.place(r.id, Some(spot));
             } else if t.chunks.get(&r.id) == Some(&spot) {
@@ -513,7 +518,7 @@ fn read_table(dir: &Path, pack_bytes_max: u64) -> io::Result<Table> {
         }
     }
     let containers = container::open_all(dir)?;
-    // The same with names.
+    // A killed process may also have left directory entries unsynced.
     for sub in ["packs", "containers"] {
         disk::sync_dir(&dir.join(sub))?;
     }

@@ -1,4 +1,4 @@
-//! What the command line may say.
+//! Command-line arguments.
 
 use std::path::PathBuf;
 
@@ -37,65 +37,65 @@ pub(super) enum Verb {
     Serve(Serve),
     /// Unmount a folder
     Umount(Umount),
-    /// Show how the node is
+    /// Show the node's status
     Status(Status),
-    /// List the cell's nodes, and those who want in
+    /// List the cell's members and pending nodes
     Members(Show),
     /// List commits, or the history of one file, newest first
     Log(Log),
     /// Compare a file or directory at two times or commits
     Diff(past::Diff),
-    /// Bring a file or directory back as it was
+    /// Restore an earlier state of a file or directory
     Restore(past::Restore),
     /// List conflict copies
     Conflicts(past::Conflicts),
-    /// Settle a conflict
+    /// Resolve a conflict
     Resolve(past::Resolve),
-    /// List what was merged, and how to undo it
+    /// List automatic merges, with the commands to undo them
     Merges(past::Merges),
-    /// Keep a file's bytes without a name in the folder, and print their id
+    /// Store a file's content outside the folder and print the content id
     Add(objects::Add),
-    /// Write the bytes that have an id to a file
+    /// Write the content with the given id to a file
     Get(objects::Get),
-    /// Tell of the bytes that have an id
+    /// Inspect content by id
     #[command(subcommand)]
     Object(objects::Object),
-    /// Keep the bytes of all files below a directory
+    /// Store the content of every file below a directory
     Import(objects::Import),
-    /// Tell which nodes have the bytes of large files
+    /// Show which nodes store large files
     Where(keep::At),
-    /// Tell why the bytes of large files are here, come, or do not
+    /// Explain why large files are or are not stored on this node
     Why(keep::At),
-    /// Keep the bytes of large files at a path on this node
+    /// Keep the large files at a path on this node
     Pin(keep::At),
-    /// Say no more of a path whether its large files are kept here
+    /// Remove the pin or drop rule for a path
     Unpin(keep::At),
-    /// Do not keep large files at a path here; they go when other nodes keep them
+    /// Remove local copies of the large files at a path, once other nodes keep copies
     Drop(keep::At),
-    /// List what nodes are for; say what this one is for
+    /// List the nodes' tags, or set this node's tags
     Tags(keep::Tags),
-    /// Make the node's repositories small; nothing is forgotten
+    /// Compact the node's repositories without losing history
     Gc(Show),
-    /// Read all bytes of large files; what the disk damaged is fetched from other nodes
+    /// Verify stored large files and fetch damaged chunks from other nodes
     Scrub(Show),
     /// List volumes, or change the branch that a folder shows
     #[command(subcommand)]
     Volume(super::volumes::VolumeCommand),
-    /// Start the node anew with this program; what is open in its folders stays open
+    /// Restart the node with this binary; open files stay open
     Restart(Show),
-    /// Print a ticket with which other nodes may join
+    /// Print a ticket for joining the cell
     Invite(Invite),
-    /// Print the git URL of a volume, with a token in it
+    /// Print a volume's git URL, including an access token
     Url(Url),
-    /// Let the node in that shows this code
+    /// Admit the pending node with the given pairing code
     Admit(Admit),
     /// Leave the cell
     Leave(Leave),
-    /// Put a node out of the cell
+    /// Permanently remove a node from the cell
     Forget(Forget),
     /// Print the version of cellfs and of its formats
     Version(Version),
-    /// What git runs when somebody pushes
+    /// Run by git during a push
     #[command(hide = true)]
     Hook(Hook),
 }
@@ -121,12 +121,12 @@ impl State {
 
 #[derive(Debug, Group)]
 pub(super) struct Mount {
-    /// Folder to mount on; it must exist
+    /// Existing directory to mount on
     #[arg(value_name = "DIR")]
     pub(super) dir: PathBuf,
     #[command(flatten)]
     pub(super) node: Node,
-    /// Options as of mount: ro, noexec, noatime, nodiratime, sync, allow_other
+    /// Mount options: ro, noexec, noatime, nodiratime, sync, allow_other
     #[arg(short = 'o', long, value_name = "LIST", help_heading = "Mounting")]
     pub(super) options: Vec<String>,
 }
@@ -157,7 +157,7 @@ pub(super) struct Node {
         help_heading = "Joining"
     )]
     join_timeout: Option<String>,
-    /// Token that goes with --join HOST
+    /// Token for --join HOST
     #[arg(
         long,
         env = "CELLFS_TOKEN",
@@ -168,12 +168,12 @@ pub(super) struct Node {
     /// Confirm this pairing code without asking
     #[arg(long, value_name = "CODE", help_heading = "Joining")]
     pub(super) yes: Option<String>,
-    /// Volume to show [default: cell]
+    /// Volume to mount [default: cell]
     #[arg(long, value_name = "NAME", env = "CELLFS_VOLUME")]
     volume: Option<String>,
     #[command(flatten)]
     pub(super) state: State,
-    /// UDP for peers, TCP of the same number for HTTP [default: 0.0.0.0:3838]
+    /// Address for peers (UDP) and HTTP (TCP) [default: 0.0.0.0:3838]
     #[arg(
         long,
         value_name = "ADDR:PORT",
@@ -197,19 +197,19 @@ pub(super) struct Node {
         help_heading = "Network"
     )]
     tls_key: Option<PathBuf>,
-    /// Let other machines use git and status without TLS; tokens travel in clear
+    /// Let other machines use git and status without TLS; tokens are sent unencrypted
     #[arg(long, env = "CELLFS_PLAIN_HTTP", value_name = "BOOL", num_args = 0..=1,
           require_equals = true, default_missing_value = "true", help_heading = "Network")]
     plain_http: Option<bool>,
-    /// This node's name, for people [default: the host's name]
+    /// Display name of the node [default: the host name]
     #[arg(long, env = "CELLFS_NAME")]
     name: Option<String>,
     /// Refuse writes through the folder
     #[arg(long, env = "CELLFS_READ_ONLY", value_name = "BOOL", num_args = 0..=1,
           require_equals = true, default_missing_value = "true")]
     read_only: Option<bool>,
-    /// Large files of which all bytes are kept here: all, those that are pinned here, or those
-    /// and what is for a tag of this node. Of others what is read is fetched [default: all]
+    /// Large files to keep locally; tagged means pinned files plus files for the node's tags. Other
+    /// files are fetched when read [default: all]
     #[arg(
         long,
         value_name = "WHICH",
@@ -218,7 +218,7 @@ pub(super) struct Node {
         help_heading = "Large files"
     )]
     keep: Option<Which>,
-    /// Room for what is not kept here, for example 20G [default: what the disk has]
+    /// Cache size for large files not kept locally, for example 20G [default: free disk space]
     #[arg(
         long,
         value_name = "SIZE",
@@ -226,7 +226,7 @@ pub(super) struct Node {
         help_heading = "Large files"
     )]
     cache_size: Option<String>,
-    /// Other nodes that must have promised to keep a file before it is let go here [default: 1]
+    /// Number of other nodes required to keep a file before the local copy is dropped [default: 1]
     #[arg(
         long,
         value_name = "N",
@@ -234,13 +234,13 @@ pub(super) struct Node {
         help_heading = "Large files"
     )]
     copies: Option<u32>,
-    /// Stay in front
+    /// Run in the foreground
     #[arg(short, long)]
     pub(super) foreground: bool,
-    /// File with the same keys as the long flags, TOML
+    /// TOML configuration file; the keys are the long flag names
     #[arg(long, value_name = "FILE", env = "CELLFS_CONFIG")]
     config: Option<PathBuf>,
-    /// What to log, for example debug or warn,cellfs=debug [default: warn,cellfs=info]
+    /// Log filter, for example debug or warn,cellfs=debug [default: warn,cellfs=info]
     #[arg(
         long,
         value_name = "FILTER",
@@ -248,7 +248,7 @@ pub(super) struct Node {
         help_heading = "Logging"
     )]
     log: Option<String>,
-    /// How log lines look [default: text]
+    /// Log format [default: text]
     #[arg(
         long,
         value_name = "FORM",
@@ -257,12 +257,12 @@ pub(super) struct Node {
         help_heading = "Logging"
     )]
     log_format: Option<Format>,
-    /// We are the node in the background; standard input leads to who started us
+    /// Run as the background node; standard input is the socket to the starter
     #[arg(long, hide = true)]
     pub(super) detached: bool,
 }
 
-/// The long flag that tells a copy of this process that it is the node.
+/// The flag marking a child process as the background node.
 pub(super) const DETACHED: &str = "--detached";
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -279,7 +279,8 @@ enum Which {
 }
 
 impl Node {
-    /// What flags, environment and file come to; and whether any of them names a volume.
+    /// Merges flags, environment and file into options. Also returns whether a volume was named
+    /// explicitly.
     pub(super) fn options(
         &self,
         dir: Option<PathBuf>,
@@ -339,7 +340,7 @@ pub(super) struct Umount {
     /// Folder to unmount
     #[arg(value_name = "DIR", required_unless_present = "all")]
     pub(super) dir: Option<PathBuf>,
-    /// Unmount every folder and end the node
+    /// Unmount every folder and stop the node
     #[arg(long, conflicts_with = "dir")]
     pub(super) all: bool,
     #[command(flatten)]
@@ -357,7 +358,7 @@ pub(super) struct Show {
 
 #[derive(Debug, Group)]
 pub(super) struct Status {
-    /// Show how far large files are that come, until all are here
+    /// Show the progress of large-file downloads until complete
     #[arg(short, long, conflicts_with = "json")]
     pub(super) follow: bool,
     #[command(flatten)]
@@ -373,7 +374,7 @@ pub(super) struct Version {
 
 #[derive(Debug, Group)]
 pub(super) struct Volume {
-    /// Volume, if not the node's own
+    /// Volume [default: the node's volume]
     #[arg(long, value_name = "NAME", env = "CELLFS_VOLUME")]
     volume: Option<String>,
 }
@@ -390,10 +391,10 @@ impl Volume {
 
 #[derive(Debug, Group)]
 pub(super) struct Log {
-    /// A file, through renames, or a directory: in a mounted folder, or with --volume from the
-    /// volume's root
+    /// File (followed across renames) or directory: a path in a mounted folder, or relative to the
+    /// root of --volume
     pub(super) path: Option<PathBuf>,
-    /// At most so many
+    /// Maximum number of entries
     #[arg(short = 'n', long, value_name = "N", default_value_t = 50)]
     pub(super) limit: u32,
     #[command(flatten)]
@@ -407,10 +408,10 @@ pub(super) struct Invite {
     /// How many nodes may join with the ticket
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) uses: u32,
-    /// How long it is good: 30s, 10m, 24h, 7d
+    /// Lifetime of the ticket: 30s, 10m, 24h, 7d
     #[arg(long, value_name = "DURATION", default_value = "24h")]
     pub(super) expires: String,
-    /// Print the token alone, for `--join HOST --token TOKEN`
+    /// Print only the token, for `--join HOST --token TOKEN`
     #[arg(long)]
     pub(super) token: bool,
     #[command(flatten)]
@@ -419,12 +420,11 @@ pub(super) struct Invite {
 
 #[derive(Debug, Group)]
 pub(super) struct Url {
-    /// With a token that may push
+    /// Include a token that allows pushing
     #[arg(long)]
     write: bool,
-    /// Host to put into it, with another port if there is one [default: the address of
-    /// --listen; if that is all of them, 127.0.0.1 while only this machine may use the port, and
-    /// with TLS or --plain-http this machine's first address for other nodes]
+    /// Host for the URL, with an optional port [default: the --listen address; for a wildcard
+    /// address 127.0.0.1, or with TLS or --plain-http the first address advertised to peers]
     #[arg(long, value_name = "HOST[:PORT]")]
     host: Option<String>,
     #[command(flatten)]
@@ -445,7 +445,7 @@ impl Url {
 
 #[derive(Debug, Group)]
 pub(super) struct Admit {
-    /// The code, as `cellfs members` shows it
+    /// The pairing code shown by `cellfs members`
     pub(super) code: String,
     #[command(flatten)]
     pub(super) state: State,
@@ -462,7 +462,7 @@ pub(super) struct Leave {
 
 #[derive(Debug, Group)]
 pub(super) struct Forget {
-    /// The node: its id, the start of it, or its name
+    /// The node's id, id prefix or name
     pub(super) node: String,
     #[command(flatten)]
     pub(super) state: State,
@@ -470,15 +470,15 @@ pub(super) struct Forget {
 
 #[derive(Debug, Group)]
 pub(super) struct Hook {
-    /// Which hook
+    /// The hook to run
     pub(super) name: HookName,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum HookName {
-    /// Before the push's objects are kept
+    /// Runs before git accepts the pushed objects
     PreReceive,
-    /// Instead of git's own moving of refs
+    /// Replaces git's ref update
     ProcReceive,
     /// Started by a node, not by git: raises inotify events for remote changes
     RaiseEvents,

@@ -1,8 +1,8 @@
-//! A file that has its name only when it is whole.
+//! An output file that appears under its name only when complete.
 //!
-//! Until then it has none at all, so that nothing is left of it however the command ends; where the
-//! file system has no such files, it has one beside, which goes away unless the command is killed.
-//! No threads.
+//! The file is created with `O_TMPFILE`, so an aborted command leaves nothing behind. On file
+//! systems without `O_TMPFILE`, a temporary name in the same directory is used, and left behind
+//! only if the command is killed. The module runs no threads.
 
 use std::fs::{File, Permissions};
 use std::io;
@@ -22,7 +22,7 @@ enum Bytes {
     Named(NamedTempFile),
 }
 
-/// See the module.
+/// A temporary file, linked to the destination by `persist`.
 #[derive(Debug)]
 pub(super) struct Beside {
     dir: PathBuf,
@@ -37,7 +37,7 @@ fn builder() -> Builder<'static, 'static> {
 }
 
 impl Beside {
-    /// Begins a file that is to be there. The user's mask counts, as for others.
+    /// Creates the temporary file for `out`. The umask applies as usual.
     pub(super) fn new(out: &Path) -> io::Result<Self> {
         let dir = match out.parent() {
             Some(p) if !p.as_os_str().is_empty() => p.to_owned(),
@@ -64,7 +64,7 @@ impl Beside {
         }
     }
 
-    /// Gives it its name, durable; with `force` also in the place of another file.
+    /// Durably links the file to the destination. `force` replaces an existing file.
     pub(super) fn persist(self, force: bool) -> io::Result<()> {
         self.file().sync_all()?;
         let (dir, out) = (self.dir, self.out);
@@ -85,7 +85,7 @@ impl Beside {
     }
 }
 
-/// Names a file that has no name.
+/// Links an `O_TMPFILE` file to `path`.
 fn link(f: &File, path: &Path) -> io::Result<()> {
     let from = format!("/proc/self/fd/{}", f.as_raw_fd());
     Ok(rustix::fs::linkat(

@@ -1,4 +1,4 @@
-//! The folder of `mount` and `umount`: is it there, is a dead mount on it.
+//! Mount point handling for `mount` and `umount`: validation and dead mounts.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -15,11 +15,11 @@ use crate::control::client::Client;
 use crate::control::failure::{Answer, Code, Failure};
 use crate::control::lock::StateLock;
 
-/// How long a node may take to drain and end.
+/// Timeout for the node's shutdown.
 const DRAIN: Duration = Duration::from_secs(60);
 
-/// Finds the folder and gives its real path. A dead mount of ours stays on it until another takes its
-/// place: what programs wrote below it meanwhile would be hidden.
+/// Validates a mount point and returns the canonical path. Leaves a dead cellfs mount in place
+/// until replaced, so applications cannot write to the underlying directory.
 pub(super) fn prepare(dir: &Path) -> Answer<PathBuf> {
     let dir = real(dir);
     while is_dead(&dir) {
@@ -29,7 +29,7 @@ pub(super) fn prepare(dir: &Path) -> Answer<PathBuf> {
         detach(&dir)?;
     }
     if is_ours(&dir) {
-        // Another on top of it would hide it, and whoever unmounts first would hit the wrong one.
+        // A second mount would hide the first, and an unmount could hit the wrong mount.
         return Err(
             Failure::failed(format!("{} is mounted already", dir.display()))
                 .hint(format!("cellfs umount {}", quoted(&dir))),
@@ -46,7 +46,7 @@ pub(super) fn prepare(dir: &Path) -> Answer<PathBuf> {
                 .hint(format!("mkdir -p {}", quoted(&dir))))
         }
         Err(e) if is_not_connected(&e) => Err(Failure::failed(format!(
-            "a dead mount that is not of cellfs is on {}",
+            "a dead mount of another file system is on {}",
             dir.display()
         ))
         .hint(format!("umount -l {}", quoted(&dir)))),
@@ -103,7 +103,7 @@ fn end_node(state: &Path) -> Answer<()> {
     Ok(())
 }
 
-/// The folder's real path; what is mounted on it is not touched when that can be avoided.
+/// Canonicalizes a mount point, if possible without accessing the mounted file system.
 pub(super) fn real(dir: &Path) -> PathBuf {
     let dir = lexical(dir);
     let by_parent = match (dir.parent(), dir.file_name()) {
@@ -118,12 +118,12 @@ pub(super) fn real(dir: &Path) -> PathBuf {
     }
 }
 
-/// Whether the topmost mount on the folder is ours.
+/// Returns whether the topmost mount on `dir` is a cellfs mount.
 fn is_ours(dir: &Path) -> bool {
     top_mount(dir).is_some_and(|fs| fs == FS_TYPE)
 }
 
-/// Whether a mount of ours whose node has died is on the folder.
+/// Returns whether `dir` has a cellfs mount whose node has died.
 fn is_dead(dir: &Path) -> bool {
     is_ours(dir) && dead_mount::is_dead(dir)
 }
@@ -142,7 +142,7 @@ fn mounts_on(dir: &Path) -> Vec<String> {
     mounts.map(|mount| mount.fs_type).collect()
 }
 
-/// Takes the topmost mount off a folder, even if it is in use.
+/// Lazily unmounts the topmost mount, even if busy.
 fn detach(dir: &Path) -> Answer<()> {
     let cannot = |why: &dyn std::fmt::Display| {
         Failure::failed(format!(

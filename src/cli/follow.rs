@@ -1,6 +1,6 @@
-//! `cellfs status --follow`: a line on what comes of large files, until all of it is here.
+//! `cellfs status --follow`: shows large-file download progress until complete.
 //!
-//! On a terminal the line is drawn again and again; elsewhere there is one a second.
+//! A terminal gets a line redrawn in place. A pipe or file gets a line per second.
 
 use std::io::{self, IsTerminal, Write};
 use std::path::Path;
@@ -12,10 +12,10 @@ use crate::control::client::Client;
 use crate::control::failure::Answer;
 use crate::control::wire::{Status, Transfer};
 
-/// Times between two lines: drawn, and printed.
+/// Update interval on a terminal.
 const DRAWN: Duration = Duration::from_millis(200);
 const PRINTED: Duration = Duration::from_secs(1);
-/// So often in a row nothing comes before it is the end: a file may follow the last.
+/// Consecutive idle polls before exiting, since a further download may start.
 const STILL: u32 = 3;
 const BAR: u64 = 24;
 
@@ -54,7 +54,7 @@ pub(super) fn follow(state: &Path) -> Answer<()> {
     }
 }
 
-/// How far it is.
+/// Formats the progress line.
 fn line(t: &Transfer, begun: u64, status: &Status) -> String {
     let done = t.bytes_done.saturating_sub(begun);
     let all = done + t.bytes_left;

@@ -1,7 +1,8 @@
-//! `mount.cellfs`, by which mount(8) mounts what `/etc/fstab` names: the same program under
-//! another name. `mount.cellfs VOLUME DIR [-sfnvrw] [-o LIST]` becomes `cellfs mount DIR …`.
+//! The `mount.cellfs` helper, run by mount(8) for `/etc/fstab` entries. The helper is the same
+//! binary under a different name, and translates `mount.cellfs VOLUME DIR [-sfnvrw] [-o LIST]` to
+//! `cellfs mount DIR …`.
 //!
-//! In the list stand options of the mount, and any long flag of `cellfs mount` as `key=value`.
+//! The list holds mount options, and long flags of `cellfs mount` as `key=value`.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -13,9 +14,9 @@ use super::args::Args;
 use crate::base::mount_options::MountOptions;
 use crate::control::failure::{Answer, Failure};
 
-/// What the program is called by mount(8).
+/// The program names used by mount(8).
 const NAMES: [&str; 2] = ["mount.cellfs", "mount.fuse.cellfs"];
-/// Names of a volume that name none: the node's own is meant.
+/// Placeholder sources selecting the node's default volume.
 const NO_VOLUME: [&str; 3] = ["none", "cellfs", "-"];
 
 /// Returns the flag of `cellfs mount` that takes a value and has this long name.
@@ -26,13 +27,14 @@ fn mount_flag(name: &str) -> Option<Arg> {
     flag.get_action().takes_values().then(|| flag.clone())
 }
 
-/// Whether mount(8) calls.
+/// Returns whether the binary was invoked as the mount helper.
 pub(super) fn is_called(words: &[OsString]) -> bool {
     let name = words.first().and_then(|w| Path::new(w).file_name());
     name.is_some_and(|n| NAMES.iter().any(|m| n == OsStr::new(m)))
 }
 
-/// The words of our own command line; none if only a rehearsal is asked for.
+/// Translates the helper's arguments to a `cellfs` command line. Returns `None` for a dry run
+/// (`-f`).
 pub(super) fn words(words: &[OsString]) -> Answer<Option<Vec<OsString>>> {
     let mut places = Vec::new();
     let mut lists = Vec::new();
@@ -82,7 +84,7 @@ pub(super) fn words(words: &[OsString]) -> Answer<Option<Vec<OsString>>> {
     Ok((!fake).then_some(out))
 }
 
-/// What one word of the list means.
+/// Translates an item of the option list.
 fn said(word: &[u8], sloppy: bool) -> Answer<Vec<OsString>> {
     let text = String::from_utf8_lossy(word);
     let (key, value) = text.split_once('=').unwrap_or((&text, ""));
@@ -156,7 +158,7 @@ mod tests {
             assert!(failure.what.starts_with("mount.cellfs: "), "{line}");
             assert!(failure.hint.is_some());
         }
-        // As mount(8) documents it, sloppy tolerates options that are not known.
+        // As documented by mount(8), `-s` tolerates unknown options.
         assert!(of("mount.cellfs cell /mnt -s -o nonsense").is_ok());
     }
 }

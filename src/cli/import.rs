@@ -1,10 +1,12 @@
-//! `cellfs import`: the bytes of all files below a directory, several at a time.
+//! `cellfs import`: stores the content of every file below a directory, in parallel.
 //!
-//! The record lists what is done, a line each, `ID<TAB>PATH<TAB>SIZE<TAB>TIME`: the id, the path
-//! with `\t`, `\n`, `\r`, `\\` and `\xHH` for what would break the line or is no UTF-8, and the
-//! file's length and time of change (nanoseconds since 1970) as they were. Its last line may be cut
-//! off. Invariant: a line is written only after the node has the bytes on its disk, and counts
-//! after the record was synced. Threads: one reads the directory and writes the record, others add.
+//! The record file has a line per imported file: `ID<TAB>PATH<TAB>SIZE<TAB>TIME`. The path escapes
+//! separators and invalid UTF-8 as `\t`, `\n`, `\r`, `\\` and `\xHH`. `TIME` is the mtime at
+//! import, in Unix nanoseconds. The last line may be truncated.
+//!
+//! Invariant: a line is written only after the content is durable on the node, and a file is
+//! reported only after the record is synced. Threads: a directory walker, the upload workers, and
+//! the main thread writing the record.
 
 use std::collections::HashMap;
 use std::fs::{File, Metadata};
@@ -27,17 +29,17 @@ use crate::control::client::Client;
 use crate::control::failure::{Answer, Code, Failure};
 use crate::control::wire::AddTo;
 
-/// Between two tries.
+/// Delay between retries.
 const AGAIN: Duration = Duration::from_secs(1);
-/// Files that were found and wait.
+/// Capacity of the path and result queues.
 const AHEAD: usize = 64;
-/// Lines that are written with one sync, at most.
+/// Maximum number of record lines per fsync.
 const LINES_AT_ONCE: usize = 256;
 
-/// What each line begins with: an id.
+/// The common prefix of file ids, and so of record lines.
 const BEGIN: &[u8] = b"bafkrei";
 
-/// How a file is while its bytes are the same.
+/// Size and mtime, for detecting a changed file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Stand {
     size: u64,
@@ -114,10 +116,10 @@ fn parse(line: &str) -> Option<(PathBuf, Stand)> {
     next().is_none().then_some((path, Stand { size, time_ns }))
 }
 
-/// What is done.
+/// The files already imported.
 type Known = HashMap<PathBuf, Stand>;
 
-/// The file that says what is done.
+/// The open record file.
 #[derive(Debug)]
 struct Record {
     path: PathBuf,
@@ -125,7 +127,7 @@ struct Record {
 }
 
 impl Record {
-    /// With what it says.
+    /// Opens and locks the record, and returns the listed files.
     fn open(path: &Path) -> Answer<(Self, Known)> {
         let failed = |e: io::Error| Failure::failed(format!("the record {}: {e}", quoted(path)));
         let mut file = File::options()
@@ -135,7 +137,7 @@ impl Record {
             .truncate(false)
             .open(path)
             .map_err(failed)?;
-        // Two at once would write over one another.
+        // Concurrent imports would overwrite each other's lines.
         rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive).map_err(
             |_| Failure::failed(format!("another import has the record {}", quoted(path))),
         )?;
@@ -151,9 +153,9 @@ impl Record {
             return Err(Failure::failed(what).hint("save the record with LF line ends"));
         }
         let end = bytes.iter().rposition(|b| *b == b'\n').map_or(0, |n| n + 1);
-        // Whoever names another file by mistake keeps it.
+        // Validate before truncating, so an unrelated file named by mistake stays intact.
         let none = |n: usize| {
-            let what = format!("line {n} of {} is none of a record", quoted(path));
+            let what = format!("line {n} of {} is not an import record line", quoted(path));
             Err(Failure::failed(what).hint("name another file: --record FILE"))
         };
         let torn = bytes.split_off(end);
@@ -191,7 +193,7 @@ impl Record {
     }
 }
 
-/// Where and how files are added.
+/// The destination and retry count for uploads.
 #[derive(Debug)]
 struct Way {
     state: PathBuf,
@@ -234,12 +236,12 @@ impl Way {
     }
 }
 
-/// Finds files, in the order of their names; what is not to be done is counted.
+/// Walks the directory in name order, and counts the files already imported.
 struct Walk<'a> {
     top: PathBuf,
     todo: Vec<PathBuf>,
     known: &'a Known,
-    /// The record may lie among the files.
+    /// The record's path, skipped if inside the directory.
     except: Option<PathBuf>,
     skipped: u64,
     failed: Vec<(PathBuf, Failure)>,
@@ -257,7 +259,8 @@ impl Walk<'_> {
         None
     }
 
-    /// Whether it is a file that is not done. Links are not followed, but if one is the top.
+    /// Queues a directory's children, or returns whether a file needs importing. Follows a symlink
+    /// only at the top.
     fn look(&mut self, path: &Path) -> io::Result<bool> {
         let m = match path == self.top {
             true => path.metadata()?,
@@ -281,10 +284,10 @@ impl Walk<'_> {
     }
 }
 
-/// What became of a file.
+/// The result of importing a file.
 type Done = (PathBuf, Answer<(Cid, Stand)>);
 
-/// Takes paths from the others' queue until it ends.
+/// Uploads files from the shared queue until the queue closes.
 fn work(way: &Way, paths: &Mutex<Receiver<PathBuf>>, tell: &SyncSender<Done>) {
     let mut client = None;
     loop {
@@ -300,15 +303,15 @@ fn work(way: &Way, paths: &Mutex<Receiver<PathBuf>>, tell: &SyncSender<Done>) {
 pub(super) fn import(args: &Import) -> Answer<()> {
     let dir = lexical(&args.dir);
     if !dir.is_dir() {
-        let what = format!("{} is no directory", quoted(&args.dir));
-        return Err(Failure::usage(what).hint("one file alone: cellfs add FILE"));
+        let what = format!("{} is not a directory", quoted(&args.dir));
+        return Err(Failure::usage(what).hint("to add a single file: cellfs add FILE"));
     }
     let way = Way {
         state: args.state.dir(),
         volume: args.volume.name()?,
         retry: args.retry,
     };
-    // That no node runs is said once.
+    // Fail once up front if no node is running.
     drop(Client::connect(&way.state)?);
     let opened = args.record.as_deref().map(Record::open);
     let (mut record, known) = opened.transpose()?.unzip();
@@ -331,10 +334,10 @@ pub(super) fn import(args: &Import) -> Answer<()> {
         1 => Err(Failure::failed("one file was not added")),
         n => Err(Failure::failed(format!("{n} files were not added"))),
     }
-    .map_err(|f| f.hint("the same command goes on with them, if it has a --record"))
+    .map_err(|f| f.hint("run the command again; with --record it skips the files already added"))
 }
 
-/// Adds what is found, until all is done, or the node or the record is gone.
+/// Imports files until done, or until the node or the record fails.
 fn add_all<'a>(
     way: &Way,
     parallel: u8,
@@ -353,7 +356,7 @@ fn add_all<'a>(
         drop((paths, tell));
         let walking = s.spawn(move || {
             while let Some(path) = walk.next() {
-                // They end early when nobody takes what they did.
+                // The workers exit early once the result receiver is dropped.
                 if give.send(path).is_err() {
                     break;
                 }
@@ -368,7 +371,7 @@ fn add_all<'a>(
     })
 }
 
-/// What became of all files.
+/// The totals of an import.
 #[derive(Debug, Default)]
 struct Tally {
     added: u64,
@@ -389,7 +392,7 @@ impl Tally {
                         lines += &line(&id, &path, stand);
                         shown.push(format!("{id}\t{}", escaped(&path)));
                     }
-                    // All others would fail, too.
+                    // Without a node, the remaining files would fail too.
                     Err(e) if e.code == Code::Unreachable => gone = Some(e),
                     Err(e) => self.failed.push((path, e)),
                 }
@@ -454,7 +457,7 @@ mod tests {
             assert!(!text.contains(['\n', '\r']));
             assert_eq!(parse(text), Some((path, stand)));
             for (n, _) in text.char_indices() {
-                // What is cut off is no other path.
+                // A truncated line never parses as a different path.
                 let other = parse(&text[..n]);
                 assert!(other.is_none_or(|(p, _)| line(&id, &p, stand).starts_with(&text[..90])));
             }

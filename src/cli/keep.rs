@@ -1,4 +1,4 @@
-//! Where large files are, and where they are to be: where, why, pin, unpin, drop, tags.
+//! The large-file placement commands: `where`, `why`, `pin`, `unpin`, `drop` and `tags`.
 
 use super::args::keep::{At, Tags};
 use super::output::{Out, visible};
@@ -28,12 +28,12 @@ fn rest(out: &mut Out, told: &Whereabouts) -> Answer<()> {
     }
     if !told.silent.is_empty() {
         let names = told.silent.join(", ");
-        out.line(format_args!("not to be asked now: {}", visible(&names)))?;
+        out.line(format_args!("unreachable: {}", visible(&names)))?;
     }
     Ok(())
 }
 
-/// How much of it who has.
+/// Formats the amount stored per node.
 fn holders(f: &FileAt) -> Vec<String> {
     let part = |bytes: u64| match bytes == f.length {
         true => "all".to_owned(),
@@ -56,7 +56,7 @@ pub(super) fn whereabouts(args: &At) -> Answer<()> {
         .iter()
         .map(|f| {
             let nodes = match f.nodes.is_empty() {
-                true => "nobody who can be asked".to_owned(),
+                true => "no reachable node".to_owned(),
                 false => holders(f).join(", "),
             };
             vec![f.path.to_string(), size(f.length), nodes]
@@ -149,7 +149,7 @@ pub(super) fn drop(args: &At) -> Answer<()> {
     }
     let what = format!("{count} of {} files stay for now: {}", p.files, first.why);
     Err(Failure::failed(what)
-        .hint("they go by themselves when they may; to keep them: cellfs pin PATH"))
+        .hint("the node drops them automatically once that is safe; to keep them: cellfs pin PATH"))
 }
 
 pub(super) fn tags(args: &Tags) -> Answer<()> {

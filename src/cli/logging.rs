@@ -1,4 +1,4 @@
-//! Log lines of a node: to standard error, which in the background is `<state>/log`.
+//! Logging to standard error. A background node's standard error is `<state>/log`.
 
 use std::io;
 
@@ -16,7 +16,7 @@ pub(super) fn start(options: &Options) -> Answer<()> {
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(io::stderr)
-        // It would complain of a full disk to the same file, and end the thread if that fails.
+        // On a full disk, the subscriber would report the error to the same file and panic.
         .log_internal_errors(false)
         .with_ansi(false);
     let started = match options.log_format {

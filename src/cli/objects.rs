@@ -1,8 +1,8 @@
-//! `cellfs add`, `get` and `object stat`: bytes by their ids.
+//! `cellfs add`, `get` and `object stat`: content by id.
 //!
-//! Files are read and written here, as the user who runs the command, and go through the socket.
-//! Invariant: what `get` writes has its name only when all of it is there, is what the id says, and
-//! is on the disk ([`super::beside`]). No threads.
+//! The command reads and writes files with the invoking user's permissions, and streams the content
+//! through the control socket. Invariant: the output of `get` appears only when complete, verified
+//! and durable ([`super::atomic_file`]). The module runs no threads.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -18,10 +18,10 @@ use crate::control::client::Client;
 use crate::control::failure::{Answer, Code, Failure};
 use crate::control::wire::{AddTo, ObjectOf};
 
-/// A file whose name is this is standard input or output.
+/// The file name meaning standard input or output.
 const STANDARD: &str = "-";
 
-/// A failure that says of which file, unless it is the node's.
+/// Returns a converter adding the path to an I/O error.
 fn named<'a>(path: &'a Path) -> impl Fn(io::Error) -> Failure + 'a {
     move |e| match e.kind() {
         io::ErrorKind::BrokenPipe => Failure::new(Code::BrokenPipe, e),
@@ -29,13 +29,13 @@ fn named<'a>(path: &'a Path) -> impl Fn(io::Error) -> Failure + 'a {
     }
 }
 
-/// Opens a file to be added; nothing but files has bytes that end.
+/// Opens a file for upload, rejecting directories.
 pub(super) fn open(path: &Path) -> Answer<File> {
     let file = File::open(path).map_err(named(path))?;
     let kind = file.metadata().map_err(named(path))?.file_type();
     if kind.is_dir() {
         let f = Failure::usage(format!("{} is a directory", quoted(path)));
-        return Err(f.hint(format!("all files in it: cellfs import {}", quoted(path))));
+        return Err(f.hint(format!("to add its files: cellfs import {}", quoted(path))));
     }
     Ok(file)
 }
@@ -52,7 +52,7 @@ pub(super) fn add(args: &Add) -> Answer<()> {
     Out::new().line(added.id)
 }
 
-/// Hashes what goes through.
+/// A writer that hashes and counts the written bytes.
 struct Hashed<W> {
     to: W,
     hash: Sha256Hasher,
@@ -68,8 +68,8 @@ impl<W: Write> Hashed<W> {
         }
     }
 
-    /// Fails unless what went through is what was asked for. A git object's hash was looked at by
-    /// the node.
+    /// Checks the written length and a file's SHA-256. The node has already verified a git object's
+    /// hash.
     fn check(self, id: &Cid, length: u64) -> Answer<()> {
         let is_it = match id {
             Cid::File(sha256) => *sha256 == self.hash.finish(),
@@ -78,7 +78,7 @@ impl<W: Write> Hashed<W> {
         if is_it && self.length == length {
             return Ok(());
         }
-        let what = format!("what the node has is not {id}: the disk may have damaged it");
+        let what = format!("the node's content does not match {id}: the disk may have damaged it");
         Err(Failure::failed(what).hint("add it again on a node that has the file"))
     }
 }
@@ -96,7 +96,7 @@ impl<W: Write> Write for Hashed<W> {
     }
 }
 
-/// What the client says of the file that it writes to has no name in it.
+/// Adds the output path to a client error, since the client does not know the path.
 fn into(path: &Path, f: Failure) -> Failure {
     let of_file = f.hint.is_none() && f.code == Code::Failed;
     match of_file {
@@ -111,7 +111,7 @@ fn refuse_what_is_there(args: &Get) -> Answer<()> {
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
         Err(e) => Err(named(out)(e)),
         Ok(m) if !m.is_file() => Err(Failure::failed(format!(
-            "{} is there and is no file",
+            "{} is there and is not a regular file",
             quoted(out)
         ))),
         Ok(_) if args.force => Ok(()),
@@ -120,7 +120,7 @@ fn refuse_what_is_there(args: &Get) -> Answer<()> {
 }
 
 fn is_there(out: &Path) -> Failure {
-    Failure::failed(format!("{} is there", quoted(out))).hint("to replace it: --force")
+    Failure::failed(format!("{} already exists", quoted(out))).hint("to replace it: --force")
 }
 
 pub(super) fn get(args: &Get) -> Answer<()> {

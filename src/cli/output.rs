@@ -1,4 +1,4 @@
-//! Standard output: lines, aligned tables, JSON. A reader who has gone ends the command.
+//! Prints lines, aligned tables and JSON to standard output. A broken pipe ends the command.
 
 use std::fmt::Display;
 use std::io::{self, Write};
@@ -27,7 +27,7 @@ impl Out {
             })
     }
 
-    /// Prints JSON with the version of its form: the object's own keys, or one key.
+    /// Prints a JSON object with the format version `v`. Nests the value under `key`, if given.
     pub(super) fn json(&mut self, key: Option<&str>, value: &impl Serialize) -> Answer<()> {
         let bug = |e| Failure::bug(format!("no JSON: {e}"));
         let value = serde_json::to_value(value).map_err(bug)?;
@@ -77,7 +77,7 @@ fn aligned(headings: &[&str], rows: &[Vec<String>]) -> String {
     lines.join("\n")
 }
 
-/// Text from elsewhere, without what would steer the terminal.
+/// Replaces control characters, so untrusted text cannot send terminal escapes.
 pub(super) fn visible(text: &str) -> String {
     text.chars()
         .map(|c| if c.is_control() { '?' } else { c })

@@ -1,4 +1,5 @@
-//! The past and conflicts: conflicts, resolve, merges, log, diff, restore.
+//! The history and conflict commands: `conflicts`, `resolve`, `merges`, `log`, `diff` and
+//! `restore`.
 
 use std::ffi::OsString;
 use std::fs;
@@ -22,17 +23,17 @@ use crate::control::wire::{
     ResolveOf, RestoreOf, Take, Version,
 };
 
-/// What begins a line that tells versions apart while they are edited.
+/// The conflict markers used while editing.
 const MARKS: [&str; 3] = ["<<<<<<< ", "=======", ">>>>>>> "];
 
-/// A path of a volume, by its bytes.
+/// Converts a path to a volume path.
 fn bytes(path: &Path) -> Answer<VolumePath> {
     VolumePath::new(path.as_os_str().as_bytes())
         .map_err(|e| Failure::usage(format!("{}: {e}", path.display())))
 }
 
-/// A path in a mounted folder is named from its volume's root; any other, if it is relative,
-/// is taken to be one already.
+/// Maps a path in a mounted folder to the volume and the path from the volume's root. A relative
+/// path outside any mount is taken as relative to the root.
 fn in_volume(path: &Path, mounts: &[Mounted]) -> Answer<(Option<VolumeName>, VolumePath)> {
     let words = lexical(path);
     let real = match (words.parent(), words.file_name()) {
@@ -60,7 +61,7 @@ fn in_volume(path: &Path, mounts: &[Mounted]) -> Answer<(Option<VolumeName>, Vol
     Ok((None, bytes(path)?))
 }
 
-/// What a path on the command line means: with a volume's name, a relative one is of that volume.
+/// Resolves a command-line path. With `--volume`, a relative path starts at the volume's root.
 pub(super) fn find(client: &mut Client, path: &Path, volume: &Volume) -> Answer<PathOf> {
     let named = volume.name()?;
     if named.is_some() && path.is_relative() {
@@ -204,7 +205,7 @@ fn parse_take(text: &Path) -> Answer<Take> {
     if let Some(node) = text.to_str().and_then(|t| t.strip_prefix("node:")) {
         return Ok(Take::Node(node.to_owned()));
     }
-    // A path from anywhere: the name is enough.
+    // The file name alone identifies a conflict copy.
     let name = text.file_name().unwrap_or_default();
     bytes(Path::new(name)).map(Take::Copy)
 }
@@ -220,11 +221,11 @@ fn told(done: &Changed, verb: &str, json: bool) -> Answer<()> {
     };
     match &done.commit {
         Some(c) => out.line(format_args!("{verb} {path}: commit {}", short(c))),
-        None => out.line(format_args!("{path} is so already")),
+        None => out.line(format_args!("{path} is unchanged")),
     }
 }
 
-/// Removes what the node wrote out for us.
+/// Removes the node's temporary export directory on drop.
 struct Scratch(PathBuf);
 
 impl Drop for Scratch {
@@ -247,7 +248,7 @@ fn edit(mut client: Client, state: &Path, of: PathOf) -> Answer<Changed> {
         .iter()
         .find_map(|v| std::env::var_os(v).filter(|e| !e.is_empty()))
         .unwrap_or_else(|| OsString::from("vi"));
-    // As git does: the variable is a command line, not only a program.
+    // Like git, allow arguments in the editor variable.
     let status = Command::new("sh")
         .args(["-c", "exec $0 \"$@\""])
         .arg(&editor)
@@ -279,8 +280,8 @@ fn edit(mut client: Client, state: &Path, of: PathOf) -> Answer<Changed> {
         .any(marked)
         && before != after
     {
-        let f = Failure::failed("lines that tell the versions apart are still there")
-            .hint("take them out: cellfs resolve --edit");
+        let f = Failure::failed("the text still contains conflict markers")
+            .hint("remove the markers: cellfs resolve --edit");
         return Err(keep(scratch, f));
     }
     if before == after {
@@ -302,7 +303,8 @@ fn edit(mut client: Client, state: &Path, of: PathOf) -> Answer<Changed> {
     }
 }
 
-/// The versions in one text: what two have in common once, everything else between marks.
+/// Combines the versions into a text with conflict markers. With two versions, common lines appear
+/// once.
 fn together(c: &Checkout) -> Answer<Vec<u8>> {
     let all = c.conflict.main.iter().chain(&c.conflict.copies);
     let mut texts = Vec::new();
@@ -310,7 +312,7 @@ fn together(c: &Checkout) -> Answer<Vec<u8>> {
         let text =
             fs::read(file).map_err(|e| Failure::failed(format!("{}: {e}", file.display())))?;
         if v.kind != "file" || text.contains(&0) {
-            return Err(Failure::failed(format!("{} is no text", v.path))
+            return Err(Failure::failed(format!("{} is not a text file", v.path))
                 .hint("take one of the versions as it is: cellfs resolve PATH --take COPY"));
         }
         let label = format!("{}: {}, {}", v.path, whose(v), time(v.time));
@@ -324,7 +326,7 @@ fn together(c: &Checkout) -> Answer<Vec<u8>> {
             .arg(other)
             .stdin(Stdio::null())
             .output();
-        // Beyond 127 it is no count of conflicts.
+        // Exit codes up to 127 count conflicts. Higher codes are errors.
         if let Ok(out) = merged
             && out.status.code().is_some_and(|n| (0..=127).contains(&n))
         {
@@ -372,7 +374,7 @@ pub(super) fn merges(args: &Merges) -> Answer<()> {
         }
     }
     if !found.complete {
-        let more = "history goes on further back than was looked";
+        let more = "older history was not searched";
         let _ = writeln!(io::stderr(), "{more}");
     }
     Ok(())
@@ -429,7 +431,7 @@ fn one_diff(d: &Differing, path: &VolumePath) -> Answer<()> {
         })?;
     let status = child.wait().map_err(Failure::failed)?;
     match status.code() {
-        // 1: they differ.
+        // Exit code 1 means the files differ.
         Some(0 | 1) => Ok(()),
         None => Err(Failure::new(Code::BrokenPipe, "the reader has gone")),
         _ => Err(Failure::failed(format!("git diff ended with {status}"))),

@@ -1,8 +1,8 @@
-//! Paths on the command line, without touching what may hang or be dead.
+//! Path helpers that avoid file system access, since a mount may be hung or dead.
 
 use std::path::{Component, Path, PathBuf};
 
-/// The path from the root, without `.` and `..`, by its words alone.
+/// Makes a path absolute and resolves `.` and `..` lexically.
 pub(super) fn lexical(path: &Path) -> PathBuf {
     let absolute = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
     let mut clean = PathBuf::new();
@@ -18,7 +18,7 @@ pub(super) fn lexical(path: &Path) -> PathBuf {
     clean
 }
 
-/// A word for a shell.
+/// Quotes a path for a shell.
 pub(super) fn quoted(path: &Path) -> String {
     let text = path.display().to_string();
     let plain = |c: char| c.is_ascii_alphanumeric() || "/._-+:@%,=".contains(c);

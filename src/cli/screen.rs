@@ -1,4 +1,4 @@
-//! What a person sees while a node starts, and how the person is asked.
+//! Terminal output and prompts while a node starts.
 
 use std::collections::VecDeque;
 use std::io::{self, BufRead, IsTerminal, Write};
@@ -11,14 +11,14 @@ use crate::control::failure::Answer;
 use crate::control::readiness::{Event, Ready, Starter};
 use crate::control::wire::SyncProgress;
 
-/// A wait shorter than this shows no progress.
+/// Delay before showing progress.
 const QUIET: Duration = Duration::from_millis(250);
-/// The rate is taken over about this time.
+/// The averaging window for the rate.
 const PACE: Duration = Duration::from_secs(4);
-/// Time between two drawings.
+/// Minimum time between redraws.
 const FRAME: Duration = Duration::from_millis(34);
 
-/// The terminal, if there is one, of the person who starts a node.
+/// Shows startup events to the user. Draws progress only on a terminal.
 #[derive(Debug)]
 pub(super) struct Screen {
     begin: Instant,
@@ -26,15 +26,15 @@ pub(super) struct Screen {
     pace: Mutex<Pace>,
 }
 
-/// Bytes per second over the last while.
+/// Measures bytes per second over a sliding window.
 #[derive(Debug, Default)]
 struct Pace(VecDeque<(Instant, u64)>);
 
 impl Pace {
-    /// So many bytes are here; the rate, once there is something to tell.
+    /// Records the byte total. Returns the rate once time has passed since the first sample.
     fn at(&mut self, now: Instant, bytes: u64) -> Option<u64> {
         if self.0.back().is_some_and(|(_, b)| *b > bytes) {
-            // Another fetch.
+            // A lower total means a new fetch has started.
             self.0.clear();
         }
         while self.0.len() > 1 && self.0.front().is_some_and(|(t, _)| now - *t > PACE) {
@@ -72,7 +72,7 @@ impl Screen {
         let _ = write!(io::stderr(), "\r\x1b[2Ksyncing: {}", progress(p, rate));
     }
 
-    /// Takes the progress line away before anything else is written.
+    /// Erases the progress line before further output.
     fn clear(&self) {
         if let Ok(mut drawn) = self.drawn.lock()
             && drawn.take().is_some()
@@ -82,11 +82,11 @@ impl Screen {
     }
 }
 
-/// How far a fetch is, in words; `rate` in bytes per second.
+/// Formats a fetch's progress. `rate` is in bytes per second.
 pub(super) fn progress(p: &SyncProgress, rate: Option<u64>) -> String {
     let done = p.objects_done.min(p.objects_total);
     let Some(percent) = (done * 100).checked_div(p.objects_total) else {
-        return "waiting for what is missing".to_owned();
+        return "waiting for the object count".to_owned();
     };
     let rate = rate.map_or_else(String::new, |r| format!(", {}/s", size(r)));
     format!(
@@ -118,7 +118,7 @@ impl Starter for Screen {
                 self.clear();
                 let _ = facts(ready);
             }
-            // Told by the command's end.
+            // The command prints the error on exit.
             Event::Failed(_) => self.clear(),
             Event::Confirm { .. } => {}
         }
@@ -145,7 +145,7 @@ impl Starter for Screen {
     }
 }
 
-/// Prints what to know of a node that is ready, the git URL last.
+/// Prints the node id, the join command and, last, the git URL.
 pub(super) fn facts(ready: &Ready) -> Answer<()> {
     let mut out = Out::new();
     out.line(format_args!("node {}", ready.node))?;
@@ -179,7 +179,7 @@ mod tests {
             "25%, 50 of 200 objects, 12.3 MB, 345 kB/s"
         );
         p.objects_total = 0;
-        assert_eq!(progress(&p, None), "waiting for what is missing");
+        assert_eq!(progress(&p, None), "waiting for the object count");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Printers: status, members, version.
+//! The commands `status`, `members`, `gc`, `scrub`, `restart` and `version`.
 
 use std::path::Path;
 

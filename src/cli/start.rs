@@ -1,4 +1,4 @@
-//! `mount` and `serve`: attach to the node that runs, or become one, in front or behind.
+//! `mount` and `serve`: attach to a running node, or start a node in the foreground or background.
 
 use std::ffi::OsString;
 use std::fs::{DirBuilder, File, OpenOptions};
@@ -20,7 +20,7 @@ use crate::control::readiness::{Event, Pipe, Readiness, Starter, Watch};
 use crate::control::restart::takes_over;
 use crate::control::wire::Attach;
 
-/// A log larger than this is put aside when a node starts.
+/// A larger log is rotated when a node starts.
 const LOG_BYTES_MAX: u64 = 16 << 20;
 
 pub(super) fn start(
@@ -31,6 +31,7 @@ pub(super) fn start(
 ) -> Answer<()> {
     let (mut options, names_volume) = args.options(dir, mount)?;
     if takes_over() {
+        // The mounts are inherited and paused, so the folder must not be accessed or mounted again.
         options.dir = None;
         return instead(options, process);
     }
@@ -68,7 +69,7 @@ pub(super) fn start(
     }
 }
 
-/// A node runs on this state: ask it to mount one more folder.
+/// Asks the running node to mount an additional folder.
 fn running(
     mut client: Client,
     options: Options,
@@ -92,7 +93,7 @@ fn running(
     facts(&ready)
 }
 
-/// Runs the node in this process, and has it tell the starter if it could not start.
+/// Runs the node in the current process and reports a failed start to the starter.
 fn run(options: Options, readiness: Readiness, process: Process<'_>) -> Answer<()> {
     crate::base::descriptors::raise_limit();
     let run = || process.daemon.run(options, readiness.clone());
@@ -113,14 +114,14 @@ fn in_front(options: Options, yes: Option<String>, process: Process<'_>) -> Answ
     run(options, readiness, process)
 }
 
-/// Goes on where the process before this one left off: nobody waits to hear how it goes.
+/// Runs the node after a restart. No starter is waiting, so events go to the log.
 fn instead(options: Options, process: Process<'_>) -> Answer<()> {
     struct Nobody;
     impl Starter for Nobody {
         fn tell(&self, event: &Event) {
             match event {
                 Event::Note { text } => tracing::info!("{text}"),
-                Event::Ready(_) => tracing::info!("started anew"),
+                Event::Ready(_) => tracing::info!("restarted"),
                 _ => {}
             }
         }
@@ -134,7 +135,7 @@ fn instead(options: Options, process: Process<'_>) -> Answer<()> {
     run(options, Readiness::new(Arc::new(Nobody), None), process)
 }
 
-/// The copy of `cellfs mount` that is the node.
+/// Runs the node in the background child of `cellfs mount`.
 fn behind(options: Options, yes: Option<String>, process: Process<'_>) -> Answer<()> {
     let pipe = Pipe::from_stdin()
         .map_err(|e| Failure::usage(format!("{DETACHED} is for cellfs itself: {e}")))?;
@@ -144,7 +145,7 @@ fn behind(options: Options, yes: Option<String>, process: Process<'_>) -> Answer
         f
     };
     logging::start(&options).map_err(told)?;
-    // Fails only for a leader of a process group, which a fresh child is not.
+    // `setsid` fails only for a process group leader, and a new child is never a leader.
     let _ = rustix::process::setsid();
     std::env::set_current_dir("/")
         .map_err(|e| Failure::failed(format!("/: {e}")))
@@ -152,14 +153,14 @@ fn behind(options: Options, yes: Option<String>, process: Process<'_>) -> Answer
     run(options, readiness, process)
 }
 
-/// Starts a copy of this process as the node and waits until it is ready.
+/// Spawns the node as a child process and waits for readiness.
 fn in_background(options: &Options, process: Process<'_>) -> Answer<()> {
     let log = log_file(&options.state)?;
     let cannot = |e: io::Error| Failure::failed(format!("the node cannot be started: {e}"));
     let (mut watch, line) = Watch::pair().map_err(cannot)?;
     let mut child = (process.respawn)(&for_the_copy(process.args))
         .and_then(|mut command| {
-            // Not as arguments, which every user of the machine can read.
+            // Pass secrets through the environment, because every local user can read arguments.
             if let Some(token) = &options.token {
                 command.env("CELLFS_TOKEN", token);
             }
@@ -197,7 +198,7 @@ fn in_background(options: &Options, process: Process<'_>) -> Answer<()> {
     }
 }
 
-/// The arguments of the copy that is the node: without tokens and tickets.
+/// Returns the child's arguments, without tokens and tickets.
 fn for_the_copy(args: &[OsString]) -> Vec<OsString> {
     const SECRET: [&str; 2] = ["--token", "--join"];
     let mut copy: Vec<OsString> = Vec::new();
@@ -222,10 +223,10 @@ fn for_the_copy(args: &[OsString]) -> Vec<OsString> {
     copy
 }
 
-/// A node that went without a word.
+/// Builds the error for a node that exited without reporting an outcome.
 fn died(child: &mut Child, state: &Path) -> Failure {
     let how = ended(child, Duration::from_secs(10))
-        .map_or_else(|| "it closed its line".to_owned(), |s| s.to_string());
+        .map_or_else(|| "it closed the startup socket".to_owned(), |s| s.to_string());
     let code = match ended(child, Duration::ZERO).and_then(|s| s.code()) {
         Some(n) => u8::try_from(n)
             .ok()

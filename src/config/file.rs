@@ -6,7 +6,7 @@ use std::path::Path;
 use super::{ConfigError, OneOrMany, Source, suggest};
 use crate::base::{pasted, text_file};
 
-/// Every key, which is every long flag that a file may set.
+/// The allowed keys: the long flags available in a file.
 pub const KEYS: [&str; 17] = [
     "join",
     "join-timeout",
@@ -95,7 +95,7 @@ fn normalize_value(key: &str, value: &mut toml::Value) -> Result<(), String> {
     Ok(())
 }
 
-/// Whether who reads this could join the cell with it.
+/// Returns whether the settings include a token or a ticket.
 fn holds_secret(source: &Source) -> bool {
     let is_ticket = |j: &str| j.starts_with(pasted::TICKET_PREFIX) || pasted::is_secret(j);
     let ticket = match &source.join {

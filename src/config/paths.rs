@@ -1,4 +1,4 @@
-//! Where things are when nobody says.
+//! Defaults for the state directory and the node name.
 
 use std::path::PathBuf;
 
@@ -40,12 +40,12 @@ pub fn default_state() -> PathBuf {
     };
     var("XDG_STATE_HOME")
         .or_else(|| var("HOME").map(|h| h.join(".local/state")))
-        // Nowhere of one's own: never a directory that others may have made.
+        // Without a home directory, avoid locations writable by other users.
         .unwrap_or_else(|| PathBuf::from("/var/lib"))
         .join("cellfs")
 }
 
-/// This machine's name, as far as it can be a node's name.
+/// Returns the host name, sanitized for use as a node name.
 pub(super) fn host_name() -> String {
     let uname = rustix::system::uname();
     let name = uname.nodename().to_string_lossy();

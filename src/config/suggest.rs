@@ -1,6 +1,6 @@
-//! The word that somebody probably meant.
+//! Spelling suggestions for configuration keys.
 
-/// The nearest of `words`, if it is near: one slip in three letters, `_` counts as `-`.
+/// Returns the most similar of `words`, allowing an edit per three letters. Treats `_` as `-`.
 pub(super) fn nearest(word: &str, words: &[&'static str]) -> Option<&'static str> {
     let word = word.to_ascii_lowercase().replace('_', "-");
     words
@@ -11,7 +11,7 @@ pub(super) fn nearest(word: &str, words: &[&'static str]) -> Option<&'static str
         .map(|(_, w)| w)
 }
 
-/// Insertions, deletions and replacements from one to the other.
+/// Returns the Levenshtein distance.
 fn distance(a: &str, b: &str) -> usize {
     let b: Vec<char> = b.chars().take(64).collect();
     let mut row: Vec<usize> = (0..=b.len()).collect();

@@ -1,4 +1,4 @@
-//! The commands' side of the control socket. Blocking: commands have no runtime.
+//! The blocking client for the control socket. Commands have no async runtime.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -21,10 +21,10 @@ use super::{LINE_BYTES_MAX, PROTOCOL_VERSION, SOCKET_NAME};
 
 mod bytes;
 
-/// How long a node may take to answer.
+/// Timeout for a response.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// A node that starts anew holds its state again within this time.
+/// Time allowed for a restarting node to lock the state directory again.
 const GONE: Duration = Duration::from_secs(5);
 
 /// A connection to the node of a state directory.
@@ -35,10 +35,10 @@ pub struct Client {
 }
 
 impl Client {
-    /// Connects, or says that no node runs there.
+    /// Connects to the node of a state directory.
     ///
     /// # Errors
-    /// [`Code::Unreachable`] when nobody answers.
+    /// Returns [`CommandExitCode::Unreachable`] if no node is running.
     pub fn connect(state: &Path) -> Answer<Self> {
         Self::find(state)?.ok_or_else(|| {
             let arg = state.display();
@@ -52,10 +52,10 @@ impl Client {
         })
     }
 
-    /// Connects if a node runs there.
+    /// Connects to the node, or returns `None` if no node is running.
     ///
     /// # Errors
-    /// When the socket is there but may not be used.
+    /// Fails if the socket exists but is not accessible.
     pub fn find(state: &Path) -> Answer<Option<Self>> {
         let connected = SocketPath::new(state, SOCKET_NAME)
             .and_then(|path| UnixStream::connect(path.path()))
@@ -82,10 +82,10 @@ impl Client {
         }
     }
 
-    /// Asks, and waits for the answer.
+    /// Sends a request and waits for the response.
     ///
     /// # Errors
-    /// What the node says, or that it does not answer.
+    /// Returns the node's error, or fails if the node does not respond.
     pub fn ask<T: DeserializeOwned>(&mut self, request: Request) -> Answer<T> {
         self.send(request)?;
         self.answer()
@@ -94,7 +94,7 @@ impl Client {
     fn send(&mut self, request: Request) -> Answer<()> {
         let v = PROTOCOL_VERSION;
         let mut line = serde_json::to_vec(&RequestLine { v, request })
-            .map_err(|e| Failure::usage(format!("the request has no JSON: {e}")))?;
+            .map_err(|e| Failure::usage(format!("cannot encode the request: {e}")))?;
         if line.len() >= LINE_BYTES_MAX {
             return Err(Failure::usage("the request is too long"));
         }
@@ -106,12 +106,12 @@ impl Client {
     fn answer<T: DeserializeOwned>(&mut self) -> Answer<T> {
         let answer = self.line().map_err(|e| self.silent(&e))?;
         let answer: AnswerLine = serde_json::from_slice(&answer)
-            .map_err(|e| Failure::failed(format!("the node's answer makes no sense: {e}")))?;
+            .map_err(|e| Failure::failed(format!("the node's response is malformed: {e}")))?;
         if let Some(failure) = answer.error {
             return Err(failure);
         }
         serde_json::from_value(answer.ok.unwrap_or(serde_json::Value::Null))
-            .map_err(|e| Failure::failed(format!("the node's answer is of another version: {e}")))
+            .map_err(|e| Failure::failed(format!("the node's response has an incompatible version: {e}")))
     }
 
     fn line(&mut self) -> io::Result<Vec<u8>> {
@@ -130,7 +130,7 @@ impl Client {
     fn silent(&self, e: &io::Error) -> Failure {
         let why = match e.kind() {
             io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => {
-                format!("it said nothing for {} s", PATIENCE.as_secs())
+                format!("no response in {} s", PATIENCE.as_secs())
             }
             io::ErrorKind::UnexpectedEof => "it ended the connection".to_owned(),
             _ => e.to_string(),
@@ -143,18 +143,18 @@ impl Client {
         .hint(format!("its log is {state}/log"))
     }
 
-    /// How the node is.
+    /// Returns the node's status.
     ///
     /// # Errors
-    /// As [`Self::ask`], like all that follow.
+    /// See [`Self::call`].
     pub fn status(&mut self) -> Answer<Status> {
         self.ask(Request::Status)
     }
 
-    /// Mounts another folder.
+    /// Mounts an additional folder.
     ///
     /// # Errors
-    /// As [`Self::ask`].
+    /// See [`Self::call`].
     pub fn attach(&mut self, what: Attach) -> Answer<Ready> {
         self.ask(Request::Attach(what))
     }
@@ -162,39 +162,39 @@ impl Client {
     /// Unmounts a folder.
     ///
     /// # Errors
-    /// As [`Self::ask`].
+    /// See [`Self::call`].
     pub fn detach(&mut self, dir: PathBuf) -> Answer<()> {
         self.ask(Request::Detach { dir })
     }
 
-    /// Makes a ticket.
+    /// Issues a ticket.
     ///
     /// # Errors
-    /// As [`Self::ask`].
+    /// See [`Self::call`].
     pub fn invite(&mut self, what: Invite) -> Answer<String> {
         self.ask(Request::Invite(what))
     }
 
-    /// Makes a git URL.
+    /// Returns a git URL.
     ///
     /// # Errors
-    /// As [`Self::ask`].
+    /// See [`Self::call`].
     pub fn url(&mut self, what: UrlOf) -> Answer<String> {
         self.ask(Request::Url(what))
     }
 
-    /// Lists members.
+    /// Lists the members.
     ///
     /// # Errors
-    /// As [`Self::ask`].
+    /// See [`Self::call`].
     pub fn members(&mut self) -> Answer<Vec<Member>> {
         self.ask(Request::Members)
     }
 
-    /// Lets a pending node in.
+    /// Admits a pending node.
     ///
     /// # Errors
-    /// As [`Self::ask`].
+    /// See [`Self::call`].
     pub fn admit(&mut self, code: String) -> Answer<Member> {
         self.ask(Request::Admit { code })
     }
@@ -202,15 +202,15 @@ impl Client {
     /// Leaves the cell.
     ///
     /// # Errors
-    /// As [`Self::ask`].
+    /// See [`Self::call`].
     pub fn leave(&mut self, force: bool) -> Answer<()> {
         self.ask(Request::Leave { force })
     }
 
-    /// Puts a node out of the cell.
+    /// Removes a node from the cell.
     ///
     /// # Errors
-    /// As [`Self::ask`].
+    /// See [`Self::call`].
     pub fn forget(&mut self, node: String) -> Answer<Member> {
         self.ask(Request::Forget { node })
     }
@@ -218,100 +218,100 @@ impl Client {
     /// Lists commits.
     ///
     /// # Errors
-    /// As [`Self::ask`].
+    /// See [`Self::call`].
     pub fn log(&mut self, what: LogOf) -> Answer<Vec<LogEntry>> {
         self.ask(Request::Log(what))
     }
 
-    /// Lists conflict copies: those that follow after so many.
+    /// Returns a page of the conflict list.
     ///
     /// # Errors
-    /// As [`Self::ask`].
+    /// See [`Self::call`].
     pub fn conflicts(&mut self, what: ConflictsOf) -> Answer<Conflicts> {
         self.ask(Request::Conflicts(what))
     }
 
-    /// Settles a conflict.
+    /// Resolves a conflict.
     ///
     /// # Errors
-    /// As [`Self::ask`].
+    /// See [`Self::call`].
     pub fn resolve(&mut self, what: ResolveOf) -> Answer<Changed> {
         self.ask(Request::Resolve(what))
     }
 
-    /// Has the versions of a conflict written to files.
+    /// Exports the versions of a conflict to files.
     ///
     /// # Errors
-    /// As [`Self::ask`].
+    /// See [`Self::call`].
     pub fn checkout(&mut self, what: PathOf) -> Answer<Checkout> {
         self.ask(Request::Checkout(what))
     }
 
-    /// Lists what merges did.
+    /// Lists automatic merges.
     ///
     /// # Errors
-    /// As [`Self::ask`].
+    /// See [`Self::call`].
     pub fn merges(&mut self, what: MergesOf) -> Answer<Merges> {
         self.ask(Request::Merges(what))
     }
 
-    /// Has two states of a path written to files.
+    /// Exports two states of a path to files.
     ///
     /// # Errors
-    /// As [`Self::ask`].
+    /// See [`Self::call`].
     pub fn diff(&mut self, what: DiffOf) -> Answer<Differing> {
         self.ask(Request::Diff(what))
     }
 
-    /// Brings a path back.
+    /// Restores an earlier state of a path.
     ///
     /// # Errors
-    /// As [`Self::ask`].
+    /// See [`Self::call`].
     pub fn restore(&mut self, what: RestoreOf) -> Answer<Changed> {
         self.ask(Request::Restore(what))
     }
 
-    /// Where large files are.
+    /// Lists the nodes holding the large files at a path.
     ///
     /// # Errors
-    /// As [`Self::ask`].
+    /// See [`Self::call`].
     pub fn whereabouts(&mut self, what: PathOf) -> Answer<Whereabouts> {
         self.ask(Request::Where(what))
     }
 
-    /// Says of a path whether its large files are kept on the node. Others may have to read all of
-    /// what is let go of before they promise to keep it, however long that takes.
+    /// Pins, unpins or drops a path. Has no timeout, because peers may hash whole files before
+    /// promising to retain the files.
     ///
     /// # Errors
-    /// As [`Self::ask`].
+    /// See [`Self::call`].
     pub fn pin(&mut self, what: PinOf) -> Answer<Pinned> {
         let patient = self.stream.get_mut().set_read_timeout(None);
         patient.map_err(|e| self.silent(&e))?;
         self.ask(Request::Pin(what))
     }
 
-    /// Gives the node tags, and lists those of all.
+    /// Optionally sets the node's tags, and lists the members' tags.
     ///
     /// # Errors
-    /// As [`Self::ask`].
+    /// See [`Self::call`].
     pub fn tags(&mut self, what: TagsOf) -> Answer<Vec<Tagged>> {
         self.ask(Request::Tags(what))
     }
 
-    /// Has the repositories of all volumes made small, however long that takes.
+    /// Compacts the volumes' repositories, without a timeout.
     ///
     /// # Errors
-    /// As [`Self::ask`].
+    /// See [`Self::call`].
     pub fn gc(&mut self) -> Answer<Vec<Gathered>> {
         let patient = self.stream.get_mut().set_read_timeout(None);
         patient.map_err(|e| self.silent(&e))?;
         self.ask(Request::Gc)
     }
 
-    /// Has all bytes of large files read, however long that takes.
+    /// Verifies the stored large-file content, without a timeout.
     ///
     /// # Errors
-    /// As [`Self::ask`].
+    /// See [`Self::call`].
     pub fn scrub(&mut self) -> Answer<Vec<Scrubbed>> {
         let patient = self.stream.get_mut().set_read_timeout(None);
         patient.map_err(|e| self.silent(&e))?;
@@ -328,10 +328,10 @@ impl Client {
         self.ask(Request::DefaultBranch(request))
     }
 
-    /// Has the node become this program, and waits until that answers.
+    /// Restarts the node as `program` and waits until the new process responds.
     ///
     /// # Errors
-    /// As [`Self::ask`]; when the new program does not come up.
+    /// See [`Self::call`]. Also fails if the new process does not start.
     pub fn restart(mut self, program: PathBuf) -> Answer<Status> {
         self.ask::<()>(Request::Restart { program })?;
         let began = Instant::now();
@@ -358,10 +358,10 @@ impl Client {
         }))
     }
 
-    /// Ends the node.
+    /// Stops the node.
     ///
     /// # Errors
-    /// As [`Self::ask`].
+    /// See [`Self::call`].
     pub fn shutdown(&mut self) -> Answer<()> {
         self.ask(Request::Shutdown)
     }

@@ -1,36 +1,36 @@
-//! What a person is told when something failed: what, what mends it, and the exit code.
+//! User-facing errors: a message, a hint and an exit code.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// Why a command ends: its exit code. The table is part of the contract for scripts.
+/// A command's exit code. Scripts rely on the values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(from = "u8", into = "u8")]
 pub enum Code {
-    /// Done.
+    /// Success.
     Ok,
-    /// What was asked for could not be done.
+    /// The operation failed.
     Failed,
     /// The command line or the configuration is wrong.
     Usage,
-    /// The reader of our output has gone.
+    /// The output pipe was closed.
     BrokenPipe,
     /// No node answers for this state directory.
     Unreachable,
     /// The cell refused: token, ticket or certificate.
     Refused,
-    /// A bug of ours.
+    /// A bug in cellfs.
     Bug,
 }
 
 impl Code {
-    /// All codes, with what they mean.
+    /// The codes with descriptions, for `--help`.
     pub const TABLE: [(Self, &'static str); 7] = [
         (Self::Ok, "done"),
-        (Self::Failed, "what was asked for could not be done"),
+        (Self::Failed, "the operation failed"),
         (Self::Usage, "wrong command line or configuration"),
-        (Self::BrokenPipe, "the reader of the output has gone"),
+        (Self::BrokenPipe, "the output pipe was closed"),
         (Self::Unreachable, "no node runs on this state directory"),
         (
             Self::Refused,
@@ -39,7 +39,7 @@ impl Code {
         (Self::Bug, "a bug in cellfs"),
     ];
 
-    /// The number that the process exits with.
+    /// Returns the numeric exit status.
     #[must_use]
     pub fn number(self) -> u8 {
         match self {
@@ -61,7 +61,7 @@ impl From<Code> for u8 {
 }
 
 impl From<u8> for Code {
-    /// An unknown number, as from a newer node, is a plain failure.
+    /// Maps an unknown number, for example from a newer node, to `Failed`.
     fn from(n: u8) -> Self {
         Self::TABLE
             .iter()
@@ -71,13 +71,13 @@ impl From<u8> for Code {
     }
 }
 
-/// What went wrong, for a person: shown as `Error: WHAT` and `Hint: HINT`.
+/// A user-facing error, printed as `Error: WHAT` and `Hint: HINT`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{what}")]
 pub struct Failure {
-    /// What was wrong, in lower case, without a full stop.
+    /// The problem, in lower case and without a full stop.
     pub what: String,
-    /// What mends it, with the command to type.
+    /// The fix, with the command to run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hint: Option<String>,
     /// The exit code.
@@ -85,7 +85,7 @@ pub struct Failure {
 }
 
 impl Failure {
-    /// A failure without a hint.
+    /// Creates an error without a hint.
     #[must_use]
     pub fn new(code: Code, what: impl fmt::Display) -> Self {
         Self {
@@ -95,31 +95,31 @@ impl Failure {
         }
     }
 
-    /// What was asked for could not be done.
+    /// Creates an error for a failed operation.
     #[must_use]
     pub fn failed(what: impl fmt::Display) -> Self {
         Self::new(Code::Failed, what)
     }
 
-    /// The command line or the configuration is wrong.
+    /// Creates an error for a wrong command line or configuration.
     #[must_use]
     pub fn usage(what: impl fmt::Display) -> Self {
         Self::new(Code::Usage, what)
     }
 
-    /// A token, ticket or certificate was refused.
+    /// Creates an error for a refused token, ticket or certificate.
     #[must_use]
     pub fn refused(what: impl fmt::Display) -> Self {
         Self::new(Code::Refused, what)
     }
 
-    /// A bug of ours.
+    /// Creates an error for a bug in cellfs.
     #[must_use]
     pub fn bug(what: impl fmt::Display) -> Self {
         Self::new(Code::Bug, what)
     }
 
-    /// The same failure with what mends it.
+    /// Attaches a hint.
     #[must_use]
     pub fn hint(mut self, hint: impl fmt::Display) -> Self {
         self.hint = Some(hint.to_string());
@@ -127,7 +127,7 @@ impl Failure {
     }
 }
 
-/// What a request comes to.
+/// The result of a command or control request.
 pub type Answer<T> = Result<T, Failure>;
 
 #[cfg(test)]

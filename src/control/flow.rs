@@ -1,11 +1,11 @@
-//! Bytes over the control socket, after a request line to the node or an answer line from it.
+//! Streams file content over the control socket, after a request or response line.
 //!
-//! They go in frames, `length u32 le | bytes`, and end with an empty one, behind which is the
-//! answer line that says how all of it went. So a failure in the middle is told, and an end that
-//! nobody told is one.
+//! A frame is `length u32 le | bytes`. An empty frame ends the stream, and a response line then
+//! reports the outcome. An error midway is therefore reported, and a stream without the empty frame
+//! is an error.
 //!
-//! Invariant: a frame has at most [`FRAME_BYTES_MAX`] bytes, and nothing is reserved for what did
-//! not come. The node's side runs on its runtime, that of commands blocks.
+//! Invariant: a frame, and so an allocation, has at most [`FRAME_BYTES_MAX`] bytes. The node's side
+//! is async. The command's side blocks.
 
 use std::io::{self, Read, Write};
 
@@ -15,16 +15,16 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use super::failure::{Answer, Failure};
 
-/// Bytes of one frame, at most.
+/// Maximum frame size.
 pub const FRAME_BYTES_MAX: usize = 1 << 20;
 
-/// Bytes that come one after the other.
+/// An asynchronous stream of bytes.
 #[async_trait]
 pub trait Flow: Send {
-    /// The next ones, at least one; none at the end.
+    /// Returns the next non-empty buffer, or `None` at the end.
     ///
     /// # Errors
-    /// When they stop before the end.
+    /// Fails if the stream breaks off.
     async fn next(&mut self) -> Answer<Option<Bytes>>;
 }
 
@@ -40,7 +40,7 @@ fn prefix(bytes: &[u8]) -> [u8; 4] {
     u32::try_from(bytes.len()).unwrap_or(u32::MAX).to_le_bytes()
 }
 
-/// What a command sends, as the node reads it.
+/// Reads the frames sent by a command.
 pub(super) struct Coming<R> {
     from: R,
     is_at_end: bool,
@@ -52,7 +52,7 @@ impl<R: AsyncRead + Unpin + Send> Coming<R> {
         Self { from, is_at_end }
     }
 
-    /// Whether all came that was sent, so that another request can follow.
+    /// Returns whether the stream was read to the end, so the connection can be reused.
     pub(super) fn is_at_end(&self) -> bool {
         self.is_at_end
     }
@@ -78,11 +78,11 @@ impl<R: AsyncRead + Unpin + Send> Coming<R> {
 impl<R: AsyncRead + Unpin + Send> Flow for Coming<R> {
     async fn next(&mut self) -> Answer<Option<Bytes>> {
         let frame = self.frame().await;
-        frame.map_err(|e| Failure::failed(format!("the bytes stopped before their end: {e}")))
+        frame.map_err(|e| Failure::failed(format!("the upload ended early: {e}")))
     }
 }
 
-/// Sends frames to a command, the empty one last; how the flow ended.
+/// Sends a stream to a command, ending with the empty frame. Returns the stream's outcome.
 pub(super) async fn send(
     flow: &mut dyn Flow,
     to: &mut (impl AsyncWrite + Unpin),
@@ -103,16 +103,16 @@ pub(super) async fn send(
     Ok(ended)
 }
 
-/// Why bytes did not go all the way.
+/// The side on which a copy failed.
 #[derive(Debug)]
 pub(super) enum Broken {
-    /// The file that they come from or go to.
+    /// The local source or destination file.
     File(io::Error),
     /// The socket.
     Socket(io::Error),
 }
 
-/// Sends all that a file has to the node.
+/// Sends a file's content to the node.
 pub(super) fn pour(from: &mut dyn Read, to: &mut impl Write) -> Result<(), Broken> {
     let mut buffer = vec![0; FRAME_BYTES_MAX];
     loop {
@@ -132,7 +132,7 @@ pub(super) fn pour(from: &mut dyn Read, to: &mut impl Write) -> Result<(), Broke
     }
 }
 
-/// Writes what the node sends to a file, up to the empty frame.
+/// Writes the node's frames to a file, up to the empty frame.
 pub(super) fn drain(from: &mut impl Read, to: &mut dyn Write) -> Result<(), Broken> {
     let mut buffer = Vec::new();
     loop {

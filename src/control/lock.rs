@@ -10,32 +10,32 @@ use rustix::fs::{FlockOperation, flock};
 use super::failure::{Code, Failure};
 use crate::base::durable;
 
-/// The right to be the node of a state directory. Dropped, or when the process dies, the
-/// right is free again; nothing stale remains.
+/// Exclusive ownership of a state directory. Released on drop or process exit, so no stale lock
+/// remains.
 #[derive(Debug)]
 pub struct StateLock {
     dir: PathBuf,
     _file: File,
 }
 
-/// Why a state directory cannot be had.
+/// Why a state directory cannot be locked.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum LockError {
-    /// Another daemon has it.
+    /// A running daemon holds the lock.
     #[error("state {} is in use by process {}", dir.display(), pid.map_or_else(|| "unknown".to_owned(), |p| p.to_string()))]
     InUse {
         /// The directory.
         dir: PathBuf,
-        /// Who, as far as the lock file says.
+        /// The holder's process id, according to the lock file.
         pid: Option<u32>,
     },
-    /// It cannot be made or opened.
+    /// The directory cannot be created or opened.
     #[error("state {} cannot be used: {source}", dir.display())]
     Io {
         /// The directory.
         dir: PathBuf,
-        /// What the system said.
+        /// The underlying error.
         source: std::io::Error,
     },
 }
@@ -54,10 +54,10 @@ impl From<LockError> for Failure {
 }
 
 impl StateLock {
-    /// Makes the directory (mode 0700) if it is not there, and takes it.
+    /// Locks the directory, creating the directory with mode 0700 if necessary.
     ///
     /// # Errors
-    /// When another process has it, or it cannot be made.
+    /// Fails if the lock is held or the directory cannot be created.
     pub fn take(dir: &Path) -> Result<Self, LockError> {
         let io = |source| LockError::Io {
             dir: dir.to_owned(),
@@ -96,7 +96,7 @@ impl StateLock {
         &self.dir
     }
 
-    /// Which process holds the directory, if one does.
+    /// Returns the id of the process holding the lock, if any.
     #[must_use]
     pub fn holder(dir: &Path) -> Option<u32> {
         let mut file = File::open(dir.join("lock")).ok()?;

@@ -1,4 +1,4 @@
-//! What a node answers: implemented by the daemon, called by the control server.
+//! The control API, implemented by the daemon and called by the control server.
 
 use std::path::PathBuf;
 
@@ -14,66 +14,65 @@ use super::wire::{
     VolumeSummary, Whereabouts,
 };
 
-/// The daemon as commands see it. Calls may come at once from several connections.
+/// The operations offered to commands. Calls from several connections may run concurrently.
 #[async_trait]
 pub trait Node: Send + Sync + 'static {
-    /// How it goes. Answers at once, whatever the node is doing.
+    /// Returns the node's status without waiting for running work.
     async fn status(&self) -> Answer<Status>;
-    /// Mounts another folder; answers when the folder does.
+    /// Mounts an additional folder and waits until the mount responds.
     async fn attach(&self, what: Attach) -> Answer<Ready>;
-    /// Unmounts a folder; answers when it is gone.
+    /// Unmounts a folder and waits for completion.
     async fn detach(&self, dir: PathBuf) -> Answer<()>;
-    /// Makes a ticket, on one line; or its token alone.
+    /// Issues a ticket. Returns the ticket line, or only the token.
     async fn invite(&self, what: Invite) -> Answer<String>;
-    /// Makes a git URL with a token in it.
+    /// Returns a git URL containing a token.
     async fn url(&self, what: UrlOf) -> Answer<String>;
-    /// Lists members and those who want to be.
+    /// Lists members and pending joiners.
     async fn members(&self) -> Answer<Vec<Member>>;
-    /// Lets the pending node in that shows this code, and names it.
+    /// Admits and returns the pending node with the pairing code.
     async fn admit(&self, code: String) -> Answer<Member>;
     /// Connects to the members that these `--join` values name; returns notes for the user.
     async fn reconnect(&self, join: Vec<String>) -> Answer<Vec<String>>;
-    /// Leaves the cell when others have what is here, or by force: tells them and ends the
-    /// membership here.
+    /// Leaves the cell once peers hold the local data. `force` skips the wait.
     async fn leave(&self, force: bool) -> Answer<()>;
-    /// Puts a node out of the cell, and names it.
+    /// Removes a node from the cell and returns the node's entry.
     async fn forget(&self, node: String) -> Answer<Member>;
     /// Lists commits, newest first.
     async fn log(&self, what: LogOf) -> Answer<Vec<LogEntry>>;
     /// Lists conflict copies.
     async fn conflicts(&self, what: ConflictsOf) -> Answer<Conflicts>;
-    /// Settles a conflict.
+    /// Resolves a conflict.
     async fn resolve(&self, what: ResolveOf) -> Answer<Changed>;
     /// Writes the versions of a conflict to files.
     async fn checkout(&self, what: PathOf) -> Answer<Checkout>;
-    /// Lists what merges did, the latest first.
+    /// Lists automatic merges, newest first.
     async fn merges(&self, what: MergesOf) -> Answer<Merges>;
-    /// Writes two states of a path to files, as far as they differ.
+    /// Exports the files differing between two states of a path.
     async fn diff(&self, what: DiffOf) -> Answer<Differing>;
-    /// Brings a path back as it was.
+    /// Restores an earlier state of a path.
     async fn restore(&self, what: RestoreOf) -> Answer<Changed>;
-    /// Keeps bytes, and answers when they are durable.
+    /// Stores content and waits until the content is durable.
     async fn add(&self, what: AddTo, bytes: &mut dyn Flow) -> Answer<Added>;
-    /// Finds bytes: how many there are, and they.
+    /// Looks up content by id. Returns the length and a stream.
     async fn get(&self, what: ObjectOf) -> Answer<(u64, Box<dyn Flow>)>;
-    /// Tells what is known of bytes.
+    /// Returns the metadata of stored content.
     async fn object(&self, what: ObjectOf) -> Answer<Object>;
-    /// Tells which large files are at a path, and who has them.
+    /// Lists the large files at a path and the nodes holding the files.
     async fn whereabouts(&self, what: PathOf) -> Answer<Whereabouts>;
-    /// Says of a path whether its large files are kept here; of what is not, lets go.
+    /// Sets or removes a path's pin rule, and drops the copies of excluded files.
     async fn pin(&self, what: PinOf) -> Answer<Pinned>;
-    /// Gives the node tags, and tells those of all members.
+    /// Optionally sets the node's tags, and lists the members' tags.
     async fn tags(&self, what: TagsOf) -> Answer<Vec<Tagged>>;
-    /// Makes the repositories of all volumes small; answers when it is done.
+    /// Compacts the volumes' repositories and waits for completion.
     async fn gc(&self) -> Answer<Vec<Gathered>>;
     /// Lists the volumes.
     async fn volumes(&self) -> Answer<Vec<VolumeSummary>>;
     /// Shows or changes the default branch of a volume.
     async fn default_branch(&self, request: DefaultBranchRequest) -> Answer<VolumeSummary>;
-    /// Reads all bytes of large files; what is damaged is brought again.
+    /// Verifies the stored large-file content and refetches damaged chunks.
     async fn scrub(&self) -> Answer<Vec<Scrubbed>>;
-    /// Begins to become another program, which serves the same folders; answers before it is.
+    /// Starts a restart as `program`, keeping the mounts. Returns before the `exec`.
     async fn restart(&self, program: PathBuf) -> Answer<()>;
-    /// Begins to drain and end; answers before it has.
+    /// Starts a clean shutdown and returns immediately.
     async fn shutdown(&self) -> Answer<()>;
 }

@@ -1,11 +1,11 @@
-//! How a node that starts tells its starter how it goes, and when it is ready.
+//! Reports a starting node's progress and readiness to the starter.
 //!
-//! The starter is a terminal (`-f`, `serve`), or the `cellfs mount` that runs the node in
-//! the background: then JSON lines go over a socket that is the node's standard input, and
-//! one line comes back when a person has compared the pairing code.
+//! The starter is either a terminal (`-f`, `serve`) or the `cellfs mount` process that spawned a
+//! background node. A background node sends JSON lines over a socket passed as standard input, and
+//! reads a reply line after the user has compared the pairing code.
 //!
-//! Invariant: exactly one of ready and failed is told, once; a starter that is slow or gone
-//! never blocks the node. A starter that goes before the node is ready takes it down.
+//! Invariants: exactly one outcome, ready or failed, is reported. A slow or dead starter never
+//! blocks the node. If the starter exits before the node is ready, the node stops.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::fd::AsFd;
@@ -22,12 +22,12 @@ use super::LINE_BYTES_MAX;
 use super::failure::{Answer, Failure};
 use super::wire::SyncProgress;
 
-/// Lines that wait for a slow starter; progress beyond it is dropped.
+/// Maximum number of lines queued for a slow starter. Further progress lines are dropped.
 const LINES_QUEUED: usize = 64;
-/// How long the last line may take to be written.
+/// Timeout for writing the final line.
 const FLUSH: Duration = Duration::from_secs(2);
 
-/// What a person wants to know of a node that is ready, or of a folder just mounted.
+/// The details printed for a ready node or a newly mounted folder.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ready {
     /// The node's id.
@@ -43,45 +43,46 @@ pub struct Ready {
     pub dir: Option<PathBuf>,
 }
 
-/// One line of a node that starts.
+/// A message from a starting node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum Event {
-    /// The folder answers.
+    /// The node is ready and the folder responds.
     Ready(Ready),
-    /// It never will.
+    /// The start failed.
     Failed(Failure),
-    /// Compare this code with what the cell shows; the answer is awaited.
+    /// The user must compare the pairing code. The node waits for a reply.
     Confirm {
         /// The pairing code.
         code: String,
     },
-    /// How far the first sync is.
+    /// Progress of the initial sync.
     Sync(SyncProgress),
-    /// One line for a person.
+    /// A message for the user.
     Note {
         /// The line.
         text: String,
     },
 }
 
-/// The starter's reply to [`Event::Confirm`]; `None` when there is nobody to ask.
+/// The starter's reply to [`StartupEvent::Confirm`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Confirmed {
-    /// What the person said.
+    /// The user's answer, or `None` without a terminal.
     pub confirmed: Option<bool>,
 }
 
-/// Who started the node.
+/// Receives the events of a starting node.
 pub trait Starter: Send + Sync {
     /// Shows an event; must not block for long.
     fn tell(&self, event: &Event);
-    /// Shows a code and waits until somebody has compared it; `None` when nobody can.
+    /// Shows a pairing code and waits for the user's answer. Returns `None` if no user can be
+    /// asked.
     fn ask(&self, code: &str) -> Option<bool>;
 }
 
-/// A node's line to its starter. Clones share it.
+/// A node's channel to the starter, shared between clones.
 #[derive(Clone)]
 pub struct Readiness {
     starter: Arc<dyn Starter>,
@@ -98,7 +99,7 @@ impl std::fmt::Debug for Readiness {
 }
 
 impl Readiness {
-    /// A line to `starter`; a pairing code equal to `yes` is confirmed without asking.
+    /// Creates a reporter. A pairing code equal to `yes` is confirmed without asking.
     #[must_use]
     pub fn new(starter: Arc<dyn Starter>, yes: Option<String>) -> Self {
         Self {
@@ -108,7 +109,7 @@ impl Readiness {
         }
     }
 
-    /// The folder answers (or, without one, the node does). Also tells systemd.
+    /// Reports readiness to the starter and to systemd.
     pub fn ready(&self, ready: Ready) {
         if !self.told.swap(true, Ordering::SeqCst) {
             notify_systemd(&format!("READY=1\nSTATUS=node {}", ready.node));
@@ -116,7 +117,7 @@ impl Readiness {
         }
     }
 
-    /// The node cannot run. Told once; nothing after [`Self::ready`].
+    /// Reports a failed start, unless an outcome was already reported.
     pub fn failed(&self, failure: Failure) {
         if !self.told.swap(true, Ordering::SeqCst) {
             self.starter.tell(&Event::Failed(failure));
@@ -129,21 +130,21 @@ impl Readiness {
         self.told.load(Ordering::SeqCst)
     }
 
-    /// How far the first sync is. May be called often.
+    /// Reports the progress of the initial sync. Safe to call often.
     pub fn sync(&self, progress: SyncProgress) {
         self.starter.tell(&Event::Sync(progress));
     }
 
-    /// One line for the person who waits.
+    /// Shows a message to the waiting user.
     pub fn note(&self, text: impl Into<String>) {
         self.starter.tell(&Event::Note { text: text.into() });
     }
 
-    /// Shows the pairing code and waits, maybe for minutes, until the person who started the
-    /// node has compared it. Blocking: call it on a thread that may wait.
+    /// Shows the pairing code and blocks, possibly for minutes, until the user has compared the
+    /// code.
     ///
     /// # Errors
-    /// Refused when the codes differ, or when nobody can be asked.
+    /// Fails with a refusal if the codes differ or no user can be asked.
     pub fn confirm(&self, code: &str) -> Answer<()> {
         if let Some(yes) = &self.yes {
             if bare(yes) == bare(code) {
@@ -172,7 +173,7 @@ impl Readiness {
     }
 }
 
-/// A code as it compares: letters and digits, without case.
+/// Reduces a code to lower-case letters and digits, for comparison.
 fn bare(code: &str) -> String {
     code.chars()
         .filter(char::is_ascii_alphanumeric)
@@ -180,7 +181,7 @@ fn bare(code: &str) -> String {
         .collect()
 }
 
-/// Tells systemd, when it started us with `Type=notify`.
+/// Notifies systemd if the node runs as a `Type=notify` service.
 fn notify_systemd(state: &str) {
     use std::os::linux::net::SocketAddrExt;
     use std::os::unix::ffi::OsStrExt;
@@ -197,11 +198,11 @@ fn notify_systemd(state: &str) {
         socket.send_to_addr(state.as_bytes(), &addr)
     });
     if let Err(error) = sent {
-        tracing::warn!(%error, "systemd could not be told");
+        tracing::warn!(%error, "cannot notify systemd");
     }
 }
 
-/// The background node's end of the line to its starter.
+/// The background node's end of the socket to the starter.
 #[derive(Debug)]
 pub struct Pipe {
     lines: SyncSender<Vec<u8>>,
@@ -211,17 +212,17 @@ pub struct Pipe {
 }
 
 impl Pipe {
-    /// Takes the line from standard input.
+    /// Takes the socket from standard input.
     ///
     /// # Errors
-    /// When standard input is not a socket.
+    /// Fails if standard input is not a socket.
     pub fn from_stdin() -> io::Result<Self> {
         let stream = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
         Self::new(stream)
     }
 
     fn new(stream: UnixStream) -> io::Result<Self> {
-        // Proves that it is a socket.
+        // Fails unless the descriptor is a socket.
         stream.local_addr()?;
         let ended = Arc::new(AtomicBool::new(false));
         let (reply, replies) = sync_channel(1);
@@ -244,7 +245,7 @@ fn thread(name: &str, run: impl FnOnce() + Send + 'static) -> io::Result<()> {
     thread.spawn(run).map(drop)
 }
 
-/// Takes in replies; ends the node when its starter goes too early.
+/// Reads replies, and stops the node if the starter exits too early.
 fn listen(stream: UnixStream, replies: &SyncSender<Confirmed>, ended: &AtomicBool) {
     let mut read = BufReader::new(stream);
     loop {
@@ -260,13 +261,13 @@ fn listen(stream: UnixStream, replies: &SyncSender<Confirmed>, ended: &AtomicBoo
         }
     }
     if !ended.load(Ordering::SeqCst) {
-        tracing::warn!("the command that started this node has gone; ending");
+        tracing::warn!("the command that started this node has exited; shutting down");
         let me = rustix::process::getpid();
         let _ = rustix::process::kill_process(me, rustix::process::Signal::TERM);
     }
 }
 
-/// Writes lines, however slowly they are read, until the last one.
+/// Writes the queued lines at the starter's pace.
 fn speak(mut stream: UnixStream, queue: &Receiver<Vec<u8>>, written: &SyncSender<()>) {
     while let Ok(line) = queue.recv() {
         // An empty line is the end.
@@ -280,7 +281,8 @@ fn speak(mut stream: UnixStream, queue: &Receiver<Vec<u8>>, written: &SyncSender
 
 impl Drop for Pipe {
     fn drop(&mut self) {
-        // The line ends from this side: the starter is not to blame.
+        // The node closes the socket, so the reader thread must not treat the close as a dead
+        // starter.
         self.ended.store(true, Ordering::SeqCst);
     }
 }
@@ -296,11 +298,11 @@ impl Starter for Pipe {
         };
         line.push(b'\n');
         if matches!(event, Event::Sync(_)) {
-            // The next one says the same and more.
+            // Progress lines may be dropped, since the next line supersedes them.
             let _ = self.lines.try_send(line);
             return;
         }
-        // What must be read is worth a wait, but not for ever.
+        // The remaining events matter, so wait a bounded time for queue space.
         let begin = Instant::now();
         while let Err(TrySendError::Full(back)) = self.lines.try_send(line) {
             if begin.elapsed() > FLUSH {
@@ -326,27 +328,27 @@ impl Starter for Pipe {
     }
 }
 
-/// The starter's end of the line to a background node.
+/// The starter's end of the socket to a background node.
 #[derive(Debug)]
 pub struct Watch {
     stream: BufReader<UnixStream>,
 }
 
 impl Watch {
-    /// Makes the line: our end, and the end to be the node's standard input.
+    /// Creates the socket pair: the starter's end, and the node's standard input.
     ///
     /// # Errors
-    /// When the system has no socket left.
+    /// Fails if the system cannot create a socket pair.
     pub fn pair() -> io::Result<(Self, std::os::fd::OwnedFd)> {
         let (ours, theirs) = UnixStream::pair()?;
         let stream = BufReader::new(ours);
         Ok((Self { stream }, theirs.into()))
     }
 
-    /// The next event; `None` when the node has gone, or speaks nonsense.
+    /// Reads the next event. Returns `None` at end of file or for a malformed line.
     ///
     /// # Errors
-    /// When the line breaks.
+    /// Fails on a socket error.
     pub fn next_event(&mut self) -> io::Result<Option<Event>> {
         let mut line = Vec::new();
         let limit = u64::try_from(LINE_BYTES_MAX).unwrap_or(u64::MAX);
@@ -356,10 +358,10 @@ impl Watch {
         Ok(serde_json::from_slice(&line).ok())
     }
 
-    /// Replies to [`Event::Confirm`].
+    /// Replies to [`StartupEvent::Confirm`].
     ///
     /// # Errors
-    /// When the line breaks.
+    /// Fails on a socket error.
     pub fn reply(&mut self, confirmed: Option<bool>) -> io::Result<()> {
         let mut line = serde_json::to_vec(&Confirmed { confirmed })?;
         line.push(b'\n');

@@ -1,9 +1,10 @@
-//! How a process knows that it goes on from another one, which had its id: `cellfs restart`.
+//! Lets a process detect that `cellfs restart` started the process through `exec`.
 
-/// The variable that says whose place is taken. It has an id, so that it says nothing to children.
+/// The environment variable marking a restart. Holds the process id, so child processes ignore the
+/// variable.
 pub const TAKES_OVER: &str = "CELLFS_TAKES_OVER";
 
-/// Whether this process goes on where another program, of the same process, left off.
+/// Returns whether the process is the successor in a restart.
 #[must_use]
 pub fn takes_over() -> bool {
     let id = std::process::id().to_string();

@@ -20,10 +20,10 @@ use super::socket::SocketPath;
 use super::wire::{AnswerLine, Request, RequestLine};
 use super::{CONNECTIONS_MAX, LINE_BYTES_MAX, PROTOCOL_VERSION, SOCKET_NAME};
 
-/// A connection that asks nothing for so long is closed.
+/// Idle connections are closed after this time.
 const IDLE: Duration = Duration::from_secs(60);
 
-/// A bound control socket. Dropped, its file goes.
+/// A bound control socket. The socket file is removed on drop.
 #[derive(Debug)]
 pub struct Server {
     listener: UnixListener,
@@ -31,13 +31,13 @@ pub struct Server {
 }
 
 impl Server {
-    /// Binds the socket of a state directory that this process holds; one left behind by a
-    /// dead daemon is replaced. Must be called within a tokio runtime.
+    /// Binds the socket in the locked state directory, replacing a stale socket. Must be called
+    /// within a tokio runtime.
     ///
     /// # Errors
-    /// When the socket cannot be made.
+    /// Fails if the socket cannot be created.
     pub fn bind(lock: &StateLock) -> io::Result<Self> {
-        // Under another name until its mode is right, so that nobody else ever connects.
+        // Bind under a temporary name until the mode is set, so other users cannot connect.
         let new = format!("{SOCKET_NAME}.new");
         let path = SocketPath::new(lock.dir(), &new)?;
         match std::fs::remove_file(path.path()) {
@@ -83,7 +83,7 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // Nobody else can have replaced it: the state is locked.
+        // The state lock guarantees that the file is still the server's socket.
         let _ = std::fs::remove_file(&self.file);
     }
 }
@@ -108,6 +108,7 @@ async fn serve(stream: UnixStream, node: &dyn Node) -> io::Result<()> {
                 "a request is one line of at most {LINE_BYTES_MAX} bytes"
             )))
         };
+        // After a partly read line or upload the stream is out of sync, so respond and close.
         let mut goes_on = complete;
         let answer = match asked {
             Ok(Request::Add(what)) => {
@@ -152,7 +153,7 @@ fn encode(answer: Answer<serde_json::Value>) -> Vec<u8> {
 }
 
 fn request(line: &[u8]) -> Answer<Request> {
-    /// Only the version, so that a newer request is told apart from garbage.
+    /// Parses only the version, to distinguish a newer request from garbage.
     #[derive(serde::Deserialize)]
     struct Version {
         v: u32,
@@ -191,7 +192,7 @@ async fn dispatch(request: Request, node: &dyn Node) -> Answer<serde_json::Value
         Request::Diff(what) => value(node.diff(what).await?),
         Request::Restore(what) => value(node.restore(what).await?),
         Request::Object(what) => value(node.object(what).await?),
-        Request::Add(_) | Request::Get(_) => Err(Failure::bug("bytes were not looked for")),
+        Request::Add(_) | Request::Get(_) => Err(Failure::bug("a streaming request reached the plain dispatcher")),
         Request::Where(what) => value(node.whereabouts(what).await?),
         Request::Pin(what) => value(node.pin(what).await?),
         Request::Tags(what) => value(node.tags(what).await?),
@@ -205,5 +206,5 @@ async fn dispatch(request: Request, node: &dyn Node) -> Answer<serde_json::Value
 }
 
 fn value(v: impl Serialize) -> Answer<serde_json::Value> {
-    serde_json::to_value(v).map_err(|e| Failure::bug(format!("the answer has no JSON: {e}")))
+    serde_json::to_value(v).map_err(|e| Failure::bug(format!("cannot encode the response: {e}")))
 }

@@ -5,7 +5,7 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
-/// A name for `dir/name` that the kernel accepts for a socket; valid while it lives.
+/// A path to `dir/name` that is short enough for a socket address. Valid until dropped.
 #[derive(Debug)]
 pub(crate) struct SocketPath {
     path: PathBuf,
@@ -13,7 +13,8 @@ pub(crate) struct SocketPath {
 }
 
 impl SocketPath {
-    /// The path itself when it is short enough, else one through an open descriptor of `dir`.
+    /// Uses the plain path if short enough, and otherwise a path through an open descriptor of
+    /// `dir`.
     pub(crate) fn new(dir: &Path, name: &str) -> io::Result<Self> {
         let plain = dir.join(name);
         if plain.as_os_str().len() <= 107 {

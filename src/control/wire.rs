@@ -1,4 +1,4 @@
-//! What goes over the control socket, and with it the JSON that commands print.
+//! The messages of the control socket, also printed by commands as JSON.
 
 use std::path::PathBuf;
 
@@ -27,52 +27,52 @@ pub use volumes::{DefaultBranchRequest, VolumeSummary};
 /// Explains why the last member must confirm [`Request::Leave`].
 pub const LAST_MEMBER: &str = "this node is the last member: leaving ends the cell, and its folder cannot be mounted afterwards";
 
-/// A request line: the protocol's version and what is asked.
+/// A request with the protocol version.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct RequestLine {
     /// [`super::PROTOCOL_VERSION`] of the sender.
     pub v: u32,
-    /// What is asked.
+    /// The request.
     #[serde(flatten)]
     pub request: Request,
 }
 
-/// An answer line: the protocol's version, and either a value or a failure.
+/// A response with the protocol version, holding either a value or an error.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct AnswerLine {
     /// [`super::PROTOCOL_VERSION`] of the sender.
     pub v: u32,
-    /// The answer, shaped by the request.
+    /// The result. The type depends on the request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ok: Option<serde_json::Value>,
-    /// Why there is none.
+    /// The error, if the request failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<Failure>,
 }
 
-/// What a node can be asked.
+/// A request to the node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "op", rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum Request {
-    /// How it goes: [`Status`].
+    /// Returns the [`NodeStatus`].
     Status,
-    /// Mount another folder: [`super::readiness::Ready`].
+    /// Mounts an additional folder. Returns [`super::readiness::ReadyInfo`].
     Attach(Attach),
-    /// Unmount a folder.
+    /// Unmounts a folder.
     Detach {
         /// The folder.
         dir: PathBuf,
     },
-    /// Make a ticket: its text.
+    /// Issues a ticket. Returns the ticket text.
     Invite(Invite),
-    /// Make a git URL that carries a token: its text.
+    /// Returns a git URL containing a token.
     Url(UrlOf),
-    /// Who is in the cell or wants in: [`Member`]s.
+    /// Returns a [`MemberEntry`] per member and pending joiner.
     Members,
-    /// Let a pending node in.
+    /// Admits a pending node.
     Admit {
-        /// The code that it shows.
+        /// The node's pairing code.
         code: String,
     },
     /// Connect to members at new addresses. The answer is a list of notes for the user.
@@ -80,57 +80,57 @@ pub enum Request {
         /// The values of `--join`.
         join: Vec<String>,
     },
-    /// Leave the cell.
+    /// Leaves the cell.
     Leave {
-        /// Also when nobody else has what is here.
+        /// Leave even if no peer holds the local data.
         #[serde(default)]
         force: bool,
     },
-    /// Put a node out of the cell.
+    /// Removes a node from the cell.
     Forget {
-        /// Its id, the start of it, or its name.
+        /// The node's id, id prefix or name.
         node: String,
     },
-    /// What happened: [`LogEntry`]s, newest first.
+    /// Returns a [`LogEntry`] per commit, newest first.
     Log(LogOf),
-    /// Conflict copies: [`Conflicts`].
+    /// Returns a [`ConflictPage`].
     Conflicts(ConflictsOf),
-    /// Settle a conflict: [`Changed`].
+    /// Resolves a conflict. Returns a [`ChangeReport`].
     Resolve(ResolveOf),
-    /// Versions of a conflict as files: [`Checkout`].
+    /// Exports a conflict's versions. Returns a [`ConflictCheckout`].
     Checkout(PathOf),
-    /// What merges did: [`Merges`].
+    /// Returns a [`MergesResponse`].
     Merges(MergesOf),
-    /// Two states of a path as files: [`Differing`].
+    /// Exports two states of a path. Returns a [`DiffExport`].
     Diff(DiffOf),
-    /// Bring a path back: [`Changed`].
+    /// Restores a path. Returns a [`ChangeReport`].
     Restore(RestoreOf),
-    /// Keep bytes, which follow: [`Added`].
+    /// Stores the content following the request. Returns an [`AddResponse`].
     Add(AddTo),
-    /// Bytes by their id: how many, then they follow, then the end.
+    /// Returns the length, then the content, then the outcome.
     Get(ObjectOf),
-    /// What is known of bytes: [`Object`].
+    /// Returns an [`ObjectStat`].
     Object(ObjectOf),
-    /// Where large files are: [`Whereabouts`].
+    /// Returns a [`PlacementReport`].
     Where(PathOf),
-    /// Keep large files on the node, or not: [`Pinned`].
+    /// Sets or removes a pin rule. Returns a [`PinReport`].
     Pin(PinOf),
-    /// What nodes are for: [`Tagged`] of each.
+    /// Returns the [`MemberTags`] per member.
     Tags(TagsOf),
-    /// Make the repositories small: [`Gathered`] of each volume.
+    /// Compacts the repositories. Returns a [`VolumeGcReport`] per volume.
     Gc,
-    /// Read all bytes of large files: [`Scrubbed`] of each volume.
+    /// Verifies large-file content. Returns a [`VolumeScrubReport`] per volume.
     Scrub,
     /// List the volumes: a [`VolumeSummary`] of each.
     Volumes,
     /// Show or change a default branch: [`VolumeSummary`].
     DefaultBranch(DefaultBranchRequest),
-    /// Become this program; what programs have open in folders stays open.
+    /// Restarts as `program`. Open files in mounted folders stay open.
     Restart {
         /// An absolute path.
         program: PathBuf,
     },
-    /// Unmount all and end.
+    /// Unmounts every folder and stops the node.
     Shutdown,
 }
 
@@ -139,142 +139,142 @@ pub enum Request {
 pub struct Attach {
     /// The folder, absolute.
     pub dir: PathBuf,
-    /// What to show; the node's own default when absent.
+    /// The volume. Defaults to the node's volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume: Option<VolumeName>,
-    /// Whether writes are refused, for a start.
+    /// Whether the mount starts read-only.
     #[serde(default)]
     pub read_only: bool,
-    /// What the kernel is to do differently.
+    /// The mount options.
     #[serde(default)]
     pub options: MountOptions,
 }
 
-/// A ticket to make.
+/// The parameters of a new ticket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Invite {
-    /// How many nodes may join with it.
+    /// The number of nodes allowed to join.
     pub uses: u32,
-    /// For how many seconds.
+    /// The lifetime in seconds.
     pub expires_s: u64,
-    /// Only the secret, for who is told the host in another way.
+    /// Return only the token, for use with `--join HOST`.
     #[serde(default)]
     pub only_token: bool,
 }
 
-/// A git URL to make.
+/// The parameters of a git URL.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UrlOf {
-    /// Whose; the node's own default when absent.
+    /// The volume. Defaults to the node's volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume: Option<VolumeName>,
-    /// Whether its token may push.
+    /// Whether the token allows pushing.
     #[serde(default)]
     pub write: bool,
-    /// Host in it, perhaps with a port; the node's choice when absent.
+    /// The host, with an optional port. Chosen by the node if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,
 }
 
-/// A history to show.
+/// The parameters of `cellfs log`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogOf {
-    /// Whose; the node's own default when absent.
+    /// The volume. Defaults to the node's volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume: Option<VolumeName>,
-    /// Only what happened to this path.
+    /// Restricts the log to a path.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub path: Option<VolumePath>,
-    /// At most so many entries.
+    /// The maximum number of entries.
     #[serde(default = "LogOf::default_limit")]
     pub limit: u32,
 }
 
 impl LogOf {
-    /// Entries shown when nobody says how many.
+    /// Returns the default number of entries.
     #[must_use]
     pub fn default_limit() -> u32 {
         50
     }
 }
 
-/// How a node is.
+/// The response to `cellfs status`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
     /// The node's id.
     pub node: String,
-    /// Its process.
+    /// The process id.
     pub pid: u32,
-    /// Version of cellfs that it runs.
+    /// The cellfs version.
     pub version: String,
-    /// Its name, for people.
+    /// The node's display name.
     pub name: String,
-    /// Where it listens.
+    /// The listen address.
     pub listen: String,
     /// The cell's id.
     pub cell: String,
     /// The state directory.
     #[serde(default)]
     pub state: PathBuf,
-    /// Clocks that are far off, and whatever else a person should know.
+    /// Warnings for the user, such as clock skew.
     #[serde(default)]
     pub warnings: Vec<String>,
-    /// The other members, as seen from here.
+    /// The node's peers.
     #[serde(default)]
     pub peers: Vec<Peer>,
-    /// Folders that show volumes.
+    /// The mounted folders.
     #[serde(default)]
     pub mounts: Vec<Mounted>,
-    /// The volumes carried here.
+    /// The node's volumes.
     #[serde(default)]
     pub volumes: Vec<Volume>,
-    /// Bytes of large files that come; absent when none did since the node started.
+    /// Large-file downloads. Absent before the first download since the start.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub transfer: Option<Transfer>,
 }
 
-/// Bytes of large files that come from other nodes.
+/// The progress of large-file downloads.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Transfer {
-    /// Files of which something comes.
+    /// Number of files being downloaded.
     pub files: u64,
-    /// Files that wait for their turn.
+    /// Number of queued files.
     pub waiting: u64,
-    /// Bytes that came since the node started.
+    /// Bytes received since the node started.
     pub bytes_done: u64,
-    /// Bytes that lack of the files of which something comes.
+    /// Bytes missing from the files being downloaded.
     pub bytes_left: u64,
-    /// Bytes a second of late.
+    /// Recent rate in bytes per second.
     pub rate: u64,
-    /// Seconds until those are here at this rate; null when nothing comes.
+    /// Estimated remaining seconds. Null while the rate is zero.
     pub seconds_left: Option<u64>,
-    /// From whom.
+    /// The sending peers.
     pub from: Vec<Source>,
-    /// Why files do not get on.
+    /// Reasons for stalled downloads.
     pub stuck: Vec<String>,
 }
 
-/// A node that bytes of large files come from.
+/// A peer sending large-file content.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Source {
-    /// Its id.
+    /// The peer's id.
     pub node: String,
-    /// Bytes that came from it since the node started.
+    /// Bytes received from the peer since the node started.
     pub bytes_done: u64,
-    /// Bytes a second of late.
+    /// Recent rate in bytes per second.
     pub rate: u64,
 }
 
-/// Another member, as seen from a node.
+/// A peer, as seen by the node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Peer {
-    /// Its id.
+    /// The peer's id.
     pub node: String,
-    /// Its name.
+    /// The peer's name.
     pub name: String,
     /// `connected`, `unreachable`, `left` and the like.
     pub state: String,
-    /// Where it is.
+    /// The peer's address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub addr: Option<String>,
     /// Round trip, in milliseconds.
@@ -285,7 +285,7 @@ pub struct Peer {
     pub behind: Option<u64>,
 }
 
-/// A folder that shows a volume.
+/// A mounted folder.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mounted {
     /// The folder.
@@ -296,34 +296,34 @@ pub struct Mounted {
     pub read_only: bool,
 }
 
-/// A volume, as carried by a node.
+/// The state of a volume on the node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Volume {
-    /// Its name.
+    /// The volume's name.
     pub name: String,
-    /// Commit that the mount shows; null while it is empty.
+    /// The view's commit. Null for an empty volume.
     pub view: Option<String>,
-    /// What the view is derived from.
+    /// The heads forming the view.
     pub heads: Vec<Head>,
-    /// Inodes that are not yet in a commit.
+    /// Number of inodes with uncommitted changes.
     pub dirty: u64,
-    /// Heads that were announced and whose objects are not all here.
+    /// Number of branches with announced but unfetched heads.
     pub behind: u64,
-    /// `ok`, or `poisoned: ` and why.
+    /// `ok`, or `poisoned: ` followed by the reason.
     pub journal: String,
-    /// What is being fetched; absent when nothing is.
+    /// The running fetch, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sync: Option<SyncProgress>,
 }
 
-/// What a node last wrote.
+/// The latest commit of a branch.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Head {
-    /// Who.
+    /// The author's id.
     pub node: String,
-    /// On which branch.
+    /// The branch id.
     pub branch: String,
-    /// The how-manieth of it.
+    /// The sequence number within the branch.
     pub seq: u64,
     /// The record commit.
     pub id: String,
@@ -331,36 +331,36 @@ pub struct Head {
     pub content: String,
 }
 
-/// How far a fetch is.
+/// The progress of a fetch.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SyncProgress {
-    /// Objects here.
+    /// Objects received.
     pub objects_done: u64,
-    /// Objects in all; 0 while unknown.
+    /// Total objects, or 0 while unknown.
     pub objects_total: u64,
     /// Bytes received.
     pub bytes_done: u64,
-    /// Id of the node they come from.
+    /// The serving node's id.
     #[serde(default)]
     pub from: String,
 }
 
-/// A node that is in the cell, was, or wants in.
+/// A current, former or pending member.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// Its id.
+    /// The node's id.
     pub node: String,
-    /// Its name.
+    /// The node's name.
     pub name: String,
     /// `member`, `pending`, `left`, `forgotten`.
     pub state: String,
-    /// What a pending node shows, to be compared.
+    /// The pairing code of a pending node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub code: Option<String>,
-    /// Where it is.
+    /// The node's address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub addr: Option<String>,
-    /// Since when, in seconds since 1970; 0 for a pending node.
+    /// Unix time of the last membership change, or 0 for a pending node.
     #[serde(default)]
     pub since: i64,
     /// Whether the member joined with a ticket that was used more often than it allows.
@@ -368,28 +368,28 @@ pub struct Member {
     pub surplus: bool,
 }
 
-/// A commit, for people.
+/// An entry of `cellfs log`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogEntry {
     /// The content commit.
     pub id: String,
-    /// When, in seconds since 1970.
+    /// The commit time in Unix seconds.
     pub time: i64,
-    /// Who.
+    /// The author's name.
     pub author: String,
-    /// First line of its message; of one file's history, what happened to it.
+    /// The subject line or, in a file's history, a description of the change.
     pub summary: String,
-    /// Id of the node, in one file's history.
+    /// The author's node id. Only in a file's history.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
-    /// What happened, in one file's history: `created`, `edited`, `moved`, `mode`, `owner`,
-    /// `time`, `deleted`, `restored`.
+    /// The kinds of change: `created`, `edited`, `moved`, `mode`, `owner`, `time`, `deleted`,
+    /// `restored`. Only in a file's history.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub what: Vec<String>,
-    /// Where the file was then, in one file's history.
+    /// The file's path at the commit. Only in a file's history.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub path: Option<VolumePath>,
-    /// Where it was before, if it was moved.
+    /// The previous path of a moved file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from: Option<VolumePath>,
 }

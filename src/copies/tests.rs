@@ -11,7 +11,7 @@ mod rules;
 mod seeds;
 mod world;
 
-/// Chance that is the same in every run.
+/// A deterministic random number generator.
 struct Chance(u64);
 
 impl Chance {

@@ -1,14 +1,12 @@
-//! What goes between nodes about who may let go of a copy.
+//! Wire format of the promise protocol.
 //!
-//! A request is one frame on a stream of its own, `length u32 le | kind | postcard`; what is
-//! answered ends with the stream.
+//! A request is a single frame on a new stream: `length u32 le | 6 | postcard`, holding the volume,
+//! the manifest head, the attempt number and a [`CopyRequestKind`]. The response ends with the
+//! stream. [`CopyRequestKind::Status`] is answered by a [`CopyStatus`], and the remaining kinds by
+//! [`YES`] or [`NO`].
 //!
-//! | kind | asks | answer |
-//! |---|---|---|
-//! | 6 | a promise, whether an attempt is on, what is here; or tells that an attempt is over: volume, head of the manifest, attempt, what | [`YES`] or [`NO`]; to [`What::Tell`] a [`Told`] |
-//!
-//! Invariant: foreign bytes give an error or a value within the bounds here, never a panic, and
-//! reserve no memory that they do not fill.
+//! Invariant: untrusted input yields an error or a bounded value, never a panic or an allocation
+//! out of proportion to the input.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -18,18 +16,18 @@ use crate::base::limit::VOLUME_NAME_BYTES_MAX;
 
 /// Kind of a request about a copy.
 pub const KIND_COPY: u8 = 6;
-/// Longest request behind its length: the kind, the name with its length, the head, the attempt,
-/// what.
+/// Maximum request size without the length prefix: frame kind, length-prefixed volume name, head,
+/// attempt and request kind.
 pub const REQUEST_BYTES_MAX: usize = 1 + (1 + VOLUME_NAME_BYTES_MAX) + 20 + 10 + 1;
-/// Longest [`Told`].
+/// Maximum encoded size of a [`CopyStatus`].
 pub const TOLD_BYTES_MAX: usize = 1 + 10 + 10;
 
-/// An answer: it is promised; it is heard that the attempt is over; it is on.
+/// The positive response: promise made, release acknowledged, or attempt active.
 pub const YES: u8 = 1;
-/// An answer: it is not.
+/// The negative response.
 pub const NO: u8 = 0;
 
-/// Bytes that are not what they should be.
+/// A malformed message of the promise protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("this is not {0}")]
 pub struct BadWire(&'static str);
@@ -37,35 +35,35 @@ pub struct BadWire(&'static str);
 /// A request about a copy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ask {
-    /// Of which volume.
+    /// The file's volume.
     pub volume: VolumeName,
-    /// Of the file whose manifest has this head.
+    /// The file's manifest head.
     pub head: [u8; 20],
-    /// For which attempt: of who asks, but for [`What::Inquire`] of who is asked. To
-    /// [`What::Tell`] it is nothing.
+    /// The sender's attempt number, or the receiver's for [`CopyRequestKind::Inquire`]. Unused for
+    /// [`CopyRequestKind::Status`].
     pub attempt: u64,
-    /// What.
+    /// The operation.
     pub what: What,
 }
 
-/// What is asked.
+/// The operation of a [`CopyRequest`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum What {
-    /// A promise to keep the copy.
+    /// Requests a promise to retain the copy.
     Promise,
-    /// Nothing: the attempt is over.
+    /// Reports the end of the attempt.
     Release,
-    /// Whether the attempt is on.
+    /// Asks whether the attempt is active.
     Inquire,
-    /// What of the file is there.
+    /// Asks how much of the file the receiver stores.
     Tell,
 }
 
 impl Ask {
-    /// The frame, with its length.
+    /// Encodes the frame, including the length prefix.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        // Postcard fails on types without a length only; ours have one.
+        // Postcard fails only on sequences of unknown length, and requests have no such field.
         let body = postcard::to_stdvec(self).unwrap_or_default();
         let len = u32::try_from(body.len() + 1).unwrap_or(u32::MAX);
         let mut out = len.to_le_bytes().to_vec();
@@ -74,10 +72,10 @@ impl Ask {
         out
     }
 
-    /// What is behind the length.
+    /// Decodes a frame without the length prefix.
     ///
     /// # Errors
-    /// When it is no request about a copy.
+    /// Fails if the request is malformed or too long.
     pub fn decode(bytes: &[u8]) -> Result<Self, BadWire> {
         if bytes.len() > REQUEST_BYTES_MAX {
             return Err(BadWire("a request about a copy: it is too long"));
@@ -89,16 +87,16 @@ impl Ask {
     }
 }
 
-/// An answer of one byte, as it is sent.
+/// Encodes a yes/no response.
 #[must_use]
 pub fn encode_answer(yes: bool) -> [u8; 1] {
     [if yes { YES } else { NO }]
 }
 
-/// What an answer of one byte says.
+/// Decodes a yes/no response.
 ///
 /// # Errors
-/// When it is not one.
+/// Fails unless `bytes` is exactly [`YES`] or [`NO`].
 pub fn decode_answer(bytes: &[u8]) -> Result<bool, BadWire> {
     match bytes {
         [YES] => Ok(true),
@@ -107,35 +105,35 @@ pub fn decode_answer(bytes: &[u8]) -> Result<bool, BadWire> {
     }
 }
 
-/// What a node has of a file.
+/// How much of a file a node stores.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Told {
-    /// Whether its copy counts as one.
+    /// Whether the copy is complete and retained.
     pub keeps: bool,
-    /// Bytes of the file.
+    /// The file's length.
     pub len: u64,
-    /// Bytes of it that are here.
+    /// The bytes stored on the node.
     pub here: u64,
 }
 
 impl Told {
-    /// As it is sent.
+    /// Encodes the response.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         postcard::to_stdvec(self).unwrap_or_default()
     }
 
-    /// What was answered.
+    /// Decodes a response.
     ///
     /// # Errors
-    /// When it is not that, or more is there than the file has.
+    /// Fails if the response is malformed or the stored bytes exceed the length.
     pub fn decode(bytes: &[u8]) -> Result<Self, BadWire> {
         if bytes.len() > TOLD_BYTES_MAX {
             return Err(BadWire("what is there of a file: it is too long"));
         }
-        let told: Self = whole(bytes, "what is there of a file")?;
+        let told: Self = whole(bytes, "a copy status")?;
         if told.here > told.len {
-            return Err(BadWire("what is there of a file: it is more than all"));
+            return Err(BadWire("what is there of a file: the stored bytes exceed the length"));
         }
         Ok(told)
     }

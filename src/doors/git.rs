@@ -40,14 +40,14 @@ pub use crate::base::ref_update::{FetchReport, PushAdvertisement, RefUpdate};
 /// The most git processes for each of ref listings, fetches and pushes; further requests wait.
 pub const CHILDREN_MAX: usize = 32;
 
-/// What a token lets its bearer do.
+/// The permissions granted by a token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Access {
-    /// Nothing.
+    /// No access.
     None,
     /// Clone and fetch.
     Read,
-    /// Push too.
+    /// Clone, fetch and push.
     Write,
 }
 
@@ -58,10 +58,10 @@ pub enum GitRefusal {
     /// There is no such volume.
     #[error("there is no volume {0}")]
     NotFound(VolumeName),
-    /// Not allowed, and why.
+    /// The request is forbidden for the given reason.
     #[error("{0}")]
     Refused(String),
-    /// Not now, and why; to be tried again.
+    /// A temporary failure. The client should retry.
     #[error("{0}")]
     Busy(String),
     /// The node failed.
@@ -69,14 +69,14 @@ pub enum GitRefusal {
     Failed(String),
 }
 
-/// The node, as the git door sees it.
+/// The node operations needed by the git gateway.
 #[async_trait]
 pub trait GitHost: Send + Sync + 'static {
-    /// What a token allows. Compares in constant time, or by a hash.
+    /// Returns the permissions of `token`. Must compare in constant time or by hash.
     async fn access(&self, token: &str) -> Access;
 
-    /// The volume's repository, made by [`repo::create`]. With `create`, a volume that does
-    /// not exist is made; it needs to be told to nobody until something is pushed.
+    /// Returns the path of the volume's repository, as set up by [`repo::create`]. With `create`,
+    /// creates a missing volume. Peers need not learn of the volume before the first push.
     async fn repo(&self, volume: &VolumeName, create: bool) -> Result<PathBuf, GitRefusal>;
 
     /// Called before refs are listed for a client that fetches: what is to be handed out is
@@ -103,15 +103,15 @@ pub trait GitHost: Send + Sync + 'static {
     /// Called before a client with write access receives a pack.
     async fn note_fetch(&self, _volume: &VolumeName, _fetch: FetchReport) {}
 
-    /// Called while the push's objects are still in quarantine: a refusal here leaves
-    /// nothing behind. Objects named by the updates cannot be read yet.
+    /// Checks a push while the objects are in quarantine and not yet readable. A refusal leaves no
+    /// objects behind.
     async fn vet(&self, _volume: &VolumeName, _updates: &[RefUpdate]) -> Result<(), String> {
         Ok(())
     }
 
-    /// Decides a push whose objects are in the repository, complete, connected and durable
-    /// (`objects/pack` too), and moves the refs: git moves none. One verdict per update, in
-    /// order; when `atomic`, all are accepted or none.
+    /// Accepts or rejects the updates and moves the refs; git itself moves no ref. The objects are
+    /// already in the repository, connected and durable (including the `objects/pack` directory).
+    /// Returns a result per update, in order. With `atomic`, any rejection rejects the whole push.
     async fn push(
         &self,
         volume: &VolumeName,
@@ -120,7 +120,7 @@ pub trait GitHost: Send + Sync + 'static {
     ) -> Vec<Result<(), String>>;
 }
 
-/// The git door of a node.
+/// The git gateway of a node.
 pub struct GitDoor {
     host: Arc<dyn GitHost>,
     listings: ProcessPool,
@@ -129,25 +129,25 @@ pub struct GitDoor {
     hook_program: PathBuf,
     sessions: Arc<session::Sessions>,
     hook_socket: PathBuf,
-    /// Shown to those who push to a volume that does not exist yet.
+    /// An empty repository, advertised to clients pushing to a new volume.
     empty: PathBuf,
     _hooks: tokio_util::task::AbortOnDropHandle<()>,
 }
 
 impl std::fmt::Debug for GitDoor {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("GitDoor").finish_non_exhaustive()
+        f.debug_struct("GitGateway").finish_non_exhaustive()
     }
 }
 
 impl GitDoor {
-    /// Opens the door, which keeps its socket and an empty repository in `dir`. Within a
-    /// tokio runtime; `cellfs` is the program that hooks run.
+    /// Starts the gateway, keeping the hook socket and an empty repository in `dir`. `cellfs` is
+    /// the executable run by the hooks. Requires a tokio runtime.
     ///
     /// # Errors
-    /// When git is not there, or the directory cannot be used.
+    /// Fails if git is not installed or `dir` is unusable.
     pub fn open(host: Arc<dyn GitHost>, dir: &Path, cellfs: &Path) -> io::Result<Self> {
-        // Hooks run elsewhere.
+        // Hooks run in a different working directory.
         let (dir, cellfs) = (std::path::absolute(dir)?, std::path::absolute(cellfs)?);
         std::fs::create_dir_all(&dir)?;
         let empty = dir.join("empty.git");

@@ -1,14 +1,13 @@
-//! The TCP port: who may ask for what, and bounds on all that comes in.
+//! The TCP listener: access policy, routing and input limits.
 //!
-//! `GET /v1/node` is answered to everybody. Git and `GET /v1/status` are answered to this
-//! machine, to others over TLS, and to others in clear only when that was asked for: tokens
-//! would travel in clear. On a port with TLS the first byte tells TLS from plain HTTP, so
-//! `GET /v1/node` works both ways.
+//! `GET /v1/node` is public. Git and `GET /v1/status` are served to loopback and TLS clients.
+//! Remote plain HTTP exposes tokens and requires `--plain-http`. The first byte distinguishes TLS
+//! from plain HTTP, so `GET /v1/node` works either way on a TLS port.
 //!
-//! Other nodes come to the port, too, over TLS: the ALPN of the client's hello tells them
-//! ([`Lanes`]).
+//! Bulk connections from peer nodes share the port and are recognized by ALPN
+//! ([`BulkConnectionHandler`]).
 //!
-//! Invariant: headers, connections and waits are bounded; bytes from outside never panic.
+//! Invariant: headers, connections and waits are bounded, and no input causes a panic.
 
 mod connection;
 mod reply;
@@ -34,94 +33,95 @@ pub use reply::{
 };
 pub use tls::{TlsError, load as load_tls};
 
-/// Most connections at once; more are closed at once.
+/// Maximum number of HTTP connections. Excess connections are closed.
 pub const CONNECTIONS_MAX: usize = 512;
-/// Most of them from other machines: this one always gets in.
+/// Maximum number of remote HTTP connections. The remainder is reserved for loopback.
 pub const CONNECTIONS_OTHERS_MAX: usize = 384;
-/// Beside them, connections that may still turn out to be those of other nodes.
+/// Extra slots usable only by bulk connections from peer nodes.
 const CONNECTIONS_SPARE: usize = 16;
-/// Time for a request's head, and for a TLS handshake.
+/// Timeout for a request head and for a TLS handshake.
 pub const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// Largest request head, in bytes.
 pub const HEAD_BYTES_MAX: usize = 64 << 10;
-/// Time for open requests when the node ends.
+/// Grace period for open requests at shutdown.
 const DRAIN: Duration = Duration::from_secs(5);
 
-/// Who asks.
+/// The origin of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Peer {
-    /// Where from.
+    /// The client address.
     pub addr: SocketAddr,
-    /// Over TLS.
+    /// Whether the connection uses TLS.
     pub secure: bool,
 }
 
 impl Peer {
-    /// Whether it is a process of this machine.
+    /// Returns whether the client connects over loopback.
     #[must_use]
     pub fn is_local(&self) -> bool {
         self.addr.ip().to_canonical().is_loopback()
     }
 }
 
-/// What the node itself answers.
+/// Supplies the node's `/v1` endpoints.
 #[async_trait]
 pub trait Pages: Send + Sync + 'static {
-    /// Body of `GET /v1/node`: what anybody may know.
+    /// Returns the public body of `GET /v1/node`.
     fn node(&self) -> serde_json::Value;
     /// Body of `GET /v1/status`.
     async fn status(&self) -> serde_json::Value;
-    /// Whether a token lets its bearer read; other machines need one for the status.
+    /// Returns whether `token` grants read access. Remote status requests need such a token.
     async fn may_read(&self, token: &str) -> bool;
 }
 
-/// Something that answers every request that is not the node's own.
+/// Handles the requests not covered by [`NodeEndpoints`].
 #[async_trait]
 pub trait Door: Send + Sync + 'static {
-    /// Answers a request by somebody who may ask.
+    /// Handles a request already admitted by the transport policy. The gateway checks tokens.
     async fn call(&self, request: Request<Incoming>, peer: Peer) -> Response<Body>;
 }
 
-/// Takes connections of other nodes, which come to the same port and are no HTTP.
+/// Accepts non-HTTP bulk connections from peer nodes on the shared port.
 #[async_trait]
 pub trait Lanes: Send + Sync + 'static {
-    /// What such a client asks for in its hello.
+    /// Returns the ALPN identifier of bulk connections.
     fn alpn(&self) -> &[u8];
-    /// Takes one. Returns when it is bounded by other bounds than those of this port.
+    /// Takes over a connection. Returning frees the port's slot, so the handler's limits must apply
+    /// by then.
     async fn answer(&self, begun: StartHandshake<TcpStream>);
 }
 
-/// What is served, and to whom.
+/// The handlers and access policy of the port.
 #[derive(Clone)]
 pub struct Site {
-    /// The node's own pages.
+    /// The node's `/v1` endpoints.
     pub pages: Arc<dyn Pages>,
-    /// Everything else.
+    /// The handler for the remaining requests.
     pub door: Arc<dyn Door>,
-    /// Where connections of other nodes go.
+    /// The handler for connections from peer nodes.
     pub lanes: Option<Arc<dyn Lanes>>,
-    /// TLS, if it is on: [`load_tls`].
+    /// The TLS configuration, if enabled. See [`load_tls`].
     pub tls: Option<Arc<tokio_rustls::rustls::ServerConfig>>,
-    /// Whether other machines may use everything without TLS.
+    /// Whether remote clients may use every route without TLS.
     pub plain_http: bool,
 }
 
 impl std::fmt::Debug for Site {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Site")
+        f.debug_struct("HttpSite")
             .field("tls", &self.tls.is_some())
             .field("plain_http", &self.plain_http)
             .finish_non_exhaustive()
     }
 }
 
-/// The port cannot be had.
+/// Binding the TCP port failed.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot listen on TCP {addr}: {source}")]
 pub struct BindError {
-    /// Where.
+    /// The requested address.
     pub addr: SocketAddr,
-    /// What the system said.
+    /// The underlying error.
     pub source: std::io::Error,
 }
 
@@ -141,17 +141,17 @@ impl From<BindError> for Failure {
     }
 }
 
-/// Takes the port. Within a tokio runtime.
+/// Binds the port. Requires a tokio runtime.
 ///
 /// # Errors
-/// When it is taken or not allowed.
+/// Fails if the address is in use or not permitted.
 pub async fn bind(addr: SocketAddr) -> Result<TcpListener, BindError> {
     TcpListener::bind(addr)
         .await
         .map_err(|source| BindError { addr, source })
 }
 
-/// Serves until `stop`, then lets open requests end for a few seconds.
+/// Serves until `stop`, then gives open requests a few seconds to finish.
 pub async fn serve(listener: TcpListener, site: Site, stop: CancellationToken) {
     let places = Places::default();
     let site = Arc::new(site);
@@ -185,7 +185,7 @@ pub async fn serve(listener: TcpListener, site: Site, stop: CancellationToken) {
     let _ = tokio::time::timeout(DRAIN, all).await;
 }
 
-/// Room for connections.
+/// Enforces the connection limits.
 struct Places {
     all: Arc<Semaphore>,
     others: Arc<Semaphore>,
@@ -202,9 +202,9 @@ impl Default for Places {
     }
 }
 
-/// A place, to be dropped with the connection.
+/// Permits held for the lifetime of a connection.
 struct Place {
-    /// There is none for HTTP.
+    /// The HTTP slots are exhausted, so only a bulk connection may proceed.
     is_spare: bool,
     _permits: [Option<OwnedSemaphorePermit>; 2],
 }
@@ -235,7 +235,7 @@ impl Places {
     }
 }
 
-/// Answers one request.
+/// Routes a request.
 async fn route(request: Request<Incoming>, peer: Peer, site: &Site) -> Response<Body> {
     if request.uri().path() == "/v1/node" {
         return only_get(&request).unwrap_or_else(|| json(&site.pages.node()));
@@ -249,7 +249,7 @@ async fn route(request: Request<Incoming>, peer: Peer, site: &Site) -> Response<
     if let Some(wrong) = only_get(&request) {
         return wrong;
     }
-    // A page in a browser on this machine can reach the port under a name of its own.
+    // Check the Host header, because a web page can reach loopback through DNS rebinding.
     let open = peer.is_local() && names_this_machine(&request);
     let token = basic_password(request.headers());
     if open
@@ -267,7 +267,7 @@ fn only_get(request: &Request<Incoming>) -> Option<Response<Body>> {
     let get = matches!(*request.method(), Method::GET | Method::HEAD);
     (!get).then(|| {
         with_allow(
-            text(StatusCode::METHOD_NOT_ALLOWED, "only GET here\n"),
+            text(StatusCode::METHOD_NOT_ALLOWED, "method not allowed: use GET\n"),
             "GET, HEAD",
         )
     })

@@ -1,15 +1,13 @@
-//! The git-lfs door: the large files of volumes, for unmodified git-lfs.
+//! The git-lfs gateway: serves large files to unmodified git-lfs.
 //!
-//! `/VOLUME.git/info/lfs` is git-lfs's server for the repository `/VOLUME.git`: the batch
-//! request, the basic transfer, with ranges and a check of what came, and locks on files. It
-//! stands before another door, to which all other requests go. Where the bytes are is the node's
-//! business ([`LfsHost`]); locks are kept here, in a file for each volume, and are of this node
-//! alone.
+//! `/VOLUME.git/info/lfs` implements the batch API, basic transfers with ranges and verification,
+//! and file locks. Unrelated requests go to a fallback gateway. The node stores the content
+//! ([`LfsHost`]). The gateway stores locks in a file per volume, without replication.
 //!
-//! Invariants: an object is given to the host only when all of it came and it hashes to its
-//! name; what did not come whole leaves nothing behind. A change of the locks is durable before
-//! it is answered. Memory for each request is bounded: [`PIECES`] pieces of a transfer, or one
-//! small JSON body. Transfers are bounded in number, and end when the other side stalls.
+//! Invariants: the host receives only complete, hash-verified objects, and failed uploads leave no
+//! files. Lock changes are durable before the response. A request holds at most [`QUEUED_BUFFERS`]
+//! buffers or a small JSON body in memory. Transfers are limited in number and abort when the
+//! client stalls.
 
 mod batch;
 mod locking;
@@ -39,38 +37,38 @@ use super::git::Access;
 use super::http::{Body, Door, Peer};
 use crate::base::id::{BadId, VolumeName};
 
-/// Most uploads at once; further ones wait.
+/// Maximum number of concurrent uploads. Further uploads wait.
 pub const UPLOADS_MAX: usize = 16;
-/// Most downloads at once; further ones wait.
+/// Maximum number of concurrent downloads. Further downloads wait.
 pub const DOWNLOADS_MAX: usize = 64;
-/// Most objects in one batch request. git-lfs asks for 100.
+/// Maximum number of objects per batch request. git-lfs sends 100.
 pub const BATCH_OBJECTS_MAX: usize = 1_000;
-/// Largest body of a request that is JSON.
+/// Maximum size of a JSON request body.
 pub const JSON_BYTES_MAX: usize = 1 << 20;
 /// Largest object.
 pub const OBJECT_BYTES_MAX: u64 = 1 << 40;
-/// Most locks on the files of one volume.
+/// Maximum number of locks per volume.
 pub const LOCKS_MAX: usize = 10_000;
-/// Longest path that can be locked.
+/// Maximum length of a locked path.
 pub const LOCK_PATH_BYTES_MAX: usize = 4096;
-/// Most locks in one answer.
+/// Maximum number of locks per response.
 pub const LOCKS_LISTED_MAX: usize = 1_000;
 
-/// Time for a transfer to begin, and for a JSON body to come.
+/// Timeout for a free transfer slot and for reading a JSON body.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// The other side moves no byte for so long: it is taken for gone.
+/// A client idle for this long counts as disconnected.
 const STALL: Duration = Duration::from_secs(300);
-/// Size of a piece of a transfer.
+/// Size of a transfer buffer.
 const PIECE: usize = 64 << 10;
-/// Pieces of a transfer between disk and network.
+/// Number of buffers queued between disk and network.
 pub const PIECES: usize = 4;
 
-/// The name of an object: the SHA-256 of its bytes.
+/// A git-lfs object id: the SHA-256 of the content.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LfsId(pub [u8; 32]);
 
 impl LfsId {
-    /// The object without bytes. It is always here, and nowhere.
+    /// The empty object. Always available without being stored.
     pub const EMPTY: Self = Self([
         0xe3, 0xb0, 0xc4, 0x42, 0x98, 0xfc, 0x1c, 0x14, 0x9a, 0xfb, 0xf4, 0xc8, 0x99, 0x6f, 0xb9,
         0x24, 0x27, 0xae, 0x41, 0xe4, 0x64, 0x9b, 0x93, 0x4c, 0xa4, 0x95, 0x99, 0x1b, 0x78, 0x52,
@@ -101,39 +99,39 @@ impl FromStr for LfsId {
     }
 }
 
-/// What is here of an object.
+/// The local availability of an object, with the length if known.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Presence {
-    /// All of it, and how long it is.
+    /// Stored completely.
     Here(u64),
-    /// It is known how long it is, but not all of its bytes are here.
+    /// Known, but not stored completely.
     Partly(u64),
-    /// The same, and other nodes that are connected may have them.
+    /// Not stored completely, but possibly available from connected nodes.
     Near(u64),
-    /// Nothing is known of it.
+    /// Unknown.
     Absent,
 }
 
-/// Why the host did not do something.
+/// Error from an [`LfsHost`] operation.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum LfsRefusal {
     /// There is no such volume.
     #[error("there is no volume {0}")]
     NotFound(VolumeName),
-    /// An object is not here.
+    /// The object is not stored locally.
     #[error("object {0} is not on this node")]
     Absent(LfsId),
-    /// Only a part of an object is here.
+    /// The object is stored only partially.
     #[error("not all of object {0} is on this node")]
     Partly(LfsId),
-    /// What came is not what its name says.
-    #[error("the bytes that came are not those of object {0}")]
+    /// The uploaded content does not match the object id.
+    #[error("the uploaded bytes are not those of object {0}")]
     Wrong(LfsId),
-    /// No room on the disk.
+    /// The disk is full.
     #[error("the disk of this node is full")]
     Full,
-    /// Not now, and why; to be tried again.
+    /// A temporary failure. The client should retry.
     #[error("{0}")]
     Busy(String),
     /// The node failed.
@@ -141,36 +139,36 @@ pub enum LfsRefusal {
     Failed(String),
 }
 
-/// The bytes of an object that is here. Reading blocks.
+/// A blocking reader for the content of an object.
 pub trait Source: Send {
-    /// How many there are.
+    /// Returns the object size in bytes.
     fn len(&self) -> u64;
 
-    /// Whether there are none.
+    /// Returns whether the object is empty.
     fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// At least one and at most so many bytes from one on, which is below the length.
+    /// Reads 1 to `max_len` bytes at offset `at`. The offset must be below the length.
     ///
     /// # Errors
-    /// As the disk. What was read before was right.
+    /// Fails on I/O errors. Earlier reads remain valid.
     fn read(&mut self, at: u64, most: usize) -> io::Result<Bytes>;
 }
 
-/// The node, as the git-lfs door sees it.
+/// The node operations needed by the git-lfs gateway.
 #[async_trait]
 pub trait LfsHost: Send + Sync + 'static {
-    /// What a token allows, as for git. Compares in constant time, or by a hash.
+    /// Returns the permissions of `token`, as for git. Must compare in constant time or by hash.
     async fn access(&self, token: &str) -> Access;
 
-    /// A directory of the volume for this door, private to the node, on the file system that
-    /// the objects are on. With `create`, a volume that does not exist is made: git-lfs sends
-    /// objects before git sends what names them.
+    /// Returns the gateway's private directory for a volume, on the same file system as the
+    /// objects. With `create`, creates a missing volume, because git-lfs uploads before git pushes.
     async fn dir(&self, volume: &VolumeName, create: bool) -> Result<PathBuf, LfsRefusal>;
 
-    /// What is here of these objects, in their order. For who sends what is not here nothing counts
-    /// that is not `proven`: to be what it is called, by a hash of all of it.
+    /// Returns the availability of `ids`, in order. With `proven`, an object counts only if the
+    /// SHA-256 of the whole content was verified. Uploads need the proof because the client skips
+    /// present objects.
     async fn presence(
         &self,
         volume: &VolumeName,
@@ -188,18 +186,18 @@ pub trait LfsHost: Send + Sync + 'static {
         self.presence(volume, ids, false).await
     }
 
-    /// The bytes of an object.
+    /// Opens an object for reading.
     async fn open(&self, volume: &VolumeName, id: LfsId) -> Result<Box<dyn Source>, LfsRefusal>;
 
-    /// Takes over a file in [`LfsHost::dir`] as the bytes of this object, durable. They hash to
-    /// its name, and nobody writes to the file.
+    /// Durably stores `file` as the object `id`. The file lies under [`LfsHost::dir`], matches the
+    /// hash and has no writers.
     async fn take(&self, volume: &VolumeName, id: LfsId, file: TempPath) -> Result<(), LfsRefusal>;
 }
 
-/// The git-lfs door of a node.
+/// The git-lfs gateway of a node.
 pub struct LfsDoor {
     host: Arc<dyn LfsHost>,
-    /// Who answers what is not for git-lfs.
+    /// Handles requests outside the git-lfs API.
     behind: Arc<dyn Door>,
     uploads: Arc<Semaphore>,
     downloads: Arc<Semaphore>,
@@ -208,12 +206,12 @@ pub struct LfsDoor {
 
 impl fmt::Debug for LfsDoor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("LfsDoor").finish_non_exhaustive()
+        f.debug_struct("LfsGateway").finish_non_exhaustive()
     }
 }
 
 impl LfsDoor {
-    /// Stands before another door.
+    /// Creates a gateway forwarding unrelated requests to `fallback`.
     #[must_use]
     pub fn before(behind: Arc<dyn Door>, host: Arc<dyn LfsHost>) -> Self {
         Self {

@@ -1,4 +1,4 @@
-//! Which driver `.gitattributes` files name for a path, by git's own rules.
+//! Evaluates `.gitattributes` files by git's rules.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -12,15 +12,14 @@ use gix::glob::pattern::Case;
 
 use super::{BYTES_MAX, Driver};
 
-/// Name of the files.
+/// The name of attribute files.
 pub const FILE_NAME: &str = ".gitattributes";
 
-/// A `.gitattributes` file: the path of its directory without slashes at its ends, and its
-/// bytes.
+/// A `.gitattributes` file: directory path (without leading or trailing slash) and content.
 pub type Attributes = (Vec<u8>, Vec<u8>);
 
-/// The driver for a path: these files apply, the root's first, each later one counts for more.
-/// Paths have no slash at the front.
+/// Returns the merge driver for `path`, given without a leading slash. `files` starts at the root,
+/// and later files take precedence.
 #[must_use]
 pub fn driver(files: &[Attributes], path: &[u8]) -> Driver {
     found(files, path, "merge", |state| match state {
@@ -30,7 +29,8 @@ pub fn driver(files: &[Attributes], path: &[u8]) -> Driver {
     })
 }
 
-/// The value of an attribute for a path, by the same rules; none if it is only set or unset.
+/// Returns the value of an attribute for `path`, or `None` if the attribute is unspecified or only
+/// set or unset.
 #[must_use]
 pub fn value(files: &[Attributes], path: &[u8], name: &str) -> Option<String> {
     found(files, path, name, |state| match state {
@@ -48,7 +48,7 @@ fn found<T: Default>(
     if files.is_empty() {
         return T::default();
     }
-    // What a parser cannot bear is as good as no file, on every node alike.
+    // Treat a parser panic as absent attributes. The outcome is the same on every node.
     let named = catch_unwind(AssertUnwindSafe(|| look(files, path, name, &say)));
     named.unwrap_or_default()
 }
@@ -70,17 +70,17 @@ fn look<T: Default>(
         return T::default();
     }
     for (dir, bytes) in files.iter().filter(|(_, bytes)| bytes.len() <= BYTES_MAX) {
-        // The paths are only compared with one another.
+        // The paths serve only for matching and are never opened.
         let root = PathBuf::from("/");
         let dir = root.join(OsStr::from_bytes(dir));
         let source = dir.join(FILE_NAME);
-        // git takes macros from the top directory alone.
+        // git accepts macros only in the top-level file.
         let at_top = dir == root;
         if search
             .add_patterns_buffer(bytes, source, Some(&root), &mut collection, at_top)
             .is_err()
         {
-            tracing::warn!(dir = %dir.display(), "a .gitattributes file does not parse; it does not count");
+            tracing::warn!(dir = %dir.display(), "ignoring invalid .gitattributes file");
         }
     }
     let mut out = Outcome::default();

@@ -1,40 +1,40 @@
-//! Merge of text whose lines are entries with keys: formatting and comments stay as they are.
+//! Merges line-oriented key-value formats, preserving formatting and comments.
 //!
-//! A format cuts its text into entries, each with the comments above it; entries that differ
-//! are taken whole, with their lines, from the side that changed them. What comes out is parsed
-//! again and must mean what the values merge to; else there is no result.
+//! A format splits the text into entries, including preceding comments. A changed entry is copied
+//! verbatim from the changed side. The output is parsed again and accepted only if equal to the
+//! merge of the parsed values.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::value::{self, Value};
 
-/// A format that can be cut into entries. Invariant: the lines of a document, in order, are the
+/// A text format made of keyed entries. Invariant: concatenating a document's parts reproduces the
 /// text.
 pub(super) trait Format {
-    /// The text's entries, or `None` when it has a form that cannot be cut.
+    /// Splits the text into entries. Returns `None` for an unsupported layout.
     fn cut(text: &str) -> Option<Document>;
-    /// What the text means, or `None` when it is not of the format.
+    /// Parses the text. Returns `None` for invalid text.
     fn value(text: &str) -> Option<Value>;
 }
 
-/// A text, cut.
+/// A text split into entries.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Document {
     pub(super) entries: Vec<Entry>,
-    /// What follows the last entry.
+    /// Text after the last entry.
     pub(super) tail: String,
 }
 
-/// Lines that belong together.
+/// The source lines belonging to a key.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Entry {
-    /// What tells it from the others beside it.
+    /// Identifies the entry among siblings.
     pub(super) key: String,
-    /// Comments and empty lines above it.
+    /// Preceding comments and blank lines.
     pub(super) above: String,
-    /// Its own lines.
+    /// The entry's lines, excluding nested entries.
     pub(super) own: String,
-    /// Entries in it; nothing, if it is not made of such.
+    /// Nested entries, or `None` for a leaf.
     pub(super) inner: Option<Vec<Self>>,
 }
 
@@ -50,14 +50,14 @@ impl Entry {
     }
 }
 
-/// Only the last line of a text may lack its end.
+/// Terminates the current line. The last line of an input may lack a newline.
 fn end_line(out: &mut String) {
     if !out.is_empty() && !out.ends_with('\n') {
         out.push('\n');
     }
 }
 
-/// Both sides' changes of the base, by entries.
+/// Performs a three-way merge by entries. Returns `None` on conflict.
 pub(super) fn merge<F: Format>(a: &[u8], base: &[u8], b: &[u8]) -> Option<Vec<u8>> {
     let [a, base, b] = [a, base, b].map(std::str::from_utf8);
     let (a, base, b) = (a.ok()?, base.ok()?, b.ok()?);
@@ -78,7 +78,7 @@ pub(super) fn merge<F: Format>(a: &[u8], base: &[u8], b: &[u8]) -> Option<Vec<u8
     (F::value(&out)? == meant).then(|| out.into_bytes())
 }
 
-/// The one that changed, if not both did.
+/// Returns the changed side, or `None` if the sides changed differently.
 fn either<'a, T: PartialEq>(base: &T, a: &'a T, b: &'a T) -> Option<&'a T> {
     if a == b || b == base {
         return Some(a);
@@ -93,19 +93,19 @@ fn merge_lists(base: &[Entry], a: &[Entry], b: &[Entry]) -> Option<Vec<Entry>> {
         let was = old.get(&x.key).copied();
         match right.get(&x.key) {
             Some(y) => out.push(merge_entry(was, x, y)?),
-            // Removed there: gone, unless it was changed here.
+            // Removed in `b` and unchanged in `a`.
             None if was == Some(x) => {}
             None => out.push(x.clone()),
         }
     }
-    // What only the other side has goes after what it has before it.
+    // Insert an entry found only in `b` after the entry's predecessor in `b`.
     let mut at = 0;
     let mut placed: BTreeSet<&String> = BTreeSet::new();
     for y in b {
         if let Some(i) = out.iter().position(|e| e.key == y.key) {
             at = i + 1;
         } else if !left.contains_key(&y.key) && old.get(&y.key).copied() != Some(y) {
-            // Behind what this side put at the same place.
+            // Skip entries added by `a` at the same position.
             while out
                 .get(at)
                 .is_some_and(|e| is_new(e, &old, &right) && !placed.contains(&e.key))
@@ -149,13 +149,13 @@ fn merge_entry(was: Option<&Entry>, x: &Entry, y: &Entry) -> Option<Entry> {
     })
 }
 
-/// The entries by key, if no two have the same.
+/// Indexes entries by key. Returns `None` for duplicate keys.
 fn by_key(entries: &[Entry]) -> Option<BTreeMap<&String, &Entry>> {
     let all: BTreeMap<&String, &Entry> = entries.iter().map(|e| (&e.key, e)).collect();
     (all.len() == entries.len()).then_some(all)
 }
 
-/// Lines of a text, each with its end.
+/// The lines of a text, including line terminators.
 pub(super) struct Lines<'a>(Vec<&'a str>);
 
 impl<'a> Lines<'a> {
@@ -163,12 +163,12 @@ impl<'a> Lines<'a> {
         Self(text.split_inclusive('\n').collect())
     }
 
-    /// The line with this number, counted from 0.
+    /// Returns line `n`, counted from 0.
     pub(super) fn get(&self, n: usize) -> &'a str {
         self.0.get(n).copied().unwrap_or_default()
     }
 
-    /// The lines from one number up to, without, another.
+    /// Concatenates the lines in `from..to`.
     pub(super) fn between(&self, from: usize, to: usize) -> String {
         self.0
             .get(from..to.min(self.0.len()))
@@ -176,7 +176,7 @@ impl<'a> Lines<'a> {
             .concat()
     }
 
-    /// How many there are.
+    /// Returns the number of lines.
     pub(super) fn len(&self) -> usize {
         self.0.len()
     }

@@ -1,8 +1,8 @@
-//! JSON by keys of objects.
+//! Merges JSON by object keys.
 //!
-//! What one side alone changed keeps its form, byte for byte; an object or list in which both
-//! changed something is written anew, one entry a line with the indentation of the earlier
-//! side, or in one line if it was in one there.
+//! A value changed on a single side is copied byte for byte. An object or array changed on both
+//! sides is reformatted in the style of the earlier side: on a single line, or with an indented
+//! line per entry.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,12 +13,12 @@ use serde_json::value::RawValue;
 use super::lines;
 use super::value::DEPTH_MAX;
 
-/// Whether this is a JSON text without doubled keys.
+/// Returns whether `text` is valid JSON without duplicate keys.
 pub(super) fn is_valid(text: &[u8]) -> bool {
     parse(text).is_some()
 }
 
-/// Both sides' changes of the base, or `None` when both changed one thing.
+/// Performs a three-way merge. Returns `None` on conflict.
 pub(super) fn merge(a: &[u8], base: &[u8], b: &[u8]) -> Option<Vec<u8>> {
     let (left, was, right) = (parse(a)?, parse(base)?, parse(b)?);
     let text = std::str::from_utf8(a).ok()?;
@@ -32,7 +32,7 @@ pub(super) fn merge(a: &[u8], base: &[u8], b: &[u8]) -> Option<Vec<u8>> {
     Some(out.into_bytes())
 }
 
-/// A value with its text, as long as it is as one side wrote it.
+/// A JSON value, with the source text unless the value results from a merge.
 #[derive(Clone, Debug)]
 struct Node {
     raw: Option<String>,
@@ -42,13 +42,13 @@ struct Node {
 
 #[derive(Clone, Debug)]
 enum Kind {
-    /// By its text.
+    /// Compared by source text.
     Scalar(String),
     List(Vec<Node>),
     Object(Vec<(String, Node)>),
 }
 
-/// Without regard to form and order.
+/// Ignores formatting and member order.
 impl PartialEq for Node {
     fn eq(&self, other: &Self) -> bool {
         match (&self.kind, &other.kind) {
@@ -154,7 +154,7 @@ fn merge_objects(was: &Members, a: &Members, b: &Members) -> Option<Kind> {
             None => out.push((key.clone(), x.clone())),
         }
     }
-    // What only the other side has goes after what it has before it.
+    // Insert a member found only in `b` after the member's predecessor in `b`.
     let mut at = None;
     for (key, y) in b {
         if let Some(i) = out.iter().position(|(k, _)| k == key) {
@@ -170,7 +170,7 @@ fn merge_objects(was: &Members, a: &Members, b: &Members) -> Option<Kind> {
     Some(Kind::Object(out))
 }
 
-/// Lists of one length item by item; others as lines are merged, an item a line.
+/// Merges arrays of equal length by position. Otherwise runs a line merge with a line per item.
 fn merge_lists(was: &[Node], a: &[Node], b: &[Node]) -> Option<Kind> {
     if was.len() == a.len() && a.len() == b.len() {
         let each = was.iter().zip(a).zip(b);
@@ -196,7 +196,7 @@ fn merge_lists(was: &[Node], a: &[Node], b: &[Node]) -> Option<Kind> {
     Some(Kind::List(items.collect::<Option<_>>()?))
 }
 
-/// Without white space, members sorted: the same for equal values.
+/// Writes the canonical form: no whitespace, members sorted.
 fn write_plain(node: &Node, out: &mut String) {
     match &node.kind {
         Kind::Scalar(text) => out.push_str(text),
@@ -269,7 +269,7 @@ fn write(node: &Node, unit: &str, depth: usize, out: &mut String) {
     }
 }
 
-/// The white space before the first indented line.
+/// Returns the indentation of the first indented line.
 fn indentation(text: &str) -> String {
     let indent = text.lines().find_map(|line| {
         let rest = line.trim_start_matches([' ', '\t']);

@@ -5,8 +5,7 @@ use gix::merge::blob::Resolution;
 use gix::merge::blob::builtin_driver::text::{Conflict, ConflictStyle, Labels, Options};
 use gix::merge::blob::builtin_driver::{self};
 
-/// Both sides' changes of the base, or `None` when they conflict. A result that depends on
-/// which side is which is no result.
+/// Merges by line. Returns `None` on conflict or if swapping the sides changes the result.
 pub(super) fn merge(a: &[u8], base: &[u8], b: &[u8]) -> Option<Vec<u8>> {
     let conflict = Conflict::Keep {
         style: ConflictStyle::Merge,
@@ -16,9 +15,9 @@ pub(super) fn merge(a: &[u8], base: &[u8], b: &[u8]) -> Option<Vec<u8>> {
     (one == merge_once(b, base, a, conflict)?).then_some(one)
 }
 
-/// The same; where both changed the same lines, those of `a` and then those of `b`.
+/// Merges by line, resolving a conflict with the lines of `a` followed by the lines of `b`.
 pub(super) fn union(a: &[u8], base: &[u8], b: &[u8]) -> Option<Vec<u8>> {
-    // Lines that end without a newline would run into the next side's.
+    // Without a final newline, the last line of `a` would run into the lines of `b`.
     let [a, base, b] = [a, base, b].map(ended);
     merge_once(&a, &base, &b, Conflict::ResolveWithUnion)
 }

@@ -1,4 +1,4 @@
-//! Drivers by example and on random bytes.
+//! Example and property tests for the merge drivers.
 
 use proptest::prelude::{ProptestConfig, any, prop_oneof, proptest};
 use proptest::strategy::{Just, Strategy};
@@ -6,7 +6,7 @@ use proptest::strategy::{Just, Strategy};
 use super::attributes::driver;
 use super::{BYTES_MAX, Driver, NAMES};
 
-/// What the driver makes of `a` and `b`, and that it is nothing else with the sides changed.
+/// Merges `a` and `b`, checking that success does not depend on the order of the sides.
 fn both(name: &str, base: &str, a: &str, b: &str) -> Option<String> {
     let driver = Driver::named(name);
     let merge = |a: &str, b: &str| driver.merge(a.as_bytes(), base.as_bytes(), b.as_bytes());
@@ -31,7 +31,7 @@ fn lines_apart_from_each_other_merge() {
     for name in NAMES {
         let merged = both(name, base, a, b);
         match name {
-            // Not of these formats: no result of theirs can be checked.
+            // `lww` and `binary` never merge, and the text is invalid JSON and TOML.
             "lww" | "binary" | "json" | "toml" => assert_eq!(merged, None, "{name}"),
             _ => assert_eq!(merged, some("1a\n2\n3\n4\n5\n6\n7b\n"), "{name}"),
         }
@@ -59,12 +59,12 @@ fn json_merges_by_keys_and_keeps_the_form_of_what_one_side_has() {
     let b = "{\n  \"a\": 1,\n  \"b\": {\"x\": [1,  2, 3], \"y\": 1.50},\n  \"new\": \"é\"\n}\n";
     let made = "{\n  \"a\": 2,\n  \"b\": {\"x\": [1,  2, 3], \"y\": 1.50, \"z\": 7e0},\n  \"new\": \"é\"\n}\n";
     assert_eq!(both("json", base, a, b), some(made));
-    // One number, two values.
+    // Conflicting values for a key.
     assert_eq!(both("json", "{\"a\": 1}", "{\"a\": 2}", "{\"a\": 3}"), None);
-    // Both added one key: objects merge, others must be equal.
+    // The same key added twice: objects merge, scalars must be equal.
     let merged = both("json", "{}", "{\"k\": {\"a\": 1}}", "{\"k\": {\"b\": 2}}");
     assert_eq!(merged, some("{\"k\": {\"a\": 1, \"b\": 2}}"));
-    // Removed and changed: it stays, changed.
+    // A change wins over a removal.
     let merged = both(
         "json",
         "{\"a\": 1, \"b\": 1}",
@@ -72,7 +72,7 @@ fn json_merges_by_keys_and_keeps_the_form_of_what_one_side_has() {
         "{\"a\": 5, \"b\": 1}",
     );
     assert_eq!(merged, some("{\"a\": 5, \"b\": 1}"));
-    // Items of lists of one length, and items added at different places.
+    // Arrays of equal length, and insertions at different positions.
     let merged = both(
         "json",
         "[{\"n\": 1}, {\"n\": 2}]",
@@ -87,12 +87,12 @@ fn json_merges_by_keys_and_keeps_the_form_of_what_one_side_has() {
         "[1, 2, 3, 4, 5, 6]",
     );
     assert_eq!(merged, some("[0, 1, 2, 3, 4, 5, 6]"));
-    // Doubled keys mean different things to different readers.
+    // Duplicate keys are ambiguous.
     assert_eq!(
         both("json", "{\"a\":1,\"a\":2}", "{\"a\":1}", "{\"a\":2}"),
         None
     );
-    // Lines that merge into what is no JSON are no result.
+    // The merged text must be valid JSON.
     let (base, a, b) = (
         "{\n\"a\": 1\n}\n",
         "{\n\"n\": 0,\n\"a\": 1\n}\n",
@@ -126,14 +126,14 @@ fn toml_merges_by_keys_and_keeps_comments() {
         assert!(merged.contains(part), "{part:?} in {merged}");
     }
     assert_eq!(both("toml", "a = 1\n", "a = 2\n", "a = 3\n"), None);
-    // Each removed what the other left.
+    // The sides remove different keys.
     let merged = both("toml", "a = 1\nb = 1\n", "b = 1\n", "a = 1\n");
     assert_eq!(merged, some(""));
     assert_eq!(
         both("toml", "a = 1\nb = 1\n", "a = 2\nb = 1\n", "a = 1\nb = 2\n"),
         some("a = 2\nb = 2\n")
     );
-    // Both give one table, with other keys.
+    // The sides add the same table with different keys.
     let merged = both("toml", "", "[t]\na = 1\n", "[t]\nb = 2\n");
     assert_eq!(merged, some("[t]\na = 1\nb = 2\n"));
     // The same comment changed twice.
@@ -141,7 +141,7 @@ fn toml_merges_by_keys_and_keeps_comments() {
         both("toml", "# o\na = 1\n", "# x\na = 1\n", "# y\na = 1\n"),
         None
     );
-    // Keys with dots, at the top and within.
+    // Dotted keys.
     let merged = both(
         "toml",
         "a.b = 1\na.c = 1\n",
@@ -170,9 +170,9 @@ fn yaml_merges_by_keys_and_keeps_comments() {
     );
     let merged = both("yaml", "o: 1\n", "o: 1\nt:\n  a: 1\n", "o: 1\nt:\n  b: 2\n");
     assert_eq!(merged, some("o: 1\nt:\n  a: 1\n  b: 2\n"));
-    // "1" is a text and 1 a number: both changed it, to different things.
+    // "1" is a string and 1 is a number, so the changes conflict.
     assert_eq!(both("yaml", "a: 0\n", "a: 1\n", "a: \"1\"\n"), None);
-    // What an anchor means is not in one place.
+    // Anchors have non-local effects and prevent a merge.
     assert_eq!(
         both(
             "yaml",
@@ -182,7 +182,7 @@ fn yaml_merges_by_keys_and_keeps_comments() {
         ),
         None
     );
-    // Lists are taken whole.
+    // Lists are atomic.
     assert_eq!(both("yaml", "a:\n- 1\n", "a:\n- 2\n", "a:\n- 3\n"), None);
 }
 
@@ -259,7 +259,7 @@ proptest! {
             let merge = |a: &str, b: &str| {
                 driver.merge(a.as_bytes(), base.as_bytes(), b.as_bytes())
             };
-            // The result must never be less than one whole side where only that side changed.
+            // If a single side changed, the result must equal the changed side.
             for merged in [merge(&a, &base), merge(&base, &a)].into_iter().flatten() {
                 let ended = if name == "union" && !a.is_empty() && !a.ends_with('\n') { "\n" } else { "" };
                 assert_eq!(String::from_utf8_lossy(&merged), format!("{a}{ended}"), "{name}");
@@ -282,7 +282,7 @@ proptest! {
     }
 }
 
-/// Lines that one side alone has were written by it: whatever the other did, they are in the result.
+/// A successful merge contains every line added by either side.
 #[test]
 fn no_line_that_a_side_wrote_is_left_out() {
     let mut seed = 7_u64;

@@ -1,15 +1,15 @@
-//! TOML by keys and tables.
+//! Merges TOML by keys and tables.
 
 use toml_edit::{Document as Parsed, Item, Table};
 
 use super::entries::{Document, Entry, Format, Lines};
 use super::value::Value;
 
-/// The format. Inline tables and arrays are taken whole; of an array of tables each element
-/// goes by its number.
+/// The TOML format. Inline tables and arrays are atomic. Elements of an array of tables are keyed
+/// by index.
 pub(super) struct Toml;
 
-/// Whether this is a TOML text.
+/// Returns whether `text` is valid TOML.
 pub(super) fn is_valid(text: &[u8]) -> bool {
     std::str::from_utf8(text).is_ok_and(|t| Toml::value(t).is_some())
 }
@@ -62,14 +62,14 @@ impl Format for Toml {
     }
 }
 
-/// Something that begins a line.
+/// The source span of a key-value pair or table header.
 struct Found {
     key: String,
     span: std::ops::Range<usize>,
     is_table: bool,
 }
 
-/// All keys with a value and all headers below a table. `None`: something has no place.
+/// Collects the key-value pairs and headers below `table`. Returns `None` if an item has no span.
 fn find(table: &Table, path: &mut Vec<String>, out: &mut Vec<Found>) -> Option<()> {
     for (name, item) in table {
         path.push(name.to_owned());
@@ -111,7 +111,7 @@ fn header(path: &[String], table: &Table) -> Option<Found> {
     })
 }
 
-/// Told apart whatever is in the names.
+/// Joins key components unambiguously, using length prefixes.
 fn joined(path: &[String]) -> String {
     path.iter().map(|p| format!("{}:{p}", p.len())).collect()
 }

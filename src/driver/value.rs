@@ -1,17 +1,17 @@
-//! What structured text means, without its form: the check on merges of the form.
+//! Parsed values of structured text, used to verify format-preserving merges.
 //!
-//! Entries of a map are merged one by one; scalars and lists are taken whole from the side that
-//! changed them. An entry that one side removed and the other changed stays, changed.
+//! Maps merge by key. Scalars and lists are atomic. A change to an entry wins over a concurrent
+//! removal.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How deep maps may be in each other.
+/// Maximum nesting depth.
 pub(super) const DEPTH_MAX: usize = 100;
 
-/// A value.
+/// A parsed value, independent of formatting.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Value {
-    /// Anything without parts, told apart by its type and its text.
+    /// A scalar, compared by type and text.
     Scalar(String),
     /// A list.
     List(Vec<Self>),
@@ -19,7 +19,7 @@ pub(super) enum Value {
     Map(BTreeMap<String, Self>),
 }
 
-/// Both sides' changes of the base, or `None` when both changed one thing.
+/// Performs a three-way merge. Returns `None` on conflict.
 pub(super) fn merge(base: Option<&Value>, a: &Value, b: &Value) -> Option<Value> {
     if a == b || base == Some(b) {
         return Some(a.clone());

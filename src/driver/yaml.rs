@@ -1,7 +1,7 @@
-//! YAML by keys of block mappings.
+//! Merges YAML by the keys of block mappings.
 //!
-//! One document whose top is a block mapping. Sequences and everything in braces are taken
-//! whole. Texts with anchors, aliases or tags are not cut: what they mean is not in one place.
+//! Supports a single document with a top-level block mapping. Sequences and flow mappings are
+//! atomic. Anchors, aliases and tags are unsupported because of non-local effects.
 
 use std::collections::BTreeMap;
 
@@ -10,10 +10,10 @@ use saphyr_parser::{Event, Parser, ScalarStyle, Span};
 use super::entries::{Document, Entry, Format, Lines};
 use super::value::{DEPTH_MAX, Value};
 
-/// The format.
+/// The YAML format.
 pub(super) struct Yaml;
 
-/// Whether this is a YAML text of one document.
+/// Returns whether `text` is a single supported YAML document.
 pub(super) fn is_valid(text: &[u8]) -> bool {
     std::str::from_utf8(text).is_ok_and(|t| parse(t).is_some())
 }
@@ -41,21 +41,21 @@ impl Format for Yaml {
     }
 }
 
-/// A value with its place; lines are counted from 0.
+/// A YAML value with a source position. Lines are counted from 0.
 struct Node {
     kind: Kind,
-    /// Line and column where it starts.
+    /// Start line and column.
     start: (usize, usize),
-    /// The line after its last.
+    /// End line, exclusive.
     end: usize,
-    /// Its last lines may look like comments and be none.
+    /// The value ends in a block scalar, where trailing `#` lines are content instead of comments.
     is_block_text: bool,
 }
 
 enum Kind {
     Scalar(String),
     List(Vec<Node>),
-    /// Within lines of its own.
+    /// Key-value pairs in source order.
     Map(Vec<(Node, Node)>),
 }
 
@@ -94,7 +94,7 @@ fn node_from<'a>(
     let (kind, is_block_text) = match event {
         Event::Scalar(text, style, 0, None) => {
             let is_block_text = matches!(style, ScalarStyle::Literal | ScalarStyle::Folded);
-            // "1" is a text and 1 a number.
+            // "1" is a string and 1 is a number.
             let quoted = if style == ScalarStyle::Plain {
                 "plain"
             } else {
@@ -144,7 +144,7 @@ fn node_from<'a>(
     })
 }
 
-/// A part that ends at the start of a line does not reach into it.
+/// Returns the exclusive end line. A span ending at column 0 does not include the line.
 fn line_after(span: &Span) -> usize {
     let line = span.end.line().saturating_sub(1);
     if span.end.col() == 0 { line } else { line + 1 }
@@ -157,7 +157,7 @@ fn cut(lines: &Lines<'_>, members: &[(Node, Node)], done: &mut usize) -> Option<
         let Kind::Scalar(name) = &key.kind else {
             return None;
         };
-        // The key begins its line: no dash, brace or question mark before it.
+        // The key must start the line, without a preceding dash, brace or question mark.
         let before: String = lines.get(from).chars().take(column).collect();
         if from < *done || before.chars().any(|c| c != ' ') {
             return None;

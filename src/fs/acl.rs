@@ -1,38 +1,38 @@
-//! POSIX access control lists, as Linux keeps them in two extended attributes: who may use a file,
-//! and what is made in a directory inherits.
+//! POSIX access control lists, in the two extended attributes used by Linux: the access ACL and the
+//! default ACL.
 //!
-//! Invariant: a list and the permission bits never disagree, however both were merged. The bits say
-//! what the owner, the mask and all others may; a list that is stored adds users, groups and what
-//! the file's own group may, and its entries for owner, mask and others are not looked at. So a
-//! `chmod` changes the bits alone, and the later of it and a `setfacl` that did not know of it
-//! decides what the bits are. A list that says no more than bits is not stored.
+//! Invariant: the ACL and the mode bits always agree, even after a merge. The mode is authoritative
+//! for the `user::`, `mask::` and `other::` entries, whose stored values are ignored. The stored
+//! ACL contributes only named users, named groups and the owning group. So `chmod` changes only the
+//! mode, and between a concurrent `chmod` and `setfacl` the later call sets the mode. An access ACL
+//! equivalent to the mode is not stored.
 //!
-//! The kernel enforces them, from what it is told here.
+//! The kernel enforces the ACLs that the module reports.
 
 use std::collections::BTreeMap;
 
 use crate::record::model::{Kind, XattrName};
 
-/// Who may use a file.
+/// Attribute name of a file's access ACL.
 pub(super) const ACCESS: &[u8] = b"system.posix_acl_access";
-/// What is made in a directory inherits this.
+/// Attribute name of a directory's default ACL, inherited by new entries.
 pub(super) const DEFAULT: &[u8] = b"system.posix_acl_default";
-/// Names of this kind are lists or nothing.
+/// Prefix reserved for ACL attributes.
 const ANY: &[u8] = b"system.posix_acl_";
 
-/// The kernel reads no more.
+/// The largest ACL that the kernel reads.
 const BYTES_MAX: usize = 4096;
 const VERSION: u32 = 2;
-/// The id of entries that name nobody.
+/// The id of entries without a named user or group.
 const NOBODY: u32 = u32::MAX;
 const PERM_BITS: u32 = 0o777;
 
-/// Whether an attribute's name is one of lists.
+/// Returns whether an attribute name has the ACL prefix.
 pub(super) fn is_acl(name: &[u8]) -> bool {
     name.starts_with(ANY)
 }
 
-/// Whom an entry is about, in the order of entries.
+/// The type of an ACL entry, in the required entry order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Tag {
     Owner,
@@ -59,12 +59,12 @@ struct Entry {
     id: u32,
 }
 
-/// A list that makes sense.
+/// A validated ACL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Acl(Vec<Entry>);
 
 impl Acl {
-    /// What these bytes say; nothing if they are no list.
+    /// Parses an attribute value. Returns `None` for an invalid ACL.
     pub(super) fn parse(bytes: &[u8]) -> Option<Self> {
         if bytes.len() > BYTES_MAX {
             return None;
@@ -101,12 +101,13 @@ impl Acl {
         out
     }
 
-    /// Whether it says more than permission bits can.
+    /// Returns whether the ACL has entries that mode bits cannot express.
     pub(super) fn says_more_than_bits(&self) -> bool {
         self.0.iter().any(|e| e.tag == Tag::Mask)
     }
 
-    /// The entry that the bits for the group are: the mask, if there is one.
+    /// Returns the entry that corresponds to the mode's group bits: the mask if present, else the
+    /// owning group.
     fn class(&self) -> Tag {
         match self.says_more_than_bits() {
             true => Tag::Mask,
@@ -114,7 +115,7 @@ impl Acl {
         }
     }
 
-    /// The permission bits of a file with this list.
+    /// Returns the corresponding mode bits.
     pub(super) fn bits(&self) -> u32 {
         let of = |tag| {
             let found = self.0.iter().find(|e| e.tag == tag);
@@ -123,7 +124,7 @@ impl Acl {
         of(Tag::Owner) << 6 | of(self.class()) << 3 | of(Tag::Others)
     }
 
-    /// The list of a file with these permission bits.
+    /// Returns the ACL adjusted to the given mode bits.
     pub(super) fn with_bits(mut self, mode: u32) -> Self {
         let class = self.class();
         for e in &mut self.0 {
@@ -156,8 +157,8 @@ fn entry(bytes: &[u8; 8]) -> Option<Entry> {
     })
 }
 
-/// What is told of a list that is stored with a file of this mode. What is no list, or says no
-/// more than the bits, is not there.
+/// Returns the ACL to report for a stored value and a mode. Returns `None` for an invalid ACL, or
+/// an access ACL equivalent to the mode.
 pub(super) fn shown(name: &[u8], stored: &[u8], mode: u32) -> Option<Vec<u8>> {
     let acl = Acl::parse(stored)?;
     match name {
@@ -169,17 +170,17 @@ pub(super) fn shown(name: &[u8], stored: &[u8], mode: u32) -> Option<Vec<u8>> {
     }
 }
 
-/// What a new file begins with.
+/// The mode and ACLs of a new file.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Given {
-    /// Its mode.
+    /// The mode.
     pub(super) mode: u32,
-    /// Its lists.
+    /// The ACL attributes.
     pub(super) xattrs: BTreeMap<XattrName, Vec<u8>>,
 }
 
-/// What is made in a directory with these attributes by somebody who asks for `mode` with this
-/// umask, which counts where nothing is inherited.
+/// Computes a new file's permissions from the parent's attributes and the requested `mode`. The
+/// umask applies only without a default ACL.
 pub(super) fn inherit(
     above: &BTreeMap<XattrName, Vec<u8>>,
     kind: Kind,
@@ -250,7 +251,7 @@ mod tests {
             (32, 5, NO),
         ];
         assert_eq!(other.bytes(), list(&wanted));
-        // Without a mask they are the group's own.
+        // Without a mask, the group bits map to the owning group.
         let plain = Acl::parse(&list(&[(1, 7, NO), (4, 5, NO), (32, 4, NO)])).expect("a list");
         assert!(!plain.says_more_than_bits());
         assert_eq!(plain.bits(), 0o754);
@@ -274,7 +275,7 @@ mod tests {
             assert_eq!(Acl::parse(&list(&without)).is_some(), stays, "without {at}");
             let mut twice = good.to_vec();
             twice.insert(at, good[at]);
-            // Two entries of one user are as odd to the kernel as to us: it takes them.
+            // The kernel accepts duplicate entries for a named user, so the parser does too.
             assert_eq!(Acl::parse(&list(&twice)).is_some(), at == 1, "twice {at}");
             let mut perm = good;
             perm[at].1 = 8;
@@ -319,7 +320,7 @@ mod tests {
         assert_eq!(dir.xattrs.get(ACCESS), Some(&default));
         let link = inherit(&above, Kind::Symlink, 0o777, 0o077);
         assert_eq!((link.mode, link.xattrs.len()), (0o777, 0));
-        // A default that says no more than bits makes bits.
+        // A minimal default ACL only sets the mode.
         let plain = list(&[(1, 7, NO), (4, 5, NO), (32, 0, NO)]);
         let above = BTreeMap::from([(DEFAULT.to_vec(), plain)]);
         let file = inherit(&above, Kind::File, 0o666, 0o777);

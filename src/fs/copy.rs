@@ -1,4 +1,4 @@
-//! Copying within a folder: the bytes do not travel through the kernel.
+//! `copy_file_range` within a mount, without passing the data through the FUSE connection.
 
 use super::{Fs, Result};
 use crate::base::id::Oid;
@@ -7,19 +7,19 @@ use crate::record::model::Kind;
 use crate::volume::inode::{Data, Ino, Inode};
 use crate::volume::live::Stale;
 
-/// Bytes that are copied at a time, in between others get their turn.
+/// Bytes copied per step. The table lock is released between steps.
 const PIECE: u32 = 1 << 20;
-/// Bytes that one request copies; who wants more asks again.
+/// Maximum bytes copied per request. The caller repeats a short copy.
 const REQUEST_MAX: u64 = 64 << 20;
-/// Bytes that one request says it copied.
+/// Maximum byte count reported for a copy by reference.
 const TOLD_MAX: u32 = 1 << 30;
 
 impl Fs {
-    /// Copies bytes of one file, opened by a handle, into another. Fewer than asked for at the end
-    /// of the file, when there are very many, or when an error came after some.
+    /// Copies a byte range between files and returns the number of bytes copied. The copy is short
+    /// at end of file, at the per-request limit, or after a later step fails.
     ///
     /// # Errors
-    /// As [`Fs::read_by`] and [`Fs::write`].
+    /// See [`VolumeFs::read_handle`] and [`VolumeFs::write`].
     pub fn copy_range(
         &self,
         (from, handle, at): (Ino, u64, u64),
@@ -44,9 +44,9 @@ impl Fs {
         Ok(u32::try_from(done).unwrap_or(u32::MAX))
     }
 
-    /// All of a large file that is in a commit into an empty one, by its name there: no bytes are
-    /// copied. Who copies more than he is told at once comes again for what is there already. None
-    /// if it is not that.
+    /// Copies a whole committed large file into an empty file by sharing the manifest. If the
+    /// reported count is short, the follow-up requests find the content already in place. Returns
+    /// `None` if the shortcut does not apply.
     fn copy_whole(
         &self,
         (from, at): (Ino, u64),
@@ -103,7 +103,7 @@ impl Fs {
     }
 }
 
-/// The name of a large file's bytes in a commit, and how many they are, if it has no others.
+/// Returns the manifest head and size of a large file without uncommitted writes.
 fn named(i: &Inode) -> Option<(Oid, u64)> {
     let head = match &i.data {
         Data::Blob { id, chunked, .. } if *chunked => *id,

@@ -1,4 +1,4 @@
-//! Reading, writing, cutting and syncing regular files.
+//! Reading, writing, truncating and syncing regular files.
 
 use std::sync::{Arc, MutexGuard};
 
@@ -13,10 +13,10 @@ use crate::volume::live::{Live, Stale, null_oid};
 use crate::volume::spill::Spill;
 
 impl Fs {
-    /// Up to `len` bytes at `at`; fewer only at the end of the file.
+    /// Reads up to `len` bytes at offset `at`. The read is short only at end of file.
     ///
     /// # Errors
-    /// `IsDir`, the store's.
+    /// Fails with `IsDir`, or on a store error.
     pub fn read(&self, ino: Ino, at: u64, len: u32) -> Result<Vec<u8>> {
         let data = {
             let live = self.volume.lock();
@@ -38,10 +38,11 @@ impl Fs {
         data.is_some_and(|d| self.volume.may_lack(&d).unwrap_or(false))
     }
 
-    /// Writes bytes at `at`; how many, which are fewer only when the disk fails or is full.
+    /// Writes at offset `at` and returns the byte count. The write is short only if the disk fails
+    /// or is full.
     ///
     /// # Errors
-    /// `ReadOnly`, `IsDir`, the journal's and the disk's; nothing is changed then.
+    /// Fails with `ReadOnly`, `IsDir`, or a journal or I/O error, leaving the file unchanged.
     pub fn write(&self, ino: Ino, at: u64, bytes: &[u8]) -> Result<u32> {
         self.write_or_append(ino, at, false, bytes)
     }
@@ -105,9 +106,11 @@ impl Fs {
         Ok(n)
     }
 
-    /// The lock, once bytes up to `end` can be changed without an fsync: a file that will be in
-    /// the overlay is there, and durable as far as it holds what must not be lost. A record
-    /// that it is there may survive a power cut alone.
+    /// Prepares a write up to offset `end`, then returns with the table locked.
+    ///
+    /// Creates, thaws and syncs the overlay file as needed, outside the lock. Existing durable
+    /// content must be synced first, because the journal entry naming the overlay file may survive
+    /// a power loss when unsynced data does not.
     pub(super) fn lock_for(&self, ino: Ino, end: u64) -> Result<(MutexGuard<'_, Live>, Moved)> {
         let max = self.volume.file_bytes_max();
         if end > max {
@@ -124,7 +127,7 @@ impl Fs {
                     drop(live);
                     self.volume.open_seal(&s)?;
                 }
-                // Synced when it was bound.
+                // The overlay file was synced before binding.
                 Data::Spilled(_) if i.is_shared() => return Ok((live, moved)),
                 Data::Spilled(s) if opens && !moved.is_synced(s) => {
                     let s = s.clone();
@@ -149,7 +152,7 @@ impl Fs {
         }
     }
 
-    /// The lock, once a file can be made empty. What it has is not read.
+    /// Locks the table for truncating a file to zero, without reading the old content.
     pub(super) fn lock_to_cut(&self, ino: Ino) -> Result<(MutexGuard<'_, Live>, Moved)> {
         if self.is_direct(ino) {
             return self.lock_for(ino, 0);
@@ -157,8 +160,8 @@ impl Fs {
         Ok((self.lock_alone(|_| Ok(vec![ino]))?, Moved::default()))
     }
 
-    /// The lock, once no other inode of the files that `of` names has bytes for a commit: the
-    /// journal and a commit know one version of a file at a time. What is in the way is
+    /// Locks the table once the selected inodes are the only writers of the respective files. The
+    /// journal and a commit hold a single version per file, so competing uncommitted content is
     /// committed first.
     pub(super) fn lock_alone(
         &self,
@@ -179,8 +182,8 @@ impl Fs {
             if other.is_none() && !rewritten {
                 return Ok(live);
             }
-            // A file that is being written keeps its changes waiting, and all that were made
-            // together with them: those of other files, too.
+            // Flush every dirty inode: a file being written holds back the changes journaled
+            // together with the file, including changes to different files.
             let all: Vec<Ino> = live.dirty.iter().copied().collect();
             for ino in all {
                 settle(&mut live, ino)?;
@@ -191,14 +194,15 @@ impl Fs {
         Err(std::io::Error::from(std::io::ErrorKind::ResourceBusy).into())
     }
 
-    /// Makes the bytes changeable: in memory, or in an overlay file if they are many.
+    /// Makes an inode's content writable, in memory or in an overlay file, and journals the
+    /// starting point.
     pub(super) fn begin(&self, live: &mut Live, ino: Ino, end: u64, moved: Moved) -> Result<()> {
         let i = live.inode(ino)?;
         if i.kind != Kind::File {
             return Err(VolumeError::IsDir);
         }
         if i.direct.is_some() {
-            // The journal says so for as long as anybody may write.
+            // The binding covers every write to a passthrough file.
             return self.volume.bind(live, ino);
         }
         let (id, opens) = (i.id(), is_opening(i));
@@ -213,7 +217,7 @@ impl Fs {
             }
             Data::Memory(_) | Data::Blob { .. } if is_for_overlay(&i.data, end) => {
                 let copy = moved.copy.map(|(_, s)| s);
-                let copy = copy.ok_or(VolumeError::Invalid("a file that moved meanwhile"))?;
+                let copy = copy.ok_or(VolumeError::Invalid("the file's content changed while the write was prepared"))?;
                 let file = copy.number;
                 patches.push(Patch::Spill { id, file });
                 data = Some(Data::Spilled(copy));
@@ -225,8 +229,9 @@ impl Fs {
             Data::Memory(_) => {}
         }
         if opens {
-            // What is being committed, or was merged and is in no commit, is no object yet.
-            // Nor does the journal change chunks.
+            // Journal the full content if recovery cannot start from a stored blob: during a
+            // commit, for an unstored merge result, or for chunked content, which patches cannot
+            // modify.
             let is_cut = i.shown.kind == Kind::Large && data.is_none() && !i.data.is_spilled();
             let known = !live.committing.contains(&ino)
                 && !is_cut
@@ -247,7 +252,7 @@ impl Fs {
             let blob = if known { i.shown.blob } else { null_oid() };
             patches.insert(0, i.open_patch(blob));
         } else if data.is_none() && untold.is_none() {
-            // Its overlay file is in the journal already.
+            // The journal already references the overlay file.
             patches.clear();
         }
         if !i.removed && !patches.is_empty() {
@@ -262,7 +267,7 @@ impl Fs {
         Ok(())
     }
 
-    /// Bytes changed: note it for the committer, and the time.
+    /// Updates the times and marks the inode dirty after a write.
     pub(super) fn wrote(&self, live: &mut Live, ino: Ino) -> Result<()> {
         let now = clock::now_ns();
         let taken = live.taken;
@@ -282,7 +287,8 @@ impl Fs {
         Ok(())
     }
 
-    /// Sets the size. For 0, the bytes are not read, and `moved` may be empty.
+    /// Sets the file size. Truncating to 0 does not read the content, and `prepared` may then be
+    /// empty.
     pub(super) fn resize(&self, live: &mut Live, ino: Ino, len: u64, moved: Moved) -> Result<()> {
         if live.inode(ino)?.kind == Kind::Dir {
             return Err(VolumeError::IsDir);
@@ -290,7 +296,7 @@ impl Fs {
         if live.inode(ino)?.kind != Kind::File {
             return Err(VolumeError::IsDir);
         }
-        // An overlay file that programs have stays, and the journal knows of it.
+        // A passthrough file keeps the overlay file, and the binding covers the change.
         let direct = live.inode(ino)?.direct.is_some();
         if len > 0 || direct {
             self.begin(live, ino, len, moved)?;
@@ -303,7 +309,8 @@ impl Fs {
         let is_anew = is_anew && !direct;
         let mut patches = Vec::new();
         if len == 0 && opens {
-            // In one entry with the size: were there no room for that, the old bytes would be gone.
+            // Use a single entry for the two patches. If only `Open` fit on the disk, recovery
+            // would lose the old content.
             patches.push(i.open_patch(null_oid()));
         }
         if !removed && !direct {
@@ -329,7 +336,7 @@ impl Fs {
             Data::None | Data::Blob { .. } => return Err(VolumeError::IsDir),
         }
         self.wrote(live, ino)?;
-        // `truncate` without a handle has no close that would settle it.
+        // No close follows a `truncate` by path, so mark the file as ready now.
         if live.inode(ino)?.writers == 0 {
             settle(live, ino)?;
         }
@@ -357,25 +364,25 @@ impl Fs {
 }
 
 impl Fs {
-    /// Returns when all names made and removed so far survive a power cut.
+    /// Makes every earlier directory change durable.
     ///
     /// # Errors
-    /// The journal's.
+    /// Fails on a journal error.
     pub fn fsync_dir(&self) -> Result<()> {
         let last = self.volume.journal().last();
         Ok(self.volume.journal().sync(last)?)
     }
 }
 
-/// How often a writer lets another one of the same file go first.
+/// Maximum number of times a writer yields to a competing writer of the same file.
 const TURNS_MAX: usize = 1_000;
 
-/// What was done without the lock so that bytes can be changed under it.
+/// Results of the slow steps done outside the table lock before a write.
 #[derive(Debug, Default)]
 pub(super) struct Moved {
-    /// An overlay file with these bytes.
+    /// The source content and the overlay file copied from the content.
     copy: Option<(Data, Arc<Spill>)>,
-    /// This overlay file is durable.
+    /// An overlay file that has been synced.
     synced: Option<Arc<Spill>>,
 }
 
@@ -402,20 +409,20 @@ impl Moved {
     }
 }
 
-/// Whether the next change is the first since the last commit. A file that is born with bytes, as
-/// one that was moved aside, has them by their name: the journal is told what changes begin with.
+/// Returns whether the next write is the first since the last commit and needs an `Open` patch. A
+/// new file needs the patch only if created with a blob, like an editor's backup.
 fn is_opening(i: &Inode) -> bool {
     let is_new = i.born && i.shown.blob.is_null();
     i.dirty.is_none() && !is_new && !i.removed
 }
 
-/// Whether bytes that end there at least are changed in an overlay file.
+/// Returns whether a write up to offset `end` requires an overlay file.
 fn is_for_overlay(data: &Data, end: u64) -> bool {
     let chunked = matches!(data, Data::Blob { chunked: true, .. });
     chunked || data.len().max(end) > SMALL_FILE_BYTES_MAX
 }
 
-/// Marks written bytes as fit for a commit, with the time they were written.
+/// Marks an inode's writes as ready to commit. Returns whether the inode is dirty.
 pub(super) fn settle(live: &mut Live, ino: Ino) -> Result<bool> {
     let i = live.inode_mut(ino)?;
     let Some(d) = i.dirty.as_mut() else {
@@ -425,7 +432,7 @@ pub(super) fn settle(live: &mut Live, ino: Ino) -> Result<bool> {
     Ok(true)
 }
 
-/// Puts bytes into a file that is in memory.
+/// Writes to a file whose content is in memory.
 pub(super) fn overwrite(live: &mut Live, ino: Ino, at: u64, bytes: &[u8]) -> Result<()> {
     match &mut live.inode_mut(ino)?.data {
         Data::Memory(m) => put(Arc::make_mut(m), at, bytes),
@@ -445,7 +452,7 @@ fn put(to: &mut Vec<u8>, at: u64, bytes: &[u8]) -> Result<()> {
     Ok(())
 }
 
-/// Writes as much as goes; an error only if that is nothing.
+/// Writes as much as possible. Fails only if nothing was written.
 fn write_at(file: &std::fs::File, bytes: &[u8], at: u64) -> std::io::Result<u32> {
     let mut done = 0;
     while let Some(rest) = bytes.get(done..)

@@ -9,17 +9,17 @@ use crate::volume::live::stable_ino;
 /// Cookies below this are for `.` and `..`.
 pub const FIRST_COOKIE: u64 = 16;
 
-/// One entry of a listing.
+/// An entry of a directory listing.
 #[derive(Debug, Clone)]
 pub struct DirEntry {
-    /// Where a reader goes on after this entry. It follows from the name alone, so it means
-    /// the same in a listing that is made later, when other names have come and gone.
+    /// The offset for resuming after the entry. A hash of the name, so the cookie stays valid when
+    /// the directory changes.
     pub cookie: u64,
     /// The inode's number.
     pub ino: Ino,
     /// The name.
     pub name: EntryName,
-    /// What it is.
+    /// The file type.
     pub kind: Kind,
 }
 
@@ -29,7 +29,7 @@ pub(super) fn cookie(name: &EntryName) -> u64 {
         .as_bytes()
         .split_first_chunk()
         .unwrap_or((&[0; 8], &[]));
-    // Kept positive for those who read it as signed.
+    // Clear the top bit, since offsets are signed.
     (u64::from_le_bytes(*first) >> 1).max(FIRST_COOKIE)
 }
 
@@ -63,10 +63,10 @@ impl Fs {
         Ok(live.inode(dir)?.place.as_ref().map_or(dir, |(p, _)| *p))
     }
 
-    /// As [`Fs::lookup`], for an entry of a listing; `None` when it is gone since.
+    /// Looks up an entry of a listing. Returns `None` if the entry has been removed since.
     ///
     /// # Errors
-    /// As [`Fs::lookup`].
+    /// See [`VolumeFs::lookup`].
     pub fn lookup_entry(&self, dir: Ino, e: &DirEntry) -> Result<Option<Stat>> {
         self.lookup(dir, e.name.as_bytes())
     }

@@ -1,10 +1,10 @@
-//! The errno of each error: the one place that decides it.
+//! The single mapping from volume errors to errno values.
 
 use crate::base::name::BadName;
 use crate::journal::JournalError;
 use crate::volume::error::VolumeError;
 
-/// The errno that tells a program what happened.
+/// Returns the errno for an error.
 #[must_use]
 pub fn errno(e: &VolumeError) -> i32 {
     match e {

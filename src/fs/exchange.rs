@@ -1,4 +1,4 @@
-//! Two names swap what they lead to, at once.
+//! Atomic exchange of two names (`RENAME_EXCHANGE`).
 
 use super::names::{born_in, is_inside};
 use super::{Fs, Result, save};
@@ -12,11 +12,11 @@ use crate::volume::inode::{Child, Ino};
 use crate::volume::live::Live;
 
 impl Fs {
-    /// Each of two files or directories gets the other's name.
+    /// Swaps the names of two files or directories.
     ///
     /// # Errors
-    /// `NotFound` when one is not there, `Invalid` when one is in the other; `ReadOnly`, the
-    /// journal's.
+    /// Fails with `NotFound` if either name is missing, `Invalid` if the entries are nested,
+    /// `ReadOnly`, or a journal error.
     pub fn exchange(&self, (from, old): (Ino, &[u8]), (to, new): (Ino, &[u8])) -> Result<()> {
         let (old, new) = (EntryName::new(old)?, EntryName::new(new)?);
         self.may_name(from, &old)?;

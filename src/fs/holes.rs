@@ -1,12 +1,12 @@
-//! Where a file has bytes and where holes, and how much room it takes.
+//! Sparse files: `SEEK_DATA`, `SEEK_HOLE` and block counts.
 //!
-//! Holes are known of files in the overlay alone: in a commit they are bytes like others. Who asks
-//! of another file hears that all of it is bytes, which is never wrong.
+//! Only overlay files have holes; commits store zeros as data. A file outside the overlay is
+//! reported as data throughout, which is always valid.
 //!
-//! Nor are they told of a file that somebody has open for writing through this process. He may have
-//! mapped it, and what he puts into a hole by that the kernel keeps to itself for a while, and does
-//! not look at when it passes the question on: a copy made by such answers would lack bytes that
-//! every reader sees. Who has the overlay file itself has nothing that it does not know of.
+//! Holes are also hidden while the file is open for writing without passthrough. A write through a
+//! mapping stays in the page cache for a while, and the kernel forwards `lseek` without checking
+//! the cache. A sparse copy would then miss data that readers can see. Passthrough writes go
+//! directly to the overlay file, and do not have the problem.
 
 use std::os::unix::fs::MetadataExt;
 
@@ -15,12 +15,12 @@ use crate::record::model::Kind;
 use crate::volume::error::VolumeError;
 use crate::volume::inode::{Data, Ino};
 
-/// What `lseek` looks for.
+/// The target of an `lseek` call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Seek {
-    /// The next bytes.
+    /// The next data region.
     Data,
-    /// The next hole; the end of the file counts as one.
+    /// The next hole. The end of the file counts as a hole.
     Hole,
 }
 
@@ -43,7 +43,7 @@ impl Fs {
                 Seek::Data => rustix::fs::SeekFrom::Data(at),
                 Seek::Hole => rustix::fs::SeekFrom::Hole(at),
             };
-            // Nobody reads or writes where the descriptor stands.
+            // Moving the shared offset is safe, because reads and writes are positional.
             return match rustix::fs::seek(s.file()?, from) {
                 Err(rustix::io::Errno::NXIO) => Err(VolumeError::PastEnd),
                 other => Ok(other.map_err(std::io::Error::from)?),
@@ -62,9 +62,11 @@ pub(super) fn seek_without_holes(what: Seek, at: u64, end: u64) -> Result<u64> {
     }
 }
 
-/// The room that bytes take, in units of 512: what the disk says of a file in the overlay, else as
-/// many as hold them. None at all only without bytes: programs take such a file for one hole and
-/// look no further, also when somebody has mapped it.
+/// Returns the allocated size in 512-byte blocks: the real allocation of an overlay file, or else
+/// the rounded-up length.
+///
+/// A non-empty file never reports 0 blocks. Programs would treat the file as a single hole and miss
+/// writes through a mapping.
 pub(super) fn blocks(data: &Data) -> u64 {
     let said = match data {
         Data::Spilled(s) => s.metadata().ok().map(|m| m.blocks()),
@@ -74,7 +76,7 @@ pub(super) fn blocks(data: &Data) -> u64 {
     said.map_or_else(|| blocks_of(data.len()), |n| n.max(least))
 }
 
-/// As many as hold so many bytes.
+/// Returns the number of 512-byte blocks needed for `len` bytes.
 pub(super) fn blocks_of(len: u64) -> u64 {
     len.div_ceil(512)
 }

@@ -1,8 +1,9 @@
-//! Several names of one file: hard links.
+//! Hard links.
 //!
-//! All names lead to one inode. It is acted on by one of them at a time ([`Fs::named`]), which is
-//! the one that it is shown under meanwhile. A file has a name of its own, and a record for each
-//! other one; a file whose own name goes before its first commit moves to another one.
+//! A file's names share an inode. An operation first makes the name in use the inode's primary name
+//! ([`VolumeFs::resolve_as_primary`]). The file's record holds the original name, and every further
+//! name has a link record. If the original name is unlinked while a link is still uncommitted, the
+//! file moves to the link's name.
 
 use super::names::{DotsOf, must_be_in_a_commit};
 use super::{Fs, Result, Stat};
@@ -19,10 +20,11 @@ use crate::volume::inode::{Child, Ino, Inode, OtherName};
 use crate::volume::live::{Live, Stale, null_oid};
 
 impl Fs {
-    /// Gives a file one more name.
+    /// Creates a hard link.
     ///
     /// # Errors
-    /// `Exists`, `NotFound` for a file that has no name any more, `IsDir`, `ReadOnly`, the journal's.
+    /// Fails with `Exists`, `NotFound` for an unlinked file, `IsDir`, `ReadOnly`, or a journal
+    /// error.
     pub fn link(&self, ino: Ino, dir: Ino, name: &[u8]) -> Result<Stat> {
         let name = EntryName::new(name)?;
         self.may_name(dir, &name)?;
@@ -61,6 +63,7 @@ impl Fs {
             }
             made
         };
+        // Linking a conflict copy may split the copy off as a separate file.
         let parted = changes.iter().any(|c| c.id() == Some(own));
         let file = changes.iter().find_map(|c| match c {
             Change::Born { id, kind, .. } if *id == fresh => kind.target(),
@@ -108,7 +111,8 @@ impl Fs {
         Ok(stat)
     }
 
-    /// The changes by which a file whose own name is taken away moves to another one.
+    /// Returns the changes that move a file from the original name to `successor` and drop the link
+    /// record.
     pub(super) fn inherit_changes(
         &self,
         live: &Live,
@@ -130,8 +134,8 @@ impl Fs {
     }
 }
 
-/// The name that a file moves to when its own is taken away: one that is in no commit yet, so
-/// that nobody else knows it as another one.
+/// Returns the link that replaces a file's original name on unlink. Only an uncommitted link
+/// qualifies, since no peer knows the link record.
 pub(super) fn heir(live: &Live, ino: Ino) -> Result<Option<OtherName>> {
     let i = live.inode(ino)?;
     let is_new = |o: &&OtherName| !o.link.is_empty() && o.link.iter().all(|l| l.content == OWN);
@@ -139,7 +143,7 @@ pub(super) fn heir(live: &Live, ino: Ino) -> Result<Option<OtherName>> {
     Ok(i.others.iter().find(is_new).filter(|_| own).cloned())
 }
 
-/// The file is at the name that it moved to.
+/// Updates the inode table after a file has moved to the name of `successor`.
 pub(super) fn inherit(live: &mut Live, ino: Ino, heir: OtherName, since: u64) {
     live.turn(ino, heir.dir, &heir.name);
     if let Some(i) = live.inodes.get_mut(&ino) {
@@ -159,19 +163,20 @@ fn drop_record(l: &Version) -> Change {
     }
 }
 
-/// The changes that take away one of several names of a file, or the record of the last. What the
-/// view has beside its names stays there as copies.
+/// Returns the changes that remove a hard link, or only the link record for the last name. Conflict
+/// copies stay in place.
 pub(super) fn drop_name(i: &Inode, all: &[DotsOf], beside: &[Version]) -> Vec<Change> {
     let link = &i.shown.link;
     let mut out: Vec<Change> = link.iter().map(drop_record).collect();
     let gone: Vec<Dot> = link.iter().map(|l| l.location).collect();
-    // Nobody has seen a name that is in no commit yet.
+    // No peer has seen an uncommitted link, so dropping the record is enough.
     let is_new = !link.is_empty() && link.iter().all(|l| l.content == OWN);
     if i.kind == Kind::Dir || is_new || (link.is_empty() && !i.has_other_names()) {
         return out;
     }
     let at = link.first().or_else(|| i.shown.versions.first());
-    // Before the rest: the end of a name's record is followed by what it takes from the file.
+    // Insert at the front: a link record's `Drop` must be directly followed by the matching
+    // `Unlink`.
     out.splice(
         0..0,
         at.into_iter().flat_map(|at| beside_at(beside, at.location)),
@@ -197,7 +202,7 @@ fn beside_at(beside: &[Version], location: Dot) -> impl Iterator<Item = Change> 
     })
 }
 
-/// The ends of files whose names these changes take away.
+/// Returns a `Drop` for every file that `changes` unlink.
 pub(super) fn end_unlinked(changes: &[Change]) -> Vec<Change> {
     let end = |c: &Change| match c {
         Change::Unlink { id, content, .. } => Some(Change::Drop {
@@ -210,7 +215,7 @@ pub(super) fn end_unlinked(changes: &[Change]) -> Vec<Change> {
     changes.iter().filter_map(end).collect()
 }
 
-/// The record of the name by which a file is acted on, with its dots.
+/// Returns the ids and dots of the link records of the inode's primary name.
 pub(super) fn dots_of_name(i: &Inode) -> Vec<DotsOf> {
     let dots = |l: &Version| (l.id, vec![l.content], vec![l.location]);
     i.shown.link.iter().map(dots).collect()

@@ -1,4 +1,4 @@
-//! Creating files, directories, links and nodes.
+//! Creating files, directories, symbolic links and special files.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -22,7 +22,7 @@ impl Fs {
     /// Creates a directory.
     ///
     /// # Errors
-    /// `Exists`, `ReadOnly`, the journal's.
+    /// Fails with `Exists`, `ReadOnly`, or a journal error.
     pub fn mkdir(&self, dir: Ino, name: &[u8], mode: u32, who: Caller) -> Result<Stat> {
         self.make(dir, name, Kind::Dir, mode, who, Vec::new(), false)
     }
@@ -30,7 +30,7 @@ impl Fs {
     /// Creates a symbolic link.
     ///
     /// # Errors
-    /// As [`Fs::mkdir`]; `Invalid` for a target that Linux would not take.
+    /// See [`VolumeFs::mkdir`]. Also fails with `Invalid` for an empty or overlong target.
     pub fn symlink(&self, dir: Ino, name: &[u8], target: &[u8], who: Caller) -> Result<Stat> {
         if target.is_empty() || target.len() > SYMLINK_BYTES_MAX {
             return Err(VolumeError::Invalid("length of the link's target"));
@@ -38,23 +38,23 @@ impl Fs {
         self.make(dir, name, Kind::Symlink, 0o777, who, target.to_vec(), false)
     }
 
-    /// Creates a fifo, the name of a socket, or a device.
+    /// Creates a FIFO, a socket or a device node.
     ///
     /// # Errors
-    /// As [`Fs::mkdir`]; `Invalid` for what another call makes.
+    /// See [`VolumeFs::mkdir`]. Also fails with `Invalid` for any different kind.
     pub fn mknod(&self, dir: Ino, name: &[u8], kind: Kind, mode: u32, who: Caller) -> Result<Stat> {
         match kind {
             Kind::Fifo | Kind::Socket | Kind::CharDevice(_) | Kind::BlockDevice(_) => {
                 self.make(dir, name, kind, mode, who, Vec::new(), false)
             }
-            _ => Err(VolumeError::Invalid("a node that is none")),
+            _ => Err(VolumeError::Invalid("mknod requires a FIFO, socket or device type")),
         }
     }
 
-    /// Creates a regular file; `open` also opens it for writing.
+    /// Creates a regular file. With `open`, also opens the file for writing.
     ///
     /// # Errors
-    /// As [`Fs::mkdir`].
+    /// See [`VolumeFs::mkdir`].
     pub fn create(
         &self,
         dir: Ino,
@@ -98,11 +98,12 @@ impl Fs {
             acl::inherit(&above.shown.xattrs, kind, mode & 0o7777, who.umask);
         let uid = (who.uid != self.owner.uid).then_some(who.uid);
         let mut gid = (who.gid != self.owner.gid).then_some(who.gid);
-        // A directory with this bit gives its group to all that is made in it.
+        // New entries in a setgid directory inherit the directory's group.
         if above.attr.mode & SET_GROUP != 0 {
             gid = above.attr.gid;
             mode |= if kind == Kind::Dir { SET_GROUP } else { 0 };
         }
+        // An editor may be recreating a file just renamed or removed. If so, keep the file's id.
         let mut resumed = None;
         if kind == Kind::File {
             resumed = self.resumes(&mut live, dir, &name)?;

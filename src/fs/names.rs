@@ -16,26 +16,26 @@ use crate::volume::error::VolumeError;
 use crate::volume::inode::{Child, Ino, Inode};
 use crate::volume::live::{Live, Stale};
 
-/// A file with its versions and its places.
+/// A file id with content dots and location dots.
 pub(super) type DotsOf = (FileId, Vec<Dot>, Vec<Dot>);
 
-/// What `rename` may be asked for.
+/// How `rename` treats an existing destination.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RenameMode {
-    /// Replace what has the new name.
+    /// Replace the destination.
     Replace,
     /// Fail when the new name is taken.
     NoReplace,
 }
 
-/// How often what is under way is committed before a name is acted on.
+/// Maximum number of commits made to bring the view up to date before a name operation.
 const COMMITS_MAX: usize = 8;
 
 impl Fs {
-    /// Removes a name of anything but a directory.
+    /// Unlinks a non-directory.
     ///
     /// # Errors
-    /// `NotFound`, `IsDir`, `ReadOnly`, the journal's.
+    /// Fails with `NotFound`, `IsDir`, `ReadOnly`, or a journal error.
     pub fn unlink(&self, dir: Ino, name: &[u8]) -> Result<()> {
         self.remove(dir, name, false)
     }
@@ -43,7 +43,7 @@ impl Fs {
     /// Removes an empty directory.
     ///
     /// # Errors
-    /// `NotFound`, `NotDir`, `NotEmpty`, `ReadOnly`, the journal's.
+    /// Fails with `NotFound`, `NotDir`, `NotEmpty`, `ReadOnly`, or a journal error.
     pub fn rmdir(&self, dir: Ino, name: &[u8]) -> Result<()> {
         self.remove(dir, name, true)
     }
@@ -62,7 +62,8 @@ impl Fs {
         let ino = self.named(&mut live, dir, &name)?;
         let ino = ino.ok_or(VolumeError::NotFound)?;
         if !is_seen(&live, ino, seen) || is_newer(&live, ino, seen) {
-            // It went, and another file or version came to its name, while that was waited for.
+            // A different file or version took the name during the wait. The caller's target is
+            // already gone.
             drop(live);
             self.tell_others(vec![Stale::Entry { dir, name }]);
             return Ok(());
@@ -107,7 +108,7 @@ impl Fs {
         Ok(())
     }
 
-    /// The inode that a name leads to, to be acted on by it.
+    /// Looks up a name and makes the name the inode's primary name.
     pub(super) fn named(&self, live: &mut Live, dir: Ino, name: &EntryName) -> Result<Option<Ino>> {
         let ino = live.child(self.volume.cx(), dir, name)?;
         if let Some(ino) = ino {
@@ -116,19 +117,20 @@ impl Fs {
         Ok(ino)
     }
 
-    /// The changes that take an inode's name away.
+    /// Returns the changes that remove an inode's primary name.
     pub(super) fn drop_changes(&self, live: &Live, ino: Ino) -> Result<Vec<Change>> {
         let i = live.inode(ino)?;
         if self.is_as_shown(live, ino)? {
             let src = self.volume.source(&live.view);
             let state = &live.view.state;
             let mut out = intent::delete(Sight { src, state }, &i.shown)?;
-            // Also for who reads the journal after a crash: its bytes go with its last name.
+            // Drop the content explicitly with the last name, so recovery discards the content too.
             if i.kind != Kind::Dir && !i.has_other_names() {
                 out.extend(link::end_unlinked(&out));
             }
             return Ok(out);
         }
+        // The view differs from the inode, so build the changes from the versions seen locally.
         let beside = match i.kind {
             Kind::Dir => Vec::new(),
             _ => self.beside_other_names(live, i)?,
@@ -147,7 +149,7 @@ impl Fs {
         for v in self.beside(live, i)? {
             let stays = !i.shown.link.is_empty() && v.id == i.id();
             if stays {
-                // The last name of its file becomes the file's own, with copies alone.
+                // The last link becomes the file's own location, where only conflict copies remain.
                 out.push(Change::Move {
                     id: v.id,
                     base: vec![OWN],
@@ -165,9 +167,9 @@ impl Fs {
         Ok(out)
     }
 
-    /// The lock, once the view says all that there is to say of these names: what is under way to
-    /// it is committed first where a file has several versions. A file of one version alone can be
-    /// named before it is in a commit.
+    /// Locks the table for a name operation on the selected inodes. If a file has several versions,
+    /// first commits the pending changes so the view is accurate. An uncontested file needs no
+    /// commit.
     pub(super) fn lock_plain(
         &self,
         of: impl Fn(&mut Live) -> Result<Vec<Ino>>,
@@ -178,7 +180,7 @@ impl Fs {
             let mut all = true;
             let mut beside = Vec::new();
             for ino in &inos {
-                // What is done to a copy may give its bytes to another file.
+                // An operation on a conflict copy may move the content to a different file id.
                 let waits = is_dirty_copy(live.inode(*ino)?);
                 let alone = self.is_alone(&live, *ino)?;
                 let plain = alone || self.is_as_shown(&live, *ino)?;
@@ -187,14 +189,15 @@ impl Fs {
                     beside.extend(self.writers_beside(&live, *ino)?);
                 }
             }
-            // What is done above a copy may be said of its bytes, too.
+            // An operation on the main name may also reference the versions of the conflict copies.
             all = all && beside.is_empty();
             inos.extend(beside);
             if all {
                 return Ok(live);
             }
             if n > 0 {
-                // What was done to them was done together with what still waits.
+                // The first commit was not enough: the changes are held back together with a
+                // different dirty file.
                 inos.extend(&live.dirty);
             }
             for ino in inos {
@@ -202,22 +205,23 @@ impl Fs {
             }
             drop(live);
             if self.volume.commit_now().is_err() {
-                // Who has no room left may remove something.
+                // Removing files must work on a full disk.
                 break;
             }
         }
-        // Or others change it all the time: then it follows from what was shown.
+        // The commit failed or the file keeps changing. Fall back to the versions in the inode.
         self.lock_alone(of)
     }
 
-    /// The inodes with bytes for a commit of files that have copies beside an inode's name.
+    /// Returns the inodes with uncommitted writes to files that have conflict copies at an inode's
+    /// name.
     fn writers_beside(&self, live: &Live, ino: Ino) -> Result<Vec<Ino>> {
         let beside = self.beside(live, live.inode(ino)?)?;
         let writers = beside.iter().filter_map(|v| live.writer_of(v.id));
         Ok(writers.filter(|w| *w != ino).collect())
     }
 
-    /// Whether nothing else has to do with an inode's file: no other version, no copy.
+    /// Returns whether an inode's file has a single version and no conflict copy.
     fn is_alone(&self, live: &Live, ino: Ino) -> Result<bool> {
         let i = live.inode(ino)?;
         let s = &i.shown;
@@ -235,8 +239,8 @@ impl Fs {
         Ok(shown::group(src, state, &s.parents, &s.name)?.len() <= 1)
     }
 
-    /// Whether the view has what an inode shows, at its name: what is done to it follows from the
-    /// view then. Else it follows from what was shown.
+    /// Returns whether the view has the inode's versions at the inode's name. If so, changes are
+    /// computed from the view; otherwise from the inode.
     pub(super) fn is_as_shown(&self, live: &Live, ino: Ino) -> Result<bool> {
         let s = &live.inode(ino)?.shown;
         if !live.is_settled(ino) {
@@ -248,7 +252,7 @@ impl Fs {
         Ok(now.is_some_and(|n| n.dirs == s.dirs && (s.kind == Kind::Dir || same(&n))))
     }
 
-    /// The versions that the view shows as copies beside an inode's name.
+    /// Returns the versions shown as conflict copies of an inode's primary name.
     fn beside(&self, live: &Live, i: &Inode) -> Result<Vec<Version>> {
         let (src, state) = (self.volume.source(&live.view), &live.view.state);
         if i.kind == Kind::Dir || i.shown.role != Role::Main {
@@ -256,7 +260,7 @@ impl Fs {
         }
         let all = shown::group(src, state, &i.shown.parents, &i.shown.name)?;
         let copies = all.into_iter().filter(|s| s.role != Role::Main);
-        // A copy that was moved to the name itself is beside nothing, though the view has it so.
+        // Exclude a conflict copy that an uncommitted rename moved to the main name.
         let is_own = |v: &Version| {
             let mut own = i.shown.versions.iter();
             own.any(|o| (o.id, o.content) == (v.id, v.content))
@@ -265,7 +269,7 @@ impl Fs {
         Ok(all.filter(|v| !is_own(v)).collect())
     }
 
-    /// The versions that the view shows as copies beside all names of a file.
+    /// Returns a file's versions shown as conflict copies of any of the file's names.
     pub(super) fn beside_other_names(&self, live: &Live, i: &Inode) -> Result<Vec<Version>> {
         let (src, state) = (self.volume.source(&live.view), &live.view.state);
         let mut out = Vec::new();
@@ -281,8 +285,8 @@ impl Fs {
         Ok(out)
     }
 
-    /// The versions and places of the files that an inode stands for, those in the view and
-    /// those on their way there, but for copies beside any name of it.
+    /// Returns the content and location dots, committed or not, of the files that an inode
+    /// represents. Excludes conflict copies.
     pub(super) fn all_dots(&self, live: &Live, i: &Inode) -> Result<Vec<DotsOf>> {
         let mut beside = self.beside(live, i)?;
         if i.has_other_names() {
@@ -299,7 +303,7 @@ impl Fs {
             let mut content: Vec<Dot> = own.clone().map(|v| v.content).collect();
             let mut location: Vec<Dot> = own.map(|v| v.location).collect();
             if let Some(r) = live.view.state.record(src, id)? {
-                // Whatever else is there came from elsewhere, and nobody saw it here.
+                // Include only dots written or seen locally. An unseen remote version must survive.
                 let own = |dot: &Dot| dot.branch == live.numbers.branch || i.kind == Kind::Dir;
                 let was = |dot: &Dot, part: fn(&Version) -> Dot| {
                     let mut before = i.before.iter().filter(|v| v.id == id);
@@ -316,7 +320,8 @@ impl Fs {
         Ok(out)
     }
 
-    /// The end of what changed two names: it waits for a commit, and other mounts are told.
+    /// Finishes an operation on two names: updates the directories, wakes the worker and
+    /// invalidates caches.
     pub(super) fn names_changed(
         &self,
         mut live: MutexGuard<'_, Live>,
@@ -334,7 +339,7 @@ impl Fs {
         self.tell_others(notices.chain(names.map(entry)).collect());
     }
 
-    /// The inode and the file that a name leads to.
+    /// Returns the inode number and file id for a name.
     pub(super) fn leads_to(&self, dir: Ino, name: &EntryName) -> Result<Option<(Ino, FileId)>> {
         let mut live = self.volume.lock();
         let ino = live.child(self.volume.cx(), dir, name)?;
@@ -393,7 +398,7 @@ impl Fs {
             });
         }
         for v in beside {
-            // Those of the file itself go along.
+            // Conflict copies of the same file follow the rename.
             let goes = ids.contains(&v.id);
             out.push(Change::MarkCopy {
                 id: v.id,
@@ -405,22 +410,23 @@ impl Fs {
     }
 }
 
-/// Whether what a name leads to is what it led to before. A directory has nothing to lose.
+/// Returns whether a name still refers to the same file as `before`. Always true for a directory,
+/// which has no content to lose.
 pub(super) fn is_seen(live: &Live, ino: Ino, before: Option<(Ino, FileId)>) -> bool {
     let same = |i: &Inode| before.is_some_and(|(b, id)| b == ino || id == i.id());
     let now = live.inode(ino);
     now.is_ok_and(|i| i.kind == Kind::Dir || same(i))
 }
 
-/// Whether a version of the file that nobody has seen came to the name meanwhile. What is written
-/// through an inode stays there; what comes from elsewhere has another.
+/// Returns whether an unseen version of the same file took the name. Local writes keep the inode,
+/// so a new inode means a remote version.
 pub(super) fn is_newer(live: &Live, ino: Ino, before: Option<(Ino, FileId)>) -> bool {
     let now = live.inode(ino);
     let same = |i: &Inode| before.is_some_and(|(b, id)| b != ino && id == i.id());
     now.is_ok_and(|i| i.kind != Kind::Dir && same(i))
 }
 
-/// The file of its own that what is moved becomes by these changes, if it does.
+/// Returns the new file id if the changes split the moved entry off as a separate file.
 pub(super) fn born_in(changes: &[Change]) -> Option<FileId> {
     changes.iter().find_map(|c| match c {
         Change::Born { id, .. } => Some(*id),
@@ -432,8 +438,8 @@ fn is_dirty_copy(i: &Inode) -> bool {
     i.shown.role != Role::Main && i.dirty.is_some()
 }
 
-/// A copy whose bytes could not be committed is not moved or linked: after a crash they would be
-/// looked for under another file. It may be removed.
+/// Fails for a conflict copy with uncommitted writes. Such a copy can be removed, but not moved or
+/// linked: recovery would attribute the writes to the wrong file.
 pub(super) fn must_be_in_a_commit(i: &Inode) -> Result<()> {
     if is_dirty_copy(i) {
         return Err(std::io::Error::from(std::io::ErrorKind::ResourceBusy).into());
@@ -441,7 +447,7 @@ pub(super) fn must_be_in_a_commit(i: &Inode) -> Result<()> {
     Ok(())
 }
 
-/// Whether `dir` is `top` or below it.
+/// Returns whether `dir` is `top` or a descendant of `top`.
 pub(super) fn is_inside(live: &Live, dir: Ino, top: Ino) -> bool {
     let mut at = dir;
     for _ in 0..4096 {

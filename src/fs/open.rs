@@ -1,4 +1,4 @@
-//! Opening and closing regular files: which way their bytes go while they are open.
+//! Opening and closing regular files, and choosing between cached and passthrough I/O.
 
 use std::sync::Arc;
 
@@ -14,45 +14,45 @@ use crate::volume::inode::{Data, Ino, Inode, Pages};
 use crate::volume::live::Live;
 use crate::volume::spill::Spill;
 
-/// Files above this are handed to programs that read them: below it the kernel's own cache does as
-/// well.
+/// Readers use passthrough above this file size. For smaller files the page cache is just as fast.
 const DIRECT_READ_MIN: u64 = 1 << 20;
-/// Who opens a larger file may want a part of it, and others wait while it is given.
+/// Size limit for prefilling the page cache. A larger file may be read only in part, and prefilling
+/// holds the table lock.
 const OFFER_BYTES_MAX: u64 = 64 << 10;
 
 /// How an open file is read and written.
 #[derive(Debug, Clone)]
 pub enum Opened {
-    /// Its bytes are those of the inode, and may be cached.
+    /// Through the daemon, keeping the page cache.
     Bytes,
-    /// The same, and what the kernel has cached of them is outdated.
+    /// Through the daemon, after dropping the outdated page cache.
     Afresh,
-    /// The same, and nothing may be cached: others have the file itself.
+    /// Through the daemon without caching, because some handles use passthrough.
     Uncached,
-    /// Its bytes were made for this handle; their number is not that of the inode.
+    /// Content generated for the given handle. The inode's size does not apply.
     Text(u64),
-    /// By the overlay file itself.
+    /// Directly on the overlay file.
     Direct(Arc<Spill>),
     /// Mappings use the overlay file, but writes go through the node, which removes set-id bits.
     Supervised(Arc<Spill>),
 }
 
-/// What somebody wants to do with a file.
+/// The access requested when opening a file.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Access {
-    /// Write to it, too.
+    /// The handle may write.
     pub write: bool,
-    /// He is not likely to begin with an empty file.
+    /// The caller is unlikely to truncate the file.
     pub keeps: bool,
-    /// The kernel can hand him the file itself.
+    /// The mount supports passthrough.
     pub direct: bool,
 }
 
 impl Fs {
-    /// Opens a file.
+    /// Opens a file without passthrough.
     ///
     /// # Errors
-    /// `IsDir`, `Stale`, `ReadOnly`.
+    /// Fails with `IsDir` or `ReadOnly`, or for a stale inode.
     pub fn open(&self, ino: Ino, write: bool, truncate: bool) -> Result<Opened> {
         let access = Access {
             write,
@@ -83,7 +83,7 @@ impl Fs {
             }
             // The kernel opens pipes, sockets and devices by itself.
             if !i.kind.has_bytes() {
-                return Err(VolumeError::Invalid("a node without bytes"));
+                return Err(VolumeError::Invalid("cannot open a special file"));
             }
             match self.way(i, access, &ready) {
                 Way::Cached => {
@@ -117,12 +117,12 @@ impl Fs {
                         access.direct = false;
                         continue;
                     }
-                    // Who has no room for that reads and writes through us.
+                    // Fall back to I/O through the daemon, for example on a full disk.
                     if let Err(e) = self.prepare(&data, access.write, &mut ready) {
                         if has_no_fallback || matches!(e, VolumeError::Interrupted) {
                             return Err(e);
                         }
-                        tracing::debug!(ino, error = %e, "not opened by the file itself");
+                        tracing::debug!(ino, error = %e, "opening without passthrough");
                         access.direct = false;
                     }
                 }
@@ -130,14 +130,14 @@ impl Fs {
         }
     }
 
-    /// Gives the bytes of a small file to the kernel when it is opened for the first time: nobody has
-    /// to ask for them then. They do not change before `give` returns, which must not wait for anybody
-    /// who needs this volume.
+    /// Passes a small file's content to `store_in_cache` on the first open, to save a read request.
+    /// The callback runs under the table lock, so the content cannot change, and must not wait for
+    /// any user of the volume.
     pub fn offer(&self, ino: Ino, give: impl FnOnce(&[u8])) {
         let wanted = |i: &Inode| match i.data {
             Data::Blob { id, len, chunked } => {
                 let is_small = !chunked && (1..=OFFER_BYTES_MAX).contains(&len);
-                // Who else has it open may ask for them just now.
+                // A second handle could have a read in flight, holding the page lock.
                 let is_first = i.pages == Pages::None && i.opens == 1;
                 (is_small && is_first).then_some(id)
             }
@@ -148,7 +148,7 @@ impl Fs {
             let i = live.inodes.get(&ino);
             i.and_then(|i| Some((wanted(i)?, i.data.clone())))
         };
-        // What fails is told to who reads.
+        // Ignore errors here: the actual read reports the error.
         if let Some((id, data)) = data
             && let Ok(bytes) = self.volume.read(&data, 0, u32::MAX)
         {
@@ -162,10 +162,10 @@ impl Fs {
         }
     }
 
-    /// Which way a file is opened. While it is open, all go the same way.
+    /// Chooses between cached and passthrough I/O. The choice is fixed while the file is open.
     fn way(&self, i: &Inode, access: Access, ready: &Ready) -> Way {
         let is_open = i.opens > 0;
-        // What a write takes away from a file goes when we are told of the write.
+        // A write must clear set-id bits and capabilities, so the daemon has to see the write.
         let direct = access.direct && !(access.write && xattr::is_privileged(i));
         let plain = i.kind == Kind::File && !(i.removed && i.direct.is_none());
         match (&i.data, &i.direct) {
@@ -189,7 +189,7 @@ impl Fs {
                     true => *len > SMALL_FILE_BYTES_MAX,
                     false => *len > DIRECT_READ_MIN,
                 };
-                // Who begins with an empty file needs no copy of the old one.
+                // Do not copy the old content for a caller that is about to truncate.
                 let is_there = match chunked {
                     true => !access.write && descriptors::may_pin(),
                     false => self.volume.is_cached(id),
@@ -201,7 +201,7 @@ impl Fs {
                     None => Way::Cached,
                 }
             }
-            // What a merge of two versions made, and is in no commit.
+            // The content is a merge result that is not in the store.
             (Data::Memory(m), None) if access.write && i.dirty.is_none() && !i.born => {
                 let large = m.len() as u64 > SMALL_FILE_BYTES_MAX;
                 match ready.copy_of(m) {
@@ -214,7 +214,8 @@ impl Fs {
         }
     }
 
-    /// What takes long, without the lock.
+    /// Creates, thaws or syncs the overlay file for passthrough. Slow, so runs without the table
+    /// lock.
     fn prepare(&self, data: &Data, write: bool, ready: &mut Ready) -> Result<()> {
         let s = match data {
             Data::Spilled(s) => {
@@ -228,7 +229,7 @@ impl Fs {
                     true => self.volume.spill(data)?,
                     false => {
                         let found = self.volume.hand_container(id)?;
-                        found.ok_or(VolumeError::Unsupported("a container of several"))?
+                        found.ok_or(VolumeError::Unsupported("passthrough on a container that is incomplete or in use"))?
                     }
                 };
                 ready.taken = Some((*id, s.clone()));
@@ -253,7 +254,8 @@ impl Fs {
         Ok(())
     }
 
-    /// One more has the overlay file. The journal's entry that must last first.
+    /// Registers a passthrough handle. For a writer, returns the journal entry to sync before
+    /// replying.
     fn hand_over(
         &self,
         live: &mut Live,
@@ -289,13 +291,13 @@ impl Fs {
         (live.inodes.get(&ino)).is_some_and(|i| i.is_shared() && i.writers > 0)
     }
 
-    /// Whether programs have the overlay file itself.
+    /// Returns whether the inode is in passthrough mode.
     pub(super) fn is_direct(&self, ino: Ino) -> bool {
         let live = self.volume.lock();
         live.inodes.get(&ino).is_some_and(|i| i.direct.is_some())
     }
 
-    /// The last reference to a handle is gone.
+    /// Closes a handle after the last descriptor referring to the handle is gone.
     pub fn release(&self, ino: Ino, write: bool) {
         let mut live = self.volume.lock();
         let mut ready = false;
@@ -304,12 +306,12 @@ impl Fs {
             i.opens = i.opens.saturating_sub(1);
             i.writers = i.writers.saturating_sub(u32::from(write));
             let last = i.opens == 0;
-            // A shell closes a copy of the descriptor before it writes: only the last close
-            // says that the writer is done.
+            // A shell closes a duplicate descriptor before writing, so only the last close means
+            // that the writer is done.
             ready = i.writers == 0 && settle(&mut live, ino).unwrap_or(false);
             if last {
                 self.volume.end_reading(&mut live, ino);
-                // What an earlier view alone made is on no disk.
+                // Keep the buffer of an earlier view's merge result, which is not on disk.
                 let blob = live.inode(ino).map(|i| i.shown.blob);
                 if blob.is_ok_and(|b| self.volume.is_stored(&b).unwrap_or(false)) {
                     live.give_up_closed(ino);
@@ -329,14 +331,14 @@ fn count(i: &mut Inode, write: bool) {
     i.writers += u32::from(write);
 }
 
-/// What was done without the lock so that a file can be handed over under it.
+/// Results of the slow steps done outside the table lock before a passthrough open.
 #[derive(Debug, Default)]
 struct Ready {
-    /// An overlay file with the bytes of this blob.
+    /// A blob id and an overlay file with the blob's content.
     taken: Option<(Oid, Arc<Spill>)>,
-    /// One with these bytes.
+    /// A buffer and an overlay file with the buffer's content.
     copied: Option<(Arc<Vec<u8>>, Arc<Spill>)>,
-    /// This overlay file is durable.
+    /// An overlay file that has been synced.
     synced: Option<Arc<Spill>>,
 }
 
@@ -358,10 +360,10 @@ impl Ready {
 
 #[derive(Debug)]
 enum Way {
-    /// Through this process.
+    /// Serve I/O through the daemon.
     Cached,
-    /// By this overlay file.
+    /// Use passthrough on the overlay file.
     Direct(Arc<Spill>),
-    /// By the overlay file that is made or synced first.
+    /// Create or sync an overlay file, then decide again.
     Prepare(Data),
 }

@@ -1,11 +1,10 @@
-//! `.cellfs` at the top of a folder: the past under `at/`, and the list of conflicts. It is in no
-//! listing, so that who walks through the folder does not walk through its past, and nothing in it
-//! can be changed.
+//! The virtual, read-only `.cellfs` directory at the root of a mount: snapshots under `at/`, and
+//! the `conflicts` file. The directory is hidden from listings, so tree walks do not descend into
+//! the history.
 //!
-//! Its inodes have numbers of their own range, which follow from the past that is looked at, the
-//! directory above and the name. So the table of them is a cache of fixed size: what fell out of
-//! it, while nobody had it open, is found again by its path, as the kernel does by itself when it
-//! hears that an inode is stale.
+//! Inode numbers come from a reserved range and are hashes of the snapshot, the parent and the
+//! name. The inode table can therefore be a fixed-size cache. After an unopened inode is evicted,
+//! the kernel gets `ESTALE` and looks up the path again.
 
 use std::collections::{BTreeMap, HashMap};
 use std::num::NonZeroUsize;
@@ -28,17 +27,17 @@ use crate::volume::error::VolumeError;
 use crate::volume::inode::{Attr, Data, Ino, ROOT_INO};
 use crate::volume::{Volume, view::View};
 
-/// No other inode's number has both.
+/// The two top bits, set together only in inode numbers under `.cellfs`.
 const RANGE: Ino = 3 << 62;
 const TOP: Ino = RANGE | 1;
 const AT: Ino = RANGE | 2;
 const CONFLICTS: Ino = RANGE | 3;
-/// Inodes kept that nobody has open.
+/// Capacity of the cache of unopened inodes.
 const NODES_MAX: usize = 65_536;
-/// Names below `at/` whose meaning is kept, for so long.
+/// Capacity and lifetime of the cache of resolved names under `at/`.
 const SPECS_MAX: usize = 16;
 const SPEC_FOR: Duration = Duration::from_secs(1);
-/// Handles of files below this are not ours.
+/// First handle number for generated files. Lower handles belong to regular files.
 const FIRST_HANDLE: u64 = 1 << 32;
 
 /// Whether an inode is in `.cellfs`, or `.cellfs` itself.
@@ -46,12 +45,12 @@ pub(super) fn is_own(ino: Ino) -> bool {
     ino & RANGE == RANGE
 }
 
-/// Whether a name is that of `.cellfs`.
+/// Returns whether the entry is `.cellfs` in the root directory.
 pub(super) fn is_own_name(dir: Ino, name: &[u8]) -> bool {
     dir == ROOT_INO && name == OWN_NAME
 }
 
-/// What is shown by a volume's view, for its history.
+/// Converts a view into the starting point for history queries.
 #[must_use]
 pub fn now_of(view: &View) -> Now {
     Now {
@@ -62,7 +61,7 @@ pub fn now_of(view: &View) -> Now {
     }
 }
 
-/// An inode of the past.
+/// An inode in a snapshot.
 #[derive(Debug, Clone)]
 struct Node {
     past: Past,
@@ -74,15 +73,15 @@ struct Node {
 #[derive(Debug)]
 struct Table {
     nodes: LruCache<Ino, Node>,
-    /// Those that are open, and how often.
+    /// Open inodes with handle counts. Exempt from eviction.
     open: HashMap<Ino, (u32, Node)>,
-    /// What lists read by handle hold.
+    /// The generated content of `conflicts`, by handle.
     texts: HashMap<u64, Arc<Vec<u8>>>,
-    /// What names below `at/` meant lately, by the heads of that moment.
+    /// Recently resolved names under `at/`, with the time and the heads at resolution.
     specs: LruCache<Vec<u8>, (Instant, Vec<Oid>, Past)>,
 }
 
-/// See the module.
+/// The `.cellfs` directory of a mount. See the module documentation.
 #[derive(Debug)]
 pub(super) struct Own {
     volume: Arc<Volume>,
@@ -98,7 +97,7 @@ impl From<HistoryError> for VolumeError {
         match e {
             HistoryError::Records(e) => Self::Records(e),
             other => {
-                tracing::debug!(error = %other, "no such past");
+                tracing::debug!(error = %other, "no such snapshot");
                 Self::NotFound
             }
         }
@@ -113,7 +112,7 @@ fn number(parent: Ino, name: &[u8], what: &[u8]) -> Ino {
         .update(what);
     let mut b = [0; 8];
     h.finalize_xof().fill(&mut b);
-    // The first few are the fixed ones.
+    // The lowest numbers are reserved for the fixed inodes.
     RANGE | u64::from_le_bytes(b).max(16)
 }
 
@@ -208,8 +207,8 @@ impl Own {
         Ok(self.fixed(TOP))
     }
 
-    /// Whether the kernel may keep what it learned of names in a directory: the past does not
-    /// change, but what a name such as `10min` means does.
+    /// Returns whether the kernel may cache a directory's entries. Snapshots are immutable, but a
+    /// relative name such as `at/10min` resolves differently over time.
     pub(super) fn may_keep(dir: Ino) -> bool {
         dir != AT
     }
@@ -253,7 +252,7 @@ impl Own {
         Ok(stat)
     }
 
-    /// The past that a name below `at/` means, if it means one.
+    /// Resolves a name under `at/` to a snapshot, if valid.
     fn past(&self, spec: &[u8]) -> Result<Option<Past>> {
         let Ok(text) = std::str::from_utf8(spec) else {
             return Ok(None);
@@ -273,7 +272,7 @@ impl Own {
             }
             Err(HistoryError::Records(e)) => Err(e.into()),
             Err(e) => {
-                tracing::debug!(spec = text, error = %e, "no such past");
+                tracing::debug!(spec = text, error = %e, "no such snapshot");
                 Ok(None)
             }
         }
@@ -319,7 +318,7 @@ impl Own {
         })
     }
 
-    /// Extended attributes, as programs see them.
+    /// Returns the extended attributes as reported to programs.
     pub(super) fn xattrs(&self, ino: Ino) -> Result<BTreeMap<XattrName, Vec<u8>>> {
         if self.fixed(ino).is_some() {
             return Ok(BTreeMap::new());
@@ -328,7 +327,7 @@ impl Own {
         Ok(xattr::all_shown(&n.entry.xattrs, n.entry.mode))
     }
 
-    /// Opens for reading. A handle is returned for what is made anew at each open.
+    /// Opens a file for reading. Returns a handle if the content is generated per open.
     pub(super) fn open(&self, ino: Ino) -> Result<Option<u64>> {
         if ino == CONFLICTS {
             let now = now_of(&self.volume.view());
@@ -373,14 +372,14 @@ impl Own {
         self.volume.supplied(|| self.volume.read(&data, at, len))
     }
 
-    /// See [`super::Fs::may_wait`].
+    /// See [`super::VolumeFs::may_need_fetch`].
     pub(super) fn may_wait(&self, ino: Ino) -> bool {
         let has_bytes = ino != CONFLICTS && self.fixed(ino).is_none();
         let n = self.node(ino).ok().filter(|_| has_bytes);
         n.is_some_and(|n| self.volume.may_lack(&data_of(&n)).unwrap_or(false))
     }
 
-    /// How many bytes can be read by a handle.
+    /// Returns the size of the content readable through a handle.
     pub(super) fn len(&self, ino: Ino, handle: u64) -> Result<u64> {
         if ino == CONFLICTS {
             let text = self.table().texts.get(&handle).map(|t| t.len() as u64);
@@ -405,7 +404,7 @@ impl Own {
     }
 }
 
-/// Where the bytes of a file or link of the past are.
+/// Returns the content of a file or symlink in a snapshot.
 fn data_of(n: &Node) -> Data {
     match n.past.staged(&n.entry.blob) {
         Some(bytes) if n.entry.kind != Kind::Large => Data::Memory(bytes),

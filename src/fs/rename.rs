@@ -44,10 +44,10 @@ enum RenameEffect {
 }
 
 impl Fs {
-    /// Gives a file or directory another name, in the same or another directory.
+    /// Renames a file or directory.
     ///
     /// # Errors
-    /// As POSIX `rename`.
+    /// Fails like POSIX `rename`.
     pub fn rename(
         &self,
         (from, old): (Ino, &[u8]),
@@ -168,7 +168,7 @@ impl Fs {
         };
         let over = Box::new(version_saved_over(live, file, op.to, seen)?);
         let mut patches = self.save_patches(live, op.moved, (file, &over))?;
-        // What programs still write to the old inode goes with it.
+        // Further passthrough writes to the replaced inode are discarded.
         patches.extend(Volume::unbind(live, file));
         Ok((RenameEffect::Save { file, over }, patches))
     }

@@ -29,7 +29,7 @@ impl Fs {
         }
     }
 
-    /// As [`Self::may_write`], for an inode that may be in the past.
+    /// Like [`Self::check_writable`], and also rejects inodes under `.cellfs`.
     pub(super) fn may_change(&self, ino: Ino) -> Result<()> {
         match self.route(ino) {
             Virtual(_) => Err(VolumeError::ReadOnly),
@@ -37,7 +37,7 @@ impl Fs {
         }
     }
 
-    /// As [`Self::may_change`], for a name in a directory.
+    /// Like [`Self::check_inode_writable`], for a name in a directory.
     pub(super) fn may_name(&self, dir: Ino, name: &EntryName) -> Result<()> {
         if own::is_own_name(dir, name.as_bytes()) {
             return Err(VolumeError::ReadOnly);
@@ -53,10 +53,10 @@ impl Fs {
         }
     }
 
-    /// Attributes of an inode.
+    /// Returns an inode's attributes.
     ///
     /// # Errors
-    /// `Stale`.
+    /// Fails with `ESTALE` if the inode does not exist.
     pub fn getattr(&self, ino: Ino) -> Result<Stat> {
         match self.route(ino) {
             Virtual(tree) => tree.getattr(ino),
@@ -64,10 +64,11 @@ impl Fs {
         }
     }
 
-    /// Follows a name and counts a reference of the kernel. `None`: no such name.
+    /// Looks up a name and increments the inode's lookup count. Returns `None` if the name does not
+    /// exist.
     ///
     /// # Errors
-    /// As the store; `NotDir`.
+    /// Fails with `NotDir`, or on an object store error.
     pub fn lookup(&self, dir: Ino, name: &[u8]) -> Result<Option<Stat>> {
         match self.route(dir) {
             Virtual(tree) => tree.lookup(dir, name),
@@ -76,13 +77,13 @@ impl Fs {
         }
     }
 
-    /// Whether what is known of the names in a directory holds until it is told otherwise.
+    /// Returns whether the kernel may cache a directory's entries until invalidated.
     #[must_use]
     pub fn may_keep(&self, dir: Ino) -> bool {
         own::Own::may_keep(dir)
     }
 
-    /// The kernel gives up references.
+    /// Drops `n` kernel references to an inode.
     pub fn forget(&self, ino: Ino, n: u64) {
         match self.route(ino) {
             Virtual(tree) => tree.forget(ino),
@@ -90,10 +91,10 @@ impl Fs {
         }
     }
 
-    /// Target of a symbolic link.
+    /// Returns the target of a symbolic link.
     ///
     /// # Errors
-    /// `Invalid` when it is no link; the store's.
+    /// Fails with `Invalid` if the inode is not a symbolic link, or on an object store error.
     pub fn readlink(&self, ino: Ino) -> Result<Vec<u8>> {
         match self.route(ino) {
             Virtual(tree) => tree.readlink(ino),
@@ -101,10 +102,10 @@ impl Fs {
         }
     }
 
-    /// The names in a directory at this moment, by cookie; `.` and `..` are not among them.
+    /// Lists a directory, sorted by cookie, without `.` and `..`.
     ///
     /// # Errors
-    /// `NotDir`, the store's.
+    /// Fails with `NotDir`, or on an object store error.
     pub fn list(&self, dir: Ino) -> Result<Vec<DirEntry>> {
         match self.route(dir) {
             Virtual(tree) => tree.list(dir),
@@ -116,10 +117,10 @@ impl Fs {
         }
     }
 
-    /// The directory that a directory is in.
+    /// Returns a directory's parent.
     ///
     /// # Errors
-    /// `Stale`.
+    /// Fails with `ESTALE` if the inode does not exist.
     pub fn parent(&self, dir: Ino) -> Result<Ino> {
         match self.route(dir) {
             Virtual(tree) => tree.parent(dir),
@@ -127,10 +128,10 @@ impl Fs {
         }
     }
 
-    /// Opens a file, by its overlay file if that earns its cost.
+    /// Opens a file, using passthrough if allowed and worthwhile.
     ///
     /// # Errors
-    /// `IsDir`, `Stale`, `ReadOnly`; the journal's.
+    /// Fails with `IsDir` or `ReadOnly`, for a stale inode, or on a journal error.
     pub fn open_as(&self, ino: Ino, access: Access) -> Result<Opened> {
         if access.write {
             self.may_change(ino)?;
@@ -141,7 +142,7 @@ impl Fs {
         }
     }
 
-    /// As [`Fs::release`], by a handle of [`Fs::open`].
+    /// Like [`VolumeFs::release`], using a handle from [`VolumeFs::open`].
     pub fn release_by(&self, ino: Ino, handle: u64, write: bool) {
         match self.route(ino) {
             Virtual(tree) => tree.release(ino, handle),
@@ -149,10 +150,10 @@ impl Fs {
         }
     }
 
-    /// As [`Fs::read`], by a handle of [`Fs::open`].
+    /// Like [`VolumeFs::read`], using a handle from [`VolumeFs::open`].
     ///
     /// # Errors
-    /// As [`Fs::read`].
+    /// See [`VolumeFs::read`].
     pub fn read_by(&self, ino: Ino, handle: u64, at: u64, len: u32) -> Result<Vec<u8>> {
         match self.route(ino) {
             Virtual(tree) => tree.read(ino, handle, at, len),
@@ -160,7 +161,7 @@ impl Fs {
         }
     }
 
-    /// Whether a read or change of a file may have to wait for bytes that are not on this node.
+    /// Returns whether reading or changing a file may block on fetching content from peers.
     #[must_use]
     pub fn may_wait(&self, ino: Ino) -> bool {
         self.volume.is_supplied()
@@ -170,10 +171,10 @@ impl Fs {
             }
     }
 
-    /// Returns when the file survives a power cut.
+    /// Makes a file durable.
     ///
     /// # Errors
-    /// The journal's and the disk's.
+    /// Fails on a journal or I/O error.
     pub fn fsync(&self, ino: Ino) -> Result<()> {
         match self.route(ino) {
             Virtual(_) => Ok(()),
@@ -181,10 +182,11 @@ impl Fs {
         }
     }
 
-    /// Where the next bytes or hole of a file are, from `at` on.
+    /// Returns the offset of the next data region or hole at or after `at`.
     ///
     /// # Errors
-    /// `PastEnd` at or after the end, or when only a hole is left; `IsDir`, `Stale`.
+    /// Fails with `PastEnd` if `at` is not inside the file or no data follows, with `IsDir`, or for
+    /// a stale inode.
     pub fn seek(&self, ino: Ino, handle: u64, what: Seek, at: u64) -> Result<u64> {
         match self.route(ino) {
             Virtual(tree) => seek_without_holes(what, at, tree.len(ino, handle)?),

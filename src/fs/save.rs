@@ -1,10 +1,9 @@
-//! How editors save: a new file is renamed over the one that it stands for, or that one is moved
-//! aside or removed and a new one made at its name.
+//! Recognizes editor saves: renaming a temporary file over the original, or renaming or removing
+//! the original and then creating a new file under the same name.
 //!
-//! Such a file stays the file that it was, with new bytes: what somebody edits elsewhere in the
-//! same file meanwhile merges with them, as it would with a write in place. The inode of the new
-//! file goes on under the other's id, and all that is written through it is written to that; what
-//! was moved aside becomes a file of its own. It does not matter which commits fall between.
+//! A saved file keeps the original id, so concurrent remote edits merge as with an in-place write.
+//! The new inode takes over the id, and later writes through the inode go to the original file. A
+//! backup becomes a separate file. The result does not depend on commits between the steps.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,7 +24,7 @@ use crate::volume::inode::{Attr, Data, Dirty, Ino, Inode};
 use crate::volume::live::{Left, Live, null_oid};
 use crate::volume::spill::Spill;
 
-/// A file that was made no longer ago than this may be what an editor made to save.
+/// Maximum age of a file that counts as an editor's temporary file.
 const YOUNG_MS: u64 = 60_000;
 /// How long a vacated name waits for an editor's new file. The time alone decides nothing: see
 /// [`is_backup_name`], [`Fs::is_mergeable`] and [`crate::merge::separate`].
@@ -65,20 +64,20 @@ fn is_plain(i: &Inode) -> bool {
         && !i.removed
 }
 
-/// Whether a file that is renamed over another one saves it.
+/// Returns whether renaming `new` over `old` is an editor save.
 pub(super) fn saves(live: &Live, new: Ino, old: Ino) -> bool {
     let (Some(n), Some(o)) = (live.inodes.get(&new), live.inodes.get(&old)) else {
         return false;
     };
     let young = n.made_ms > 0 && clock::now_ms().saturating_sub(n.made_ms) <= YOUNG_MS;
-    // What was born here and is in no commit yet nobody edits elsewhere.
+    // An uncommitted new file cannot have remote edits, so the id is not worth keeping.
     let known = !o.born && o.shown.versions.iter().all(|v| v.content != OWN);
     let large =
         matches!(n.data, Data::Blob { len, chunked, .. } if chunked || len > SMALL_FILE_BYTES_MAX);
     is_plain(n) && is_plain(o) && young && known && !(large && o.dirty.is_some())
 }
 
-/// The name that the bytes of a sealed overlay file have in a commit.
+/// Returns the manifest head of a frozen overlay file, if known.
 fn head_of(live: &Live, i: &Inode, s: &Spill) -> Option<Oid> {
     let is_clean = i.dirty.is_none() && !i.born && !live.committing.contains(&i.ino);
     if s.is_sealed() && is_clean && i.shown.kind == Kind::Large {
@@ -88,8 +87,8 @@ fn head_of(live: &Live, i: &Inode, s: &Spill) -> Option<Oid> {
 }
 
 impl Fs {
-    /// The patches by which the file `old` takes the bytes and attributes of `new`, which ends, over
-    /// what was seen of it.
+    /// Returns the patches that delete `new` and write the content and attributes of `new` to
+    /// `old`, on top of `base`.
     pub(super) fn save_patches(
         &self,
         live: &Live,
@@ -107,7 +106,8 @@ impl Fs {
             kind,
             blob,
         };
-        // What the journal has of the old bytes goes by what it has of the new ones, not by their name.
+        // The journal has writes to the old content. Supersede the writes with the actual bytes
+        // rather than a blob id.
         let data = match &n.data {
             Data::Blob { .. } if o.dirty.is_some() => {
                 let bytes = self.volume.read(&n.data, 0, u32::MAX)?;
@@ -122,7 +122,7 @@ impl Fs {
                 patches.push(open(kind, *id));
             }
             Data::Spilled(s) => match head_of(live, n, s) {
-                // It may have no name in the overlay.
+                // A container may have no path in the overlay directory, so use the manifest.
                 Some(head) if self.volume.is_stored(&head)? => {
                     patches.push(open(Kind::Large, head));
                 }
@@ -153,7 +153,7 @@ impl Fs {
         Ok(patches)
     }
 
-    /// What makes attributes those of another file.
+    /// Returns the field changes that turn the attributes `old` into `new`.
     fn fields_of(&self, old: Attr, new: Attr) -> Vec<Field> {
         let mut out = vec![Field::SetMode(new.mode), Field::SetMtime(new.mtime)];
         if old.uid.unwrap_or(self.owner.uid) != new.uid.unwrap_or(self.owner.uid) {
@@ -166,7 +166,7 @@ impl Fs {
     }
 }
 
-/// The inode `new` goes on as the file that `old` was, under its name and over what was seen of it.
+/// Gives inode `new` the file id and name of `old`, with `shown` as the base versions.
 pub(super) fn take_over(
     live: &mut Live,
     new: Ino,
@@ -200,20 +200,20 @@ pub(super) fn take_over(
     Ok(())
 }
 
-/// A name that a file was taken away from lately, for whoever makes a file there again.
+/// A plan to continue a file that recently vacated a name, instead of creating a new file.
 #[derive(Debug, Clone)]
 pub(super) struct Resumed {
     /// The file.
     pub(super) id: FileId,
-    /// What was shown of it.
+    /// The file's last view entry.
     pub(super) shown: Shown,
-    /// Where it went, and the id of the file that stays there instead.
+    /// The backup's inode and new file id, if the original was renamed.
     backup: Option<(Ino, FileId)>,
-    /// What to log.
+    /// The patches to journal.
     pub(super) patches: Vec<Patch>,
 }
 
-/// Remembers that a file is about to lose its name, by a removal or a move to `to`.
+/// Remembers that a file is vacating a name, by an unlink or a rename to `to`.
 pub(super) fn leave(
     volume: &Volume,
     live: &mut Live,
@@ -225,7 +225,7 @@ pub(super) fn leave(
         return;
     };
     let known = !i.born && !live.touched.contains(&ino);
-    // What is moved and not kept as `name~` or the like is not a backup, but another file now.
+    // A rename counts as a backup only if the new name contains the old name, as in `name~`.
     let is_backup = to.is_none_or(|(_, to)| is_backup_name(at.1.as_bytes(), to.as_bytes()));
     let key = (at.0, at.1.clone());
     if known && is_backup && is_plain(i) && i.dirty.is_none() {
@@ -245,8 +245,8 @@ pub(super) fn leave(
 }
 
 impl Fs {
-    /// The file that a new one at this name goes on, if one left the name a moment ago: editors
-    /// move the old file aside, or remove it, and write a new one.
+    /// Returns the file to continue if the name was vacated recently, as happens when an editor
+    /// saves.
     pub(super) fn resumes(
         &self,
         live: &mut Live,
@@ -263,17 +263,19 @@ impl Fs {
         if left.moved.is_none() && !self.is_mergeable(&left) {
             return Ok(None);
         }
-        // Somebody writes the version on that it was.
+        // The old file is still being written, or now has a different name.
         if live.writer_of(id).is_some() || self.lives_elsewhere(live, &left)? {
             return Ok(None);
         }
-        // The bytes' commit first: if the file has to be brought back, it is as it was then.
+        // Content dots come first: if the file must be revived, the content's commit provides the
+        // record.
         let mut base: Vec<Dot> = left.shown.versions.iter().map(|v| v.content).collect();
         base.extend(left.shown.versions.iter().map(|v| v.location));
         base.extend(left.attributes_set);
         base.push(OWN);
         let mut patches = Vec::new();
         let mut backup = None;
+        // The backup gets a new id, which frees the original id for the recreated file.
         if let Some((to, to_name)) = &left.moved {
             let Some(ino) = live.child(self.volume.cx(), *to, to_name)? else {
                 return Ok(None);
@@ -318,7 +320,7 @@ impl Fs {
             kind: Kind::File,
             blob: null_oid(),
         });
-        // A file that is made has none.
+        // A newly created file has no extended attributes.
         let ended = Field::xattrs(&left.shown.xattrs, &BTreeMap::new());
         let ended = ended.into_iter().map(|field| Change::Field { id, field });
         patches.extend(ended.map(Patch::Meta));
@@ -345,8 +347,8 @@ impl Fs {
             && self.volume.read(&data, 0, u32::MAX).ok().is_none_or(|bytes| is_text(&bytes))
     }
 
-    /// Whether somebody else gave a file that left its name here another one: it is not what is
-    /// made at the old name now.
+    /// Returns whether the file was renamed remotely or has hard links. A file created under the
+    /// old name is then unrelated.
     fn lives_elsewhere(&self, live: &Live, left: &Left) -> Result<bool> {
         let (src, state) = (self.volume.source(&live.view), &live.view.state);
         let Some(record) = state.record(src, left.shown.id())? else {
@@ -365,7 +367,7 @@ impl Fs {
     }
 }
 
-/// An inode becomes a file of its own, which is born with the bytes that it shows.
+/// Turns an inode into a new, separate file with the current content.
 pub(super) fn part(live: &mut Live, ino: Ino, id: FileId) -> Result<()> {
     let i = live.inode_mut(ino)?;
     let was = i.id();
@@ -387,7 +389,7 @@ pub(super) fn part(live: &mut Live, ino: Ino, id: FileId) -> Result<()> {
     Ok(())
 }
 
-/// The new inode is the file that was at its name; what was moved aside is a file of its own.
+/// Gives a new inode the resumed file's identity, and splits off the backup.
 pub(super) fn resume(live: &mut Live, ino: Ino, r: Resumed) -> Result<()> {
     if let Some((aside, id)) = r.backup {
         part(live, aside, id)?;

@@ -1,4 +1,4 @@
-//! Room in a file: what is set aside, and holes.
+//! `fallocate`: preallocation, hole punching and zeroing.
 
 use std::fs::File;
 use std::io;
@@ -17,26 +17,27 @@ use crate::volume::live::Stale;
 /// Zeros written under the table's lock at a time, where the disk cannot punch holes.
 const ZERO_STEP_BYTES: u64 = 1 << 20;
 
-/// What `fallocate` may be asked for, over a range of bytes.
+/// The `fallocate` operation to apply to a byte range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Allocate {
     /// Reserves disk space, and extends the file to the end of the range.
     Grow,
-    /// The same, and the size stays.
+    /// Preallocation with `FALLOC_FL_KEEP_SIZE`, which has no effect.
     Keep,
-    /// Zeros, up to the end of the file.
+    /// Punches a hole, without changing the size.
     Punch,
-    /// Zeros; the file grows to the end of the range.
+    /// Zeroes the range, extending the file if needed.
     Zero,
-    /// Zeros up to the end of the file, whose size stays.
+    /// Zeroes the range, without changing the size.
     ZeroKeep,
 }
 
 impl Fs {
-    /// Changes what room a range of a file has.
+    /// Applies an `fallocate` operation to a byte range.
     ///
     /// # Errors
-    /// `Invalid` for an empty range, `TooLarge`, `ReadOnly`, `IsDir`; the journal's and the disk's.
+    /// Fails with `Invalid` for an empty range, `TooLarge`, `ReadOnly`, `IsDir`, or a journal or
+    /// I/O error.
     pub fn allocate(&self, ino: Ino, what: Allocate, at: u64, len: u64) -> Result<()> {
         self.may_change(ino)?;
         if len == 0 {

@@ -1,4 +1,4 @@
-//! Volumes without a kernel: what operations do, what survives, what two nodes make of it.
+//! Tests of volumes without FUSE: operation semantics, crash recovery and merging between nodes.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -61,16 +61,16 @@ fn volume(dir: &Path, node: u8) -> Arc<Volume> {
 }
 
 thread_local! {
-    /// Files above this are cut into chunks, on volumes that this test opens.
+    /// The large-file threshold for volumes opened by the current test.
     static ABOVE: Cell<u64> = Cell::new(anything::number("CELLFS_LARGE", NEVER));
 }
 
-/// The process dies, and a new one opens what is on the disk: the volume in `dir`, of node `n`.
+/// Simulates a crash of node `n` and reopens the volume in `dir`.
 fn crash(v: &Volume, dir: &Path, n: u8) -> Arc<Volume> {
     crash_after(v, dir, n, || ())
 }
 
-/// The same right after this, of which nothing is committed.
+/// Like `crash`, but first runs `last` without committing the changes.
 fn crash_after(v: &Volume, dir: &Path, n: u8, last: impl FnOnce() + Send + 'static) -> Arc<Volume> {
     let (from, to) = (dir.to_owned(), dir.with_extension("crashed"));
     let copied = {
@@ -102,7 +102,7 @@ fn split(path: &str) -> (&str, &str) {
     path.rsplit_once('/').unwrap_or(("", path))
 }
 
-/// As a program writes: create or truncate, write, close.
+/// Writes a file like a program: create or truncate, write, close.
 fn put(f: &Fs, path: &str, text: &str) {
     let (dir, name) = split(path);
     let dir = walk(f, dir);
@@ -122,7 +122,7 @@ fn get(f: &Fs, path: &str) -> String {
     String::from_utf8(f.read(ino, 0, 1 << 20).unwrap()).unwrap()
 }
 
-/// Everything that is shown, with bytes, modes and times.
+/// Returns every visible entry with kind, mode, mtime and content.
 fn manifest(f: &Fs) -> BTreeMap<String, (Kind, u32, i64, Vec<u8>)> {
     let mut out = BTreeMap::new();
     let mut queue = vec![(String::new(), ROOT_INO)];
@@ -153,18 +153,18 @@ fn fsck(v: &Volume) {
     assert!(out.status.success(), "{out:?}");
 }
 
-/// Large files that came, of which something is not here.
+/// Returns the new large files that have missing chunks.
 fn wanted(v: &Volume) -> Vec<Oid> {
     let met = v.meet().unwrap().met;
     met.iter().filter(|m| m.lacks).map(|m| m.head).collect()
 }
 
-/// What the network does: one way, heads with all they need.
+/// Replicates heads, objects and chunks in one direction.
 fn pull(from: &Volume, to: &Volume) {
     pull_records(from, to);
     for head in wanted(to) {
         for p in to.lacks(&head, usize::MAX).unwrap() {
-            // A version of somebody else's may be on its way still.
+            // The source may not have the chunks of a third node's version yet.
             if let Some(bytes) = from.chunks().unwrap().read(&p.piece.id).unwrap() {
                 to.chunks().unwrap().put(&p.piece.id, &bytes).unwrap();
             }
@@ -172,7 +172,7 @@ fn pull(from: &Volume, to: &Volume) {
     }
 }
 
-/// The same without bytes that are chunks.
+/// Like `pull`, without the chunks.
 fn pull_records(from: &Volume, to: &Volume) {
     let ids = |v: &Volume| -> Vec<Oid> { v.view().heads.iter().map(|h| h.id).collect() };
     let (want, known) = (ids(from), Known::new(ids(to), to.view().seen()));
@@ -203,7 +203,7 @@ fn heads_taken_in_become_durable_without_a_write() {
     }
 }
 
-/// A start begins the journal anew, and the next one reads what that one wrote.
+/// Every start rewrites the journal, so the heads must survive several restarts.
 #[test]
 fn all_heads_are_known_after_each_start_by_the_journal_alone() {
     let dir = tempfile::tempdir().unwrap();
@@ -228,7 +228,7 @@ fn all_heads_are_known_after_each_start_by_the_journal_alone() {
             _ => a = crash(&a, &home, 1),
         }
         if start % 2 == 0 {
-            // They are not synced, so a loss of power may take them.
+            // Refs are not synced, and can be lost in a power failure.
             std::fs::remove_dir_all(refs).unwrap();
             a = volume(&home, 1);
         }
@@ -307,9 +307,8 @@ fn a_reopened_volume_shows_what_was_written_up_to_the_crash() {
         f.fsync(big).unwrap();
         manifest(&f)
     };
-    // No stop: as if the process had died. The journal and overlay files are all there is.
-    // The volume goes on while it is copied: what an entry names must be copied after it, but
-    // for the overlay, which a commit may empty.
+    // Copy the running volume to simulate a crash. Objects are copied after the journal that
+    // references the objects. The overlay goes first, because a commit may empty the overlay.
     let copy = tempfile::tempdir().unwrap();
     std::fs::create_dir(copy.path().join("v")).unwrap();
     let ok = Command::new("cp")
@@ -332,7 +331,7 @@ fn a_reopened_volume_shows_what_was_written_up_to_the_crash() {
     v.stop().unwrap();
 }
 
-/// Two programs write by turns: one of two files is in no commit at any time.
+/// Writes to two files overlap, so some file is always uncommitted.
 #[test]
 fn the_journal_does_not_grow_while_somebody_always_writes() {
     let dir = tempfile::tempdir().unwrap();
@@ -400,7 +399,7 @@ fn two_nodes_that_wrote_apart_show_the_same_with_both_edits() {
     let (ma, mb) = (manifest(&fa), manifest(&fb));
     assert_eq!(ma, mb);
     assert_eq!(ma.keys().filter(|k| k.contains(".conflict-")).count(), 1);
-    // Life goes on from there.
+    // Resolve the conflict on top of the merge.
     put(&fb, "same", "settled");
     let copy = ma
         .keys()
@@ -552,7 +551,7 @@ fn who_went_on_apart_is_sent_what_is_new_and_no_more() {
     let known = Known::new(heads(&b), b.view().seen());
     let new = closure::missing(&**a.repo(), &heads(&a), &both).unwrap();
     assert_eq!(sent(&known), u32::try_from(new.len()).unwrap());
-    // All of it, if nothing is known of what both have.
+    // Without the version vector, the whole history is sent.
     assert!(sent(&known.without_seen().unwrap()) > 4 * sent(&known));
     pull(&a, &b);
     assert_eq!(get(&fs(&b), "f1"), "text of a 4");

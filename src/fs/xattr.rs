@@ -1,8 +1,7 @@
-//! Extended attributes: names and values that programs keep beside a file's bytes, and what a
-//! change of a file takes away from it (set-id bits, file capabilities).
+//! Extended attributes, and clearing of set-id bits and file capabilities on modification.
 //!
-//! Each attribute is a field of the file's record and is merged by itself. They are part of every
-//! record that is written anew near the file's, so they are small: see [`BYTES_MAX`].
+//! An attribute is a field of the file's record and merges independently. Attributes are rewritten
+//! whenever a neighbouring record changes, so the size is limited; see [`BYTES_MAX`].
 
 use std::collections::BTreeMap;
 
@@ -16,44 +15,45 @@ use crate::volume::error::VolumeError;
 use crate::volume::inode::{Ino, Inode};
 use crate::volume::live::{Live, Stale};
 
-/// Names and values of one file together, in bytes. ext4 has room for 4 KiB.
+/// Limit on the total size of a file's attribute names and values. For comparison, ext4 allows 4
+/// KiB.
 pub(super) const BYTES_MAX: usize = 16 << 10;
-/// Whom a program runs as that is not root's (Linux: capabilities of a file).
+/// The attribute for Linux file capabilities.
 const CAPABILITY: &[u8] = b"security.capability";
-/// What SELinux makes of a file. Kept for those who set it; where nobody did, there are none.
+/// The SELinux label. Stored if set explicitly, and otherwise reported as unsupported.
 const LABEL: &[u8] = b"security.selinux";
-/// Names that only root sees.
+/// Prefix of the attributes listed only for root.
 const TRUSTED: &[u8] = b"trusted.";
 
-/// What may be there when an attribute is set.
+/// The precondition for setting an attribute.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SetXattr {
-    /// Anything.
+    /// No precondition.
     Any,
-    /// It must not be there yet.
+    /// The attribute must not exist.
     Create,
-    /// It must be there.
+    /// The attribute must exist.
     Replace,
 }
 
 impl Fs {
-    /// The value of an attribute.
+    /// Returns the value of an attribute.
     ///
     /// # Errors
-    /// `NoData` when there is none.
+    /// Fails with `NoData` if the attribute does not exist.
     pub fn xattr(&self, ino: Ino, name: &[u8]) -> Result<Vec<u8>> {
         let found = self.all_xattrs(ino)?.remove(name);
         found.ok_or(match name {
-            // Said once, `ls -l` asks no more, where it asks for each file of others.
+            // After a single `EOPNOTSUPP`, `ls -l` stops asking for the label of every file.
             LABEL => VolumeError::Unsupported("labels"),
             _ => VolumeError::NoData,
         })
     }
 
-    /// All names of attributes, each with a zero byte behind it.
+    /// Returns the attribute names as NUL-terminated strings.
     ///
     /// # Errors
-    /// `Stale`.
+    /// Fails with `ESTALE` if the inode does not exist.
     pub fn xattrs(&self, ino: Ino, is_root: bool) -> Result<Vec<u8>> {
         let all = self.all_xattrs(ino)?;
         let seen = all.keys().filter(|n| is_root || !n.starts_with(TRUSTED));
@@ -68,10 +68,11 @@ impl Fs {
         Ok(all_shown(&i.shown.xattrs, i.attr.mode))
     }
 
-    /// Gives an attribute a value.
+    /// Sets an attribute.
     ///
     /// # Errors
-    /// `Exists`, `NoData`, `NoRoom` as `how` says, `ReadOnly`, the journal's.
+    /// Fails with `Exists` or `NoData` depending on `how`, with `XattrLimit` or `ReadOnly`, or on a
+    /// journal error.
     pub fn set_xattr(&self, ino: Ino, name: &[u8], value: &[u8], how: SetXattr) -> Result<()> {
         self.may_change(ino)?;
         let acl = match acl::is_acl(name) {
@@ -96,19 +97,19 @@ impl Fs {
         Ok(())
     }
 
-    /// Sets a list, and the permission bits that it means.
+    /// Sets an ACL and the corresponding mode bits.
     fn change_acl(&self, live: &mut Live, ino: Ino, name: &[u8], acl: &Acl) -> Result<()> {
         let i = live.inode(ino)?;
         let mut mode = i.attr.mode;
         let mut value = Some(acl.bytes());
         match name {
             acl::ACCESS => {
-                // Set-id bits stay: a folder is always mounted so that they give nobody anything.
+                // Keep the set-id bits, which are harmless on a `nosuid` mount.
                 mode = mode & !0o777 | acl.bits();
                 value = value.filter(|_| acl.says_more_than_bits());
             }
             _ if i.kind != Kind::Dir => {
-                return Err(VolumeError::Invalid("a default of no directory"));
+                return Err(VolumeError::Invalid("only a directory can have a default ACL"));
             }
             _ => {}
         }
@@ -125,10 +126,10 @@ impl Fs {
         self.change_fields(live, ino, &fields)
     }
 
-    /// Takes an attribute away.
+    /// Removes an attribute.
     ///
     /// # Errors
-    /// `NoData` when there is none and it is no access control list, `ReadOnly`, the journal's.
+    /// Fails with `NoData` for a missing non-ACL attribute, with `ReadOnly`, or on a journal error.
     pub fn remove_xattr(&self, ino: Ino, name: &[u8]) -> Result<()> {
         self.may_change(ino)?;
         let mut live = self.volume.lock();
@@ -194,7 +195,7 @@ impl Fs {
         self.change_fields(live, ino, &[field])
     }
 
-    /// Sets modes and attributes, if there is room for them.
+    /// Applies mode and attribute changes, enforcing the size limit.
     fn change_fields(&self, live: &mut Live, ino: Ino, fields: &[Field]) -> Result<()> {
         let i = live.inode(ino)?;
         let (mut mode, mut xattrs) = (i.attr.mode, i.shown.xattrs.clone());
@@ -221,7 +222,7 @@ impl Fs {
         Ok(())
     }
 
-    /// Logs new values of fields of all files that an inode stands for.
+    /// Journals field changes for every file id that an inode represents.
     pub(super) fn log_fields(&self, live: &mut Live, ino: Ino, fields: &[Field]) -> Result<()> {
         let i = live.inode(ino)?;
         if i.removed || fields.is_empty() {
@@ -248,32 +249,32 @@ impl Fs {
     }
 }
 
-/// The mode of a file after somebody wrote to it who may not give set-id bits. A set-group-id bit
-/// without leave for the group to run it is a mark for locking, and stays.
+/// Returns the mode after an unprivileged write. A setgid bit without group execute marks mandatory
+/// locking, and stays.
 fn without_ids(mode: u32) -> u32 {
     let group = if mode & 0o010 == 0 { 0 } else { 0o2000 };
     mode & !(0o4000 | group)
 }
 
-/// Whether a file has something that a write to it may take away.
+/// Returns whether a file has set-id bits or capabilities that a write may clear.
 pub(super) fn is_privileged(i: &Inode) -> bool {
     without_ids(i.attr.mode) != i.attr.mode || i.shown.xattrs.contains_key(CAPABILITY)
 }
 
-/// The room that attributes take.
+/// Returns the total size of attribute names and values.
 fn room(all: &BTreeMap<XattrName, Vec<u8>>) -> usize {
     all.iter().map(|(n, v)| n.len() + v.len()).sum()
 }
 
-/// The list that somebody wants to set.
+/// Parses and validates an ACL passed to `setxattr`.
 fn acl_to_set(name: &[u8], value: &[u8]) -> Result<Acl> {
     if name != acl::ACCESS && name != acl::DEFAULT {
-        return Err(VolumeError::Unsupported("such access control lists"));
+        return Err(VolumeError::Unsupported("unknown ACL type"));
     }
-    Acl::parse(value).ok_or(VolumeError::Invalid("no access control list"))
+    Acl::parse(value).ok_or(VolumeError::Invalid("malformed ACL"))
 }
 
-/// An attribute as programs see it, of a file of this mode.
+/// Returns an attribute's value as reported for a file with the given mode.
 fn shown(all: &BTreeMap<XattrName, Vec<u8>>, name: &[u8], mode: u32) -> Option<Vec<u8>> {
     let stored = all.get(name)?;
     match acl::is_acl(name) {
@@ -282,7 +283,7 @@ fn shown(all: &BTreeMap<XattrName, Vec<u8>>, name: &[u8], mode: u32) -> Option<V
     }
 }
 
-/// All attributes as programs see them.
+/// Returns the attributes as reported to programs.
 pub(super) fn all_shown(
     all: &BTreeMap<XattrName, Vec<u8>>,
     mode: u32,

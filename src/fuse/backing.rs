@@ -1,8 +1,8 @@
-//! Files that the kernel reads and writes by itself (FUSE passthrough): which it was handed.
+//! Registry of the backing files given to the kernel for FUSE passthrough.
 //!
-//! Invariant: all handles of an inode name one backing, which stays until the last is released:
-//! the kernel refuses a second one. It knows them by numbers, which outlive the process that gave it the
-//! file. Threads: the kernel adapter's.
+//! Invariant: an inode's handles share a single backing file until the last release, because the
+//! kernel rejects a second backing file. Backing ids outlive the process that registered the file.
+//! Threads: the FUSE workers.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -17,29 +17,29 @@ use fuser::{BackingId, FileHandle, FopenFlags, ReplyOpen};
 use crate::base::sys;
 use crate::volume::inode::Ino;
 
-/// Handles of files that the kernel has. The number tells nothing.
+/// The fixed handle value that marks a passthrough open.
 pub(super) const HANDLE: u64 = 2;
 
-/// A file that the kernel has.
+/// A backing file registered with the kernel.
 #[derive(Debug)]
 enum Backing {
-    /// Closed when it is dropped.
+    /// Owned by the current process and closed on drop.
     Own(Arc<BackingId>),
-    /// From the process before this one, by the kernel's number.
+    /// A raw backing id inherited from the previous process.
     Inherited(u32),
 }
 
-/// See the module.
+/// A mount's backing files and handle counts, by inode.
 #[derive(Debug, Default)]
 pub(super) struct Backings {
     works: AtomicBool,
     open: Mutex<HashMap<Ino, (Backing, u32)>>,
-    /// The kernel's connection, if it was taken over.
+    /// The FUSE connection, set in a handover. Needed to close inherited backing ids.
     connection: OnceLock<OwnedFd>,
 }
 
 impl Backings {
-    /// The kernel offers it, or it turned out that it does not.
+    /// Records whether the kernel supports passthrough.
     pub(super) fn works(&self, works: bool) {
         self.works.store(works, Ordering::Release);
     }
@@ -53,7 +53,8 @@ impl Backings {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Answers that the kernel has the file itself. Gives the question back if it cannot.
+    /// Replies to an open with passthrough. Returns the unused reply if registering the backing
+    /// file fails.
     pub(super) fn answer(
         &self,
         ino: Ino,
@@ -90,7 +91,8 @@ impl Backings {
         Ok(())
     }
 
-    /// A handle is gone, before the file system hears of it: nobody else has the file then.
+    /// Releases a handle. Must run before the file system's release, so the backing file is closed
+    /// by then.
     pub(super) fn release(&self, ino: Ino) {
         let mut open = self.lock();
         if let Entry::Occupied(mut known) = open.entry(ino) {
@@ -100,13 +102,13 @@ impl Backings {
                 && let Some(connection) = self.connection.get()
                 && let Err(e) = sys::close_backing(connection.as_fd(), number)
             {
-                tracing::warn!(ino, error = %e, "the kernel keeps a file");
+                tracing::warn!(ino, error = %e, "cannot close an inherited backing file");
             }
         }
     }
 
-    /// What the kernel has, for the process after this one: inodes, its numbers, and handles. They
-    /// outlive this process, which can go on with them. While nobody opens or closes files.
+    /// Returns (inode, backing id, handle count) for the next process. The ids outlive the current
+    /// process and stay usable if the handover is aborted. No open or release may run concurrently.
     pub(super) fn hand_over(&self, connection: OwnedFd) -> Vec<(Ino, u32, u32)> {
         let _it_may_be_known = self.connection.set(connection);
         let mut open = self.lock();
@@ -123,7 +125,7 @@ impl Backings {
         all
     }
 
-    /// Goes on with what the process before this one left.
+    /// Adopts the backing files of the previous process.
     pub(super) fn take_over(&self, connection: OwnedFd, all: &[(Ino, u32, u32)]) {
         let _it_is_set_once = self.connection.set(connection);
         self.lock().extend(inherited(all));

@@ -10,10 +10,9 @@ use super::Adapter;
 
 impl Adapter {
     pub(super) fn negotiate_capabilities(&self, config: &mut KernelConfig) {
-        // FUSE_HANDLE_KILLPRIV_V2: it is for us to end set-id bits and capabilities, and the kernel
-        // need not ask for those before each write.
-        // Not FUSE_ATOMIC_O_TRUNC: with it the kernel drops a file's pages before it sees that it
-        // must refuse, since somebody runs the file.
+        // With FUSE_HANDLE_KILLPRIV_V2 the daemon clears set-id bits and capabilities, which saves
+        // a getxattr before every write. FUSE_ATOMIC_O_TRUNC is left out: the kernel would drop a
+        // running executable's pages before rejecting the open.
         let wanted = [
             InitFlags::FUSE_PARALLEL_DIROPS,
             InitFlags::FUSE_DO_READDIRPLUS,
@@ -21,8 +20,7 @@ impl Adapter {
             InitFlags::FUSE_CACHE_SYMLINKS,
             InitFlags::FUSE_EXPLICIT_INVAL_DATA,
             InitFlags::FUSE_HANDLE_KILLPRIV_V2,
-            // It enforces access control lists, and leaves it to us what new files inherit, so
-            // also the umask.
+            // The kernel enforces ACLs. The daemon applies default ACLs and the umask.
             InitFlags::FUSE_POSIX_ACL,
             InitFlags::FUSE_DONT_MASK,
         ];
@@ -30,10 +28,11 @@ impl Adapter {
         self.shared.offered.store(offered, Ordering::Relaxed);
         for flag in wanted {
             if config.add_capabilities(flag).is_err() {
-                tracing::debug!(?flag, "the kernel does not offer this");
+                tracing::debug!(?flag, "the kernel does not support a FUSE capability");
             }
         }
-        // What is below may not be stacked itself; we may be.
+        // Stack depth 1: backing files must not be on a stacked file system, but the mount can be
+        // stacked on.
         let offered = config.add_capabilities(InitFlags::FUSE_PASSTHROUGH).is_ok();
         self.shared
             .backings

@@ -1,8 +1,8 @@
-//! Who answers requests passes here, so that a node which starts anew can wait until nobody does.
+//! A gate around request handling, so a restart can wait for requests in progress.
 //!
-//! Invariant: once [`Gate::close`] returned, no request is worked on, and none that was begun lacks its
-//! answer. Who comes to a closed gate stays there: the kernel gives his request to the next process, or
-//! it opens again. Threads: any.
+//! Invariant: after [`RequestGate::close`] succeeds, every started request has been answered. New
+//! requests block at the gate until the gate reopens or the kernel resends the requests to the next
+//! process. Threads: any.
 
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -13,14 +13,14 @@ struct State {
     is_closed: bool,
 }
 
-/// See the module.
+/// Counts requests in progress and can block new requests.
 #[derive(Debug, Default)]
 pub(super) struct Gate {
     state: Mutex<State>,
     changed: Condvar,
 }
 
-/// Somebody works on a request until this is dropped.
+/// Marks a request as in progress until dropped.
 #[derive(Debug)]
 pub(super) struct Inside<'a>(&'a Gate);
 
@@ -29,19 +29,20 @@ impl Gate {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits while it is closed.
+    /// Starts a request, blocking while the gate is closed.
     pub(super) fn enter(&self) -> Inside<'_> {
         let s = self.changed.wait_while(self.lock(), |s| s.is_closed);
         s.unwrap_or_else(PoisonError::into_inner).inside += 1;
         Inside(self)
     }
 
-    /// Whether no request is worked on.
+    /// Returns whether no request is in progress.
     pub(super) fn is_empty(&self) -> bool {
         self.lock().inside == 0
     }
 
-    /// Lets nobody in any more, and waits until all are out. False, and open, if that takes longer.
+    /// Blocks new requests and waits for the current requests. On timeout, reopens the gate and
+    /// returns false.
     pub(super) fn close(&self, patience: Duration) -> bool {
         let mut s = self.lock();
         s.is_closed = true;
@@ -56,7 +57,7 @@ impl Gate {
         !late.timed_out()
     }
 
-    /// Lets everybody in again.
+    /// Reopens the gate.
     pub(super) fn open(&self) {
         self.lock().is_closed = false;
         self.changed.notify_all();

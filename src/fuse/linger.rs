@@ -1,9 +1,9 @@
-//! Who answered a request looks out for the next one before he sleeps: programs that go from file to file
-//! ask again at once, and to be woken takes longer than most answers.
+//! Briefly busy-polls the FUSE device after a reply. A program walking many files sends the next
+//! request immediately, and waking a thread takes longer than serving most requests.
 //!
-//! Invariant: nobody looks for longer than [`LOOK`], and who does so for nothing again and again does it
-//! ever more seldom; nobody does while another request is worked on, as several programs want the cores
-//! then, nor where it would keep the program from the only one. Threads: the kernel adapter's workers.
+//! Invariants: a poll lasts at most [`POLL_DURATION`], and repeated misses cause exponential
+//! backoff. Polling is skipped on a single core and while any request is in progress, because
+//! programs need the CPU then. Threads: the FUSE workers.
 
 use std::cell::Cell;
 use std::os::fd::RawFd;
@@ -14,27 +14,27 @@ use std::time::{Duration, Instant};
 use super::gate::Gate;
 use crate::base::sys;
 
-/// With it programs make a quarter more files in a second, and longer looks gain nothing more.
+/// Raises the file creation rate by a quarter. Longer polls gain nothing.
 const LOOK: Duration = Duration::from_micros(20);
-/// So often in a row it may be for nothing: a program has to do something else, too.
+/// Consecutive misses allowed before backing off, since programs also compute between requests.
 const MISSES_FREE: u32 = 16;
-/// After so many more it is each 64th request, and does not get more seldom.
+/// Caps the backoff at a poll every 64 requests.
 const MISSES_MAX: u32 = MISSES_FREE + 6;
 
 thread_local! {
     static HABIT: Cell<Habit> = const { Cell::new(Habit { misses: 0, left_out: 0 }) };
 }
 
-/// Whether it was worth it for a thread.
+/// Per-thread backoff state.
 #[derive(Clone, Copy, Debug)]
 struct Habit {
     misses: u32,
-    /// Requests after which it does not look.
+    /// Number of upcoming requests after which polling is skipped.
     left_out: u32,
 }
 
 impl Habit {
-    /// After a request; `look` says whether another one came.
+    /// Polls after a request unless backing off. `poll` returns whether a request arrived.
     fn after(&mut self, look: impl FnOnce() -> bool) {
         if self.left_out > 0 {
             self.left_out -= 1;
@@ -49,20 +49,20 @@ impl Habit {
     }
 }
 
-/// The connection to the kernel, and who looks at it.
+/// The FUSE device descriptor, with a limit on concurrent pollers.
 #[derive(Debug, Default)]
 pub(super) struct Door {
     device: OnceLock<RawFd>,
-    /// More may look.
+    /// Number of further threads allowed to poll.
     places: AtomicUsize,
 }
 
-/// Looks out when it is dropped, if nobody is inside the gate.
+/// Polls on drop, if no request is in progress.
 #[derive(Debug)]
 pub(super) struct Linger<'a>(pub(super) &'a Door, pub(super) &'a Gate);
 
 impl Door {
-    /// From now on.
+    /// Enables polling of `device` on a multi-core machine.
     pub(super) fn watch(&self, device: RawFd) {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         if cores > 1 && self.device.set(device).is_ok() {
@@ -70,7 +70,7 @@ impl Door {
         }
     }
 
-    /// Whether a request came.
+    /// Polls and returns whether a request arrived.
     fn look(&self, device: RawFd) -> bool {
         let taken = |n: usize| n.checked_sub(1);
         let order = Ordering::Relaxed;

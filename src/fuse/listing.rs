@@ -14,7 +14,7 @@ use super::{Adapter, FOREVER};
 use crate::fs::DirEntry;
 
 impl Adapter {
-    /// The listing of an open directory; made anew when read from the start.
+    /// Returns the listing for a directory handle. Reading from offset 0 refreshes the listing.
     fn listing(&self, ino: u64, fh: u64, offset: u64) -> crate::fs::Result<Arc<Vec<DirEntry>>> {
         let lock = || self.listings.lock().unwrap_or_else(PoisonError::into_inner);
         if offset > 0
@@ -73,7 +73,7 @@ impl Adapter {
             Ok(s) => attr(&s),
             Err(e) => return reply.error(fail("readdirplus", ino.0, &e)),
         };
-        // Entries with number 0 are listed without a reference.
+        // The kernel takes no reference for entries with inode number 0.
         let mut given = false;
         for (cookie, name) in [(1, "."), (2, "..")] {
             if cookie > offset && reply.add(INodeNo(0), cookie, name, &FOREVER, &here, GENERATION) {
@@ -86,8 +86,8 @@ impl Adapter {
             let stat = match self.fs.lookup_entry(ino.0, e) {
                 Ok(Some(s)) => s,
                 Ok(None) => continue,
-                // What was found has references now, which an error would lose: it is told first,
-                // and the next request begins with what failed.
+                // An error reply would leak the references of the entries added so far. Reply with
+                // the partial list; the next request starts at the failing entry.
                 Err(_) if given => break,
                 Err(e) => return reply.error(fail("readdirplus", ino.0, &e)),
             };

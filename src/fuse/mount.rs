@@ -25,31 +25,31 @@ use crate::fs::{Caller, Fs};
 use crate::volume::inode::Ino;
 use crate::volume::{MountId, Volume};
 
-/// Threads that answer the kernel.
+/// Number of FUSE worker threads per mount.
 const WORKERS: usize = 4;
-/// How long new requests wait for those that are worked on, when a mount is to be still.
+/// How long an attempt to pause a mount blocks new requests while waiting for the current requests.
 const STILL_WITHIN: Duration = Duration::from_millis(500);
-/// And how long those that wait are served before it is tried again.
+/// How long requests are served between attempts to pause.
 const BREATH: Duration = Duration::from_millis(100);
 
 /// Why a folder could not be mounted.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum MountError {
-    /// No FUSE on this machine.
+    /// FUSE is not available.
     #[error("this machine has no FUSE: {0}")]
     NoFuse(String),
     /// The kernel or fusermount3 refused.
     #[error("cannot mount on {}: {why}", dir.display())]
     Refused {
-        /// Where.
+        /// The mount point.
         dir: PathBuf,
-        /// Why.
+        /// The reported error.
         why: String,
     },
 }
 
-/// A mounted volume. Dropping it leaves the mount to [`Mount::unmount`].
+/// A mounted volume. Call [`FuseMount::unmount`] to unmount.
 #[derive(Debug)]
 pub struct Mount {
     id: MountId,
@@ -57,18 +57,18 @@ pub struct Mount {
     volume: Arc<Volume>,
     options: MountOptions,
     shared: Arc<Shared>,
-    /// The number of the descriptor that leads to the kernel.
+    /// The `/dev/fuse` descriptor.
     device: RawFd,
     session: Option<BackgroundSession>,
 }
 
-/// A mount for the process after this one.
+/// The state that the next process needs to take over a mount.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct HandedMount {
-    /// Where it is.
+    /// The mount point.
     pub dir: PathBuf,
     options: MountOptions,
-    /// The descriptor that leads to the kernel.
+    /// The `/dev/fuse` descriptor.
     pub device: RawFd,
     offered: u64,
     handles: u64,
@@ -76,7 +76,7 @@ pub struct HandedMount {
 }
 
 impl Mount {
-    /// Mounts a volume on `dir` and returns when the kernel answers for it.
+    /// Mounts a volume on `dir` and returns once the mount is usable.
     ///
     /// # Errors
     /// See [`MountError`].
@@ -99,7 +99,7 @@ impl Mount {
             Session::from_fd(adapter, device, acl, config)
         } else {
             config.mount_options = by_helper(format!("cellfs:{}", volume.name()), options);
-            // By the helper there is no way to put one mount in the place of another.
+            // fusermount3 cannot replace a mount atomically.
             if dead_mount::is_dead(dir) {
                 detach(dir).map_err(refused)?;
             }
@@ -109,10 +109,10 @@ impl Mount {
         Self::begin(session, volume, dir, (id, options), shared)
     }
 
-    /// Goes on with a mount of the process before this one, whose `device` this is.
+    /// Resumes a mount of the previous process on the inherited `device`.
     ///
     /// # Errors
-    /// See [`MountError`]. The mount is dead then.
+    /// See [`MountError`]. The mount is dead after a failure.
     pub fn take_over(
         volume: Arc<Volume>,
         id: MountId,
@@ -167,14 +167,14 @@ impl Mount {
         })
     }
 
-    /// Whether another process could go on with it: the kernel has to know how.
+    /// Returns whether the kernel can resend requests, as required for a handover.
     #[must_use]
     pub fn can_be_handed_over(&self) -> bool {
         self.shared.offered.load(Ordering::Relaxed) & resume::OFFERS_RESEND != 0
     }
 
-    /// Waits until no request is worked on, and begins no more until [`Self::go_on`]. False if that
-    /// took too long: a program waits for bytes that are elsewhere.
+    /// Drains the requests in progress and blocks new requests until [`Self::unpause`]. Returns
+    /// false on timeout, typically because a request is waiting for remote content.
     #[must_use]
     pub fn be_still(&self, patience: Duration) -> bool {
         let began = Instant::now();
@@ -189,16 +189,16 @@ impl Mount {
         true
     }
 
-    /// Ends [`Self::be_still`].
+    /// Undoes [`Self::pause`].
     pub fn go_on(&self) {
         self.shared.gate.open();
         self.shared.events.resume();
     }
 
-    /// What the next process needs to go on with it. While it is still.
+    /// Returns the state for the next process. The mount must be paused.
     ///
     /// # Errors
-    /// When there are no descriptors left.
+    /// Fails if the process is out of descriptors.
     pub fn hand_over(&self) -> io::Result<HandedMount> {
         let connection = sys::duplicate(self.device)?;
         Ok(HandedMount {
@@ -211,13 +211,13 @@ impl Mount {
         })
     }
 
-    /// Where it is mounted.
+    /// Returns the mount point.
     #[must_use]
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// The volume that is mounted.
+    /// Returns the mounted volume.
     #[must_use]
     pub fn volume(&self) -> &Arc<Volume> {
         &self.volume
@@ -235,7 +235,7 @@ impl Mount {
         self.shared.mount.is_attached()
     }
 
-    /// Whether the kernel still sends requests: false after a `umount` by somebody else.
+    /// Returns whether the FUSE session is running. False after an external `umount`.
     #[must_use]
     pub fn is_alive(&self) -> bool {
         self.session
@@ -243,11 +243,10 @@ impl Mount {
             .is_some_and(|s| !s.guard.is_finished())
     }
 
-    /// Takes the folder away. Programs that still have files open keep them until they close
-    /// them or the node ends.
+    /// Detaches the mount. Open files stay usable until closed or until the node stops.
     ///
     /// # Errors
-    /// As `umount2`.
+    /// Fails if `umount2` fails.
     pub fn unmount(mut self) -> io::Result<()> {
         let done = if self.is_alive() && self.is_attached() {
             detach(&self.dir)
@@ -256,8 +255,8 @@ impl Mount {
         };
         self.volume.unwatch(self.id);
         if let Some(s) = self.session.take() {
-            // Its destructor would unmount once more, by then perhaps somebody else's mount,
-            // and would wait for open files.
+            // The session's destructor would wait for open files and unmount again, possibly
+            // hitting a newer mount.
             std::mem::forget(s);
         }
         done
@@ -279,7 +278,7 @@ fn mount_owner() -> Caller {
     }
 }
 
-/// What answers the kernel, and how it is to be asked.
+/// Builds the adapter and the session configuration.
 fn adapter(
     volume: &Arc<Volume>,
     id: MountId,
@@ -299,10 +298,10 @@ fn adapter(
     (Adapter::new(fs, shared.clone()), config)
 }
 
-/// Detaches whatever is mounted on `dir`, also when it is in use or dead.
+/// Detaches the mount on `dir`, even if busy or dead.
 ///
 /// # Errors
-/// As `umount2`, or what `fusermount3` said.
+/// Returns the error of `umount2` or `fusermount3`.
 pub fn detach(dir: &Path) -> io::Result<()> {
     match rustix::mount::unmount(dir, UnmountFlags::DETACH) {
         Ok(()) => Ok(()),
@@ -322,7 +321,7 @@ pub fn detach(dir: &Path) -> io::Result<()> {
     }
 }
 
-/// The same for `fusermount3`, by whom an ordinary user mounts.
+/// Returns the options for mounting through `fusermount3`, as an unprivileged user.
 fn by_helper(source: String, options: MountOptions) -> Vec<MountOption> {
     let mut out = vec![
         MountOption::FSName(source),
@@ -344,8 +343,8 @@ fn by_helper(source: String, options: MountOptions) -> Vec<MountOption> {
     out
 }
 
-/// Mounts on `dir`, with a type of our own (`fuse.cellfs`) by which others know the mount; the
-/// adapter's own way leaves it a plain `fuse`. Gives the connection to the kernel.
+/// Mounts on `dir` with the type `fuse.cellfs` and returns the FUSE connection. fuser's own mount
+/// code would use the plain type `fuse`, which does not identify the mount.
 fn mount_as_root(dir: &Path, source: &str, options: MountOptions) -> io::Result<OwnedFd> {
     let device = rustix::fs::open("/dev/fuse", OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())?;
     let fs = fsopen("fuse", FsOpenFlags::FSOPEN_CLOEXEC)?;
@@ -389,8 +388,8 @@ fn mount_as_root(dir: &Path, source: &str, options: MountOptions) -> io::Result<
     Ok(device)
 }
 
-/// Puts a mount on `dir`, in the place of a dead one if that is there. Programs never see what is below
-/// them: what they wrote there would be hidden a moment later.
+/// Attaches a mount at `dir`, atomically replacing a dead mount. Programs must not see the
+/// underlying directory, because files written there would be hidden a moment later.
 fn attach(mount: &OwnedFd, dir: &Path) -> io::Result<()> {
     let put = |how| {
         let how = how | MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH;
@@ -401,8 +400,8 @@ fn attach(mount: &OwnedFd, dir: &Path) -> io::Result<()> {
         detach(dir)?;
         match beneath {
             Ok(()) => return Ok(()),
-            // Before Linux 6.5.
-            Err(e) => tracing::debug!(error = %e, "the folder was without a mount for a moment"),
+            // MOVE_MOUNT_BENEATH requires Linux 6.5.
+            Err(e) => tracing::debug!(error = %e, "cannot replace the dead mount atomically"),
         }
     }
     Ok(put(MoveMountFlags::empty())?)

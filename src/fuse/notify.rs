@@ -1,7 +1,7 @@
-//! Tells the kernel what it must forget: one thread that holds no lock and serves no request.
+//! Sends cache invalidations to the kernel, from a thread that holds no lock and serves no request.
 //!
-//! Who hands notices in never waits, since workers of other mounts do: what waits is a set of
-//! names and inodes, so it is bounded by what the kernel can know.
+//! Queuing never blocks, because FUSE workers of sibling mounts queue invalidations. The queue is a
+//! set of names and inodes, and so is bounded by the size of the kernel's cache.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -17,7 +17,7 @@ use crate::volume::live::Stale;
 use crate::volume::name_change::NameChange;
 use crate::volume::{Invalidate, MountId, Volume};
 
-/// A kernel that takes longer is not waited for.
+/// Maximum wait for the kernel to process invalidations.
 const SETTLED_WITHIN: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
@@ -25,7 +25,7 @@ struct Waiting {
     stale: BTreeSet<Stale>,
     /// For watchers, in order; passed on once the kernel has forgotten the old state.
     changes: Vec<NameChange>,
-    /// Some are being told.
+    /// A batch is being sent.
     busy: bool,
     ended: bool,
 }
@@ -36,7 +36,7 @@ struct Shared {
     more: Condvar,
 }
 
-/// Hands notices to the thread, which ends when this is dropped.
+/// Queues invalidations for the notifier thread. Dropping the value stops the thread.
 #[derive(Debug)]
 pub(super) struct Notices(Arc<Shared>);
 
@@ -77,7 +77,7 @@ impl Notices {
 }
 
 impl Shared {
-    /// All that waits, once something does; `None` at the end.
+    /// Waits for the next batch. Returns `None` at shutdown.
     fn next(&self) -> Option<(BTreeSet<Stale>, Vec<NameChange>)> {
         let mut w = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
         w.busy = false;
@@ -118,7 +118,7 @@ fn notify(n: &Notifier, s: &Stale) {
     if let Err(e) = done
         && e.kind() != io::ErrorKind::NotFound
     {
-        tracing::debug!(error = %e, ?s, "the kernel refused a notice");
+        tracing::debug!(error = %e, ?s, "the kernel rejected an invalidation");
     }
 }
 

@@ -1,7 +1,7 @@
-//! Opening files: which way their bytes go, in the kernel's words.
+//! Translates the file system's open mode into a FUSE reply.
 //!
-//! Invariant: each answer that a file is open is one that [`Fs`] counts. Threads: the kernel adapter's,
-//! and those that wait for bytes.
+//! Invariant: every successful open reply matches a handle counted by [`VolumeFs`]. Threads: the
+//! FUSE workers and the threads of deferred requests.
 
 use std::sync::Arc;
 
@@ -26,7 +26,7 @@ pub(super) fn writes(flags: OpenFlags) -> bool {
     flags.0 & libc::O_ACCMODE != libc::O_RDONLY
 }
 
-/// Opens files.
+/// Serves open requests, on any thread.
 #[derive(Debug, Clone)]
 pub(super) struct Opener {
     pub(super) fs: Fs,
@@ -103,7 +103,7 @@ impl Opener {
 
     /// Decides whether the kernel keeps its cached pages, and fills them for a first reader.
     fn prepare_cache(&self, ino: u64, flags: OpenFlags) -> (u64, FopenFlags) {
-        // An inode's bytes change only through this kernel: its cache stays good.
+        // Remote versions get new inodes, so the inode's cached pages stay valid.
         let keep = FopenFlags::FOPEN_KEEP_CACHE;
         let is_due = self.shared.is_access_due(&self.fs, ino, flags, false);
         let due = is_due.then(|| self.fs.getattr(ino).ok()).flatten();
@@ -114,7 +114,7 @@ impl Opener {
             self.fs
                 .offer(ino, |bytes| match kernel.store(INodeNo(ino), 0, bytes) {
                     Ok(()) => is_prefilled = true,
-                    Err(e) => tracing::debug!(ino, error = %e, "the kernel wants no pages"),
+                    Err(e) => tracing::debug!(ino, error = %e, "cannot prefill the page cache"),
                 });
         }
         match due {
@@ -156,7 +156,7 @@ impl Opener {
             self.fs.record_access(ino);
         }
         if let Err((e, reply)) = self.shared.backings.answer(ino, &file, mode, reply) {
-            tracing::info!(error = %e, "the kernel takes no files: all goes through this process");
+            tracing::info!(error = %e, "FUSE passthrough is unavailable; serving all I/O through the daemon");
             self.shared.backings.works(false);
             self.fs.release(ino, write);
             let access = Access {

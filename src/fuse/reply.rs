@@ -1,6 +1,6 @@
-//! Words of the kernel: what is answered, in its types, and what it asks with, in ours.
+//! Conversions between FUSE types and file system types, and reply helpers.
 //!
-//! Invariant: an error is said once, to the log and to the kernel. No threads.
+//! Invariant: an error is logged once, when converted to an errno. No threads.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -40,8 +40,8 @@ pub(super) fn ns(t: TimeOrNow) -> i64 {
         TimeOrNow::Now => clock::now_ns(),
         TimeOrNow::SpecificTime(t) => match t.duration_since(UNIX_EPOCH) {
             Ok(d) => i64::try_from(d.as_nanos()).unwrap_or(i64::MAX),
-            // fuser takes the nanoseconds from the seconds when these are negative; the kernel
-            // means them to be added.
+            // For negative seconds, fuser subtracts the nanoseconds, but the kernel means an
+            // addition.
             Err(e) => {
                 let (s, n) = (e.duration().as_secs(), e.duration().subsec_nanos());
                 i64::try_from(s)
@@ -62,7 +62,7 @@ pub(super) fn file_type(kind: Kind) -> FileType {
         Kind::Socket => FileType::Socket,
         Kind::CharDevice(_) => FileType::CharDevice,
         Kind::BlockDevice(_) => FileType::BlockDevice,
-        // What such a name shows is the file's kind.
+        // Not reached in practice: a hard link reports the kind of the target file.
         Kind::Link(_) => FileType::RegularFile,
     }
 }
@@ -100,7 +100,7 @@ pub(super) fn allocation_of(mode: i32) -> Result<Allocate> {
         PUNCH => Ok(Allocate::Punch),
         libc::FALLOC_FL_ZERO_RANGE => Ok(Allocate::Zero),
         ZERO_KEEP => Ok(Allocate::ZeroKeep),
-        _ => Err(VolumeError::Unsupported("this way to allocate")),
+        _ => Err(VolumeError::Unsupported("this fallocate mode")),
     }
 }
 
@@ -147,7 +147,7 @@ pub(super) fn reply_empty(op: &'static str, ino: u64, r: Result<()>, reply: Repl
     }
 }
 
-/// With no room offered, the kernel asks for the length.
+/// Replies with an attribute value, or only with the length if `size` is 0.
 pub(super) fn reply_xattr(value: &[u8], size: u32, reply: ReplyXattr) {
     let len = u32::try_from(value.len()).unwrap_or(u32::MAX);
     match size {

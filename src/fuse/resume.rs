@@ -1,11 +1,12 @@
-//! Takes over a connection to the kernel that another process began.
+//! Takes over a FUSE connection from the previous process.
 //!
-//! The kernel greets once for each mount, and the adapter begins by that. So it is greeted here, over a
-//! pair of sockets, with what the kernel once offered; then its end becomes the connection itself. What
-//! the process before took from the kernel and did not answer is given out anew.
+//! The kernel sends `FUSE_INIT` once per mount, but fuser expects the handshake in every session.
+//! So the module replays `FUSE_INIT` with the original capabilities over a socket pair, then swaps
+//! the session's descriptor for the real connection. The kernel resends the requests left
+//! unanswered by the previous process.
 //!
-//! Invariant: of each connection some descriptor stays open from one process to the next: with the last
-//! one the mount dies.
+//! Invariant: a descriptor of the connection stays open throughout, because closing the last
+//! descriptor kills the mount.
 
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
@@ -17,20 +18,21 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
 use super::Adapter;
 use crate::base::sys;
 
-/// The kernel's first request, as of ABI 7.36, and what it is about.
+/// The `FUSE_INIT` opcode and protocol version. The message layout is from ABI 7.36.
 const INIT: u32 = 26;
 const MAJOR: u32 = 7;
 const MINOR: u32 = 40;
-/// Lengths of a request's head and of what it says.
+/// Sizes of the request header and the `FUSE_INIT` body.
 const HEAD_BYTES: usize = 40;
 const INIT_BYTES: usize = 64;
-/// A message to the kernel that answers nothing: give out again what was not answered.
+/// `FUSE_NOTIFY_RESEND`: asks the kernel to resend unanswered requests.
 const RESEND: i32 = 7;
 
-/// Whether the kernel gives requests out again: since Linux 6.9.
+/// The `FUSE_HAS_RESEND` capability, available since Linux 6.9.
 pub(super) const OFFERS_RESEND: u64 = 1 << 39;
 
-/// A session on a connection that was greeted already, when the kernel offered this.
+/// Creates a session on an initialized connection. `offered` holds the kernel's original capability
+/// flags.
 pub(super) fn session(
     adapter: Adapter,
     device: &OwnedFd,
@@ -49,7 +51,7 @@ pub(super) fn session(
     let session = Session::from_fd(adapter, theirs, acl, config)?;
     let mut answer = [0; 256];
     if kernel.read(&mut answer)? == 0 {
-        return Err(io::Error::other("the adapter did not answer"));
+        return Err(io::Error::other("the FUSE session did not answer the replayed FUSE_INIT"));
     }
     sys::replace(session.as_fd(), device.as_fd())?;
     Ok(session)
@@ -59,7 +61,7 @@ fn greeting(offered: u64) -> [u8; HEAD_BYTES + INIT_BYTES] {
     let mut all = [0; HEAD_BYTES + INIT_BYTES];
     let len = u32::try_from(all.len()).unwrap_or(0);
     let halves = offered.to_le_bytes();
-    // In the machine's order, as the kernel writes: only what is not zero.
+    // Write the non-zero fields in native byte order, like the kernel.
     let mut put = |at: usize, n: u32| {
         if let Some(to) = all.get_mut(at..at + 4) {
             to.copy_from_slice(&n.to_ne_bytes());
@@ -68,7 +70,7 @@ fn greeting(offered: u64) -> [u8; HEAD_BYTES + INIT_BYTES] {
     put(0, len);
     put(4, INIT);
     put(8, 1);
-    // That there is a higher half is said in the lower one.
+    // FUSE_INIT_EXT in the low word marks the high word as valid.
     let low = u32::from_le_bytes([halves[0], halves[1], halves[2], halves[3] | 1 << 6]);
     let high = u32::from_le_bytes([halves[4], halves[5], halves[6], halves[7]]);
     for (n, field) in [MAJOR, MINOR, 0, low, high].into_iter().enumerate() {
@@ -77,7 +79,7 @@ fn greeting(offered: u64) -> [u8; HEAD_BYTES + INIT_BYTES] {
     all
 }
 
-/// Has the kernel give out again what another process took and did not answer.
+/// Asks the kernel to resend the requests that the previous process read but did not answer.
 pub(super) fn resend(device: &OwnedFd) -> io::Result<()> {
     let mut message = [0; 16];
     message[..4].copy_from_slice(&16_u32.to_ne_bytes());
@@ -86,10 +88,10 @@ pub(super) fn resend(device: &OwnedFd) -> io::Result<()> {
     Ok(())
 }
 
-/// Descriptors of connections to the kernel that this process has.
+/// Returns the process's `/dev/fuse` descriptors.
 ///
 /// # Errors
-/// As `/proc`.
+/// Fails if `/proc/self/fd` cannot be read.
 pub fn devices() -> io::Result<Vec<RawFd>> {
     let mut all = Vec::new();
     for e in std::fs::read_dir("/proc/self/fd")? {
@@ -101,7 +103,7 @@ pub fn devices() -> io::Result<Vec<RawFd>> {
     Ok(all)
 }
 
-/// The number of a session's descriptor.
+/// Returns a session's raw descriptor.
 pub(super) fn device_of(session: &Session<Adapter>) -> RawFd {
     session.as_fd().as_raw_fd()
 }

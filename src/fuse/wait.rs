@@ -1,9 +1,8 @@
-//! Requests that wait for bytes of large files which are not on this node: they wait here, so that
-//! the kernel adapter's threads serve everybody else.
+//! Thread pool for requests that wait for remote content, so the FUSE workers stay free.
 //!
-//! Invariant: at most [`THREADS_MAX`] wait at once and [`QUEUE_MAX`] for their turn; others are
-//! told that the bytes are not to be had. Each ends, for who brings bytes has a deadline. Threads:
-//! its own, which end when nothing is left to do.
+//! Invariant: at most [`THREADS_MAX`] requests run and [`QUEUE_MAX`] are queued; further requests
+//! fail. Every request finishes, because fetches have a deadline. Threads: started on demand, and
+//! exit when the queue is empty.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -17,9 +16,9 @@ use crate::volume::error::VolumeError;
 
 /// How often the queue is searched for requests of interrupted programs.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
-/// Requests that wait at once.
+/// Maximum number of threads.
 const THREADS_MAX: usize = 16;
-/// Requests that wait for that.
+/// Maximum number of queued requests.
 const QUEUE_MAX: usize = 1024;
 
 /// Answers a request. `false` asks for an error: the queue is full or the program was interrupted.
@@ -32,13 +31,13 @@ struct State {
     swept_at: Option<Instant>,
 }
 
-/// See the module.
+/// A bounded thread pool for blocking requests. See the module documentation.
 #[derive(Default, Clone)]
 pub(super) struct Waiters(Arc<Mutex<State>>);
 
 impl std::fmt::Debug for Waiters {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Waiters").finish_non_exhaustive()
+        f.debug_struct("DeferredRequestPool").finish_non_exhaustive()
     }
 }
 
@@ -47,7 +46,7 @@ impl Waiters {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Does this on a thread that may wait.
+    /// Runs `job` on a pool thread.
     pub(super) fn give(&self, thread: RequestingThread, job: impl FnOnce(bool) + Send + 'static) {
         let mut s = self.lock();
         if s.queue.len() >= QUEUE_MAX {
@@ -65,10 +64,10 @@ impl Waiters {
             .name("fuse-wait".to_owned())
             .spawn(move || me.run());
         if let Err(e) = spawned {
-            tracing::warn!(error = %e, "no thread to wait for bytes");
+            tracing::warn!(error = %e, "cannot start a thread for a request that needs remote content");
             let mut s = self.lock();
             s.threads -= 1;
-            // Another thread takes what is there, or nobody does.
+            // A running thread drains the queue. Without any thread, reject the queued requests.
             let left = match s.threads {
                 0 => std::mem::take(&mut s.queue),
                 _ => VecDeque::new(),
@@ -115,8 +114,8 @@ impl Waiters {
 }
 
 impl Adapter {
-    /// Answers a request about a file that may have to wait for bytes: here, or where that keeps
-    /// nobody else from being served. With an error, `answer` only passes it on.
+    /// Runs `answer` inline, or on a separate thread if the request may block on a fetch. If too
+    /// many requests are waiting, `answer` receives an error to reply with.
     pub(super) fn in_turn(
         &self,
         thread: RequestingThread,
@@ -142,7 +141,7 @@ impl Adapter {
                 let _inside = shared.gate.enter();
                 answer(&fs, Ok(()));
             }
-            // At once, by who is inside already.
+            // A rejection runs inline, on a thread that has already entered the gate.
             false if thread.is_interrupted() => answer(&fs, Err(VolumeError::Interrupted)),
             false => answer(&fs, Err(VolumeError::TooMany)),
         });
@@ -183,7 +182,7 @@ mod tests {
             .map(|_| all.recv_timeout(soon).unwrap())
             .collect();
         let refused = told.iter().filter(|may| !**may).count();
-        // All of them, if no thread had begun by then.
+        // The upper bound applies if no thread had taken a job yet.
         assert!((50..=50 + THREADS_MAX).contains(&refused), "{refused}");
         assert!(most.load(Ordering::SeqCst) <= THREADS_MAX);
         w.give(RequestingThread::default(), move |may| {

@@ -1,9 +1,9 @@
-//! Conflict copies: which there are, of what, and whose.
+//! Lists conflicts, with the versions and authors.
 //!
-//! One pass over both tries finds the names that may have copies: files with several versions,
-//! versions that someone marked, names with several files. Only those are looked at by name, and
-//! the directories that are one of several, whose names may clash across them. What was found is
-//! kept until the state is another.
+//! A pass over the two tries finds the candidate names: files with several versions, versions
+//! marked as copies, and names with several files. Only the candidates are looked up, plus the
+//! contents of merged directories, where names can clash across directory ids. The result is cached
+//! until the state changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, PoisonError};
@@ -24,32 +24,32 @@ use crate::record::trie::{self, key::Key};
 /// A name that several versions claim.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Conflict {
-    /// Its path.
+    /// The contested path.
     pub path: VolumePath,
-    /// The version that has it; none when someone took the name away.
+    /// The version shown at the path, or `None` if the main version was removed.
     pub main: Option<Version>,
-    /// The others, as copies beside it.
+    /// The versions shown as conflict copies.
     pub copies: Vec<Version>,
 }
 
-/// One version of a file.
+/// A version involved in a conflict.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Version {
-    /// Where its bytes are.
+    /// The path where the version is shown.
     pub path: VolumePath,
     /// `file`, `link` or `directory`.
     pub kind: &'static str,
-    /// Who wrote it; empty if that is not known.
+    /// The id of the authoring node, or empty if unknown.
     pub node: String,
-    /// That node's name then; empty if the commit does not tell.
+    /// The node's name at the time, or empty if unknown.
     pub name: String,
-    /// When it was written, in seconds since 1970.
+    /// Time of the write, in seconds since 1970.
     pub time: i64,
-    /// Bytes.
+    /// Size in bytes.
     pub size: u64,
 }
 
-/// What a kind is called in answers.
+/// Returns a kind's label in command output.
 pub(super) fn kind_name(kind: Kind) -> &'static str {
     match kind {
         Kind::Dir => "directory",
@@ -64,7 +64,7 @@ pub(super) fn kind_name(kind: Kind) -> &'static str {
     }
 }
 
-/// A path, by the way up from a directory to the root.
+/// Returns a directory's path, by following parents up to the root.
 pub(super) fn path_of(src: Source<'_>, state: &State, dir: FileId) -> Result<VolumePath> {
     let mut names = Vec::new();
     let mut at = dir;
@@ -80,10 +80,10 @@ pub(super) fn path_of(src: Source<'_>, state: &State, dir: FileId) -> Result<Vol
     Ok(VolumePath::of(&names))
 }
 
-/// A name, by all ids of its directory.
+/// The ids of a directory and a name in the directory.
 type Name = (Vec<FileId>, EntryName);
 
-/// The names that copies may belong to.
+/// Returns the names that may have conflict copies.
 fn candidates(src: Source<'_>, state: &State) -> Result<BTreeSet<Name>> {
     let all = Key::of_id(FileId::ROOT);
     let mut found: BTreeSet<(FileId, EntryName)> = BTreeSet::new();
@@ -116,7 +116,7 @@ fn candidates(src: Source<'_>, state: &State) -> Result<BTreeSet<Name>> {
         }
         out.insert((dirs, name));
     }
-    // Names of a directory that is several lie in different places of the trie.
+    // The entries of a merged directory are not adjacent in the trie, so list the directory.
     while let Some(dirs) = unified.pop() {
         for s in shown::list(src, state, &dirs)? {
             if s.dirs.len() > 1 {
@@ -129,7 +129,7 @@ fn candidates(src: Source<'_>, state: &State) -> Result<BTreeSet<Name>> {
     Ok(out)
 }
 
-/// When the latest version of an entry was written.
+/// Returns the stamp of an entry's latest version.
 pub(super) fn stamp_of(src: Source<'_>, state: &State, s: &Shown) -> Result<Option<Stamp>> {
     let Some(v) = s.versions.first() else {
         return Ok(None);
@@ -139,7 +139,7 @@ pub(super) fn stamp_of(src: Source<'_>, state: &State, s: &Shown) -> Result<Opti
     Ok(all.map(|c| c.stamp).find(|at| at.dot() == v.content))
 }
 
-/// A name with all that claims it.
+/// A name and the entries competing for the name.
 pub(super) struct Claimed {
     pub(super) path: VolumePath,
     pub(super) shown: Vec<Shown>,
@@ -214,10 +214,10 @@ impl Claimed {
 }
 
 impl History {
-    /// All conflict copies that are shown, by path.
+    /// Returns the current conflicts, sorted by path.
     ///
     /// # Errors
-    /// When the records cannot be read.
+    /// Fails if the records cannot be read.
     pub fn conflicts(&self, now: &Now) -> Result<Arc<Vec<Conflict>>> {
         {
             let kept = self.caches.conflicts.lock();
@@ -245,7 +245,7 @@ impl History {
         Ok(all)
     }
 
-    /// Names with what people want to know of all that claims them.
+    /// Adds authors, times and sizes to contested names.
     pub(super) fn told(&self, now: &Now, claimed: Vec<Claimed>) -> Result<Vec<Conflict>> {
         let stamps = claimed.iter().flat_map(|c| c.stamps.iter().flatten());
         let steps = self.steps_of(&now.heads, &stamps.copied().collect())?;

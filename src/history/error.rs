@@ -1,94 +1,94 @@
-//! Why there is no answer about the past.
+//! The error type of history queries.
 
 use crate::base::calendar;
 use crate::base::path::VolumePath;
 use crate::record::RecordError;
 
-/// See the module. Each variant is one situation; whoever talks to people adds what mends it.
+/// A failed history query. The caller adds a hint for the user.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum HistoryError {
     /// The records could not be read.
     #[error(transparent)]
     Records(#[from] RecordError),
-    /// There is no such path, nor was there.
+    /// The path has never existed.
     #[error("there is no {0} and there never was")]
     NoPath(VolumePath),
-    /// There is no such path now.
+    /// The path does not exist now.
     #[error("there is no {0} now")]
     NotNow(VolumePath),
-    /// There was no such path then.
+    /// The path did not exist at the requested time.
     #[error("there was no {path} at {when}")]
     NotThen {
         /// The path.
         path: VolumePath,
-        /// What was given for the time.
+        /// The time as given by the user.
         when: String,
     },
-    /// Neither a time nor a commit.
-    #[error("{0:?} is no time, commit, branch or tag")]
+    /// The text is not a time, commit, branch or tag.
+    #[error("{0:?} is not a time, commit, branch or tag")]
     NoSpec(String),
-    /// The start of several commit ids.
+    /// The prefix matches several commits.
     #[error("several commits begin with {spec}: {}", ids.join(", "))]
     Ambiguous {
-        /// What was given.
+        /// The given prefix.
         spec: String,
-        /// Some of them.
+        /// Some of the matching ids.
         ids: Vec<String>,
     },
-    /// A time before anything was written.
+    /// The time is before the first commit.
     #[error("nothing was written before {}", calendar::show(*.first))]
     BeforeFirst {
         /// When the first commit was made, in seconds since 1970.
         first: i64,
     },
-    /// A time to come.
-    #[error("{0:?} has not come yet")]
+    /// The time is in the future.
+    #[error("{0:?} is in the future")]
     Future(String),
-    /// Nothing was ever written.
+    /// The volume has no commits.
     #[error("nothing was written yet")]
     Empty,
-    /// Nothing to settle at a path.
+    /// The path has no conflict to resolve.
     #[error("there is no conflict at {0}")]
     NoConflict(VolumePath),
-    /// The path of a conflict copy, not of what it is a copy of.
+    /// The path names a conflict copy instead of the original.
     #[error("{copy} is a conflict copy of {of}")]
     IsCopy {
         /// The path.
         copy: VolumePath,
-        /// What to name instead.
+        /// The original's path.
         of: VolumePath,
     },
-    /// Nothing of the sort is among the versions.
-    #[error("{take} is none of the versions of {path}: {}", have.join(", "))]
+    /// No version matches the selection.
+    #[error("{take} is not a version of {path}; choose from: {}", have.join(", "))]
     NoVersion {
         /// The path.
         path: VolumePath,
-        /// What was asked for.
+        /// The requested version.
         take: String,
-        /// What there is.
+        /// The available versions.
         have: Vec<String>,
     },
-    /// Several versions are of one node.
+    /// The selected node wrote several of the versions.
     #[error("several versions of {path} fit {take}: {}", have.join(", "))]
     ManyVersions {
         /// The path.
         path: VolumePath,
-        /// What was asked for.
+        /// The requested version.
         take: String,
-        /// Their paths.
+        /// The paths of the matching versions.
         have: Vec<String>,
     },
-    /// A directory has the name.
+    /// The path is now a directory.
     #[error("{0} is a directory now")]
     IsDirectory(VolumePath),
-    /// What has to be a directory is none.
+    /// A required directory is now a file.
     #[error("{0} is not a directory now")]
     NotDirectory(VolumePath),
-    /// Not for directories.
+    /// The operation does not apply to a directory.
     #[error("{0} is a directory")]
     NotFile(VolumePath),
-    /// The name that the folder keeps for itself.
-    #[error("{0} is the folder's own")]
+    /// The path is the reserved name `.cellfs`.
+    #[error("{0} is a reserved name")]
     Own(VolumePath),
 }

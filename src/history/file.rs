@@ -1,9 +1,8 @@
-//! The history of one file, through edits and moves, by its id.
+//! The log of a single file, followed by id across edits and renames.
 //!
-//! A record names the commits that made each of its parts. So a walk back looks into the records
-//! of those commits only, as long as it knows them: of the commit that made a part, of the ones
-//! that made the parts before that, and of those that moved a directory above. Where the file was
-//! not there, before a restore, each commit is looked at.
+//! A record holds the dots of the commits that set the record's parts. The walk therefore inspects
+//! only the commits named by the current and earlier records, plus commits that moved an ancestor
+//! directory. While the file is absent, as before a restore, every commit is inspected.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,35 +20,35 @@ use crate::record::Source;
 use crate::record::model::{Kind, Record};
 use crate::record::state::State;
 
-/// What one commit did to a file.
+/// A commit's effect on a file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Event {
-    /// The content commit, for `git` and for other commands; the record commit, for these alone,
-    /// if the content stayed the same.
+    /// The content commit, usable with git and cellfs. If the content did not change, the record
+    /// commit, usable only with cellfs.
     pub id: String,
     /// When, in seconds since 1970.
     pub time: i64,
-    /// Which node.
+    /// The id of the authoring node.
     pub node: String,
-    /// Its name then, empty if the commit does not tell; the author, if the commit came by git.
+    /// The node's name at the time (empty if unknown), or the git author of a pushed commit.
     pub author: String,
-    /// What the author said, if the commit came by git.
+    /// The subject line of a pushed commit.
     pub message: Option<String>,
     /// `created`, `edited`, `moved`, `mode`, `owner`, `time`, `deleted`, `restored`.
     pub what: Vec<&'static str>,
-    /// Where the file was afterwards; where it had been, if it was deleted.
+    /// The path after the commit, or the last path of a deleted file.
     pub path: VolumePath,
-    /// Where it was before, if it was moved.
+    /// The previous path of a moved file.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub from: Option<VolumePath>,
 }
 
-/// A file at a commit: its record, its path, and the commits that decide both.
+/// A file's record and path at a commit, with the dots that determine the record and path.
 struct Sight {
     record: Record,
     path: VolumePath,
     dots: BTreeSet<Dot>,
-    /// The commits that put it, or a directory above it, where it is.
+    /// The dots that set the location of the file or of an ancestor.
     places: BTreeSet<Dot>,
 }
 
@@ -85,22 +84,23 @@ fn see(src: Source<'_>, state: &State, id: FileId) -> Result<Option<Sight>> {
     }))
 }
 
-/// One file that is followed.
+/// Walk state for a followed file.
 struct Track {
     id: FileId,
-    /// It was not there at the commit that was looked at last.
+    /// The file was absent at the last inspected commit.
     cold: bool,
-    /// The last event seen brought it, perhaps not for the first time.
+    /// Index of the last event if `restored`. The event becomes `created` if nothing older is
+    /// found.
     came: Option<usize>,
     done: bool,
 }
 
 impl History {
-    /// What happened to the file at a path, the latest first: the one that is there now, or else
-    /// the last one that was.
+    /// Returns the events of the file at `path`, newest first. For a vacant path, follows the last
+    /// file at the path.
     ///
     /// # Errors
-    /// When there never was one, or a directory is there.
+    /// Fails if the path never existed or is a directory.
     pub fn file(&self, now: &Now, path: &VolumePath, limit: usize) -> Result<Vec<Event>> {
         let ids = self.ids_at(now, path)?;
         let src = self.source(&*now.stage);
@@ -130,12 +130,12 @@ impl History {
                 }
                 let minted = t.id.branch & PATH_BIT == 0 && t.id.branch == step.stamp.branch.0;
                 if minted && (step.births < t.id.n || step.stamp.seq == 1) {
-                    // Nobody knew it before.
+                    // The id was not allocated in any older commit.
                     t.done = true;
                 }
             }
         }
-        // What came and was never there before was made then.
+        // A file's earliest appearance is a creation.
         for at in tracks.iter().filter_map(|t| t.came) {
             if let Some(w) = out.get_mut(at).and_then(|e| e.what.first_mut()) {
                 *w = "created";
@@ -223,7 +223,7 @@ impl History {
         Ok(())
     }
 
-    /// The files that a path means: those there now, or the last ones that were.
+    /// Returns the ids of the files currently or most recently at a path.
     fn ids_at(&self, now: &Now, path: &VolumePath) -> Result<Vec<FileId>> {
         let ids = |past: &Past| -> Result<Option<Vec<FileId>>> {
             let Some(e) = past.find(path)? else {
@@ -244,12 +244,12 @@ impl History {
             .ok_or_else(|| HistoryError::NoPath(path.clone()))
     }
 
-    /// The latest commit at which there was something at a path.
+    /// Returns the newest snapshot in which a path exists.
     pub(super) fn last_with(&self, now: &Now, path: &VolumePath) -> Result<Option<Past>> {
         let mut walk = self.walk(&now.heads)?;
         let mut last: Option<Oid> = None;
         while let Some(step) = walk.next()? {
-            // Most commits leave the names as they were.
+            // Most commits do not change the name trie.
             if last.replace(step.state.names) == Some(step.state.names) {
                 continue;
             }
@@ -262,7 +262,7 @@ impl History {
     }
 }
 
-/// What a commit changed of a file that was there before and after.
+/// Classifies a commit's changes to an existing file.
 fn changed(
     own: Dot,
     now: &Sight,

@@ -1,9 +1,8 @@
-//! What merges did by themselves: texts put together, directories united, copies made.
+//! Reports automatic merges: merged texts, merged directories and conflict copies.
 //!
-//! A merge is seen where several heads came together, and where a commit brought in what was made
-//! on an older state: there the state is compared with each of those that went into it, at the
-//! cost of what differs. Walks go back until as many were found as were asked for, or as far as is
-//! bearable.
+//! Merges happen where several heads join, and where a commit applies changes based on an older
+//! state. The result is compared with the input states, at a cost proportional to the difference.
+//! The walk stops after enough merges, or at a limit on commits.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
@@ -21,16 +20,16 @@ use crate::record::state::State;
 use crate::record::{Source, git_commit, trie};
 use crate::store::objects::Memory;
 
-/// Commits looked at, at most.
+/// Maximum number of commits inspected.
 const STEPS_MAX: usize = 20_000;
 
-/// What a merge made of two changes.
+/// The outcome of merging concurrent changes to a path.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Merge {
-    /// `text`: edits of one file are both in it. `directory`: directories of one name are one.
-    /// `copy`: one version has the name, others are conflict copies.
+    /// `text`: edits were combined. `directory`: directories with the same name were united.
+    /// `copy`: the losing versions became conflict copies.
     pub what: &'static str,
-    /// Where.
+    /// The merged path.
     pub path: VolumePath,
     /// When the later of the changes was made, in seconds since 1970.
     pub time: i64,
@@ -38,31 +37,31 @@ pub struct Merge {
     pub sides: Vec<Side>,
 }
 
-/// One of the changes that came together.
+/// An input of a merge.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Side {
-    /// Which node made it.
+    /// The id of the authoring node.
     pub node: String,
-    /// Its name then; empty if the commit does not tell.
+    /// The node's name at the time, or empty if unknown.
     pub name: String,
     /// When, in seconds since 1970.
     pub time: i64,
-    /// The commit at which the path shows this side alone.
+    /// The commit with the side's unmerged version.
     pub commit: String,
-    /// The command that brings this side back.
+    /// The command for restoring the side's version.
     pub undo: String,
 }
 
-/// See [`History::merges`].
+/// The result of [`VolumeHistory::merges`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Merges {
-    /// The latest first.
+    /// The merges, newest first.
     pub merges: Vec<Merge>,
-    /// Whether all of history was looked at, or as many were found as asked for.
+    /// False if the walk hit the commit limit before finding enough merges.
     pub complete: bool,
 }
 
-/// What was found, before anybody is named.
+/// A merge before authors and paths are resolved.
 struct Found {
     what: &'static str,
     id: FileId,
@@ -70,12 +69,12 @@ struct Found {
     stamps: BTreeSet<Stamp>,
 }
 
-/// The states that came together and what they made.
+/// The input states and the result of a merge.
 struct Meeting<'a> {
     src: Source<'a>,
     before: Vec<State>,
     after: State,
-    /// Whether names may have met, too, and not only versions of files.
+    /// Whether to look for name collisions as well as concurrent versions.
     names: bool,
 }
 
@@ -134,7 +133,7 @@ impl Meeting<'_> {
         Ok(out)
     }
 
-    /// Files that met at a name.
+    /// Detects files that the merge brought to the same name.
     fn met(&self, parent: FileId, name: EntryName) -> Result<Option<Found>> {
         let at = |state: &State| -> Result<Vec<FileId>> {
             let mut out = Vec::new();
@@ -186,10 +185,10 @@ impl Meeting<'_> {
 }
 
 impl History {
-    /// What merges did, the latest first, at most so many. `volume` goes into commands.
+    /// Returns up to `limit` merges, newest first. `volume` is the name used in the undo commands.
     ///
     /// # Errors
-    /// When the records cannot be read.
+    /// Fails if the records cannot be read.
     pub fn merges(&self, now: &Now, volume: &str, limit: usize) -> Result<Merges> {
         let mut met: HashSet<(&'static str, FileId, Vec<Dot>)> = HashSet::new();
         let mut out: Vec<Merge> = Vec::new();
@@ -262,7 +261,7 @@ impl History {
             return Ok(());
         }
         let names = match step.content {
-            // A push that was made on an older state.
+            // A push based on an older state can cause name collisions.
             Some(c) => git_commit::read(&**stage, &c)?
                 .message
                 .starts_with(b"merge a push"),
@@ -285,7 +284,7 @@ impl History {
         )
     }
 
-    /// Adds who made the changes, and what undoes the merge.
+    /// Appends the unreported merges to `out`, with authors and undo commands.
     fn name_all(
         &self,
         now: &Now,
@@ -330,7 +329,7 @@ impl History {
         path: &VolumePath,
         steps: &BTreeMap<Dot, std::sync::Arc<Step>>,
     ) -> Result<Vec<Side>> {
-        // The file may have another name by now.
+        // The file may have been renamed since.
         let src = self.source(&*now.stage);
         let place = now.state.record(src, f.id)?.and_then(|r| r.place());
         let path = match place {

@@ -1,4 +1,4 @@
-//! A tree of the past, to be looked into.
+//! Read-only snapshots of a volume's tree.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,16 +17,16 @@ use crate::record::model::{Kind, XattrName};
 use crate::record::state::State;
 use crate::store::objects::{Memory, ObjectKind, Objects};
 
-/// Entries of listings that are kept, for who lists a directory and then looks at each name.
+/// Total entries in cached listings. The cache serves the lookups that follow a listing.
 const LISTED_MAX: usize = 1 << 17;
 
-/// Directories by the past that they are of.
+/// A snapshot's key and a directory in the snapshot.
 type Which = ([u8; 32], Dir);
 
 /// A directory's entries by name.
 type Names = Arc<BTreeMap<EntryName, Entry>>;
 
-/// The listings that were made last, up to a number of entries in all.
+/// LRU cache of listings, limited by the total number of entries.
 #[derive(Debug)]
 pub(super) struct Listings {
     kept: LruCache<Which, Names>,
@@ -44,7 +44,7 @@ impl Default for Listings {
 
 impl Listings {
     fn keep(&mut self, which: Which, names: Names) {
-        // An empty directory takes room, too.
+        // Charge a fixed overhead, so empty directories count too.
         let room = |n: &Names| n.len() + 16;
         self.entries += room(&names);
         if let Some(old) = self.kept.put(which, names) {
@@ -58,7 +58,7 @@ impl Listings {
     }
 }
 
-/// See the module. Clones share it.
+/// A volume's tree at some point in history. Cheap to clone.
 #[derive(Clone)]
 pub struct Past {
     history: History,
@@ -69,49 +69,50 @@ pub struct Past {
 
 #[derive(Clone, Copy, Debug)]
 enum What {
-    /// All that is known, in records.
+    /// A state, with full metadata.
     Records(State),
-    /// A commit of stock git: names, bytes and executable bits; its time stands for all times.
+    /// The tree of a plain git commit, with only names, content and executable bits. The commit
+    /// time serves as every mtime.
     Tree(Oid, i64),
 }
 
 impl std::fmt::Debug for Past {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("Past").field(&self.what).finish()
+        f.debug_tuple("VolumeSnapshot").field(&self.what).finish()
     }
 }
 
-/// A directory of the past.
+/// Identifies a directory in a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Dir {
-    /// By all its ids.
+    /// The directory's file ids.
     Ids(Vec<FileId>),
-    /// By git's tree.
+    /// The directory's git tree.
     Tree(Oid),
 }
 
-/// What a name led to.
+/// A directory entry in a snapshot.
 #[derive(Clone, Debug)]
 pub struct Entry {
     /// The name.
     pub name: EntryName,
-    /// What it was.
+    /// The file type.
     pub kind: Kind,
-    /// Its bytes; the null id for a directory.
+    /// The content's id, or the null id for a directory.
     pub blob: Oid,
     /// Permission bits.
     pub mode: u32,
     /// Modification time, nanoseconds since 1970.
     pub mtime: i64,
-    /// Owner, if anyone had set it.
+    /// Owner, if set.
     pub uid: Option<u32>,
-    /// Group, if anyone had set it.
+    /// Group, if set.
     pub gid: Option<u32>,
-    /// Extended attributes, as they are stored.
+    /// Extended attributes in stored form.
     pub xattrs: BTreeMap<XattrName, Vec<u8>>,
-    /// The file, if the records tell.
+    /// The file id, if the snapshot has records.
     pub id: Option<FileId>,
-    /// What to look into, for a directory.
+    /// For a directory, the id to pass to lookups.
     pub dir: Option<Dir>,
 }
 
@@ -157,13 +158,13 @@ impl Past {
         }
     }
 
-    /// What tells this past from others that show anything else.
+    /// Returns a hash that differs between snapshots with different contents.
     #[must_use]
     pub fn key(&self) -> [u8; 32] {
         self.key
     }
 
-    /// The state, if it is known by records.
+    /// Returns the state, if the snapshot has records.
     pub(super) fn state(&self) -> Option<State> {
         match self.what {
             What::Records(s) => Some(s),
@@ -171,23 +172,23 @@ impl Past {
         }
     }
 
-    /// Reads what this past refers to.
+    /// Returns the stage for reading the snapshot's objects.
     pub(crate) fn stage(&self) -> &Arc<Memory> {
         &self.stage
     }
 
-    /// The bytes of a file or link.
+    /// Returns the content of a file or symlink.
     ///
     /// # Errors
-    /// When they are missing.
+    /// Fails if the blob is missing.
     pub fn bytes(&self, blob: &Oid) -> Result<Arc<Vec<u8>>> {
         Ok(self.stage.get(blob, ObjectKind::Blob)?)
     }
 
-    /// The same as git has them: of a large file, a pointer.
+    /// Returns the content as seen by git: a git-lfs pointer for a large file.
     ///
     /// # Errors
-    /// When they are missing.
+    /// Fails if the blob is missing.
     pub fn git_bytes(&self, e: &Entry) -> Result<Arc<Vec<u8>>> {
         let bytes = self.bytes(&e.blob)?;
         match manifest::head(&bytes) {
@@ -196,16 +197,16 @@ impl Past {
         }
     }
 
-    /// The bytes, if only a merge of then derived them, so that they are on no disk.
+    /// Returns the content of a merge result that exists only in the snapshot's stage.
     #[must_use]
     pub fn staged(&self, blob: &Oid) -> Option<Arc<Vec<u8>>> {
         self.stage.staged(blob).map(|o| o.data)
     }
 
-    /// How many bytes a file or link has.
+    /// Returns the size of a file or symlink.
     ///
     /// # Errors
-    /// When they are missing.
+    /// Fails if the blob is missing.
     pub fn size(&self, e: &Entry) -> Result<u64> {
         match e.kind {
             Kind::Large => self.history.large_size(&self.stage, &e.blob),
@@ -223,10 +224,10 @@ impl Past {
         }
     }
 
-    /// The root directory's own attributes: mode, time, owner, group.
+    /// Returns the root directory's attributes.
     ///
     /// # Errors
-    /// When the records cannot be read.
+    /// Fails if the records cannot be read.
     pub fn root_entry(&self) -> Result<Entry> {
         let mut e = Entry {
             name: EntryName::new(b"root").unwrap_or_else(|_| unreachable!("a name")),
@@ -256,10 +257,10 @@ impl Past {
         Ok(e)
     }
 
-    /// What a name in a directory led to. Submodules are not shown.
+    /// Looks up a name in a directory. Submodules are hidden.
     ///
     /// # Errors
-    /// When the past cannot be read.
+    /// Fails if the snapshot cannot be read.
     pub fn lookup(&self, dir: &Dir, name: &EntryName) -> Result<Option<Entry>> {
         let which = (self.key, dir.clone());
         if let Some(names) = self.history.listings().kept.get(&which) {
@@ -271,16 +272,16 @@ impl Past {
                 let found = shown::lookup(src, &state, ids, name)?;
                 Ok(found.filter(|s| s.kind != Kind::Gitlink).map(Entry::from))
             }
-            // git has no index of names.
+            // A git tree has no name index, so list the whole directory.
             (_, Dir::Tree(_)) => Ok(self.names(dir)?.get(name).cloned()),
             (What::Tree(..), Dir::Ids(_)) => Ok(None),
         }
     }
 
-    /// All entries of a directory, by name. Submodules are not among them.
+    /// Lists a directory, sorted by name. Submodules are hidden.
     ///
     /// # Errors
-    /// When the past cannot be read.
+    /// Fails if the snapshot cannot be read.
     pub fn list(&self, dir: &Dir) -> Result<Vec<Entry>> {
         Ok(self.names(dir)?.values().cloned().collect())
     }
@@ -342,10 +343,10 @@ impl Past {
         Ok(out)
     }
 
-    /// What a path led to; the root for the empty one.
+    /// Looks up a path. The empty path is the root.
     ///
     /// # Errors
-    /// When the past cannot be read.
+    /// Fails if the snapshot cannot be read.
     pub fn find(&self, path: &VolumePath) -> Result<Option<Entry>> {
         let mut at = self.root_entry()?;
         for name in path.names() {

@@ -1,9 +1,8 @@
-//! One version for a name that several claim.
+//! Resolves a conflict by choosing a version.
 //!
-//! The chosen bytes are written anew, over every version that its author saw, and the other files
-//! at the name end. So a choice is a change like any other: it brings the same to every node, what
-//! somebody wrote meanwhile is merged with it, and two people who choose differently without
-//! knowing of each other see one conflict between their choices.
+//! The chosen content is written on top of every visible version, and the remaining files at the
+//! name are deleted. A resolution is therefore an ordinary change, which replicates and merges with
+//! concurrent writes. Two concurrent, different resolutions produce a single new conflict.
 
 use super::conflicts::{Claimed, Conflict};
 use super::{History, HistoryError, Keep, Now, Result};
@@ -17,16 +16,16 @@ use crate::record::change::{Change, SetField};
 use crate::record::model::Kind;
 use crate::store::objects::ObjectKind;
 
-/// Which version to take.
+/// The version to keep when resolving a conflict.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Take {
-    /// The one that has the name.
+    /// The version shown at the path.
     Main,
-    /// The copy of this name.
+    /// The conflict copy with the given name.
     Copy(EntryName),
-    /// The one that this node wrote: its name, or the start of its id.
+    /// The version written by a node, given by name or id prefix.
     Node(String),
-    /// Other bytes.
+    /// New content.
     Bytes(Oid),
 }
 
@@ -42,10 +41,10 @@ impl std::fmt::Display for Take {
 }
 
 impl History {
-    /// What claims a name, for people and for [`Self::resolve`].
+    /// Describes the conflict at a path.
     ///
     /// # Errors
-    /// When there is nothing to settle.
+    /// Fails if the path has no conflict.
     pub fn conflict(&self, now: &Now, path: &VolumePath) -> Result<Conflict> {
         let claimed = self.claimed(now, path)?;
         let mut told = self.told(now, vec![claimed])?;
@@ -53,10 +52,10 @@ impl History {
             .ok_or_else(|| HistoryError::NoConflict(path.clone()))
     }
 
-    /// What tells the versions at a name from others that may be there later.
+    /// Returns a hash of the versions at a path, for detecting later changes.
     ///
     /// # Errors
-    /// As [`Self::conflict`].
+    /// See [`Self::conflict`].
     pub fn seen(&self, now: &Now, path: &VolumePath) -> Result<String> {
         let claimed = self.claimed(now, path)?;
         let mut all: Vec<_> = claimed.shown.iter().flat_map(|s| &s.versions).collect();
@@ -147,11 +146,11 @@ impl History {
         }
     }
 
-    /// The changes after which the name shows what was chosen, and no copies are beside it.
-    /// `keep` puts bytes where the commit to come finds them.
+    /// Returns the changes that put the chosen version at `path` and remove the conflict copies.
+    /// `keep` stages blobs for the commit.
     ///
     /// # Errors
-    /// When there is no conflict at the path, no such version, or a directory in the way.
+    /// Fails if there is no conflict, no matching version, or a directory in the way.
     pub fn resolve(
         &self,
         now: &Now,
@@ -167,6 +166,7 @@ impl History {
         if is_dir && *take != Take::Main {
             return Err(HistoryError::IsDirectory(path.clone()));
         }
+        // Pick the file id that survives. If a directory keeps the name, every file is dropped.
         let keeper = if is_dir {
             None
         } else {

@@ -1,9 +1,9 @@
-//! What brings a file or a directory back as it was.
+//! Computes the changes that restore a file or directory from a snapshot.
 //!
-//! A file that has its path still stays the file that it is, and gets the bytes of then. A file
-//! that is gone comes back as itself; one that lives elsewhere by now stays there, and its bytes
-//! of then become a new file. A directory becomes what it was, whole: what it did not hold then
-//! ends, as by `rm`, and what was moved about within it is moved back.
+//! A file still at the path keeps its id and gets the old content. A deleted file returns with the
+//! old id. A file that has moved elsewhere stays there, and the old content becomes a new file. A
+//! directory is restored completely: newer entries are deleted, and entries moved within the
+//! directory are moved back.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,25 +17,25 @@ use crate::merge::shown::{self, Role, Shown};
 use crate::record::change::{Change, SetField};
 use crate::record::model::{Kind, Record, XattrName};
 
-/// What a restore comes to.
+/// The changes of a restore, with counts for the user.
 #[derive(Debug, Default)]
 pub struct Restore {
     /// The changes.
     pub changes: Vec<Change>,
-    /// Files, links and directories that came back.
+    /// Number of entries recreated.
     pub made: u64,
-    /// Those that were there and became what they had been.
+    /// Number of existing entries reverted.
     pub changed: u64,
-    /// Those that ended.
+    /// Number of entries deleted.
     pub removed: u64,
 }
 
 impl History {
-    /// The changes after which a path is what it was in a past; see the module. `mint` makes ids
-    /// for new files, `keep` puts bytes where the commit to come finds them.
+    /// Returns the changes that restore `path` from a snapshot. `mint` allocates file ids, and
+    /// `keep` stages blobs for the commit.
     ///
     /// # Errors
-    /// When the path was not there then, or cannot be there now.
+    /// Fails if the snapshot lacks the path, or if a current entry is in the way.
     pub fn restore(
         &self,
         now: &Now,
@@ -89,7 +89,7 @@ impl History {
     }
 }
 
-/// A name that was there then and is not now: the ids of its directory, and what it was.
+/// A snapshot entry missing from the view: the directory's ids, the name and the entry.
 type Missing = (Vec<FileId>, EntryName, Entry);
 
 struct Work<'a, 'b> {
@@ -97,16 +97,17 @@ struct Work<'a, 'b> {
     past: &'a Past,
     mint: &'b mut dyn FnMut() -> FileId,
     keep: &'b mut Keep<'b>,
-    /// What is there now and was not then.
+    /// Current entries absent from the snapshot.
     extra: Vec<Shown>,
     missing: Vec<Missing>,
-    /// Files that came back to where they were.
+    /// Files already recreated or moved back.
     moved: BTreeSet<FileId>,
     out: Restore,
 }
 
 impl Work<'_, '_> {
-    /// What the path was; if it was not there, what the file at the path now was.
+    /// Returns the snapshot's entry at `path`. Falls back to the old entry of the file now at
+    /// `path`.
     fn then(&self, path: &VolumePath) -> Result<Option<Entry>> {
         if let Some(e) = self.past.find(path)? {
             return Ok(Some(e));
@@ -126,7 +127,7 @@ impl Work<'_, '_> {
         let (Some(now), Some(then)) = (found, self.past.state()) else {
             return Ok(None);
         };
-        // It had another name.
+        // The file had a different name in the snapshot.
         let stage = self.past.stage();
         let src = crate::record::Source::new(&**stage, src.cache);
         let Some(place) = then.record(src, now.id())?.and_then(|r| r.place()) else {
@@ -138,7 +139,7 @@ impl Work<'_, '_> {
         Ok(all.into_iter().find(same).map(Entry::from))
     }
 
-    /// The ids of the directory that a path is in, which is made if it is not there.
+    /// Returns the ids of a path's parent directory, recreating missing ancestors.
     fn parents(&mut self, path: &VolumePath, names: &[EntryName]) -> Result<Vec<FileId>> {
         let Sight { src, state } = self.sight;
         let mut dirs = vec![FileId::ROOT];
@@ -167,7 +168,7 @@ impl Work<'_, '_> {
         Ok(dirs)
     }
 
-    /// A directory of then and one of now.
+    /// Recursively compares a snapshot directory with a current directory.
     fn compare(&mut self, then: &Dir, now: &[FileId]) -> Result<()> {
         let Sight { src, state } = self.sight;
         let mut todo = vec![(then.clone(), now.to_vec())];
@@ -210,7 +211,8 @@ impl Work<'_, '_> {
         Ok(())
     }
 
-    /// What was at a name and what is. Directories that are both are still to be compared.
+    /// Compares the old and the current entry at a name. For two directories, returns the pair to
+    /// compare next.
     fn pair_one(
         &mut self,
         dirs: &[FileId],
@@ -253,15 +255,15 @@ impl Work<'_, '_> {
         Ok(())
     }
 
-    /// Modes, owners, times and extended attributes of then, as far as they differ from what is
-    /// shown now; `has`: what attributes the files have.
+    /// Restores the mode, owner, mtime and extended attributes where different from the current
+    /// values in `now` and `has`.
     fn fields(&mut self, ids: &[FileId], e: &Entry, now: Option<Facts>, has: &Xattrs) {
         let (mode, mtime, uid, gid) = facts(e);
         let mut set = Vec::new();
         if now.is_none_or(|n| n.0 != mode) {
             set.push(SetField::SetMode(mode));
         }
-        // What has no id came by git, which has no times and owners.
+        // An entry without an id comes from a git tree, which has no times or owners.
         if e.id.is_some() {
             if now.is_none_or(|n| n.1 != mtime) {
                 set.push(SetField::SetMtime(mtime));
@@ -286,7 +288,7 @@ impl Work<'_, '_> {
         }
     }
 
-    /// Bytes that only a merge of then derived are in no pack.
+    /// Stages an entry's blob if not in the store, as for an old merge result.
     fn hold(&mut self, e: &Entry) -> Result<()> {
         let has_bytes = e.kind.has_bytes();
         if has_bytes && !self.sight.src.objs.has(&e.blob)? {
@@ -295,7 +297,7 @@ impl Work<'_, '_> {
         Ok(())
     }
 
-    /// A file or an empty directory at a name where nothing is.
+    /// Creates a file or an empty directory at a vacant name.
     fn make(&mut self, dirs: &[FileId], name: &EntryName, e: &Entry) -> Result<FileId> {
         self.hold(e)?;
         let Sight { src, state } = self.sight;
@@ -344,7 +346,7 @@ impl Work<'_, '_> {
             }
         }
         let mut ending: Vec<(u64, Shown)> = ending.into_values().collect();
-        // The inner ones first.
+        // Delete children before parents.
         ending.sort_by_key(|(n, _)| std::cmp::Reverse(*n));
         let all: Vec<_> = ending
             .iter()
@@ -358,7 +360,7 @@ impl Work<'_, '_> {
         Ok(self.out)
     }
 
-    /// All that is there and was not ends, but for what goes back.
+    /// Schedules the extra entries and descendants for deletion, except for entries moved back.
     fn end_extra(&mut self, ending: &mut Ending) -> Result<()> {
         let mut todo = std::mem::take(&mut self.extra);
         while let Some(s) = todo.pop() {
@@ -374,7 +376,8 @@ impl Work<'_, '_> {
         Ok(())
     }
 
-    /// It goes back; of what is in it, its directory of then decides.
+    /// Cancels the deletion of a subtree that moves back. The subtree is compared with the snapshot
+    /// afterwards.
     fn spare(&mut self, ending: &mut Ending, s: &Shown) -> Result<()> {
         let mut todo = vec![s.clone()];
         while let Some(s) = todo.pop() {
@@ -422,7 +425,7 @@ fn facts_now(s: &Shown) -> Facts {
     (s.mode & 0o7777, s.mtime, s.uid, s.gid)
 }
 
-/// What ends, by file, directory and name, with the order in which it was met.
+/// Entries to delete, keyed by file, directory and name, with the order of discovery.
 type Ending = BTreeMap<(FileId, FileId, EntryName), (u64, Shown)>;
 
 fn key(s: &Shown) -> (FileId, FileId, EntryName) {
@@ -430,7 +433,7 @@ fn key(s: &Shown) -> (FileId, FileId, EntryName) {
     (s.id(), dir, s.name.clone())
 }
 
-/// Where the file that an entry was is now, if it would end there.
+/// Returns the current entry of a snapshot entry's file, if scheduled for deletion.
 fn home(ending: &Ending, e: &Entry) -> Option<Shown> {
     let id = e.id?;
     let first = EntryName::new([1]).ok()?;

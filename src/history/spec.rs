@@ -1,6 +1,6 @@
-//! From what people write for a moment of the past to the state of that moment.
+//! Resolves a user's revision text to a snapshot.
 //!
-//! Branches and tags go before times, times before commit ids.
+//! Precedence: branches and tags, then times, then commit ids.
 
 use std::sync::Arc;
 
@@ -16,15 +16,14 @@ use crate::record::git_commit;
 use crate::store::closure::peeled_commit;
 use crate::store::objects::{ObjectKind, Objects};
 
-/// Ids named by who asked for too few digits.
+/// Maximum number of ids listed for an ambiguous prefix.
 const NAMED_MAX: usize = 5;
 
 impl History {
-    /// The past that a text names: a branch or tag, with `:` for each `/` of its name where a
-    /// `/` cannot be, a time, or a commit id or the start of one.
+    /// Resolves a branch, tag, time or commit id prefix. In a ref name, `:` can replace `/`.
     ///
     /// # Errors
-    /// What is wrong with the text, or that there is no such past.
+    /// Fails if the text is invalid or matches no snapshot.
     pub fn at(&self, now: &Now, spec: &str) -> Result<Past> {
         let default = now
             .state
@@ -39,7 +38,7 @@ impl History {
         }
         let ms = i64::try_from(clock::now_ms()).unwrap_or(i64::MAX);
         if let Some((begin, last)) = calendar::parse(spec, ms) {
-            // A day that was named may end later than now.
+            // Check only the start: today's date ends in the future.
             if begin > ms {
                 return Err(HistoryError::Future(spec.to_owned()));
             }
@@ -56,7 +55,7 @@ impl History {
         }
     }
 
-    /// What is shown at the moment.
+    /// Returns a snapshot of the current view.
     pub(crate) fn present(&self, now: &Now) -> Past {
         Past::records(self.clone(), now.state, now.stage.clone())
     }
@@ -82,7 +81,7 @@ impl History {
             && view.to_string().starts_with(&hex.to_ascii_lowercase())
             && !ids.contains(&view)
         {
-            // It may not be on disk.
+            // The view's derived commit may not be on disk.
             ids.push(view);
         }
         let mut out = Vec::new();
@@ -95,8 +94,7 @@ impl History {
         Ok(out)
     }
 
-    /// What all nodes together had written by a time, in milliseconds since 1970, as far as it is
-    /// known here.
+    /// Returns the merge of the locally known commits made up to `at`, in milliseconds since 1970.
     fn at_time(&self, now: &Now, at: i64) -> Result<Past> {
         let by = |ms: u64| i64::try_from(ms).is_ok_and(|ms| ms <= at);
         let mut walk = self.walk(&now.heads)?;
@@ -123,7 +121,7 @@ impl History {
         self.joined(&found)
     }
 
-    /// What some record commits make together.
+    /// Returns the merged snapshot of the given record commits.
     pub(super) fn joined(&self, commits: &[Oid]) -> Result<Past> {
         if let [one] = commits {
             let state = self.step(one)?.state;
@@ -149,14 +147,14 @@ impl History {
         if now.commit == Some(id) {
             return Ok(self.present(now));
         }
-        // A commit of stock git that was never what a folder showed.
+        // A plain git commit that no view has shown, and that has no records.
         let objs: Arc<dyn Objects> = self.repo.clone();
         let c = git_commit::read(&*objs, &id).map_err(|_| HistoryError::NoSpec(spec.to_owned()))?;
         Ok(Past::tree(self.clone(), c.tree, c.seconds()))
     }
 
-    /// The first record commit that describes a content commit, also where later ones that
-    /// changed only what git does not see describe it too: a name means one state for ever.
+    /// Returns the earliest record commit for a content commit. Later metadata-only commits share
+    /// the content commit, but an id must always resolve to the same state.
     fn described(&self, now: &Now, content: Oid) -> Result<Option<Oid>> {
         let c = git_commit::read(&*now.stage, &content)?;
         // `git commit --amend` copies the header, and changes the committer.
@@ -164,7 +162,8 @@ impl History {
             let found = Ancestry::new(self, now.heads.clone());
             return Ok(crate::record::draft::Dots::record_commit(&found, dot)?);
         }
-        // It came by git: some commit took it in, not before it was made; clocks differ.
+        // The commit has no dot, so search for the importing commit. Clocks differ, so time cannot
+        // bound the walk.
         let sealed = c.header(MERGE_HEADER).is_some();
         if sealed && !self.repo.has(&content)? {
             return Ok(None);

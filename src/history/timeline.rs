@@ -1,4 +1,4 @@
-//! Walks over record commits, from the latest to the earliest.
+//! Walks record commits from newest to oldest.
 
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashSet, VecDeque};
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use crate::record::commit;
 use crate::record::draft::Dots;
 use crate::record::git_commit;
 
-/// Commits in the order of their stamps, the latest first, each once.
+/// Yields commits in descending stamp order, without duplicates.
 pub(super) struct Walk<'a> {
     history: &'a History,
     heap: BinaryHeap<(Stamp, Oid)>,
@@ -27,7 +27,7 @@ impl Walk<'_> {
         Ok(())
     }
 
-    /// The next commit; what it was made on is walked only if it is told by [`Self::below`].
+    /// Returns the next commit. The parents are visited only after [`Self::push_parents`].
     pub(super) fn pop(&mut self) -> Result<Option<Arc<Step>>> {
         let Some((_, id)) = self.heap.pop() else {
             return Ok(None);
@@ -42,7 +42,7 @@ impl Walk<'_> {
         Ok(())
     }
 
-    /// The next commit, on the way to the first.
+    /// Returns the next commit and queues the parents.
     pub(super) fn next(&mut self) -> Result<Option<Arc<Step>>> {
         let step = self.pop()?;
         if let Some(s) = &step {
@@ -52,14 +52,14 @@ impl Walk<'_> {
     }
 }
 
-/// Who did something, and when.
+/// The author and time of a commit.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Origin {
     /// The node.
     pub node: NodeId,
-    /// Its name when it did, if the commit tells.
+    /// The node's name at the time, if recorded.
     pub name: Option<String>,
-    /// Milliseconds since 1970, by its clock.
+    /// Milliseconds since 1970, by the node's clock.
     pub time_ms: u64,
 }
 
@@ -76,11 +76,11 @@ impl History {
         Ok(walk)
     }
 
-    /// What a commit tells of its author.
+    /// Returns a commit's author and time.
     pub(super) fn origin(&self, step: &Step) -> Origin {
         let name = step.content.and_then(|c| {
             let c = git_commit::read(&*self.repo, &c).ok()?;
-            // A pushed commit has an author who is no node.
+            // The author of a pushed commit is a person, not a node.
             dot_of(&c).filter(|d| *d == step.stamp.dot())?;
             let name = c.author.split(|b| *b == b'<').next()?.trim_ascii();
             Some(String::from_utf8_lossy(name).into_owned())
@@ -92,7 +92,7 @@ impl History {
         }
     }
 
-    /// Author and first line of a content commit, if it came by git as it is.
+    /// Returns the author and subject of a content commit pushed by a git client.
     pub(super) fn pushed(&self, content: Oid) -> Option<(String, String)> {
         let c = git_commit::read(&*self.repo, &content).ok()?;
         let ours = dot_of(&c).is_some() || c.header(MERGE_HEADER).is_some();
@@ -104,8 +104,8 @@ impl History {
         Some((text(author), text(c.message.split(|b| *b == b'\n').next()?)))
     }
 
-    /// The id by which people name a commit: that of its content commit, unless an earlier commit
-    /// has the same content, as when only a mode was changed; then its own.
+    /// Returns the id shown to users: the content commit, or the record commit if a parent has the
+    /// same content, as after a metadata change.
     pub(super) fn name_of(&self, step: &Step) -> Result<Oid> {
         let Some(content) = step.content else {
             return Ok(step.id);
@@ -118,8 +118,8 @@ impl History {
         Ok(content)
     }
 
-    /// The commits that these stamps name, as far as they are in the history of the heads. Costs
-    /// what was committed since the earliest of them.
+    /// Finds the commits with the given stamps in the history of `heads`. Walks back to the
+    /// earliest stamp.
     pub(super) fn steps_of(
         &self,
         heads: &[Oid],
@@ -145,7 +145,7 @@ impl History {
     }
 }
 
-/// Finds commits by their dots in the history of some heads.
+/// Resolves dots in the history of a set of heads.
 #[derive(Debug)]
 pub(super) struct Ancestry<'a> {
     history: &'a History,
@@ -167,7 +167,7 @@ impl Dots for Ancestry<'_> {
             if c.head.stamp.dot() == dot {
                 return Ok(Some(id));
             }
-            // A commit that has not seen the dot has no ancestor that has.
+            // If a commit has not seen the dot, neither have the commit's ancestors.
             if c.head.has_seen(dot) {
                 queue.extend(c.frontier.iter().copied().filter(|p| met.insert(*p)));
             }

@@ -1,4 +1,4 @@
-//! The vocabulary of the journal.
+//! The types of journal entries.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,35 +7,36 @@ use crate::base::stamp::{Dot, Stamp};
 use crate::record::change::Change;
 use crate::record::model::{Kind, oid_bytes};
 
-/// One entry: applied whole or not at all.
+/// The atomic unit of the journal.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Entry {
-    /// The node started and will write this branch.
+    /// A run of the node started, with the given branch.
     Started(BranchId),
-    /// What one operation on the mount did.
+    /// The effects of a single file system operation.
     Op(Vec<Patch>),
     /// A commit is durable: the head record.
     Committed(Committed),
-    /// A head of another node was admitted; its closure is durable.
+    /// A remote head was admitted. The head's closure is durable.
     Admitted(#[serde(with = "oid_bytes")] Oid),
-    /// Objects that are in no pack of the store yet, as a pack stream.
+    /// A pack stream of objects not yet in a pack file.
     Objects(#[serde(with = "whole")] Vec<u8>),
 }
 
-/// A change to one file, as it came through the mount.
+/// A change to a file, made through a mount.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Patch {
-    /// Metadata. Dots of [`Dot::default`] name the commit that these changes will be in.
+    /// A metadata change. [`Dot::default`] is a placeholder for the commit that will hold the
+    /// change.
     Meta(Change),
-    /// The file starts to differ from the version it had: later patches apply to that.
+    /// Starts a new version of a file. Later patches apply on top of `blob`.
     Open {
         /// The file.
         id: FileId,
         /// The versions that the writer saw.
         base: Vec<Dot>,
-        /// What it is.
+        /// The file type.
         kind: Kind,
-        /// The bytes it had; the null id for none.
+        /// The initial content, or the null id for an empty file.
         #[serde(with = "oid_bytes")]
         blob: Oid,
     },
@@ -51,39 +52,39 @@ pub enum Patch {
         /// When, nanoseconds since 1970.
         mtime: i64,
     },
-    /// The size was set: cut, or grown with zeros.
+    /// The file was truncated, or extended with zeros.
     Size {
         /// The file.
         id: FileId,
-        /// Bytes.
+        /// The new size in bytes.
         len: u64,
         /// When, nanoseconds since 1970.
         mtime: i64,
     },
-    /// From here on the bytes are in a file of their own: `overlay/<number>`.
+    /// The content is in `overlay/<number>` from now on.
     Spill {
         /// The file.
         id: FileId,
         /// The overlay file.
         file: u64,
     },
-    /// Programs may write to `overlay/<number>` without anybody knowing. It stands, whatever is
-    /// committed, until the next one of this overlay file or its [`Patch::Unbind`].
+    /// Programs may write to `overlay/<number>` through passthrough. Holds across commits, until
+    /// the next `Bind` or [`JournalPatch::Unbind`] of the overlay file.
     Bind {
         /// The file.
         id: FileId,
-        /// What it is.
+        /// The kind of `blob`.
         kind: Kind,
-        /// The versions that the bytes began as. Those of a commit that did not come to be: then
-        /// the one before this stands.
+        /// The base versions. If the versions' commit never completed, the previous binding
+        /// applies.
         base: Vec<Dot>,
-        /// The bytes that it has if nobody wrote.
+        /// The id of the unmodified content.
         #[serde(with = "oid_bytes")]
         blob: Oid,
         /// The overlay file.
         file: u64,
     },
-    /// They may not any more, and what they wrote is known.
+    /// Ends a binding. The passthrough writes have been accounted for.
     Unbind {
         /// The overlay file.
         file: u64,
@@ -91,7 +92,7 @@ pub enum Patch {
 }
 
 impl Patch {
-    /// The file that the patch is about, if about one.
+    /// Returns the id of the affected file, if any.
     #[must_use]
     pub fn id(&self) -> Option<FileId> {
         match self {
@@ -106,23 +107,24 @@ impl Patch {
     }
 }
 
-/// The head record.
+/// The head record: the journal entry that completes a commit.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Committed {
-    /// Branch, place on it and time.
+    /// Branch, sequence number and time.
     pub stamp: Stamp,
     /// The record commit.
     #[serde(with = "oid_bytes")]
     pub head: Oid,
-    /// Files born on the branch so far.
+    /// Number of file ids allocated on the branch.
     pub births: u64,
-    /// All entries up to this number are in the commit, but those about `held`.
+    /// The commit includes the entries up to this number, except for entries about the files in
+    /// `held`.
     pub upto: u64,
-    /// Files that were still being written.
+    /// Files held back because a write was still in progress.
     pub held: Vec<FileId>,
 }
 
-/// Bytes as one piece; serde would take them one by one. The encoding is the same.
+/// Serializes a byte vector in bulk instead of byte by byte. The encoding is the same.
 mod whole {
     use serde::de::{Deserializer, Error, Visitor};
     use serde::ser::Serializer;

@@ -10,22 +10,22 @@ use super::entry::Entry;
 use super::segment::{self, FRAME_BYTES_MAX, MAGIC, Rest};
 use crate::base::durable;
 
-/// A segment is closed and a new one begun above this size; in tests often.
+/// Segment size that triggers rotation. Small in tests, to exercise rotation.
 const SEGMENT_BYTES: u64 = if cfg!(test) { 4 << 10 } else { 64 << 20 };
-/// A sync that has to make the file's new length durable writes so many zeros behind it, for what
-/// comes next: to overwrite those costs the disk a fraction of what it costs to make a file longer.
+/// A sync that extends the file also appends this many zeros. Later syncs then overwrite allocated
+/// blocks, which is much cheaper than extending the file.
 const ROOM_BYTES: usize = 256 << 10;
-/// Where segments go that the disk damaged, below the journal.
+/// Subdirectory for damaged segments.
 const DAMAGED_DIR: &str = "damaged";
 
-/// Why the journal refused.
+/// A failed journal operation.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum JournalError {
-    /// A write or fsync failed before; see the module.
-    #[error("the journal is poisoned since {0}; restart the node once the disk is sound")]
+    /// An earlier write or fsync failed; see [`crate::journal`].
+    #[error("the journal is poisoned since {0}; repair the disk, then restart the node")]
     Poisoned(String),
-    /// The disk is full. The log is sound; the entry is not in it.
+    /// The disk is full. The entry was not appended, and the log is intact.
     #[error("no space left on the disk that holds the journal")]
     Full,
     /// The entry cannot be encoded.
@@ -33,15 +33,15 @@ pub enum JournalError {
     Encode(String),
 }
 
-/// What recovery found.
+/// The contents of the journal at startup.
 #[derive(Debug, Default)]
 pub struct Recovered {
-    /// Entries with their numbers, in order.
+    /// The numbered entries, in order.
     pub entries: Vec<(u64, Entry)>,
-    /// Bytes at the end that were no whole entry: the crash cut them.
+    /// Size of the incomplete entry left at the end by a crash.
     pub torn_bytes: u64,
-    /// Where the disk gave back something else than it got. The entries are then those before,
-    /// and of those behind the ones that hold by themselves: objects and heads.
+    /// The first corruption found. After the damage, `entries` has only the self-contained entries:
+    /// objects and heads.
     pub damage: Option<Damage>,
 }
 
@@ -50,12 +50,12 @@ pub struct Recovered {
 pub struct Damage {
     /// The segment.
     pub file: PathBuf,
-    /// Where the first byte is that is no entry.
+    /// Offset of the first invalid byte.
     pub offset: u64,
-    /// Operations that are known to have been behind it, in this segment and in later ones. They
-    /// may build on some that are not known, so they are not replayed.
+    /// Number of readable operations after the damage, in any segment. The operations may depend on
+    /// lost entries, and are not replayed.
     pub cut: u64,
-    /// Where this segment and later ones will be kept, once all is recovered.
+    /// The directory that receives the damaged and later segments after recovery.
     pub kept: PathBuf,
 }
 
@@ -63,7 +63,8 @@ impl std::fmt::Display for Damage {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(
             f,
-            "{} is damaged at byte {}; {} operations behind it are not replayed; it is kept in {}",
+            "{} is damaged at byte {}; {} later operations are not replayed; the file is kept \
+             in {}",
             self.file.display(),
             self.offset,
             self.cut,
@@ -76,15 +77,15 @@ impl std::fmt::Display for Damage {
 struct Tail {
     /// Shared with the thread that syncs, so that a sync never needs a free descriptor.
     file: Arc<File>,
-    /// Bytes in the file that are whole frames.
+    /// Offset of the end of the last complete frame.
     len: u64,
-    /// Up to here the file has zeros behind them, unless they are longer by now.
+    /// End of the preallocated zeros. May be less than `len`.
     room: u64,
     /// Number of the next entry.
     next: u64,
-    /// First numbers of all segments, oldest first; the last is being written.
+    /// First entry numbers of the segments, oldest first. The last segment is active.
     segments: Vec<u64>,
-    /// Those of them that are not removed, but kept aside.
+    /// Segments to move to `damaged/` instead of deleting.
     damaged: Vec<u64>,
     poison: Option<String>,
     buf: Vec<u8>,
@@ -94,7 +95,7 @@ struct Tail {
 struct Durable {
     /// Entries below this number are durable.
     upto: u64,
-    /// Someone is in the system call.
+    /// An fsync is in progress.
     busy: bool,
 }
 
@@ -123,9 +124,9 @@ fn create_segment(dir: &Path, first: u64) -> io::Result<File> {
         .and_then(|()| f.sync_all())
         .and_then(|()| durable::sync_dir(dir));
     if let Err(e) = done {
-        // Entries go on in the segment before it.
+        // Appends continue in the previous segment.
         if let Err(e) = fs::remove_file(segment_path(dir, first)) {
-            tracing::debug!(error = %e, first, "an empty journal segment stays");
+            tracing::debug!(error = %e, first, "cannot delete an empty journal segment");
         }
         return Err(e);
     }
@@ -136,20 +137,20 @@ fn damaged_path(dir: &Path, first: u64) -> PathBuf {
     segment_path(&dir.join(DAMAGED_DIR), first)
 }
 
-/// What all segments together say.
+/// The combined result of reading the segments.
 #[derive(Debug, Default)]
 struct Replay {
     found: Recovered,
     /// Number of the next entry.
     next: u64,
-    /// Segments that stay.
+    /// The segments still on disk.
     kept: Vec<u64>,
-    /// Length of the sound part of the last one.
+    /// Length of the valid part of the last segment.
     good: u64,
     damaged: Vec<u64>,
 }
 
-/// Reads the segments with these first numbers, which are sorted.
+/// Reads the segments with the given first numbers, in ascending order.
 fn replay(dir: &Path, segments: Vec<u64>) -> io::Result<Replay> {
     let mut r = Replay {
         next: 1,
@@ -168,7 +169,7 @@ fn replay(dir: &Path, segments: Vec<u64>) -> io::Result<Replay> {
         }
         let is_next = r.kept.is_empty() || first == r.next;
         if s.entries.is_empty() && s.rest == Rest::Empty && !(is_next && Some(first) == last) {
-            // It was made, and the one before it went on.
+            // Left over from a failed rotation, after which the previous segment stayed active.
             fs::remove_file(&path)?;
             durable::sync_dir(dir)?;
             continue;
@@ -176,14 +177,14 @@ fn replay(dir: &Path, segments: Vec<u64>) -> io::Result<Replay> {
         let (good, is_last) = (s.good, Some(first) == last);
         let (behind, damaged) = match s.rest {
             Rest::Damaged(entries) => (entries, true),
-            // What others follow was synced.
+            // A segment is synced before rotation, so a torn end in an older segment is damage.
             Rest::Torn(n) => {
                 r.found.torn_bytes += n;
                 (Vec::new(), !is_last)
             }
             Rest::Empty | Rest::Foreign => (Vec::new(), false),
         };
-        // Without the entries that were before it, all of it is behind damage.
+        // If earlier entries are missing, the whole segment counts as following the damage.
         let sound = match is_next && r.found.damage.is_none() {
             true => s.entries.len(),
             false => 0,
@@ -215,18 +216,19 @@ fn replay(dir: &Path, segments: Vec<u64>) -> io::Result<Replay> {
         r.kept.push(first);
     }
     if r.found.damage.is_some() {
-        // How many entries are gone is not known: what comes is none that a head says it has.
+        // The number of lost entries is unknown. New entries must not get numbers that a head
+        // record covers.
         r.next = r.next.max(upto + 1);
     }
     Ok(r)
 }
 
 impl Journal {
-    /// Opens the journal in `dir` and reads what is in it.
+    /// Opens the journal in `dir` and reads the entries.
     ///
     /// # Errors
-    /// As the file system, and when another version of the program wrote it. A torn end is no
-    /// error: it was never acknowledged. Nor is damage, which is told: see [`Recovered`].
+    /// Fails on an I/O error or an unsupported format version. A torn end is not an error, since
+    /// the entry was never acknowledged. Damage is reported in [`RecoveredJournal`].
     pub fn open(dir: &Path) -> io::Result<(Self, Recovered)> {
         durable::dirs(dir)?;
         let mut segments: Vec<u64> = fs::read_dir(dir)?
@@ -284,17 +286,17 @@ impl Journal {
     }
 
     fn tail(&self) -> MutexGuard<'_, Tail> {
-        // A thread that died while appending left at most a torn frame, which the length hides.
+        // A panic during an append leaves at most a torn frame beyond `len`.
         self.tail
             .lock()
             .unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 
-    /// Appends an entry and returns its number. It survives the death of the process, not yet
-    /// of the machine.
+    /// Appends an entry and returns the entry number. The entry survives a process crash, but needs
+    /// a sync to survive a power loss.
     ///
     /// # Errors
-    /// See [`JournalError`]; the entry is then not in the log.
+    /// See [`JournalError`]. The entry is not appended.
     pub fn append(&self, entry: &Entry) -> Result<u64, JournalError> {
         let mut t = self.tail();
         if let Some(why) = &t.poison {
@@ -334,21 +336,22 @@ impl Journal {
         self.tail().next - 1
     }
 
-    /// Why the journal is poisoned, if it is.
+    /// Returns the reason if the journal is poisoned.
     #[must_use]
     pub fn poisoned(&self) -> Option<String> {
         self.tail().poison.clone()
     }
 
-    /// Returns when all entries up to `number` are durable.
+    /// Waits until the entries up to `number` are durable.
     ///
     /// # Errors
-    /// When an fsync failed, now or before.
+    /// Fails if the fsync fails or the journal is poisoned.
     pub fn sync(&self, number: u64) -> Result<(), JournalError> {
         let lock = |m| -> MutexGuard<'_, Durable> {
             Mutex::lock(m).unwrap_or_else(std::sync::PoisonError::into_inner)
         };
         let mut d = lock(&self.durable);
+        // Group sync: an fsync in progress may cover `number`, so wait for the result first.
         loop {
             if let Some(why) = self.poisoned() {
                 return Err(JournalError::Poisoned(why));
@@ -388,7 +391,7 @@ impl Journal {
         }
     }
 
-    /// Whether an entry is on disk for good.
+    /// Returns whether an entry is durable.
     #[must_use]
     pub fn is_durable(&self, number: u64) -> bool {
         let d = self.durable.lock();
@@ -402,12 +405,11 @@ impl Journal {
         t.poison.get_or_insert_with(|| why.to_owned());
     }
 
-    /// Drops segments that hold only entries below `first_needed`, and starts a new segment
-    /// with `opening` when the current one is long. The opening entries stand for all that the
-    /// dropped segments said.
+    /// If the active segment is full, starts a new segment with `preamble` and drops the segments
+    /// entirely below `first_needed`. The preamble must summarize the dropped segments.
     ///
     /// # Errors
-    /// As [`Journal::append`].
+    /// See [`Journal::append`].
     pub fn trim(
         &self,
         first_needed: u64,
@@ -426,11 +428,11 @@ impl Journal {
         Ok(())
     }
 
-    /// Begins anew with entries that stand for all that there is. What a failed fsync left in the
-    /// memory of the machine alone is not built on; what is damaged is kept aside.
+    /// Replaces the whole journal with a new segment holding `preamble`, so nothing depends on
+    /// pages left unwritten by a failed fsync. Damaged segments move to `damaged/`.
     ///
     /// # Errors
-    /// As [`Journal::append`]; what was there is there still.
+    /// See [`Journal::append`]. The old segments remain.
     pub fn renew(&self, opening: Vec<Entry>) -> Result<(), JournalError> {
         let first = self.begin_segment()?;
         let mut last = first;
@@ -442,16 +444,16 @@ impl Journal {
         Ok(())
     }
 
-    /// Entries go to a new segment from now on; its first number.
+    /// Switches to a new segment and returns the segment's first entry number.
     pub(super) fn begin_segment(&self) -> Result<u64, JournalError> {
         let mut t = self.tail();
         let first = t.next;
         if t.segments.last() == Some(&first) {
-            // There is nothing in the one that is written.
+            // The active segment is still empty.
             return Ok(first);
         }
         let file = create_segment(&self.dir, first).map_err(|e| classify(&e))?;
-        // The old file's entries become durable before the new one is used.
+        // Sync the old segment before using the new segment.
         if let Err(e) = t.file.set_len(t.len).and_then(|()| t.file.sync_data()) {
             t.poison = Some(format!("an fsync failed: {e}"));
             return Err(JournalError::Poisoned(e.to_string()));
@@ -477,14 +479,14 @@ impl Journal {
                 [old, next, ..] if next <= needed => old,
                 _ => return,
             };
-            // One by one: were a later one to go before an earlier, recovery would see a gap.
+            // Sync after every removal: removals reordered by a crash would leave a gap.
             let gone = match self.tail().damaged.contains(&old) {
                 true => self.keep_aside(old),
                 false => fs::remove_file(segment_path(&self.dir, old)),
             };
             let gone = gone.and_then(|()| durable::sync_dir(&self.dir));
             if let Err(e) = gone {
-                tracing::warn!(error = %e, "an old journal segment stays");
+                tracing::warn!(error = %e, "cannot remove an old journal segment");
                 return;
             }
             self.tail().segments.retain(|s| *s != old);
@@ -492,8 +494,8 @@ impl Journal {
     }
 }
 
-/// Zeros behind the frames, if there are none. Where there is no room for them, the frames stay
-/// the end of the file; a disk that fails otherwise fails here as at any write.
+/// Appends zeros once the preallocated space is used up. A full disk is ignored; any different
+/// error poisons the journal.
 fn make_room(t: &mut Tail) {
     if t.len <= t.room {
         return;
@@ -501,7 +503,7 @@ fn make_room(t: &mut Tail) {
     t.room = match t.file.write_all_at(&[0; ROOM_BYTES], t.len) {
         Ok(()) => t.len + ROOM_BYTES as u64,
         Err(e) => {
-            tracing::debug!(error = %e, "no room behind the journal");
+            tracing::debug!(error = %e, "cannot preallocate journal space");
             if !matches!(classify(&e), JournalError::Full) {
                 t.poison
                     .get_or_insert_with(|| format!("a write failed: {e}"));
@@ -518,7 +520,8 @@ fn classify(e: &io::Error) -> JournalError {
     }
 }
 
-/// After a failed write: cut what was written of the frame, or poison the log.
+/// Truncates the partial frame after a failed write. Poisons the journal unless the disk was merely
+/// full.
 fn cut_back(t: &mut Tail, e: &io::Error) -> JournalError {
     t.room = t.len;
     let cut = t
@@ -602,7 +605,7 @@ mod tests {
         assert_eq!(j.append(&bytes(4)).unwrap(), 4);
         j.sync(4).unwrap();
         drop(j);
-        // What did reach the disk behind what did not is no entry.
+        // Stray bytes after a gap of zeros count as a torn end.
         let mut all = fs::read(&path).unwrap();
         let at = all.len() - 100;
         all[at] = 7;
@@ -626,7 +629,7 @@ mod tests {
             if flip == 0 { b.truncate(i); } else { b[i] ^= flip; }
             fs::write(&path, &b).unwrap();
             let Ok((j, r)) = Journal::open(dir.path()) else {
-                // The number of the format.
+                // The corruption hit the format version.
                 assert_eq!(i, 7);
                 return Ok(());
             };

@@ -1,53 +1,55 @@
-//! One segment as it stands on the disk: frames, and what is behind the last whole one.
+//! Parses a segment file into entries, and classifies the bytes after the last valid frame.
 //!
-//! Behind it is nothing, or zeros, or what a crash left of entries that were never synced; or the
-//! disk gave back other bytes than it got. The last is told from the others by whole frames that
-//! follow. Invariant: nothing here panics, whatever the bytes, and what a frame's checksum does not
-//! vouch for is no entry. Plain functions; no threads.
+//! The remainder is empty, zeros, a torn write from a crash, or corruption. Corruption is
+//! recognized by valid frames that follow.
+//!
+//! Invariants: no input causes a panic, and only a frame with a valid checksum yields an entry.
+//! Pure functions; no threads.
 
 use super::entry::Entry;
 
 pub(super) const MAGIC: &[u8; 8] = b"cellfsJ1";
 const _: () = assert!(MAGIC[7] == b'0' + crate::base::format::JOURNAL);
-/// Longest frame that recovery believes.
+/// Maximum size of a valid frame.
 pub(super) const FRAME_BYTES_MAX: u32 = 64 << 20;
-/// Frames are looked for behind damage: no longer ones, and by no more work than this.
+/// Limits for the search for frames after damage: the frame size, and the total bytes checksummed.
 const SOUGHT_BYTES_MAX: u32 = 256 << 10;
 const SEARCH_BYTES_MAX: u64 = 1 << 30;
-/// Entries begin with their kind.
+/// Number of entry variants. An entry's first byte is the variant index.
 const KINDS: u8 = 5;
 
-/// See the module.
+/// The parsed contents of a segment file.
 #[derive(Debug, Default)]
 pub(super) struct Segment {
-    /// Whole entries, from the first on.
+    /// The valid entries at the start of the segment.
     pub(super) entries: Vec<Entry>,
-    /// Length of the part that they are in.
+    /// Length of the valid prefix in bytes.
     pub(super) good: u64,
-    /// What is behind it.
+    /// The remainder after the valid prefix.
     pub(super) rest: Rest,
 }
 
-/// What is behind the last whole entry.
+/// The bytes after the last valid entry of a segment.
 #[derive(Debug, Default, PartialEq)]
 pub(super) enum Rest {
     /// Nothing, or zeros.
     #[default]
     Empty,
-    /// So many bytes that are no whole entry.
+    /// An incomplete entry of the given size.
     Torn(u64),
-    /// Bytes that are no entry, and then entries.
+    /// Invalid bytes, followed by the given valid entries.
     Damaged(Vec<Entry>),
-    /// It was written by another version of the program.
+    /// The segment has an unsupported format version.
     Foreign,
 }
 
-/// The first frame: its entry, its size, and what follows. `None` when it is not whole.
+/// Parses the first frame. Returns the entry, the frame size and the remaining bytes, or `None` for
+/// an invalid frame.
 fn read_frame(bytes: &[u8], longest: u32) -> Option<(Entry, u64, &[u8])> {
     let (len, after) = bytes.split_first_chunk::<4>()?;
     let (crc, after) = after.split_first_chunk::<4>()?;
     let len = u32::from_le_bytes(*len);
-    // 0: nothing was written there yet.
+    // Length 0 marks preallocated space.
     if len == 0 || len > longest {
         return None;
     }
@@ -59,7 +61,7 @@ fn read_frame(bytes: &[u8], longest: u32) -> Option<(Entry, u64, &[u8])> {
     Some((e, 8 + u64::from(len), after))
 }
 
-/// Whole frames from the beginning on, their length, and what follows.
+/// Parses consecutive valid frames. Returns the entries, the total size and the remaining bytes.
 fn read_frames(mut rest: &[u8]) -> (Vec<Entry>, u64, &[u8]) {
     let (mut out, mut good) = (Vec::new(), 0);
     while let Some((e, size, after)) = read_frame(rest, FRAME_BYTES_MAX) {
@@ -109,8 +111,8 @@ pub(super) fn read(bytes: &[u8]) -> Segment {
     }
 }
 
-/// Entries that follow bytes that are none. `None` when there are none; none at all when it took
-/// too long to look for them.
+/// Searches for valid entries after invalid bytes. Returns `None` if no entry follows, and a
+/// possibly empty list if the search budget runs out.
 fn behind_damage(mut bytes: &[u8]) -> Option<Vec<Entry>> {
     let mut out = Vec::new();
     let mut work = 0;
@@ -133,9 +135,9 @@ enum Next {
     TooLong,
 }
 
-/// Where the next whole frame begins behind one that is not whole.
+/// Finds the next valid frame after an invalid frame.
 fn next_frame(bytes: &[u8], work: &mut u64) -> Next {
-    // Its length may be right.
+    // The invalid frame's length field may be intact.
     if let Some(len) = bytes.first_chunk::<4>()
         && let Some(at) = (u32::from_le_bytes(*len) as usize).checked_add(8)
         && let Some(behind) = bytes.get(at..)

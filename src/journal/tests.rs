@@ -1,4 +1,4 @@
-//! What is left of a journal, whatever became of its files.
+//! Tests of recovery from truncated and corrupted segments.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -31,7 +31,7 @@ fn noise(seed: u64, len: usize) -> Vec<u8> {
     bytes
 }
 
-/// Entries of all kinds, and operations with all that they may say.
+/// Generates entries and patches of varying kinds.
 fn entry(n: u64) -> Entry {
     let dot = Dot {
         branch: BranchId(7),
@@ -68,7 +68,8 @@ fn entry(n: u64) -> Entry {
         6 | 7 => Patch::Bytes {
             id: id(n),
             at: n,
-            // As a journal of a node that is kept in a folder.
+            // Long runs of zeros occur, for example when a journal file is itself stored in a
+            // mount.
             data: match n % 20 {
                 6 => vec![0; 5_000],
                 _ => noise(n, size * 37 % 9_000),
@@ -96,7 +97,7 @@ fn logs(dir: &Path) -> BTreeMap<String, Vec<u8>> {
         .collect()
 }
 
-/// Where each entry ends, by segment.
+/// Returns the end offsets of a segment's frames.
 fn ends(bytes: &[u8]) -> Vec<usize> {
     let mut out = Vec::new();
     let mut at = 8;
@@ -115,7 +116,7 @@ fn is_op(e: &Entry) -> bool {
     matches!(e, Entry::Op(_))
 }
 
-/// One history: entries in segments, the last of which has zeros behind them if synced.
+/// Writes three segments. If `synced`, the last segment ends in preallocated zeros.
 fn write(dir: &Path, first: u64, sizes: [u64; 3], synced: bool) -> Vec<Entry> {
     let (j, _) = Journal::open(dir).unwrap();
     let mut all = Vec::new();
@@ -161,7 +162,7 @@ proptest! {
         let is_last = Some(&name) == before.keys().last();
         let mut bytes = before[&name].clone();
         let ends = ends(&bytes);
-        // Half of them near an end.
+        // Half of the cases hit near a frame boundary.
         let end = ends.get(place.index(ends.len().max(1))).copied().unwrap_or(8);
         let at = match near {
             true => (end + place.index(24)).saturating_sub(12).min(bytes.len() - 1),
@@ -173,7 +174,7 @@ proptest! {
             false => bytes[at] ^= 1 << bit,
         }
         fs::write(dir.join(&name), &bytes).unwrap();
-        // One without entries is as one that could not be begun, whose elders were removed since.
+        // An emptied first segment is indistinguishable from the leftover of a failed rotation.
         if bytes.len() <= 8 && Some(&name) == before.keys().next() && !is_last {
             return Ok(());
         }
@@ -181,14 +182,14 @@ proptest! {
         let (j, r) = match Journal::open(dir) {
             Ok(ok) => ok,
             Err(e) => {
-                // The number of the format was hit; the file is named, and as it was.
+                // The format version was hit. The error names the file, and the file is untouched.
                 assert!(at == 7 && !is_cut, "{e}");
                 assert!(e.to_string().contains(&name), "{e}");
                 assert_eq!(fs::read(dir.join(&name)).unwrap(), bytes);
                 return Ok(());
             }
         };
-        // Nothing is made up, and the order stays.
+        // The recovered entries are a subsequence of the written entries.
         let mut rest = all.iter();
         for (_, e) in &r.entries {
             assert!(rest.any(|a| a == e), "an entry that nobody wrote");
@@ -201,7 +202,7 @@ proptest! {
         let before_it = ends.iter().filter(|e| **e <= at).count();
         let behind = ends.len() - before_it;
         let is_hit = behind > 0 || (at < 8 && !is_cut);
-        // What was hit is not the end of all.
+        // Whether valid data follows the corruption.
         let more = !is_last || (behind > 1 && !is_cut);
         let later = before.range(name.clone()..).skip(1).any(|(_, b)| b.len() > 8);
         match &r.damage {
@@ -217,12 +218,12 @@ proptest! {
                 assert!(is_hit, "{d}");
                 assert_eq!(d.file.parent(), Some(dir));
                 assert!(d.offset <= at as u64 || d.offset == 0, "{d} and not {at}");
-                // All that hold by themselves and can be read are there.
+                // The skipped operations are among the lost entries.
                 let lost = all.len() - r.entries.len();
                 assert!(lost as u64 >= d.cut, "{d}");
             }
         }
-        // Then it goes on, and what was damaged is kept.
+        // The journal stays usable, and the damaged segment is preserved.
         let opening = entry(0);
         j.renew(vec![opening.clone()]).unwrap();
         if r.damage.is_some() {
@@ -245,7 +246,7 @@ fn a_segment_that_could_not_be_begun_costs_nothing() {
     for n in 1..=4 {
         j.append(&entry(n)).unwrap();
     }
-    // The disk failed when its name was to be made durable.
+    // Simulate a failed directory sync after creating a segment.
     fs::write(dir.path().join("0000000000000003.log"), b"cellfsJ1").unwrap();
     j.begin_segment().unwrap();
     for n in 5..=6 {
@@ -297,6 +298,6 @@ fn heads_and_objects_behind_damage_are_found_and_numbers_are_not_given_twice() {
         (d.file.as_path(), d.offset, d.cut),
         (path.as_path(), ends(&bytes)[0] as u64, 2)
     );
-    // Not one that the head says is in its commit.
+    // The new number must not be covered by the head record.
     assert!(j.append(&entry(4)).unwrap() > 5);
 }

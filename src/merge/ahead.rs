@@ -1,9 +1,9 @@
-//! Content that a git client brought ahead of its records (rule 3).
+//! Content commits pushed by a git client before the matching records arrive (merge rule 3).
 //!
-//! A client that clones from one node and pushes to another, which that node cannot reach, hands
-//! over commits whose records are still to come. Each says which record it belongs to, and by
-//! what ids the files are known that it made or moved. So the push goes on with the same files,
-//! on top of the versions that it replaces, and when the records come nothing is there twice.
+//! A client can clone from node A and push to node B while A and B are disconnected. A's content
+//! commits carry the dot of the record commit and the ids of created or moved files. B uses the ids
+//! and dots to apply the push on top of A's versions, so no file is duplicated when A's records
+//! arrive.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -18,21 +18,21 @@ use crate::record::git_commit::{self, GitCommit};
 use crate::record::git_tree::{self, TreeEntry};
 use crate::store::objects::Objects;
 
-/// See the module.
+/// An index of the paths and file ids in content commits without local records.
 #[derive(Clone, Debug, Default)]
 pub struct Ahead {
     /// The commits.
     pub commits: Vec<Carried>,
-    /// Paths of git's trees that they changed: files in them, and files that they removed.
+    /// The dots of the commits writing or removing a file, by git path.
     touched: BTreeMap<Vec<u8>, BTreeSet<Dot>>,
     ids: HashMap<u32, Vec<FileId>>,
 }
 
 impl Ahead {
-    /// Reads content commits, latest first; those that say nothing of a record are left out.
+    /// Indexes content commits, given latest first. Skips commits without a dot header.
     ///
     /// # Errors
-    /// When a commit or a tree cannot be read.
+    /// Fails if a commit or tree cannot be read.
     pub fn read(objs: &dyn Objects, commits: &[(Oid, GitCommit)]) -> Result<Self> {
         let mut out = Self::default();
         let named = commits
@@ -55,26 +55,26 @@ impl Ahead {
         Ok(out)
     }
 
-    /// The commits that changed what is at a path.
+    /// Returns the dots of the commits changing `path`.
     #[must_use]
     pub fn dots(&self, path: &[u8]) -> Vec<Dot> {
         let dots = self.touched.get(path);
         dots.into_iter().flatten().copied().collect()
     }
 
-    /// All paths that were changed.
+    /// Returns the changed paths.
     pub fn paths(&self) -> impl Iterator<Item = &[u8]> {
         self.touched.keys().map(Vec::as_slice)
     }
 
-    /// The ids under which files at this name may be known, the latest first.
+    /// Returns candidate file ids for `name` in `dirs`, latest first.
     pub fn ids(&self, dirs: &[FileId], name: &EntryName) -> impl Iterator<Item = FileId> {
         let hashes = dirs.iter().map(|d| view::place_hash(*d, name));
         let known = hashes.filter_map(|hash| self.ids.get(&hash));
         known.flatten().copied()
     }
 
-    /// Notes where the tree differs from all of the others.
+    /// Records the file paths where `tree` differs from every parent tree.
     fn touch(
         &mut self,
         objs: &dyn Objects,

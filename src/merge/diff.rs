@@ -1,8 +1,7 @@
-//! What names show differently in two states: what a cache of the one must forget to be right
-//! about the other.
+//! Computes the visible entries differing between two states, for cache invalidation.
 //!
-//! Invariant: applied to a listing of the first state, the changes give the second. Directories
-//! go by their canonical id. Cost follows the difference.
+//! Invariant: applying the result to a listing of the first state yields a listing of the second
+//! state. Directories are identified by canonical id. The cost is proportional to the difference.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,33 +12,33 @@ use crate::record::model::{Kind, Record};
 use crate::record::state::{Placed, State};
 use crate::record::{Result, Source, conflict, trie};
 
-/// A name that shows something else.
+/// A name with different visible entries in the two states.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChangedName {
-    /// The directory, by the id that stands for all of its.
+    /// The canonical id of the directory.
     pub dir: FileId,
     /// The name.
     pub name: EntryName,
-    /// What it showed.
+    /// The entry in the first state.
     pub before: Option<Shown>,
-    /// What it shows.
+    /// The entry in the second state.
     pub after: Option<Shown>,
 }
 
-/// What differs between two states.
+/// The visible differences between two states.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Changes {
-    /// Names that show something else, by directory and name.
+    /// The changed names, sorted by directory and name.
     pub names: Vec<ChangedName>,
-    /// Directories whose own attributes were set, by canonical id in the second state.
+    /// Directories with changed metadata, by canonical id in the second state.
     pub dirs: Vec<FileId>,
 }
 
-/// What differs between two states in the directories that are known: those of whose ids `known`
-/// holds for one. What is in others costs no more than to see that it differs.
+/// Compares two states. Reports names only in directories with an id accepted by `known`. Changes
+/// elsewhere cost only the trie diff.
 ///
 /// # Errors
-/// When a state cannot be read.
+/// Fails if a state cannot be read.
 pub fn diff(
     src: Source<'_>,
     a: &State,
@@ -62,14 +61,14 @@ pub fn diff(
         let is_dir = |r: &Record| id == FileId::ROOT || r.kind() == Some(Kind::Dir);
         let moves_names = row.iter().flatten().any(|r| is_dir(r));
         let mut places: Vec<Placed> = row.iter().flatten().filter_map(|r| r.place()).collect();
-        // What a file is shows under all its names.
+        // A change to a file affects every hard link.
         for (r, state) in row.iter().zip([a, b]) {
             if let Some(r) = r.filter(|r| r.filled.links > 0) {
                 places.extend(state.places(src, r)?);
             }
         }
         for place in places {
-            // Files elsewhere change no name of a directory that is known.
+            // Files in unknown directories cannot affect names in known directories.
             if moves_names || differ.is_known(place.parent)? {
                 differ.note(place.parent, place.name)?;
             }
@@ -90,7 +89,7 @@ pub fn diff(
     })
 }
 
-/// All ids of a directory; none if it is not shown in the state.
+/// Returns the ids of a unified directory, or an empty list if the directory is not visible.
 fn group_of(src: Source<'_>, state: &State, dir: FileId) -> Result<Vec<FileId>> {
     let record = state.record(src, dir)?;
     if dir != FileId::ROOT && record.and_then(|r| r.place()).is_none() {
@@ -99,7 +98,7 @@ fn group_of(src: Source<'_>, state: &State, dir: FileId) -> Result<Vec<FileId>> 
     shown::unified(src, state, dir)
 }
 
-/// The two states of a [`Differ`].
+/// Indexes of the two states in a [`StateDiffer`].
 const A: usize = 0;
 const B: usize = 1;
 
@@ -108,9 +107,9 @@ struct Differ<'a> {
     a: &'a State,
     b: &'a State,
     known: &'a dyn Fn(FileId) -> bool,
-    /// Groups of directories in both states, as far as they were asked for.
+    /// Cached ids of unified directories, per state.
     groups: [BTreeMap<FileId, Vec<FileId>>; 2],
-    /// Names at which files were or are whose records differ, by canonical directory.
+    /// Old and new names of the changed records, by canonical directory.
     names: BTreeMap<FileId, BTreeSet<EntryName>>,
     todo: BTreeSet<FileId>,
     done: BTreeSet<FileId>,
@@ -129,13 +128,13 @@ impl Differ<'_> {
         Ok(group)
     }
 
-    /// Whether a directory is known by any id that it has or had.
+    /// Returns whether `known` accepts any old or new id of the directory.
     fn is_known(&mut self, dir: FileId) -> Result<bool> {
         let (before, after) = (self.group_of(A, dir)?, self.group_of(B, dir)?);
         Ok(before.iter().chain(&after).any(|d| (self.known)(*d)))
     }
 
-    /// Notes a name of a directory, under all ids that stand or stood for it.
+    /// Queues a name under the old and new canonical id of the directory.
     fn note(&mut self, dir: FileId, name: EntryName) -> Result<()> {
         for state in [A, B] {
             if let Some(first) = self.group_of(state, dir)?.first() {
@@ -166,6 +165,8 @@ impl Differ<'_> {
         let before = stands(self.group_of(A, dir)?);
         let after = stands(self.group_of(B, dir)?);
         let names = self.names.remove(&dir).unwrap_or_default();
+        // Conflict-copy names depend on sibling names, so a change to such a name needs a full
+        // listing.
         let simple = !names
             .iter()
             .any(|n| conflict::parse(n).is_some() || conflict::may_be_cut(n));
@@ -207,13 +208,14 @@ impl Differ<'_> {
         Ok(())
     }
 
-    /// Directories that have other ids in the other state show other names, whoever changed.
+    /// Queues subdirectories with a different id set in the opposite state. Unification changes a
+    /// listing without changing the children's records.
     fn look_below(&mut self, shown: &[Shown], other: usize) -> Result<()> {
         for s in shown.iter().filter(|s| s.kind == Kind::Dir) {
             for dir in &s.dirs {
                 let there = self.group_of(other, *dir)?;
-                // What is below one that is in one state only and not known is not known, or
-                // was moved and is looked at for that.
+                // Skip an unknown directory present in a single state. Descendants are either
+                // unknown or already queued as moves.
                 let matters = !there.is_empty() || s.dirs.iter().any(|d| (self.known)(*d));
                 if there != s.dirs && matters {
                     self.todo.extend(s.dirs.first());

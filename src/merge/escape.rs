@@ -1,9 +1,10 @@
-//! Names that git refuses in its trees, written so that it accepts them.
+//! Escapes file names rejected by git.
 //!
-//! A refused name gets its first byte as `%XX`, and so does a name that looks as if that had
-//! been done to it, which makes the way back exact. Refused are `.git` and what file systems of
-//! other systems take for it, and `.gitmodules` and `.gitattributes` (and what is taken for
-//! them) unless they are plain files that `git fsck --strict` has no complaint about.
+//! The first byte of a rejected name is written as `%XX`. A name resembling an escaped name is
+//! escaped too, so unescaping is exact.
+//!
+//! git rejects `.git` and the NTFS and HFS+ aliases of `.git`. `.gitmodules`, `.gitattributes` and
+//! aliases are allowed only as regular files passing `git fsck --strict`.
 
 use crate::base::id::Oid;
 use crate::record::model::Kind;
@@ -12,13 +13,13 @@ use crate::store::objects::ObjectKind;
 
 /// Longest line of `.gitattributes` that git accepts.
 const ATTRIBUTES_LINE_MAX: usize = 2048;
-/// Larger `.gitmodules` are not looked into.
+/// Larger `.gitmodules` files are escaped without inspection.
 const MODULES_BYTES_MAX: usize = 256 << 10;
 
-/// The name of an entry in git's tree.
+/// Returns the name to use in a git tree.
 ///
 /// # Errors
-/// When bytes that decide it cannot be read.
+/// Fails if the decision depends on an unreadable blob.
 pub fn escape(src: Source<'_>, name: &[u8], kind: Kind, blob: &Oid) -> Result<Vec<u8>> {
     if is_dot_git(name) || is_escaped(name) || is_unfit(src, name, kind, blob)? {
         let (first, rest) = name.split_first().unwrap_or((&b'%', b""));
@@ -29,7 +30,7 @@ pub fn escape(src: Source<'_>, name: &[u8], kind: Kind, blob: &Oid) -> Result<Ve
     Ok(name.to_vec())
 }
 
-/// The name behind a name in git's tree.
+/// Returns the original name for a name in a git tree.
 #[must_use]
 pub fn unescape(name: &[u8]) -> Vec<u8> {
     match unescaped(name) {
@@ -38,7 +39,7 @@ pub fn unescape(name: &[u8]) -> Vec<u8> {
     }
 }
 
-/// Whether a name is one that [`escape`] makes.
+/// Returns whether `name` has the escaped form produced by [`escape`].
 fn is_escaped(name: &[u8]) -> bool {
     let mut name = name.to_vec();
     while let Some(plain) = unescaped(&name) {
@@ -89,8 +90,8 @@ fn is_unfit(src: Source<'_>, name: &[u8], kind: Kind, blob: &Oid) -> Result<bool
     Ok(modules && (bytes.len() > MODULES_BYTES_MAX || lines.any(is_suspicious)))
 }
 
-/// Whether git might call a line of `.gitmodules` an attack: names that climb, values that
-/// would be taken for options or commands, and all that needs quotes to tell.
+/// Conservatively detects `.gitmodules` lines git may reject as malicious: path traversal, values
+/// resembling options or commands, and any quoting.
 fn is_suspicious(line: &[u8]) -> bool {
     let line = line.trim_ascii();
     let has = |needle: &[u8]| line.windows(needle.len()).any(|w| w == needle);
@@ -112,7 +113,7 @@ fn is_suspicious(line: &[u8]) -> bool {
 }
 
 fn is_dot_git(name: &[u8]) -> bool {
-    // git also looks behind every backslash.
+    // git also checks every backslash-separated component.
     let parts = name.split(|b| *b == b'\\');
     let ntfs = parts.into_iter().any(|part| {
         [&b".git"[..], b"git~1"]
@@ -122,7 +123,7 @@ fn is_dot_git(name: &[u8]) -> bool {
     ntfs || is_hfs(name, b".git")
 }
 
-/// The rest of a name after a prefix, whose letters may be of any case.
+/// Strips `prefix`, ignoring ASCII case.
 fn starts_without_case<'a>(name: &'a [u8], prefix: &[u8]) -> Option<&'a [u8]> {
     let (head, rest) = name.split_at_checked(prefix.len())?;
     head.eq_ignore_ascii_case(prefix).then_some(rest)
@@ -145,7 +146,7 @@ fn is_dot_file(name: &[u8], plain: &[u8], short: &[u8; 6]) -> bool {
     {
         return true;
     }
-    // Short names: some of the letters, a tilde, digits, eight bytes in all.
+    // NTFS 8.3 short names: a prefix of `short`, a tilde and digits, eight bytes in total.
     let Some((head, rest)) = name.split_at_checked(8) else {
         return false;
     };
@@ -161,9 +162,9 @@ fn is_dot_file(name: &[u8], plain: &[u8], short: &[u8; 6]) -> bool {
     digits && ends_here(rest)
 }
 
-/// Whether HFS+ takes a name for `plain`: it ignores case and some characters.
+/// Returns whether HFS+ treats `name` as `plain`. HFS+ ignores case and some code points.
 fn is_hfs(name: &[u8], plain: &[u8]) -> bool {
-    // Bytes after an error in the UTF-8 end the name, as git reads it.
+    // Like git, treat invalid UTF-8 as the end of the name.
     let text = match std::str::from_utf8(name) {
         Ok(text) => text,
         Err(e) => name

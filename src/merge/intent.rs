@@ -1,10 +1,9 @@
-//! What an author's wish means, as changes of records (rule 11).
+//! Translates user operations on visible entries into record changes (merge rule 11).
 //!
-//! The author sees names; each helper takes what a name shows and returns the changes that make
-//! his next look what he expects. Whatever he saw at the name is acted on: all equal versions,
-//! and all versions that were merged into one text. What he takes a name away from stays a
-//! copy for good, so that no other bytes appear under a name that he cleared; and versions that
-//! he left lying beside what he wrote are not merged into it afterwards.
+//! The changes produce the listing the user expects. An operation covers every version behind the
+//! entry, including identical and text-merged versions. After a name is removed, the name's
+//! conflict copies remain copies, so no different content appears under the name. Conflict copies
+//! next to a written file are never merged into the new content later.
 
 mod names;
 
@@ -21,19 +20,19 @@ use crate::record::model::{Content, Kind, Record};
 use crate::record::state::State;
 use crate::record::{Result, Source};
 
-/// A state and where to read it: what an author looks at.
+/// The state seen by the user, with the store holding the state.
 #[derive(Clone, Copy, Debug)]
 pub struct Sight<'a> {
-    /// Where to read.
+    /// The record store.
     pub src: Source<'a>,
-    /// What is seen.
+    /// The state seen by the user.
     pub state: &'a State,
 }
 
-/// Where something is to be: the ids of the directory and the name.
+/// The destination of a create, link or rename.
 #[derive(Clone, Copy, Debug)]
 pub struct Target<'a> {
-    /// All ids of the directory, sorted.
+    /// The sorted ids of the unified directory.
     pub dirs: &'a [FileId],
     /// The name.
     pub name: &'a EntryName,
@@ -45,10 +44,10 @@ impl Target<'_> {
     }
 }
 
-/// Bytes and what they are.
+/// A file type and a content blob.
 pub type Bytes = (Kind, Oid);
 
-/// A new file, link or directory at a name that shows nothing.
+/// Creates a file, link or directory at an unused name.
 #[must_use]
 pub fn create(target: Target<'_>, id: FileId, (kind, blob): Bytes) -> Vec<Change> {
     vec![Change::Born {
@@ -60,7 +59,7 @@ pub fn create(target: Target<'_>, id: FileId, (kind, blob): Bytes) -> Vec<Change
     }]
 }
 
-/// What is shown becomes a file of its own, with its attributes.
+/// Creates an independent file with the content and metadata of `entry`.
 #[must_use]
 pub fn create_from(target: Target<'_>, id: FileId, shown: &Shown) -> Vec<Change> {
     let mut fields = attributes_of(shown);
@@ -70,7 +69,7 @@ pub fn create_from(target: Target<'_>, id: FileId, shown: &Shown) -> Vec<Change>
     born.into_iter().chain(fields).collect()
 }
 
-/// What a file of its own takes along from what it was shown as, but for the time.
+/// Returns the updates copying the metadata of `entry`, except for the mtime.
 #[must_use]
 pub fn attributes_of(shown: &Shown) -> Vec<SetField> {
     let mut fields = vec![SetField::SetMode(shown.mode)];
@@ -84,10 +83,11 @@ pub fn attributes_of(shown: &Shown) -> Vec<SetField> {
     fields
 }
 
-/// New bytes for what is shown. `fresh` is used when they need a file of their own.
+/// Writes new content to `entry`. Unchanged content yields no changes. `fresh_id` is used if the
+/// write needs a new file.
 ///
 /// # Errors
-/// When the state cannot be read.
+/// Fails if the state cannot be read.
 pub fn write(
     at: Sight<'_>,
     shown: &Shown,
@@ -100,11 +100,11 @@ pub fn write(
     write_anew(at, shown, (kind, blob), fresh)
 }
 
-/// As [`write()`], for somebody who wrote the bytes, be they those that there were: what he does
-/// next is done to the version that he made.
+/// Like [`write()`], but creates a version even for unchanged content, so later operations can
+/// refer to the new version.
 ///
 /// # Errors
-/// When the state cannot be read.
+/// Fails if the state cannot be read.
 pub fn write_anew(
     at: Sight<'_>,
     shown: &Shown,
@@ -128,7 +128,7 @@ pub fn write_anew(
     let record = at.state.record(at.src, keeper.id)?;
     let mut location = keeper.location;
     if let (Role::Copy { .. }, Some(record)) = (&shown.role, &record) {
-        // It was a copy because another file has the name. Now it goes by the copy's name.
+        // A different file holds the original name. Make the conflict name the file's real name.
         out.push(relocate(record, place_of(shown), None));
         location = OWN;
     }
@@ -141,12 +141,14 @@ pub fn write_anew(
     Ok(out)
 }
 
-/// Whether [`write()`] makes a file of its own of new bytes for this: a copy that is no file's latest
-/// version, or whose file has the plain name by another one, or whose file's other versions are shown
-/// as one, which must not be parted.
+/// Returns whether [`write()`] would turn `entry` into a new file.
+///
+/// True for a conflict copy in three cases: the copy is not the latest version of any file, a
+/// sibling version holds the original name, or the sibling versions are text-merged and must stay
+/// merged.
 ///
 /// # Errors
-/// When the state cannot be read.
+/// Fails if the state cannot be read.
 pub fn goes_apart(at: Sight<'_>, shown: &Shown) -> Result<bool> {
     match (keeper(at, shown)?, &shown.role) {
         (None, _) => Ok(true),
@@ -155,10 +157,10 @@ pub fn goes_apart(at: Sight<'_>, shown: &Shown) -> Result<bool> {
     }
 }
 
-/// New bytes for what is shown, in a file of their own.
+/// Replaces `entry` with a new file holding the given content.
 ///
 /// # Errors
-/// When the state cannot be read.
+/// Fails if the state cannot be read.
 pub fn write_apart(
     at: Sight<'_>,
     shown: &Shown,
@@ -170,11 +172,11 @@ pub fn write_apart(
     Ok(out)
 }
 
-/// What is shown, said again by this author, so that it stays whatever others did to it.
-/// `fresh` is used when the bytes need a file of their own.
+/// Re-asserts the location and content of `entry`, so the entry survives concurrent changes.
+/// `fresh_id` is used if a new file is needed.
 ///
 /// # Errors
-/// When the state cannot be read.
+/// Fails if the state cannot be read.
 pub fn assert(at: Sight<'_>, shown: &Shown, fresh: FileId) -> Result<Vec<Change>> {
     let file = match (keeper(at, shown)?, &shown.role) {
         (Some(keeper), Role::Main) if shown.link.is_empty() && shown.links == 0 => Some(keeper),
@@ -197,19 +199,19 @@ pub fn assert(at: Sight<'_>, shown: &Shown, fresh: FileId) -> Result<Vec<Change>
     Ok(out)
 }
 
-/// An end of what is shown. What else is at its name stays beside it.
+/// Deletes `entry`. Conflict copies of the name remain copies.
 ///
 /// # Errors
-/// When the state cannot be read.
+/// Fails if the state cannot be read.
 pub fn delete(at: Sight<'_>, shown: &Shown) -> Result<Vec<Change>> {
     delete_with(at, shown, &[])
 }
 
-/// The same of one of several that one commit ends, given by all their versions: of those nothing
-/// stays beside it.
+/// Like [`delete`], as part of a batch. `all` lists the versions deleted by the batch; such
+/// versions are not preserved as copies.
 ///
 /// # Errors
-/// When the state cannot be read.
+/// Fails if the state cannot be read.
 pub fn delete_with(at: Sight<'_>, shown: &Shown, all: &[Version]) -> Result<Vec<Change>> {
     let mut out = Vec::new();
     for id in &shown.dirs {
@@ -224,11 +226,11 @@ pub fn delete_with(at: Sight<'_>, shown: &Shown, all: &[Version]) -> Result<Vec<
     Ok(out)
 }
 
-/// A new place for what is shown. `replaced` is what the target shows, which ends. `fresh` is
-/// used when the bytes need a file of their own.
+/// Moves `entry` to `target`, deleting the `replaced` entry. `fresh_id` is used if a new file is
+/// needed.
 ///
 /// # Errors
-/// When the state cannot be read.
+/// Fails if the state cannot be read.
 pub fn rename(
     at: Sight<'_>,
     shown: &Shown,
@@ -244,6 +246,7 @@ pub fn rename(
     }
     let over: &[Version] = replaced.map_or(&[], |r| &r.versions);
     let mut out = Vec::new();
+    // Replacing a hard-linked file removes only the name, not the versions.
     let other_names = replaced.filter(|r| !r.link.is_empty() || r.links > 0);
     if let Some(r) = other_names {
         out.extend(names::end_name(at, r, &[])?);
@@ -261,7 +264,7 @@ pub fn rename(
         _ => None,
     };
     match (keeper(at, shown)?, at_target) {
-        // A copy over the file whose version it is: the file gets its bytes.
+        // Renaming a conflict copy over the original file writes the copy's content to the file.
         (_, Some(there)) if shown.versions.iter().any(|v| v.id == there.id) => {
             let id = there.id;
             out.extend(end(at, &all, Some(id))?);
@@ -278,7 +281,7 @@ pub fn rename(
             let id = keeper.id;
             out.extend(end(at, &all, Some(id))?);
             if let Some(record) = at.state.record(at.src, id)? {
-                // Another version of the file may be at the target, as one of equal bytes.
+                // The target may show a sibling version of the file, deduplicated by equal content.
                 out.extend(end_some(&record, &dots_of(over, id)));
                 let from = (shown.parents.first().copied(), &shown.name);
                 let prev = match (&shown.role, from.0) {
@@ -289,7 +292,8 @@ pub fn rename(
                 out.extend(leave_beside(Some(&record), id, &all, OWN));
                 let own = dots_of(&shown.versions, id);
                 if shown.merged && own.len() > 1 {
-                    // Elsewhere another driver may rule: the bytes that were seen go along.
+                    // The new path may select a different merge driver, so write the merged content
+                    // as a version.
                     out.push(Change::Write {
                         id,
                         base: dots_of(&all, id),
@@ -302,6 +306,7 @@ pub fn rename(
                 out.extend(leave_behind(at, shown, Some(id), over)?);
             }
         }
+        // The entry is only an older version of a file and cannot move alone. Create a new file.
         (None, _) => {
             out.extend(end(at, &all, None)?);
             out.extend(create_from(target, fresh, shown));
@@ -333,18 +338,18 @@ fn rename_dir(
     Ok(out)
 }
 
-/// What is shown at `from` replaces the bytes at `to` and ends: how editors save. The file at
-/// `to` stays the file that it was.
+/// Handles an editor's save-by-rename: writes the content of `from` to `to` and deletes `from`. The
+/// file at `to` keeps the same id.
 ///
 /// # Errors
-/// When the state cannot be read.
+/// Fails if the state cannot be read.
 pub fn save_over(at: Sight<'_>, from: &Shown, to: &Shown, fresh: FileId) -> Result<Vec<Change>> {
     let mut out = write(at, to, (from.kind, from.blob), fresh)?;
     out.extend(delete_with(at, from, &to.versions)?);
     Ok(out)
 }
 
-/// New values of fields, for all files that the entry stands for.
+/// Sets metadata on every file behind `entry`.
 #[must_use]
 pub fn set_fields(shown: &Shown, fields: &[SetField]) -> Vec<Change> {
     let ids: BTreeSet<FileId> = shown.versions.iter().map(|v| v.id).collect();
@@ -362,9 +367,10 @@ fn place_of(shown: &Shown) -> Target<'_> {
     }
 }
 
-/// The file that goes on living under an entry that is written or moved: at a plain name the
-/// latest; a copy only if it is the latest version of some file, and that file's own name is not
-/// the plain one, by another version.
+/// Selects the version identifying the file to keep when `entry` is written or moved.
+///
+/// For a main entry, returns the latest version. For a conflict copy, returns a file's latest
+/// version, unless a sibling version of the file holds the original name.
 fn keeper(at: Sight<'_>, shown: &Shown) -> Result<Option<Version>> {
     let Role::Copy { of } = &shown.role else {
         return Ok(shown.versions.first().copied());
@@ -398,7 +404,7 @@ fn relocate(record: &Record, to: Target<'_>, prev: Option<(FileId, EntryName)>) 
     }
 }
 
-/// An end of these versions, but for those of the file `except`.
+/// Drops `versions`, skipping the versions of the file `except`.
 fn end(at: Sight<'_>, versions: &[Version], except: Option<FileId>) -> Result<Vec<Change>> {
     let ids: BTreeMap<FileId, ()> = versions.iter().map(|v| (v.id, ())).collect();
     let mut out = Vec::new();
@@ -406,8 +412,9 @@ fn end(at: Sight<'_>, versions: &[Version], except: Option<FileId>) -> Result<Ve
         if let Some(record) = at.state.record(at.src, id)? {
             let dots = dots_of(versions, id);
             out.extend(end_some(&record, &dots));
-            // The latest one left that is no copy has the plain name, or may yet take it; it alone
-            // can merge with none, and what is merged already stays so.
+            // Mark the remaining versions as copies to prevent new merges. Exempt an existing merge
+            // or else the latest unmarked version, the current or future holder of the original
+            // name.
             let place = record.shown_location().map(|l| l.stamp.dot());
             let place = place.unwrap_or(OWN);
             let stays =
@@ -425,7 +432,8 @@ fn end(at: Sight<'_>, versions: &[Version], except: Option<FileId>) -> Result<Ve
     Ok(out)
 }
 
-/// The versions of a file that are shown as one, if none of these is among them.
+/// Returns the file's text-merged versions, or nothing if the merge includes a version in
+/// `acted_on`.
 fn merged_beside(record: &Record, acted_on: &[Version]) -> Vec<Dot> {
     let acted_on = dots_of(acted_on, record.id);
     let merged = record.filled.text.as_ref().map(|t| t.versions.clone());
@@ -434,13 +442,13 @@ fn merged_beside(record: &Record, acted_on: &[Version]) -> Vec<Dot> {
         .unwrap_or_default()
 }
 
-/// Whether other versions of the file than these are shown as one.
+/// Returns whether the file has a text merge not involving `acted_on`.
 fn parts_merged(at: Sight<'_>, id: FileId, acted_on: &[Version]) -> Result<bool> {
     let record = at.state.record(at.src, id)?;
     Ok(record.is_some_and(|r| !merged_beside(&r, acted_on).is_empty()))
 }
 
-/// An end of some versions of a file, and of the file if no other is left.
+/// Drops the versions `dots`, or the whole file if no version would remain.
 fn end_some(record: &Record, dots: &[Dot]) -> Option<Change> {
     if dots.is_empty() {
         return None;
@@ -459,7 +467,7 @@ fn end_some(record: &Record, dots: &[Dot]) -> Option<Change> {
     })
 }
 
-/// An end of all that is asserted at the file's own place.
+/// Deletes a file, or only unlinks the primary name if the file has hard links.
 fn end_whole(record: &Record) -> Change {
     let all = drop_all(record);
     match all {
@@ -489,7 +497,7 @@ fn drop_all(record: &Record) -> Change {
     }
 }
 
-/// The other versions of a file that was acted on stay what they were shown as: copies.
+/// Marks the file's versions outside `acted_on` as permanent conflict copies.
 fn leave_beside(
     record: Option<&Record>,
     id: FileId,
@@ -514,8 +522,8 @@ fn writes(change: &Change, file: FileId) -> bool {
     matches!(change, Change::Write { id, .. } if *id == file)
 }
 
-/// What is left at a name that someone took away stays a copy, but for the file `except` and for
-/// what is acted on as well.
+/// Marks the conflict copies of a vacated name as permanent, skipping the file `except` and the
+/// versions in `acted_on`.
 fn leave_behind(
     at: Sight<'_>,
     shown: &Shown,
@@ -541,7 +549,8 @@ fn leave_behind(
         for v in others {
             let mut content = v.content;
             if other.merged && dots_of(&other.versions, v.id).len() > 1 {
-                // Marks would part what is shown as one: it becomes a version of its own.
+                // Marking would undo the text merge, so first write the merged content as a
+                // version.
                 content = OWN;
                 if !out.iter().any(|c| writes(c, v.id)) {
                     out.push(Change::Write {

@@ -1,8 +1,8 @@
-//! The state that several heads make together (rules 1 to 8).
+//! Merges the states of several heads (merge rules 1 to 8).
 //!
-//! A part of a record (a version, a place, a value of a ref) survives if some head has it and
-//! every head that has seen it still has it: what a head has seen and no longer has, somebody
-//! ended. Cost follows what differs between the heads: what is equal in all is not opened.
+//! Versions, locations and ref values follow observed-remove semantics: a part survives if some
+//! head has the part and no head has seen and removed the part. The cost is proportional to the
+//! differences between the heads.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,18 +15,18 @@ use crate::record::refs::{RefValue, Refs};
 use crate::record::state::State;
 use crate::record::{Result, Source, trie};
 
-/// A record commit, as far as merging looks at it.
+/// The fields of a record commit needed for merging.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Head {
     /// The commit.
     pub commit: Oid,
-    /// Its name and time.
+    /// The dot and time of the commit.
     pub stamp: Stamp,
-    /// The state it pins.
+    /// The state at the commit.
     pub state: State,
-    /// The latest commit it knows of each branch, itself included; sorted by branch.
+    /// Version vector including the commit, sorted by branch.
     pub seen: Vec<(BranchId, u64)>,
-    /// Commits it knows by their content only; sorted.
+    /// Sorted commits known by content only.
     pub carried: Vec<Carried>,
 }
 
@@ -35,8 +35,8 @@ impl Head {
         has_seen(&self.seen, dot)
     }
 
-    /// Whether the stamp is that of another commit of the same name: only a member that lies
-    /// makes such.
+    /// Returns whether `other` belongs to a different commit with the same dot. Only a faulty or
+    /// malicious member reuses a dot.
     fn is_twin_of(&self, other: Stamp) -> bool {
         self.stamp.dot() == other.dot() && self.stamp != other
     }
@@ -54,7 +54,8 @@ impl From<&RecordCommit> for Head {
     }
 }
 
-/// The heads that are in the history of no other, each once, sorted by id.
+/// Returns the frontier: the heads without a descendant among `heads`, deduplicated and sorted by
+/// id.
 #[must_use]
 pub fn maximal(heads: &[Head]) -> Vec<&Head> {
     let mut by_id: BTreeMap<Oid, &Head> = BTreeMap::new();
@@ -63,7 +64,8 @@ pub fn maximal(heads: &[Head]) -> Vec<&Head> {
     }
     let all: Vec<&Head> = by_id.into_values().collect();
     let below = |a: &Head, b: &Head| {
-        // Two commits of one name see each other: a fork that is not told apart stays whole.
+        // Commits with a duplicate dot appear as mutual ancestors. Keep the two sides of such a
+        // fork.
         a.commit != b.commit && b.has_seen(a.stamp.dot()) && !a.has_seen(b.stamp.dot())
     };
     all.iter()
@@ -72,10 +74,10 @@ pub fn maximal(heads: &[Head]) -> Vec<&Head> {
         .collect()
 }
 
-/// The state that the heads make together.
+/// Returns the merged state of `heads`.
 ///
 /// # Errors
-/// When a state cannot be read or written.
+/// Fails if a state cannot be read or written.
 pub fn join(src: Source<'_>, dots: &dyn Dots, heads: &[Head]) -> Result<State> {
     let heads = maximal(heads);
     let [first, rest @ ..] = heads.as_slice() else {
@@ -101,11 +103,11 @@ pub fn join(src: Source<'_>, dots: &dyn Dots, heads: &[Head]) -> Result<State> {
     draft.finish()
 }
 
-/// What makes a state together.
+/// The heads being merged.
 struct Heads<'a> {
     all: Vec<&'a Head>,
-    /// For each, the commits of the others that it knows by their content; sorted. A content
-    /// commit only claims which record it belongs to: one that the record does not name is none.
+    /// Per head, the sorted dots known by content only. The dot in a content commit is an
+    /// unverified claim and counts only if the record commit references the content commit.
     carried: Vec<Vec<Dot>>,
 }
 
@@ -133,8 +135,8 @@ impl<'a> Heads<'a> {
         })
     }
 
-    /// The parts of these lists, one of each head, that every head has which has seen them. With
-    /// `in_git`, content alone is enough to have seen a part.
+    /// Returns the parts not removed by any head. `lists` has a list per head. For parts accepted
+    /// by `in_git`, knowing the content commit counts as having seen the part.
     fn survivors<T: Clone>(
         &self,
         lists: &[&[T]],
@@ -161,14 +163,14 @@ impl<'a> Heads<'a> {
     }
 }
 
-/// The parts that survive. What stands in for missing ones is derived later.
+/// Merges the asserted parts of a record. Derived parts are computed later.
 fn join_record(id: FileId, heads: &Heads<'_>, row: &[Option<&Record>]) -> Record {
     let empty = Record::new(id);
     let rows: Vec<&Record> = row.iter().map(|r| r.unwrap_or(&empty)).collect();
     let contents: Vec<&[Content]> = rows.iter().map(|r| r.content.as_slice()).collect();
     let locations: Vec<&[Location]> = rows.iter().map(|r| r.location.as_slice()).collect();
     let mut record = Record::new(id);
-    // git shows files; it tells nothing of directories, which are more than what is in them.
+    // Content commits reveal files, but not the existence of directories.
     let in_git =
         |c: &Content| c.kind != Kind::Dir && (c.kind.is_in_git() || c.kind.target().is_some());
     record.content = heads.survivors(&contents, |c| c.stamp, in_git);
@@ -193,7 +195,7 @@ fn join_record(id: FileId, heads: &Heads<'_>, row: &[Option<&Record>]) -> Record
     record
 }
 
-/// Per field, the later value.
+/// Merges metadata, taking the later value per field.
 #[must_use]
 pub fn join_fields(a: &Fields, b: &Fields) -> Fields {
     Fields {
@@ -218,7 +220,8 @@ pub fn join_fields(a: &Fields, b: &Fields) -> Fields {
 fn later<T: Ord>(a: Option<Lww<T>>, b: Option<Lww<T>>) -> Option<Lww<T>> {
     match (a, b) {
         (Some(a), Some(b)) => {
-            // Equal stamps have equal values unless a peer lies; then the larger, for all.
+            // Equal stamps with different values imply a faulty peer. Break the tie by value to
+            // stay deterministic.
             let first = (a.stamp, &a.value) >= (b.stamp, &b.value);
             Some(if first { a } else { b })
         }

@@ -1,8 +1,8 @@
-//! A state as stock git sees it: a tree of plain content.
+//! Projects a state to a plain git tree.
 //!
-//! Invariant: the tree follows from the state alone, and an old state with its tree only saves
-//! work: directories in which nothing changed are taken over. Directories without any content
-//! are left out, for git has no empty ones, and so is what lies deeper than git reads.
+//! Invariant: the tree depends only on the state. A previous projection only saves work, by
+//! supplying the trees of unchanged directories. Empty directories and entries beyond git's depth
+//! limit are omitted.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,13 +17,13 @@ use crate::record::state::State;
 use crate::record::{Result, Source, conflict, trie};
 use crate::store::objects::{ObjectKind, Objects, id_of};
 
-/// git reads no tree below this many others (its `core.maxTreeDepth`, less some).
+/// Maximum tree depth: git's `core.maxTreeDepth` minus a margin.
 const DEPTH_MAX: usize = 2000;
 
-/// The content tree of a state. `old` is another state with its tree, to start from.
+/// Writes the content tree of `new`. `old` is a previous state and tree to update incrementally.
 ///
 /// # Errors
-/// When a state cannot be read or the tree not written.
+/// Fails if a state cannot be read or a tree cannot be written.
 pub fn project(src: Source<'_>, old: Option<(&State, Oid)>, new: &State) -> Result<Oid> {
     let mut projector = Projector {
         src,
@@ -51,29 +51,28 @@ struct Projector<'a> {
     old: Option<(&'a State, Oid)>,
     /// Names whose entries may differ, by directory.
     changed: BTreeMap<FileId, BTreeSet<EntryName>>,
-    /// The tree without entries.
+    /// Id of the empty tree.
     empty: Oid,
 }
 
-/// A directory that is being written.
+/// A directory tree under construction.
 struct Frame {
-    /// Its name in the directory above.
+    /// The name in the parent tree.
     name: Vec<u8>,
-    /// The old tree, if it is edited and not made anew.
+    /// The tree to edit, or `None` to build from scratch.
     old: Option<Oid>,
     entries: Edits,
-    /// Directories in it that are still to be written.
+    /// Subdirectories still to be written.
     below: Vec<(Vec<u8>, Vec<FileId>)>,
 }
 
 impl Projector<'_> {
-    /// Notes each name at which a file was or is whose record differs, and the names of all
-    /// directories above.
+    /// Marks the old and new names of the changed records, and the names of the ancestors.
     fn find_changed(&mut self, old: &State) -> Result<()> {
         let roots = [old.ids, self.new.ids];
         trie::visit_differing(self.src, &roots, &mut |_, row: &[Option<&Record>]| {
             for (r, state) in row.iter().zip([old, self.new]) {
-                // What a file is shows under all its names.
+                // A change to a file affects every hard link.
                 let places = r.map_or(Ok(Vec::new()), |r| state.places(self.src, r))?;
                 for place in places {
                     self.note(place.parent, place.name)?;
@@ -132,7 +131,8 @@ impl Projector<'_> {
         }
     }
 
-    /// The tree of a directory in which nothing changed: none if it has no content.
+    /// Returns the old tree of an unchanged directory: `Some(None)` if empty, `None` if a rebuild
+    /// is needed.
     fn kept(&self, dirs: &[FileId]) -> Result<Option<Option<Oid>>> {
         if dirs.iter().any(|d| self.changed.contains_key(d)) {
             return Ok(None);
@@ -140,7 +140,7 @@ impl Projector<'_> {
         self.old_tree(dirs)
     }
 
-    /// The old tree of the directory, if these were its ids in the old state too.
+    /// Returns the directory's old tree, provided the directory had the same ids in the old state.
     fn old_tree(&self, dirs: &[FileId]) -> Result<Option<Option<Oid>>> {
         let (Some((old, root)), Some(first)) = (self.old, dirs.first()) else {
             return Ok(None);
@@ -181,8 +181,8 @@ impl Projector<'_> {
             .filter_map(|d| self.changed.get(d))
             .flatten()
             .collect();
-        // Whether a copy's name is taken depends on names that look like copies; then, and for
-        // names that were cut, all is looked at again.
+        // Conflict-copy names depend on similar and on truncated sibling names. A change to such a
+        // name forces a full rebuild of the directory.
         let simple = !names
             .iter()
             .any(|n| conflict::parse(n).is_some() || conflict::may_be_cut(n));
@@ -238,22 +238,22 @@ fn insert_tree(frame: &mut Frame, name: Vec<u8>, tree: Option<Oid>) {
     }
 }
 
-/// git's blob of what is shown: of a file whose bytes are chunks, a pointer.
+/// Returns the blob for a git tree: the content, or a git-lfs pointer for a large file.
 ///
 /// # Errors
-/// When the store fails.
+/// Fails if the store cannot be read or written.
 pub fn blob_of(objs: &dyn Objects, shown: &Shown) -> Result<Oid> {
     if shown.kind != Kind::Large {
         return Ok(shown.blob);
     }
-    // Of one that is no manifest, which only a member that lies makes, git gets what it is.
+    // Only a faulty member writes an invalid manifest head. Expose the raw blob instead of failing.
     match manifest::head(&objs.get(&shown.blob, ObjectKind::Blob)?) {
         Ok(head) => Ok(objs.put(ObjectKind::Blob, pointer::pointer(&head))?),
         Err(_) => Ok(shown.blob),
     }
 }
 
-/// git's mode of what is shown.
+/// Returns the git mode of an entry.
 #[must_use]
 pub fn mode_of(shown: &Shown) -> u32 {
     match shown.kind {

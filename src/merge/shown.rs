@@ -1,13 +1,14 @@
-//! What a name shows (rules 9 to 11).
+//! Resolves records to visible directory entries (merge rules 9 to 11).
 //!
-//! Several files may be placed at one name. Directories beat files and unify; otherwise the
-//! latest version that is not marked as a copy keeps the name, and each other one is shown
-//! beside it as `stem.conflict-<hex of its kind and bytes>.ext`. Equal bytes are one version.
+//! Several files may share a name. Directories win over files, and directories of the same name
+//! unify. Among files, the latest version not marked as a copy keeps the name. The remaining
+//! versions appear as `stem.conflict-<hash of type and content>.ext`. Versions with equal content
+//! form a single entry.
 //!
-//! Copies of a name get 8 hex digits, or more while a file is placed at that very name. Copies
-//! of what is itself named like a copy get no second suffix and 16 digits, of a hash that also
-//! covers that name: so a copy's name says where to look for it, and a lookup need not list the
-//! directory. Only names with 16 digits or more, and names cut to fit, are looked up that way.
+//! A conflict name has 8 hex digits, or more if a real file occupies the name. A copy of a file
+//! already named like a copy gets no second suffix, but 16 digits of a hash including the file's
+//! name. A lookup can therefore derive the original name from a short conflict name. Only truncated
+//! names and names with 16 or more digits require listing the directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,69 +22,69 @@ use crate::record::model::{Content, Fields, Kind, Record, XattrName, oid_bytes};
 use crate::record::state::{State, link_list, listed};
 use crate::record::{Result, Source, conflict};
 
-/// Whether an entry has the name that its author gave.
+/// Distinguishes main entries from conflict copies.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Role {
-    /// It has.
+    /// The entry has the name chosen by the user.
     Main,
-    /// It is a conflict copy: another version has the name, or someone took the name away.
+    /// A conflict copy: a different version holds the original name, or the name was removed.
     Copy {
-        /// The name that it was given.
+        /// The original name.
         of: EntryName,
     },
 }
 
-/// One version that an entry shows: a file's, or one of several with equal bytes.
+/// Identifies a file version behind a visible entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Version {
     /// The file.
     pub id: FileId,
-    /// The commit that wrote the bytes.
+    /// The dot of the version.
     pub content: Dot,
-    /// The commit that put the file here.
+    /// The dot of the location.
     pub location: Dot,
-    /// Whether it is the latest version of its file.
+    /// Whether the version is the file's latest.
     pub first: bool,
 }
 
-/// An entry of a directory.
+/// A directory entry as seen by users, after conflict resolution.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Shown {
-    /// Its name.
+    /// The visible name.
     pub name: EntryName,
-    /// Whether it is a conflict copy.
+    /// Whether the entry is a conflict copy.
     pub role: Role,
-    /// The directory it is in: all its ids, sorted.
+    /// The sorted ids of the unified parent directory.
     pub parents: Vec<FileId>,
-    /// For a directory: all its ids, sorted; the first stands for all.
+    /// For a directory, the sorted unified ids. The first id is canonical.
     pub dirs: Vec<FileId>,
-    /// What it is.
+    /// The file type.
     pub kind: Kind,
-    /// Its bytes; the null id for a directory.
+    /// The content, or the null id for a directory.
     #[serde(with = "oid_bytes")]
     pub blob: Oid,
     /// Permission bits.
     pub mode: u32,
     /// Modification time, nanoseconds since 1970.
     pub mtime: i64,
-    /// Owner, if anyone set it.
+    /// Owner, if set.
     pub uid: Option<u32>,
-    /// Group, if anyone set it.
+    /// Group, if set.
     pub gid: Option<u32>,
-    /// The versions shown here, latest first.
+    /// The versions behind the entry, latest first.
     pub versions: Vec<Version>,
-    /// Whether the bytes are those of several versions, merged.
+    /// Whether the content is a merge of several versions.
     pub merged: bool,
-    /// For another name of a file: the records of that name. All else is of the file.
+    /// For a hard link, the link records. Content and metadata fields describe the target file.
     pub link: Vec<Version>,
-    /// How many other names the file has.
+    /// Number of additional names of the file.
     pub links: u32,
     /// Extended attributes.
     pub xattrs: BTreeMap<XattrName, Vec<u8>>,
 }
 
 impl Shown {
-    /// The file that stands for the entry: what an operation on it acts on first.
+    /// Returns the canonical file id: the primary target of operations on the entry.
     #[must_use]
     pub fn id(&self) -> FileId {
         let first = self.versions.first().map(|v| v.id);
@@ -92,10 +93,10 @@ impl Shown {
     }
 }
 
-/// The entry with this name in a directory, given by all its ids.
+/// Looks up `name` in the unified directory `dirs`.
 ///
 /// # Errors
-/// When the state cannot be read.
+/// Fails if the state cannot be read.
 pub fn lookup(
     src: Source<'_>,
     state: &State,
@@ -117,14 +118,15 @@ pub fn lookup(
         let copies = group.copies(&mut |n| is_placed(src, state, dirs, n))?;
         return Ok(copies.into_iter().find(|s| s.name == *name));
     }
+    // A long or truncated conflict name does not reveal the original name.
     let all = list(src, state, dirs)?;
     Ok(all.into_iter().find(|s| s.name == *name))
 }
 
-/// All entries of a directory, given by all its ids, sorted by name.
+/// Lists the unified directory `dirs`, sorted by name.
 ///
 /// # Errors
-/// When the state cannot be read.
+/// Fails if the state cannot be read.
 pub fn list(src: Source<'_>, state: &State, dirs: &[FileId]) -> Result<Vec<Shown>> {
     let mut placed: BTreeMap<EntryName, Vec<FileId>> = BTreeMap::new();
     for dir in dirs {
@@ -149,11 +151,10 @@ pub fn list(src: Source<'_>, state: &State, dirs: &[FileId]) -> Result<Vec<Shown
     Ok(out.into_values().collect())
 }
 
-/// All that is shown for the files placed at exactly this name: the entry that has the name, if
-/// one has, and the copies beside it.
+/// Returns the main entry, if any, and the conflict copies for the files located at `name`.
 ///
 /// # Errors
-/// When the state cannot be read.
+/// Fails if the state cannot be read.
 pub fn group(
     src: Source<'_>,
     state: &State,
@@ -166,12 +167,12 @@ pub fn group(
     Ok(out)
 }
 
-/// All ids of the directory that an id is part of: unified directories have several.
+/// Returns the ids of the directories unified with `dir`, including `dir`.
 ///
 /// # Errors
-/// When the state cannot be read.
+/// Fails if the state cannot be read.
 pub fn unified(src: Source<'_>, state: &State, dir: FileId) -> Result<Vec<FileId>> {
-    // From the directory up to the root, then down again, collecting who is at each name.
+    // Walk up to find the path, then resolve the path from the root.
     let mut names = Vec::new();
     let mut at = dir;
     let mut climbed = BTreeSet::new();
@@ -193,7 +194,7 @@ pub fn unified(src: Source<'_>, state: &State, dir: FileId) -> Result<Vec<FileId
     }
 }
 
-/// The directories placed at a name, sorted.
+/// Returns the sorted ids of the directories at `name`.
 pub(crate) fn dirs_at(
     src: Source<'_>,
     state: &State,
@@ -221,13 +222,14 @@ fn is_placed(src: Source<'_>, state: &State, dirs: &[FileId], name: &EntryName) 
     Ok(false)
 }
 
-/// Hex digits in the name of a copy of what is itself named like a copy.
+/// Number of hex digits for a conflict copy of a file already named like a copy.
 const LONG: usize = 16;
 
-/// The order of versions at a name: the later of the bytes and of the place, then the bytes.
+/// Orders versions competing for a name: by the later of content and location stamp, then content
+/// stamp, then file id.
 type Rank = (Stamp, Stamp, FileId);
 
-/// One version of one file.
+/// A file version competing for a name.
 #[derive(Clone, Debug)]
 struct Part {
     rank: Rank,
@@ -236,7 +238,7 @@ struct Part {
     merged: bool,
 }
 
-/// The files placed at one name.
+/// The files located at the same name.
 struct Group<'a> {
     src: Source<'a>,
     state: &'a State,
@@ -244,9 +246,9 @@ struct Group<'a> {
     name: &'a EntryName,
     records: Vec<Record>,
     dirs: Vec<FileId>,
-    /// Versions by kind and bytes, each list latest first. Other names of one file are a kind.
+    /// Candidates by type and content, latest first. Hard links are keyed by target.
     parts: BTreeMap<(Kind, Oid), Vec<Part>>,
-    /// Files of which names are here.
+    /// Target records of the hard links in the group.
     targets: BTreeMap<FileId, Record>,
     winner: Option<(Kind, Oid)>,
 }
@@ -334,7 +336,8 @@ impl<'a> Group<'a> {
         }
     }
 
-    /// Another name of a file. A file that has only such shows its conflict copies at one.
+    /// Adds a hard link. If the target has no primary name, the target's conflict copies appear at
+    /// the first link.
     fn add_link(&mut self, record: &Record, target: FileId) -> Result<()> {
         let file = self.state.record(self.src, target)?;
         let (Some(file), Some(place)) = (file, record.shown_location()) else {
@@ -428,7 +431,7 @@ impl<'a> Group<'a> {
         Some(shown)
     }
 
-    /// The versions that do not have the name, in the order of kind and bytes.
+    /// Returns the conflict copies, ordered by type and content.
     fn copies(&self, taken: &mut dyn FnMut(&EntryName) -> Result<bool>) -> Result<Vec<Shown>> {
         let mut out: Vec<Shown> = Vec::new();
         for (key, parts) in &self.parts {
@@ -495,7 +498,7 @@ impl<'a> Group<'a> {
         shown
     }
 
-    /// What another name of a file shows: the file.
+    /// Builds the entry of a hard link from the target file.
     fn other_name(&self, file: &Record, parts: &[Part], name: EntryName, role: Role) -> Shown {
         let contents = file.shown_content();
         let text = file.filled.text.as_ref();
@@ -540,7 +543,8 @@ impl<'a> Group<'a> {
             .iter()
             .chain(targets)
             .filter(|r| ids.contains(&r.id));
-        // Its own name, if it has one, is not another one; nor is the one shown here.
+        // Count the names besides the current name. Without a primary name, the current name is
+        // among the links.
         let others = files.clone().map(|r| {
             r.filled
                 .links
@@ -574,7 +578,7 @@ impl<'a> Group<'a> {
     }
 }
 
-/// Permission bits of what nobody gave any.
+/// Returns the permission bits used when no mode was set.
 #[must_use]
 pub fn default_mode(kind: Kind) -> u32 {
     match kind {
@@ -584,10 +588,10 @@ pub fn default_mode(kind: Kind) -> u32 {
     }
 }
 
-/// The root directory's own attributes, in the shape of an entry without a name.
+/// Returns the metadata of the root directory.
 ///
 /// # Errors
-/// When the state cannot be read.
+/// Fails if the state cannot be read.
 pub fn root_fields(src: Source<'_>, state: &State) -> Result<Fields> {
     let record = state.record(src, FileId::ROOT)?;
     Ok(record.map(|r| r.fields).unwrap_or_default())

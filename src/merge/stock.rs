@@ -1,14 +1,13 @@
-//! What a commit made by stock git means (rules 12 and 13).
+//! Converts a commit pushed by a git client into record changes (merge rules 12 and 13).
 //!
-//! The commit's tree is compared with the content tree of the state that it was made on; each
-//! path that differs is acted on as an author would by name. A path that vanished and a path
-//! that is new, each the only one with its bytes, are a move.
+//! The importer compares the pushed tree with the content tree of the base state and treats every
+//! differing path as a user operation. A removed and an added path count as a move if the content
+//! matches uniquely.
 //!
-//! New files get ids that follow from their paths, so that nodes which import the same commit
-//! without knowing of each other agree: the upper half is a hash of the directory's path (files
-//! of one directory are near to each other in the tries) with the top bit set, the lower half a
-//! hash of the name. A branch id drawn at random must have that bit clear. If the id is in use,
-//! the commit's id goes into the hash.
+//! New files get ids derived from the path, so nodes importing the same commit independently agree.
+//! The upper half is a hash of the directory path, keeping siblings close in the tries, with the
+//! top bit set. Random branch ids must have the top bit clear. The lower half is a hash of the name
+//! and, if the id is taken, of the commit id.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,39 +25,39 @@ use crate::record::state::State;
 use crate::record::{Result, Source};
 use crate::store::objects::{ObjectKind, id_of};
 
-/// Set in the upper half of all ids that follow from paths.
+/// Marks path-derived file ids, in the `branch` field.
 pub const PATH_BIT: u64 = 1 << 63;
 
-/// What a stock commit means.
+/// The result of importing a pushed commit.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Meant {
-    /// The changes, for the state that the commit was made on.
+    /// The changes, relative to the base state.
     pub changes: Vec<Change>,
-    /// Paths that no record can hold: names that Linux has no room for.
+    /// Paths skipped because a name is invalid on Linux.
     pub refused: Vec<Vec<u8>>,
 }
 
-/// The state that a stock commit was made on, with its content tree, and the commit.
+/// A pushed commit and the base state of the commit.
 #[derive(Clone, Copy, Debug)]
 pub struct Stock<'a> {
-    /// The state.
+    /// The base state.
     pub base: &'a State,
-    /// Its projection.
+    /// The content tree of the base state.
     pub base_tree: Oid,
     /// The commit.
     pub commit: Oid,
     /// The commit's tree.
     pub tree: Oid,
-    /// What is known by now, which may be more: ids in use there are not given again.
+    /// The current, possibly newer state. Used to avoid reusing file ids.
     pub now: &'a State,
-    /// What the commit was made on, too, and whose records are not here.
+    /// Ancestor commits without local records.
     pub ahead: &'a Ahead,
 }
 
-/// What a commit of stock git means.
+/// Computes the record changes for a pushed commit.
 ///
 /// # Errors
-/// When a tree or the state cannot be read.
+/// Fails if a tree or state cannot be read.
 pub fn meant(src: Source<'_>, stock: Stock<'_>) -> Result<Meant> {
     let mut reader = Reader {
         at: Sight {
@@ -85,16 +84,16 @@ pub fn meant(src: Source<'_>, stock: Stock<'_>) -> Result<Meant> {
     reader.finish()
 }
 
-/// A directory in both trees, or in the new one only.
+/// The old (optional) and new tree of a directory.
 struct Pair {
     path: Vec<u8>,
-    /// Its ids.
+    /// The ids of the unified directory.
     dirs: Vec<FileId>,
     old: Option<Oid>,
     new: Oid,
 }
 
-/// A file that was not there.
+/// A file added by the pushed commit.
 struct Born {
     path: Vec<u8>,
     dirs: Vec<FileId>,
@@ -108,9 +107,9 @@ struct Reader<'a> {
     todo: Vec<Pair>,
     born: Vec<Born>,
     gone: Vec<Shown>,
-    /// Paths that were brought ahead and that differ: they are acted on in any case.
+    /// Rewritten paths. Such paths need no re-assertion against unrecorded commits.
     met: BTreeSet<Vec<u8>>,
-    /// Entries that were acted on.
+    /// Entries rewritten, moved or deleted.
     acted: Vec<Shown>,
     out: Meant,
 }
@@ -124,7 +123,7 @@ impl Reader<'_> {
             None => BTreeMap::new(),
         };
         let new = by_name(git_tree::read(objs, &pair.new)?);
-        // What git's old tree does not have, for it has no content, is shown all the same.
+        // List the state too, because the old git tree omits entries such as empty directories.
         let mut seen: BTreeMap<Vec<u8>, Shown> = BTreeMap::new();
         for s in shown::list(self.at.src, self.stock.base, &pair.dirs)? {
             let name = escape(self.at.src, s.name.as_bytes(), s.kind, &s.blob)?;
@@ -212,7 +211,7 @@ impl Reader<'_> {
         self.acted.push(shown.clone());
         let (kind, blob) = self.bytes_of(shown, entry)?;
         let mut made = if shown.links > 0 {
-            // git knows nothing of the other names: this one becomes a file of its own.
+            // git has no hard links, so the changed name becomes an independent file.
             let target = Target {
                 dirs: &shown.parents,
                 name: &shown.name,
@@ -233,7 +232,7 @@ impl Reader<'_> {
             intent::write(self.at, shown, (kind, blob), fresh)?
         };
         self.put_on(&mut made, path);
-        // A sibling's bytes go to a file of their own, which has no mode yet.
+        // Writing a conflict copy may create a new file, still without a mode.
         let born = made.iter().any(|c| matches!(c, Change::Born { .. }));
         self.out.changes.extend(made);
         if entry.mode != mode_of(shown) && kind.plain() == Kind::File {
@@ -248,7 +247,8 @@ impl Reader<'_> {
         Ok(())
     }
 
-    /// What an entry makes of a file: a pointer to the bytes that it has means those.
+    /// Returns the new content for a tree entry. A pointer to the current large file means
+    /// unchanged content.
     fn bytes_of(&self, shown: &Shown, entry: &TreeEntry) -> Result<intent::Bytes> {
         let kind = kind_of(entry.mode);
         let is_it = kind == Kind::File
@@ -260,7 +260,7 @@ impl Reader<'_> {
         })
     }
 
-    /// Ends an entry, with all that is in it.
+    /// Removes an entry recursively. File deletions are deferred for move detection.
     fn vanish(&mut self, shown: &Shown) -> Result<()> {
         let mut dirs = Vec::new();
         let mut todo = vec![shown.clone()];
@@ -302,8 +302,9 @@ impl Reader<'_> {
         Ok(self.out)
     }
 
-    /// Copies of a file with several names go with the last of them, which no single act knows
-    /// to be the last: those that nobody meant become files of their own.
+    /// Turns the untouched conflict copies of a hard-linked file into independent files if the
+    /// commit removes every name. The copies would otherwise vanish, because no single deletion
+    /// sees the last name.
     fn leave_copies(&mut self) -> Result<()> {
         let (src, base) = (self.at.src, self.stock.base);
         let is_linked = |s: &&Shown| s.links > 0 || !s.link.is_empty();
@@ -321,7 +322,7 @@ impl Reader<'_> {
                 let dirs = shown::unified(src, base, place.parent)?;
                 let mut group = shown::group(src, base, &dirs, &place.name)?;
                 group.retain(|s| s.versions.iter().any(|v| v.id == id));
-                // Where another file has the name, this one's is shown as a copy.
+                // If a different file won the name, the linked file appears as a conflict copy.
                 let name = group
                     .iter()
                     .find(|s| s.role == Role::Main || !s.link.is_empty());
@@ -353,7 +354,7 @@ impl Reader<'_> {
         Ok(())
     }
 
-    /// New paths whose bytes, on either side, no other path has: which vanished entry each was.
+    /// Detects moves. Maps an added path to the index of the matching removed entry.
     fn moves(&self) -> Result<BTreeMap<Vec<u8>, usize>> {
         let mut gone: BTreeMap<intent::Bytes, Vec<usize>> = BTreeMap::new();
         for (i, shown) in self.gone.iter().enumerate() {
@@ -370,7 +371,7 @@ impl Reader<'_> {
             born.entry(bytes).or_default().push(new);
         }
         let mut out = BTreeMap::new();
-        // What the makers of commits that came ahead called a move is one.
+        // File ids in unrecorded commits identify moves exactly.
         let ids: BTreeMap<FileId, usize> = (self.gone.iter().enumerate())
             .map(|(i, shown)| (shown.id(), i))
             .collect();
@@ -382,7 +383,7 @@ impl Reader<'_> {
                 out.insert(new.path.clone(), *i);
             }
         }
-        // Empty files are alike without having anything to do with each other.
+        // Otherwise match by unique content. Empty files are equal by coincidence and never match.
         let empty = id_of(ObjectKind::Blob, b"");
         for (bytes, gone) in gone.iter().filter(|((_, blob), _)| *blob != empty) {
             let new = born.get(bytes).map(Vec::as_slice);
@@ -434,7 +435,7 @@ impl Reader<'_> {
         Ok(())
     }
 
-    /// The id by which a new file is known where it was made, if it is free here.
+    /// Returns the id assigned to a new file by an unrecorded commit, if unused locally.
     fn known_id(&self, dirs: &[FileId], name: &EntryName) -> Result<Option<FileId>> {
         for id in self.stock.ahead.ids(dirs, name) {
             let is_born = |c: &Change| matches!(c, Change::Born { id: other, .. } if *other == id);
@@ -449,7 +450,7 @@ impl Reader<'_> {
         Ok(None)
     }
 
-    /// Writes are on top of what was brought ahead.
+    /// Makes the writes also replace the versions from unrecorded commits.
     fn put_on(&self, made: &mut [Change], path: &[u8]) {
         for change in made {
             if let Change::Write { base, .. } = change {
@@ -458,7 +459,8 @@ impl Reader<'_> {
         }
     }
 
-    /// A file that arrives has the bytes of the commit, on top of what was brought ahead.
+    /// Adds a write for a created or moved file if the content changed or unrecorded versions must
+    /// be replaced.
     fn bring(
         &self,
         made: &mut Vec<Change>,
@@ -486,8 +488,8 @@ impl Reader<'_> {
         });
     }
 
-    /// What was changed ahead and changed back is as it was because the author wants it so: the
-    /// records that are to come must not end it.
+    /// Re-asserts files changed by an unrecorded commit and reverted by the push. The late records
+    /// would otherwise undo the revert.
     fn assert_ahead(&mut self) -> Result<()> {
         let ahead = self.stock.ahead;
         for path in ahead.paths() {
@@ -508,7 +510,7 @@ impl Reader<'_> {
         Ok(())
     }
 
-    /// What the base shows at a path of git's.
+    /// Looks up a git path in the base state.
     fn look(&self, path: &[u8]) -> Result<Option<Shown>> {
         let mut dirs = vec![FileId::ROOT];
         let mut found: Option<Shown> = None;
@@ -539,8 +541,7 @@ impl Reader<'_> {
     }
 }
 
-/// The id of a file that came by stock git at this path; with a commit, of one whose path had a
-/// file before.
+/// Derives the id of an imported file from `path`. Pass `commit` if the plain id is already taken.
 #[must_use]
 pub fn path_id(path: &[u8], commit: Option<Oid>) -> FileId {
     let slash = path.iter().rposition(|b| *b == b'/');
@@ -586,7 +587,7 @@ fn kind_of(mode: u32) -> Kind {
     }
 }
 
-/// The executable bits as git has them, the others as they were.
+/// Applies git's executable flag to the mode `was`, preserving the remaining bits.
 fn set_mode(was: u32, git: u32) -> SetField {
     SetField::SetMode(if git == EXECUTABLE {
         was | 0o100 | ((was & 0o444) >> 2)

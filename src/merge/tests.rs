@@ -1,4 +1,4 @@
-//! The rules by example, and the laws on random histories.
+//! Example tests for the merge rules, and property tests on random histories.
 
 mod carried;
 mod cases;

@@ -1,7 +1,8 @@
-//! Commits of content: those that authors make, and the one that is the view of many heads.
+//! Content commits: commits of local changes, and derived merge commits for a view of several
+//! heads.
 //!
-//! Invariant: the view commit's bytes follow from the content commits and the tree alone, so
-//! every node names a merge by the same id.
+//! Invariant: a view commit depends only on the parent content commits and the tree, so every node
+//! computes the same id.
 
 use std::collections::BTreeSet;
 
@@ -14,15 +15,15 @@ use crate::record::git_commit::{self, EMAIL, GitCommit, NAME, identity};
 use crate::record::{RecordError, Result};
 use crate::store::objects::Objects;
 
-/// Name of the header that tells a merge and its rules' version.
+/// Header marking a derived merge commit. The value is the version of the merge rules.
 pub const MERGE_HEADER: &str = "cellfs-merge";
-/// Version of the rules. A change of any result needs another one.
+/// Version of the merge rules. Increment whenever any merge result changes.
 pub const MERGE_VERSION: &str = "2";
 const _: () = assert!(MERGE_VERSION.as_bytes()[0] == b'0' + crate::base::format::MERGE);
-/// Name of the header that ties a content commit to its record.
+/// Header linking a content commit to the record commit.
 pub const DOT_HEADER: &str = "cellfs-dot";
 
-/// Name of the header that tells which files are new or moved.
+/// Header listing the ids of created and moved files.
 pub const IDS_HEADER: &str = "cellfs-ids";
 
 /// Header of commits that git clients see only in their exported form. Commits of earlier releases
@@ -31,11 +32,11 @@ pub const EXPORT_HEADER: &str = "cellfs-export";
 
 const MERGE_MESSAGE: &[u8] = b"Merge\n";
 
-/// The commit that shows what these content commits make together: itself, if it is one.
-/// `tree` is the projection of the joined state. `None` if there is no content yet.
+/// Returns the view commit for `contents`: `None` if empty, the commit itself if single, otherwise
+/// a new merge commit. `tree` is the projection of the merged state.
 ///
 /// # Errors
-/// When a commit cannot be read or written.
+/// Fails if a commit cannot be read or written.
 pub fn view(objs: &dyn Objects, contents: &[Oid], tree: Oid) -> Result<Option<Oid>> {
     let parents: BTreeSet<Oid> = contents.iter().copied().collect();
     if parents.len() < 2 {
@@ -57,14 +58,14 @@ pub fn view(objs: &dyn Objects, contents: &[Oid], tree: Oid) -> Result<Option<Oi
     commit.put(objs).map(Some)
 }
 
-/// A content commit to be made for a batch of an author's own changes.
+/// The inputs for a content commit of local changes.
 #[derive(Clone, Debug)]
 pub struct NewContent<'a> {
     /// The projection of the state.
     pub tree: Oid,
-    /// The content commits of the frontier, or the view of it.
+    /// The frontier's content commits, or the frontier's view commit.
     pub parents: Vec<Oid>,
-    /// The record commit that will describe it.
+    /// The dot of the matching record commit.
     pub dot: Dot,
     /// The author's name.
     pub name: &'a str,
@@ -72,16 +73,16 @@ pub struct NewContent<'a> {
     pub email: &'a str,
     /// Seconds since 1970.
     pub seconds: i64,
-    /// What was done.
+    /// The commit message.
     pub message: &'a str,
-    /// Files that are new or moved: see [`placed_by`].
+    /// Created and moved files. See [`placed_files`].
     pub placed: Vec<(u32, FileId)>,
 }
 
-/// Makes a content commit.
+/// Writes a content commit.
 ///
 /// # Errors
-/// When the store fails.
+/// Fails if the store cannot be written.
 pub fn mint(objs: &dyn Objects, new: NewContent<'_>) -> Result<Oid> {
     let parents: BTreeSet<Oid> = new.parents.into_iter().collect();
     let who = identity(new.name, new.email, new.seconds);
@@ -110,8 +111,8 @@ pub fn mint(objs: &dyn Objects, new: NewContent<'_>) -> Result<Oid> {
     commit.put(objs)
 }
 
-/// Which files these changes put somewhere, each with a hash of its directory's id and of its
-/// name: who has the content without its records knows the files by that.
+/// Returns the location hash and id of the files created or moved by `changes`. Lets a node without
+/// the records identify the files.
 #[must_use]
 pub fn placed_by(changes: &[Change]) -> Vec<(u32, FileId)> {
     let placed = changes.iter().filter_map(|c| match c {
@@ -130,7 +131,7 @@ pub fn placed_by(changes: &[Change]) -> Vec<(u32, FileId)> {
     placed.take(limit::NAMED_IDS_MAX + 1).collect()
 }
 
-/// See [`placed_by`].
+/// Hashes a directory id and a name. See [`placed_files`].
 #[must_use]
 pub fn place_hash(parent: FileId, name: &EntryName) -> u32 {
     let mut hasher = blake3::Hasher::new();
@@ -141,7 +142,7 @@ pub fn place_hash(parent: FileId, name: &EntryName) -> u32 {
     u32::from_be_bytes(out)
 }
 
-/// Hash, number, branch if it is another than the commit's.
+/// Location hash, file number, and the branch if different from the commit's branch.
 type Id = (u32, u64, Option<u64>);
 
 fn encode_ids(branch: BranchId, placed: &[(u32, FileId)]) -> Result<Vec<u8>> {
@@ -153,7 +154,8 @@ fn encode_ids(branch: BranchId, placed: &[(u32, FileId)]) -> Result<Vec<u8>> {
     Ok(data_encoding::BASE64_NOPAD.encode(&bytes).into_bytes())
 }
 
-/// What [`placed_by`] said when the commit was made; nothing if it does not parse.
+/// Decodes the [`placed_files`] list of a commit. Returns an empty list for a missing or invalid
+/// header.
 #[must_use]
 pub fn ids_of(commit: &GitCommit) -> Vec<(u32, FileId)> {
     let (Some(dot), Some(text)) = (dot_of(commit), commit.header(IDS_HEADER)) else {
@@ -168,7 +170,7 @@ pub fn ids_of(commit: &GitCommit) -> Vec<(u32, FileId)> {
     ids.unwrap_or_default().into_iter().map(id).collect()
 }
 
-/// The record that describes a content commit, if the commit says so.
+/// Returns the dot claimed by a content commit's header.
 #[must_use]
 pub fn dot_of(commit: &GitCommit) -> Option<Dot> {
     let text = std::str::from_utf8(commit.header(DOT_HEADER)?).ok()?;

@@ -1,14 +1,14 @@
-//! Under which host this node's HTTP port is offered to git clients.
+//! Chooses the host in the URLs offered to git clients.
 //!
-//! What the person says; else the address that the node listens on. When that is all of them,
-//! it is this machine's own name for itself while only this machine may use the port, and the
-//! first address at which other nodes are told to find this one when others may, too.
+//! A host given by the user takes precedence over the listen address. A wildcard listen address
+//! becomes loopback if the port is restricted to the local machine, and otherwise the first usable
+//! address advertised to peers.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use crate::control::failure::{Answer, Failure};
 
-/// Host and port, as they stand in a URL. `open`: other machines may use the port.
+/// Returns `host:port` for a URL. `open` is true if remote machines may use the port.
 pub(super) fn authority(listen: SocketAddr, open: bool, own: &[SocketAddr]) -> String {
     let loopback = || match listen.ip() {
         IpAddr::V4(_) => IpAddr::from([127, 0, 0, 1]),
@@ -35,10 +35,10 @@ fn may_be_reached(ip: IpAddr) -> bool {
     !(local || ip.is_loopback() || ip.is_unspecified())
 }
 
-/// What a person gave as host, with our port unless it has one.
+/// Parses a host given by the user, appending `port` if the host has no port.
 ///
 /// # Errors
-/// When it cannot stand in a URL.
+/// Fails if the host is not valid in a URL.
 pub(super) fn given(host: &str, port: u16) -> Answer<String> {
     let wrong = || {
         Failure::usage(format!("--host {host}: not a host")).hint(

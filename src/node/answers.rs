@@ -1,4 +1,4 @@
-//! What the node answers to commands and over HTTP.
+//! Handlers for control commands and HTTP status pages.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -26,13 +26,13 @@ use crate::doors::http::{Lanes, Pages};
 use crate::peers::{self, MemberState, Peers, PeersError};
 use crate::volume::Volume;
 
-/// Clocks further apart than this are worth a warning, seconds.
+/// Clock skew above this many seconds produces a warning.
 const SKEW_S_MAX: i64 = 300;
 
-/// How long the ticket is good that is printed when a folder is mounted.
+/// Lifetime of the ticket printed when a folder is mounted.
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
-/// See the module.
+/// Serves control commands, HTTP pages and incoming bulk connections for the node.
 #[derive(Debug, Clone)]
 pub(super) struct Answers(pub(super) Arc<NodeInner>);
 
@@ -46,7 +46,7 @@ impl From<PeersError> for Failure {
     }
 }
 
-/// Whether a file has the name that folders keep for themselves.
+/// Returns whether the volume's root has an entry hidden by the virtual `.cellfs` directory.
 fn hides(v: &Volume) -> bool {
     let view = v.view();
     let name = crate::base::name::OWN_NAME;
@@ -148,7 +148,7 @@ impl NodeInner {
         let volumes = self.all_volumes();
         let full = volumes.iter().filter(|v| v.waits_for_room()).map(|v| {
             format!(
-                "volume {}: the disk was full when the node started: all can be read, nothing is \
+                "volume {}: the disk was full when the node started: reads work, but nothing is \
                  written until there is room",
                 v.name()
             )
@@ -156,21 +156,21 @@ impl NodeInner {
         let troubles = volumes.iter().filter_map(|v| {
             let why = v.trouble()?;
             Some(format!(
-                "volume {}: commits fail, what is written stays in the journal: {why}",
+                "volume {}: commits fail, so writes stay in the journal: {why}",
                 v.name()
             ))
         });
         let damaged = volumes.iter().filter_map(|v| {
             let what = v.damage()?;
             Some(format!(
-                "volume {}: what was written last may be lost: {what}",
+                "volume {}: the most recent writes may be lost: {what}",
                 v.name()
             ))
         });
         let hidden = volumes.iter().filter(|v| hides(v)).map(|v| {
             format!(
-                "volume {}: what is called .cellfs at the top is not shown in folders; rename it in \
-                 a clone: git mv .cellfs NAME",
+                "volume {}: the top-level entry .cellfs is not shown in folders; rename it in a \
+                 clone: git mv .cellfs NAME",
                 v.name()
             )
         });
@@ -182,7 +182,8 @@ impl NodeInner {
                 "files that are"
             };
             Some(format!(
-                "volume {}: {n} {what} in no commit: take what you need of {}, then remove it",
+                "volume {}: {n} {what} in no commit: copy the files you need from {}, then \
+                 remove that directory",
                 v.name(),
                 dir.display()
             ))
@@ -256,7 +257,7 @@ impl NodeInner {
         })
     }
 
-    /// What is printed when a folder is mounted.
+    /// Collects the details printed when a folder is mounted.
     pub(super) async fn facts(&self, dir: Option<PathBuf>, volume: &VolumeName) -> Ready {
         let ticket = match self.peers() {
             Some(p) => p.shown_invite(DAY, DAY / 2).await.ok(),
@@ -485,7 +486,7 @@ fn gathered(v: &Volume) -> Answer<Gathered> {
     })
 }
 
-/// A member by its id, the start of its id, or its name.
+/// Finds a member by id, id prefix or name.
 fn find_member(p: &Peers, text: &str) -> Answer<NodeId> {
     let mut all = p.members();
     // A machine that rejoined with a new key shares its name with its former entry.
@@ -507,7 +508,8 @@ fn find_member(p: &Peers, text: &str) -> Answer<NodeId> {
 }
 
 impl NodeInner {
-    /// The last heads of a node that were accepted here, as an opaque note.
+    /// Encodes the latest locally accepted heads of a node, as an opaque note for the membership
+    /// log.
     fn heads_of(&self, id: NodeId) -> Vec<u8> {
         let mut heads = Vec::new();
         for v in self.all_volumes() {

@@ -1,14 +1,18 @@
-//! Promises between nodes to keep copies of large files: the sockets, disk and clock around
+//! Promises between nodes to retain large files: network, disk and clock for the state machine in
 //! [`crate::copies`].
 //!
-//! Invariants: a promise is on the disk before a peer hears of it. It is made only of a file that
-//! counts here and all of whose pieces were read and hashed, within [`SOUND_FOR`]; from before it
-//! is made until it is on the disk nobody takes the file out of what counts ([`Promises::still`]).
-//! A file is taken out by [`NodeInner::let_go`] only after enough others promised, and while they
-//! do. Tasks: one that ticks, one for each question to a peer or of one; the disk is used on
-//! threads that may wait.
+//! Invariants:
+//! - A promise is durable before a peer receives the promise.
+//! - The node promises only a retained file whose chunks were verified within [`VERIFIED_TTL`].
+//! - The file stays retained from the final check until the promise is durable
+//!   ([`PromiseService::lock_promises`]).
+//! - [`NodeInner::drop_copy`] marks a file as cached only while enough peers promise to retain the
+//!   file.
 //!
-//! The file `promises` of the node is its version, then the postcard of what was promised.
+//! Tasks: a ticker, and a task per outgoing or incoming request. Disk access runs on blocking
+//! threads.
+//!
+//! The `promises` file holds a version byte followed by the postcard-encoded promises.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -31,34 +35,34 @@ use crate::store::objects::{ObjectKind, Objects};
 use crate::volume::{Volume, VolumeResult};
 
 const TICK: Duration = Duration::from_secs(1);
-/// A peer may have to read and hash all of a file before it answers.
+/// Timeout for a promise. The peer may have to hash the whole file first.
 const ANSWER: Duration = Duration::from_secs(600);
-/// What needs no reading is answered within this.
+/// Timeout for requests that need no hashing.
 const WORD: Duration = Duration::from_secs(10);
-/// A file that was read and hashed is taken to be sound for this long.
+/// How long a successful verification of a file stays valid.
 const SOUND_FOR: Duration = Duration::from_secs(6 * 3600);
-/// Files that were found sound and are kept in mind.
+/// Maximum number of cached verification results.
 const SOUND_MAX: usize = 4096;
 
-/// A file: the volume, and the head of its manifest.
+/// Identifies a large file by volume and manifest head.
 type File = (VolumeName, Oid);
 type Kept = BTreeMap<File, BTreeMap<NodeId, u64>>;
 
-/// Why a copy stays here, for people.
+/// The user-facing reason why a local copy cannot be dropped.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub(super) struct Stays(pub(super) String);
 
-/// Who waits for what the machine says.
+/// Tasks waiting for an output of the state machine.
 #[derive(Debug, Default)]
 struct Waiting {
-    /// Peers, for a promise or for whether an attempt is on.
+    /// Peer requests for a promise or for the status of an attempt.
     peers: HashMap<(NodeId, File, u64), oneshot::Sender<bool>>,
-    /// Our own attempts.
+    /// Local attempts to drop a copy.
     own: HashMap<u64, oneshot::Sender<Result<(), Why>>>,
 }
 
-/// See the module.
+/// The promise state machine with persistence and a verification cache.
 #[derive(Debug)]
 pub(super) struct Promises {
     path: PathBuf,
@@ -72,11 +76,11 @@ fn lock<T>(m: &Mutex<T>) -> MutexGuard<'_, T> {
     m.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Nothing is promised and nobody lets go while this is held.
+/// While the guard is held, no promise is made and no drop attempt starts.
 pub(super) struct Still<'a>(MutexGuard<'a, Copies<File>>);
 
 impl Still<'_> {
-    /// Whether somebody relies on our copy, or we are about to let go of it.
+    /// Returns whether a peer relies on the local copy, or a drop attempt is running.
     pub(super) fn is_bound(&self, volume: &VolumeName, head: &Oid) -> bool {
         let file = (volume.clone(), *head);
         self.0.is_on(&file) || !self.0.promised_to(&file).is_empty()
@@ -94,7 +98,7 @@ fn read(path: &Path) -> io::Result<Kept> {
         _ => None,
     };
     let Some(lines) = parsed else {
-        let why = format!("{} is of another version, or damaged", path.display());
+        let why = format!("{} is damaged or has an unsupported version", path.display());
         return Err(io::Error::other(why));
     };
     let mut out = Kept::new();
@@ -143,7 +147,7 @@ impl Promises {
         u64::try_from(self.began.elapsed().as_millis()).unwrap_or(u64::MAX / 2)
     }
 
-    /// Gives the machine an input. What it promises is on the disk when this returns. Blocking.
+    /// Feeds an input to the state machine. New promises are durable on return. Blocking.
     fn handle(&self, input: Input<File>) -> Vec<Output<File>> {
         let mut machine = lock(&self.machine);
         self.handle_in(&mut machine, input)
@@ -154,8 +158,9 @@ impl Promises {
         if out.iter().any(|o| matches!(o, Output::Note))
             && let Err(e) = write(&self.path, machine.promises())
         {
-            tracing::warn!(error = %e, "what is promised is not on the disk; nothing is promised");
-            // It is not told, so nobody relies on it; who asked lets it go, or is asked later.
+            tracing::warn!(error = %e, "cannot save promises; refusing the request");
+            // Refuse, so no peer relies on the unsaved promise. A release or a later inquiry clears
+            // the promise from memory.
             for o in &mut out {
                 if let Output::Answer { promised, .. } = o {
                     *promised = false;
@@ -182,7 +187,7 @@ impl Promises {
     }
 }
 
-/// Whether all of a file is here, durable and as it should be. Blocking; reads all of it.
+/// Returns whether the local copy is complete, durable and intact. Reads the whole file. Blocking.
 fn check(v: &Volume, head: &Oid) -> VolumeResult<bool> {
     let chunks = v.chunks()?;
     let list = v.large_head(head)?;
@@ -208,7 +213,7 @@ fn check(v: &Volume, head: &Oid) -> VolumeResult<bool> {
     Ok(true)
 }
 
-/// Asks a peer, and reads at most so many bytes of an answer.
+/// Sends a request to a peer and reads up to `max_bytes` of the reply.
 async fn question(peers: &Peers, peer: NodeId, ask: &Ask, most: usize) -> io::Result<Vec<u8>> {
     let (mut to, mut from) = peers.request(peer).await.map_err(io::Error::other)?;
     to.write_all(&ask.encode()).await?;
@@ -216,7 +221,7 @@ async fn question(peers: &Peers, peer: NodeId, ask: &Ask, most: usize) -> io::Re
     from.read_all(most).await
 }
 
-/// Runs until the node stops: what is promised is looked after.
+/// Drives the state machine's timers and ends promises to former members, until the node stops.
 pub(super) async fn run(node: Arc<NodeInner>) {
     loop {
         tokio::select! {
@@ -240,12 +245,12 @@ pub(super) async fn run(node: Arc<NodeInner>) {
 }
 
 impl NodeInner {
-    /// Gives the machine an input, and does what it says.
+    /// Feeds an input to the state machine and executes the outputs.
     async fn tell(&self, input: Input<File>) {
         let work = self.blocking(move |n| Ok(n.copies.handle(input)));
         match work.await {
             Ok(out) => self.carry_out(out),
-            Err(e) => tracing::debug!(error = %e, "a promise after the end"),
+            Err(e) => tracing::debug!(error = %e, "promise event dropped during shutdown"),
         }
     }
 
@@ -258,7 +263,7 @@ impl NodeInner {
     fn carry_out_one(&self, output: Output<File>) {
         let Some(me) = self.me.upgrade() else { return };
         match output {
-            // Done by who got it from the machine.
+            // `handle_locked` has already saved the promises.
             Output::Note => {}
             Output::Ask {
                 peer,
@@ -307,7 +312,7 @@ impl NodeInner {
                     .peers
                     .remove(&(peer, file, attempt));
                 if let Some(waits) = waits {
-                    // Who went does not wait.
+                    // The requesting task may have timed out.
                     let _ = waits.send(yes);
                 }
             }
@@ -317,12 +322,13 @@ impl NodeInner {
                     let work = me.blocking(move |n| {
                         let v = n.volume(&f.0);
                         if let Some(Err(e)) = v.map(|v| v.give_away(&[f.1])) {
-                            tracing::warn!(volume = %f.0, head = %f.1, error = %e, "after a restart it counts again");
+                            tracing::warn!(volume = %f.0, head = %f.1, error = %e, "cannot save the drop; the copy is retained again after a restart");
                         }
                         Ok(())
                     });
                     let done = work.await;
                     let waits = lock(&me.copies.waiting).own.remove(&attempt);
+                    // Release the peers' promises only after the local copy is marked as cached.
                     me.tell(Input::Done { file, attempt }).await;
                     if let (Some(waits), Ok(())) = (waits, done) {
                         let _ = waits.send(Ok(()));
@@ -337,7 +343,7 @@ impl NodeInner {
                 tokio::spawn(async move {
                     let told = me.ask_one(peer, &file, attempt, What::Release, WORD).await;
                     if told.is_none() {
-                        tracing::debug!(peer = %peer.short(), "it asks by itself whether it is released");
+                        tracing::debug!(peer = %peer.short(), "release not delivered; the peer will inquire later");
                     }
                 });
             }
@@ -368,7 +374,8 @@ impl NodeInner {
         }
     }
 
-    /// Looks at a file that a peer wants a promise of, and tells the machine. Blocking.
+    /// Verifies a file for a peer's promise request and passes the result to the state machine.
+    /// Blocking.
     fn check_and_tell(&self, peer: NodeId, file: File, attempt: u64) -> Vec<Output<File>> {
         let v = self.volume(&file.0);
         let counts = |v: &Volume| !v.is_away(&file.1);
@@ -383,11 +390,12 @@ impl NodeInner {
                 Ok(true) => self.copies.found_sound(&file),
                 Ok(false) => {}
                 Err(e) => {
-                    tracing::info!(volume = %file.0, head = %file.1, error = %e, "not promised");
+                    tracing::info!(volume = %file.0, head = %file.1, error = %e, "promise refused: cannot verify the file");
                 }
             }
         }
-        // What was seen may have changed since; now nobody takes it out of what counts.
+        // The file may have been dropped during verification. Check again under the lock, where no
+        // drop can start.
         let mut machine = lock(&self.copies.machine);
         let is_here = |v: &Volume| {
             let lacks = v.lacks(&file.1, 1);
@@ -404,7 +412,7 @@ impl NodeInner {
         self.copies.handle_in(&mut machine, input)
     }
 
-    /// A word of a peer; none if it gave none.
+    /// Asks a peer a yes/no question. Returns `None` without a valid reply.
     async fn ask_one(
         &self,
         peer: NodeId,
@@ -424,14 +432,14 @@ impl NodeInner {
         wire::decode_answer(&bytes).ok()
     }
 
-    /// Asks members to keep their copies of a file, and takes ours out of what counts when enough
-    /// have promised.
+    /// Asks members to retain a file, and marks the local copy as cached once enough members have
+    /// promised.
     pub(super) async fn let_go(&self, v: &Arc<Volume>, head: Oid) -> Result<(), Stays> {
         let stays = |why: &str| Stays(why.to_owned());
         let peers = self.peers().ok_or_else(|| stays("the node is starting"))?;
         let peers: Vec<NodeId> = peers.connected().into_iter().map(|(n, _)| n).collect();
         let mut random = [0; 8];
-        getrandom::fill(&mut random).map_err(|_| stays("there is no randomness"))?;
+        getrandom::fill(&mut random).map_err(|_| stays("cannot get random bytes"))?;
         let attempt = u64::from_le_bytes(random);
         let (tell, told) = oneshot::channel();
         lock(&self.copies.waiting).own.insert(attempt, tell);
@@ -447,7 +455,7 @@ impl NodeInner {
         match told.await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(why)) => Err(self.said(&why)),
-            Err(_) => Err(stays("the node is ending")),
+            Err(_) => Err(stays("the node is shutting down")),
         }
     }
 
@@ -455,7 +463,7 @@ impl NodeInner {
         Stays(match why {
             Why::Promised(node) => {
                 let name = self.name_of(*node);
-                format!("node {name} is letting go of its copy and relies on this one")
+                format!("node {name} is dropping its copy and relies on this one")
             }
             Why::Under(promised, wanted) => {
                 let nodes = if *promised == 1 {
@@ -465,12 +473,12 @@ impl NodeInner {
                 };
                 format!("{promised} other {nodes} promised to keep a copy; {wanted} must")
             }
-            Why::Busy => "it is about to go already".to_owned(),
-            Why::TooMany => "too many files are about to go; it is tried again".to_owned(),
+            Why::Busy => "the file is already being dropped".to_owned(),
+            Why::TooMany => "too many files are being dropped; the node will retry".to_owned(),
         })
     }
 
-    /// What a member is called.
+    /// Returns a member's name, or the short id of an unknown node.
     pub(super) fn name_of(&self, node: NodeId) -> String {
         let found = self.peers().and_then(|p| {
             let all = p.members().into_iter();
@@ -479,7 +487,7 @@ impl NodeInner {
         found.unwrap_or_else(|| node.short())
     }
 
-    /// What a node holds of a file, as it says.
+    /// Asks a peer how much of a file the peer holds.
     pub(super) async fn told_by(&self, peer: NodeId, file: &File) -> Option<Told> {
         let ask = Ask {
             volume: file.0.clone(),
@@ -492,7 +500,7 @@ impl NodeInner {
         Told::decode(&bytes).ok()
     }
 
-    /// What is here of a file. Blocking.
+    /// Returns how much of a file is stored locally. Blocking.
     pub(super) fn told(&self, file: &File) -> Option<Told> {
         let v = self.volume(&file.0)?;
         let len = v.large_head(&file.1).ok()?.len;
@@ -506,7 +514,7 @@ impl NodeInner {
     }
 }
 
-/// Answers a member, of whose request the length and the kind were read.
+/// Serves a member's request. The caller has already read the length and the kind.
 pub(super) async fn serve(
     node: Arc<NodeInner>,
     peer: NodeId,
@@ -516,7 +524,7 @@ pub(super) async fn serve(
 ) -> io::Result<()> {
     let len = len as usize;
     if !(1..=wire::REQUEST_BYTES_MAX).contains(&len) {
-        return Err(io::Error::other("a request of an impossible length"));
+        return Err(io::Error::other("invalid request length"));
     }
     let mut bytes = vec![wire::KIND_COPY; len];
     let rest = bytes.get_mut(1..).unwrap_or_default();

@@ -28,9 +28,9 @@ pub(super) enum FetchError {
     Io(#[from] io::Error),
     #[error("peer: {0}")]
     Peer(#[from] crate::peers::PeersError),
-    #[error("it was given up")]
+    #[error("the fetch was given up")]
     GivenUp,
-    #[error("the peer has not got it")]
+    #[error("the peer has none of the wanted heads")]
     NotHere,
     #[error("{0}")]
     Incoming(#[from] IncomingError),
@@ -43,15 +43,15 @@ pub(super) enum FetchError {
 }
 
 impl FetchError {
-    /// Whether something was missing in what came.
+    /// Returns whether the response lacked required objects.
     fn is_of_what_came(&self) -> bool {
         let incomplete = matches!(self, Self::Incoming(IncomingError::Objects(_)));
         incomplete || matches!(self, Self::Exchange(_))
     }
 }
 
-/// Shows these heads: out of what came with their announcements, if that is enough, else by
-/// fetching their closure from a peer.
+/// Adds the wanted heads to the view. Uses the announced packs where sufficient, and otherwise
+/// fetches the closure from a peer.
 pub(super) async fn fetch(
     node: &Arc<NodeInner>,
     name: &VolumeName,
@@ -78,7 +78,7 @@ pub(super) async fn fetch(
         }
         Err(_) => {}
     }
-    // Some of it may be here in any case.
+    // Even a failed fetch may have admitted some heads.
     node.looks.ask(name);
     done
 }
@@ -99,7 +99,7 @@ async fn fetch_into(
     ask(node, Arc::clone(volume), rest, under_way).await
 }
 
-/// Shows the heads whose packs came with them, and returns the others.
+/// Admits the heads announced with a usable pack. Returns the remaining heads.
 fn unpack(
     volume: &Volume,
     want: Vec<Wanted>,
@@ -118,8 +118,8 @@ fn unpack(
                 under_way.found_false(judged.lies);
             }
             Err(e) => {
-                // Most often its parents are not here yet.
-                tracing::debug!(head = %head.id, error = %e, "an announcement's pack is of no use");
+                // Usually the parents have not arrived yet.
+                tracing::debug!(head = %head.id, error = %e, "cannot use the announced pack");
                 rest.push(head);
             }
         }
@@ -130,7 +130,7 @@ fn unpack(
     Ok(rest)
 }
 
-/// Takes in a small pack that makes the closure of this head complete.
+/// Stores a small pack that completes the closure of `head`.
 fn take(volume: &Volume, pack: Vec<u8>, head: &HeadNotice) -> Result<Judged, FetchError> {
     let repo = &**volume.repo();
     if repo.has(&head.id).unwrap_or(false) {
@@ -141,7 +141,7 @@ fn take(volume: &Volume, pack: Vec<u8>, head: &HeadNotice) -> Result<Judged, Fet
     Ok(judged)
 }
 
-/// Takes in a pack that makes the closure of these heads complete.
+/// Receives and stores a pack that completes the closure of `heads`.
 fn receive(
     volume: &Volume,
     from: impl Read,
@@ -158,7 +158,7 @@ fn receive(
     Ok(judged)
 }
 
-/// Fetches the closure of these heads from a peer and shows them.
+/// Fetches the closure of the wanted heads from a peer and admits the heads.
 async fn ask(
     node: &NodeInner,
     volume: Arc<Volume>,
@@ -170,7 +170,9 @@ async fn ask(
     let plain = have.without_seen();
     match (ask_with(node, &volume, &want, have, under_way).await, plain) {
         (Err(e), Some(plain)) if e.is_of_what_came() => {
-            tracing::debug!(error = %e, "not enough came, asking for more");
+            tracing::debug!(error = %e, "incomplete response; retrying with head ids only");
+            // Sequence numbers mislead the peer if two commits share a dot. Retry with head ids
+            // only.
             under_way.again();
             ask_with(node, &volume, &want, plain, under_way).await
         }

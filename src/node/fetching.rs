@@ -1,8 +1,7 @@
-//! Fetches under way: how far each is, whether it is alive, and how it is ended.
+//! Progress, liveness and cancellation of running fetches.
 //!
-//! Invariant: a fetch that was given up reads nothing more from its peer, and what it says
-//! afterwards counts for nothing. Work of our own on what came, which may take long, is never
-//! taken for a peer's silence.
+//! Invariants: a cancelled fetch reads nothing more from the peer, and its result is ignored. Time
+//! spent processing received data never counts as silence of the peer.
 
 use std::future::Future;
 use std::io;
@@ -20,24 +19,24 @@ use crate::control::wire::SyncProgress;
 use crate::replicator::HeadNotice;
 use crate::store::incoming::Progress;
 
-/// A peer that has said what it will send may take this long to find out what that is.
+/// Time a peer may spend enumerating objects after naming the heads to be sent.
 const COUNTING: Duration = Duration::from_secs(600);
 
-/// A fetch under way. Shared by its task, the replicator's task and who asks for the status.
+/// A running fetch, shared by the fetch task, the replicator task and status requests.
 #[derive(Debug)]
 pub(super) struct Fetching {
-    /// From whom.
+    /// The peer serving the fetch.
     pub(super) from: NodeId,
-    /// The pack that comes.
+    /// Progress of the incoming pack.
     pub(super) pack: Progress,
     bytes: AtomicU64,
     began: Instant,
-    /// The peer has said which heads it will send.
+    /// The peer has named the heads to be sent.
     promised: AtomicBool,
-    /// All has come, and is being checked and taken in.
+    /// The pack has arrived and is being verified and stored.
     here: AtomicBool,
     given_up: CancellationToken,
-    /// Notices whose commits turned out to be others.
+    /// Head announcements contradicted by the fetched commits.
     lies: Mutex<Vec<HeadNotice>>,
 }
 
@@ -55,40 +54,40 @@ impl Fetching {
         }
     }
 
-    /// Takes note of notices whose commits turned out to be others.
+    /// Records head announcements contradicted by the fetched commits.
     pub(super) fn found_false(&self, lies: Vec<HeadNotice>) {
         let mut all = self.lies.lock().unwrap_or_else(PoisonError::into_inner);
         all.extend(lies);
     }
 
-    /// What was noted so far.
+    /// Takes the false announcements recorded so far.
     pub(super) fn lies(&self) -> Vec<HeadNotice> {
         std::mem::take(&mut *self.lies.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Ends the fetch: its next read fails.
+    /// Cancels the fetch. The next read fails.
     pub(super) fn give_up(&self) {
         self.given_up.cancel();
     }
 
-    /// Returns when the fetch was given up.
+    /// Waits until the fetch is cancelled.
     pub(super) async fn given_up(&self) {
         self.given_up.cancelled().await;
     }
 
-    /// The same is asked for anew.
+    /// Resets the progress before the request is repeated.
     pub(super) fn again(&self) {
         self.promised.store(false, Ordering::Relaxed);
         self.here.store(false, Ordering::Relaxed);
         self.pack.restart();
     }
 
-    /// The peer has said which heads it will send; the pack follows.
+    /// Records that the peer has named the heads. The pack follows.
     pub(super) fn promised(&self) {
         self.promised.store(true, Ordering::Relaxed);
     }
 
-    /// Nothing more is awaited from the peer.
+    /// Records that no more data is expected from the peer.
     pub(super) fn is_here(&self) {
         self.here.store(true, Ordering::Relaxed);
     }
@@ -97,7 +96,7 @@ impl Fetching {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// Whether there is a sign of life since `bytes` had come.
+    /// Returns whether the fetch was active since the byte count was `bytes`, and updates `bytes`.
     pub(super) fn is_alive_since(&self, bytes: &mut u64) -> bool {
         let before = std::mem::replace(bytes, self.bytes());
         let (done, total) = self.pack.objects();
@@ -109,7 +108,7 @@ impl Fetching {
             || (counting && self.began.elapsed() < COUNTING)
     }
 
-    /// For people.
+    /// Returns the progress for `cellfs status`.
     pub(super) fn progress(&self) -> SyncProgress {
         let (objects_done, objects_total) = self.pack.objects();
         SyncProgress {
@@ -121,7 +120,7 @@ impl Fetching {
     }
 }
 
-/// What a peer answers: counts bytes, and ends when the fetch is given up.
+/// Reads a peer's response, counting bytes. Reads fail once the fetch is cancelled.
 pub(super) struct Answer<R> {
     inner: R,
     fetch: Arc<Fetching>,

@@ -1,4 +1,4 @@
-//! The node behind the git door.
+//! The node's backend for the git gateway.
 
 use std::collections::HashSet;
 use std::path::PathBuf;
@@ -13,7 +13,7 @@ use crate::base::ref_update::{FetchReport, PushAdvertisement};
 use crate::doors::git::{Access, FetchRequest, FetchVerdict, GitHost, GitRefusal, RefUpdate};
 use crate::volume::{Volume, VolumeResult};
 
-/// See the module.
+/// Gives the git and git-lfs gateways access to the node's volumes.
 #[derive(Debug)]
 pub(super) struct Host(pub(super) Arc<NodeInner>);
 

@@ -1,4 +1,4 @@
-//! The past and the conflicts of a volume, for people.
+//! Handlers for the history and conflict commands.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -27,9 +27,9 @@ use crate::record::model::Kind;
 use crate::store::objects::{ObjectKind, Objects};
 use crate::volume::{Amendment, Volume};
 
-/// Conflicts in one answer.
+/// Maximum number of conflicts per response.
 const CONFLICTS_MAX: usize = 500;
-/// Files of two states that are compared at a time.
+/// Maximum number of differing files per diff.
 const DIFFERING_MAX: usize = 1_000;
 
 impl From<HistoryError> for Failure {
@@ -41,9 +41,9 @@ impl From<HistoryError> for Failure {
             HistoryError::NoPath(_) | HistoryError::BeforeFirst { .. } | HistoryError::Empty => {
                 f.hint(LOG)
             }
-            HistoryError::NotNow(p) => f.hint(format!("what became of it: cellfs log {}", word(p))),
+            HistoryError::NotNow(p) => f.hint(format!("see its history: cellfs log {}", word(p))),
             HistoryError::NotThen { path, .. } => {
-                f.hint(format!("when it was there: cellfs log {}", word(path)))
+                f.hint(format!("see when it existed: cellfs log {}", word(path)))
             }
             HistoryError::NoSpec(_) => {
                 f.hint("times are like 2026-11-21T10:00 (UTC) or 10min; commits are in cellfs log")
@@ -51,7 +51,7 @@ impl From<HistoryError> for Failure {
             HistoryError::Ambiguous { .. } => {
                 f.hint("give more of the commit's id: cellfs log --json")
             }
-            HistoryError::Future(_) => f.hint("times are UTC; how things are now is called main"),
+            HistoryError::Future(_) => f.hint("times are UTC; use main for the current state"),
             HistoryError::NoConflict(_) => f.hint("cellfs conflicts"),
             HistoryError::IsCopy { copy, of } => {
                 f.hint(format!("cellfs resolve {} --take {}", word(of), word(copy)))
@@ -62,16 +62,16 @@ impl From<HistoryError> for Failure {
                     word(path)
                 )),
             HistoryError::IsDirectory(p) | HistoryError::NotDirectory(p) => {
-                f.hint(format!("move what is in the way: mv {} OTHER", word(p)))
+                f.hint(format!("move the blocking entry: mv {} OTHER", word(p)))
             }
             HistoryError::NotFile(p) => f.hint(format!("cellfs log {}", word(p))),
-            HistoryError::Own(_) => f.hint("take what you need from it: cp"),
+            HistoryError::Own(_) => f.hint("copy the files you need with cp"),
             _ => f,
         }
     }
 }
 
-/// The same shape in another room's words.
+/// Converts between two types with the same JSON representation.
 fn same<T: Serialize, U: DeserializeOwned>(value: &T) -> Answer<U> {
     let value = serde_json::to_value(value).map_err(Failure::bug)?;
     serde_json::from_value(value).map_err(Failure::bug)
@@ -92,7 +92,7 @@ impl NodeInner {
             .clone()
     }
 
-    /// Names of nodes by their ids.
+    /// Returns a map from node id to node name.
     fn names(&self) -> BTreeMap<String, String> {
         let all = self.peers().map(|p| p.members()).unwrap_or_default();
         all.into_iter()
@@ -101,7 +101,7 @@ impl NodeInner {
             .collect()
     }
 
-    /// A new directory that whoever asked removes.
+    /// Creates a temporary directory. The client must remove the directory.
     fn scratch(&self) -> Answer<PathBuf> {
         let all = self.state().join("tmp");
         fs::create_dir_all(&all).map_err(text)?;
@@ -114,7 +114,7 @@ impl NodeInner {
         if let Err(e) = fs::remove_dir_all(&dir)
             && e.kind() != std::io::ErrorKind::NotFound
         {
-            tracing::warn!(dir = %dir.display(), error = %e, "not removed");
+            tracing::warn!(dir = %dir.display(), error = %e, "cannot remove the temporary directory");
         }
     }
 
@@ -160,7 +160,7 @@ impl NodeInner {
         let history = self.history(&v);
         let path = what.of.path.clone();
         let names = self.names();
-        // Members are known by their names of today.
+        // `--take` refers to members by current name.
         let take = match &what.take {
             Take::Main => Some(resolve::Take::Main),
             Take::Copy(p) => {
@@ -180,7 +180,7 @@ impl NodeInner {
         let edited = match &what.take {
             Take::Edited { file, seen } => {
                 if !file.starts_with(self.state().join("tmp")) {
-                    return Err(Failure::usage("a file that the node did not make"));
+                    return Err(Failure::usage("the edited file is outside the node's temporary directory"));
                 }
                 Some((fs::read(file).map_err(text)?, seen.clone()))
             }
@@ -192,6 +192,7 @@ impl NodeInner {
             let take = match (take, edited) {
                 (Some(take), _) => take,
                 (None, Some((bytes, seen))) => {
+                    // Refuse the edit if the conflict's versions changed since the checkout.
                     if history.seen(&now, &at)? != seen {
                         return Err(Failure::failed(format!(
                             "{at} was changed while you edited it"
@@ -234,7 +235,7 @@ impl NodeInner {
         let mut files = Vec::new();
         for (n, version) in conflict.main.iter().chain(&conflict.copies).enumerate() {
             let e = past.find(&version.path)?;
-            let e = e.ok_or_else(|| Failure::failed("it was changed meanwhile"))?;
+            let e = e.ok_or_else(|| Failure::failed("the file changed during the checkout"))?;
             let file = dir.join(format!("version-{n}"));
             match e.dir {
                 Some(_) => fs::write(&file, b""),
@@ -307,7 +308,8 @@ impl NodeInner {
         let v = self.known(what.of.volume.clone())?;
         let history = self.history(&v);
         let path = what.of.path.clone();
-        // Before what waits is committed: `1s` is a second before the command.
+        // Resolve the time before committing pending writes, so `1s` means a second before the
+        // command.
         let past = history.at(&now_of(&v.view()), &what.at)?;
         let (at, spec) = (path.clone(), what.at);
         let made = v.amend(move |view, stage, mint| {
@@ -338,7 +340,7 @@ impl NodeInner {
         })
     }
 
-    /// The history of one file; `None` if the path is a directory.
+    /// Returns the history of a file, or `None` if the path is a directory.
     pub(super) fn file_log(&self, what: &LogOf) -> Answer<Option<Vec<LogEntry>>> {
         let v = self.known(what.volume.clone())?;
         let Some(path) = what.path.as_ref().filter(|p| !p.is_root()) else {
@@ -378,7 +380,7 @@ impl NodeInner {
     }
 }
 
-/// What a member is called today goes before what it was called when it wrote.
+/// Replaces the name recorded in a commit with the member's current name, if known.
 fn rename(name: &mut String, node: &str, names: &BTreeMap<String, String>) {
     if let Some(n) = names.get(node) {
         name.clone_from(n);
@@ -394,10 +396,10 @@ fn named(mut c: Conflict, names: &BTreeMap<String, String>) -> Conflict {
     c
 }
 
-/// A path that differs, and what it is on both sides.
+/// A differing path with the old and the new entry.
 type Pair = (VolumePath, Option<Entry>, Option<Entry>);
 
-/// The files and links in which two states of a path differ.
+/// Returns the files and symlinks that differ between two states of a path.
 fn differing(
     path: &VolumePath,
     (a, x): (&Past, Option<Entry>),
@@ -432,7 +434,7 @@ fn differing(
         }
         if out.len() > DIFFERING_MAX {
             let what = format!("more than {DIFFERING_MAX} files differ");
-            return Err(Failure::failed(what).hint("name one of the directories in it"));
+            return Err(Failure::failed(what).hint("compare a subdirectory instead"));
         }
     }
     out.sort_by(|a, b| a.0.cmp(&b.0));
@@ -443,7 +445,7 @@ fn write_out(to: &Path, past: &Past, e: &Entry) -> Answer<()> {
     if let Some(above) = to.parent() {
         fs::create_dir_all(above).map_err(text)?;
     }
-    // Nobody reads a difference of large files line by line.
+    // A large file is exported as a git-lfs pointer, because a line diff of the content is useless.
     let bytes = past.git_bytes(e)?;
     if e.kind == Kind::Symlink {
         return symlink(OsStr::from_bytes(&bytes), to).map_err(text);
@@ -453,8 +455,8 @@ fn write_out(to: &Path, past: &Past, e: &Entry) -> Answer<()> {
     fs::set_permissions(to, fs::Permissions::from_mode(mode)).map_err(text)
 }
 
-/// Commits that lead to the view, newest first. Read by git: it knows best how to follow what is
-/// below a path.
+/// Lists the commits leading to the view, newest first. Runs `git log`, to reuse git's path
+/// filtering.
 pub(super) async fn log(v: &Volume, path: Option<VolumePath>, limit: u32) -> Answer<Vec<LogEntry>> {
     let heads: Vec<String> = v
         .view()

@@ -17,7 +17,7 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// The time between two progress lines.
 const PROGRESS_EVERY: Duration = Duration::from_secs(10);
 
-/// The cell that this node is in: as on disk, joined, or founded. Tells whether just joined.
+/// Loads, joins or founds the cell. The flag is true if the node has just joined.
 pub(super) async fn membership(
     options: &Options,
     config: &Config,

@@ -71,7 +71,7 @@ impl JoinTarget {
     }
 }
 
-/// Adds the usual port to a host without one.
+/// Appends the default port if the host has no port.
 fn with_port(host: &str) -> String {
     let has = match host.rsplit_once(':') {
         Some((left, port)) => {

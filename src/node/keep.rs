@@ -1,10 +1,11 @@
-//! Bytes of large files: what a node keeps of them, and who brings what is read and is not here.
+//! Retention of large files, and on-demand fetching of missing content.
 //!
-//! A look at a volume follows each change of its view, in its own time: which large files are in it
-//! that were not, and what of them is not here, which is then fetched. Invariant: a look that is
-//! asked for comes after that, however many are asked for at once. Tasks: one, whose looks run on
-//! threads that may wait for the disk. Which files are wanted here is said in [`rules`] and kept in
-//! mind in [`desk`]; what is not wanted goes by [`tidy`].
+//! After a view changes, a background scan finds the new large files and fetches the missing
+//! content of wanted files. [`rules`] defines the wanted files, [`state`] caches the decisions, and
+//! [`eviction`] removes unwanted content.
+//!
+//! Invariant: a scan starts after every scan request, although requests are coalesced. Tasks: a
+//! single task, running scans on blocking threads.
 
 pub(super) mod desk;
 pub(super) mod rules;
@@ -28,10 +29,10 @@ use crate::volume::error::Lacking;
 use crate::volume::large::{Meeting, Supply};
 use crate::volume::{Volume, VolumeResult};
 
-/// A look that failed is tried again after this long.
+/// Delay before retrying a failed scan.
 const AGAIN: Duration = Duration::from_secs(2);
 
-/// The volumes of a node, for those who move bytes of large files.
+/// Gives the transfer service access to the node's volumes.
 pub(super) struct Volumes(pub(super) Weak<NodeInner>);
 
 impl Library for Volumes {
@@ -39,7 +40,7 @@ impl Library for Volumes {
         let v = self.0.upgrade()?.volume(volume)?;
         let opened = v.chunks();
         opened
-            .map_err(|e| tracing::warn!(%volume, error = %e, "its chunks cannot be opened"))
+            .map_err(|e| tracing::warn!(%volume, error = %e, "cannot open the chunk store"))
             .ok()
     }
 
@@ -52,14 +53,14 @@ impl Library for Volumes {
     fn is_whole(&self, volume: &VolumeName, head: &Oid) {
         let v = self.0.upgrade().and_then(|n| n.volume(volume));
         if let Some(Err(e)) = v.map(|v| v.count_in(&[*head])) {
-            tracing::warn!(%volume, %head, error = %e, "it does not count as a copy yet");
+            tracing::warn!(%volume, %head, error = %e, "cannot mark the file as retained");
         }
     }
 
     fn replaces(&self, volume: &VolumeName, old: &Oid, new: &Oid) {
         let v = self.0.upgrade().and_then(|n| n.volume(volume));
         if let Some(Err(e)) = v.map(|v| v.give_up_version(old, new)) {
-            tracing::warn!(%volume, %old, error = %e, "an older version stays a container");
+            tracing::warn!(%volume, %old, error = %e, "cannot release the container of an older version");
         }
     }
 
@@ -69,7 +70,7 @@ impl Library for Volumes {
     }
 }
 
-/// Brings to a volume what its peers have.
+/// Fetches a volume's missing content from peers.
 pub(super) struct FromPeers {
     pub(super) node: Weak<NodeInner>,
     pub(super) volume: VolumeName,
@@ -78,8 +79,8 @@ pub(super) struct FromPeers {
 
 impl Supply for FromPeers {
     fn fetch(&self, head: Oid, range: Range<u64>, deadline: Instant) -> Result<(), Lacking> {
-        // Who reads at once what has just come to the view would be before who knows which version
-        // it is like.
+        // A read can arrive before the background scan has seen the file. Scan first, so the
+        // transfer can use the previous version as a delta base.
         if let Some(node) = self.node.upgrade()
             && let Some(v) = node.volume(&self.volume)
             && let Ok(one) = node.looks.looking.try_lock()
@@ -92,17 +93,17 @@ impl Supply for FromPeers {
     }
 }
 
-/// Volumes to be looked at.
+/// The volumes waiting for a scan.
 #[derive(Debug, Default)]
 pub(super) struct Looks {
     volumes: Mutex<BTreeSet<VolumeName>>,
     asked: Notify,
-    /// Held by who looks.
+    /// Held for the duration of a scan.
     looking: Mutex<()>,
 }
 
 impl Looks {
-    /// The view of a volume has changed.
+    /// Requests a scan after a volume's view has changed.
     pub(super) fn ask(&self, volume: &VolumeName) {
         let mut all = self.volumes.lock().unwrap_or_else(PoisonError::into_inner);
         all.insert(volume.clone());
@@ -116,7 +117,7 @@ impl Looks {
     }
 }
 
-/// Looks at what is asked for until the node stops.
+/// Runs requested scans until the node stops.
 pub(super) async fn run(node: Arc<NodeInner>) {
     loop {
         tokio::select! {
@@ -138,7 +139,7 @@ pub(super) async fn run(node: Arc<NodeInner>) {
                 Ok(Err(e)) => e.to_string(),
                 Err(e) => e.to_string(),
             };
-            tracing::warn!(volume = %name, error = why, "its large files are looked at again");
+            tracing::warn!(volume = %name, error = why, "large-file scan failed; retrying");
             let n = node.clone();
             tokio::spawn(async move {
                 tokio::time::sleep(AGAIN).await;
@@ -149,17 +150,18 @@ pub(super) async fn run(node: Arc<NodeInner>) {
 }
 
 impl NodeInner {
-    /// Looks at a volume now. Blocking.
+    /// Scans a volume immediately. Blocking.
     pub(super) fn look_now(&self, v: &Arc<Volume>) -> VolumeResult<()> {
         let one = self.looks.looking.lock();
         self.look(v, &one.unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// One at a time: who comes second finds that all is on its way.
+    /// Scans a volume under the scan lock, so a second caller finds the downloads already started.
     fn look(&self, v: &Arc<Volume>, _one: &MutexGuard<'_, ()>) -> VolumeResult<()> {
         let met = v.meet()?;
         let done = self.wish(v, &met);
         if done.is_err() {
+            // The changes are consumed, so the next scan must visit every file.
             v.meet_anew();
         }
         done
@@ -167,11 +169,11 @@ impl NodeInner {
 
     fn wish(&self, v: &Arc<Volume>, m: &Meeting) -> VolumeResult<()> {
         let w = self.wishes(v, m)?;
-        // git-lfs asks for them by the SHA-256 that their pointers have.
+        // git-lfs requests files by the SHA-256 in the pointer.
         let heads = m.met.iter().map(|m| m.head);
         let noted = self.shelf(v).and_then(|s| s.note(heads));
         if let Err(e) = noted {
-            tracing::warn!(volume = %v.name(), error = %e, "large files are not known to git-lfs");
+            tracing::warn!(volume = %v.name(), error = %e, "cannot index large files for git-lfs");
         }
         let back: Vec<Oid> = w.wanted.iter().map(|(h, _)| *h).collect();
         v.take_back(&back)?;

@@ -1,5 +1,5 @@
-//! The end of a membership: nothing that was written here goes with the node, of large files all
-//! that the folder shows.
+//! Leaving the cell without losing data. Peers must first hold every local commit and every large
+//! file in the current view.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,26 +15,26 @@ use crate::control::wire::LAST_MEMBER;
 use crate::peers::{MemberState, Peers};
 use crate::replicator::GOSSIPED_HEADS_MAX;
 
-/// How long others may take to fetch what only this node has.
+/// How long to wait for peers to fetch data held only by the local node.
 const PATIENCE: Duration = Duration::from_secs(45);
-/// How long nobody at all may be connected.
+/// How long to wait if no peer is connected.
 const ALONE: Duration = Duration::from_secs(5);
-/// Between two looks.
+/// Interval between replication checks.
 const LOOK: Duration = Duration::from_millis(50);
-/// What a member took in is on its disk after this time at the latest.
+/// Maximum time a member takes to make received commits durable.
 const DURABLE: Duration = Duration::from_millis(1200);
 
-/// Leaves the cell when other members have all that is here; by force, also when they have not.
+/// Leaves the cell once peers hold the local data. `force` skips the wait.
 ///
 /// # Errors
-/// When nobody has it in time: then this node is still a member.
+/// Fails if replication times out. The node then remains a member.
 pub(super) async fn leave(node: &Arc<NodeInner>, force: bool) -> Answer<()> {
     let p = node.the_peers()?;
     if !force {
-        // Once with the folders, so that they are still there if it comes to nothing.
+        // Wait once before unmounting, so the folders stay mounted if replication fails.
         handed_over(node).await?;
     }
-    // From here on nothing new is written.
+    // Refuse new writes from here on.
     node.leaving.store(true, Ordering::SeqCst);
     let done = end(node, p, force).await;
     if done.is_ok() {
@@ -66,7 +66,7 @@ fn flush(node: &NodeInner) -> Answer<()> {
     Ok(())
 }
 
-/// Waits until each head that is shown here is among the heads of a connected member.
+/// Waits until connected members hold every local head and every retained large file of the view.
 async fn handed_over(node: &Arc<NodeInner>) -> Answer<()> {
     let p = node.the_peers()?;
     if !p.is_member(node.id()) {
@@ -101,18 +101,18 @@ async fn handed_over(node: &Arc<NodeInner>) -> Answer<()> {
             } else {
                 "no other member has it yet"
             };
-            let file = file.map(|f| format!(", {f} for one,"));
+            let file = file.map(|f| format!(", for example {f},"));
             return Err(Failure::failed(format!(
-                "what is in volume {volume}{} would be lost: {why}",
+                "data in volume {volume}{} would be lost: {why}",
                 file.unwrap_or_default()
             ))
-            .hint("try again later; `cellfs leave --force` leaves all the same"));
+            .hint("try again later; `cellfs leave --force` leaves anyway"));
         }
         tokio::time::sleep(LOOK).await;
     }
 }
 
-/// A volume of which some head is on this node alone, as far as the connected members say.
+/// Finds a volume with a head that no connected member gossips.
 fn only_here(node: &NodeInner) -> Answer<Option<VolumeName>> {
     let p = node.the_peers()?;
     let states = p.states();
@@ -125,19 +125,18 @@ fn only_here(node: &NodeInner) -> Answer<Option<VolumeName>> {
         if heads.iter().all(|h| theirs.contains(&h.id)) {
             continue;
         }
-        // So many heads do not fit what a member says; one on top of them does.
+        // Gossip cannot carry so many heads. Replace the heads with a single cover commit.
         if heads.len() > GOSSIPED_HEADS_MAX / 2
             && let Err(e) = v.cover(heads.iter().map(|h| h.id).collect())
         {
-            tracing::warn!(volume = %v.name(), error = %e, "heads were not covered");
+            tracing::warn!(volume = %v.name(), error = %e, "cannot create a cover commit");
         }
         return Ok(Some(v.name().clone()));
     }
     Ok(None)
 }
 
-/// A large file of which no connected member says that its copy counts; `kept`: those of which one
-/// said so before.
+/// Finds a large file that no connected member retains. `kept` caches the files already confirmed.
 async fn large_only_here(
     node: &Arc<NodeInner>,
     p: &Peers,

@@ -1,4 +1,4 @@
-//! The node behind the git-lfs door.
+//! The node's backend for the git-lfs gateway.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::doors::git::Access;
 use crate::doors::lfs::{LfsHost, LfsId, LfsRefusal, Presence, Source};
 use crate::volume::Volume;
 
-/// Bytes that are hashed for one question about what a client is to send; it is sent otherwise.
+/// Hashing budget in bytes per upload batch. The client must upload the files left unverified.
 const HASHED_BYTES_MAX: u64 = 2 << 30;
 
 /// Manifests that one request fetches from other nodes at a time.
@@ -73,7 +73,7 @@ impl Host {
         Ok(unexported)
     }
 
-    /// Does something with a volume's large files on a thread that may wait for the disk.
+    /// Runs `work` with the volume's large-file index on a blocking thread.
     async fn shelved<T: Send + 'static>(
         &self,
         name: &VolumeName,
@@ -157,7 +157,7 @@ impl LfsHost for Host {
         let opened = self.shelved(name, move |shelf| {
             let sha256 = Sha256(id.0);
             let found = match shelf.source(&sha256, near)? {
-                // Who waits for nothing hears it at once.
+                // Probe the first byte, so unavailable content fails before the response starts.
                 Some(mut source) => source.read(0, 1).is_ok().then_some(source),
                 None => None,
             };

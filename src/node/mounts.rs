@@ -1,4 +1,4 @@
-//! Folders of this node.
+//! Mounting and unmounting the node's folders.
 
 use std::path::Path;
 use std::sync::atomic::Ordering;
@@ -24,7 +24,7 @@ impl From<MountError> for Failure {
 }
 
 impl NodeInner {
-    /// Mounts a volume on a folder and returns when it answers. Blocking.
+    /// Mounts a volume on a directory and waits until the mount responds. Blocking.
     pub(super) fn mount(
         &self,
         dir: &Path,
@@ -55,7 +55,7 @@ impl NodeInner {
         Ok(())
     }
 
-    /// Takes a folder away. Blocking.
+    /// Unmounts a folder and commits pending writes. Blocking.
     pub(super) fn unmount(&self, dir: &Path) -> Answer<()> {
         let found = {
             let mut mounts = self.mounts.lock().unwrap_or_else(PoisonError::into_inner);
@@ -70,10 +70,10 @@ impl NodeInner {
         m.unmount()
             .map_err(|e| Failure::failed(format!("{}: {e}", dir.display())))?;
         v.flush_all()
-            .map_err(|e| Failure::failed(format!("what was written is only in the journal: {e}")))
+            .map_err(|e| Failure::failed(format!("cannot commit pending writes; they remain in the journal: {e}")))
     }
 
-    /// Drops mounts that somebody else took away.
+    /// Removes mounts that were unmounted externally.
     pub(super) fn forget_ended(&self) {
         self.retain_mounts(Mount::is_alive);
     }
@@ -85,12 +85,12 @@ impl NodeInner {
         drop(mounts);
         for m in ended {
             if let Err(e) = m.unmount() {
-                tracing::debug!(error = %e, "an ended mount");
+                tracing::debug!(error = %e, "cannot clean up a dead mount");
             }
         }
     }
 
-    /// Takes all folders away.
+    /// Unmounts every folder.
     pub(super) fn unmount_all(&self) {
         let all = {
             let mut mounts = self.mounts.lock().unwrap_or_else(PoisonError::into_inner);
@@ -99,7 +99,7 @@ impl NodeInner {
         for m in all {
             let dir = m.dir().to_owned();
             if let Err(e) = m.unmount() {
-                tracing::warn!(dir = %dir.display(), error = %e, "not unmounted");
+                tracing::warn!(dir = %dir.display(), error = %e, "cannot unmount");
             }
         }
     }

@@ -1,11 +1,14 @@
-//! Bytes by what they are: added without a name in the folder, got from here or from members.
+//! Content-addressed storage: adds files without a path, and reads content by id from disk or from
+//! members.
 //!
-//! Files are those of the volume's [shelf](super::shelf), by SHA-256; git objects those of its
-//! repository. What is not here is asked of all connected members ([`find`]); what they give of a
-//! file stays here, a git object does not, as what it names would be missing.
+//! Files are looked up by SHA-256 in the [large-file index](super::large_file_index), git objects
+//! in the repository. Missing content is requested from every connected member ([`find`]). A
+//! fetched file is stored locally. A fetched git object is not stored, because the objects it
+//! references would be missing.
 //!
-//! Invariants: an id is told when what it names is durable. What a member gave is known by its id
-//! only after all of it was hashed. Threads: the runtime's; the disk is used on those that may wait.
+//! Invariants: an id is returned only after the content is durable. Content from a member is
+//! indexed only after being hashed completely. Threads: the runtime, with disk access on blocking
+//! threads.
 
 mod find;
 
@@ -30,12 +33,12 @@ use crate::doors::lfs::Source;
 use crate::store::objects::{self, Objects, id_of};
 use crate::volume::Volume;
 
-/// Bytes that are read at a time.
+/// Bytes per read.
 const STEP_BYTES: usize = 256 << 10;
 
 fn full() -> Failure {
     Failure::failed("the disk of the node is full")
-        .hint("make room on the disk of the state directory: cellfs status names it")
+        .hint("free space on the disk of the state directory: cellfs status names it")
 }
 
 impl From<ShelfError> for Failure {
@@ -48,12 +51,12 @@ impl From<ShelfError> for Failure {
 }
 
 fn while_adding(e: io::Error) -> Failure {
-    ShelfError::Io("keep what comes", e).into()
+    ShelfError::Io("store the incoming file", e).into()
 }
 
-/// A file's bytes, as they are read.
+/// Streams the content of a file.
 struct Reading {
-    /// Somewhere else while it is read from.
+    /// `None` while a blocking thread reads from the source.
     source: Option<Box<dyn Source>>,
     at: u64,
 }
@@ -74,9 +77,9 @@ impl Flow for Reading {
             (source, left, read)
         });
         let (source, left, read) = work.await.map_err(Failure::bug)?;
-        let bytes = read.map_err(|e| Failure::failed(format!("its bytes cannot be read: {e}")))?;
+        let bytes = read.map_err(|e| Failure::failed(format!("cannot read the content: {e}")))?;
         if bytes.is_empty() && left > 0 {
-            return Err(Failure::failed("its bytes end before their length"));
+            return Err(Failure::failed("the content is shorter than its recorded length"));
         }
         self.source = Some(source);
         self.at += bytes.len() as u64;
@@ -84,7 +87,7 @@ impl Flow for Reading {
     }
 }
 
-/// Bytes that are all in memory.
+/// Streams a single in-memory buffer.
 struct Once(Option<Bytes>);
 
 #[async_trait]
@@ -102,7 +105,7 @@ fn nowhere(id: &Cid, volume: &Volume, why: &str) -> Failure {
     .hint("cellfs members shows who is connected")
 }
 
-/// A git object that is here.
+/// Reads and verifies a local git object.
 fn git_object(volume: &Volume, id: &Oid) -> Answer<Option<objects::Object>> {
     let found = volume.repo().find(id).map_err(Failure::failed)?;
     match found {
@@ -159,7 +162,7 @@ impl NodeInner {
         }
     }
 
-    /// The bytes of a file, brought if need be.
+    /// Opens a file by SHA-256, fetching from members if necessary.
     async fn file(&self, volume: &Arc<Volume>, sha256: Sha256) -> Answer<Box<dyn Source>> {
         let shelf = self.shelf_of(volume).await?;
         let s = shelf.clone();
@@ -197,7 +200,7 @@ impl NodeInner {
         learned.map_err(|why| nowhere(&id, volume, &why))
     }
 
-    /// A git object, and whether it is here.
+    /// Returns a git object, and whether the object is stored locally.
     async fn git(&self, volume: &Arc<Volume>, id: Oid) -> Answer<(objects::Object, bool)> {
         let v = volume.clone();
         let here = self.blocking(move |_| git_object(&v, &id));
@@ -251,7 +254,8 @@ impl NodeInner {
     }
 }
 
-/// The bytes of a file whose manifest is known here, or why they cannot be had.
+/// Opens an indexed file. Returns `None` if no manifest is known, and an inner error if the content
+/// is unavailable.
 fn known(shelf: &Arc<Shelf>, sha256: &Sha256) -> Result<Option<Known>, ShelfError> {
     if let Some(source) = shelf.source(sha256, false)? {
         return Ok(Some(Ok(source)));
@@ -265,7 +269,7 @@ fn known(shelf: &Arc<Shelf>, sha256: &Sha256) -> Result<Option<Known>, ShelfErro
 
 type Known = Result<Box<dyn Source>, ShelfError>;
 
-/// Bytes that others may hold, too.
+/// Adapts a shared buffer for `Bytes::from_owner`.
 struct Whole(Arc<Vec<u8>>);
 
 impl AsRef<[u8]> for Whole {

@@ -1,4 +1,4 @@
-//! Runs the replication machine: gives it what happens, does what it decides.
+//! Drives the replication state machine: feeds in events and executes the effects.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError};
@@ -15,17 +15,17 @@ use crate::replicator::HeadNotice;
 use crate::replicator::machine::{Cell, Effect, Event, Frontier, Machine};
 use crate::volume::view::{HeadInfo, View};
 
-/// Messages that wait for the replicator; senders wait for room.
+/// Capacity of the replicator's queue. Senders block when the queue is full.
 pub(super) const MESSAGES: usize = 1024;
-/// Keys of the gossiped state under which the heads of volumes are.
+/// Prefix of the gossip keys holding a volume's heads.
 pub(super) const GOSSIP_KEY: &str = "h/";
-/// How often pauses between tries are looked at.
+/// Interval for checking retry timers.
 const TICK: Duration = Duration::from_millis(50);
-/// How often gossiped states are read as a whole, for what an event may have missed.
+/// Interval for rereading the whole gossip state, in case an event was lost.
 const SWEEP: Duration = Duration::from_secs(2);
-/// How often fetches are looked at for signs of life.
+/// Interval for checking fetches for progress.
 const ALIVE: Duration = Duration::from_secs(1);
-/// How often heads that nobody vouches for are looked for.
+/// Interval for finding heads that need a cover commit.
 const COVER: Duration = Duration::from_millis(500);
 /// The timers above keep running for this long after the last message or event.
 const ACTIVE_FOR: Duration = Duration::from_secs(5);
@@ -33,24 +33,24 @@ const ACTIVE_FOR: Duration = Duration::from_secs(5);
 const IDLE_COVER: Duration = Duration::from_secs(5);
 /// Replaces [`SWEEP`] on an idle node.
 const IDLE_SWEEP: Duration = Duration::from_secs(60);
-/// Version of announcements and of notices in gossip.
+/// Format version of flooded and gossiped head announcements.
 const VERSION: u8 = 1;
 
-/// What is flooded when a commit is durable.
+/// The payload flooded once a commit is durable.
 #[derive(Serialize, Deserialize)]
 struct Announcement {
     head: HeadNotice,
-    /// What the commit adds to its parents, as a pack, if it is little: saves a peer that has
-    /// the parents from asking for it. It is checked like a pack that was asked for.
+    /// A pack of the commit's new objects, if small. Saves a round trip for a peer that has the
+    /// parents. Verified like a fetched pack.
     pack: Option<Vec<u8>>,
 }
 
-/// What the replicator is told by the node.
+/// A message from the node to the replicator task.
 #[derive(Debug)]
 pub(super) enum Message {
-    /// A commit of ours is durable; its pack, if it is small.
+    /// A local commit is durable. Includes the pack, if small.
     Committed(VolumeName, HeadInfo, Option<Vec<u8>>),
-    /// A volume was opened; heads known from the last run.
+    /// A volume was opened. Includes the head announcements saved by the last run.
     Opened(VolumeName, Vec<HeadNotice>),
     /// A fetch ended.
     Fetched {
@@ -69,7 +69,7 @@ fn frontier(volume: VolumeName, view: &View) -> Frontier {
     }
 }
 
-/// The cell, as its own members see it.
+/// Membership and signature checks for the replicator.
 struct Members<'a>(&'a Peers);
 
 impl Cell for Members<'_> {
@@ -149,7 +149,7 @@ fn pausable_timer(period: Duration) -> tokio::time::Interval {
 struct Runner<'a> {
     node: &'a Arc<NodeInner>,
     core: Machine,
-    /// Bytes that had come of each fetch when it was looked at.
+    /// Bytes received per fetch at the last liveness check.
     seen_alive: BTreeMap<VolumeName, u64>,
     began: Instant,
 }
@@ -188,7 +188,7 @@ impl Runner<'_> {
     fn message(&mut self, m: Message) {
         match m {
             Message::Committed(volume, head, pack) => {
-                // What is restored may be of large files that are not here any more.
+                // A restore can bring back large files whose content is no longer stored locally.
                 self.node.looks.ask(&volume);
                 let notice = self.notice(volume, &head);
                 self.give(Event::Committed(notice, pack));
@@ -230,7 +230,7 @@ impl Runner<'_> {
         }
     }
 
-    /// Tells the core which fetches are alive.
+    /// Reports active fetches to the state machine.
     fn look_at_fetches(&mut self) {
         let fetches = self.node.fetches().clone();
         self.seen_alive.retain(|v, _| fetches.contains_key(v));
@@ -285,13 +285,13 @@ impl Runner<'_> {
             }
             peers::Event::Lagged { .. } => self.sweep(),
             peers::Event::Left { node, .. } if node == self.node.id() => {
-                tracing::error!("this node is no member of the cell any more");
+                tracing::error!("this node is no longer a member of the cell");
             }
             other => tracing::debug!(?other, "cell"),
         }
     }
 
-    /// Reads all gossiped heads, for what an event may have missed.
+    /// Rereads the gossiped heads, in case an event was lost.
     fn sweep(&mut self) {
         let Some(p) = self.node.peers() else { return };
         for (node, keys) in p.states() {
@@ -309,7 +309,7 @@ impl Runner<'_> {
         self.give(Event::Gossiped { from, heads });
     }
 
-    /// Has the machine look for heads that nobody can vouch for any more.
+    /// Asks the state machine to find heads that need a cover commit.
     fn cover(&mut self) {
         let Some(p) = self.node.peers() else { return };
         let me = self.node.id();
@@ -328,17 +328,17 @@ impl Runner<'_> {
                 if let Some(b) = encode(&Announcement { head, pack })
                     && let Err(e) = p.announce(b)
                 {
-                    tracing::warn!(error = %e, "an announcement was not made");
+                    tracing::warn!(error = %e, "cannot announce a head");
                 }
             }
             Effect::Gossip { volume, mut heads } => {
                 self.node.save_notices(&volume, &heads);
-                // What does not fit is found through the others' heads.
+                // Peers learn of omitted heads through the heads gossiped by other nodes.
                 while let Some(b) = encode(&heads) {
                     let text = data_encoding::BASE64.encode(&b);
                     if text.len() <= STATE_VALUE_BYTES_MAX {
                         if let Err(e) = p.set_state(&format!("{GOSSIP_KEY}{volume}"), &text) {
-                            tracing::warn!(error = %e, "heads were not gossiped");
+                            tracing::warn!(error = %e, "cannot gossip heads");
                         }
                         break;
                     }
@@ -361,7 +361,7 @@ impl Runner<'_> {
                 };
                 tokio::task::spawn_blocking(move || match v.cover(heads) {
                     Ok(()) => tracing::info!(%volume, ?orphans, "covered heads"),
-                    Err(e) => tracing::warn!(%volume, error = %e, "heads were not covered"),
+                    Err(e) => tracing::warn!(%volume, error = %e, "cannot create a cover commit"),
                 });
             }
             Effect::Fetch {
@@ -388,7 +388,7 @@ impl Runner<'_> {
                         ok,
                     };
                     if node.core.send(m).await.is_err() {
-                        tracing::debug!("a fetch after the end");
+                        tracing::debug!("fetch finished after the replicator stopped");
                     }
                 });
             }
@@ -396,7 +396,7 @@ impl Runner<'_> {
     }
 }
 
-/// The heads in a gossiped value.
+/// Decodes the head announcements in a gossip value.
 pub(super) fn gossiped(value: &str) -> Vec<HeadNotice> {
     let bytes = data_encoding::BASE64.decode(value.as_bytes());
     let heads = bytes.ok().and_then(|b| decode::<Vec<HeadNotice>>(&b));

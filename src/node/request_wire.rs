@@ -18,7 +18,7 @@ use crate::replicator::exchange::Known;
 use crate::swarm::wire::{KIND_HELD, KIND_PIECE};
 
 const KIND_GIT_OBJECTS: u8 = 2;
-/// Longest request.
+/// Maximum request size.
 const REQUEST_BYTES_MAX: u32 = 1 << 20;
 
 /// The service that a request addresses.
@@ -67,7 +67,7 @@ pub(super) fn read_ids(from: &mut dyn Read, most: usize) -> io::Result<Vec<Oid>>
     from.read_exact(&mut count)?;
     let count = usize::try_from(u32::from_le_bytes(count)).map_err(io::Error::other)?;
     if count > most {
-        return Err(io::Error::other("an answer of an impossible length"));
+        return Err(io::Error::other("invalid response length"));
     }
     let mut ids = Vec::with_capacity(count);
     for _ in 0..count {
@@ -81,7 +81,7 @@ pub(super) fn read_ids(from: &mut dyn Read, most: usize) -> io::Result<Vec<Oid>>
 /// Reads the body of a request for git objects. `len` includes the kind byte.
 pub(super) fn read_request(len: u32, from: &mut dyn Read) -> io::Result<Want> {
     if len == 0 || len > REQUEST_BYTES_MAX {
-        return Err(io::Error::other("a request of an impossible length"));
+        return Err(io::Error::other("invalid request length"));
     }
     let mut body = vec![0; len as usize - 1];
     from.read_exact(&mut body)?;

@@ -1,13 +1,12 @@
-//! A node starts anew, with the program that is installed now, and programs keep what they have open.
+//! Restarts the node with the currently installed binary while applications keep files open.
 //!
-//! The process becomes another program (`exec`), so it keeps its id and the descriptors that lead to
-//! the kernel's mounts. Before that no request is worked on any more and the volumes are still; what
-//! programs ask meanwhile waits in the kernel. What the next process needs to know is in `handed`, in the
-//! state directory and beside each repository.
+//! The process calls `exec`, and so keeps the process id and the FUSE descriptors. Mounts are
+//! paused and volumes frozen first; new requests queue in the kernel. The handover state is written
+//! to files named `handed`, in the state directory and beside every repository.
 //!
-//! Invariant: until [`become_next`] all can be taken back, and is if anything fails. After it the next
-//! process serves the mounts, or they are dead as after a kill; nothing that was acknowledged is lost
-//! either way. Threads: one of the runtime's blocking ones, then the main task.
+//! Invariant: a failure before [`exec_successor`] rolls everything back. Afterwards either the new
+//! process serves the mounts, or the mounts are dead as after a kill. No acknowledged write is lost
+//! in either case. Threads: a blocking thread of the runtime, then the main task.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -31,22 +30,22 @@ use crate::control::restart::TAKES_OVER;
 use crate::fuse::{HandedMount, Mount, devices};
 use crate::volume::handed::Frozen;
 
-/// What is written down, in the state directory.
+/// Name of the handover file in the state directory.
 const FILE: &str = "handed";
-/// Programs that wait for bytes of large files have their answer within this time.
+/// How long to wait for requests blocked on large-file content.
 const PATIENCE: Duration = Duration::from_secs(45);
 
 #[derive(Debug, Serialize, Deserialize)]
 struct Record {
-    /// The port that it had, if any was good.
+    /// The bound address. The port is reused if the configured port is 0.
     listen: SocketAddr,
     volumes: BTreeSet<VolumeName>,
     mounts: Vec<(VolumeName, HandedMount)>,
-    /// All descriptors of mounts: some have requests that were not answered.
+    /// Every FUSE descriptor, since any descriptor may have unanswered requests.
     devices: Vec<RawFd>,
 }
 
-/// All that is to go on, and stays still until this is dropped.
+/// A prepared restart. The volumes stay frozen until the value is dropped.
 #[derive(Debug)]
 pub(super) struct Next {
     program: PathBuf,
@@ -54,7 +53,7 @@ pub(super) struct Next {
     _volumes: Vec<Frozen>,
 }
 
-/// What the process before this one left.
+/// State inherited from the previous process.
 #[derive(Debug, Default)]
 pub(super) struct Before {
     volumes: Mutex<BTreeSet<VolumeName>>,
@@ -68,14 +67,15 @@ struct Mounts {
 }
 
 impl Before {
-    /// Reads it, if there was one, and takes its port. What an earlier one left is of no use.
+    /// Reads and deletes the handover file, and adopts the previous port. Ignores the file unless
+    /// the process was started by a restart.
     pub(super) fn read(options: &mut Options) -> Self {
         let path = options.state.join(FILE);
         let bytes = std::fs::read(&path);
         if bytes.is_ok()
             && let Err(e) = std::fs::remove_file(&path)
         {
-            tracing::warn!(error = %e, "an old record stays");
+            tracing::warn!(error = %e, "cannot remove the handover file");
         }
         if !crate::control::restart::takes_over() {
             return Self::default();
@@ -88,7 +88,7 @@ impl Before {
                 if options.listen.port() == 0 {
                     options.listen.set_port(r.listen.port());
                 }
-                // Before anything else can have their numbers.
+                // Take ownership before the descriptor numbers can be reused.
                 let own = |n: &RawFd| Some((*n, sys::inherit(*n).ok()?));
                 let mounts = Mounts {
                     all: r.mounts,
@@ -106,20 +106,20 @@ impl Before {
         }
     }
 
-    /// Whether a volume was handed over. Says so once.
+    /// Returns whether a volume was handed over. True at most once per volume.
     pub(super) fn has(&self, volume: &VolumeName) -> bool {
         let mut all = self.volumes.lock().unwrap_or_else(PoisonError::into_inner);
         all.remove(volume)
     }
 }
 
-/// Asks a program whether it can go on from here.
+/// Checks that `program` supports the current handover format.
 fn check(program: &Path) -> Answer<()> {
     let name = program.display();
     let cannot = |why: String| {
         Failure::failed(format!("{name} cannot take over: {why}")).hint(
-            "end this node and start the other; programs lose what they have open: \
-             cellfs umount --all",
+            "stop this node and start the new version; programs lose their open files: cellfs \
+             umount --all",
         )
     };
     let out = Command::new(program)
@@ -127,27 +127,27 @@ fn check(program: &Path) -> Answer<()> {
         .output()
         .map_err(|e| cannot(e.to_string()))?;
     let said: serde_json::Value =
-        serde_json::from_slice(&out.stdout).map_err(|_| cannot("it is no cellfs".to_owned()))?;
+        serde_json::from_slice(&out.stdout).map_err(|_| cannot("it is not a cellfs binary".to_owned()))?;
     match said.pointer("/disk/handed").and_then(|n| n.as_u64()) {
         Some(n) if n == u64::from(HANDED) => Ok(()),
-        _ => Err(cannot("its version is too different".to_owned())),
+        _ => Err(cannot("its handover format is incompatible".to_owned())),
     }
 }
 
 impl NodeInner {
-    /// Brings all to where the next process can take it over. Blocking.
+    /// Pauses the mounts, freezes the volumes and writes the handover state. Blocking.
     pub(super) fn prepare_restart(&self, program: PathBuf) -> Answer<()> {
         check(&program)?;
         if self.leaving.load(Ordering::SeqCst) || self.stop.is_cancelled() {
-            return Err(Failure::failed("the node is ending"));
+            return Err(Failure::failed("the node is shutting down"));
         }
         self.forget_ended();
         let mounts = self.mounts.lock().unwrap_or_else(PoisonError::into_inner);
         if !mounts.iter().all(Mount::can_be_handed_over) {
             return Err(Failure::failed(
-                "this kernel cannot keep folders while the node starts anew: that takes Linux 6.9",
+                "this kernel cannot keep folders mounted during a restart: Linux 6.9 is required",
             )
-            .hint("programs lose what they have open: cellfs umount --all, then mount again"));
+            .hint("programs lose their open files: cellfs umount --all, then mount again"));
         }
         let mut still = Still(Vec::new());
         for m in mounts.iter() {
@@ -163,12 +163,12 @@ impl NodeInner {
         let mut volumes = Vec::new();
         for v in self.all_volumes() {
             volumes.push(v.freeze().map_err(|e| {
-                Failure::failed(format!("volume {}: not all is in a commit: {e}", v.name()))
+                Failure::failed(format!("volume {}: cannot commit pending writes: {e}", v.name()))
                     .hint("cellfs status")
             })?);
         }
         let failed =
-            |e: std::io::Error| Failure::failed(format!("not all can be handed over: {e}"));
+            |e: std::io::Error| Failure::failed(format!("cannot prepare the handover: {e}"));
         let devices = devices().map_err(failed)?;
         let mut handed = Vec::new();
         for m in mounts.iter() {
@@ -186,6 +186,7 @@ impl NodeInner {
         };
         let bytes = postcard::to_stdvec(&record).map_err(Failure::bug)?;
         std::fs::write(self.state().join(FILE), bytes).map_err(failed)?;
+        // The handover is complete: keep the mounts paused when the guard drops.
         still.0.clear();
         let next = Next {
             program,
@@ -197,7 +198,7 @@ impl NodeInner {
         Ok(())
     }
 
-    /// Serves the folders of the process before this one. Blocking.
+    /// Resumes serving the previous process's mounts. Blocking.
     pub(super) fn take_over_mounts(&self) {
         let Mounts { all, mut devices } = {
             let before = self.before.mounts.lock();
@@ -216,16 +217,16 @@ impl NodeInner {
                     mounts.push(m);
                 }
                 Err(e) => {
-                    tracing::error!(dir = %handed.dir.display(), error = %e.what, "a folder is lost");
+                    tracing::error!(dir = %handed.dir.display(), error = %e.what, "cannot take over a mount");
                 }
             }
         }
-        // What was asked by the others has been given out anew.
+        // The kernel has resent the requests pending on the remaining descriptors.
         drop(devices);
     }
 }
 
-/// Mounts that are still. They go on when this is dropped.
+/// Paused mounts, resumed on drop.
 struct Still<'a>(Vec<&'a Mount>);
 
 impl Drop for Still<'_> {
@@ -234,11 +235,11 @@ impl Drop for Still<'_> {
     }
 }
 
-/// This process becomes the next one. Returns if it cannot.
+/// Replaces the process with the new binary. Returns only on failure.
 pub(super) fn become_next(next: &Next, started_in: &Path) -> Failure {
     for number in &next.devices {
         if let Err(e) = sys::bequeath(*number) {
-            tracing::warn!(error = %e, "a descriptor is not handed over");
+            tracing::warn!(error = %e, "cannot hand over a descriptor");
         }
     }
     let error = Command::new(&next.program)

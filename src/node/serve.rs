@@ -18,14 +18,14 @@ use crate::peers::{Handler, RecvStream, SendStream};
 use crate::replicator::exchange;
 use crate::store::incoming::IncomingError;
 
-/// The first bytes of a request come within this time.
+/// Timeout for the header of a request.
 const FIRST_WORD: Duration = Duration::from_secs(10);
-/// Requests served at once; more wait.
+/// Maximum number of requests served concurrently. Further requests wait.
 const SERVED_AT_ONCE: usize = 8;
 
 static PLACES: Semaphore = Semaphore::const_new(SERVED_AT_ONCE);
 
-/// Serves what members ask for.
+/// Routes incoming requests from members by request kind.
 #[derive(Debug)]
 pub(super) struct Server(pub(super) std::sync::Weak<NodeInner>);
 
@@ -90,7 +90,7 @@ fn answer(node: &NodeInner, len: u32, request: RecvStream, reply: SendStream) ->
     for id in &want {
         to.write_all(id.as_slice())?;
     }
-    // A sign of life: to count what is missing may take long.
+    // Flush now to show liveness: enumerating the missing objects can be slow.
     to.flush()?;
     let sent = match volume {
         Some(v) if !want.is_empty() => {

@@ -50,10 +50,10 @@ const MAGIC: [u8; 8] = [
     b'0' + format::LFS_HEADS,
 ];
 
-/// Why a large file was not taken or read.
+/// An error storing or reading a large file.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ShelfError {
-    #[error("the store of chunks: {0}")]
+    #[error("chunk store: {0}")]
     Chunks(#[from] ChunkError),
     #[error("the volume: {0}")]
     Volume(#[from] VolumeError),
@@ -61,12 +61,12 @@ pub(super) enum ShelfError {
     Manifest(#[from] manifest::ReadError<ObjectError>),
     #[error("could not {0}: {1}")]
     Io(&'static str, #[source] io::Error),
-    #[error("the bytes are not those of {0}")]
+    #[error("the content does not match SHA-256 {0}")]
     Wrong(Sha256),
 }
 
 impl ShelfError {
-    /// Whether there was no room.
+    /// Returns whether the disk is full or the quota is exceeded.
     pub(super) fn is_full(&self) -> bool {
         match self {
             Self::Chunks(e) => matches!(e, ChunkError::Full),
@@ -84,7 +84,7 @@ fn failed(what: &'static str) -> impl Fn(io::Error) -> ShelfError {
     move |e| ShelfError::Io(what, e)
 }
 
-/// What is here of a large file.
+/// How much of a large file is stored locally, with the file's total length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Found {
     Whole(u64),
@@ -92,15 +92,15 @@ pub(super) enum Found {
     Nothing,
 }
 
-/// Which manifests are known, and the file that says so.
+/// The known manifest heads and the file storing them.
 #[derive(Debug)]
 struct Heads {
     file: RecordFile<HEAD_BYTES>,
-    /// What is said to be the list of each file. More than one if somebody lies.
+    /// The manifests claiming a SHA-256. Several claims mean that a member lied.
     known: HashMap<Sha256, Vec<Head>>,
-    /// Those whose bytes were hashed since the node started, and are the file.
+    /// Manifests whose content matched the SHA-256, as hashed since the node started.
     proven: HashMap<Sha256, Head>,
-    /// Those that are not.
+    /// Manifests whose content did not match.
     refuted: HashSet<Head>,
 }
 
@@ -129,7 +129,7 @@ impl Heads {
         }
     }
 
-    /// Notes manifests, durable.
+    /// Durably appends the manifest heads not yet known.
     fn add(&mut self, heads: impl IntoIterator<Item = Head>) -> io::Result<()> {
         let is_known = |h: &Head| {
             let all = self.known.get(&h.sha256);
@@ -150,7 +150,7 @@ impl Heads {
     }
 }
 
-/// See the module.
+/// Maps SHA-256 hashes to the manifests of a volume's large files.
 #[derive(Debug)]
 pub(super) struct Shelf {
     volume: Arc<Volume>,
@@ -158,16 +158,16 @@ pub(super) struct Shelf {
     heads: Mutex<Heads>,
 }
 
-/// The directory for what comes by git-lfs.
+/// Returns the volume's git-lfs directory.
 pub(super) fn dir_of(volume: &Volume) -> PathBuf {
     volume.dir().join("lfs")
 }
 
 impl Shelf {
-    /// Opens what is here of a volume's large files. Once for each volume.
+    /// Opens the index. Must be called only once per volume.
     pub(super) fn open(volume: Arc<Volume>) -> Result<Self, ShelfError> {
         let dir = dir_of(&volume);
-        let what = "open what is known of large files";
+        let what = "open the large-file index";
         durable::dirs_with(&dir, 0o700).map_err(failed(what))?;
         let heads = Heads::open(&dir.join("heads")).map_err(failed(what))?;
         add::sweep(&volume).map_err(failed(what))?;
@@ -182,7 +182,7 @@ impl Shelf {
         self.heads.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What is known of a file, as far as nothing has to be hashed to know it.
+    /// Returns the verified manifest head, or else the latest claim. Hashes nothing.
     pub(super) fn head(&self, sha256: &Sha256) -> Option<Head> {
         let heads = self.heads();
         let proven = heads.proven.get(sha256);
@@ -190,21 +190,21 @@ impl Shelf {
         proven.or_else(last).copied()
     }
 
-    /// All files that are known, by the heads of their manifests.
+    /// Returns the ids of the known manifest heads.
     pub(super) fn all(&self) -> Vec<Oid> {
         let heads = self.heads();
         let all = heads.known.values().flatten();
         all.map(|h| id_of(ObjectKind::Blob, &h.encode())).collect()
     }
 
-    /// Notes files of the volume's folder by the heads of their manifests.
+    /// Indexes files of the volume's folder, given the ids of the manifest heads.
     pub(super) fn note(&self, heads: impl Iterator<Item = Oid>) -> Result<(), ShelfError> {
         let heads = heads.map(|id| Ok(self.volume.large_head(&id)?));
         let heads: Vec<Head> = heads.collect::<Result<_, ShelfError>>()?;
-        self.heads().add(heads).map_err(failed("note manifests"))
+        self.heads().add(heads).map_err(failed("index manifests"))
     }
 
-    /// A node of a manifest.
+    /// Reads a manifest node.
     fn node(&self, id: &Oid, kind: NodeKind) -> Result<Arc<Vec<u8>>, ObjectError> {
         let repo = self.volume.repo();
         let malformed = |why: String| ObjectError::Malformed {
@@ -221,7 +221,8 @@ impl Shelf {
         repo.get(id, git_kind(kind))
     }
 
-    /// What is here of a large file. Of one that is in no container, looks at all its pieces.
+    /// Returns how much of a file is stored locally. Checks every chunk if the file has no complete
+    /// container.
     pub(super) fn find(&self, sha256: &Sha256) -> Result<Found, ShelfError> {
         let Some(head) = self.choose(sha256)? else {
             return Ok(Found::Nothing);
@@ -233,7 +234,7 @@ impl Shelf {
         })
     }
 
-    /// Whether all of it is in its container.
+    /// Returns whether the file has a complete container.
     fn is_contained(&self, head: &Head) -> Result<bool, ShelfError> {
         let found = self.chunks.container_of(&head.sha256, &id(head))?;
         Ok(found.is_some_and(|(_, is_whole)| is_whole))
@@ -249,9 +250,10 @@ impl Shelf {
         Ok(true)
     }
 
-    /// Takes a file over as this one, durable.
+    /// Verifies an upload against `sha256` and stores the upload durably.
     pub(super) fn take(&self, sha256: &Sha256, path: TempPath) -> Result<(), ShelfError> {
-        // Also if something is here by that name: others may have given that.
+        // Store the upload even if the hash is indexed: the existing entry may be a member's false
+        // claim.
         let file = File::open(&path).map_err(failed("read an upload"))?;
         let survey = survey::survey(file).map_err(failed("read an upload"))?;
         if survey.sha256 != *sha256 {
@@ -260,25 +262,26 @@ impl Shelf {
         self.keep(&survey, path)
     }
 
-    /// Makes a file that was surveyed a container, durable.
+    /// Durably turns a chunked and hashed file into a container.
     fn keep(&self, survey: &Survey, path: TempPath) -> Result<(), ShelfError> {
         let head = self.keep_manifest(survey)?;
         let _still = self.volume.keep_still();
         self.note_proven(head)?;
         self.counts(&head)?;
         self.chunks.adopt(&path, survey, true)?;
-        // The name is gone, and may be another upload's by now.
+        // The file was renamed. Do not unlink the old name, since a new upload may use the name by
+        // now.
         let _moved = path.keep();
         Ok(())
     }
 
-    /// What is put here counts as a copy: who put it has no promise that others keep it.
+    /// Marks an added file as retained, because no peer has promised to keep a copy.
     fn counts(&self, head: &Head) -> Result<(), ShelfError> {
         let id = id_of(ObjectKind::Blob, &head.encode());
         Ok(self.volume.has_written(&id)?)
     }
 
-    /// Puts the manifest's objects that are not here into the repository, durable.
+    /// Durably writes the manifest's missing objects to the repository.
     fn keep_manifest(&self, survey: &Survey) -> Result<Head, ShelfError> {
         let mut objects = Vec::new();
         let mut bytes = 0;
@@ -301,16 +304,16 @@ impl Shelf {
             chain::flush(volume, objects)?;
         } else {
             if !objects.is_empty() {
-                let pack = pack::encode(&objects).map_err(failed("keep a manifest"))?;
+                let pack = pack::encode(&objects).map_err(failed("store a manifest"))?;
                 volume.hold(pack, objects)?;
             }
             volume.sync(volume.last())?;
         }
-        head.ok_or_else(|| failed("keep a manifest")(io::Error::other("it has no head")))
+        head.ok_or_else(|| failed("store a manifest")(io::Error::other("it has no head")))
     }
 }
 
-/// The name of a head in git.
+/// Returns the git object id of a manifest head.
 fn id(head: &Head) -> Oid {
     id_of(ObjectKind::Blob, &head.encode())
 }

@@ -1,4 +1,4 @@
-//! From options to a running node, and to its end.
+//! Startup and shutdown of a node.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
@@ -30,19 +30,19 @@ use crate::doors::http::{self, Site};
 use crate::doors::lfs::LfsDoor;
 use crate::peers::{Cell, Config, NodeKey, Peers};
 
-/// A node that just joined waits this long for what the others have before it is ready.
+/// How long a newly joined node waits for the initial sync before reporting readiness.
 const FIRST_SYNC: Duration = Duration::from_secs(20);
-/// Without any head heard of in this time the cell is taken to be empty.
+/// If no head is announced within this time, the cell is assumed to be empty.
 const FIRST_WORD: Duration = Duration::from_secs(3);
-/// Time to tell peers that this process goes.
+/// Timeout for notifying peers of a restart.
 const GOODBYE: Duration = Duration::from_secs(1);
-/// Time for the end.
+/// Timeout for unmounting and committing at shutdown.
 const DRAIN: Duration = Duration::from_secs(30);
 
-/// Runs a node until it is told to end.
+/// Runs a node until shutdown.
 ///
 /// # Errors
-/// When it cannot start; what went wrong was also told through `readiness`.
+/// Fails if the node cannot start. The error is also reported through `readiness`.
 pub fn run(options: Options, readiness: Readiness) -> Answer<()> {
     let done = run_inner(options, &readiness);
     if let Err(f) = &done
@@ -88,7 +88,8 @@ async fn serve(
     let (core, messages) = mpsc::channel(replicate::MESSAGES);
     let (node, inbox) = build_node(options, key, before, core)?;
     let tasks = NodeTasks::spawn(&node, config, cell, messages, inbox).await?;
-    // Before anybody is told that the node is ready, and before there is a mount to leave behind.
+    // Install the signal handlers before reporting readiness or mounting, so a signal cannot leave
+    // a dead mount.
     let signals = Signals::catch()?;
     let result = match start_rest(&node, lock, port, joined, readiness).await {
         Ok(()) => {
@@ -99,7 +100,7 @@ async fn serve(
     };
     drain(&node, &tasks.peers, tasks.replicator).await;
     if let Err(e) = tasks.transfers.await {
-        tracing::error!(error = %e, "the task of transfers died");
+        tracing::error!(error = %e, "the transfer task failed");
     }
     result
 }
@@ -132,7 +133,7 @@ fn build_node(
     let state = |what, e| Failure::failed(format!("{what} cannot be read: {e}"));
     let tags = Tags::open(options.state.join("tags")).map_err(|e| state("the node's tags", e))?;
     let copies = Promises::open(options.state.join("promises"));
-    let copies = copies.map_err(|e| state("what the node promised", e))?;
+    let copies = copies.map_err(|e| state("the node's promises", e))?;
     let mut inbox = None;
     let node = Arc::new_cyclic(|me| NodeInner {
         transfers: {
@@ -230,7 +231,7 @@ async fn start_rest(
     let (dir, volume) = (node.options.dir.clone(), node.options.volume.clone());
     node.clear_scratch();
     open_all(node, &volume).await?;
-    // Programs wait for it.
+    // Take over inherited mounts early, because applications are blocked on the mounts.
     node.blocking(|n| {
         n.take_over_mounts();
         Ok(())
@@ -239,7 +240,8 @@ async fn start_rest(
     for v in node.all_volumes() {
         if v.waits_for_room() {
             readiness.note(format!(
-                "volume {}: the disk is full: all can be read, nothing is written until there is room",
+                "volume {}: the disk is full: reads work, but nothing is written until there is \
+                 room",
                 v.name()
             ));
         }
@@ -247,7 +249,7 @@ async fn start_rest(
     let exe = std::env::current_exe().map_err(Failure::bug)?;
     let host = Arc::new(Host(node.clone()));
     let git = GitDoor::open(host.clone(), &node.state().join("git-door"), &exe)
-        .map_err(|e| Failure::failed(format!("the git door: {e}")).hint("apt-get install git"))?;
+        .map_err(|e| Failure::failed(format!("cannot start the git gateway: {e}")).hint("apt-get install git"))?;
     let site = Site {
         pages: Arc::new(Answers(node.clone())),
         door: Arc::new(LfsDoor::before(Arc::new(git), host)),
@@ -273,22 +275,23 @@ async fn start_rest(
     Ok(())
 }
 
-/// Becomes the next process, if that was asked for. Returns if there is none, or it cannot be.
+/// Executes a prepared restart. Returns if no restart is pending or `exec` fails.
 async fn go_on(node: &Arc<NodeInner>, peers: &Arc<Peers>) -> Answer<()> {
     let next = {
         let mut next = node.next.lock().unwrap_or_else(PoisonError::into_inner);
         next.take()
     };
     let Some(next) = next else { return Ok(()) };
-    // Peers connect again at once when they were told; who asked for it has his answer by then.
+    // Notified peers reconnect immediately. The delay also lets the `restart` command receive its
+    // reply.
     let told = tokio::time::timeout(GOODBYE, peers.shutdown()).await;
     if told.is_err() {
-        tracing::debug!("peers were not told");
+        tracing::debug!("timed out notifying peers");
     }
     Err(restart::become_next(&next, &node.options.started_in))
 }
 
-/// Opens the volumes on disk, and the one to be shown.
+/// Opens the volumes on disk and the volume to mount.
 async fn open_all(node: &Arc<NodeInner>, volume: &VolumeName) -> Answer<()> {
     let dir = node.volumes_dir();
     crate::base::durable::dirs(&dir).map_err(Failure::failed)?;
@@ -308,7 +311,7 @@ async fn open_all(node: &Arc<NodeInner>, volume: &VolumeName) -> Answer<()> {
     Ok(())
 }
 
-/// Waits until what the others have is here, so that a folder does not start out empty.
+/// Waits for the initial sync, so the folder is not empty when mounted.
 async fn first_sync(node: &Arc<NodeInner>, volume: &VolumeName, readiness: &Readiness) {
     let began = Instant::now();
     while began.elapsed() < FIRST_SYNC && !node.stop.is_cancelled() {
@@ -328,7 +331,8 @@ async fn first_sync(node: &Arc<NodeInner>, volume: &VolumeName, readiness: &Read
     }
     if !node.stop.is_cancelled() {
         readiness.note(format!(
-            "not all is here after {} s; the rest comes while the node runs: cellfs status",
+            "the initial sync is incomplete after {} s and continues in the background: cellfs \
+             status",
             FIRST_SYNC.as_secs()
         ));
     }
@@ -349,28 +353,28 @@ impl Signals {
 
     async fn wait(mut self, node: &NodeInner) {
         tokio::select! {
-            _ = self.term.recv() => tracing::info!("told to end"),
+            _ = self.term.recv() => tracing::info!("received SIGTERM"),
             _ = self.int.recv() => tracing::info!("interrupted"),
-            () = node.stop.cancelled() => tracing::info!("asked to end"),
+            () = node.stop.cancelled() => tracing::info!("shutdown requested"),
         }
     }
 }
 
-/// Mounts detached, journals flushed into commits, peers told.
+/// Detaches mounts, commits journals and notifies peers.
 async fn drain(node: &Arc<NodeInner>, peers: &Arc<Peers>, replicator: tokio::task::JoinHandle<()>) {
     let work = node.blocking(|n| {
         n.unmount_all();
         for v in n.all_volumes() {
             if let Err(e) = v.stop() {
-                tracing::error!(volume = %v.name(), error = %e, "not all is in a commit; the journal has it");
+                tracing::error!(volume = %v.name(), error = %e, "cannot commit pending writes; they remain in the journal");
             }
         }
         Ok(())
     });
     if tokio::time::timeout(DRAIN, work).await.is_err() {
-        tracing::error!("draining took too long; the journal has what is not in a commit");
+        tracing::error!("draining took too long; uncommitted writes remain in the journal");
     }
-    // The last commits go out before the connections do.
+    // Give the last announcements time to leave before closing connections.
     tokio::time::sleep(Duration::from_millis(200)).await;
     node.stop.cancel();
     replicator.abort();

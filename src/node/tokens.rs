@@ -1,5 +1,5 @@
-//! The two tokens of the git door: one reads, one may push. Drawn once, kept in the state
-//! directory where only its owner can read them.
+//! The git gateway's read token and write token. Generated once and stored in the state directory,
+//! readable only by the owner.
 
 use std::io;
 use std::path::Path;
@@ -7,7 +7,7 @@ use std::path::Path;
 use crate::base::{durable, text_file};
 use crate::doors::git::Access;
 
-/// See the module.
+/// The tokens granting read and push access over HTTP.
 pub(super) struct Tokens {
     pub(super) read: String,
     pub(super) write: String,
@@ -20,7 +20,7 @@ fn draw() -> io::Result<String> {
 }
 
 impl Tokens {
-    /// Reads the tokens, or draws them.
+    /// Loads the tokens, or generates and saves new tokens.
     pub(super) fn load_or_create(path: &Path) -> io::Result<Self> {
         if let Ok(text) = text_file::read(path)
             && let [read, write] = *text.split_whitespace().collect::<Vec<_>>()
@@ -44,7 +44,7 @@ impl Tokens {
         Ok(t)
     }
 
-    /// What a token allows. Compares hashes, so that time tells nothing about the token.
+    /// Returns the access granted by a token. Compares hashes to avoid a timing side channel.
     pub(super) fn access(&self, token: &str) -> Access {
         let h = blake3::hash(token.as_bytes());
         if h == blake3::hash(self.write.as_bytes()) {

@@ -1,19 +1,17 @@
-//! Bytes of large files between nodes: the sockets, disk and clock around [`crate::swarm`].
+//! Transfers large-file content between nodes: network, disk and clock for the chunk scheduler.
 //!
-//! Who lacks bytes calls [`Transfers::fetch`] and waits, or has files kept ([`Transfers::keep`]),
-//! which come in the background. Pieces of files that are kept go into their containers, others
-//! into packs. A piece that changed comes as a splice ([`crate::chunk::splice`]) of those of the
-//! version before, which is named with the file. What members ask for is served by [`Transfers::serve`], on the streams that carry
-//! all else.
+//! A reader lacking chunks calls [`TransferService::fetch`] and blocks. [`TransferService::keep`]
+//! downloads whole files in the background. Chunks of retained files go into containers, and the
+//! remaining chunks into packs. A changed chunk arrives as a delta (`chunk::splice`) against chunks
+//! of the previous version. [`TransferService::serve`] answers members' requests.
 //!
-//! Invariants: what others are told to be held here was flushed. A piece counts as here only after
-//! the store took it, which hashes it. Memory is bounded: pieces under way by
-//! [`crate::swarm::UNDER_WAY_BYTES_MAX`] and a little, pieces that are given by
-//! [`crate::swarm::turns::SERVED_MAX`], what they are like by `SPLICERS` and `WRITERS`,
-//! lists of pieces by `PIECES_MAX`, but for one file that has more alone.
+//! Invariants: only flushed chunks are advertised to peers. A chunk counts as present only after
+//! the store has hashed and accepted the chunk. Memory is bounded: downloads roughly by
+//! `IN_FLIGHT_BYTES_MAX`, uploads by `SERVED_MAX`, delta bases by `SPLICERS` and `WRITERS`, and
+//! manifests by `LOADED_CHUNKS_MAX`, unless a single file exceeds the limit.
 //!
-//! Tasks, on the node's runtime: one around the core, one for each piece that is under way or
-//! given; the disk is read and written by blocking threads, at most `WRITERS` writing.
+//! Tasks, on the node's runtime: the driver, and a task per chunk being downloaded or uploaded.
+//! Disk access runs on blocking threads, with at most `WRITERS` writing.
 
 mod core;
 mod entry;
@@ -43,100 +41,100 @@ use crate::store::objects::Objects;
 use crate::swarm::pieces::{Holding, Pieces};
 use crate::swarm::{Failure, File};
 
-/// Messages to the core that wait; senders wait for room.
+/// Capacity of the driver's queue. Senders block when the queue is full.
 const MESSAGES: usize = 1024;
-/// Files that wait to be kept. What does not fit is left out until it is asked for again.
+/// Maximum number of files queued for download. Further files are skipped until requested again.
 const KEEP_MAX: usize = 1 << 20;
-/// Pieces of files that are worked on, and of the versions before them, together.
+/// Maximum number of chunk entries in memory, for active files and previous versions together.
 const PIECES_MAX: usize = 1 << 20;
-/// Pieces that are written at a time.
+/// Maximum number of concurrent chunk writes.
 const WRITERS: usize = 4;
-/// Pieces that are compared at a time with what is like them.
+/// Maximum number of concurrent delta computations.
 const SPLICERS: usize = 2;
-/// Who waits gets the core's answer, if it has one, rather than none.
+/// Extra wait past a deadline, so the caller gets the driver's specific error instead of a timeout.
 const GRACE: Duration = Duration::from_millis(500);
 
-/// Where files and bytes of volumes are.
+/// The volumes' manifests and chunk stores, as needed by transfers.
 pub trait Library: Send + Sync + 'static {
-    /// The chunk store of a volume, if it is here and has one.
+    /// Returns a volume's chunk store, if available.
     fn chunks(&self, volume: &VolumeName) -> Option<Arc<Chunks>>;
 
-    /// The git objects of a volume, which has manifests among them.
+    /// Returns a volume's git object store, which holds the manifests.
     fn objects(&self, volume: &VolumeName) -> Option<Arc<dyn Objects>>;
 
-    /// All of a file is here, durable.
+    /// Called when a file is complete and durable.
     fn is_whole(&self, volume: &VolumeName, head: &Oid) {
         let _counts_anyway = (volume, head);
     }
 
-    /// Of a file that is here as a container, an older version need be none any more, if most of
-    /// it is in the new one.
+    /// Called when `new` has become a container. The container of `old` may be released if `new`
+    /// holds most of the content.
     fn replaces(&self, volume: &VolumeName, old: &Oid, new: &Oid) {
         let _all_stay = (volume, old, new);
     }
 
-    /// Whether what is read of a file goes into a container, with which it can be removed.
+    /// Returns whether a file is only cached. Fetched chunks then go into a container, to be
+    /// evicted together.
     fn is_cached(&self, volume: &VolumeName, head: &Oid) -> bool {
         let _all_are_kept = (volume, head);
         false
     }
 }
 
-/// Bytes did not come in time, or nobody has them.
+/// The content did not arrive in time, or no peer has the content.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("bytes of a large file did not come: {0}")]
+#[error("cannot fetch chunks of a large file: {0}")]
 pub struct Lacking(pub String);
 
-/// How far all is, for people.
+/// Overall download progress.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Status {
-    /// Files of which something comes.
+    /// Number of files being downloaded.
     pub files: u64,
-    /// Files that wait for their turn.
+    /// Number of queued files.
     pub waiting: u64,
-    /// Bytes that came since the node started: of a piece that was told by others, those that
-    /// were sent.
+    /// Bytes received since the node started. A delta counts with its transmitted size.
     pub bytes_done: u64,
-    /// Bytes that lack of the files of which something comes.
+    /// Bytes missing from the files being downloaded.
     pub bytes_left: u64,
-    /// Bytes of files a second of late.
+    /// Recent download rate, in content bytes per second.
     pub rate: u64,
-    /// From whom: bytes since the start, and a second of late.
+    /// Per peer: total bytes received, and recent bytes per second.
     pub from: Vec<(NodeId, u64, u64)>,
-    /// Why files do not get on.
+    /// Reasons for stalled downloads.
     pub stuck: Vec<String>,
-    /// The files of which something comes.
+    /// Progress per active file.
     pub each: Vec<Coming>,
 }
 
-/// How far a file is.
+/// Download progress of a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Coming {
-    /// Of which volume.
+    /// The file's volume.
     pub volume: VolumeName,
-    /// The head of its manifest.
+    /// The manifest head.
     pub head: Oid,
-    /// Bytes that lacked when it was begun.
+    /// Bytes missing when the download started.
     pub total: u64,
-    /// Bytes that still lack.
+    /// Bytes still missing.
     pub left: u64,
-    /// Bytes a second of late.
+    /// Recent rate in bytes per second.
     pub rate: u64,
-    /// Why it does not get on, if so.
+    /// The reason, if the download is stalled.
     pub stuck: Option<&'static str>,
 }
 
 impl Status {
-    /// Seconds until what lacks is here at this rate.
+    /// Estimates the remaining seconds at the current rate.
     pub fn seconds_left(&self) -> Option<u64> {
         (self.rate > 0).then(|| self.bytes_left.div_ceil(self.rate))
     }
 }
 
-/// A file: the volume, and the head of its manifest.
+/// Identifies a large file by volume and manifest head.
 type Name = (VolumeName, Oid);
 
-/// What the core is told.
+/// A message to the driver task.
 #[derive(Debug)]
 enum Message {
     Keep(VolumeName, Vec<(Oid, Option<Oid>)>),
@@ -144,13 +142,13 @@ enum Message {
     Fetch(Fetch),
     Loaded(Name, Option<(Arc<Entry>, Pieces)>),
     Held(NodeId, Vec<File>, Option<Vec<Holding>>),
-    /// A piece came, by so many bytes, or did not.
+    /// A chunk request finished, with the number of bytes received or a failure.
     Piece(NodeId, File, u32, Result<u32, Failure>),
-    /// A piece that a peer was to be asked for is here.
+    /// A chunk about to be requested is already stored locally.
     Here(NodeId, File, u32),
-    /// Whether all of a file is in its container, durable.
+    /// A download finished. The flag is true if the file is complete and durable.
     Finished(File, bool),
-    /// A version was made a container, or not.
+    /// An attempt to turn a version into a container has ended.
     Ripened,
     Flushed(VolumeName, bool),
 }
@@ -163,23 +161,23 @@ struct Fetch {
     reply: SyncSender<Result<(), Lacking>>,
 }
 
-/// What of a volume's chunks is here and not durable.
+/// A volume's chunks that are stored but not yet durable.
 #[derive(Debug, Default)]
 struct Unflushed {
     ids: HashSet<ChunkId>,
     bytes: u64,
     since: Option<Instant>,
-    /// What is being flushed now.
+    /// The chunks covered by the running flush.
     flushing: Option<HashSet<ChunkId>>,
 }
 
-/// What tasks and threads share.
+/// State shared by the transfer tasks and threads.
 struct Shared {
     library: Arc<dyn Library>,
     peers: OnceLock<Arc<Peers>>,
     to_core: mpsc::Sender<Message>,
     unflushed: Mutex<BTreeMap<VolumeName, Unflushed>>,
-    /// Peers that bytes came from since this was looked at.
+    /// Peers that sent bytes since the last tick.
     alive: Mutex<BTreeSet<NodeId>>,
     given: Given,
     writers: Semaphore,
@@ -197,18 +195,18 @@ fn lock<T>(m: &Mutex<T>) -> MutexGuard<'_, T> {
     m.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// See the module.
+/// Handle for downloading and serving large-file content.
 #[derive(Debug, Clone)]
 pub struct Transfers {
     shared: Arc<Shared>,
 }
 
-/// What [`Transfers::run`] needs.
+/// The receiving end of the driver's queue, for [`TransferService::run`].
 #[derive(Debug)]
 pub struct Inbox(mpsc::Receiver<Message>);
 
 impl Transfers {
-    /// Nothing is asked or served before [`Transfers::run`].
+    /// Creates the service. No transfer starts before [`TransferService::run`].
     pub fn new(library: Arc<dyn Library>) -> (Self, Inbox) {
         let (to_core, from) = mpsc::channel(MESSAGES);
         let shared = Shared {
@@ -226,7 +224,7 @@ impl Transfers {
         (Self { shared }, Inbox(from))
     }
 
-    /// Runs until it is stopped.
+    /// Runs the driver until `stop` is cancelled.
     pub async fn run(&self, peers: Arc<Peers>, inbox: Inbox, stop: CancellationToken) {
         if self.shared.peers.set(peers).is_err() {
             tracing::error!("transfers were started twice");
@@ -236,22 +234,22 @@ impl Transfers {
             () = core::run(self.shared.clone(), inbox.0) => {}
             () = stop.cancelled() => {}
         }
-        // What came since the last flush is not to come again.
+        // Flush, so the latest chunks need not be downloaded again.
         let shared = self.shared.clone();
         let work = tokio::task::spawn_blocking(move || {
             let volumes: Vec<VolumeName> = lock(&shared.unflushed).keys().cloned().collect();
             volumes.iter().all(|v| shared.flush(v))
         });
         if !matches!(work.await, Ok(true)) {
-            tracing::warn!("some of what came last may have to come again");
+            tracing::warn!("final flush failed; recent chunks may be downloaded again");
         }
     }
 
-    /// Blocks until these bytes of the file whose manifest has this head are in the chunk store,
-    /// or the deadline. Not for threads of the runtime.
+    /// Blocks until `range` of the file with manifest `head` is in the chunk store, or until the
+    /// deadline. Must not be called on a runtime thread.
     ///
     /// # Errors
-    /// When they did not come, and why if that is known.
+    /// Fails if the content does not arrive, with the reason if known.
     pub fn fetch(
         &self,
         volume: &VolumeName,
@@ -266,36 +264,36 @@ impl Transfers {
             deadline,
             reply,
         };
-        let ending = || Lacking("the node is ending".to_owned());
+        let ending = || Lacking("the node is shutting down".to_owned());
         let sent = self.shared.to_core.blocking_send(Message::Fetch(fetch));
         sent.map_err(|_| ending())?;
         let left = deadline.saturating_duration_since(Instant::now());
         match crate::base::interrupt::recv_timeout(&answer, left + GRACE) {
             Ok(answer) => answer,
-            Err(RecvTimeoutError::Timeout) => Err(Lacking("they took too long".to_owned())),
+            Err(RecvTimeoutError::Timeout) => Err(Lacking("the download timed out".to_owned())),
             Err(RecvTimeoutError::Disconnected) => Err(ending()),
         }
     }
 
-    /// From now on all of these files is to be here. Beside each, the head of the version before
-    /// it if there is one: what of that is here need not come again, also if a piece has changed.
-    /// Blocks while the core has much to do; not for threads of the runtime.
+    /// Downloads whole files in the background. A head may be paired with the previous version,
+    /// whose local chunks serve as delta bases. Blocks while the driver's queue is full, so must
+    /// not be called on a runtime thread.
     pub fn keep(&self, volume: &VolumeName, heads: Vec<(Oid, Option<Oid>)>) {
         let m = Message::Keep(volume.clone(), heads);
         if self.shared.to_core.blocking_send(m).is_err() {
-            tracing::debug!("files to keep after the end");
+            tracing::debug!("download request dropped during shutdown");
         }
     }
 
-    /// These files need not be here any more. What is here stays.
+    /// Stops the background download of the files. Downloaded chunks stay.
     pub fn unkeep(&self, volume: &VolumeName, heads: Vec<Oid>) {
         let m = Message::Unkeep(volume.clone(), heads);
         if self.shared.to_core.blocking_send(m).is_err() {
-            tracing::debug!("files not to keep after the end");
+            tracing::debug!("download cancellation dropped during shutdown");
         }
     }
 
-    /// How far all is.
+    /// Returns the current download progress.
     pub fn status(&self) -> Status {
         lock(&self.shared.status).clone()
     }
@@ -304,11 +302,11 @@ impl Transfers {
 impl Shared {
     async fn tell(&self, m: Message) {
         if self.to_core.send(m).await.is_err() {
-            tracing::debug!("a transfer after the end");
+            tracing::debug!("transfer message dropped during shutdown");
         }
     }
 
-    /// Takes note of a chunk that comes into the store: it is not told to others until a flush.
+    /// Records a chunk about to be stored, so the chunk is not advertised before a flush.
     fn comes(&self, volume: &VolumeName, id: ChunkId, len: u32) {
         let mut all = lock(&self.unflushed);
         let u = all.entry(volume.clone()).or_default();
@@ -317,7 +315,7 @@ impl Shared {
         u.since.get_or_insert_with(Instant::now);
     }
 
-    /// Flushes a volume's chunks. Blocking. Says whether all that came before is durable.
+    /// Flushes a volume's chunk store and returns whether the flush succeeded. Blocking.
     fn flush(&self, volume: &VolumeName) -> bool {
         let Some(chunks) = self.library.chunks(volume) else {
             return false;
@@ -325,7 +323,7 @@ impl Shared {
         match chunks.flush() {
             Ok(()) => true,
             Err(e) => {
-                tracing::warn!(%volume, error = %e, "chunks that came are not durable");
+                tracing::warn!(%volume, error = %e, "cannot flush downloaded chunks");
                 false
             }
         }

@@ -1,8 +1,8 @@
-//! What people ask and say about where large files are: `where`, `why`, `pin`, `unpin`, `drop`,
+//! Handlers for the commands on large-file placement: `where`, `why`, `pin`, `unpin`, `drop` and
 //! `tags`.
 //!
-//! Invariant: what is answered about other nodes they said themselves just now. Threads: the
-//! runtime's; the disk is used on those that may wait.
+//! Invariant: a peer's copy status is queried for every command and never cached. Threads: the
+//! runtime, with disk access on blocking threads.
 
 use std::sync::Arc;
 
@@ -23,9 +23,9 @@ use crate::peers::MemberState;
 use crate::volume::Volume;
 use crate::volume::place::{Placed, Places};
 
-/// Files that are told of.
+/// Maximum number of files per response.
 const FILES_MAX: usize = 200;
-/// Files that stay, of which is told why.
+/// Maximum number of refused drops listed with a reason.
 const STAYS_MAX: usize = 100;
 
 impl Reason {
@@ -33,19 +33,19 @@ impl Reason {
         match self {
             Self::Said(path) => {
                 let path = VolumePath::new(path).unwrap_or_default();
-                format!("that was said of {}", place(&path))
+                format!("a pin or drop rule covers {}", place(&path))
             }
             Self::Tag(tag) => format!("it is for tag {tag}, which this node has"),
             Self::NoTag(None) => {
                 "--keep tagged, and .gitattributes gives it no keep=TAG".to_owned()
             }
-            Self::NoTag(Some(tags)) => format!("it is for tag {tags}, which this node has not"),
+            Self::NoTag(Some(tags)) => format!("it is for tag {tags}, which this node does not have"),
             Self::Keep(keep) => format!("--keep {keep}"),
         }
     }
 }
 
-/// A path for people.
+/// Formats a path for display.
 fn place(path: &VolumePath) -> String {
     match path.is_root() {
         true => "the whole volume".to_owned(),
@@ -53,7 +53,7 @@ fn place(path: &VolumePath) -> String {
     }
 }
 
-/// The large files at a path. Blocking.
+/// Returns the large files at or below a path. Blocking.
 fn files_at(v: &Arc<Volume>, path: &VolumePath) -> Answer<Vec<Placed>> {
     v.settle().map_err(Failure::failed)?;
     let files = v.large_below(&v.view(), path.as_bytes());
@@ -61,7 +61,7 @@ fn files_at(v: &Arc<Volume>, path: &VolumePath) -> Answer<Vec<Placed>> {
     if files.is_empty() {
         let what = format!("there is no large file at {}", place(path));
         return Err(Failure::failed(what).hint(format!(
-            "every node keeps files of up to {} MiB; others have to be written and closed first",
+            "every node keeps files of up to {} MiB; larger files are listed once they are closed",
             super::LARGE_ABOVE >> 20
         )));
     }
@@ -116,7 +116,7 @@ impl NodeInner {
                     None => out.silent.push(self.name_of(peer)),
                 }
             }
-            // Ours stays first.
+            // List the local node first.
             let ours = self.id().to_string();
             file.nodes
                 .sort_by(|a, b| (a.node != ours, &a.name).cmp(&(b.node != ours, &b.name)));
@@ -127,7 +127,7 @@ impl NodeInner {
         Ok(out)
     }
 
-    /// What this node knows of a file by itself. Blocking.
+    /// Returns the local status of a file. Blocking.
     fn file_at(&self, v: &Arc<Volume>, p: &Placed) -> Answer<FileAt> {
         let head = p.head;
         let list = v.large_head(&head).map_err(Failure::failed)?;
@@ -135,7 +135,7 @@ impl NodeInner {
         let judged = self.judge(v, &p.path, &mut Places::new(v, &view));
         let (kept, reason) = judged.map_err(Failure::failed)?;
         let told = self.told(&(v.name().clone(), head));
-        let told = told.ok_or_else(|| Failure::failed("its list of pieces cannot be read"))?;
+        let told = told.ok_or_else(|| Failure::failed("cannot read the file's manifest"))?;
         let ours = Holder {
             node: self.id().to_string(),
             name: self.options.name.clone(),
@@ -164,17 +164,17 @@ impl NodeInner {
             .find(|f| f.volume == *v.name() && f.head == *head);
         match of {
             Some(f) => match &f.stuck {
-                Some(why) => format!("it does not get on: {why}"),
+                Some(why) => format!("download stalled: {why}"),
                 None if f.rate > 0 => format!(
-                    "it comes: {} of {} MB lack, {} MB/s",
+                    "downloading: {} of {} MB left, {} MB/s",
                     f.left / 1_000_000,
                     f.total / 1_000_000,
                     f.rate / 1_000_000
                 ),
-                None => "it is asked for".to_owned(),
+                None => "download requested".to_owned(),
             },
-            None if kept => format!("it waits for its turn; {} files wait", s.waiting),
-            None => "what is read of it is fetched when it is read".to_owned(),
+            None if kept => format!("queued for download; {} files are waiting", s.waiting),
+            None => "content is fetched when it is read".to_owned(),
         }
     }
 
@@ -185,7 +185,8 @@ impl NodeInner {
         let files = self
             .blocking(move |n| {
                 let files = match files_at(&volume, &path) {
-                    // What comes to be there later goes by it, too.
+                    // A rule also applies to future files, so the path need not hold a large file
+                    // yet.
                     Err(_) if kept != Some(false) || path.is_root() => Vec::new(),
                     files => files?,
                 };
@@ -212,10 +213,10 @@ impl NodeInner {
         Ok(out)
     }
 
-    /// Lets go of what was dropped, and tells what stays.
+    /// Drops the local copies of `files` and records refusals in `out`.
     async fn drop_all(&self, v: &Arc<Volume>, files: &[Placed], out: &mut Pinned) -> Answer<()> {
         let volume = v.clone();
-        // Another file may have the same bytes, and be kept.
+        // A wanted file may have the same content.
         let wanted = self
             .blocking(move |n| {
                 let desk = n.desk_of(&volume).map_err(Failure::failed)?;
@@ -288,7 +289,7 @@ impl NodeInner {
         Ok(out)
     }
 
-    /// Tells members this node's tags and what it keeps.
+    /// Gossips the node's tags and `--keep` policy.
     pub(super) fn tell_tags(&self) -> Answer<()> {
         let peers = self.the_peers()?;
         peers.set_state(tags::KEY, &self.tags.told())?;

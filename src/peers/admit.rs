@@ -1,8 +1,8 @@
-//! The member's side of a join: answers strangers at the join door.
+//! The member's side of the join protocol.
 //!
-//! Invariant: a stranger gets nothing until its token is proved or its code admitted, and the
-//! same refusal whether a token is unknown or wrongly proved. A wish must arrive in the
-//! handshake's time; only nodes on the bounded pending list may wait longer.
+//! Invariants: a joiner learns nothing until the token is proved or the pairing code is admitted.
+//! An unknown token and a wrong proof get the same refusal. A join request must arrive within the
+//! handshake timeout; only nodes on the bounded pending list may stay longer.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -29,12 +29,12 @@ use super::wire::{read_frame, write_frame};
 use super::{cell, proxy};
 use crate::base::id::NodeId;
 
-/// The issuer, asked by another member, answers in this time.
+/// Timeout for the issuer's response to a forwarded request.
 const PASS_TIMEOUT: Duration = Duration::from_secs(10);
-/// The joiner reads its answer in this time.
+/// Time allowed for the joiner to read the response.
 const FAREWELL: Duration = Duration::from_secs(10);
 
-/// Answers a connection at the join door.
+/// Serves an incoming join connection.
 pub(crate) async fn answer(core: Arc<Core>, conn: Conn, addr: Option<SocketAddr>, slot: Slot) {
     let addr = addr.unwrap_or_else(|| SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)));
     let heard = timeout(HELLO_TIMEOUT, listen(&core, &conn)).await;
@@ -74,7 +74,7 @@ pub(crate) async fn answer(core: Arc<Core>, conn: Conn, addr: Option<SocketAddr>
     }
     if write_frame(&mut send, &answer).await.is_ok() {
         send.finish();
-        // The joiner closes when it has read the answer.
+        // The joiner closes the connection after reading the response.
         let _ = timeout(FAREWELL, conn.ended()).await;
     }
     conn.close(Close::Done);
@@ -92,7 +92,7 @@ async fn listen(core: &Core, conn: &Conn) -> Result<(Wish, SendStream, RecvStrea
     Ok((wish, send, recv))
 }
 
-/// Redeems a token here, or passes it to the node that issued it.
+/// Redeems a token locally, or forwards the request to the token's issuer.
 async fn by_token(core: &Arc<Core>, name: TokenName, passed: Passed) -> Answer {
     if name.is_of(core.me) {
         return proxy::redeem(core, core.me, passed).await;
@@ -116,7 +116,8 @@ async fn by_token(core: &Arc<Core>, name: TokenName, passed: Passed) -> Answer {
     }
 }
 
-/// Lists the joiner as pending and waits until both persons agreed; `None`: it went away.
+/// Lists the joiner as pending and waits until the users on the two sides confirm the code. Returns
+/// `None` if no response remains to be sent.
 async fn by_code(
     core: &Arc<Core>,
     conn: &Conn,
@@ -149,7 +150,7 @@ async fn by_code(
     publish(core, joiner, &waiting);
     let offer = Offer { cell_tag: tag };
     write_frame(send, &Ok::<_, Refusal>(offer)).await.ok()?;
-    // From here on the pending list bounds it, with one visit per node.
+    // From here on the pending list limits connections, to a single connection per node.
     drop(slot);
     let agreed = async {
         let confirmed = async { read_frame::<Confirmed>(&mut recv, 64).await.map_err(drop) };
@@ -172,7 +173,7 @@ async fn by_code(
     })
 }
 
-/// Waits until the joiner is a member; fails when its time is over or it came again.
+/// Waits until the joiner is a member. Fails if the entry expires or the joiner reconnects.
 async fn admitted(core: &Core, joiner: NodeId, visit: u64) -> Result<(), ()> {
     let mut changes = core.changes.subscribe();
     loop {
@@ -189,16 +190,16 @@ async fn admitted(core: &Core, joiner: NodeId, visit: u64) -> Result<(), ()> {
     }
 }
 
-/// Tells the other members who waits here.
+/// Gossips a pending joiner to the members.
 fn publish(core: &Core, joiner: NodeId, waiting: &Waiting) {
     core.gossip
         .set_own(&pending_key(joiner), Some(pending::to_text(waiting)));
     core.events.tell(Event::Pending);
-    // Ends an earlier visit of the same node.
+    // Wake the task of the joiner's previous connection, so the task exits.
     core.changed();
 }
 
-/// Takes nodes off the pending list that have been admitted or waited too long.
+/// Removes admitted and expired nodes from the pending list.
 pub(crate) fn tidy_pending(core: &Core) {
     let mut gone = lock(&core.pending).expire();
     for (node, _) in lock(&core.pending).list() {
@@ -219,7 +220,7 @@ fn pending_key(joiner: NodeId) -> String {
     format!("{}{joiner}", super::gossip::KEY_PENDING)
 }
 
-/// Nodes that wait anywhere in the cell: joiner, member it waits at, code, address, name.
+/// Lists the cell's pending nodes as (joiner, contacted member, code, address, name).
 pub(crate) fn all_pending(core: &Core) -> Vec<(NodeId, NodeId, String, SocketAddr, String)> {
     let mut all: Vec<_> = lock(&core.pending)
         .list()
@@ -236,12 +237,12 @@ pub(crate) fn all_pending(core: &Core) -> Vec<(NodeId, NodeId, String, SocketAdd
     all
 }
 
-/// Admits the node with this code, wherever in the cell it waits.
+/// Admits the node waiting with the pairing code at any member.
 pub(crate) async fn admit(core: &Arc<Core>, text: &str) -> Result<NodeId, PeersError> {
     let unknown = || PeersError::NoSuchCode(text.trim().to_owned());
     let code = pending::tidy_code(text).ok_or_else(unknown)?;
     let tag = pending::cell_tag(core.cell);
-    // The code is recomputed: what another node says about it decides nothing.
+    // Recompute the code instead of trusting the gossiped value.
     let (joiner, name) = all_pending(core)
         .into_iter()
         .filter(|(.., c, _, _)| *c == code)

@@ -1,7 +1,7 @@
-//! A node's membership on disk: which cell, the log of members, where they were last seen.
+//! A node's persistent membership: the cell id, the membership log and the members' last addresses.
 //!
-//! Invariant: `<state>/cell/` holds either nothing or a log in which this node has a
-//! certificate; every file is replaced whole ([`files`]) and carries a checksum.
+//! Invariants: `<state>/cell/` is either empty or holds a log with a certificate for the node.
+//! Every file has a checksum and is replaced atomically ([`files`]).
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -22,15 +22,15 @@ use crate::base::clock;
 use crate::base::durable;
 use crate::base::id::NodeId;
 
-/// Largest file of this room.
+/// Maximum size of a file in `cell/`.
 const FILE_BYTES_MAX: usize = 64 << 20;
-/// Most nodes whose addresses are kept.
+/// Maximum number of nodes in the address book.
 const BOOK_NODES_MAX: usize = 16_384;
 
-/// Where members were seen.
+/// The last known addresses per member.
 pub(crate) type Book = BTreeMap<NodeId, Vec<SocketAddr>>;
 
-/// The membership of this node, as read from disk or just won.
+/// The node's membership, loaded from disk or obtained by joining.
 #[derive(Debug, Clone)]
 pub struct Cell {
     pub(crate) me: NodeId,
@@ -75,10 +75,10 @@ struct StoredLog {
 }
 
 impl Cell {
-    /// Founds a cell: its id is this key's public half.
+    /// Founds a cell, with the public key as the cell id.
     ///
     /// # Errors
-    /// The directory holds a membership already, or cannot be written.
+    /// Fails if the directory already holds a membership or cannot be written.
     pub fn found(key: &NodeKey, state_dir: &Path, name: &str) -> Result<Self, PeersError> {
         Self::refuse_member(key, state_dir)?;
         let mut roll = Roll::new(key.node());
@@ -97,8 +97,8 @@ impl Cell {
     /// Reads the membership from disk.
     ///
     /// # Errors
-    /// [`PeersError::NoCell`] when there is none; a [`Refusal`] when this node left its cell
-    /// or was forgotten.
+    /// Returns [`PeersError::NoCell`] without a stored membership, and a [`PeerRefusal`] if the
+    /// node left the cell or was forgotten.
     pub fn load(key: &NodeKey, state_dir: &Path) -> Result<Self, PeersError> {
         let cell = Self::read(key, state_dir)?.ok_or(PeersError::NoCell)?;
         match cell.roll.standing(key.node()) {
@@ -124,7 +124,7 @@ impl Cell {
         self.roll.cell()
     }
 
-    /// Refuses to overwrite a membership that still stands.
+    /// Fails if the state directory holds an active membership.
     pub(crate) fn refuse_member(key: &NodeKey, state_dir: &Path) -> Result<(), PeersError> {
         match Self::read(key, state_dir)? {
             Some(cell) if cell.roll.is_member(key.node()) => {
@@ -160,7 +160,7 @@ impl Cell {
     }
 }
 
-/// A new certificate by `issuer`.
+/// Creates a certificate signed by `issuer`.
 pub(crate) fn certificate(
     issuer: &NodeKey,
     cell: NodeId,
@@ -190,7 +190,7 @@ pub(crate) fn certificate_with_serial(
     Statement::sign(issuer, &body)
 }
 
-/// The name itself, or one made of the node id where the name cannot be shown.
+/// Strips control characters and truncates the name. Falls back to the short node id.
 pub(crate) fn good_name(name: &str, node: NodeId) -> String {
     let mut name: String = name.chars().filter(|c| !c.is_control()).collect();
     while name.len() > NODE_NAME_BYTES_MAX {
@@ -203,7 +203,7 @@ pub(crate) fn good_name(name: &str, node: NodeId) -> String {
     }
 }
 
-/// The file form of a log.
+/// Encodes the membership log for storage.
 pub(crate) fn log_bytes(roll: &Roll) -> Vec<u8> {
     checked_bytes(&StoredLog {
         cell: roll.cell(),
@@ -211,7 +211,7 @@ pub(crate) fn log_bytes(roll: &Roll) -> Vec<u8> {
     })
 }
 
-/// The file form of an address book.
+/// Encodes the address book for storage.
 pub(crate) fn book_bytes(book: &Book) -> Vec<u8> {
     let bounded: Book = book
         .iter()
@@ -221,13 +221,13 @@ pub(crate) fn book_bytes(book: &Book) -> Vec<u8> {
     checked_bytes(&bounded)
 }
 
-/// A value with a checksum before it.
+/// Encodes a value, prefixed with a checksum.
 pub(crate) fn checked_bytes<T: Serialize>(value: &T) -> Vec<u8> {
     let body = wire::encode(value);
     [&blake3::hash(&body).as_bytes()[..], &body].concat()
 }
 
-/// Reads what [`checked_bytes`] made.
+/// Reads a file encoded by [`checked_bytes`].
 pub(crate) fn read_checked<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, PeersError> {
     let Some(bytes) = files::read(path, FILE_BYTES_MAX)? else {
         return Ok(None);
@@ -242,15 +242,15 @@ pub(crate) fn read_checked<T: DeserializeOwned>(path: &Path) -> Result<Option<T>
     Ok(Some(value))
 }
 
-/// Draws the generation of this start: above the last one and not below the wall clock.
+/// Returns and saves a new generation: above the previous generation and at least the Unix time.
 pub(crate) fn next_generation(paths: &Paths) -> Result<u64, PeersError> {
     let path = paths.generation();
     let last: u64 = read_checked(&path)?.unwrap_or(0);
     let next = last.saturating_add(1).max(clock::now_ms() / 1000);
     match durable::replace(&path, &checked_bytes(&next), 0o600) {
-        // The clock will do, unless it is set back before the next start.
+        // The clock alone keeps generations increasing, unless set back before the next start.
         Err(e) if e.kind() == ErrorKind::StorageFull => {
-            tracing::warn!(error = %e, "the number of this start is not kept");
+            tracing::warn!(error = %e, "cannot save the generation number");
         }
         done => done.map_err(|e| PeersError::file("write", &path, e))?,
     }

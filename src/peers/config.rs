@@ -7,27 +7,28 @@ use std::time::Duration;
 use super::hello::PROTOCOL_VERSION;
 use super::key::NodeKey;
 
-/// What a node is started with.
+/// Settings for starting the peer network.
 #[derive(Debug, Clone)]
 pub struct Config {
     /// The node's key.
     pub key: NodeKey,
-    /// The node's state directory; `cell/` in it is ours.
+    /// The node's state directory. The module owns the `cell/` subdirectory.
     pub state_dir: PathBuf,
     /// The UDP address to listen on.
     pub listen: SocketAddr,
-    /// What the node wants to be called, for display.
+    /// The node's display name.
     pub name: String,
     /// Time between rounds of gossip while state changes.
     pub gossip_interval: Duration,
-    /// Addresses to tell others; empty: those this machine knows of itself.
+    /// Addresses advertised to peers. If empty, the machine's local addresses are used.
     pub advertise: Vec<SocketAddr>,
-    /// Version of the peer protocol; [`PROTOCOL_VERSION`] but in tests.
+    /// The peer protocol version. Differs from [`PROTOCOL_VERSION`] only in tests.
     pub protocol: u16,
 }
 
 impl Config {
-    /// A configuration with the usual values: gossip each 500 ms, own addresses.
+    /// Creates a configuration with the defaults: gossip every 500 ms, and advertise the local
+    /// addresses.
     #[must_use]
     pub fn new(key: NodeKey, state_dir: PathBuf, listen: SocketAddr, name: &str) -> Self {
         Self {

@@ -1,8 +1,9 @@
-//! What all tasks of the room share: the log, the links, the address book.
+//! State shared by the peer tasks: the membership log, the links and the address book.
 //!
-//! Invariant: locks here are held for plain data only, never across an await, and one at a
-//! time (where two meet: gossip's or the flood's first, then the roll's). A change of the log is told,
-//! passed on, enforced on the links and scheduled for disk in one place, [`Core::learn`].
+//! Invariants: the synchronous locks guard plain data and are never held across an await. Where two
+//! locks nest, the gossip or flood lock comes before the log's lock.
+//! [`PeerContext::add_statements`] is the only place where a log change is reported, forwarded,
+//! enforced on links and scheduled for saving.
 
 use std::collections::{BTreeMap, HashSet};
 use std::net::SocketAddr;
@@ -39,12 +40,12 @@ use super::verifier::VerifierSet;
 use crate::base::clock;
 use crate::base::id::NodeId;
 
-/// Clocks farther apart than this are reported.
+/// Clock skew above this many seconds is reported.
 const SKEW_REPORT_S: i64 = 300;
-/// The log on disk follows changes after this pause, so that a burst is written once.
+/// Delay before saving the log, to coalesce bursts of changes.
 const KEEP_PAUSE: Duration = Duration::from_millis(50);
 
-/// The shared state.
+/// State shared by the peer tasks.
 pub(crate) struct Core {
     pub(crate) config: Config,
     pub(crate) me: NodeId,
@@ -58,7 +59,7 @@ pub(crate) struct Core {
     pub(crate) refusals: Mutex<BTreeMap<NodeId, Refusal>>,
     pub(crate) pending: Mutex<Pending>,
     pub(crate) events: Events,
-    /// What shows who we are on lanes; without it there are none.
+    /// The identity for bulk connections. `None` disables bulk connections.
     pub(crate) badge: Option<Badge>,
     handler: Arc<dyn Handler>,
     paths: Paths,
@@ -67,9 +68,9 @@ pub(crate) struct Core {
     links: Mutex<BTreeMap<NodeId, Arc<Link>>>,
     flood: Mutex<Flood>,
     announced: AtomicU64,
-    /// Nodes that are neither dialled nor accepted: a cut made on purpose.
+    /// Nodes deliberately neither dialled nor accepted.
     cut: Mutex<HashSet<NodeId>>,
-    /// Counts changes of links, members and addresses; diallers watch it.
+    /// Counts changes of links, members and addresses. Watched by the diallers.
     pub(crate) changes: watch::Sender<u64>,
     unsaved: Notify,
     disk: tokio::sync::Mutex<()>,
@@ -121,7 +122,7 @@ impl Core {
 
     // Tasks.
 
-    /// Starts a task that [`Core::shut`] waits for.
+    /// Spawns a task tracked by [`PeerContext::shutdown`].
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> AbortHandle {
         self.start(task).abort_handle()
     }
@@ -131,28 +132,28 @@ impl Core {
         self.tasks.spawn(async move {
             tokio::select! {
                 () = task => {}
-                // Links say goodbye by themselves; everything else just ends.
+                // The grace period lets links close cleanly. Remaining tasks are then dropped.
                 () = async { stop.cancelled().await; tokio::time::sleep(Duration::from_secs(2)).await } => {}
             }
         })
     }
 
-    /// Waits until the room is shutting down.
+    /// Waits until shutdown begins.
     pub(crate) async fn stopped(&self) {
         self.stop.cancelled().await;
     }
 
-    /// Whether the room is shutting down.
+    /// Returns whether shutdown has begun.
     pub(crate) fn is_stopped(&self) -> bool {
         self.stop.is_cancelled()
     }
 
-    /// Tells all tasks to end.
+    /// Signals the tasks to stop.
     pub(crate) fn cancel(&self) {
         self.stop.cancel();
     }
 
-    /// Ends all tasks, writes what is unsaved, closes the port.
+    /// Stops the tasks, saves the state and closes the port.
     pub(crate) async fn shut(&self) {
         self.stop.cancel();
         self.tasks.close();
@@ -171,14 +172,14 @@ impl Core {
         &self.config.key
     }
 
-    /// Wakes those that wait for a change of links, members, addresses or visitors.
+    /// Wakes the tasks watching links, members, addresses or pending joiners.
     pub(crate) fn changed(&self) {
         self.changes.send_modify(|n| *n += 1);
     }
 
     // The log.
 
-    /// Reads the log.
+    /// Calls `read` with the locked membership log.
     pub(crate) fn with_roll<T>(&self, read: impl FnOnce(&Roll) -> T) -> T {
         read(&lock(&self.roll))
     }
@@ -188,7 +189,8 @@ impl Core {
         lock(&self.roll).is_member(node)
     }
 
-    /// Adds statements, tells what changed, passes them on, and enforces them.
+    /// Adds statements to the log, forwards the new statements, emits events and closes links to
+    /// non-members.
     pub(crate) fn learn(&self, statements: Vec<Statement>, from: Option<NodeId>) {
         let (added, before, after) = {
             let mut roll = lock(&self.roll);
@@ -253,7 +255,7 @@ impl Core {
             self.events.tell(Event::Left {
                 node,
                 graceful: false,
-                reason: "a forgotten node had let it in".to_owned(),
+                reason: "it was admitted by a forgotten node".to_owned(),
             });
         }
     }
@@ -280,7 +282,7 @@ impl Core {
         self.events.tell(Event::Refused { node, reason });
     }
 
-    /// Follows changes with writes.
+    /// Saves the log and the address book after every change, until shutdown.
     pub(crate) async fn keep(self: Arc<Self>) {
         loop {
             tokio::select! {
@@ -294,13 +296,13 @@ impl Core {
         }
     }
 
-    /// Asks a peer for the statements we lack.
+    /// Asks a peer for the statements missing locally.
     pub(crate) fn ask_log(&self, link: &Link, ask: bool) {
         let ids = self.with_roll(|r| r.statements().map(|(id, _)| half(id)).collect());
         link.send_control(Control::Have { ids, ask });
     }
 
-    /// Answers [`Self::ask_log`].
+    /// Answers [`Self::request_log`].
     pub(crate) fn answer_have(&self, link: &Link, theirs: &[[u8; 16]], ask: bool) {
         let theirs: HashSet<_> = theirs.iter().collect();
         let (missing, common, all) = self.with_roll(|r| {
@@ -322,7 +324,7 @@ impl Core {
 
     // Links.
 
-    /// All links.
+    /// Returns the current links.
     pub(crate) fn links(&self) -> Vec<Arc<Link>> {
         lock(&self.links).values().cloned().collect()
     }
@@ -332,13 +334,14 @@ impl Core {
         lock(&self.links).get(&node).cloned()
     }
 
-    /// The link to a member that is not cut off.
+    /// Returns the link to a node, if the node is a member and not blocked.
     pub(crate) fn linked(&self, node: NodeId) -> Option<Arc<Link>> {
         let may = self.is_member(node) && !self.is_cut(node);
         self.link(node).filter(|_| may)
     }
 
-    /// Makes a greeted connection the link to its node; false when another one serves.
+    /// Registers an authenticated connection as the node's link. Returns false if an existing link
+    /// takes precedence.
     pub(crate) fn raise(&self, link: &Arc<Link>, hello: &Hello) -> bool {
         let old = {
             let mut links = lock(&self.links);
@@ -356,6 +359,7 @@ impl Core {
         }
         let (node, addr) = (link.node, link.conn.addr());
         self.note_addrs(node, addr, &hello.addrs);
+        // Replacing a duplicate connection to the same process emits no events.
         if old.as_ref().is_none_or(|o| o.boot != link.boot) {
             if old.is_some() {
                 self.events.tell(Event::Down { node });
@@ -369,7 +373,7 @@ impl Core {
         }
         self.learn(hello.chain.clone(), Some(node));
         if !self.is_member(node) {
-            // Forgotten between the greeting and here.
+            // The node was forgotten after the handshake.
             link.conn.refuse(&Refusal::Forgotten);
         }
         if hello.digest != self.with_roll(Roll::digest) {
@@ -379,7 +383,7 @@ impl Core {
         true
     }
 
-    /// Forgets a link whose connection ended.
+    /// Unregisters a link after the connection has ended.
     pub(crate) fn drop_link(&self, link: &Arc<Link>) {
         let gone = {
             let mut links = lock(&self.links);
@@ -393,7 +397,7 @@ impl Core {
         }
     }
 
-    /// Cuts or mends the connection to a node from this side.
+    /// Blocks or unblocks connections to a node.
     pub(crate) fn set_cut(&self, node: NodeId, on: bool) {
         let mut cut = lock(&self.cut);
         if on {
@@ -408,12 +412,12 @@ impl Core {
         self.changed();
     }
 
-    /// Whether the node is cut off on purpose.
+    /// Returns whether the node is blocked.
     pub(crate) fn is_cut(&self, node: NodeId) -> bool {
         lock(&self.cut).contains(&node)
     }
 
-    /// Our greeting, and how we judge that of others.
+    /// Runs the membership handshake on a new connection.
     pub(crate) async fn greet(
         &self,
         conn: &super::transport::Conn,
@@ -450,7 +454,7 @@ impl Core {
 
     // Addresses.
 
-    /// Where others find us.
+    /// Returns the addresses advertised to peers.
     pub(crate) fn own_addrs(&self) -> Vec<SocketAddr> {
         if self.config.advertise.is_empty() {
             return self.transport.addrs();
@@ -460,12 +464,12 @@ impl Core {
         addrs
     }
 
-    /// Where a node may be found.
+    /// Returns the known addresses of a node.
     pub(crate) fn addrs_of(&self, node: NodeId) -> Vec<SocketAddr> {
         lock(&self.book).get(&node).cloned().unwrap_or_default()
     }
 
-    /// Notes where a node was seen (first) and where it says it is.
+    /// Records a node's observed address, followed by the advertised addresses.
     pub(crate) fn note_addrs(&self, node: NodeId, seen: Option<SocketAddr>, said: &[SocketAddr]) {
         let mut addrs: Vec<SocketAddr> = Vec::new();
         for addr in seen.iter().chain(said) {
@@ -489,12 +493,12 @@ impl Core {
     pub(crate) fn announce(&self, payload: Vec<u8>) {
         let number = self.announced.fetch_add(1, Ordering::AcqRel);
         let bytes = flood::sign(self.key(), self.cell, self.generation, number, payload);
-        // Hear it ourselves first, so that its echo is not told.
+        // Mark the announcement as seen, so an echo is ignored.
         let _ = lock(&self.flood).hear(&bytes, self.cell, |_| true);
         self.spread(Bytes::from(bytes), None, None);
     }
 
-    /// Takes an announcement from a peer.
+    /// Verifies, forwards and delivers an announcement from a peer.
     pub(crate) fn hear(&self, bytes: &[u8], from: Option<NodeId>) {
         let heard = lock(&self.flood).hear(bytes, self.cell, |n| self.is_member(n));
         let Some(heard) = heard else {
@@ -508,8 +512,8 @@ impl Core {
     }
 
     fn spread(&self, bytes: Bytes, from: Option<NodeId>, author: Option<NodeId>) {
-        // In the order of ids; those who know it already are skipped after the choice, so that
-        // the ring stays whole.
+        // The links are sorted by id. Skip the sender and the author only after choosing, to keep
+        // the ring intact.
         let peers: Vec<_> = self
             .links()
             .into_iter()

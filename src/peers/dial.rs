@@ -1,9 +1,9 @@
-//! Getting connected: the acceptor, and one dialler per member.
+//! Establishes connections: the acceptor, and a dialler per member.
 //!
-//! Invariant: at most one dial per member is in flight, at most [`DIALS_AT_ONCE`] in all, and
-//! tries go on forever, at most [`BACKOFF_MAX`] (plus the dial's own timeout) apart. At most
-//! [`STRANGERS_MAX`] connections are unauthenticated at a time; more are turned away with one
-//! packet, and from [`STRANGERS_EASY`] on strangers must prove their address first.
+//! Invariants: a member has at most one dial in flight, and the node at most [`DIALS_AT_ONCE`].
+//! Dials are retried forever, at most [`BACKOFF_MAX`] plus the dial timeout apart. At most
+//! [`UNAUTHENTICATED_MAX`] connections are unauthenticated; further attempts are refused with a
+//! single packet. Above [`UNVALIDATED_MAX`], a client must first validate its address.
 
 use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -27,17 +27,17 @@ use crate::base::id::NodeId;
 
 /// Dials in flight.
 const DIALS_AT_ONCE: usize = 16;
-/// The first pause after a failed dial; doubled each time.
+/// Initial backoff after a failed dial. Doubles with every failure.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 /// The longest pause between dials.
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
-/// Unauthenticated connections at a time.
+/// Maximum number of unauthenticated connections.
 const STRANGERS_MAX: usize = 256;
-/// Unauthenticated connections from one address.
+/// Maximum number of unauthenticated connections per IP address.
 const STRANGERS_PER_ADDR_MAX: usize = 128;
-/// Strangers that need not prove their address first.
+/// Number of unauthenticated connections accepted without address validation.
 const STRANGERS_EASY: usize = 64;
-/// Two nodes that learn of each other at once: the one with the larger id waits this long.
+/// The node with the larger id delays the first dial, to avoid duplicate connections.
 const COURTESY: Duration = Duration::from_millis(150);
 
 /// Accepts connections until the port closes.
@@ -75,17 +75,17 @@ pub(crate) async fn accept(core: Arc<Core>) {
     }
 }
 
-/// A stranger's right to be here; given back when dropped.
+/// The permit for an unauthenticated connection, released on drop.
 pub(crate) struct Slot {
     _place: Place,
     _slot: OwnedSemaphorePermit,
 }
 
-/// Strangers by address, so that one address cannot take all slots.
+/// Counts unauthenticated connections per IP address, so a single address cannot take every permit.
 #[derive(Debug, Default, Clone)]
 struct Crowd(Arc<Mutex<HashMap<IpAddr, usize>>>);
 
-/// One stranger of an address.
+/// A connection counted against an IP address.
 struct Place(Crowd, IpAddr);
 
 impl Crowd {
@@ -128,7 +128,7 @@ async fn answer(core: Arc<Core>, incoming: Incoming, slot: Slot) {
             drop(slot);
             let _ = serve(core, conn, met).await;
         }
-        // Plain strangers must not be able to fill the log.
+        // Log routine refusals only at debug level, so arbitrary clients cannot flood the log.
         Err(Unmet::Refusing(reason))
             if !matches!(
                 reason,
@@ -141,7 +141,8 @@ async fn answer(core: Arc<Core>, incoming: Incoming, slot: Slot) {
     }
 }
 
-/// Makes a greeted connection a link and runs it to its end; false when another one serves.
+/// Runs an authenticated connection as a link until closed. Returns false if an existing link takes
+/// precedence.
 async fn serve(core: Arc<Core>, conn: Conn, met: hello::Met) -> bool {
     let hello = met.hello.clone();
     let (link, queues, control) = Link::new(conn, met);
@@ -205,7 +206,7 @@ pub(crate) async fn keep_dialling(core: Arc<Core>) {
             core.spawn(async move {
                 dialler(&task_core, node, slots).await;
                 lock(&dialled).remove(&node);
-                // It may have become a member again meanwhile.
+                // The node may have rejoined meanwhile.
                 task_core.changed();
             });
         }
@@ -238,7 +239,7 @@ async fn dialler(core: &Arc<Core>, node: NodeId, slots: Arc<Semaphore>) {
             let _slot = slots.acquire().await;
             core.transport.dial(node, &addrs, ALPN_PEER).await
         };
-        // Who ends does not wait for those that do not answer.
+        // Shutdown must not wait for an unresponsive peer.
         let conn = tokio::select! {
             conn = dial => conn,
             () = core.stopped() => return,
@@ -247,7 +248,7 @@ async fn dialler(core: &Arc<Core>, node: NodeId, slots: Arc<Semaphore>) {
             Ok(conn) => dialled(core, conn, &mut refused).await,
             Err(error) => tracing::debug!(peer = ?node, error, "could not dial"),
         }
-        // What lived for a while was good: start over with short pauses.
+        // Reset the backoff after a long-lived connection.
         if started.elapsed() > 2 * BACKOFF_MAX {
             backoff = BACKOFF_MIN;
         }
@@ -266,7 +267,7 @@ async fn dialled(core: &Arc<Core>, conn: Conn, refused: &mut Option<Refusal>) {
             *refused = None;
             let _ = serve(Arc::clone(core), conn, met).await;
         }
-        // Told once, however often it is tried.
+        // Report a repeated refusal only once.
         Err(Unmet::Refused(reason))
             if reason != Refusal::Busy && refused.as_ref() != Some(&reason) =>
         {

@@ -1,7 +1,7 @@
-//! What can go wrong between nodes, in words for the person who asked.
+//! User-facing errors of the peer network.
 //!
-//! Invariant: an error text says what was wrong and the command that mends it; nothing here
-//! tells a stranger whether a token, a member or a cell exists.
+//! Invariants: a message states the problem and the command for the fix. No error reveals to an
+//! unauthenticated node whether a token, a member or a cell exists.
 
 use std::io;
 use std::path::PathBuf;
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::base::id::NodeId;
 
-/// Why a node was not let in. Travels over the wire, so the order of the variants is fixed.
+/// Why a node was refused. Sent over the wire, so the variant order is fixed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[non_exhaustive]
 pub enum Refusal {
@@ -19,9 +19,9 @@ pub enum Refusal {
         "protocol version mismatch: the other node speaks version {theirs}, this one speaks version {ours}; install the same release of cellfs on both"
     )]
     Version {
-        /// Version of the node that refuses. (Named from the reader's side: "the other node".)
+        /// The refusing node's version. The fields are named from the refused node's point of view.
         theirs: u16,
-        /// Version of the node that was refused.
+        /// The refused node's version.
         ours: u16,
     },
     /// No valid certificate was shown.
@@ -36,24 +36,26 @@ pub enum Refusal {
     OtherCell,
     /// The node was forgotten.
     #[error(
-        "this node was forgotten by the cell and its key is void for good; to come back as a new node remove `node.key` and `cell/` from its state directory and join with a new ticket (`cellfs invite`)"
+        "this node was forgotten by the cell and its key is permanently revoked; to come back \
+         as a new node remove `node.key` and `cell/` from its state directory and join with a \
+         new ticket (`cellfs invite`)"
     )]
     Forgotten,
     /// The node left.
     #[error("this node has left the cell; join again with a ticket (`cellfs invite`)")]
     Left,
-    /// No such token, or the proof of it was wrong.
+    /// The token is unknown or the proof is wrong.
     #[error(
         "the token is wrong; copy the whole line that `cellfs invite` printed, or make a new one"
     )]
     TokenWrong,
-    /// The token was right, but its time is over.
+    /// The token is valid but expired.
     #[error("the ticket has expired; make a new one with `cellfs invite` on a member")]
     TicketExpired,
-    /// The token was right, but all its uses are spent.
+    /// The token is valid but has no uses left.
     #[error("the ticket is used up; make a new one with `cellfs invite --uses N` on a member")]
     TicketUsedUp,
-    /// The node that issued the ticket cannot be reached from the node asked.
+    /// The contacted member cannot reach the ticket's issuer.
     #[error(
         "the node that issued the ticket cannot be reached, and the member that answered does not know the ticket; start the issuer, or make a new ticket with `cellfs invite` on a member that is up"
     )]
@@ -63,54 +65,54 @@ pub enum Refusal {
         "too many nodes wait for admission there; admit them (`cellfs members`, `cellfs admit CODE`), wait 15 minutes, or join with a ticket"
     )]
     PendingFull,
-    /// Nobody admitted the code in time.
+    /// The pairing code was not admitted in time.
     #[error("nobody admitted the code in time; join again and run `cellfs admit CODE` on a member")]
     NotAdmitted,
-    /// Too many strangers at once.
-    #[error("the other node is busy with too many strangers; try again")]
+    /// Too many unauthenticated connections are open.
+    #[error("the other node has too many unauthenticated connections; try again")]
     Busy,
     /// The chain of certificates above the issuer is too long.
     #[error(
         "the chain of invitations is too long there; make the ticket on a node nearer to the founder (`cellfs invite`)"
     )]
     ChainTooLong,
-    /// The certificate descends from one that a forgotten node issued in secret.
+    /// The chain includes a certificate from a forgotten node, not kept by the revocation.
     #[error(
         "this node's certificate is void: a node that the cell has forgotten issued it; remove `cell/` from its state directory and join with a new ticket (`cellfs invite`)"
     )]
     VoidCertificate,
-    /// The bytes made no sense.
+    /// A message could not be decoded.
     #[error(
         "the other node did not understand this one; install the same release of cellfs on both"
     )]
     Malformed,
-    /// The refusing node failed at its own work.
+    /// The refusing node had an internal error.
     #[error("the other node could not store the admission; look at its log and try again")]
     Internal,
 }
 
-/// What went wrong in this room.
+/// An error of the peer network.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum PeersError {
     /// A file of the state directory could not be read or written.
     #[error("could not {what} {path}: {source}")]
     File {
-        /// What was tried.
+        /// The failed operation.
         what: &'static str,
-        /// Where.
+        /// The affected file.
         path: PathBuf,
-        /// Why not.
+        /// The underlying error.
         source: io::Error,
     },
-    /// A file holds something else than it should.
+    /// A file is corrupt.
     #[error(
         "{path} is damaged ({why}); restore it from a backup, or remove `cell/` and join again"
     )]
     Damaged {
-        /// Which file.
+        /// The corrupt file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// A description of the damage.
         why: String,
     },
     /// The key file can be read by others.
@@ -120,7 +122,8 @@ pub enum PeersError {
     KeyExposed(PathBuf),
     /// The state directory holds no membership.
     #[error(
-        "this node is in no cell yet; found one (`cellfs mount DIR`) or join one (`cellfs mount DIR --join HOST --token T`)"
+        "this node is in no cell yet; create one (`cellfs mount DIR`) or join one (`cellfs \
+         mount DIR --join HOST --token T`)"
     )]
     NoCell,
     /// The state directory holds a membership of a cell already.
@@ -134,14 +137,14 @@ pub enum PeersError {
     /// The other node refused.
     #[error("{0}")]
     Refused(#[from] Refusal),
-    /// Nothing answered.
+    /// The remote node did not respond.
     #[error(
         "could not reach {what}: {why}; check that the node runs there and that its port is open for UDP and TCP"
     )]
     Unreachable {
-        /// Who.
+        /// The node or host.
         what: String,
-        /// Why not.
+        /// The cause.
         why: String,
     },
     /// The text is not a ticket.
@@ -150,9 +153,10 @@ pub enum PeersError {
     /// The text is not a token.
     #[error("this is not a token; copy it from what `cellfs invite` printed")]
     BadToken,
-    /// The other side did not prove that it knows the token.
+    /// The remote node did not prove knowledge of the token.
     #[error(
-        "{0} could not prove that it knows the token: it is not the node that issued it, or somebody stands between; check the address"
+        "{0} could not prove that it knows the token: it is not the node that issued it, or the \
+         connection is intercepted; check the address"
     )]
     ImpostorOrWrongNode(String),
     /// The joining side did not confirm the code.
@@ -172,9 +176,9 @@ pub enum PeersError {
     /// A payload is too large.
     #[error("{what} has {bytes} bytes, the limit is {max}")]
     TooLarge {
-        /// What.
+        /// The kind of payload.
         what: &'static str,
-        /// Its size.
+        /// The actual size.
         bytes: usize,
         /// The limit.
         max: usize,
@@ -192,7 +196,7 @@ pub enum PeersError {
     Bind {
         /// The address.
         addr: std::net::SocketAddr,
-        /// Why not.
+        /// The cause.
         why: String,
     },
     /// The gossip layer did not start.
@@ -213,7 +217,7 @@ impl PeersError {
         )
     }
 
-    /// Wraps an I/O error with the path it happened at.
+    /// Wraps an I/O error with the operation and the path.
     pub(crate) fn file(what: &'static str, path: &std::path::Path, source: io::Error) -> Self {
         Self::File {
             what,

@@ -1,8 +1,8 @@
-//! What the room tells its owner.
+//! Events from the peer network to the application.
 //!
-//! Invariant: telling never blocks the network. The queue is bounded ([`EVENTS_MAX`]); when it
-//! is full, new events are dropped and counted, and [`Event::Lagged`] says how many before the
-//! next one that fits: the owner then reads `members()` and `states()` afresh.
+//! Invariant: emitting an event never blocks the network. The queue holds [`EVENTS_MAX`] events.
+//! When the queue is full, new events are dropped and later reported by [`PeerEvent::Lagged`]. The
+//! application must then reread `members()` and `states()`.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,91 +12,91 @@ use tokio::sync::mpsc;
 use super::error::Refusal;
 use crate::base::id::NodeId;
 
-/// Most events that wait for the owner.
+/// Capacity of the event queue.
 pub const EVENTS_MAX: usize = 4096;
 
-/// Something happened in the cell.
+/// A change in the cell.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Event {
-    /// A connection to the node stands.
+    /// A connection was established.
     Up {
-        /// Who.
+        /// The connected node.
         node: NodeId,
-        /// Where it is now.
+        /// The node's current address.
         addr: Option<SocketAddr>,
     },
-    /// The connection to the node is gone.
+    /// A connection was closed.
     Down {
-        /// Who.
+        /// The disconnected node.
         node: NodeId,
     },
-    /// The node is heard of, over a connection or through others.
+    /// A node is alive, according to a connection or to gossip.
     Alive {
-        /// Who.
+        /// The live node.
         node: NodeId,
     },
-    /// Nobody has heard of the node for a while. It stays a member.
+    /// A node has stopped sending heartbeats. The node remains a member.
     Lost {
-        /// Who.
+        /// The unreachable node.
         node: NodeId,
     },
     /// A node became a member.
     Joined {
-        /// Who.
+        /// The new member.
         node: NodeId,
-        /// Its name.
+        /// The member's name.
         name: String,
     },
-    /// A node is no member any more.
+    /// A node is no longer a member.
     Left {
-        /// Who. This node itself when it was forgotten.
+        /// The former member, possibly the local node.
         node: NodeId,
-        /// Whether it left by itself.
+        /// Whether the node left voluntarily.
         graceful: bool,
-        /// In words.
+        /// A human-readable reason.
         reason: String,
     },
-    /// A member announced something; each announcement is told once.
+    /// A member's announcement, delivered at most once.
     Announce {
-        /// Who signed it.
+        /// The signer.
         author: NodeId,
-        /// What.
+        /// The opaque payload.
         payload: Vec<u8>,
     },
-    /// A key of a member's state changed; `None` when it was deleted.
+    /// A key in a member's gossiped state changed.
     State {
-        /// Whose.
+        /// The member.
         node: NodeId,
-        /// Which.
+        /// The changed key.
         key: String,
-        /// The new value.
+        /// The new value, or `None` after a deletion.
         value: Option<String>,
     },
-    /// The list of nodes that wait for admission changed.
+    /// The list of pending joiners changed.
     Pending,
-    /// The clock of a node is far from ours. Nothing is refused for it.
+    /// A node's clock is far from the local clock. Informational only.
     Skew {
-        /// Whose.
+        /// The remote node.
         node: NodeId,
-        /// Its clock minus ours.
+        /// The remote clock minus the local clock.
         seconds: i64,
     },
-    /// A member that we dialled refuses us.
+    /// A member refused the local node's connection.
     Refused {
-        /// Who refuses.
+        /// The refusing member.
         node: NodeId,
-        /// Why.
+        /// The reason given.
         reason: Refusal,
     },
-    /// The owner was too slow and missed this many events.
+    /// Events were dropped because the queue was full.
     Lagged {
-        /// How many.
+        /// The number of dropped events.
         missed: u64,
     },
 }
 
-/// The sending end.
+/// The sending end of the event queue.
 #[derive(Debug)]
 pub(crate) struct Events {
     to: mpsc::Sender<Event>,
@@ -104,14 +104,14 @@ pub(crate) struct Events {
 }
 
 impl Events {
-    /// A queue.
+    /// Creates the event queue.
     pub(crate) fn new() -> (Self, mpsc::Receiver<Event>) {
         let (to, from) = mpsc::channel(EVENTS_MAX);
         let missed = AtomicU64::new(0);
         (Self { to, missed }, from)
     }
 
-    /// Tells the owner, or counts what it missed.
+    /// Queues an event, or counts the event as missed if the queue is full.
     pub(crate) fn tell(&self, event: Event) {
         let missed = self.missed.swap(0, Ordering::AcqRel);
         if missed > 0 && self.to.try_send(Event::Lagged { missed }).is_err() {

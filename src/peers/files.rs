@@ -1,8 +1,8 @@
-//! Small private files, replaced whole or not at all.
+//! Small private files, replaced atomically.
 //!
-//! Invariant: after [`replace`] returns, the new bytes survive power loss; a reader sees the
-//! old file or the new one, never a mix. Files are mode 0600, directories 0700. Blocking:
-//! async callers use [`replace_soon`].
+//! Invariant: once [`replace`] returns, the new content survives power loss. A reader sees the old
+//! or the new content, never a mix. Files have mode 0600, directories 0700. The functions block;
+//! async callers use [`replace_async`].
 
 use std::fs::File;
 use std::io::{ErrorKind, Read};
@@ -11,12 +11,12 @@ use std::path::{Path, PathBuf};
 use super::error::PeersError;
 use crate::base::durable;
 
-/// Makes a directory (and its parents) that only we can enter.
+/// Creates a directory and missing parents with mode 0700.
 pub(crate) fn private_dir(path: &Path) -> Result<(), PeersError> {
     durable::dirs_with(path, 0o700).map_err(|e| PeersError::file("create", path, e))
 }
 
-/// Replaces a file: write beside it, fsync, rename, fsync the directory.
+/// Replaces a file: writes a temporary file, fsyncs, renames, and fsyncs the directory.
 pub(crate) fn replace(path: &Path, bytes: &[u8]) -> Result<(), PeersError> {
     durable::replace(path, bytes, 0o600).map_err(|e| PeersError::file("write", path, e))
 }
@@ -28,7 +28,7 @@ pub(crate) async fn replace_soon(path: PathBuf, bytes: Vec<u8>) -> Result<(), Pe
         .map_err(|_| PeersError::Stopping)?
 }
 
-/// Reads a file of at most `max` bytes; `None` when there is none.
+/// Reads a file of at most `max` bytes. Returns `None` if the file does not exist.
 pub(crate) fn read(path: &Path, max: usize) -> Result<Option<Vec<u8>>, PeersError> {
     let file = match File::open(path) {
         Ok(f) => f,
@@ -49,7 +49,7 @@ pub(crate) fn read(path: &Path, max: usize) -> Result<Option<Vec<u8>>, PeersErro
     Ok(Some(bytes))
 }
 
-/// Says that a file could be read but not understood.
+/// Builds the error for a corrupt file.
 pub(crate) fn damaged(path: &Path, why: impl ToString) -> PeersError {
     PeersError::Damaged {
         path: path.to_path_buf(),

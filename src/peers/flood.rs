@@ -1,9 +1,9 @@
-//! Announcements: signed by their author, passed on eagerly, told once.
+//! Flooding of signed announcements, with deduplication.
 //!
-//! Invariant: an announcement is verified before it is told or passed on; per author and
-//! epoch it is told at most once, in whatever order copies arrive, within a window of
-//! [`WINDOW`] numbers; older ones are dropped. Memory is bounded by the number of members.
-//! Losses are repaired by state in gossip, not here. Plain data, no tasks.
+//! Invariants: an announcement is verified before delivery or forwarding. Per author and epoch, an
+//! announcement is delivered at most once, in any arrival order within a window of [`WINDOW`]
+//! sequence numbers. Older announcements are dropped. Memory is bounded by the number of members.
+//! Gossip repairs losses. The module runs no tasks.
 
 use std::collections::HashMap;
 
@@ -15,14 +15,14 @@ use crate::base::id::NodeId;
 
 /// Largest payload.
 pub const ANNOUNCE_BYTES_MAX: usize = 64 << 10;
-/// How far announcements of one author may arrive out of order.
+/// How far an author's announcements may arrive out of order.
 const WINDOW: u64 = 1024;
 const WORDS: usize = 16;
 /// Smallest number of peers to pass an announcement to.
 const FANOUT_MIN: usize = 5;
 const DOMAIN: &[u8] = b"cellfs announcement v1\0";
 
-/// What its author signed.
+/// The signed part of an announcement.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct Body {
     cell: NodeId,
@@ -33,7 +33,7 @@ struct Body {
     payload: Vec<u8>,
 }
 
-/// An announcement as it travels.
+/// The wire form of an announcement.
 #[derive(Debug, Serialize, Deserialize)]
 struct Signed {
     body: Vec<u8>,
@@ -47,7 +47,7 @@ pub(crate) struct Heard {
     pub(crate) payload: Vec<u8>,
 }
 
-/// Signs an announcement; the result is what travels.
+/// Signs and encodes an announcement.
 pub(crate) fn sign(
     key: &NodeKey,
     cell: NodeId,
@@ -73,7 +73,7 @@ pub(crate) fn sign(
     })
 }
 
-/// Numbers of one author's epoch that were heard.
+/// The sequence numbers seen in an author's current epoch.
 #[derive(Debug, Clone)]
 struct Window {
     epoch: u64,
@@ -124,13 +124,13 @@ impl Window {
     }
 }
 
-/// What was heard of whom.
+/// The replay window per author.
 #[derive(Debug, Default)]
 pub(crate) struct Flood(HashMap<NodeId, Window>);
 
 impl Flood {
-    /// Checks foreign bytes: well formed, of this cell, by an author that `is_member`, signed,
-    /// and not heard before. Notes it as heard.
+    /// Accepts an announcement that is well formed, for `cell`, signed by a member and not yet
+    /// seen. Marks the announcement as seen.
     pub(crate) fn hear(
         &mut self,
         bytes: &[u8],
@@ -142,7 +142,7 @@ impl Flood {
         let fits = body.cell == cell && body.payload.len() <= ANNOUNCE_BYTES_MAX;
         let window = self.0.get(&body.author);
         let fresh = window.is_none_or(|w| w.is_new(body.epoch, body.number));
-        // The signature last: it costs most, and copies are many.
+        // Check the signature last, because verification is expensive and duplicates are common.
         if !fits || !fresh || !is_member(body.author) || !is_signed(&signed, body.author) {
             return None;
         }
@@ -160,7 +160,7 @@ impl Flood {
         })
     }
 
-    /// Drops what is known of nodes that are no members.
+    /// Drops the windows of former members.
     pub(crate) fn retain(&mut self, is_member: impl Fn(NodeId) -> bool) {
         self.0.retain(|node, _| is_member(*node));
     }
@@ -187,11 +187,12 @@ pub(crate) fn fanout(nodes: usize) -> usize {
     FANOUT_MIN.max(log)
 }
 
-/// Chooses whom to tell, out of `peers` in the order of their ids with round-trip times:
-/// the neighbours of `place` on the ring of ids, then the nearest, then some at random.
+/// Chooses the recipients of an announcement: the two neighbours of position `place` on the ring of
+/// ids, then the nearest peers, then random peers. `peers` holds round-trip times and is sorted by
+/// id.
 ///
-/// The ring is what makes sure that everybody is told where all are connected to all: peers
-/// drawn afresh for each announcement would miss one node in e^fanout.
+/// The ring guarantees delivery in a full mesh. A purely random choice would miss one node in
+/// e^fanout.
 pub(crate) fn choose<T: Clone>(peers: &[(u128, T)], place: usize, nodes: usize) -> Vec<T> {
     let want = fanout(nodes);
     let count = peers.len();
@@ -229,7 +230,7 @@ mod tests {
             }
         }
         assert_eq!(heard, 100);
-        // A new epoch starts over, and the old one is over.
+        // A new epoch resets the window and ends the old epoch.
         assert!(
             flood
                 .hear(&sign(&key, cell, 2, 0, vec![]), cell, |_| true)

@@ -1,13 +1,13 @@
-//! State of the members, by chitchat over our own links.
+//! Gossips member state with chitchat, over the peer links.
 //!
-//! Invariant: the truth about our own state is here (`own`); chitchat is fed from it and can
-//! be restarted at any time with a higher generation, which is done when its loop dies. What
-//! it knows of others is read into `seen`, one incarnation per node (the newest), and changes
-//! are told from there; deletions too, which chitchat itself does not tell.
+//! Invariant: `own` is the source of truth for the local state. chitchat is fed from `own`, and so
+//! can be restarted with a higher generation whenever its loop dies. Remote state is copied into
+//! `seen`, keeping only the newest incarnation per node. Events are derived from `seen`, because
+//! chitchat does not report deletions.
 //!
-//! chitchat's addresses are synthetic, made of node keys, so that a node which moves stays the
-//! same member. Its `send` only queues on a link; its `recv` never fails. One task runs
-//! chitchat, one observes it.
+//! chitchat's addresses are synthesized from node keys, so a node stays the same member after an
+//! address change. The transport's `send` only queues on a link, and `recv` never fails. Tasks:
+//! chitchat and an observer.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{Ipv6Addr, SocketAddr};
@@ -24,9 +24,9 @@ use crate::base::id::NodeId;
 pub const STATE_KEY_BYTES_MAX: usize = 256;
 /// Longest value of a state.
 pub const STATE_VALUE_BYTES_MAX: usize = 4 << 10;
-/// Most keys of one node.
+/// Maximum number of keys per node.
 pub const STATE_KEYS_MAX: usize = 1536;
-/// Keys with this prefix are the room's own.
+/// Prefix of the keys reserved for the `peers` module.
 pub(crate) const KEY_OWN: &str = "peers/";
 /// Addresses of the node, separated by commas.
 pub(crate) const KEY_ADDRS: &str = "peers/addr";
@@ -38,10 +38,10 @@ pub(crate) const KEY_VERIFIERS: &str = "peers/verifiers";
 pub(crate) const KEY_NAME: &str = "peers/name";
 /// Present when the node is leaving or stopping.
 pub(crate) const KEY_LEAVING: &str = "peers/leaving";
-/// Prefix of nodes that wait for admission at the node.
+/// Prefix of the keys listing the node's pending joiners.
 pub(crate) const KEY_PENDING: &str = "peers/pending/";
 
-/// What is known of one node's state.
+/// The last known state of a remote node.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Seen {
     pub(super) generation: u64,
@@ -49,7 +49,7 @@ pub(super) struct Seen {
     pub(super) values: BTreeMap<String, String>,
 }
 
-/// The gossip of this node.
+/// The local and remote gossip state.
 #[derive(Default)]
 pub(crate) struct Gossip {
     pub(super) own: Mutex<BTreeMap<String, String>>,
@@ -58,11 +58,11 @@ pub(crate) struct Gossip {
     pub(super) directory: Mutex<HashMap<SocketAddr, NodeId>>,
     pub(super) inbox: Mutex<Option<mpsc::Sender<(SocketAddr, ChitchatMessage)>>>,
     pub(super) handle: Mutex<Option<Arc<ChitchatHandle>>>,
-    /// Own state or others' changed.
+    /// Wakes the observer after a local or remote change.
     pub(super) wake: Arc<Notify>,
 }
 
-/// The address by which chitchat knows a node.
+/// Returns the synthetic address identifying a node to chitchat.
 pub(super) fn synthetic(node: NodeId) -> SocketAddr {
     let hash = blake3::derive_key("cellfs 2026 gossip address", &node.0);
     let mut ip = [0xfd; 16];
@@ -73,13 +73,13 @@ pub(super) fn synthetic(node: NodeId) -> SocketAddr {
 }
 
 impl Gossip {
-    /// Takes note of the nodes of the log.
+    /// Replaces the set of known nodes with the nodes of the membership log.
     pub(crate) fn know(&self, nodes: impl Iterator<Item = NodeId>) {
         *lock(&self.directory) = nodes.map(|n| (synthetic(n), n)).collect();
         self.wake.notify_one();
     }
 
-    /// Sets or deletes a key of our own state; the observer feeds it to chitchat.
+    /// Sets or deletes a local key. The observer passes the change to chitchat.
     pub(crate) fn set_own(&self, key: &str, value: Option<String>) {
         let mut own = lock(&self.own);
         let changed = match value {
@@ -92,7 +92,7 @@ impl Gossip {
         }
     }
 
-    /// Sets a key for the owner, within bounds.
+    /// Sets or deletes an application key, enforcing the limits.
     pub(crate) fn set(&self, key: &str, value: Option<String>) -> Result<(), PeersError> {
         let too_large = |what, bytes, max| Err(PeersError::TooLarge { what, bytes, max });
         if key.is_empty() || key.len() > STATE_KEY_BYTES_MAX || key.starts_with(KEY_OWN) {
@@ -110,7 +110,7 @@ impl Gossip {
         Ok(())
     }
 
-    /// The states of all nodes, our own among them, without the room's own keys.
+    /// Returns the local and remote states, without reserved keys.
     pub(crate) fn states(&self, me: NodeId) -> BTreeMap<NodeId, BTreeMap<String, String>> {
         let public = |values: &BTreeMap<String, String>| {
             let own = values.iter().filter(|(k, _)| !k.starts_with(KEY_OWN));
@@ -124,12 +124,12 @@ impl Gossip {
         all
     }
 
-    /// One value of a node's state.
+    /// Returns a value from a remote node's state.
     pub(crate) fn value(&self, node: NodeId, key: &str) -> Option<String> {
         lock(&self.seen).get(&node)?.values.get(key).cloned()
     }
 
-    /// All values of other nodes under a prefix: node, rest of the key, value.
+    /// Returns (node, key suffix, value) for the live remote nodes' keys starting with `prefix`.
     pub(crate) fn with_prefix(&self, prefix: &str) -> Vec<(NodeId, String, String)> {
         let seen = lock(&self.seen);
         let alive = lock(&self.alive);
@@ -142,18 +142,18 @@ impl Gossip {
             .collect()
     }
 
-    /// Whether the node has been heard of lately, directly or through others.
+    /// Returns whether the node is alive, according to a link or to gossip.
     pub(crate) fn is_alive(&self, node: NodeId) -> bool {
         lock(&self.alive).contains(&node)
     }
 
-    /// Starts a round with a peer that has just been connected.
+    /// Starts a gossip round with a newly connected peer.
     pub(crate) fn meet(&self, node: NodeId) {
         self.push(&[node]);
         self.wake.notify_one();
     }
 
-    /// Ends chitchat as a panic in it would.
+    /// Aborts chitchat, simulating a panic.
     #[cfg(test)]
     pub(crate) fn kill(&self) {
         if let Some(handle) = &*lock(&self.handle) {

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use crate::base::id::NodeId;
 
-/// Peers that a change of our own state is pushed to at once.
+/// Number of peers receiving a local state change immediately.
 pub(crate) const PUSH_PEERS: usize = 3;
 /// A burst reaches 12 random peers from each node, so it misses one node in e^12.
 const BURST_ROUNDS: u32 = 4;

@@ -31,20 +31,20 @@ use crate::base::id::NodeId;
 
 /// The interval of chitchat's own timer.
 const COLLECT_INTERVAL: Duration = Duration::from_secs(120);
-/// Messages that wait for chitchat; full: the message is dropped, a later round repairs it.
+/// Capacity of chitchat's inbox. Overflow is dropped and repaired by a later round.
 const INBOX_MAX: usize = 1024;
-/// Deleted keys and dead incarnations are remembered this long.
+/// Retention time for deleted keys and dead incarnations.
 const GRACE: Duration = Duration::from_secs(15 * 60);
-/// A dead gossip loop is restarted after this pause.
+/// Delay before restarting a dead gossip loop.
 const RESTART_PAUSE: Duration = Duration::from_millis(500);
 
-/// A short name for chitchat; the digest in every message holds all of them.
+/// Returns a node's name for chitchat. Kept short, because every message's digest lists every name.
 fn short_name(node: NodeId) -> String {
     let hash = blake3::derive_key("cellfs 2026 gossip name", &node.0);
     BASE64URL_NOPAD.encode(&hash)[..12].to_owned()
 }
 
-/// Takes a message from a link.
+/// Passes a message from a link to chitchat.
 pub(crate) fn receive(core: &Core, from: NodeId, bytes: &[u8]) {
     match ChitchatMessage::deserialize(&mut &*bytes) {
         Ok(message) => {
@@ -52,11 +52,11 @@ pub(crate) fn receive(core: &Core, from: NodeId, bytes: &[u8]) {
                 let _ = inbox.try_send((synthetic(from), message));
             }
         }
-        Err(error) => tracing::debug!(peer = ?from, %error, "gossip that is none"),
+        Err(error) => tracing::debug!(peer = ?from, %error, "malformed gossip message"),
     }
 }
 
-/// chitchat's transport: our links.
+/// A chitchat transport over the peer links.
 struct Wire(Weak<Core>);
 
 #[async_trait]
@@ -117,7 +117,7 @@ impl Socket for Ends {
     }
 }
 
-/// Runs chitchat and starts it again when it dies.
+/// Runs chitchat, restarting the loop after a failure.
 pub(crate) async fn supervise(core: Arc<Core>) {
     let mut generation = core.generation;
     while !core.is_stopped() {
@@ -172,7 +172,7 @@ async fn start(core: &Arc<Core>, generation: u64) -> Result<ChitchatHandle, Peer
         .map_err(|e| PeersError::Gossip(e.to_string()))
 }
 
-/// Feeds our own state to chitchat and tells what changed in the others'.
+/// Feeds the local state to chitchat and emits events for remote changes.
 pub(crate) async fn observe(core: Arc<Core>) {
     let gossip = &core.gossip;
     let mut pace = GossipPace::new(core.config.gossip_interval, Instant::now());
@@ -219,7 +219,7 @@ fn start_rounds(core: &Core, count: usize) {
     core.gossip.push(&chosen);
 }
 
-/// Makes chitchat's copy of our state equal to ours; true when it changed.
+/// Copies the local state into chitchat. Returns whether anything changed.
 fn feed(core: &Core, chitchat: &mut Chitchat) -> bool {
     let own = lock(&core.gossip.own).clone();
     let state = chitchat.self_node_state();
@@ -238,10 +238,10 @@ fn feed(core: &Core, chitchat: &mut Chitchat) -> bool {
     state.max_version() != before
 }
 
-/// Changed keys of a node, with the values before and now.
+/// Changed keys as (node, key, new value).
 type Changes = Vec<(NodeId, String, Option<String>)>;
 
-/// Reads what changed since the last time.
+/// Updates `seen` from chitchat and returns the changes.
 fn read(core: &Core, chitchat: &Chitchat) -> Changes {
     let directory = lock(&core.gossip.directory).clone();
     let mut seen = lock(&core.gossip.seen);
@@ -281,7 +281,7 @@ fn read(core: &Core, chitchat: &Chitchat) -> Changes {
     changes
 }
 
-/// The members that are heard of, over a link or by gossip.
+/// Returns the members alive according to a link or to gossip.
 fn live(core: &Core, chitchat: &Chitchat, heartbeats: &mut HeartbeatLog) -> BTreeSet<NodeId> {
     let directory = lock(&core.gossip.directory).clone();
     let seen = lock(&core.gossip.seen);

@@ -1,8 +1,8 @@
-//! What the two ends of a join say to each other, and the proofs of a token.
+//! Messages of the join protocol, and token proofs.
 //!
-//! Invariant: both ends prove the token with a MAC over this TLS session, both node ids and
-//! their roles, so nothing can be passed on to another session by somebody in the middle,
-//! and a node that does not know the token learns nothing that helps to guess it.
+//! Invariant: joiner and issuer prove knowledge of the token with a MAC bound to the TLS session,
+//! the node ids and the role. A man in the middle cannot replay a proof in a different session, and
+//! a proof does not help to guess the token.
 
 use std::net::SocketAddr;
 
@@ -14,26 +14,26 @@ use super::ticket::{NodeAddr, Token, TokenName};
 use super::wire;
 use crate::base::id::NodeId;
 
-/// Largest wish of a joiner.
+/// Maximum size of a join request.
 pub(crate) const WISH_BYTES_MAX: usize = 8 << 10;
-/// Largest answer: the whole log.
+/// Maximum size of a join response, which carries the whole log.
 pub(crate) const ANSWER_BYTES_MAX: usize = 48 << 20;
-/// Members whose addresses a grant names.
+/// Maximum number of members with addresses in a grant.
 pub(crate) const GRANT_NODES_MAX: usize = 64;
-/// Label under which both ends of a session derive the same secret.
+/// TLS exporter label for deriving the session secret.
 pub(crate) const EXPORTER_LABEL: &[u8] = b"cellfs join v1";
 
-/// How the joiner wants to come in.
+/// How the joiner authenticates.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum Way {
-    /// It knows a token.
+    /// The joiner proves knowledge of a token.
     Token {
         name: TokenName,
         proof: [u8; 32],
-        /// The cell, when a whole ticket named it.
+        /// The expected cell, if the joiner has a full ticket.
         cell: Option<NodeId>,
     },
-    /// A person will compare codes.
+    /// A user compares pairing codes.
     Code,
     /// The joiner knows a token whose issuer is unreachable. The first release refuses this
     /// variant as malformed.
@@ -48,13 +48,13 @@ pub(crate) enum Way {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Wish {
     pub(crate) way: Way,
-    /// What the node wants to be called.
+    /// The joiner's display name.
     pub(crate) name: String,
-    /// Where it can be dialled later.
+    /// The joiner's advertised addresses.
     pub(crate) addrs: Vec<SocketAddr>,
 }
 
-/// A wish passed on to the issuer of its token.
+/// A join request forwarded to the token's issuer.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Passed {
     pub(crate) joiner: NodeId,
@@ -62,17 +62,17 @@ pub(crate) struct Passed {
     pub(crate) wish: Wish,
 }
 
-/// Answer to [`Way::Code`]: enough to compute the code.
+/// The response to [`JoinMethod::Code`], with the input for computing the code.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Offer {
     pub(crate) cell_tag: [u8; 32],
 }
 
-/// The person at the joiner confirmed the code.
+/// The joiner's user confirmed the code.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Confirmed;
 
-/// Admission.
+/// The data given to an admitted node.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Grant {
     pub(crate) cell: NodeId,
@@ -80,7 +80,7 @@ pub(crate) struct Grant {
     pub(crate) nodes: Vec<NodeAddr>,
 }
 
-/// The last word of a join.
+/// The final message of a join.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Answer {
     pub(crate) outcome: Result<Grant, Refusal>,
@@ -89,7 +89,7 @@ pub(crate) struct Answer {
 }
 
 impl Answer {
-    /// A refusal by a node that does not know the token.
+    /// Creates a refusal without a token proof.
     pub(crate) fn refuse(why: Refusal) -> Self {
         Self {
             outcome: Err(why),
@@ -97,7 +97,7 @@ impl Answer {
         }
     }
 
-    /// An answer with the issuer's proof.
+    /// Creates a response with the issuer's proof.
     pub(crate) fn proved(
         outcome: Result<Grant, Refusal>,
         key: &[u8; 32],
@@ -109,7 +109,7 @@ impl Answer {
     }
 }
 
-/// The joiner's proof, at the member it is connected to.
+/// Computes the joiner's proof for a session with `member`.
 pub(crate) fn joiner_proof(
     token: &Token,
     exporter: &[u8; 32],
@@ -122,7 +122,7 @@ pub(crate) fn joiner_proof(
     )
 }
 
-/// The issuer's proof, over what it answers.
+/// Computes the issuer's proof over the outcome.
 pub(crate) fn issuer_proof(
     key: &[u8; 32],
     exporter: &[u8; 32],
@@ -144,7 +144,7 @@ pub(crate) fn session_challenge(exporter: &[u8; 32], joiner: NodeId, member: Nod
     .concat()
 }
 
-/// Compares without telling by its time where the difference is.
+/// Compares two proofs in constant time.
 pub(crate) fn is_same(a: &[u8; 32], b: &[u8; 32]) -> bool {
     blake3::Hash::from_bytes(*a) == blake3::Hash::from_bytes(*b)
 }

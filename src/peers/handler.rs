@@ -5,7 +5,7 @@ use async_trait::async_trait;
 use super::transport::{RecvStream, SendStream};
 use crate::base::id::NodeId;
 
-/// The owner's side of requests.
+/// The application's handler for requests from members.
 #[async_trait]
 pub trait Handler: Send + Sync + 'static {
     /// Serves a request that a member opened with `Peers::request`. Ends the reply with

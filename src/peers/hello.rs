@@ -1,8 +1,8 @@
-//! The handshake of members: each shows its certificate before any other byte is read.
+//! The membership handshake: certificates are exchanged before any further data.
 //!
-//! Invariant: the node that accepts says nothing (but a refusal) until it has checked the
-//! dialler's certificate against its own log; the dialler sends nothing else until it has
-//! checked the acceptor's. Both together take at most [`HELLO_TIMEOUT`].
+//! Invariants: the acceptor sends nothing but a refusal before checking the dialler's certificate
+//! against the local log. The dialler sends nothing further before checking the acceptor's
+//! certificate. The handshake takes at most [`HELLO_TIMEOUT`].
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -19,51 +19,51 @@ use super::wire::{read_frame, write_frame};
 use crate::base::clock;
 use crate::base::id::NodeId;
 
-/// Version of everything that peers say to each other. Different versions do not talk.
+/// Version of the peer protocol. Nodes with different versions refuse to connect.
 pub const PROTOCOL_VERSION: u16 = crate::base::format::PEER_PROTOCOL;
-/// A stranger has this long to become a member or go.
+/// Time allowed for a connection to authenticate.
 pub(crate) const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
-/// Largest greeting: a chain of certificates and a few addresses.
+/// Maximum size of a hello: a certificate chain and a few addresses.
 const HELLO_BYTES_MAX: usize = 64 << 10;
 /// Start of every first frame.
 const MAGIC: [u8; 6] = *b"cellfs";
 
-/// The first frame on a connection; its form never changes.
+/// The first frame on a connection. The format must never change.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Preamble {
     magic: [u8; 6],
     version: u16,
 }
 
-/// Who speaks, and why it may.
+/// The sender's identity and proof of membership.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Hello {
     pub(crate) cell: NodeId,
-    /// Certificates from the speaker's own up to the founder's.
+    /// The certificate chain from the sender up to the founder.
     pub(crate) chain: Vec<Statement>,
-    /// Where the speaker can be dialled.
+    /// The sender's advertised addresses.
     pub(crate) addrs: Vec<SocketAddr>,
-    /// Generation of the speaker's start: a later one replaces an earlier one's connections.
+    /// The sender's generation. A connection from a newer generation replaces an existing link.
     pub(crate) boot: u64,
-    /// Digest of the speaker's log.
+    /// Digest of the sender's membership log.
     pub(crate) digest: [u8; 32],
-    /// The speaker's release, for display.
+    /// The sender's release, for display.
     pub(crate) release: String,
-    /// The speaker's clock.
+    /// The sender's wall clock.
     pub(crate) wall_ms: u64,
 }
 
-/// The dialler's last word: the acceptor's certificate is good.
+/// The dialler's final message, accepting the acceptor's certificate.
 #[derive(Debug, Serialize, Deserialize)]
 struct Ready {
     wall_ms: u64,
 }
 
-/// What one side knows after the handshake.
+/// The result of a successful handshake.
 #[derive(Debug)]
 pub(crate) struct Met {
     pub(crate) hello: Hello,
-    /// The other clock minus ours.
+    /// The remote clock minus the local clock.
     pub(crate) skew_ms: i64,
     pub(crate) control: (SendStream, RecvStream),
 }
@@ -71,17 +71,17 @@ pub(crate) struct Met {
 /// Why a handshake failed.
 #[derive(Debug)]
 pub(crate) enum Unmet {
-    /// The other side refused us.
+    /// The peer refused the local node.
     Refused(Refusal),
-    /// We refused the other side.
+    /// The local node refused the peer.
     Refusing(Refusal),
-    /// Neither; the other connection between us serves.
+    /// An existing connection to the peer takes precedence.
     Duplicate,
     /// The connection failed.
     Failed(String),
 }
 
-/// Our side of the handshake.
+/// The local side of the handshake.
 pub(crate) struct Greeter<'a> {
     pub(crate) version: u16,
     pub(crate) hello: Hello,
@@ -89,12 +89,12 @@ pub(crate) struct Greeter<'a> {
 }
 
 impl Greeter<'_> {
-    /// Greets the node that we dialled.
+    /// Runs the handshake on an outgoing connection.
     pub(crate) async fn dialled(self, conn: &Conn) -> Result<Met, Unmet> {
         self.run(conn, true).await
     }
 
-    /// Greets the node that dialled us.
+    /// Runs the handshake on an incoming connection.
     pub(crate) async fn accepted(self, conn: &Conn) -> Result<Met, Unmet> {
         self.run(conn, false).await
     }
@@ -114,7 +114,7 @@ impl Greeter<'_> {
                 return Err(Unmet::Refusing(why));
             }
             Ok(Err(Said::Lost(why))) => why,
-            Err(_) => "no greeting in time".to_owned(),
+            Err(_) => "the handshake timed out".to_owned(),
         };
         Err(unmet(conn, failed).await)
     }
@@ -153,7 +153,7 @@ impl Greeter<'_> {
     }
 }
 
-/// How one side ends the handshake early.
+/// Why the local side aborts a handshake.
 pub(crate) enum Said {
     Refuse(Refusal),
     Lost(String),
@@ -179,7 +179,7 @@ pub(crate) async fn read_preamble(recv: &mut RecvStream, ours: u16) -> Result<()
         return Err(Said::Refuse(Refusal::Malformed));
     }
     if first.version != ours {
-        // Worded for the node that reads it: "the other node" is this one.
+        // The fields are named from the receiver's point of view.
         return Err(Said::Refuse(Refusal::Version {
             theirs: ours,
             ours: first.version,
@@ -188,7 +188,7 @@ pub(crate) async fn read_preamble(recv: &mut RecvStream, ours: u16) -> Result<()
     Ok(())
 }
 
-/// Why a connection failed: what the other side said when it closed, or what we saw.
+/// Explains a failed connection by the peer's close reason, or else by the local error `seen`.
 pub(crate) async fn unmet(conn: &Conn, seen: String) -> Unmet {
     let grace = Duration::from_millis(300);
     match timeout(grace, conn.ended()).await {
@@ -218,7 +218,7 @@ fn met(mut hello: Hello, skew_ms: i64, control: (SendStream, RecvStream)) -> Met
     }
 }
 
-/// The other clock minus ours, at the moment half a round trip ago.
+/// Returns the remote clock minus the local clock, corrected by half a round trip.
 fn skew(theirs_ms: u64, asked: Instant) -> i64 {
     let half = u64::try_from(asked.elapsed().as_millis() / 2).unwrap_or(0);
     let ours = clock::now_ms().saturating_sub(half);
@@ -228,12 +228,12 @@ fn skew(theirs_ms: u64, asked: Instant) -> i64 {
         .saturating_sub(ours)
 }
 
-/// Whether the node that says this hello is a member, by our log.
+/// Checks the sender's membership against the local log.
 pub(crate) fn judge(roll: &Roll, node: NodeId, hello: &Hello) -> Result<(), Refusal> {
     if hello.cell != roll.cell() {
         return Err(Refusal::OtherCell);
     }
-    // Before any signature is checked: strangers pay for their own work, not we.
+    // Check the length first, to bound the signature checks caused by an unauthenticated node.
     if hello.chain.len() > CHAIN_MAX + 1 {
         return Err(Refusal::NotMember);
     }

@@ -16,11 +16,11 @@ use super::ticket::{Token, TokenName};
 use super::verifier::TicketTerms;
 use crate::base::id::NodeId;
 
-/// Most tickets remembered; the longest expired are dropped first.
+/// Maximum number of stored tickets. The tickets expiring earliest are dropped first.
 const INVITES_MAX: usize = 1024;
-/// Most uses of one ticket.
+/// Maximum number of uses per ticket.
 const USES_MAX: u32 = 10_000;
-/// Expired tickets are remembered this long, to tell their holders so.
+/// How long expired tickets are kept, to report expiry instead of a wrong token.
 const REMEMBER_S: u64 = 30 * 24 * 3600;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -31,11 +31,11 @@ struct Invite {
     redeemed_by: Vec<NodeId>,
 }
 
-/// All tickets of this node.
+/// The tickets issued by the local node.
 #[derive(Debug)]
 pub(crate) struct Invites {
     path: PathBuf,
-    /// Where the name of the ticket is kept that is shown to whoever asks for none.
+    /// The file naming the default ticket, printed at mount time.
     shown_path: PathBuf,
     shown: Option<TokenName>,
     by_name: BTreeMap<TokenName, Invite>,
@@ -47,7 +47,7 @@ impl Invites {
         let list: Vec<Invite> = read_checked(&path)?.unwrap_or_default();
         let by_name = list.into_iter().map(|i| (i.token.public(), i)).collect();
         let shown_path = path.with_file_name("shown");
-        // Nothing hangs on it but a ticket less.
+        // Ignore errors: at worst a new default ticket is issued.
         let shown = read_checked(&shown_path).unwrap_or_default();
         Ok(Self {
             path,
@@ -57,15 +57,14 @@ impl Invites {
         })
     }
 
-    /// The ticket last shown, and when it expires: if nobody has used it, and not before
-    /// `until_s`.
+    /// Returns the default ticket's token and expiry, if unused and valid until `until_s`.
     pub(crate) fn shown(&self, until_s: u64) -> Option<(Token, u64)> {
         let invite = self.by_name.get(&self.shown?)?;
         let good = invite.redeemed_by.is_empty() && invite.expires_s >= until_s;
         good.then_some((invite.token, invite.expires_s))
     }
 
-    /// Makes a ticket the one that is shown. Those shown before stay good.
+    /// Sets the default ticket. Earlier default tickets stay valid.
     pub(crate) async fn show(&mut self, token: Token) -> Result<(), PeersError> {
         let name = token.public();
         self.shown = Some(name);
@@ -103,7 +102,7 @@ impl Invites {
         self.store().await
     }
 
-    /// The token of this name. Its holder has yet to prove that it knows it.
+    /// Looks up a token by public name. The caller must still verify the joiner's proof.
     pub(crate) fn token(&self, name: &TokenName) -> Option<Token> {
         self.by_name.get(name).map(|i| i.token)
     }
@@ -130,7 +129,7 @@ impl Invites {
             .collect()
     }
 
-    /// Spends one use for a node that has proved the token.
+    /// Records a use by a node with a valid token proof.
     pub(crate) async fn spend(
         &mut self,
         name: &TokenName,
@@ -199,7 +198,7 @@ mod tests {
         let mut ledger = Invites::load(path.clone()).unwrap();
         assert_eq!(ledger.shown(0), None);
         ledger.issue(token, 1, 100, 10).await.unwrap();
-        assert_eq!(ledger.shown(0), None, "one that somebody asked for is his");
+        assert_eq!(ledger.shown(0), None, "a requested ticket is not the default");
         ledger.show(token).await.unwrap();
         let mut ledger = Invites::load(path).unwrap();
         assert_eq!(ledger.shown(100), Some((token, 100)));

@@ -1,8 +1,7 @@
-//! The joiner's side: from a ticket, a token or a code to a membership on disk.
+//! The joiner's side: turns a ticket, token or pairing code into a stored membership.
 //!
-//! Invariant: the joiner believes an answer only when the other end has proved the token (or
-//! a person has compared the code) and the log it sends leads from the cell's key to this
-//! node. Nothing is stored before that.
+//! Invariant: nothing is stored until the remote side has proved the token, or a user has compared
+//! the code, and the received log has a certificate chain from the cell's key to the joiner.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::{Duration, Instant};
@@ -26,20 +25,20 @@ use super::transport::{ALPN_JOIN, Close, Conn, RecvStream, SendStream, Transport
 use super::wire::{read_frame, write_frame};
 use crate::base::id::NodeId;
 
-/// A dial that failed before this time is tried again, after this pause.
+/// A dial failing within this window is retried after `DIAL_PAUSE`.
 const DIAL_AGAIN: Duration = Duration::from_secs(2);
 const DIAL_PAUSE: Duration = Duration::from_millis(300);
-/// A member answers a token in this time, the passing on included.
+/// Timeout for the response to a token, including forwarding to the issuer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Asks the person at the joiner whether the code is the one that the member shows.
+/// Asks the joiner's user whether the pairing code matches the code shown by the member.
 pub type Confirm = Box<dyn FnOnce(String) -> BoxFuture<'static, bool> + Send>;
 
 impl Cell {
-    /// Joins with a whole ticket: asks its nodes one after the other.
+    /// Joins with a full ticket, trying the ticket's nodes in order.
     ///
     /// # Errors
-    /// The ticket's text is damaged, nobody in it answers, or the answer is a refusal.
+    /// Fails if the ticket is malformed, no node responds, or the join is refused.
     pub async fn join_with_ticket(config: &Config, ticket: &str) -> Result<Self, PeersError> {
         let ticket: Ticket = ticket.parse()?;
         Self::refuse_member(&config.key, &config.state_dir)?;
@@ -107,7 +106,7 @@ impl Cell {
     }
 }
 
-/// Who answers at a host; refuses another protocol version before anything is sent.
+/// Identifies the node at a host. Fails on a protocol mismatch before any secret is used.
 async fn find(config: &Config, host: &str) -> Result<NodeAddr, PeersError> {
     let found = fetch_node_info(host).await?;
     if found.protocol != config.protocol {
@@ -129,7 +128,7 @@ enum TokenProof {
     ForAnyMember,
 }
 
-/// A port opened for joining, closed before the node starts.
+/// A temporary endpoint for joining, closed before the node starts.
 struct Door<'a> {
     config: &'a Config,
     transport: Transport,
@@ -151,7 +150,8 @@ impl<'a> Door<'a> {
         Err(error)
     }
 
-    /// Checks a grant against the key it must lead to, and stores it.
+    /// Verifies that the grant makes the joiner and the contacted node members, then stores the
+    /// membership.
     async fn store(self, grant: &Grant, from: &NodeAddr) -> Result<Cell, PeersError> {
         self.transport.close().await;
         let me = self.config.key.node();
@@ -165,7 +165,7 @@ impl<'a> Door<'a> {
             .iter()
             .map(|n| (n.node, n.clone().bounded().addrs))
             .collect();
-        // The address that just answered comes first.
+        // Put the address known to work first.
         let known = book.entry(from.node).or_default();
         known.retain(|a| !from.addrs.contains(a));
         *known = [&from.addrs[..], known].concat();
@@ -184,8 +184,8 @@ impl<'a> Door<'a> {
         Ok(cell)
     }
 
-    /// Nothing is said yet, so it may be tried again: over a slow link, or when the member is busy,
-    /// it may give up before we do.
+    /// Dials a member, retrying early failures. A slow or busy member may abandon the handshake
+    /// first. Retrying is safe, since no request was sent yet.
     async fn dial(&self, to: &NodeAddr) -> Result<(Conn, NodeAddr), PeersError> {
         let begin = Instant::now();
         let conn = loop {
@@ -338,7 +338,7 @@ impl<'a> Door<'a> {
         };
         conn.close(Close::Done);
         let grant = answer.outcome?;
-        // The code that was compared binds the cell.
+        // The compared code commits to the cell id.
         if pending::cell_tag(grant.cell) != tag {
             return Err(Refusal::OtherCell.into());
         }
@@ -354,7 +354,7 @@ pub(super) fn unreachable(to: &NodeAddr, why: String) -> PeersError {
     }
 }
 
-/// What to say of a connection that broke: the other end's own words when it left some.
+/// Builds the error for a broken connection, preferring the peer's close reason.
 async fn broken(conn: &Conn, to: &NodeAddr, why: String) -> PeersError {
     match hello::unmet(conn, why).await {
         Unmet::Refused(why) => why.into(),

@@ -1,8 +1,7 @@
-//! The node's key: who it is.
+//! The node's identity key.
 //!
-//! Invariant: the file holds the 32 bytes of an ed25519 seed and only its owner can read it.
-//! The key signs membership statements and announcements here, and is the TLS identity of
-//! every connection.
+//! Invariant: the key file holds a 32-byte ed25519 seed and is readable only by the owner. The key
+//! signs membership statements and announcements, and is the TLS identity of every connection.
 
 use std::fmt;
 use std::os::unix::fs::PermissionsExt;
@@ -14,7 +13,7 @@ use super::error::PeersError;
 use super::files;
 use crate::base::id::NodeId;
 
-/// Bits of a file's mode that let others read it.
+/// The mode bits granting access to the group and to other users.
 const MODE_OTHERS: u32 = 0o077;
 
 /// The secret key of a node.
@@ -28,10 +27,11 @@ impl fmt::Debug for NodeKey {
 }
 
 impl NodeKey {
-    /// Reads the key, or draws one and stores it (mode 0600) when there is no file.
+    /// Loads the key, or generates and stores a key with mode 0600.
     ///
     /// # Errors
-    /// The file cannot be read or written, has another length, or can be read by others.
+    /// Fails if the file cannot be read or written, has the wrong length, or is accessible to other
+    /// users.
     pub fn load_or_create(path: &Path) -> Result<Self, PeersError> {
         if let Some(key) = Self::load(path)? {
             return Ok(key);
@@ -61,21 +61,21 @@ impl NodeKey {
         Ok(Some(Self::from_seed(seed)))
     }
 
-    /// Draws a new key.
+    /// Generates a new key.
     ///
     /// # Errors
-    /// The system has no random numbers.
+    /// Fails if the system's random source fails.
     pub fn draw() -> Result<Self, PeersError> {
         Ok(Self::from_seed(random()?))
     }
 
-    /// The key with this seed.
+    /// Derives the key from a seed.
     #[must_use]
     pub fn from_seed(seed: [u8; 32]) -> Self {
         Self(SigningKey::from_bytes(&seed))
     }
 
-    /// The public half: the node's id.
+    /// Returns the node id: the public key.
     #[must_use]
     pub fn node(&self) -> NodeId {
         NodeId(self.0.verifying_key().to_bytes())
@@ -93,7 +93,7 @@ impl NodeKey {
     }
 }
 
-/// Whether `node` signed the message. Strict: no weak keys, no second form of a signature.
+/// Returns whether `node` signed the message. Rejects weak keys and malleable signatures.
 #[must_use]
 pub fn verify(node: NodeId, message: &[u8], signature: &[u8; 64]) -> bool {
     VerifyingKey::from_bytes(&node.0).is_ok_and(|key| {
@@ -115,7 +115,7 @@ pub(crate) fn random<const N: usize>() -> Result<[u8; N], PeersError> {
     Ok(bytes)
 }
 
-/// A random number for jitter and choice, where nothing hangs on its quality.
+/// Returns a random number below `below`, for jitter and sampling. Not for secrets.
 pub(crate) fn dice(below: u64) -> u64 {
     random::<8>().map_or(0, |b| u64::from_le_bytes(b) % below.max(1))
 }

@@ -17,16 +17,17 @@ use super::lanes::{LANES_MAX, Lanes, PAUSE_MIN};
 use super::link::Link;
 use super::locks::lock;
 
-/// Members farther away than this are asked over the link: one request at a time would leave the
-/// way empty for a round trip each.
+/// Members with a longer round-trip time are reached over the link, because a bulk connection idles
+/// for a round trip per request.
 const NEAR: Duration = Duration::from_millis(10);
-/// An address answers in this time, with the handshake, or is given up.
+/// Timeout per address, including the handshake.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The longest pause.
 const PAUSE_MAX: Duration = Duration::from_secs(300);
 
 impl Lanes {
-    /// A lane for one request, if there is one. What is not urgent waits until one is free.
+    /// Borrows a connection for a request, if available. A non-urgent request waits for a busy
+    /// connection.
     pub(crate) async fn take(
         core: &Arc<Core>,
         link: &Arc<Link>,
@@ -36,6 +37,7 @@ impl Lanes {
         loop {
             let freed = lanes.freed.notified();
             let mut freed = std::pin::pin!(freed);
+            // Register before checking the pool, so no wake-up is lost.
             freed.as_mut().enable();
             lanes.dial_if_needed(core, link);
             {
@@ -84,7 +86,7 @@ impl Lanes {
         });
     }
 
-    /// Dials until there are enough, or one fails.
+    /// Dials until the pool is full or a dial fails.
     async fn dial(&self, core: &Core, link: &Link) {
         loop {
             let dialled = dial(core, link).await;
@@ -112,7 +114,7 @@ impl Lanes {
     }
 }
 
-/// Where the port of a member may be: where it is now, and where it says that it is.
+/// Returns a member's candidate addresses: the link's address, then the advertised addresses.
 fn addrs(core: &Core, link: &Link) -> Vec<SocketAddr> {
     let mut all: Vec<SocketAddr> = link.conn.addr().into_iter().collect();
     for addr in core.addrs_of(link.node) {
@@ -137,7 +139,8 @@ async fn dial(core: &Core, link: &Link) -> io::Result<Lane> {
             let mut lane = Lane::new(stream.into());
             #[cfg(test)]
             (lane.sent = link.lanes.sent.clone());
-            // The handshake is over here before the other end has judged this one.
+            // In TLS 1.3 the client finishes before the server has checked the client's key, so
+            // wait for confirmation.
             lane.is_welcome().await?;
             io::Result::Ok(lane)
         };
@@ -152,7 +155,8 @@ async fn dial(core: &Core, link: &Link) -> io::Result<Lane> {
 
 #[cfg(test)]
 impl super::Peers {
-    /// Takes lanes at the TCP port of the same number, as a node's does; false if it is taken.
+    /// Accepts bulk connections on the TCP port matching the UDP port, like a real node. Returns
+    /// false if the port is taken.
     pub(crate) async fn open_tcp(&self) -> bool {
         let Ok(listener) = tokio::net::TcpListener::bind(self.local_addr()).await else {
             return false;
@@ -176,7 +180,7 @@ impl super::Peers {
         true
     }
 
-    /// Breaks all lanes that this node dialled. Says how many bytes went on them.
+    /// Breaks the outgoing bulk connections. Returns the bytes sent over bulk connections.
     pub(crate) fn break_lanes(&self) -> u64 {
         let links = self.core.links();
         links.iter().for_each(|l| l.lanes.hang_up());

@@ -1,8 +1,7 @@
-//! Lanes that members dial.
+//! Serves incoming bulk connections.
 //!
-//! Invariant: who is not linked now is refused in the handshake. A lane that is served ends with
-//! its link, after [`IDLE_SERVED_MAX`] without a request, and when a request did not come to its
-//! end.
+//! Invariants: the handshake refuses a node without a current link. A connection closes with its
+//! link, after [`IDLE_SERVED_MAX`] without a request, or after an unfinished request.
 
 use std::io;
 use std::sync::Arc;
@@ -19,14 +18,14 @@ use super::lanes::keys::node_of;
 use super::link::Link;
 use super::transport::{RecvStream, SendStream};
 
-/// The handshake takes no longer.
+/// Timeout for the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Longer than the other end keeps a lane that it does not use.
+/// The server's idle timeout, longer than the client's.
 const IDLE_SERVED_MAX: Duration = Duration::from_secs(60);
-/// The end of an answer is taken, and that of the request given, within this time.
+/// Timeout for sending the end of a response and reading the end of the request.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Takes a connection whose client asks for a lane; returns when the handshake is over.
+/// Accepts a bulk connection and returns after the handshake.
 pub(crate) async fn answer(core: &Arc<Core>, begun: StartHandshake<TcpStream>) {
     let addr = begun.io.peer_addr().ok();
     match timeout(HANDSHAKE_TIMEOUT, greet(core, begun)).await {
@@ -44,7 +43,7 @@ pub(crate) async fn answer(core: &Arc<Core>, begun: StartHandshake<TcpStream>) {
             });
         }
         Ok(Err(error)) => tracing::debug!(?addr, %error, "no lane for it"),
-        Err(_) => tracing::debug!(?addr, "the handshake of a lane took too long"),
+        Err(_) => tracing::debug!(?addr, "bulk connection handshake timed out"),
     }
 }
 
@@ -63,9 +62,9 @@ async fn greet(
     let keys = stream.get_ref().1.peer_certificates();
     let node = keys.and_then(|k| k.first()).and_then(node_of);
     let link = node.and_then(|n| core.linked(n));
-    let link = link.ok_or_else(|| io::Error::other("it is not linked any more"))?;
+    let link = link.ok_or_else(|| io::Error::other("the peer is no longer connected"))?;
     let place = link.lanes.served.clone().try_acquire_owned();
-    let place = place.map_err(|_| io::Error::other("it has enough of them"))?;
+    let place = place.map_err(|_| io::Error::other("the peer has too many bulk connections"))?;
     let mut lane = Lane::new(stream.into());
     #[cfg(test)]
     (lane.sent = link.lanes.sent.clone());
@@ -78,7 +77,7 @@ async fn serve(core: &Core, link: &Link, mut lane: Lane) -> io::Result<()> {
         timeout(IDLE_SERVED_MAX, lane.begun()).await??;
         let (home, back) = oneshot::channel();
         let exchange = Exchange::begin(lane, move |lane| {
-            // Nobody waits for it when the link has ended.
+            // The receiver is gone if the link has ended.
             let _ends_with_it = home.send(lane);
         });
         let _ends_when_this_does = HangsUp(Arc::downgrade(&exchange));

@@ -1,15 +1,15 @@
-//! Lanes: TCP connections beside a link, for the bytes of large files.
+//! Bulk connections: TCP connections beside a link, for large-file content.
 //!
-//! QUIC costs three times the processor time of TLS over TCP, and more headers. So a member that
-//! is near is asked for pieces on a few TCP connections, one request at a time on each; all else
-//! stays on its link. Where no lane can be had, requests go over the link, and nobody waits to
-//! find out: lanes are dialled in the background.
+//! QUIC costs three times the CPU time of TLS over TCP, and has larger headers. Chunk requests to a
+//! nearby member therefore use a small pool of TCP connections, with one request at a time per
+//! connection. The remaining traffic stays on the link. The pool is dialled in the background, and
+//! requests use the link while the pool is empty.
 //!
-//! Invariant: a lane belongs to a link, and ends with it at once; both ends have proved their node
-//! keys. At most [`LANES_MAX`] are dialled and [`SERVED_MAX`] served for one member. What readers
-//! wait for never waits for a lane.
+//! Invariants: a bulk connection closes as soon as its link closes. The handshake authenticates the
+//! two node keys. Per member, at most [`DIALLED_MAX`] connections are dialled and [`SERVED_MAX`]
+//! served. An urgent request never waits for a bulk connection.
 //!
-//! Tasks: one per link while it dials, one per lane that is served.
+//! Tasks: a task per link while dialling, and a task per served connection.
 
 pub(super) mod exchange;
 pub(super) mod keys;
@@ -24,40 +24,41 @@ use self::exchange::Lane;
 pub(crate) use self::keys::{ALPN_LANE, Badge};
 use super::locks::lock;
 
-/// Lanes that are dialled to one member.
+/// Maximum number of outgoing bulk connections per member.
 pub(super) const LANES_MAX: usize = 8;
-/// Of those, how many are used at a time for what no reader waits for: as many pieces as one member
-/// is given at a time.
+/// Maximum number of connections used for non-urgent requests. Matches the number of chunks a
+/// member serves to a peer concurrently.
 const PATIENT_MAX: usize = 4;
-/// Lanes from one member: those of its last run may not have ended yet.
+/// Maximum number of incoming connections per member. Allows for leftovers from the member's
+/// previous run.
 pub(crate) const SERVED_MAX: usize = 2 * LANES_MAX;
-/// The first pause after nothing could be dialled; doubled each time.
+/// Initial backoff after a failed dial. Doubles with every failure.
 pub(super) const PAUSE_MIN: Duration = Duration::from_secs(1);
-/// A lane that was not used for so long is closed by the end that dialled it.
+/// The dialling side closes a connection after this idle time.
 pub(crate) const IDLE_MAX: Duration = Duration::from_secs(30);
 
-/// The lanes of one link.
+/// The bulk connections of a link.
 #[derive(Debug)]
 pub(crate) struct Lanes {
     pub(super) ours: Mutex<Ours>,
-    /// A lane is free, or there is none any more.
+    /// Notified when a connection becomes idle or the pool becomes empty.
     pub(super) freed: Notify,
-    /// Places for lanes that the member dials.
+    /// Permits for incoming connections.
     pub(super) served: Arc<Semaphore>,
     #[cfg(test)]
     pub(crate) sent: Arc<std::sync::atomic::AtomicU64>,
 }
 
-/// Those that we dialled.
+/// The connections dialled by the local node.
 #[derive(Debug)]
 pub(super) struct Ours {
     pub(super) idle: Vec<(Lane, Instant)>,
     pub(super) busy: Vec<Weak<Exchange>>,
-    /// How many of those are used for what is not urgent.
+    /// Number of busy connections with non-urgent requests.
     patient: usize,
     pub(super) open: usize,
     pub(super) is_dialling: bool,
-    /// When it may be dialled again, and the pause after that.
+    /// The earliest time for the next dial. `pause` is the following backoff.
     pub(super) try_at: Instant,
     pub(super) pause: Duration,
     /// The link has ended.
@@ -86,7 +87,7 @@ impl Default for Lanes {
 }
 
 impl Ours {
-    /// The lane that was used last, if one may be taken.
+    /// Takes the most recently used idle connection, if the limits allow.
     pub(super) fn take(&mut self, is_urgent: bool) -> Option<Lane> {
         if !is_urgent && self.patient >= PATIENT_MAX {
             return None;
@@ -96,7 +97,7 @@ impl Ours {
                 self.patient += usize::from(!is_urgent);
                 return Some(lane);
             }
-            // The other end closed it meanwhile.
+            // The peer closed the idle connection.
             self.open -= 1;
         }
         None
@@ -104,7 +105,7 @@ impl Ours {
 }
 
 impl Lanes {
-    /// Takes a lane back from a request.
+    /// Returns a connection to the pool after a request.
     pub(super) fn back(&self, mut lane: Lane, is_urgent: bool) {
         let is_good = lane.is_settled();
         let mut ours = lock(&self.ours);
@@ -124,7 +125,7 @@ impl Lanes {
         }
     }
 
-    /// Closes lanes that nobody has used for so long.
+    /// Closes connections idle for `idle_max`.
     pub(crate) fn tidy(&self, idle_max: Duration) {
         let mut ours = lock(&self.ours);
         let before = ours.idle.len();
@@ -132,13 +133,13 @@ impl Lanes {
         ours.open -= before - ours.idle.len();
     }
 
-    /// Lanes that the member may still dial.
+    /// Returns how many more incoming connections are allowed.
     #[cfg(test)]
     pub(crate) fn places(&self) -> usize {
         self.served.available_permits()
     }
 
-    /// Ends them all, for the link has ended.
+    /// Closes the pool after the link has ended.
     pub(crate) fn end(&self) {
         lock(&self.ours).is_over = true;
         self.hang_up();
@@ -156,7 +157,7 @@ impl Lanes {
         self.hang_up();
     }
 
-    /// Ends those that we dialled, whoever uses them.
+    /// Closes the outgoing connections, including busy connections.
     pub(crate) fn hang_up(&self) {
         let (idle, busy) = {
             let mut ours = lock(&self.ours);

@@ -18,31 +18,32 @@ use super::statement::Statement;
 use super::transport::{Conn, RecvStream, SendStream};
 use crate::base::id::NodeId;
 
-/// Control frames that wait for a slow peer; full: the frame is dropped.
+/// Capacity of the control frame queue. Overflow is dropped.
 const CONTROL_QUEUE_MAX: usize = 64;
-/// Gossip messages that wait; full: dropped.
+/// Capacity of the gossip queue. Overflow is dropped.
 const GOSSIP_QUEUE_MAX: usize = 64;
-/// Announcements that wait; full: dropped.
+/// Capacity of the announcement queue. Overflow is dropped.
 const ANNOUNCE_QUEUE_MAX: usize = 256;
 /// Statements are sent in frames of about this size.
 const STATEMENTS_FRAME_BYTES: usize = 1 << 20;
 
-/// What travels on the control stream.
+/// A frame on the control stream.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum Control {
-    /// Statements that the other side may lack.
+    /// Statements the peer may lack.
     Statements(Vec<Statement>),
-    /// First halves of the ids of all statements here: send what is not among them. `ask`:
-    /// and tell me what you have if I lack something.
+    /// The id prefixes of the sender's statements. The receiver replies with the unlisted
+    /// statements. If `ask` is set and the receiver lacks statements, the receiver also sends a
+    /// `Have`.
     Have { ids: Vec<[u8; 16]>, ask: bool },
 }
 
-/// First byte of a stream both ways.
+/// First byte of a bidirectional stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Ask {
-    /// For the owner's handler.
+    /// A request for the application's handler.
     Owner = 1,
-    /// A join to redeem, passed on.
+    /// A forwarded join request.
     Join = 2,
     /// An exchange of ticket verifiers.
     Verifiers = 3,
@@ -70,7 +71,8 @@ pub(crate) struct Queues {
 }
 
 impl Link {
-    /// A link over a greeted connection, its queues and its control stream.
+    /// Creates a link over an authenticated connection. Also returns the queues and the control
+    /// stream.
     pub(crate) fn new(conn: Conn, met: Met) -> (Arc<Self>, Queues, (SendStream, RecvStream)) {
         let (control, control_from) = mpsc::channel(CONTROL_QUEUE_MAX);
         let (gossip, gossip_from) = mpsc::channel(GOSSIP_QUEUE_MAX);
@@ -94,7 +96,7 @@ impl Link {
         (Arc::new(link), queues, met.control)
     }
 
-    /// Whether this connection should serve rather than `old`.
+    /// Returns whether the connection takes precedence over `old`.
     pub(crate) fn beats(&self, old: &Self, me: NodeId) -> bool {
         let dialler = |l: &Self| if l.conn.is_dialler() { me } else { l.node };
         match self.boot.cmp(&old.boot) {
@@ -135,7 +137,7 @@ impl Link {
         let _ = self.announce.try_send(message);
     }
 
-    /// Opens a stream both ways of this kind.
+    /// Opens a bidirectional stream of the given kind.
     pub(crate) async fn ask(&self, kind: Ask) -> std::io::Result<(SendStream, RecvStream)> {
         let (mut send, recv) = self.conn.open_bi().await?;
         send.write_all(&[kind as u8]).await?;

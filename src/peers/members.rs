@@ -28,24 +28,24 @@ const IDLE_PAUSE: Duration = Duration::from_secs(8);
 /// Pause between rounds of housekeeping.
 const HOUSE_PAUSE: Duration = Duration::from_secs(2);
 
-/// How a member stands.
+/// A node's state in the member list.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MemberState {
-    /// This node.
+    /// The local node.
     Us,
-    /// Heard of lately, over a connection or through others.
+    /// Recently seen, over a connection or through gossip.
     Alive,
-    /// Not heard of for a while.
+    /// Not seen recently.
     Unreachable,
-    /// It left by itself.
+    /// The node left voluntarily.
     Left,
-    /// It was thrown out.
+    /// The membership was revoked.
     Forgotten,
-    /// It waits to be admitted with this code.
+    /// The node waits for admission by pairing code.
     Pending {
         /// The code to compare and to admit.
         code: String,
-        /// The member at whose door it waits.
+        /// The member contacted by the joiner.
         at: NodeId,
     },
 }
@@ -53,29 +53,29 @@ pub enum MemberState {
 /// A line of `cellfs members`.
 #[derive(Debug, Clone)]
 pub struct Member {
-    /// Who.
+    /// The node's id.
     pub node: NodeId,
-    /// Its name.
+    /// The node's display name.
     pub name: String,
-    /// How it stands.
+    /// The node's membership and liveness.
     pub state: MemberState,
-    /// Whether there is a connection to it now.
+    /// Whether the node is connected.
     pub connected: bool,
-    /// Where it is, or was last.
+    /// The current or last known address.
     pub addr: Option<SocketAddr>,
     /// Round-trip time of the connection.
     pub rtt_ms: Option<f64>,
-    /// Its release, as it said when it connected.
+    /// The release reported in the handshake.
     pub version: Option<String>,
-    /// Since when it stands so, by the clock of who stated it, in milliseconds since 1970.
+    /// Unix time in milliseconds of the last membership change, by the signer's clock.
     pub since_ms: u64,
-    /// Its clock minus ours, as measured when it connected.
+    /// The remote clock minus the local clock, measured in the handshake.
     pub clock_skew_ms: Option<i64>,
     /// Whether the node joined with a ticket that was used more often than it allows.
     pub surplus: bool,
 }
 
-/// Everybody, members first by id, then those that wait.
+/// Lists the nodes of the log by id, followed by pending joiners.
 pub(crate) fn list(core: &Core) -> Vec<Member> {
     let standings = core.with_roll(|r| r.standings().clone());
     let surplus = core.with_roll(Roll::surplus_members);
@@ -152,7 +152,7 @@ fn line(core: &Core, node: NodeId, standing: Standing, surplus: bool) -> Member 
     }
 }
 
-/// Puts our addresses and the digest of our log into our state.
+/// Gossips the local addresses and the log digest.
 pub(crate) fn publish(core: &Core) {
     let addrs: Vec<String> = core.own_addrs().iter().map(ToString::to_string).collect();
     core.gossip.set_own(KEY_ADDRS, Some(addrs.join(",")));
@@ -169,7 +169,7 @@ fn digest(core: &Core) -> String {
     HEXLOWER.encode(&core.with_roll(Roll::digest))
 }
 
-/// Repeats what must not depend on a single message.
+/// Periodically republishes state and syncs logs, to recover from lost messages.
 pub(crate) async fn keep_house(core: Arc<Core>) {
     let mut changes = core.changes.subscribe();
     loop {

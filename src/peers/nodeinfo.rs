@@ -1,8 +1,8 @@
-//! `GET /v1/node`: what a node tells anybody, and how a joiner asks for it.
+//! The public `GET /v1/node` response, and the joiner's client for the endpoint.
 //!
-//! Invariant: three facts (node id, addresses, protocol version) and nothing else. The answer
-//! of a stranger is read within [`FETCH_TIMEOUT`] and [`INFO_BYTES_MAX`] and believed in
-//! nothing: the node id only says whom to dial.
+//! Invariants: the response holds only the node id, the addresses and the protocol version. The
+//! client limits the response by [`FETCH_TIMEOUT`] and [`INFO_BYTES_MAX`]. The response is
+//! untrusted and only selects the node to dial.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -17,19 +17,19 @@ use super::error::PeersError;
 use super::ticket::ADDRS_MAX;
 use crate::base::id::NodeId;
 
-/// Asking takes at most this long, all addresses together.
+/// Total timeout across the host's addresses.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
-/// Largest answer, head included.
+/// Maximum response size, including headers.
 const INFO_BYTES_MAX: u64 = 16 << 10;
-/// Addresses of a host that are tried.
+/// Maximum number of addresses tried per host.
 const HOST_ADDRS_MAX: usize = 8;
 
-/// What `GET /v1/node` says.
+/// The response to `GET /v1/node`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeInfo {
     /// The node id, in hex.
     pub node: String,
-    /// UDP addresses at which it can be dialled.
+    /// The node's UDP addresses.
     pub addresses: Vec<SocketAddr>,
     /// Version of the peer protocol.
     pub protocol: u16,
@@ -38,18 +38,18 @@ pub struct NodeInfo {
 /// A node found at a host.
 #[derive(Debug, Clone)]
 pub struct Found {
-    /// Who.
+    /// The node's id.
     pub node: NodeId,
-    /// Where: first the address that answered, then those it named.
+    /// The responding address, followed by the advertised addresses.
     pub addrs: Vec<SocketAddr>,
-    /// Version of the peer protocol that it speaks.
+    /// The node's peer protocol version.
     pub protocol: u16,
 }
 
-/// Asks `host:port` over TCP who it is.
+/// Fetches the identity of the node at `host:port` over TCP.
 ///
 /// # Errors
-/// Nothing answers there in time, or not as a cellfs node.
+/// Fails on a timeout or if the server is not a cellfs node.
 pub async fn fetch_node_info(host: &str) -> Result<Found, PeersError> {
     let unreachable = |why: String| PeersError::Unreachable {
         what: host.to_owned(),
@@ -105,9 +105,9 @@ async fn ask(host: &str, addr: SocketAddr) -> Result<NodeInfo, String> {
     }
 }
 
-/// The whole body of an answer with a `Content-Length`; `None` when more must come.
+/// Returns the body of a response with a `Content-Length`, or `None` if the response is incomplete.
 ///
-/// As much of HTTP/1.1 as one small answer needs.
+/// Implements only the subset of HTTP/1.1 needed here.
 fn body(bytes: &[u8]) -> Result<Option<&[u8]>, String> {
     let Some(end) = bytes.windows(4).position(|w| w == b"\r\n\r\n") else {
         return Ok(None);

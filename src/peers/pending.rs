@@ -1,10 +1,11 @@
-//! Nodes that wait for admission by code.
+//! Nodes waiting for admission by pairing code.
 //!
-//! Invariant: the list is bounded per address and in total and entries expire, so strangers
-//! cannot fill it for long; full: the newcomer is refused. The code is a slow hash of both
-//! keys and a tag of the cell: 125 bits, so that two screens that show the same code are two
-//! ends of one connection. (Somebody in the middle would have to find two keys of his own
-//! that give equal codes: 2^62 tries of 2^16 hashes.) Plain data, no tasks.
+//! Invariant: the list is bounded per address and in total, and entries expire, so unauthenticated
+//! nodes cannot keep the list full. A full list refuses new joiners.
+//!
+//! The code is a slow 125-bit hash of the two node keys and the cell tag, so matching codes
+//! identify the two ends of the same connection. A man in the middle would need two keys with
+//! colliding codes: 2^62 tries of 2^16 hashes. The module runs no tasks.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -15,23 +16,23 @@ use data_encoding::BASE32_NOPAD;
 use super::error::Refusal;
 use crate::base::id::NodeId;
 
-/// Most nodes that wait from one address.
+/// Maximum number of pending joiners per IP address.
 const PENDING_PER_ADDR_MAX: usize = 3;
-/// Most nodes that wait here.
+/// Maximum number of pending joiners at a node.
 pub(crate) const PENDING_MAX: usize = 64;
-/// They wait this long.
+/// Lifetime of a pending entry.
 pub(crate) const PENDING_TIME: Duration = Duration::from_secs(15 * 60);
 /// Rounds of hashing in a code.
 const STRETCH_ROUNDS: u32 = 1 << 16;
 /// Letters of a code, in groups of five.
 const CODE_LETTERS: usize = 25;
 
-/// What a stranger may know of the cell before it is admitted: a hash of its id.
+/// Returns a hash of the cell id, safe to reveal before admission.
 pub(crate) fn cell_tag(cell: NodeId) -> [u8; 32] {
     blake3::derive_key("cellfs 2026 cell tag", &cell.0)
 }
 
-/// The code of a joiner at a member.
+/// Computes the pairing code for a joiner and a member.
 pub(crate) fn code(joiner: NodeId, member: NodeId, tag: &[u8; 32]) -> String {
     let all = [joiner.0, member.0, *tag].concat();
     let mut hash = blake3::derive_key("cellfs 2026 join code", &all);
@@ -47,7 +48,7 @@ pub(crate) fn code(joiner: NodeId, member: NodeId, tag: &[u8; 32]) -> String {
     groups.join("-")
 }
 
-/// A code as typed, in the form of [`code`]; `None` when it cannot be one.
+/// Normalizes user input to the format of [`code`]. Returns `None` for an invalid code.
 pub(crate) fn tidy_code(text: &str) -> Option<String> {
     let letters: Vec<char> = text
         .to_lowercase()
@@ -62,23 +63,23 @@ pub(crate) fn tidy_code(text: &str) -> Option<String> {
     Some(groups.join("-"))
 }
 
-/// A node that waits here.
+/// A joiner waiting at the local node.
 #[derive(Debug, Clone)]
 pub(crate) struct Waiting {
     pub(crate) code: String,
     pub(crate) name: String,
     pub(crate) addr: SocketAddr,
     since: Instant,
-    /// Counts its connections: only the newest is served.
+    /// Counts the joiner's connections. Only the newest connection is served.
     pub(crate) visit: u64,
 }
 
-/// All nodes that wait here.
+/// The joiners waiting at the local node.
 #[derive(Debug, Default)]
 pub(crate) struct Pending(BTreeMap<NodeId, Waiting>);
 
 impl Pending {
-    /// Lets a node wait; its code is computed by `code` when it is new.
+    /// Adds or updates a joiner. Calls `code` only for a new joiner.
     pub(crate) fn offer(
         &mut self,
         node: NodeId,
@@ -110,19 +111,19 @@ impl Pending {
         Ok(waiting)
     }
 
-    /// Whether this visit of the node is still the one to serve.
+    /// Returns whether `visit` is the joiner's newest connection and has not expired.
     pub(crate) fn is_waiting(&self, node: NodeId, visit: u64) -> bool {
         self.0
             .get(&node)
             .is_some_and(|w| w.visit == visit && w.since.elapsed() < PENDING_TIME)
     }
 
-    /// Removes a node; true when it was there.
+    /// Removes a joiner. Returns whether the joiner was listed.
     pub(crate) fn remove(&mut self, node: NodeId) -> bool {
         self.0.remove(&node).is_some()
     }
 
-    /// Removes those that waited too long; returns them.
+    /// Removes and returns the expired joiners.
     pub(crate) fn expire(&mut self) -> Vec<NodeId> {
         let old: Vec<NodeId> = self
             .0
@@ -134,18 +135,18 @@ impl Pending {
         old
     }
 
-    /// All that wait.
+    /// Lists the pending joiners.
     pub(crate) fn list(&self) -> Vec<(NodeId, Waiting)> {
         self.0.iter().map(|(n, w)| (*n, w.clone())).collect()
     }
 }
 
-/// A waiting node as told to the other members: `code address name`.
+/// Formats a joiner for gossip: `code address name`.
 pub(crate) fn to_text(waiting: &Waiting) -> String {
     format!("{} {} {}", waiting.code, waiting.addr, waiting.name)
 }
 
-/// Reads [`to_text`].
+/// Parses the output of [`to_text`].
 pub(crate) fn from_text(text: &str) -> Option<(String, SocketAddr, String)> {
     let mut parts = text.splitn(3, ' ');
     let code = tidy_code(parts.next()?)?;

@@ -28,10 +28,10 @@ use super::wire::{read_frame, write_frame};
 use crate::base::clock;
 use crate::base::id::NodeId;
 
-/// A passed wish arrives whole in this time.
+/// Timeout for reading a forwarded request.
 const PASSED_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Redeems a token for a joiner that is connected to the member `via`.
+/// Redeems a token for a joiner connected to the member `via`.
 pub(crate) async fn redeem_for(
     core: &Arc<Core>,
     via: NodeId,
@@ -48,7 +48,7 @@ pub(crate) async fn redeem_for(
     }
 }
 
-/// Redeems a token of ours.
+/// Redeems a locally issued token.
 pub(crate) async fn redeem(core: &Arc<Core>, via: NodeId, passed: Passed) -> Answer {
     let Passed {
         joiner,
@@ -58,7 +58,7 @@ pub(crate) async fn redeem(core: &Arc<Core>, via: NodeId, passed: Passed) -> Ans
     let Way::Token { name, proof, cell } = wish.way else {
         return Answer::refuse(Refusal::Malformed);
     };
-    // One redemption at a time: a joiner that asks twice at once gets one certificate.
+    // Serialize redemptions, so concurrent requests from a joiner yield a single certificate.
     let mut invites = core.invites.lock().await;
     let (Some(token), Some(terms)) = (invites.token(&name), invites.terms(&name, core.me)) else {
         return Answer::refuse(Refusal::TokenWrong);
@@ -66,7 +66,7 @@ pub(crate) async fn redeem(core: &Arc<Core>, via: NodeId, passed: Passed) -> Ans
     if !is_same(&proof, &joiner_proof(&token, &exporter, joiner, via)) {
         return Answer::refuse(Refusal::TokenWrong);
     }
-    // From here on the joiner has proved the token, and is told the truth.
+    // The joiner has proved the token and may now learn the specific reason for a refusal.
     let outcome = if cell.is_some_and(|c| c != core.cell) {
         Err(Refusal::OtherCell)
     } else {
@@ -151,7 +151,7 @@ async fn let_in(
     Ok(grant(core))
 }
 
-/// All that a new member needs.
+/// Collects the membership log and the addresses for a new member.
 pub(crate) fn grant(core: &Core) -> Grant {
     let (log, members) = core.with_roll(|r: &Roll| {
         let log = r.statements().map(|(_, s)| s.clone()).collect();

@@ -1,14 +1,15 @@
-//! The roll: the replicated log of membership statements, and who stands how by it.
+//! The replicated log of membership statements, and the member statuses derived from the log.
 //!
-//! Invariant: the log is a grow-only set, and the standing of every node is a pure function
-//! of the set, so nodes with equal logs agree. A statement enters only when its signer has a
-//! chain of certificates to the founder in the log (void or not).
+//! Invariants: the log is a grow-only set, and every status is a pure function of the set, so nodes
+//! with equal logs agree. A statement is accepted only if the log has a certificate chain, void or
+//! not, from the founder to the signer.
 //!
-//! Judging: `Forget`s are taken in order of their signer's distance from the founder, then
-//! its id. Each makes void what its subject signed and its `keep` does not list (the union
-//! over several of them), so where two nodes forget each other, the one nearer to the founder
-//! wins, and a node near the founder can undo what a stolen node did by forgetting it. Then
-//! certificates count from the founder down. No clock decides anything. Plain data, no tasks.
+//! Evaluation: `Forget` statements apply in order of the signer's distance from the founder, then
+//! the signer's id. A `Forget` voids the subject's statements except for the `keep` list; several
+//! lists are united. If two nodes forget each other, the node nearer to the founder therefore wins.
+//! A node near the founder can also undo a compromised node's statements by forgetting the node.
+//! Certificates are then validated from the founder down. No decision depends on a clock. The
+//! module runs no tasks.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
@@ -17,28 +18,28 @@ use super::statement::{Body, CHAIN_MAX, Certificate, Forget, Statement, Statemen
 use super::verifier::allowed_uses;
 use crate::base::id::NodeId;
 
-/// Most statements in a log.
+/// Maximum number of statements in a log.
 pub(crate) const STATEMENTS_MAX: usize = 65_536;
-/// So many of them are left for what is no certificate: a member that fills the log can still
-/// be forgotten.
+/// Capacity reserved for `Forget` and `Leave`, so a member filling the log with certificates can
+/// still be forgotten.
 const STATEMENTS_RESERVED: usize = 4096;
 
-/// How a node stands.
+/// A node's membership status according to the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Standing {
-    /// A member, by this certificate.
+    /// The node is a member through `certificate`.
     Member {
         certificate: StatementId,
         name: String,
         since_ms: u64,
     },
-    /// It left by itself.
+    /// The node left voluntarily.
     Left { name: String, since_ms: u64 },
-    /// It was thrown out.
+    /// The membership was revoked.
     Forgotten { name: String, since_ms: u64 },
 }
 
-/// The log of a cell.
+/// The membership statements of a cell.
 #[derive(Debug, Clone)]
 pub(crate) struct Roll {
     cell: NodeId,
@@ -48,7 +49,7 @@ pub(crate) struct Roll {
 }
 
 impl Roll {
-    /// An empty log of a cell.
+    /// Creates an empty log.
     pub(crate) fn new(cell: NodeId) -> Self {
         let mut roll = Self {
             cell,
@@ -60,27 +61,27 @@ impl Roll {
         roll
     }
 
-    /// The cell.
+    /// Returns the cell id.
     pub(crate) fn cell(&self) -> NodeId {
         self.cell
     }
 
-    /// Equal for equal logs.
+    /// Returns a hash of the statement set.
     pub(crate) fn digest(&self) -> [u8; 32] {
         self.digest
     }
 
-    /// All statements.
+    /// Iterates over the statements.
     pub(crate) fn statements(&self) -> impl Iterator<Item = (&StatementId, &Statement)> {
         self.statements.iter().map(|(id, (s, _))| (id, s))
     }
 
-    /// How everybody stands.
+    /// Returns the status of every known node.
     pub(crate) fn standings(&self) -> &BTreeMap<NodeId, Standing> {
         &self.standings
     }
 
-    /// How one node stands; `None` for a stranger.
+    /// Returns a node's status, or `None` for an unknown node.
     pub(crate) fn standing(&self, node: NodeId) -> Option<&Standing> {
         self.standings.get(&node)
     }
@@ -90,7 +91,7 @@ impl Roll {
         matches!(self.standing(node), Some(Standing::Member { .. }))
     }
 
-    /// The opaque heads that effective `Forget`s of this node carry.
+    /// Returns the opaque head notes in the `Forget` statements about a forgotten node.
     pub(crate) fn forgotten_heads(&self, node: NodeId) -> Vec<Vec<u8>> {
         if !matches!(self.standing(node), Some(Standing::Forgotten { .. })) {
             return Vec::new();
@@ -101,7 +102,7 @@ impl Roll {
             .collect()
     }
 
-    /// Adds statements; returns those that were new and fit. The rest is dropped.
+    /// Adds and returns the new, valid statements. Drops the rest.
     pub(crate) fn add(&mut self, batch: Vec<Statement>) -> Result<Vec<Statement>, PeersError> {
         let waiting: Vec<_> = batch
             .into_iter()
@@ -112,7 +113,7 @@ impl Roll {
         self.add_verified(waiting)
     }
 
-    /// As [`Self::add`] for statements from our own disk, whose signatures were checked.
+    /// Like [`Self::add`], without signature checks, for statements from the local disk.
     pub(crate) fn add_own(&mut self, batch: Vec<Statement>) -> Result<(), PeersError> {
         let waiting = batch
             .into_iter()
@@ -128,6 +129,8 @@ impl Roll {
         let mut added = Vec::new();
         let mut full = false;
         let mut depths = self.depths();
+        // A batch may hold a statement before the signer's certificate, so repeat until nothing is
+        // added.
         loop {
             let before = added.len();
             let mut rest = Vec::new();
@@ -167,13 +170,14 @@ impl Roll {
         Ok(added)
     }
 
-    /// The certificates from the node's own up to the founder's first.
+    /// Returns the certificate chain from the node up to the founder.
     pub(crate) fn chain(&self, node: NodeId) -> Vec<Statement> {
         let mut chain = Vec::new();
         let mut at = node;
         while chain.len() <= CHAIN_MAX {
             let Some(Standing::Member { certificate, .. }) = self.standing(at) else {
-                // An issuer that is gone: any certificate of it shows the way up.
+                // The issuer is no longer a member. Any certificate of the issuer continues the
+                // chain.
                 let Some((statement, issuer)) = self.best_certificate(at) else {
                     break;
                 };
@@ -196,8 +200,7 @@ impl Roll {
         chain
     }
 
-    /// Whether the node would be a member if these certificates were in the log, and the
-    /// reason when not.
+    /// Returns the status the node would have with `chain` added to the log.
     pub(crate) fn standing_with(&self, node: NodeId, chain: &[Statement]) -> Option<Standing> {
         if chain.iter().all(|s| self.statements.contains_key(&s.id())) {
             return self.standing(node).cloned();
@@ -207,18 +210,18 @@ impl Roll {
         with.standing(node).cloned()
     }
 
-    /// Whether the chain leads from the founder to the node by good signatures, void or not.
+    /// Returns whether valid signatures link the founder to the node, counting void certificates.
     pub(crate) fn is_signed_chain(&self, node: NodeId, chain: &[Statement]) -> bool {
         let mut with = self.clone();
         with.add(chain.to_vec()).is_ok() && with.depth(node).is_some()
     }
 
-    /// Steps from the founder, by any certificate.
+    /// Returns the node's distance from the founder, counting void certificates.
     pub(crate) fn depth(&self, node: NodeId) -> Option<usize> {
         self.depths().get(&node).copied()
     }
 
-    /// Ids of all that a node signed.
+    /// Returns the ids of the statements signed by a node.
     pub(crate) fn signed_by(&self, node: NodeId) -> Vec<StatementId> {
         self.statements
             .iter()
@@ -227,7 +230,7 @@ impl Roll {
             .collect()
     }
 
-    /// Ids of all certificates about a node.
+    /// Returns the ids of the certificates issued to a node.
     pub(crate) fn certificates_of(&self, node: NodeId) -> Vec<StatementId> {
         self.certificates()
             .filter(|(_, c)| c.subject == node)
@@ -330,17 +333,18 @@ impl Roll {
     }
 }
 
-/// The state of one judgement.
+/// Working state for deriving statuses from the log.
 struct Court<'a> {
     roll: &'a Roll,
-    /// Forgotten nodes: what of theirs still counts, and when it happened.
+    /// Per forgotten node: the statements kept valid, and the revocation time.
     forgotten: HashMap<NodeId, (HashSet<StatementId>, u64)>,
-    /// Certificates ended by their subject, what it had signed by then, and when.
+    /// Certificates ended by a `Leave`. `left` holds the kept statements and the time per departed
+    /// node.
     ended: HashSet<StatementId>,
     left: HashMap<NodeId, (HashSet<StatementId>, u64)>,
-    /// Certificates that count.
+    /// The valid certificates.
     valid: BTreeSet<StatementId>,
-    /// Nodes with a certificate that counts; true when one of them is not ended.
+    /// Nodes with a valid certificate. The value is true if such a certificate has not been ended.
     holders: HashMap<NodeId, bool>,
 }
 
@@ -368,7 +372,7 @@ impl<'a> Court<'a> {
         court
     }
 
-    /// Finds the certificates that count, from the founder down.
+    /// Recomputes the valid certificates, from the founder down.
     fn count(&mut self) {
         self.valid.clear();
         self.holders.clear();
@@ -393,7 +397,7 @@ impl<'a> Court<'a> {
         }
     }
 
-    /// Whether a statement of this signer counts, by what has been judged so far.
+    /// Returns whether the signer's statement is valid, given the revocations applied so far.
     fn may_sign(&self, signer: NodeId, id: &StatementId) -> bool {
         let Some(&open) = self.holders.get(&signer) else {
             return false;
@@ -418,7 +422,7 @@ impl<'a> Court<'a> {
         let mut newest: BTreeMap<NodeId, (&StatementId, &Certificate, bool)> = BTreeMap::new();
         let mut since: HashMap<NodeId, u64> = HashMap::new();
         for (id, c) in self.roll.certificates() {
-            // A forgotten node is named even when its own certificate is void by now.
+            // A forgotten node stays listed even if its certificate has become void.
             if !self.valid.contains(id) && !self.forgotten.contains_key(&c.subject) {
                 continue;
             }

@@ -1,4 +1,4 @@
-//! Who stands how after which statements, in every order of arrival.
+//! Tests for member statuses, independent of the statements' arrival order.
 
 use super::*;
 use crate::peers::key::NodeKey;
@@ -32,7 +32,7 @@ fn forget(cell: &NodeKey, by: &NodeKey, subject: &NodeKey, keep: &[&Statement]) 
     Statement::sign(by, &body)
 }
 
-/// The roll of these statements; checks that the order of arrival is of no consequence.
+/// Builds a log and checks that the arrival order does not matter.
 fn roll(cell: &NodeKey, statements: &[Statement]) -> Roll {
     let mut forward = Roll::new(cell.node());
     forward.add(statements.to_vec()).unwrap();
@@ -71,7 +71,7 @@ fn certificates_of_a_forgotten_node_that_the_revoker_did_not_know_are_void() {
     );
     assert_eq!(r.standing_with(d.node(), &[bd]), None);
     assert_eq!(r.forgotten_heads(b.node()), vec![vec![1]]);
-    // A second revoker that knew more keeps more.
+    // A second revocation can keep additional certificates.
     let mut more = r;
     more.add(vec![forget(&a, &c, &b, &[&certify(&a, &b, &d)])])
         .unwrap();
@@ -88,7 +88,7 @@ fn who_is_nearer_to_the_founder_wins_a_quarrel() {
     let r = roll(&a, &all);
     assert!(r.is_member(b.node()));
     assert!(!r.is_member(c.node()));
-    // A void node's word is void; the founder can undo what a stolen node did.
+    // The founder can undo a compromised node's statements by forgetting the node.
     let mut all = certs.to_vec();
     all.push(forget(&a, &b, &c, &[]));
     all.push(forget(&a, &a, &b, &[&certs[1]]));

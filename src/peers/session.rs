@@ -19,9 +19,9 @@ use super::wire::{read_frame, write_frame};
 use super::{gossip_tasks, proxy, verifier_sync};
 use crate::base::id::NodeId;
 
-/// Messages of one peer that are read at the same time.
+/// Maximum number of messages read concurrently per peer.
 const MESSAGES_AT_ONCE: usize = 16;
-/// A message or the head of a request must arrive in this time.
+/// Timeout for reading a message or a request header.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Largest control frame.
 pub(crate) const CONTROL_BYTES_MAX: usize = 4 << 20;
@@ -35,7 +35,7 @@ enum Kind {
     Announce = 2,
 }
 
-/// Runs a link until its connection ends; says how it ended.
+/// Runs a link until the connection ends, and returns the reason.
 pub(crate) async fn run(
     core: Arc<Core>,
     link: Arc<Link>,

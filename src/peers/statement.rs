@@ -1,7 +1,7 @@
-//! Signed statements about membership: who was let in, thrown out, or left.
+//! Signed membership statements: admission, revocation and departure.
 //!
-//! Invariant: a [`Statement`] is the exact bytes that were signed plus the signature; its id
-//! is the hash of those bytes, so it is the same on every node. Parsing bounds every part.
+//! Invariant: a [`SignedStatement`] holds the exact signed bytes and the signature. The id is the
+//! hash of the signed bytes, and so is the same on every node. Parsing bounds every field.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,30 +9,30 @@ use super::key::{self, NodeKey};
 use super::wire;
 use crate::base::id::NodeId;
 
-/// Prefix of everything signed here, so that no signature fits another purpose.
+/// Domain separator, so a signature cannot be reused for a different purpose.
 const DOMAIN: &[u8] = b"cellfs membership statement v1\0";
 /// Longest name of a node.
 pub(crate) const NODE_NAME_BYTES_MAX: usize = 64;
 /// Largest opaque note about heads in a `Forget`.
 pub(crate) const HEADS_BYTES_MAX: usize = 64 << 10;
-/// Most statements of one node that a `Forget` or `Leave` can keep.
+/// Maximum number of statements kept by a `Forget` or `Leave`.
 pub(crate) const KEEP_MAX: usize = 4096;
 /// Largest statement.
 pub(crate) const STATEMENT_BYTES_MAX: usize = 256 << 10;
 /// Longest chain of certificates from the founder to a node.
 pub(crate) const CHAIN_MAX: usize = 32;
 
-/// Name of a statement: the hash of its body.
+/// The hash of a statement's body.
 pub(crate) type StatementId = [u8; 32];
 
-/// What a statement says.
+/// The content of a statement.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Body {
-    /// `issuer` lets `subject` into the cell. The founder's first one is about itself.
+    /// `issuer` admits `subject`. The founder's first certificate is self-signed.
     Certificate(Certificate),
-    /// `by` throws `subject` out.
+    /// `by` revokes the membership of `subject`.
     Forget(Forget),
-    /// `subject` goes.
+    /// `subject` leaves voluntarily.
     Leave(Leave),
 }
 
@@ -56,26 +56,26 @@ pub(crate) struct Forget {
     pub(crate) subject: NodeId,
     pub(crate) by: NodeId,
     pub(crate) time_ms: u64,
-    /// The last heads of the subject that count; opaque here.
+    /// The subject's last accepted heads, opaque to the module.
     pub(crate) heads: Vec<u8>,
-    /// What the subject had signed as far as `by` knew; all else it signs is void.
+    /// The subject's statements known to `by`. Any further statement of the subject is void.
     pub(crate) keep: Vec<StatementId>,
 }
 
-/// A farewell.
+/// A voluntary departure.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Leave {
     pub(crate) cell: NodeId,
     pub(crate) subject: NodeId,
     pub(crate) time_ms: u64,
-    /// Certificates of the subject that end here. A later one lets it in again.
+    /// The subject's certificates ended by the departure. A later certificate readmits the subject.
     pub(crate) ends: Vec<StatementId>,
-    /// What the subject had signed before.
+    /// The subject's earlier statements, which stay valid.
     pub(crate) keep: Vec<StatementId>,
 }
 
 impl Body {
-    /// The cell it is about.
+    /// Returns the cell id.
     pub(crate) fn cell(&self) -> NodeId {
         match self {
             Self::Certificate(c) => c.cell,
@@ -84,7 +84,7 @@ impl Body {
         }
     }
 
-    /// Whose key signs it.
+    /// Returns the node required to sign the statement.
     pub(crate) fn signer(&self) -> NodeId {
         match self {
             Self::Certificate(c) => c.issuer,
@@ -104,12 +104,12 @@ impl Body {
     }
 }
 
-/// Whether a text can name a node: 1 to 64 bytes, no control characters.
+/// Returns whether a node name is valid: 1 to 64 bytes without control characters.
 pub(crate) fn is_good_name(name: &str) -> bool {
     !name.is_empty() && name.len() <= NODE_NAME_BYTES_MAX && !name.chars().any(char::is_control)
 }
 
-/// A statement as it travels and is stored.
+/// The wire and storage form of a statement.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Statement {
     body: Vec<u8>,
@@ -131,12 +131,12 @@ impl Statement {
         }
     }
 
-    /// The statement's name.
+    /// Returns the statement's id.
     pub(crate) fn id(&self) -> StatementId {
         *blake3::hash(&self.body).as_bytes()
     }
 
-    /// The parsed body, when it is well formed and bounded.
+    /// Returns the parsed body, if well formed and within the limits.
     pub(crate) fn body(&self) -> Option<Body> {
         if self.body.len() > STATEMENT_BYTES_MAX {
             return None;
@@ -145,7 +145,7 @@ impl Statement {
         body.is_bounded().then_some(body)
     }
 
-    /// The parsed body, when the signature is its signer's.
+    /// Returns the parsed body, if the signature is valid.
     pub(crate) fn verified(&self) -> Option<Body> {
         let body = self.body()?;
         let mut signature = [0; 64];
@@ -158,7 +158,7 @@ impl Statement {
         key::verify(body.signer(), &to_sign(&self.body), &signature).then_some(body)
     }
 
-    /// Bytes it takes on the wire, nearly.
+    /// Returns the approximate encoded size.
     pub(crate) fn len(&self) -> usize {
         self.body.len() + 70
     }

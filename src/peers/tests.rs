@@ -1,6 +1,6 @@
-//! Several nodes in one process, over real sockets on loopback.
+//! Tests with several nodes in a process, connected over loopback.
 //!
-//! Nothing here asserts a time but generous deadlines.
+//! The only timing assertions are generous deadlines.
 
 mod flow;
 mod garbage;
@@ -23,11 +23,11 @@ use tokio::net::TcpListener;
 use super::locks::lock;
 use super::*;
 
-/// No condition takes longer than this.
+/// Timeout for awaited conditions.
 const DEADLINE: Duration = Duration::from_secs(90);
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// Answers each request with its bytes turned round, and this one with the beginning of an answer.
+/// Replies with the reversed request. Aborts the reply midway for `BREAK_OFF`.
 struct Mirror;
 const BREAK_OFF: &[u8] = b"break off";
 
@@ -47,7 +47,7 @@ impl Handler for Mirror {
     }
 }
 
-/// A directory with a key, and perhaps a running node.
+/// A running node with a temporary state directory.
 struct Node {
     config: Config,
     peers: Arc<Peers>,
@@ -90,7 +90,7 @@ impl Node {
         }
     }
 
-    /// A new node that joins with a ticket.
+    /// Joins with a ticket and starts the new node.
     async fn join(name: &str, ticket: &Ticket) -> Self {
         let dir = TempDir::new().unwrap();
         let config = config(&dir, name);
@@ -100,7 +100,7 @@ impl Node {
         Self::start(dir, config, cell).await
     }
 
-    /// What a new node gets with a ticket's text.
+    /// Tries to join a new node with the ticket text.
     async fn try_join(ticket: &str) -> Result<Cell, PeersError> {
         let dir = TempDir::new().unwrap();
         Cell::join_with_ticket(&config(&dir, "try"), ticket).await
@@ -110,7 +110,7 @@ impl Node {
         self.peers.invite(uses, HOUR, &[]).await.unwrap()
     }
 
-    /// Stops the node and starts it again on another port.
+    /// Restarts the node on a new port.
     async fn restart(self) -> Self {
         let Self {
             config, peers, dir, ..
@@ -190,7 +190,7 @@ async fn within<T>(task: impl Future<Output = T>) -> Option<T> {
     tokio::time::timeout(DEADLINE, task).await.ok()
 }
 
-/// What the other end of a request to `to` says.
+/// Sends a request to `to` and returns the response.
 async fn ask(from: &Node, to: &Node, bytes: &[u8]) -> Vec<u8> {
     let (mut send, mut recv) = from.peers.request(to.id()).await.unwrap();
     send.write_all(bytes).await.unwrap();

@@ -1,8 +1,8 @@
-//! Tickets and tokens: what a person carries from `cellfs invite` to the new node.
+//! Tickets and tokens, copied by a user from `cellfs invite` to the new node.
 //!
-//! Invariant: a ticket is one line, `cellfs1` and base32 without padding, with a checksum, so
-//! a cut or mistyped line is told apart from a wrong token. The token part alone names its
-//! issuer by a prefix of its key, so any member can pass it on.
+//! A ticket is a single line: `cellfs1` followed by unpadded base32. A checksum distinguishes a
+//! truncated or mistyped line from a wrong token. A token holds a prefix of the issuer's key, so
+//! any member can forward the token to the issuer.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -17,20 +17,20 @@ use super::wire;
 use crate::base::id::NodeId;
 use crate::base::pasted;
 
-/// How a ticket starts.
+/// The prefix of every ticket.
 const PREFIX: &str = pasted::TICKET_PREFIX;
-/// Bytes of checksum at its end.
+/// Length of the trailing checksum.
 const CHECK_BYTES: usize = 4;
 /// Longest ticket, in characters.
 const TICKET_CHARS_MAX: usize = 2048;
-/// Most nodes in a ticket.
+/// Maximum number of nodes in a ticket.
 pub(crate) const TICKET_NODES_MAX: usize = 3;
-/// Most addresses of one node, anywhere.
+/// Maximum number of addresses per node, in any message or file.
 pub(crate) const ADDRS_MAX: usize = 8;
 /// Bytes of the issuer's key that a token carries.
 const ISSUER_HINT_BYTES: usize = 8;
 
-/// The secret of an invitation: 128 random bits, and whose it is.
+/// The secret of an invitation: 128 random bits and an issuer hint.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Token {
     /// The first bytes of the issuer's node id.
@@ -45,7 +45,7 @@ impl fmt::Debug for Token {
 }
 
 impl Token {
-    /// Draws a token of this issuer.
+    /// Generates a random token for `issuer`.
     pub(crate) fn draw(issuer: NodeId) -> Result<Self, PeersError> {
         Ok(Self {
             issuer: hint(issuer),
@@ -53,8 +53,7 @@ impl Token {
         })
     }
 
-    /// What may be shown to a node that has yet to prove itself: names the token, and is of no
-    /// use to one who does not know it.
+    /// Returns the token's public name, safe to send to an unauthenticated node.
     pub(crate) fn public(&self) -> TokenName {
         let id = blake3::derive_key("cellfs 2026 token name", &self.secret);
         TokenName {
@@ -76,7 +75,7 @@ impl Token {
         blake3::derive_key("cellfs 2026 token answer", &self.secret)
     }
 
-    /// The key for proofs of this token.
+    /// Derives the MAC key for token proofs.
     pub(crate) fn proof_key(&self) -> [u8; 32] {
         blake3::derive_key("cellfs 2026 token proof", &self.secret)
     }
@@ -118,7 +117,7 @@ pub(crate) struct TokenName {
 }
 
 impl TokenName {
-    /// Whether this node issued it, by its own claim.
+    /// Returns whether the issuer hint matches `node`.
     pub(crate) fn is_of(&self, node: NodeId) -> bool {
         self.issuer == hint(node)
     }
@@ -132,17 +131,17 @@ fn hint(node: NodeId) -> [u8; ISSUER_HINT_BYTES] {
     hint
 }
 
-/// A node and where it may be found.
+/// A node id with network addresses.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeAddr {
-    /// Who.
+    /// The node's id.
     pub node: NodeId,
-    /// Where, at most 8 addresses, the likeliest first.
+    /// Up to 8 addresses, the most promising first.
     pub addrs: Vec<SocketAddr>,
 }
 
 impl NodeAddr {
-    /// Cuts what a stranger may have made too long.
+    /// Truncates an untrusted address list to the limit.
     pub(crate) fn bounded(mut self) -> Self {
         self.addrs.truncate(ADDRS_MAX);
         self

@@ -1,9 +1,9 @@
-//! The wire: QUIC connections between node keys, over iroh. The only file that knows iroh.
+//! QUIC connections between node keys. The only file depending on iroh.
 //!
-//! Invariant: a [`Conn`] is encrypted and both ends have proved their node keys; until
-//! [`Conn::trust`] is called the other end can open one stream and make us buffer at most
-//! [`STRANGER_WINDOW_BYTES`]. No relays, no discovery, no port mapping: nothing leaves for
-//! third parties, and it works without internet. Tasks: those of iroh.
+//! Invariants: a [`QuicConnection`] is encrypted and mutually authenticated. Until
+//! [`QuicConnection::trust`] is called, the peer can open a single stream and have at most
+//! [`UNTRUSTED_WINDOW_BYTES`] buffered. Relays, discovery and port mapping are disabled, so no
+//! traffic goes to third parties and no internet access is needed. The only tasks are iroh's.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -29,27 +29,27 @@ use crate::base::id::NodeId;
 
 /// ALPN of connections between members.
 pub(crate) const ALPN_PEER: &[u8] = b"cellfs/peer/1";
-/// ALPN of connections by which a node joins.
+/// ALPN of join connections.
 pub(crate) const ALPN_JOIN: &[u8] = b"cellfs/join/1";
-/// An address that does not answer fails after this long.
+/// Timeout for a dial.
 pub(crate) const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
-/// What a round trip is taken to be before one was measured. The end of a node waits about nine
-/// times as long for peers that never answered.
+/// The round-trip time assumed before the first measurement. Shutdown waits about nine times as
+/// long for peers that never responded.
 const FIRST_RTT: Duration = Duration::from_millis(100);
-/// What a fresh connection sends before it hears how that went: 32 packets, as browsers take it. With the
-/// usual 10 the first piece of a large file takes a round trip or two more.
+/// The initial congestion window: 32 packets, as in browsers. With the default of 10, the first
+/// chunk of a large file takes up to two more round trips.
 const FIRST_WINDOW_BYTES: u64 = 32 * 1_452;
-/// What an unauthenticated end can make us buffer.
+/// Receive window before the peer has proved membership.
 const STRANGER_WINDOW_BYTES: u32 = 128 << 10;
-/// What a member can make us buffer, per connection and per stream.
+/// Receive window per connection to a member.
 const MEMBER_WINDOW_BYTES: u32 = 48 << 20;
 /// The QUIC library closes a connection when a stream has more than 1,024 gaps. A window of 2 MiB
 /// stays below that limit even if every second packet is lost. 4 MiB can exceed the limit when a
 /// third of the packets is lost, and 8 MiB when a fifth is lost.
 const STREAM_WINDOW_BYTES: u32 = 2 << 20;
-/// What we have under way on a connection.
+/// Maximum unacknowledged bytes per connection.
 const SEND_WINDOW_BYTES: u64 = 8 << 20;
-/// Streams that a member can have open at a time, of each kind.
+/// Maximum number of concurrent streams per member and stream type.
 const MEMBER_STREAMS_MAX: u32 = 256;
 /// A silent connection is pinged this often and given up after this long.
 /// Pings are most of the cost of an idle node; iroh allows no interval above 5 s.
@@ -59,20 +59,20 @@ const IDLE_MAX: Duration = Duration::from_secs(8);
 /// The dialler pings a little earlier. With equal intervals the pings of both ends cross.
 const DIALLER_KEEP_ALIVE: Duration = Duration::from_millis(4_850);
 
-/// Why a connection is closed; travels as the QUIC error code.
+/// Why a connection is closed. Sent as the QUIC error code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Close {
-    /// All said.
+    /// The exchange is complete.
     Done,
-    /// A [`Refusal`] follows in the reason.
+    /// The close frame carries a [`PeerRefusal`].
     Refused,
-    /// Another connection between the two serves.
+    /// A second connection to the peer takes precedence.
     Duplicate,
-    /// The closing node stops for now.
+    /// The closing node is shutting down.
     Shutdown,
-    /// The other end is no member any more.
+    /// The peer is no longer a member.
     NotMember,
-    /// The other end broke the protocol.
+    /// The peer violated the protocol.
     Protocol,
 }
 
@@ -97,14 +97,14 @@ impl Close {
     }
 }
 
-/// How a connection came to its end, as seen here.
+/// How a connection ended, from the local point of view.
 #[derive(Debug, Clone)]
 pub(crate) enum Ended {
-    /// The other end refused us.
+    /// The peer refused the local node.
     Refused(Refusal),
-    /// The other end closed it.
+    /// The peer closed the connection.
     Closed(Close),
-    /// Anything else.
+    /// A timeout, a transport error or a local close.
     Failed(String),
 }
 
@@ -128,7 +128,7 @@ fn quic_config(keep_alive: Duration) -> QuicTransportConfig {
         .build()
 }
 
-/// The UDP port with all that runs on it.
+/// The node's QUIC endpoint.
 #[derive(Debug, Clone)]
 pub(crate) struct Transport {
     endpoint: Endpoint,
@@ -148,6 +148,7 @@ impl Transport {
             .clear_ip_transports()
             .bind_addr(listen)
             .map_err(|e| failed(e.to_string()))?;
+        // A wildcard address also binds the second IP family, if available.
         if listen.ip().is_unspecified() {
             let other = match listen.ip() {
                 IpAddr::V4(_) => IpAddr::from(Ipv6Addr::UNSPECIFIED),
@@ -162,7 +163,7 @@ impl Transport {
         Ok(Self { endpoint, listen })
     }
 
-    /// The address that the port got.
+    /// Returns the bound address.
     pub(crate) fn local_addr(&self) -> SocketAddr {
         let bound = self.endpoint.bound_sockets();
         bound
@@ -172,14 +173,14 @@ impl Transport {
             .unwrap_or(self.listen)
     }
 
-    /// Addresses at which others may find us, as far as this machine knows.
+    /// Returns the local addresses to advertise.
     pub(crate) fn addrs(&self) -> Vec<SocketAddr> {
         let local = self.local_addr();
         if !local.ip().is_unspecified() {
             return vec![local];
         }
         let mut addrs: Vec<_> = self.endpoint.addr().ip_addrs().copied().collect();
-        // A loopback address means another machine to others: last.
+        // Sort loopback addresses last, because remote machines cannot use them.
         addrs.sort_by_key(|a| (a.ip().is_loopback(), !a.is_ipv4()));
         addrs.truncate(ADDRS_MAX);
         addrs
@@ -208,27 +209,27 @@ impl Transport {
         }
     }
 
-    /// The next connection that somebody tries to make; `None` after [`Self::close`].
+    /// Waits for the next connection attempt. Returns `None` after [`Self::close`].
     pub(crate) async fn accept(&self) -> Option<Incoming> {
         self.endpoint.accept().await.map(Incoming)
     }
 
-    /// Closes the port after what was said has been sent.
+    /// Closes the port after sending pending data.
     pub(crate) async fn close(&self) {
         self.endpoint.close().await;
     }
 }
 
-/// Somebody knocks. Nothing is known about it.
+/// An unauthenticated connection attempt.
 pub(crate) struct Incoming(QuicIncoming);
 
 impl Incoming {
-    /// Turns it away at the cost of one packet.
+    /// Refuses the attempt with a single packet.
     pub(crate) fn refuse(self) {
         self.0.refuse();
     }
 
-    /// Makes it prove its address first; `None` when it has been sent away to do so.
+    /// Requires address validation. Returns `None` after sending a QUIC retry.
     pub(crate) fn validated(self) -> Option<Self> {
         if self.0.remote_addr_validated() {
             return Some(self);
@@ -239,7 +240,7 @@ impl Incoming {
         }
     }
 
-    /// The address it knocks from.
+    /// Returns the source address.
     pub(crate) fn addr(&self) -> Option<SocketAddr> {
         match self.0.remote_addr() {
             IncomingAddr::Ip(addr) => Some(addr),
@@ -254,27 +255,27 @@ impl Incoming {
     }
 }
 
-/// A connection to a node that has proved its key. Cheap to clone.
+/// A connection to a node with an authenticated key. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Conn(iroh::endpoint::Connection);
 
 impl Conn {
-    /// Who is at the other end.
+    /// Returns the peer's node id.
     pub(crate) fn node(&self) -> NodeId {
         NodeId(*self.0.remote_id().as_bytes())
     }
 
-    /// What the connection is for.
+    /// Returns whether the connection uses the join protocol.
     pub(crate) fn is_join(&self) -> bool {
         self.0.alpn() == ALPN_JOIN
     }
 
-    /// Whether we dialled.
+    /// Returns whether the local node dialled.
     pub(crate) fn is_dialler(&self) -> bool {
         self.0.side() == Side::Client
     }
 
-    /// Where the other end is now.
+    /// Returns the peer's current address.
     pub(crate) fn addr(&self) -> Option<SocketAddr> {
         let paths = self.0.paths();
         let path = paths
@@ -287,7 +288,7 @@ impl Conn {
         }
     }
 
-    /// The round-trip time now.
+    /// Returns the current round-trip time.
     pub(crate) fn rtt(&self) -> Option<Duration> {
         let paths = self.0.paths();
         let path = paths
@@ -297,13 +298,13 @@ impl Conn {
         Some(path.rtt())
     }
 
-    /// Bytes that were sent, of whatever kind.
+    /// Returns the total UDP bytes sent.
     #[cfg(test)]
     pub(crate) fn sent(&self) -> u64 {
         self.0.stats().udp_tx.bytes
     }
 
-    /// Raises the limits for the other end: it is a member.
+    /// Raises the stream and buffer limits once the peer has proved membership.
     pub(crate) fn trust(&self) {
         self.0
             .set_receive_window(VarInt::from_u32(MEMBER_WINDOW_BYTES));
@@ -313,7 +314,7 @@ impl Conn {
             .set_max_concurrent_uni_streams(VarInt::from_u32(MEMBER_STREAMS_MAX));
     }
 
-    /// 32 bytes that only the two ends of this connection know.
+    /// Derives a 32-byte secret from the TLS session.
     pub(crate) fn exporter(&self, label: &[u8]) -> Result<[u8; 32], String> {
         let mut secret = [0; 32];
         self.0
@@ -322,24 +323,24 @@ impl Conn {
         Ok(secret)
     }
 
-    /// Opens a stream both ways.
+    /// Opens a bidirectional stream.
     pub(crate) async fn open_bi(&self) -> io::Result<(SendStream, RecvStream)> {
         let (s, r) = self.0.open_bi().await?;
         Ok((SendStream::new(s), RecvStream::new(r)))
     }
 
-    /// The next stream both ways that the other end opens.
+    /// Accepts the next bidirectional stream.
     pub(crate) async fn accept_bi(&self) -> io::Result<(SendStream, RecvStream)> {
         let (s, r) = self.0.accept_bi().await?;
         Ok((SendStream::new(s), RecvStream::new(r)))
     }
 
-    /// Opens a stream one way.
+    /// Opens a unidirectional stream.
     pub(crate) async fn open_uni(&self) -> io::Result<SendStream> {
         Ok(SendStream::new(self.0.open_uni().await?))
     }
 
-    /// The next stream one way that the other end opens.
+    /// Accepts the next unidirectional stream.
     pub(crate) async fn accept_uni(&self) -> io::Result<RecvStream> {
         Ok(RecvStream::new(self.0.accept_uni().await?))
     }
@@ -349,7 +350,7 @@ impl Conn {
         self.0.close(why.code(), b"");
     }
 
-    /// Closes the connection and says why.
+    /// Closes the connection with a refusal.
     pub(crate) fn refuse(&self, why: &Refusal) {
         self.0.close(Close::Refused.code(), &wire::encode(why));
     }
@@ -369,8 +370,8 @@ impl Conn {
     }
 }
 
-/// The writing half of a stream, of the connection or of a lane. Finished by `shutdown`; dropped
-/// before that it is broken off, so that the reader never takes a cut stream for a whole one.
+/// The writing half of a QUIC stream or bulk exchange. Dropping an unfinished stream aborts the
+/// stream, so the reader never mistakes truncated data for complete data.
 #[derive(Debug)]
 pub struct SendStream {
     inner: Sends,
@@ -391,7 +392,7 @@ impl SendStream {
         }
     }
 
-    /// What this side of a lane writes.
+    /// Creates the writing half of a bulk exchange.
     pub(crate) fn lane(exchange: Arc<Exchange>) -> Self {
         Self {
             inner: Sends::Lane(exchange),
@@ -399,8 +400,8 @@ impl SendStream {
         }
     }
 
-    /// What of several streams of a connection is sent first: the larger number. Streams have 0
-    /// until this is called. A lane has nothing else to send.
+    /// Sets the send priority within the connection. Higher values go first, and the default is 0.
+    /// Has no effect on a bulk connection.
     pub fn set_priority(&self, priority: i32) {
         if let Sends::Quic(inner) = &self.inner {
             let _a_closed_stream_sends_nothing = inner.set_priority(priority);
@@ -464,7 +465,7 @@ impl Drop for SendStream {
     }
 }
 
-/// The reading half of a stream. Dropped before its end it tells the writer to stop.
+/// The reading half of a stream. Dropping the half early tells the writer to stop.
 #[derive(Debug)]
 pub struct RecvStream(Receives);
 
@@ -479,12 +480,12 @@ impl RecvStream {
         Self(Receives::Quic(inner))
     }
 
-    /// What the other side of a lane writes.
+    /// Creates the reading half of a bulk exchange.
     pub(crate) fn lane(exchange: Arc<Exchange>) -> Self {
         Self(Receives::Lane(exchange))
     }
 
-    /// Whether it comes on a lane: should that break, the connection may go on.
+    /// Returns whether the stream uses a bulk connection, which can fail independently of the link.
     #[must_use]
     pub fn is_lane(&self) -> bool {
         matches!(self.0, Receives::Lane(_))

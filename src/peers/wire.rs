@@ -1,16 +1,15 @@
-//! Frames: how a value becomes bytes on a stream, and back.
+//! Framing of values on streams.
 //!
-//! Invariant: a frame is a version byte, a length and a postcard body; the length is checked
-//! against the caller's limit before anything is allocated; foreign bytes give an error, never
-//! a panic.
+//! A frame is a length, a version byte and a postcard body. Invariants: the length is checked
+//! against the caller's limit before allocating, and untrusted input never causes a panic.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-/// Version of the frame format and of all bodies in it.
+/// Version of the frame format and the bodies.
 pub(crate) const FRAME_VERSION: u8 = crate::base::format::CELL;
-/// Bytes are read in steps of this size, so that a lying length reserves nothing.
+/// The buffer grows in steps of this size, so a false length cannot force a large allocation.
 const READ_STEP_BYTES: usize = 64 << 10;
 
 /// Why a frame could not be read or written.
@@ -22,13 +21,13 @@ pub(crate) enum WireError {
     Version(u8),
     #[error("a frame of {0} bytes is above the limit")]
     TooLong(usize),
-    #[error("the frame does not hold what it should")]
+    #[error("the frame's body is malformed")]
     Body,
 }
 
-/// A value with its version byte, for files and signatures.
+/// Encodes a value with a version byte, for frames, files and signatures.
 pub(crate) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
-    // Postcard fails on types without a length only; ours have one.
+    // Postcard fails only on sequences of unknown length, and no encoded type has any.
     let body = postcard::to_stdvec(value).unwrap_or_default();
     let mut bytes = Vec::with_capacity(body.len() + 1);
     bytes.push(FRAME_VERSION);
@@ -36,7 +35,7 @@ pub(crate) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
     bytes
 }
 
-/// The value of [`encode`]d bytes, all of which must be used.
+/// Decodes the output of [`encode`]. Trailing bytes are an error.
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
     let (&version, body) = bytes.split_first().ok_or(WireError::Body)?;
     if version != FRAME_VERSION {

@@ -1,9 +1,9 @@
-//! The merge driver of a file (rule 15 of the merge): by its path, from the `.gitattributes`
-//! files that the draft itself shows.
+//! Selects a file's merge driver (merge rule 15) by path, using the `.gitattributes` files of the
+//! draft.
 //!
-//! Those files are merged before all others, as text whatever they say themselves. A file's own
-//! record does not tell when its driver changes; [`Draft::settle`] looks at all files of several
-//! versions when it may have.
+//! `.gitattributes` files are merged first, always with the text driver. A driver can change while
+//! the file's record stays the same, so [`StateDraft::derive_parts`] revisits every multi-version
+//! file after an attribute or directory change.
 
 use std::sync::Arc;
 
@@ -18,16 +18,16 @@ use crate::record::model::{Kind, Record};
 use crate::record::state::Placed;
 use crate::store::objects::ObjectKind;
 
-/// Deeper files go by the default driver.
+/// Files nested deeper use the default driver.
 const DEPTH_MAX: usize = 4096;
 
-/// Whether a file at this place names drivers.
+/// Returns whether the entry is a `.gitattributes` file.
 pub fn names_drivers(place: &Placed) -> bool {
     place.name.as_bytes() == FILE_NAME.as_bytes()
 }
 
 impl Draft<'_> {
-    /// The driver for the place where the record is shown.
+    /// Returns the driver for the record's visible path.
     pub(crate) fn driver_of(&mut self, record: &Record) -> Result<Driver> {
         let Some(place) = record.place().filter(|p| !names_drivers(p)) else {
             return Ok(Driver::default());
@@ -59,7 +59,7 @@ impl Draft<'_> {
         Ok(attributes::driver(&files, &path))
     }
 
-    /// The files at a name of directories that are one.
+    /// Returns the records at `name` in a unified directory with the ids `dirs`.
     fn placed_at(&self, dirs: &[FileId], name: &EntryName) -> Result<Vec<Record>> {
         let mut out = Vec::new();
         for dir in dirs {
@@ -79,7 +79,7 @@ impl Draft<'_> {
         Ok(ids)
     }
 
-    /// What the `.gitattributes` of a directory says, if it shows one.
+    /// Returns the content of the directory's visible `.gitattributes`, if any.
     fn attributes_in(&mut self, dirs: &[FileId]) -> Result<Option<Arc<Vec<u8>>>> {
         if let Some(known) = self.attributes.get(dirs) {
             return Ok(known.clone());
@@ -103,7 +103,7 @@ impl Draft<'_> {
 
 type Ranked = (Stamp, Stamp, FileId, Kind, crate::base::id::Oid);
 
-/// The version of a file that comes first among those which may take the plain name.
+/// Returns the file's highest-ranked version not marked as a conflict copy.
 fn latest(record: &Record) -> Option<Ranked> {
     let place = record.shown_location()?;
     let text = record.filled.text.as_ref();

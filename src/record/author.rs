@@ -1,7 +1,7 @@
-//! What changes do to a state; see [`crate::record::change`].
+//! Applies changes to a state. See [`crate::record::change`].
 //!
-//! Invariant: afterwards every part that a changed file shows, and every directory above it,
-//! is asserted by someone.
+//! Invariant: after a change, the visible parts of the file and of every ancestor directory are
+//! asserted instead of derived.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,10 +15,10 @@ use crate::record::model::{Content, Fields, Filled, Kind, Location, Record};
 use crate::record::state::State;
 use crate::record::{Result, Source};
 
-/// The state after these changes, made by the commit `stamp`.
+/// Applies the `changes` of commit `stamp` and returns the new state.
 ///
 /// # Errors
-/// When a state cannot be read or written.
+/// Fails if a state cannot be read or written.
 pub fn apply(
     src: Source<'_>,
     dots: &dyn Dots,
@@ -48,17 +48,18 @@ pub fn apply(
 struct Author<'a> {
     draft: Draft<'a>,
     stamp: Stamp,
-    /// Files whose parts, and those of all directories above, are asserted by now.
+    /// Files already asserted, including ancestors.
     touched: BTreeSet<FileId>,
-    /// Directories that were dropped, as they were.
+    /// Previous records of dropped directories.
     dropped: BTreeMap<FileId, Record>,
-    /// Dots that parts had before they were asserted again: who names those means the parts.
+    /// The dots of parts before re-assertion. Later changes in the batch may still use the old
+    /// dots.
     formerly: BTreeMap<FileId, Former>,
-    /// Places of other names of a file whose records were dropped: what is unlinked next is these,
-    /// also if the file's own place was made by the same commit and has the same dot.
+    /// Location dots of dropped hard links, per target file. The next unlink refers to such a link,
+    /// even if the primary location comes from the same commit and shares the dot.
     unlinked: BTreeMap<FileId, Vec<Dot>>,
-    /// Files that had no name left at some point, with the versions whose author saw them so. The
-    /// commit may have given them another one since.
+    /// Files left without a name at some point in the batch, with the versions seen by the author.
+    /// A later change may add a new name.
     nameless: BTreeMap<FileId, BTreeSet<Dot>>,
     /// The attributes that files had before an earlier commit removed them.
     recreated: BTreeMap<FileId, Fields>,
@@ -68,7 +69,7 @@ struct Author<'a> {
 struct Former {
     content: Vec<Dot>,
     location: Vec<Dot>,
-    /// Versions were marked as copies at the place that is asserted.
+    /// Whether versions were marked as conflict copies at the re-asserted location.
     marked: bool,
 }
 
@@ -169,7 +170,7 @@ impl Author<'_> {
         let mut over = base.to_vec();
         let own = record.content.iter().find(|c| c.stamp == self.stamp);
         over.extend(own.iter().flat_map(|c| &c.over));
-        // A mark that the batch itself made stays: the version is new, the name taken.
+        // Preserve conflict-copy marks made earlier in the batch: the name is still taken.
         let marks = own.map(|c| c.copy_at.clone()).unwrap_or_default();
         record.content.retain(|c| !self.is_named(c.stamp, base));
         let mut content = self.content(kind, blob, over);
@@ -177,7 +178,8 @@ impl Author<'_> {
         record.content.push(content);
         record.filled.content.clear();
         self.formerly.entry(id).or_default().content.clear();
-        // The version that stood in, and that went with the last name, had the same dot.
+        // A re-asserted version, scheduled for removal with the last name, shares the dot of the
+        // new version.
         if let Some(ended) = self.nameless.get_mut(&id) {
             ended.remove(&self.stamp.dot());
         }
@@ -207,7 +209,8 @@ impl Author<'_> {
         record.filled.location = None;
         let former = self.formerly.entry(id).or_default();
         former.location.clear();
-        // The place that the batch asserted has the same dot as this one; marks there stay there.
+        // The re-asserted location shares the dot of the new location. Marks on the old location
+        // must not carry over.
         if std::mem::take(&mut former.marked) {
             let own = self.stamp.dot();
             for c in &mut record.content {
@@ -234,7 +237,7 @@ impl Author<'_> {
         }
         let mut record = self.draft.record_or_new(id)?;
         let old = record.clone();
-        // What the batch itself did before ends only if it is meant.
+        // Drop parts written earlier in the batch only if the change refers to the parts.
         let former = self.formerly.get(&id);
         let own = |dots: &[Dot], formerly: Option<&Vec<Dot>>| {
             let mut formerly = formerly.into_iter().flatten();
@@ -252,10 +255,10 @@ impl Author<'_> {
             .location
             .retain(|l| !named(l.stamp, location, own_location));
         if !record.content.is_empty() {
-            // What is left keeps its place, which its author did not see go.
+            // A concurrent version survives and keeps the location.
             record.location = old.location;
         } else if !record.location.is_empty() && !location.is_empty() {
-            // It was moved meanwhile: the move keeps it alive.
+            // A concurrent move keeps the file alive.
             record.content = old.content;
         } else {
             record.location.clear();
@@ -268,9 +271,11 @@ impl Author<'_> {
         self.draft.set(id, (!dead).then_some(record))
     }
 
-    /// Takes one of a file's names away: its own place, or another name, whose record was dropped
-    /// before. The versions are left for the names that remain, and marked, so that they do not
-    /// bring this one back once those are gone, too. Without any left, they end.
+    /// Removes a name of a hard-linked file: the primary location, or a link dropped by an earlier
+    /// change.
+    ///
+    /// The versions remain for the surviving names, marked so the removed name is never revived.
+    /// Removing the last name removes the versions.
     fn unlink(&mut self, id: FileId, content: &[Dot], location: &[Dot]) -> Result<()> {
         if self.draft.record(id)?.is_none() {
             return Ok(());
@@ -314,7 +319,7 @@ impl Author<'_> {
         self.draft.set(id, Some(record))
     }
 
-    /// Files whose last name was taken away end.
+    /// Removes the seen versions of files still without a name.
     fn end_nameless(&mut self) -> Result<()> {
         for (id, content) in std::mem::take(&mut self.nameless) {
             let Some(mut record) = self.draft.record(id)? else {
@@ -398,7 +403,7 @@ impl Author<'_> {
         Ok(())
     }
 
-    /// Asserts the parts of a file, and of all directories above it, that only stand in.
+    /// Turns the derived parts of a file and of every ancestor into asserted parts.
     fn touch(&mut self, id: FileId) -> Result<()> {
         let mut next = Some(id);
         while let Some(id) = next {
@@ -427,7 +432,8 @@ impl Author<'_> {
             let own = self.stamp.dot();
             let mut stands_in = std::mem::take(&mut record.filled.content);
             if !record.content.is_empty() && !stands_in.is_empty() {
-                // The versions that are gone end; the others are where they were shown.
+                // Drop the unlinked versions. The remaining versions keep the current visible
+                // names.
                 let stays_copy = |c: &Content| stood_in.is_some_and(|l| c.copy_at.contains(&l));
                 for c in stands_in.iter_mut().filter(|c| stays_copy(c)) {
                     c.copy_at.push(own);
@@ -453,8 +459,8 @@ impl Author<'_> {
         Ok(())
     }
 
-    /// Asserts the place of each directory that is not where its latest move put it: a commit
-    /// that changes what the directories are must not set others moving again.
+    /// Asserts the current location of every directory displaced by cycle breaking. Otherwise a
+    /// change to the hierarchy could dissolve the cycle and move unrelated directories.
     fn assert_fallbacks(&mut self) -> Result<()> {
         for id in std::mem::take(&mut self.draft.displaced) {
             self.touch(id)?;
@@ -472,14 +478,13 @@ impl Author<'_> {
         Ok(())
     }
 
-    /// Gives a place and bytes to a file that is gone from this state, from the commits that
-    /// wrote the parts which the change replaces.
+    /// Restores the location and content of a deleted file from the commits in `base`.
     fn bring_back(&mut self, id: FileId, base: &[Dot]) -> Result<()> {
         let record = self.draft.record(id)?;
         if id == FileId::ROOT || record.as_ref().is_some_and(|r| r.place().is_some()) {
             return Ok(());
         }
-        // Or has other names, if only by this commit, which may be about to give it some.
+        // A file with hard links is still alive, and the batch may yet link a nameless file.
         let may_have = self.nameless.contains_key(&id);
         if record.is_some() && (may_have || !self.draft.links(id)?.is_empty()) {
             return Ok(());
@@ -505,6 +510,7 @@ impl Author<'_> {
                 return self.draft.set(id, Some(record));
             }
         }
+        // No known commit has the file, so use a conflict name in the root.
         let lost = at_root(id, self.stamp, None);
         record.location = vec![lost];
         self.draft.set(id, Some(record))
@@ -533,7 +539,7 @@ impl Author<'_> {
         Ok(())
     }
 
-    /// A directory is not dropped while something is shown in it.
+    /// Restores dropped directories with visible children.
     fn restore_kept_directories(&mut self) -> Result<()> {
         let mut again = true;
         while again {

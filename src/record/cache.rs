@@ -1,5 +1,4 @@
-//! Decoded nodes of the tries, the most recently used ones. A node never changes, so nothing
-//! here is ever out of date, and losing it costs time only.
+//! LRU cache of decoded trie nodes. Nodes are immutable, so entries never become stale.
 
 use std::sync::Mutex;
 
@@ -9,18 +8,18 @@ use crate::record::model::Record;
 use crate::record::state::Placed;
 use crate::record::trie::Node;
 
-/// Room for nodes of each of the two tries: a leaf of 64 records or names takes about 10 kB, more
-/// if its files have several versions.
+/// Cache capacity per trie. A leaf of 64 records or names takes about 10 kB, more with
+/// multi-version files.
 const BYTES_MAX: usize = 32 << 20;
 
-/// Decoded nodes of both tries. Shared by threads.
+/// Thread-safe cache for the nodes of the record trie and the name trie.
 pub struct Cache {
     pub(crate) ids: Mutex<BytesLru<Oid, Node<Record>>>,
     pub(crate) names: Mutex<BytesLru<Oid, Node<Placed>>>,
 }
 
 impl Cache {
-    /// A cache of at most `max` bytes of each trie.
+    /// Creates a cache of at most `max` bytes per trie.
     #[must_use]
     pub fn new(max: usize) -> Self {
         Self {
@@ -38,6 +37,6 @@ impl Default for Cache {
 
 impl std::fmt::Debug for Cache {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Cache").finish_non_exhaustive()
+        f.debug_struct("TrieCache").finish_non_exhaustive()
     }
 }

@@ -1,13 +1,12 @@
-//! The words in which authors say what they did, and what they do to a state.
+//! Changes: the operations a commit applies to a state.
 //!
-//! A change names by their dots the parts that it replaces, so what its author did not see
-//! stays. An operation re-asserts, as its own, the parts of its file and of all directories
-//! above it that only stood in for missing ones (rule 6 of the merge): who works in a
-//! directory that lives for its children keeps it alive from then on.
+//! A change lists the replaced parts by dot, so parts unseen by the author survive. A change also
+//! re-asserts the derived parts of the file and of every ancestor (merge rule 6). For example,
+//! writing in a deleted directory kept only for surviving children makes the directory permanent
+//! again.
 //!
-//! Changes belong on the state that their author saw. On a later state they still do what they
-//! can: a write to a file that is gone brings it back, a directory that is not empty is not
-//! dropped.
+//! Changes are meant for the state seen by the author, but also apply to later states: a write
+//! revives a deleted file, and a non-empty directory is not dropped.
 
 use std::collections::BTreeMap;
 
@@ -20,106 +19,108 @@ use crate::record::model::{Kind, XattrName, maybe_oid_bytes, oid_bytes};
 
 pub use crate::record::author::apply;
 
-/// Stands in a change for the dot of the commit that the change will be part of.
+/// Placeholder for the dot of the commit containing the change.
 ///
-/// A second write or move of a file in one batch replaces the first without naming it; a
-/// [`Change::Drop`] ends what the batch did before only if it names it, by this or by its dot.
+/// A second write or move of a file in a batch implicitly replaces the first.
+/// [`RecordChange::Drop`] removes parts from the same batch only if listed, by placeholder or by
+/// actual dot.
 pub const OWN: Dot = Dot {
     branch: BranchId(0),
     seq: 0,
 };
 
-/// One thing that an author did.
+/// A single operation on a state.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub enum Change {
-    /// A file that was not there before.
+    /// Creates a file.
     Born {
-        /// Its id, minted by the author.
+        /// The new id, assigned by the author.
         id: FileId,
-        /// Its directory.
+        /// The parent directory.
         parent: FileId,
-        /// Its name.
+        /// The entry name.
         name: EntryName,
-        /// What it is.
+        /// The file type.
         kind: Kind,
-        /// Its bytes; the null id for a directory.
+        /// The content, or the null id for a directory.
         #[serde(with = "oid_bytes")]
         blob: Oid,
     },
-    /// New bytes for a file.
+    /// Writes a new version of a file.
     Write {
         /// The file.
         id: FileId,
-        /// The versions that these bytes replace.
+        /// The replaced versions.
         base: Vec<Dot>,
-        /// What it is now.
+        /// The new file type.
         kind: Kind,
-        /// Its bytes.
+        /// The new content.
         #[serde(with = "oid_bytes")]
         blob: Oid,
     },
-    /// A new place for a file.
+    /// Moves or renames a file.
     Move {
         /// The file.
         id: FileId,
-        /// The places (their dots) that this one replaces.
+        /// The replaced locations.
         base: Vec<Dot>,
-        /// Its directory.
+        /// The new parent directory.
         parent: FileId,
-        /// Its name.
+        /// The new name.
         name: EntryName,
-        /// Where it was.
+        /// The previous parent and name.
         prev: Option<(FileId, EntryName)>,
     },
-    /// An end of versions and places. The file is gone when none is left.
+    /// Removes versions and locations. The file is deleted when nothing remains.
     Drop {
         /// The file.
         id: FileId,
-        /// The versions that end.
+        /// The removed versions.
         content: Vec<Dot>,
-        /// The places that end.
+        /// The removed locations.
         location: Vec<Dot>,
     },
-    /// One of a file's several names is taken away: its own place, or one whose record
-    /// ([`Kind::Link`]) was dropped before. The file lives on under the others, if there are any.
+    /// Removes a name of a hard-linked file: the primary location, or a [`FileKind::Link`] record
+    /// dropped by an earlier change. The file survives under any remaining names.
     Unlink {
         /// The file.
         id: FileId,
-        /// The versions seen: they end with the last name, and do not bring this one back.
+        /// Versions seen by the author. Such versions are deleted with the last name and never
+        /// revive the removed name.
         content: Vec<Dot>,
-        /// The places of the name.
+        /// The location dots of the removed name.
         location: Vec<Dot>,
     },
-    /// A version that shall not take the plain name at a place, because someone took the name
-    /// away from above it.
+    /// Keeps a version as a conflict copy after the winning version at the location was removed or
+    /// renamed.
     MarkCopy {
         /// The file.
         id: FileId,
         /// The version.
         content: Dot,
-        /// The place.
+        /// The location.
         location: Dot,
     },
-    /// A new value of a field.
+    /// Sets a metadata field.
     Field {
         /// The file.
         id: FileId,
         /// The value.
         field: SetField,
     },
-    /// A new value of a branch or tag, or its end.
+    /// Updates or deletes a branch or tag.
     Ref {
-        /// Full name, as `refs/heads/x`.
+        /// The full name, such as `refs/heads/x`.
         name: String,
-        /// The values (their dots) that this one replaces.
+        /// The replaced values.
         base: Vec<Dot>,
-        /// What it points to.
+        /// The new target, or `None` to delete.
         #[serde(with = "maybe_oid_bytes")]
         to: Option<Oid>,
     },
 }
 
-/// A value for one field.
+/// An update of a metadata field.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub enum SetField {
     /// Permission bits.
@@ -130,17 +131,17 @@ pub enum SetField {
     SetUid(u32),
     /// Group.
     SetGid(u32),
-    /// An extended attribute, or its end.
+    /// Sets or removes an extended attribute.
     SetXattr {
-        /// Its name.
+        /// The attribute name.
         name: XattrName,
-        /// Its value.
+        /// The new value, or `None` to remove.
         value: Option<Vec<u8>>,
     },
 }
 
 impl SetField {
-    /// What makes one file's extended attributes those of another.
+    /// Returns the updates turning the extended attributes `old` into `new`.
     #[must_use]
     pub fn xattrs(
         old: &BTreeMap<XattrName, Vec<u8>>,
@@ -161,7 +162,7 @@ impl SetField {
 }
 
 impl Change {
-    /// The file that the change is about; none for a ref.
+    /// Returns the affected file, or `None` for a ref change.
     #[must_use]
     pub fn id(&self) -> Option<FileId> {
         match self {
@@ -176,7 +177,7 @@ impl Change {
         }
     }
 
-    /// The bytes that the change names; the null id for those that are not known yet.
+    /// Returns the blob of a create or write. The null id means the content is not hashed yet.
     #[must_use]
     pub fn blob(&self) -> Option<Oid> {
         match self {
@@ -185,7 +186,7 @@ impl Change {
         }
     }
 
-    /// What the bytes that the change names are of.
+    /// Returns the file type of a create or write.
     #[must_use]
     pub fn kind(&self) -> Option<Kind> {
         match self {
@@ -194,7 +195,7 @@ impl Change {
         }
     }
 
-    /// The same change with other dots in place of those it names.
+    /// Applies `f` to every dot in the change.
     #[must_use]
     pub fn map_dots(mut self, f: impl Fn(Dot) -> Dot) -> Self {
         let all = |dots: &mut Vec<Dot>| dots.iter_mut().for_each(|d| *d = f(*d));
@@ -222,7 +223,7 @@ impl Change {
         self
     }
 
-    /// The versions of a file's bytes that it replaces or ends.
+    /// Returns the file and the versions replaced or removed by the change.
     pub fn replaced(&mut self) -> Option<(FileId, &mut Vec<Dot>)> {
         match self {
             Self::Write { id, base, .. } => Some((*id, base)),

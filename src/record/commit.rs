@@ -1,9 +1,11 @@
-//! Record commits: a git commit that pins a state, says who made it and what he had seen.
+//! Record commits: git commits holding a state, the authoring node and a version vector.
 //!
-//! Tree: `ids`, `names` and `refs` (the state) and `head` (a blob, [`Head`]). Parents: the
-//! record commits of the frontier it was made on, sorted; then the content commit it
-//! describes; then the tips of refs it changed, which keeps them alive, and a commit of the blobs
-//! that it adds and its content does not show. Invariant: bytes follow from the parts alone, and a decoded commit agrees with itself.
+//! The tree has the entries `ids`, `names` and `refs` (the state) and `head` (a [`RecordHeader`]
+//! blob). The parents are, in order: the sorted record commits of the base frontier, the content
+//! commit, and keep-alive parents. Keep-alive parents are the tips of changed refs and a commit of
+//! new blobs absent from the content tree.
+//!
+//! Invariant: the encoding is deterministic, and a decoded commit is self-consistent.
 
 use std::collections::BTreeSet;
 
@@ -23,38 +25,40 @@ const VERSION: u8 = crate::base::format::RECORDS;
 const MESSAGE: &[u8] = b"record\n";
 const KEEP_MESSAGE: &[u8] = b"keep\n";
 
-/// A commit that is known by its content only: see [`Head::carried`].
+/// A commit received through git without the matching record commit. See
+/// [`RecordHeader::unrecorded`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Debug)]
 pub struct Carried {
-    /// The record commit, as the content commit names it.
+    /// The dot of the record commit, taken from the content commit's header.
     pub dot: Dot,
     /// The content commit.
     #[serde(with = "oid_bytes")]
     pub content: Oid,
 }
 
-/// What a record commit says besides the state.
+/// The metadata of a record commit, stored in the `head` blob.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct Head {
-    /// The commit's own name and time.
+    /// The dot and time of the commit.
     pub stamp: Stamp,
-    /// Who made it.
+    /// The authoring node.
     pub node: NodeId,
-    /// The content commit it describes; none before anything was written.
+    /// The matching content commit, or `None` before the first write.
     #[serde(with = "maybe_oid_bytes")]
     pub content: Option<Oid>,
-    /// Files born on the branch so far: the next id's number.
+    /// Number of files created on the branch so far. Determines the next file id.
     pub births: u64,
-    /// The latest commit known of each branch, itself included; sorted by branch.
+    /// Version vector: the latest known commit per branch, including the current commit. Sorted by
+    /// branch.
     pub seen: Vec<(BranchId, u64)>,
-    /// Commits whose content came by stock git ahead of their records; sorted.
+    /// Sorted commits pushed through git before the matching records arrived.
     pub carried: Vec<Carried>,
     /// How many of the commit's parents are record commits.
     pub frontier: u32,
 }
 
 impl Head {
-    /// Whether the commit named by the dot is in the history of this one.
+    /// Returns whether the commit's history includes `dot`.
     #[must_use]
     pub fn has_seen(&self, dot: Dot) -> bool {
         has_seen(&self.seen, dot)
@@ -68,7 +72,7 @@ pub fn has_seen(seen: &[(BranchId, u64)], dot: Dot) -> bool {
         .is_ok_and(|i| seen.get(i).is_some_and(|(_, seq)| *seq >= dot.seq))
 }
 
-/// The least version vector that covers all of these.
+/// Returns the least upper bound of the version vectors.
 #[must_use]
 pub fn join_seen<'a>(
     vectors: impl IntoIterator<Item = &'a [(BranchId, u64)]>,
@@ -81,8 +85,8 @@ pub fn join_seen<'a>(
     all.into_iter().collect()
 }
 
-/// All that these know by content alone, but for what is seen by now: the last
-/// [`limit::CARRIED_COMMITS_MAX`].
+/// Merges lists of unrecorded commits, omitting commits covered by `seen`. Keeps the latest
+/// [`limit::UNRECORDED_COMMITS_MAX`].
 #[must_use]
 pub fn join_carried<'a>(
     lists: impl IntoIterator<Item = &'a [Carried]>,
@@ -99,38 +103,38 @@ pub fn join_carried<'a>(
     out
 }
 
-/// A record commit to be made.
+/// The inputs for a new record commit.
 #[derive(Clone, Debug)]
 pub struct NewCommit {
-    /// What it says; `frontier` is filled in.
+    /// The header. [`encode`] sets the header's `frontier` count.
     pub head: Head,
-    /// The state it pins.
+    /// The resulting state.
     pub state: State,
-    /// The record commits it was made on.
+    /// The parent record commits.
     pub frontier: Vec<Oid>,
-    /// Tips of refs that it changed.
+    /// Tips of the changed refs.
     pub tips: Vec<Oid>,
 }
 
-/// A record commit that was read.
+/// A decoded record commit.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RecordCommit {
-    /// Its id.
+    /// The commit id.
     pub id: Oid,
-    /// What it says.
+    /// The header.
     pub head: Head,
-    /// The state it pins.
+    /// The state at the commit.
     pub state: State,
-    /// The record commits it was made on.
+    /// The parent record commits.
     pub frontier: Vec<Oid>,
-    /// Commits that it keeps alive for refs, or keep-commits that do.
+    /// Keep-alive parents: ref tips or keep-commits.
     pub tips: Vec<Oid>,
 }
 
-/// Makes a record commit and returns its id.
+/// Writes a record commit and returns the id.
 ///
 /// # Errors
-/// When the frontier is too wide for one commit, or the store fails.
+/// Fails if the frontier exceeds the parent limit or the store fails.
 pub fn encode(objs: &dyn Objects, new: NewCommit) -> Result<Oid> {
     let NewCommit {
         mut head,
@@ -143,7 +147,7 @@ pub fn encode(objs: &dyn Objects, new: NewCommit) -> Result<Oid> {
     tips.sort_unstable();
     tips.dedup();
     let count = frontier.len() + usize::from(head.content.is_some());
-    // One parent is left for the chain that keeps tips.
+    // Reserve a parent for the keep-commit chain.
     if count >= limit::PARENTS_MAX {
         return Err(RecordError::TooManyParents {
             count,
@@ -197,7 +201,7 @@ fn seconds(head: &Head) -> i64 {
     i64::try_from(head.stamp.hlc.wall_ms() / 1000).unwrap_or(i64::MAX)
 }
 
-/// Keeps any number of commits alive through one.
+/// Writes a chain of keep-commits, making any number of tips reachable from a single commit.
 fn keep_chain(objs: &dyn Objects, tips: &[Oid], seconds: i64) -> Result<Oid> {
     let tree = git_tree::put(objs, Vec::new())?;
     let mut last: Option<Oid> = None;
@@ -208,11 +212,11 @@ fn keep_chain(objs: &dyn Objects, tips: &[Oid], seconds: i64) -> Result<Oid> {
     Ok(last.unwrap_or(tree))
 }
 
-/// A commit that keeps blobs and trees alive, to be one of [`NewCommit::tips`]: versions that the
-/// commit adds and that its content shows merged with others, or as pointers.
+/// Writes a keep-commit for [`NewRecordCommit::tips`]. Keeps new versions reachable when the
+/// content tree has only a merge result or a pointer.
 ///
 /// # Errors
-/// When the store fails.
+/// Fails if the store cannot be written.
 pub fn keep_alive(
     objs: &dyn Objects,
     blobs: BTreeSet<Oid>,
@@ -233,10 +237,10 @@ pub fn keep_alive(
     plain(tree, Vec::new(), seconds, KEEP_MESSAGE).put(objs)
 }
 
-/// The state that a record commit pins, without a look at the rest.
+/// Returns the state of a record commit without validating the header.
 ///
 /// # Errors
-/// When it cannot be read.
+/// Fails if the commit or the tree is missing or malformed.
 pub fn state_of(objs: &dyn Objects, id: &Oid) -> Result<State> {
     Ok(parts(objs, *id, &read(objs, id)?)?.0)
 }
@@ -245,7 +249,7 @@ fn parts(objs: &dyn Objects, id: Oid, commit: &GitCommit) -> Result<(State, Oid)
     let bad = |why| RecordError::Commit { id, why };
     let entries = git_tree::read(objs, &commit.tree)?;
     let [head, ids, names, refs] = entries.as_slice() else {
-        return Err(bad("its tree has not four entries"));
+        return Err(bad("the tree does not have four entries"));
     };
     let named = [
         (head, "head", false),
@@ -256,7 +260,7 @@ fn parts(objs: &dyn Objects, id: Oid, commit: &GitCommit) -> Result<(State, Oid)
     for (e, name, may_be_tree) in named {
         let fits = e.mode == FILE || (may_be_tree && e.is_tree());
         if e.name != name.as_bytes() || !fits {
-            return Err(bad("its tree has other entries"));
+            return Err(bad("the tree has unexpected entries"));
         }
     }
     let state = State {
@@ -267,10 +271,10 @@ fn parts(objs: &dyn Objects, id: Oid, commit: &GitCommit) -> Result<(State, Oid)
     Ok((state, head.id))
 }
 
-/// Reads a record commit and checks that it agrees with itself.
+/// Reads and validates a record commit.
 ///
 /// # Errors
-/// When it is missing, or anything about it is not as [`encode`] makes it.
+/// Fails if the commit is missing or deviates from the format of [`encode`].
 pub fn decode(objs: &dyn Objects, id: &Oid) -> Result<RecordCommit> {
     let bad = |why| RecordError::Commit { id: *id, why };
     let commit = read(objs, id)?;
@@ -284,7 +288,7 @@ pub fn decode(objs: &dyn Objects, id: &Oid) -> Result<RecordCommit> {
     let (head, rest): (Head, _) =
         postcard::take_from_bytes(body).map_err(|_| bad("its head does not parse"))?;
     if !rest.is_empty() {
-        return Err(bad("bytes follow its head"));
+        return Err(bad("the head blob has trailing bytes"));
     }
     check_head(&head).map_err(bad)?;
     let frontier_len = usize::try_from(head.frontier).unwrap_or(usize::MAX);
@@ -316,21 +320,21 @@ pub fn decode(objs: &dyn Objects, id: &Oid) -> Result<RecordCommit> {
 
 fn check_head(head: &Head) -> std::result::Result<(), &'static str> {
     if head.stamp.seq == 0 {
-        return Err("it is before the first of its branch");
+        return Err("the sequence number is 0");
     }
     if !head.seen.is_sorted_by(|a, b| a.0 < b.0) || !head.carried.is_sorted_by(|a, b| a < b) {
-        return Err("what it saw is not sorted");
+        return Err("the version vector or the list of unrecorded commits is not sorted");
     }
     if !head.seen.contains(&(head.stamp.branch, head.stamp.seq)) {
-        return Err("it has not seen itself");
+        return Err("the version vector omits the commit");
     }
     Ok(())
 }
 
-/// Whether all objects of a state can be read as what they should be. It opens everything.
+/// Validates a state by reading every trie node and the refs.
 ///
 /// # Errors
-/// What cannot be read.
+/// Reports the first missing or malformed object.
 pub fn check_state(src: crate::record::Source<'_>, state: &State) -> Result<()> {
     let all = trie::key::Key::of_id(crate::base::id::FileId::ROOT);
     trie::visit::<crate::record::model::Record>(src, state.ids, &all, 0, &mut |_| {})?;

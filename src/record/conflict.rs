@@ -1,19 +1,19 @@
 //! Names of conflict copies: `stem.conflict-<hex>.ext`.
 //!
-//! Invariant: the name follows from the plain name and the hex digits alone, a copy of a copy
-//! gets no second suffix, and the result is a valid name.
+//! Invariant: the result is a valid name and depends only on the original name and the hex digits.
+//! A copy of a copy gets no second suffix.
 
 use crate::base::id::FileId;
 use crate::base::limit::NAME_BYTES_MAX;
 use crate::base::name::EntryName;
 
 const MARK: &[u8] = b".conflict-";
-/// Hex digits in a copy's name, unless that name is taken.
+/// Default number of hex digits. Name collisions use more digits.
 pub const HEX: usize = 8;
-/// An extension that is longer counts as part of the stem.
+/// A longer extension counts as part of the stem.
 const EXTENSION_MAX: usize = 32;
 
-/// The name of a copy of what could not have the name `of`.
+/// Returns the conflict-copy name for the original name `of`.
 #[must_use]
 pub fn name(of: &EntryName, hex: &str) -> EntryName {
     let plain = parse(of).map_or_else(|| of.as_bytes().to_vec(), |(plain, _)| plain);
@@ -27,7 +27,7 @@ pub fn name(of: &EntryName, hex: &str) -> EntryName {
     EntryName::new(bytes).unwrap_or_else(|_| of.clone())
 }
 
-/// Cuts before a character of UTF-8, never within.
+/// Truncates `stem` at a UTF-8 character boundary.
 fn shorten(stem: &[u8], room: usize) -> &[u8] {
     let mut end = stem.len().min(room);
     while end < stem.len() && end > 0 && stem.get(end).is_some_and(|b| b & 0xC0 == 0x80) {
@@ -36,7 +36,7 @@ fn shorten(stem: &[u8], room: usize) -> &[u8] {
     stem.get(..end).unwrap_or(stem)
 }
 
-/// The plain name and the hex digits of a name that looks like a copy's.
+/// Splits a conflict-copy name into the original name and the hex digits.
 #[must_use]
 pub fn parse(name: &EntryName) -> Option<(Vec<u8>, String)> {
     let bytes = name.as_bytes();
@@ -60,13 +60,13 @@ pub fn parse(name: &EntryName) -> Option<(Vec<u8>, String)> {
     Some(([stem, extension].concat(), hex))
 }
 
-/// Whether a copy's name may stand for a plain name that was cut to make room.
+/// Returns whether the original name may have been truncated to fit the suffix.
 #[must_use]
 pub fn may_be_cut(name: &EntryName) -> bool {
     name.as_bytes().len() + 4 > NAME_BYTES_MAX
 }
 
-/// The name in the root directory of a file whose place is not known or cannot be had.
+/// Returns the name in the root directory for a file with an unknown or unusable location.
 #[must_use]
 pub fn lost(id: FileId, was: Option<&EntryName>) -> EntryName {
     let hash = blake3::hash(&id.as_u128().to_be_bytes()).to_hex();

@@ -1,9 +1,9 @@
-//! Directories that would be inside themselves after concurrent moves (rule 8 of the merge).
+//! Breaks directory cycles caused by concurrent moves (merge rule 8).
 //!
-//! In each cycle the directory with the latest move falls back: to its next surviving place,
-//! then to where it was before its latest move, then to the root under a conflict name. It
-//! starts from the latest places every time, so the outcome follows from the surviving dots
-//! alone. All cycles of a round are broken at once: they have no directory in common.
+//! The most recently moved directory of a cycle falls back to the next surviving location, then to
+//! the location before the move, and finally to a conflict name in the root. Every run starts from
+//! the latest locations, so the outcome depends only on the surviving dots. The cycles of a round
+//! are disjoint and are broken together.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,7 +28,7 @@ impl Draft<'_> {
         }
     }
 
-    /// The cycles among the places shown now. Each has a moved directory in it.
+    /// Finds the cycles among the visible locations. Every cycle contains a moved directory.
     fn find_cycles(&self) -> Result<Vec<Vec<FileId>>> {
         let mut done: BTreeSet<FileId> = BTreeSet::new();
         let mut cycles = Vec::new();
@@ -42,8 +42,8 @@ impl Draft<'_> {
         Ok(cycles)
     }
 
-    /// The directories from `start` upwards, until the root or one that was looked at before;
-    /// and where among them they began to repeat, if they do.
+    /// Walks up from `start` to the root or to a directory in `done`. Returns the path and the
+    /// start index of a cycle, if any.
     fn climb(
         &self,
         start: FileId,
@@ -92,7 +92,7 @@ impl Draft<'_> {
     }
 }
 
-/// The place after that many falls.
+/// Returns the location to use after `times` fallbacks.
 fn candidate(record: &Record, times: usize) -> Option<Location> {
     if let Some(next) = record.location.get(times) {
         return Some(next.clone());

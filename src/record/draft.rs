@@ -1,10 +1,12 @@
-//! A state while it is being changed: a base and what differs from it.
+//! A mutable state: a base state plus pending edits.
 //!
-//! Whoever merges or applies changes sets the asserted parts of records here; [`Draft::settle`]
-//! then derives the rest (what stands in for missing parts, which directories live for their
-//! children, who must fall back so that no directory is inside itself), and [`Draft::finish`]
-//! writes the tries. Invariant: what is derived is a function of the asserted parts of all
-//! records, not of the base; the base only saves the work for what did not change.
+//! Merges and changes set the asserted parts of records: the versions and locations written by
+//! commits. [`StateDraft::derive_parts`] then computes the rest: substitutes for missing parts,
+//! directories kept for surviving children, cycle fallbacks and merged texts.
+//! [`StateDraft::finish`] writes the tries.
+//!
+//! Invariant: derived parts depend only on the asserted parts of the records. The base merely
+//! avoids recomputing unchanged records.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -20,16 +22,16 @@ use crate::record::state::{CONTESTED, DISPLACED, Placed, State, listed};
 use crate::record::trie::{self, Edit};
 use crate::record::{Result, Source, commit};
 
-/// Finds the record commit that a dot names: fills look into the states of the past.
+/// Resolves dots to record commits, for deriving missing parts from past states.
 pub trait Dots {
-    /// The record commit, or `None` when there is no record of that commit here.
+    /// Returns the record commit for `dot`, if known locally.
     ///
     /// # Errors
-    /// When the store fails.
+    /// Fails if the store cannot be read.
     fn record_commit(&self, dot: Dot) -> Result<Option<Oid>>;
 }
 
-/// No commits at all: enough for a state that is the first of its volume.
+/// Resolves no dots. Sufficient for the first state of a volume.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct NoDots;
 
@@ -39,33 +41,33 @@ impl Dots for NoDots {
     }
 }
 
-/// See the module.
+/// A state under modification. See the module documentation.
 pub struct Draft<'a> {
     pub(crate) src: Source<'a>,
     dots: &'a dyn Dots,
     pub(crate) base: State,
-    /// The commit being made: for its own dots the base stands in for the commit's state.
+    /// The dot of the commit under construction. Resolves to the base state.
     own: Option<Dot>,
     records: BTreeMap<FileId, Option<Record>>,
     added: BTreeMap<FileId, BTreeSet<(EntryName, FileId)>>,
     removed: BTreeMap<FileId, BTreeSet<(EntryName, FileId)>>,
     displaced_before: BTreeSet<FileId>,
     pub(crate) displaced: BTreeSet<FileId>,
-    /// Directories whose place changed: every new cycle has one of them in it.
+    /// Directories with a changed location. Every new cycle contains such a directory.
     pub(crate) moved: BTreeSet<FileId>,
-    /// Lists of other names that changed.
+    /// The changed hard link lists.
     pub(crate) relinked: BTreeSet<FileId>,
-    /// How often each directory had to fall back.
+    /// Number of cycle fallbacks per directory.
     pub(crate) fallbacks: BTreeMap<FileId, usize>,
     states: HashMap<Dot, Option<State>>,
-    /// What `.gitattributes` say, by the ids of their directory, once they are merged.
+    /// Cached content of the merged `.gitattributes` files, keyed by directory ids.
     pub(crate) attributes: HashMap<Vec<FileId>, Option<Arc<Vec<u8>>>>,
     refs: Option<Refs>,
 }
 
 impl std::fmt::Debug for Draft<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Draft")
+        f.debug_struct("StateDraft")
             .field("base", &self.base)
             .field("records", &self.records)
             .finish_non_exhaustive()
@@ -73,10 +75,10 @@ impl std::fmt::Debug for Draft<'_> {
 }
 
 impl<'a> Draft<'a> {
-    /// A draft that starts as `base`. `own` is the commit that is being made, if one is.
+    /// Starts a draft from `base`. `own` is the commit under construction, if any.
     ///
     /// # Errors
-    /// When the base cannot be read.
+    /// Fails if the base cannot be read.
     pub fn new(src: Source<'a>, dots: &'a dyn Dots, base: State, own: Option<Dot>) -> Result<Self> {
         let before: BTreeSet<FileId> = listed(src, &base, DISPLACED)?.into_iter().collect();
         Ok(Self {
@@ -98,10 +100,10 @@ impl<'a> Draft<'a> {
         })
     }
 
-    /// The record of a file as it is now.
+    /// Returns the current record of a file.
     ///
     /// # Errors
-    /// When the base cannot be read.
+    /// Fails if the base cannot be read.
     pub fn record(&self, id: FileId) -> Result<Option<Record>> {
         match self.records.get(&id) {
             Some(r) => Ok(r.clone()),
@@ -109,28 +111,29 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// The record, or an empty one.
+    /// Returns the current record of a file, or an empty record.
     ///
     /// # Errors
-    /// When the base cannot be read.
+    /// Fails if the base cannot be read.
     pub fn record_or_new(&self, id: FileId) -> Result<Record> {
         Ok(self.record(id)?.unwrap_or_else(|| Record::new(id)))
     }
 
-    /// All files whose records were set.
+    /// Returns the ids of the modified records.
     pub(crate) fn changed_ids(&self) -> Vec<FileId> {
         self.records.keys().copied().collect()
     }
 
-    /// Where the file is in the base.
+    /// Returns the file's name entry in the base state.
     pub(crate) fn base_place(&self, id: FileId) -> Result<Option<Placed>> {
         Ok(self.base.record(self.src, id)?.and_then(|r| r.place()))
     }
 
-    /// Replaces the record of a file; its parts are brought into order.
+    /// Replaces the record of a file, sorting the versions and locations and updating the name
+    /// index.
     ///
     /// # Errors
-    /// When the base cannot be read.
+    /// Fails if the base cannot be read.
     pub fn set(&mut self, id: FileId, record: Option<Record>) -> Result<()> {
         let old = self.record(id)?;
         let record = record.map(|mut r| {
@@ -155,6 +158,7 @@ impl<'a> Draft<'a> {
                 toggle(&mut self.added, &mut self.removed, p);
             }
         }
+        // Keep the hard link lists and the list of multi-version files in step with the record.
         let other_name = |r: &Option<Record>| r.as_ref().and_then(Record::link_entry);
         let (was_of, is_of) = (other_name(&old), other_name(&record));
         if was_of != is_of {
@@ -177,7 +181,7 @@ impl<'a> Draft<'a> {
         Ok(())
     }
 
-    /// The files that are at exactly this name now.
+    /// Returns the files currently at `name` in `dir`.
     pub(crate) fn placed(&self, dir: FileId, name: &EntryName) -> Result<Vec<FileId>> {
         let gone = self.removed.get(&dir);
         let is_gone = |id: &FileId| gone.is_some_and(|g| g.contains(&(name.clone(), *id)));
@@ -188,10 +192,10 @@ impl<'a> Draft<'a> {
         Ok(out)
     }
 
-    /// The files that are shown in a directory now.
+    /// Returns the currently visible children of a directory.
     ///
     /// # Errors
-    /// When the base cannot be read.
+    /// Fails if the base cannot be read.
     pub fn children(&self, dir: FileId) -> Result<Vec<FileId>> {
         let gone = self.removed.get(&dir);
         let mut out: Vec<FileId> = self
@@ -205,7 +209,7 @@ impl<'a> Draft<'a> {
         Ok(out)
     }
 
-    /// The state at the commit that a stamp names, or `None` when it is not known here.
+    /// Returns the state at commit `stamp`, if known locally.
     pub(crate) fn state_at(&mut self, stamp: Stamp) -> Result<Option<State>> {
         let dot = stamp.dot();
         if self.own == Some(dot) {
@@ -222,7 +226,7 @@ impl<'a> Draft<'a> {
         Ok(state)
     }
 
-    /// The record of a file at the commit that a stamp names.
+    /// Returns the record of a file at commit `stamp`.
     pub(crate) fn record_at(&mut self, stamp: Stamp, id: FileId) -> Result<Option<Record>> {
         match self.state_at(stamp)? {
             Some(state) => state.record(self.src, id),
@@ -230,10 +234,10 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// The refs as they are now, to be changed.
+    /// Returns the current refs for modification.
     ///
     /// # Errors
-    /// When the base cannot be read.
+    /// Fails if the base cannot be read.
     pub fn refs_mut(&mut self) -> Result<&mut Refs> {
         let refs = match self.refs.take() {
             Some(refs) => refs,
@@ -242,20 +246,20 @@ impl<'a> Draft<'a> {
         Ok(self.refs.insert(refs))
     }
 
-    /// Derives all that is not asserted; see the module.
+    /// Recomputes the derived parts of the affected records. See the module documentation.
     ///
     /// # Errors
-    /// When a state cannot be read.
+    /// Fails if a state cannot be read.
     pub fn settle(&mut self) -> Result<()> {
         let mut ids = self.changed_ids();
         ids.extend(std::mem::take(&mut self.displaced));
         ids.sort_unstable();
         ids.dedup();
-        // Other names first: whether a file has a place of its own may hang on them.
+        // Process hard links first: a target file gets a derived location only if no link remains.
         let mut rest = BTreeSet::new();
         for id in ids {
             let now = self.record(id)?;
-            // What only stands in may tell that it is another name.
+            // A record without asserted content may turn out to be a hard link.
             if now.is_some_and(|r| r.content.is_empty() && r.has_dots()) {
                 self.refill(id)?;
             }
@@ -271,6 +275,7 @@ impl<'a> Draft<'a> {
             rest.insert(id);
         }
         let ids: Vec<FileId> = rest.into_iter().collect();
+        // Collect the old and new parents: an unasserted directory exists only while non-empty.
         let mut without: BTreeSet<FileId> = BTreeSet::new();
         for id in &ids {
             self.refill(*id)?;
@@ -286,8 +291,8 @@ impl<'a> Draft<'a> {
         self.merge_texts(ids)
     }
 
-    /// Merges what has several versions: first what tells how the others are merged. Other
-    /// files than those that changed are looked at if their drivers may be others now.
+    /// Merges multi-version files, `.gitattributes` first. Also revisits unchanged files if the
+    /// merge drivers may have changed.
     fn merge_texts(&mut self, ids: Vec<FileId>) -> Result<()> {
         let mut paths_changed = !self.moved.is_empty();
         let mut todo: BTreeSet<FileId> = BTreeSet::new();
@@ -310,10 +315,10 @@ impl<'a> Draft<'a> {
         Ok(())
     }
 
-    /// Writes what changed and returns the new state.
+    /// Writes the modified trie nodes and returns the new state.
     ///
     /// # Errors
-    /// When the store fails.
+    /// Fails if the store cannot be read or written.
     pub fn finish(self) -> Result<State> {
         let src = self.src;
         let records = self.records.into_iter().map(|(id, r)| match r {
@@ -348,7 +353,7 @@ impl<'a> Draft<'a> {
     }
 }
 
-/// A file's entry in a list of state.
+/// Returns the entry for file `id` in the pseudo-directory `list`.
 pub(crate) fn mark(list: FileId, id: FileId) -> Placed {
     let name = EntryName::new(format!("{:032x}", id.as_u128()));
     Placed {
@@ -360,7 +365,7 @@ pub(crate) fn mark(list: FileId, id: FileId) -> Placed {
 
 type Places = BTreeMap<FileId, BTreeSet<(EntryName, FileId)>>;
 
-/// Undoes the opposite, or else notes the place.
+/// Cancels the entry in `opposite` if present, otherwise adds the entry to `note`.
 fn toggle(note: &mut Places, opposite: &mut Places, place: Placed) {
     let pair = (place.name, place.id);
     let undone = opposite

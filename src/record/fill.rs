@@ -1,8 +1,8 @@
-//! Parts that nobody asserts any more but that must be shown (rule 6 of the merge).
+//! Derives substitutes for missing parts of a record (merge rule 6).
 //!
-//! A file lives while a version or a place of it survives, a directory also while something
-//! is shown in it. What is missing comes from the commit that the latest surviving dot names,
-//! never from a head: which commits are heads changes when someone seals them, dots do not.
+//! A file exists while a version or a location survives. A directory also exists while any child is
+//! visible. A missing part comes from the commit of the latest surviving dot, never from a head:
+//! checkpoint commits change the heads, but not the dots.
 
 use std::collections::BTreeSet;
 
@@ -14,11 +14,11 @@ use crate::record::model::{Content, Filled, Kind, Location, Record};
 use crate::record::state::{link_list, listed};
 use crate::record::{Result, model};
 
-/// A directory may have to be looked at again when one in it moves; this often at most.
+/// Iteration limit. A directory may need a second visit when a child moves.
 const ROUNDS_MAX: usize = 1 << 20;
 
 impl Draft<'_> {
-    /// Derives what stands in for a missing place or missing content of an asserted file.
+    /// Derives the missing location or content of an asserted file.
     pub(crate) fn refill(&mut self, id: FileId) -> Result<()> {
         let Some(mut record) = self.record(id)? else {
             return Ok(());
@@ -39,8 +39,8 @@ impl Draft<'_> {
         self.set(id, Some(record))
     }
 
-    /// A place for a file whose last name is gone: the one that its latest version had. Versions
-    /// that were taken away from every place they had stay away.
+    /// Gives a file without names the location of the latest version. Versions unlinked from every
+    /// former name stay hidden.
     fn bring_to_a_place(&mut self, record: &mut Record) -> Result<()> {
         let mut place: Option<Location> = None;
         let mut left = Vec::new();
@@ -74,7 +74,7 @@ impl Draft<'_> {
         Ok(())
     }
 
-    /// Where a version was when it was written, if nobody took that name away from it.
+    /// Returns a location the version had when written and has not been unlinked from.
     fn place_of(&mut self, version: &Content, file: FileId) -> Result<Before> {
         let Some(state) = self.state_at(version.stamp)? else {
             return Ok(Before::Unknown);
@@ -106,7 +106,7 @@ impl Draft<'_> {
         Ok(version.map(stand_in).into_iter().collect())
     }
 
-    /// Looks at directories that nobody asserts: they live as long as something is in them.
+    /// Updates unasserted directories, keeping a directory only while non-empty.
     pub(crate) fn keep_for_children(&mut self, mut todo: BTreeSet<FileId>) -> Result<()> {
         for _ in 0..ROUNDS_MAX {
             let Some(id) = todo.pop_first() else {
@@ -131,7 +131,7 @@ impl Draft<'_> {
         Ok(())
     }
 
-    /// When the latest of these was put where it is.
+    /// Returns the latest location stamp among `ids`.
     fn latest_of(&self, ids: &[FileId]) -> Result<Option<Stamp>> {
         let mut latest: Option<Stamp> = None;
         for id in ids {
@@ -142,8 +142,8 @@ impl Draft<'_> {
         Ok(latest)
     }
 
-    /// The record of a file that lives for its other names only: what it was when the latest of
-    /// them came to be where it is. It has no place of its own.
+    /// Derives the record of a file kept alive only by hard links. The content dates from the most
+    /// recently placed link, and the file has no primary location.
     fn held_by_links(&mut self, id: FileId, old: Option<&Record>) -> Result<Option<Record>> {
         let links = self.links(id)?;
         let Some(stamp) = self.latest_of(&links)? else {
@@ -162,13 +162,13 @@ impl Draft<'_> {
         Ok(Some(record))
     }
 
-    /// The other names of a file, as they are now.
+    /// Returns the current hard links to a file.
     pub(crate) fn links(&self, id: FileId) -> Result<Vec<FileId>> {
         self.children(link_list(id))
     }
 
     fn count_links(&self, id: FileId) -> Result<u32> {
-        // If the file is new here, names of it may have been here before it.
+        // Recount for a file absent from the base, because links may have arrived before the file.
         if !self.relinked.contains(&link_list(id))
             && let Some(base) = self.base.record(self.src, id)?
         {
@@ -177,8 +177,8 @@ impl Draft<'_> {
         Ok(u32::try_from(self.links(id)?.len()).unwrap_or(u32::MAX))
     }
 
-    /// The record of a directory that lives for its children only: it is where it was when the
-    /// latest of them was put into it.
+    /// Derives the record of a directory kept alive only by children. The location dates from the
+    /// most recently placed child.
     fn held_by_children(&mut self, id: FileId, old: Option<&Record>) -> Result<Option<Record>> {
         let Some(stamp) = self.latest_of(&self.children(id)?)? else {
             return self.held_by_links(id, old);
@@ -211,17 +211,17 @@ impl Draft<'_> {
     }
 }
 
-/// Where a version was.
+/// The location of a version at the time of writing.
 enum Before {
-    /// It was taken away from every name that it had.
+    /// The version was unlinked from every name.
     Gone,
-    /// Here.
+    /// A usable location.
     At(Location),
-    /// No record says.
+    /// No local record has the location.
     Unknown,
 }
 
-/// A version of former times, without what was said of its places.
+/// Copies a past version without the location marks.
 fn stand_in(was: &Content) -> Content {
     Content {
         copy_at: Vec::new(),
@@ -230,7 +230,7 @@ fn stand_in(was: &Content) -> Content {
     }
 }
 
-/// A place in the root directory, where what cannot be anywhere else is found.
+/// Returns the last-resort location: a conflict name in the root directory.
 pub(crate) fn at_root(id: FileId, stamp: Stamp, was: Option<&Location>) -> Location {
     Location {
         stamp,

@@ -1,4 +1,4 @@
-//! git trees: parsed with every byte checked, written in git's order.
+//! Strict parsing and canonical encoding of git trees.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -11,14 +11,14 @@ use crate::store::objects::{ObjectKind, Objects, canonical_mode};
 pub const TREE: u32 = 0o040_000;
 /// Mode of a plain file.
 pub const FILE: u32 = 0o100_644;
-/// Mode of a file that may be executed.
+/// Mode of an executable file.
 pub const EXECUTABLE: u32 = 0o100_755;
 /// Mode of a symbolic link.
 pub const LINK: u32 = 0o120_000;
 /// Mode of a submodule.
 pub const GITLINK: u32 = 0o160_000;
 
-/// One entry of a git tree.
+/// An entry of a git tree.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TreeEntry {
     /// git's mode: kind and executable bit.
@@ -36,7 +36,7 @@ impl TreeEntry {
         self.mode == TREE
     }
 
-    /// The name as git sorts it: a directory's ends in `/`.
+    /// Returns git's sort key: the name, with `/` appended for a directory.
     #[must_use]
     pub fn sort_key(&self) -> Vec<u8> {
         let mut key = self.name.clone();
@@ -47,31 +47,31 @@ impl TreeEntry {
     }
 }
 
-/// The entries of a stored tree.
+/// Reads the entries of a tree.
 ///
 /// # Errors
-/// When the tree is missing or not a tree.
+/// Fails if the object is missing or not a valid tree.
 pub fn read(objs: &dyn Objects, id: &Oid) -> Result<Vec<TreeEntry>> {
     let data = objs.get(id, ObjectKind::Tree)?;
     parse(&data).ok_or_else(|| RecordError::malformed(*id, "a tree", "its entries do not parse"))
 }
 
-/// Keeps a tree of these entries, which may come in any order.
+/// Sorts `entries` and stores the resulting tree.
 ///
 /// # Errors
-/// When the store fails.
+/// Fails if the store cannot be written.
 pub fn put(objs: &dyn Objects, entries: Vec<TreeEntry>) -> Result<Oid> {
     Ok(objs.put(ObjectKind::Tree, encode(entries))?)
 }
 
-/// What becomes of names of a tree: they have these entries, or none any more.
+/// Edits to a tree by name. `None` removes the entry.
 pub type Edits = BTreeMap<Vec<u8>, Option<TreeEntry>>;
 
-/// Keeps what a stored tree becomes by these edits. What is not edited is copied as it stands: of a
-/// directory of a hundred thousand names nobody makes as many entries.
+/// Applies `edits` to a stored tree and stores the result. Copies untouched entries as raw bytes,
+/// to avoid an allocation per entry in huge directories.
 ///
 /// # Errors
-/// When the tree is missing or not a tree, or the store fails.
+/// Fails if the tree is missing or malformed, or the store fails.
 pub fn edit(objs: &dyn Objects, id: &Oid, edits: Edits) -> Result<Oid> {
     let data = objs.get(id, ObjectKind::Tree)?;
     let out = edited(&data, edits)
@@ -101,7 +101,7 @@ fn edited(data: &[u8], edits: Edits) -> Option<Vec<u8>> {
     Some(out)
 }
 
-/// git's order: that of the names, where a directory's ends in `/`.
+/// Compares names in git's order, as if directory names ended in `/`.
 fn order((a, a_is_tree): (&[u8], bool), (b, b_is_tree): (&[u8], bool)) -> Ordering {
     let common = a.len().min(b.len());
     let end = |name: &[u8], is_tree: bool| match name.get(common) {
@@ -113,10 +113,10 @@ fn order((a, a_is_tree): (&[u8], bool), (b, b_is_tree): (&[u8], bool)) -> Orderi
         .then_with(|| a.len().cmp(&b.len()))
 }
 
-/// The entry of a name in a stored tree.
+/// Looks up `name` in a stored tree.
 ///
 /// # Errors
-/// When the tree is missing or not a tree.
+/// Fails if the object is missing or not a valid tree.
 pub fn find(objs: &dyn Objects, id: &Oid, name: &[u8]) -> Result<Option<TreeEntry>> {
     let data = objs.get(id, ObjectKind::Tree)?;
     let mut rest = data.as_slice();
@@ -134,7 +134,7 @@ pub fn find(objs: &dyn Objects, id: &Oid, name: &[u8]) -> Result<Option<TreeEntr
     Ok(None)
 }
 
-/// The entries in the bytes of a tree, or `None` when they are not a tree.
+/// Parses a tree. Returns `None` for malformed data.
 #[must_use]
 pub fn parse(mut data: &[u8]) -> Option<Vec<TreeEntry>> {
     let mut entries = Vec::new();
@@ -163,7 +163,7 @@ fn next<'a>(data: &mut &'a [u8]) -> Option<(u32, &'a [u8], Oid)> {
     Some((canonical_mode(mode)?, name, Oid::try_from(id).ok()?))
 }
 
-/// The bytes of a tree of these entries, which may come in any order.
+/// Sorts and encodes `entries`.
 #[must_use]
 pub fn encode(mut entries: Vec<TreeEntry>) -> Vec<u8> {
     entries.sort_by_cached_key(TreeEntry::sort_key);
@@ -188,7 +188,7 @@ mod tests {
     use super::*;
 
     fn entries() -> impl Strategy<Value = BTreeMap<Vec<u8>, (bool, u8)>> {
-        // Names that begin alike, with bytes on either side of `/`.
+        // Names with common prefixes and with bytes sorting before and after `/`.
         let name = proptest::collection::vec(proptest::sample::select(b"a.0-".to_vec()), 1..4);
         proptest::collection::btree_map(name, any::<(bool, u8)>(), 0..12)
     }

@@ -1,4 +1,4 @@
-//! The record of one file, as it is stored and merged.
+//! The per-file record: the unit of storage and merging.
 
 use std::collections::BTreeMap;
 
@@ -8,34 +8,34 @@ use crate::base::id::{FileId, Oid};
 use crate::base::name::EntryName;
 use crate::base::stamp::{Dot, Stamp};
 
-/// What a file is.
+/// The type of a file.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Debug)]
 pub enum Kind {
-    /// A directory. Its content is no blob: [`Content::blob`] is the null id.
+    /// A directory. [`FileVersion::blob`] is the null id.
     Dir,
-    /// A regular file; the blob holds its bytes.
+    /// A regular file. The blob holds the content.
     File,
-    /// A symbolic link; the blob holds its target.
+    /// A symbolic link. The blob holds the target.
     Symlink,
-    /// A submodule of a repository that came by git: carried, not shown in the mount.
+    /// A submodule pushed through git. Preserved, but hidden in mounts.
     Gitlink,
-    /// A pipe with a name. No blob: git has no such thing, records alone hold it.
+    /// A named pipe. Has no blob and exists only in records, not in git trees.
     Fifo,
-    /// A socket's name. As a fifo.
+    /// A socket. Exists only in records.
     Socket,
-    /// A character device with its number, as Linux encodes it in 32 bits. As a fifo.
+    /// A character device, with Linux's 32-bit device number. Exists only in records.
     CharDevice(u32),
-    /// A block device with its number. As a fifo.
+    /// A block device, with the device number. Exists only in records.
     BlockDevice(u32),
-    /// Another name of a file: a hard link. What the name shows is that file's.
+    /// A hard link to the given file.
     Link(FileId),
-    /// A regular file whose bytes are chunks; the blob is the head of their manifest
-    /// ([`crate::chunk::manifest`]). git sees a pointer of git-lfs.
+    /// A chunked regular file. The blob is the manifest head ([`crate::chunk::manifest`]), and git
+    /// trees hold a git-lfs pointer.
     Large,
 }
 
 impl Kind {
-    /// Whether git can hold it: the others are in records only.
+    /// Returns whether git trees can represent the type.
     #[must_use]
     pub fn is_in_git(self) -> bool {
         matches!(
@@ -44,13 +44,13 @@ impl Kind {
         )
     }
 
-    /// Whether it has bytes that the mount writes and shows.
+    /// Returns whether the type has content readable and writable through a mount.
     #[must_use]
     pub fn has_bytes(self) -> bool {
         matches!(self, Self::File | Self::Symlink | Self::Large)
     }
 
-    /// What programs take it for: a regular file is one whatever its size.
+    /// Returns the type as seen by programs, mapping `Large` to `File`.
     #[must_use]
     pub fn plain(self) -> Self {
         match self {
@@ -59,7 +59,7 @@ impl Kind {
         }
     }
 
-    /// The file that it is another name of, if it is one.
+    /// Returns the target of a hard link.
     #[must_use]
     pub fn target(self) -> Option<FileId> {
         match self {
@@ -69,106 +69,106 @@ impl Kind {
     }
 }
 
-/// One surviving version of a file's bytes, named by the commit that wrote it.
+/// A surviving version of a file's content, identified by the writing commit.
 #[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize, Debug)]
 pub struct Content {
-    /// The commit that wrote it.
+    /// The writing commit.
     pub stamp: Stamp,
-    /// What it made the file.
+    /// The file type.
     pub kind: Kind,
-    /// Its bytes.
+    /// The content.
     #[serde(with = "oid_bytes")]
     pub blob: Oid,
-    /// The versions that its writer saw and replaced (sorted): the ground of a text merge.
+    /// Sorted dots of the versions seen and replaced by the writer. Used to find merge bases.
     pub over: Vec<Dot>,
-    /// Locations (their dots, sorted) at which this version stays a conflict copy for good,
-    /// because someone took the plain name away from under it.
+    /// Sorted dots of the locations where the version permanently remains a conflict copy, because
+    /// the winning version was removed or renamed.
     pub copy_at: Vec<Dot>,
-    /// Locations (their dots, sorted), of the file or of other names of it, that this version
-    /// does not bring back, because they were unlinked while the file had other names.
+    /// Sorted dots of locations (primary or hard link) unlinked while the file had further names.
+    /// The version never revives such a location.
     pub gone_from: Vec<Dot>,
 }
 
-/// One surviving place of a file.
+/// A surviving location of a file.
 #[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize, Debug)]
 pub struct Location {
-    /// The commit that put it there.
+    /// The commit creating or moving the file.
     pub stamp: Stamp,
-    /// The directory.
+    /// The parent directory.
     pub parent: FileId,
-    /// The name in it.
+    /// The entry name.
     pub name: EntryName,
-    /// Where the file was before, for a move that has to be undone to break a cycle.
+    /// The previous location, for undoing the move to break a cycle.
     pub prev: Option<(FileId, EntryName)>,
 }
 
-/// A value with the stamp of the commit that set it: the later one wins.
+/// A last-writer-wins register: the value with the later stamp wins.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, Debug)]
 pub struct Lww<T> {
-    /// The commit that set it.
+    /// The commit setting the value.
     pub stamp: Stamp,
     /// The value.
     pub value: T,
 }
 
-/// Metadata. Each field is merged on its own, the later stamp wins, so it never conflicts.
+/// File metadata. Fields merge independently by last writer and never conflict.
 #[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize, Debug, Default)]
 pub struct Fields {
     /// Permission bits (12 bits, no file type).
     pub mode: Option<Lww<u32>>,
     /// Modification time, nanoseconds since 1970.
     pub mtime: Option<Lww<i64>>,
-    /// Owner; absent: the owner of the mount.
+    /// Owner. Defaults to the owner of the mount.
     pub uid: Option<Lww<u32>>,
-    /// Group; absent: the group of the mount.
+    /// Group. Defaults to the group of the mount.
     pub gid: Option<Lww<u32>>,
-    /// Extended attributes, ACLs among them, by name: each is merged on its own.
+    /// Extended attributes, including ACLs. Merged independently by name.
     pub xattrs: BTreeMap<XattrName, Lww<Option<Vec<u8>>>>,
 }
 
-/// Name of an extended attribute, with its namespace: `user.x`.
+/// Name of an extended attribute including the namespace, such as `user.x`.
 pub type XattrName = Vec<u8>;
 
-/// All that is known of one file.
+/// The replicated state of a file.
 ///
-/// `content` and `location` are sorted by stamp, latest first, without duplicates.
+/// `content` and `location` are the asserted parts, written by commits. The lists are sorted by
+/// stamp, latest first, without duplicates.
 #[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize, Debug)]
 pub struct Record {
-    /// Which file.
+    /// The file id.
     pub id: FileId,
-    /// Surviving versions; more than one after concurrent edits.
+    /// Surviving versions. Concurrent edits leave several.
     pub content: Vec<Content>,
-    /// Surviving places; more than one after concurrent moves: the first is shown.
+    /// Surviving locations. Concurrent moves leave several, and the first is visible.
     pub location: Vec<Location>,
     /// Metadata.
     pub fields: Fields,
-    /// Parts that nobody asserts any more but that must be shown, because a child or the
-    /// other part is alive. Derived: the same on every node with the same heads.
+    /// Parts computed by the merge, such as the location of a deleted file kept alive by a
+    /// concurrent write. Identical on nodes with the same heads.
     pub filled: Filled,
 }
 
-/// See [`Record::filled`]. Few files have any of it, so it takes little room in all others.
+/// See [`Record::derived`]. Empty for most files, so large fields are boxed.
 #[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize, Debug, Default)]
 pub struct Filled {
-    /// Content that stands in for none; or, of a file that lost its last name while versions of
-    /// it were beside that name, those: the others are gone from every place they had.
+    /// Overrides the asserted versions if non-empty. Holds a substitute for missing content or,
+    /// after the last name was removed, the versions not unlinked from every name.
     pub content: Vec<Content>,
-    /// A place that stands in for none, or for the latest one if that would put a directory
-    /// inside itself.
+    /// Substitute for a missing location, or for a location causing a directory cycle.
     pub location: Option<Box<Location>>,
-    /// What several versions make together, if their texts merge without a conflict.
+    /// The result of merging concurrent versions without a conflict.
     pub text: Option<Box<MergedText>>,
-    /// How many other names the file has: see [`Kind::Link`].
+    /// Number of hard links to the file. See [`FileKind::Link`].
     pub links: u32,
 }
 
-/// Bytes that stand for several versions at once.
+/// The merged content of several versions.
 #[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize, Debug)]
 pub struct MergedText {
-    /// The bytes.
+    /// The merged blob.
     #[serde(with = "oid_bytes")]
     pub blob: Oid,
-    /// The versions in it (their dots), latest first.
+    /// Dots of the merged versions, latest first.
     pub versions: Vec<Dot>,
 }
 
@@ -180,7 +180,7 @@ pub mod oid_bytes {
     /// Writes the 20 bytes.
     ///
     /// # Errors
-    /// As the serializer.
+    /// Returns the serializer's error.
     pub fn serialize<S: Serializer>(id: &ObjectId, s: S) -> Result<S::Ok, S::Error> {
         <[u8; 20]>::try_from(id.as_slice())
             .map_err(serde::ser::Error::custom)?
@@ -190,7 +190,7 @@ pub mod oid_bytes {
     /// Reads 20 bytes.
     ///
     /// # Errors
-    /// As the deserializer.
+    /// Returns the deserializer's error.
     pub fn deserialize<'de, D: Deserializer<'de>>(d: D) -> Result<ObjectId, D::Error> {
         Ok(ObjectId::from(<[u8; 20]>::deserialize(d)?))
     }
@@ -201,10 +201,10 @@ pub mod maybe_oid_bytes {
     use gix::ObjectId;
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-    /// Writes the 20 bytes, if there are any.
+    /// Writes an optional id.
     ///
     /// # Errors
-    /// As the serializer.
+    /// Returns the serializer's error.
     pub fn serialize<S: Serializer>(id: &Option<ObjectId>, s: S) -> Result<S::Ok, S::Error> {
         let bytes: Option<[u8; 20]> = match id {
             None => None,
@@ -217,10 +217,10 @@ pub mod maybe_oid_bytes {
         bytes.serialize(s)
     }
 
-    /// Reads 20 bytes, if there are any.
+    /// Reads an optional id.
     ///
     /// # Errors
-    /// As the deserializer.
+    /// Returns the deserializer's error.
     pub fn deserialize<'de, D: Deserializer<'de>>(d: D) -> Result<Option<ObjectId>, D::Error> {
         Ok(Option::<[u8; 20]>::deserialize(d)?.map(ObjectId::from))
     }

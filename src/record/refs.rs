@@ -1,7 +1,7 @@
-//! Branches and tags of a volume: per name, the surviving values.
+//! Branches and tags of a volume, stored as multi-value registers.
 //!
-//! Invariant: names and siblings are sorted; a name without siblings is not there. A ref that
-//! was moved by two nodes at once has two siblings until somebody replaces both.
+//! Invariant: names and values are sorted, and every name has a value. A concurrently updated ref
+//! keeps several values until a later update replaces the values.
 
 use std::collections::BTreeMap;
 
@@ -15,22 +15,22 @@ use crate::store::objects::{ObjectKind, Objects};
 
 const VERSION: u8 = crate::base::format::REFS;
 
-/// One surviving value of a ref.
+/// A surviving value of a ref.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Debug)]
 pub struct RefValue {
-    /// The commit that set it.
+    /// The commit setting the value.
     pub stamp: Stamp,
-    /// What it points to.
+    /// The target object.
     #[serde(with = "oid_bytes")]
     pub to: Oid,
 }
 
-/// All refs: full name (`refs/heads/x`) to its surviving values, latest first.
+/// Maps a full ref name (`refs/heads/x`) to the surviving values, latest first.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
 pub struct Refs(pub BTreeMap<String, Vec<RefValue>>);
 
 impl Refs {
-    /// Replaces the values that the author saw by a new one, or by none.
+    /// Replaces the values in `base` with `to`. `None` only removes the values.
     pub fn set(&mut self, name: &str, base: &[Dot], own: Stamp, to: Option<Oid>) {
         let mut values = self.0.remove(name).unwrap_or_default();
         values.retain(|v| v.stamp != own && !base.contains(&v.stamp.dot()));
@@ -42,10 +42,10 @@ impl Refs {
     }
 }
 
-/// Reads the refs in a blob.
+/// Reads refs from a blob.
 ///
 /// # Errors
-/// When the blob is missing or no refs.
+/// Fails if the blob is missing or malformed.
 pub fn get(objs: &dyn Objects, id: &Oid) -> Result<Refs> {
     let data = objs.get(id, ObjectKind::Blob)?;
     let bad = |why: &str| RecordError::malformed(*id, "a blob of refs", why);
@@ -60,10 +60,10 @@ pub fn get(objs: &dyn Objects, id: &Oid) -> Result<Refs> {
     Ok(refs)
 }
 
-/// Keeps the refs as a blob.
+/// Stores refs as a blob.
 ///
 /// # Errors
-/// When the store fails.
+/// Fails if the store cannot be written.
 pub fn put(objs: &dyn Objects, refs: &Refs) -> Result<Oid> {
     let mut data = vec![VERSION];
     data.extend(postcard::to_stdvec(refs).map_err(RecordError::Encode)?);

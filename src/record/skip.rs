@@ -1,11 +1,11 @@
-//! How long the encoding of a record is, without making the record: only lengths are looked at.
+//! Measures an encoded record without decoding the record.
 //!
-//! Invariant: [`record`] ends where decoding would, and refuses what the encoder would have
-//! written otherwise, so that equal records have equal bytes.
+//! Invariant: [`record`] consumes the same bytes as the decoder and rejects non-canonical
+//! encodings, so equal records have equal bytes.
 
 use crate::base::id::FileId;
 
-/// The id and the length of a record's encoding that begins here.
+/// Returns the file id and the length of the record encoded at the start of `data`.
 pub(super) fn record(data: &[u8]) -> Option<(FileId, usize)> {
     let mut at = Skip(data);
     let id = FileId {
@@ -15,9 +15,11 @@ pub(super) fn record(data: &[u8]) -> Option<(FileId, usize)> {
     at.list(Skip::content)?;
     at.list(Skip::location)?;
     for _ in 0..4 {
-        // The time is in another form than the other values, of the same shape.
+        // Mode, mtime, uid and gid: a stamp and a varint. The zigzag-encoded mtime has the same
+        // shape.
         at.maybe(|s| s.numbers(4))?;
     }
+    // Extended attributes, strictly sorted by name.
     let mut last = None;
     for _ in 0..at.number()? {
         let name = at.bytes()?;
@@ -28,6 +30,7 @@ pub(super) fn record(data: &[u8]) -> Option<(FileId, usize)> {
         at.numbers(3)?;
         at.maybe(|s| s.bytes().map(drop))?;
     }
+    // Derived parts: versions, location, merged text and link count.
     at.list(Skip::content)?;
     at.maybe(Skip::location)?;
     at.maybe(|s| {
@@ -38,7 +41,7 @@ pub(super) fn record(data: &[u8]) -> Option<(FileId, usize)> {
     Some((id, data.len() - at.0.len()))
 }
 
-/// What is left.
+/// The unread remainder of an encoded record.
 struct Skip<'a>(&'a [u8]);
 
 impl<'a> Skip<'a> {
@@ -98,7 +101,7 @@ impl<'a> Skip<'a> {
 
     fn content(&mut self) -> Option<()> {
         self.numbers(3)?;
-        // The number of a device, or the file of another name.
+        // Devices carry a device number, and hard links carry the target id.
         match self.number()? {
             0..=5 | 9 => {}
             6 | 7 => self.numbers(1)?,
@@ -130,7 +133,7 @@ mod tests {
     use crate::base::stamp::{Dot, Hlc, Stamp};
     use crate::record::model::{Content, Kind, Location, Lww, MergedText, Record};
 
-    /// A record out of bytes: each says what the next part is.
+    /// Builds a record from a sequence of random choices.
     fn made(choices: &[u64]) -> Record {
         let mut rest = choices.iter().copied().cycle();
         let mut next = move || rest.next().unwrap_or(0);

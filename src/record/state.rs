@@ -1,8 +1,8 @@
-//! The state of a volume at one commit: who is there, where, and which refs.
+//! The state of a volume at a commit: records, names and refs.
 //!
-//! Invariant: `names` holds one entry for each file that has a place, and that place is the
-//! one which [`Record::place`] tells; a directory's names are one range of the trie. Both
-//! tries are in the record commit, so any state of the past can be walked without an index.
+//! Invariant: `names` holds the [`Record::name_entry`] of every visible file, and the names of a
+//! directory form a contiguous key range. The record commit contains the two tries, so any past
+//! state can be browsed without a local index.
 
 use std::sync::Mutex;
 
@@ -19,12 +19,12 @@ use crate::record::trie::key::{DIGITS, Key, PARENT_DIGITS};
 use crate::record::trie::{self, Entry, Node};
 use crate::record::{Result, Source};
 
-/// A file's place: an entry of the names trie.
+/// An entry of the name trie, linking a directory and a name to a file.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Debug)]
 pub struct Placed {
     /// The directory.
     pub parent: FileId,
-    /// The name in it; several files may have the same after concurrent creates.
+    /// The entry name. Concurrently created files may share a name.
     pub name: EntryName,
     /// The file.
     pub id: FileId,
@@ -86,7 +86,7 @@ impl Entry for Record {
 }
 
 impl Record {
-    /// A record of nothing yet.
+    /// Creates an empty record.
     #[must_use]
     pub fn new(id: FileId) -> Self {
         Self {
@@ -98,7 +98,7 @@ impl Record {
         }
     }
 
-    /// The location that is shown: the one that stands in, or the latest of the survivors.
+    /// Returns the derived location if present, otherwise the latest asserted location.
     #[must_use]
     pub fn shown_location(&self) -> Option<&crate::record::model::Location> {
         self.filled
@@ -107,7 +107,7 @@ impl Record {
             .or_else(|| self.location.first())
     }
 
-    /// The versions that are shown: the survivors, or what stands in for them.
+    /// Returns the derived versions if present, otherwise the asserted versions.
     #[must_use]
     pub fn shown_content(&self) -> &[crate::record::model::Content] {
         if self.filled.content.is_empty() {
@@ -117,13 +117,13 @@ impl Record {
         }
     }
 
-    /// What the file is, by its latest version.
+    /// Returns the file type of the latest version.
     #[must_use]
     pub fn kind(&self) -> Option<Kind> {
         self.shown_content().first().map(|c| c.kind)
     }
 
-    /// Where the file is shown, if it is.
+    /// Returns the file's entry in the name trie, if the file has a visible location.
     #[must_use]
     pub fn place(&self) -> Option<Placed> {
         if self.id == FileId::ROOT || self.shown_content().is_empty() {
@@ -136,7 +136,7 @@ impl Record {
         })
     }
 
-    /// For a file's other name, the entry by which the file finds it.
+    /// For a hard link, returns the entry in the target's link list.
     #[must_use]
     pub fn link_entry(&self) -> Option<Placed> {
         let target = self.kind()?.target()?;
@@ -150,26 +150,27 @@ impl Record {
         self.content.len() > 1
     }
 
-    /// Whether any name shows it.
+    /// Returns whether the file is visible under any name.
     #[must_use]
     pub fn is_shown(&self) -> bool {
         self.place().is_some() || (self.filled.links > 0 && !self.shown_content().is_empty())
     }
 
-    /// Whether anybody asserts the file: else it lives for its children only.
+    /// Returns whether the record has an asserted version or location. Otherwise only children or
+    /// hard links keep the file alive.
     #[must_use]
     pub fn has_dots(&self) -> bool {
         !self.content.is_empty() || !self.location.is_empty()
     }
 }
 
-/// A state, by the ids of its three objects. Copying it costs nothing.
+/// The root object ids of a volume's state. Cheap to copy.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, Debug)]
 pub struct State {
     /// Trie of the records by file id.
     #[serde(with = "oid_bytes")]
     pub ids: Oid,
-    /// Trie of the places by directory and name.
+    /// Trie of the name entries by directory and name.
     #[serde(with = "oid_bytes")]
     pub names: Oid,
     /// Blob of the refs.
@@ -178,10 +179,10 @@ pub struct State {
 }
 
 impl State {
-    /// The state of an empty volume, whose objects are put to the store.
+    /// Stores and returns the state of an empty volume.
     ///
     /// # Errors
-    /// When the store fails.
+    /// Fails if the store cannot be written.
     pub fn empty(src: Source<'_>) -> Result<Self> {
         Ok(Self {
             ids: trie::empty::<Record>(src)?,
@@ -190,18 +191,18 @@ impl State {
         })
     }
 
-    /// The record of a file.
+    /// Returns the record of a file.
     ///
     /// # Errors
-    /// When the state cannot be read.
+    /// Fails if the state cannot be read.
     pub fn record(&self, src: Source<'_>, id: FileId) -> Result<Option<Record>> {
         trie::get(src, self.ids, &id)
     }
 
-    /// The files at exactly this name, sorted.
+    /// Returns the sorted ids of the files at `name` in `parent`.
     ///
     /// # Errors
-    /// When the state cannot be read.
+    /// Fails if the state cannot be read.
     pub fn placed(&self, src: Source<'_>, parent: FileId, name: &EntryName) -> Result<Vec<FileId>> {
         let mut out = Vec::new();
         let key = Key::of_name(parent, name);
@@ -213,10 +214,10 @@ impl State {
         Ok(out)
     }
 
-    /// All files in a directory with their names, in no order that means anything to people.
+    /// Returns the names and ids of a directory's children, in name hash order.
     ///
     /// # Errors
-    /// When the state cannot be read.
+    /// Fails if the state cannot be read.
     pub fn placed_in(&self, src: Source<'_>, parent: FileId) -> Result<Vec<(EntryName, FileId)>> {
         let mut out = Vec::new();
         let key = Key::of_id(parent);
@@ -228,11 +229,10 @@ impl State {
         Ok(out)
     }
 
-    /// All places where a file is shown: its own, then those of its other names in the order of
-    /// their ids.
+    /// Returns every name of a file: the primary name, then the hard links in id order.
     ///
     /// # Errors
-    /// When the state cannot be read.
+    /// Fails if the state cannot be read.
     pub fn places(&self, src: Source<'_>, record: &Record) -> Result<Vec<Placed>> {
         let mut out: Vec<Placed> = record.place().into_iter().collect();
         if record.filled.links > 0 {
@@ -243,10 +243,10 @@ impl State {
         Ok(out)
     }
 
-    /// All records, in the order of their ids. For checks and exports: it opens everything.
+    /// Returns every record in id order. Reads the whole trie; meant for checks and exports.
     ///
     /// # Errors
-    /// When the state cannot be read.
+    /// Fails if the state cannot be read.
     pub fn records(&self, src: Source<'_>) -> Result<Vec<Record>> {
         let mut out = Vec::new();
         let key = Key::of_id(FileId::ROOT);
@@ -256,40 +256,39 @@ impl State {
         Ok(out)
     }
 
-    /// The refs.
+    /// Returns the branches and tags.
     ///
     /// # Errors
-    /// When the state cannot be read.
+    /// Fails if the state cannot be read.
     pub fn refs(&self, src: Source<'_>) -> Result<refs::Refs> {
         refs::get(src.objs, &self.refs)
     }
 
-    /// All that the branches and tags point to.
+    /// Returns the targets of the branches and tags.
     ///
     /// # Errors
-    /// When the state cannot be read.
+    /// Fails if the state cannot be read.
     pub fn ref_values(&self, src: Source<'_>) -> Result<Vec<Oid>> {
         let refs = self.refs(src)?;
         Ok(refs.0.values().flatten().map(|v| v.to).collect())
     }
 }
 
-/// A directory that does not exist: its names are the directories that are not shown where
-/// their latest move put them, because that would close a cycle. Whoever merges finds them
-/// here without looking at all directories.
+/// Pseudo-directory listing the directories displaced to break a cycle. Saves merges a scan of
+/// every directory.
 pub const DISPLACED: FileId = FileId {
     branch: u64::MAX,
     n: u64::MAX,
 };
 
-/// Another one: the files of which several versions survive. What these show depends on more
-/// than their own records.
+/// Pseudo-directory listing the files with several surviving versions. The merged content of such a
+/// file also depends on attributes and ancestors.
 pub const CONTESTED: FileId = FileId {
     branch: u64::MAX,
     n: u64::MAX - 1,
 };
 
-/// Another one for each file: the names that it has besides its own, by their ids.
+/// Returns the id of the pseudo-directory listing the hard links to `file`.
 #[must_use]
 pub fn link_list(file: FileId) -> FileId {
     let mut hasher = blake3::Hasher::new();
@@ -302,10 +301,10 @@ pub fn link_list(file: FileId) -> FileId {
     FileId { branch, n }
 }
 
-/// The files listed in one of the directories that do not exist, sorted.
+/// Returns the sorted ids in the pseudo-directory `list`.
 ///
 /// # Errors
-/// When the state cannot be read.
+/// Fails if the state cannot be read.
 pub fn listed(src: Source<'_>, state: &State, list: FileId) -> Result<Vec<FileId>> {
     let placed = state.placed_in(src, list)?;
     let mut ids: Vec<FileId> = placed.into_iter().map(|(_, id)| id).collect();

@@ -1,9 +1,8 @@
-//! Versions of one file that merge into one (rule 10 of the merge).
+//! Merges the content of concurrent file versions (merge rule 10).
 //!
-//! Versions are folded in the order of their stamps, by the driver that the merged tree's
-//! `.gitattributes` name for the file's path. The base of a step is what the latest versions
-//! that both sides come from make together, by the same rule. If there is no base, or the driver
-//! has no result at any step, nothing is merged at all.
+//! Versions are folded in stamp order, using the driver selected by the merged tree's
+//! `.gitattributes`. The base of a step is the recursive merge of the latest common ancestor
+//! versions. If any step has no base or conflicts, the versions stay unmerged.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -15,19 +14,19 @@ use crate::record::draft::Draft;
 use crate::record::model::{Content, Kind, MergedText, Record};
 use crate::store::objects::ObjectKind;
 
-/// Earlier versions looked at in search of a base.
+/// Maximum number of versions visited in the search for a merge base.
 const STEPS_MAX: usize = 10_000;
-/// Bases made of several versions, in one merge.
+/// Maximum number of recursively computed bases per merge.
 const BASES_MAX: usize = 64;
 
-/// What sets of versions make together, by a driver.
+/// Caches a driver's merge results by version set.
 struct Memo {
     driver: Driver,
     made: HashMap<Vec<Dot>, Option<Oid>>,
 }
 
 impl Draft<'_> {
-    /// Derives what the versions of a file make together.
+    /// Updates the derived merged content of a file.
     pub(crate) fn merge_text(&mut self, id: FileId) -> Result<()> {
         let Some(mut record) = self.record(id)? else {
             return Ok(());
@@ -52,7 +51,7 @@ impl Draft<'_> {
         self.set(id, Some(record))
     }
 
-    /// What these versions of a file make together, if they do.
+    /// Merges `versions` with the file's driver. Returns `None` on conflict.
     fn together(&mut self, record: &Record, versions: Vec<Content>) -> Result<Option<Oid>> {
         let driver = self.driver_of(record)?;
         match &driver {
@@ -71,7 +70,7 @@ impl Draft<'_> {
         self.fold(record.id, versions, &mut memo)
     }
 
-    /// What the versions, sorted latest first, make together.
+    /// Merges `versions` pairwise. The list must be sorted latest first.
     fn fold(&mut self, id: FileId, versions: Vec<Content>, memo: &mut Memo) -> Result<Option<Oid>> {
         if versions.iter().any(|v| v.kind != Kind::File) {
             return Ok(None);
@@ -80,8 +79,7 @@ impl Draft<'_> {
         if let Some(known) = memo.made.get(&key) {
             return Ok(*known);
         }
-        // Guards against a history that is too tangled or leads back to itself: peers can send
-        // one.
+        // Peers can send an overly complex or cyclic history, so bound the recursion.
         if memo.made.len() >= BASES_MAX {
             return Ok(None);
         }
@@ -111,7 +109,7 @@ impl Draft<'_> {
         Ok(made)
     }
 
-    /// The latest versions that `next` and one of the others both come from, latest first.
+    /// Returns the latest common ancestors of `next` and any of `others`, latest first.
     fn common(&mut self, id: FileId, others: &[Content], next: &Content) -> Result<Vec<Content>> {
         let mut todo: BTreeMap<Stamp, (Content, Seen)> = BTreeMap::new();
         for (content, mark) in others.iter().map(|c| (c, OTHER)).chain([(next, NEXT)]) {
@@ -124,7 +122,7 @@ impl Draft<'_> {
             if todo.values().all(|(_, seen)| seen & BEHIND != 0) {
                 return Ok(found);
             }
-            // Stamps agree with causality: what comes from a version comes out before it.
+            // Stamp order respects causality, so descendants are popped before ancestors.
             let Some((_, (content, mut seen))) = todo.pop_last() else {
                 return Ok(found);
             };
@@ -166,8 +164,8 @@ const OTHER: Seen = 1;
 const NEXT: Seen = 2;
 const BEHIND: Seen = 4;
 
-/// The versions that may take the plain name at the place shown; all, if the file has other
-/// names only.
+/// Returns the versions not marked as conflict copies at the visible location. Returns every
+/// version for a file with only hard links.
 fn unmarked(record: &Record) -> Vec<Content> {
     let at = record.shown_location().map(|l| l.stamp.dot());
     let is_free = |c: &&Content| at.is_none_or(|at| !c.copy_at.contains(&at));

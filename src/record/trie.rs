@@ -1,10 +1,9 @@
-//! A radix trie stored as git objects, whose shape and ids depend on its entries alone.
+//! A radix trie stored as git objects. Shape and ids depend only on the entries.
 //!
-//! Invariant (canonical form): a subtree of at most [`limit::TRIE_LEAF_ENTRIES_MAX`] entries is
-//! one blob with the sorted entries; a larger one is a git tree, one entry for each digit that
-//! follows the longest prefix common to all its keys, named by that prefix and the digit. Only
-//! entries with one equal key may share a larger leaf. So equal sets of entries have equal ids,
-//! and subtrees with equal ids need not be opened to know that they are equal.
+//! Invariant (canonical form): a subtree of at most [`limit::TRIE_LEAF_ENTRIES_MAX`] entries is a
+//! blob of sorted entries. A larger subtree is a git tree with a child per digit following the
+//! longest common key prefix, named by prefix and digit. Only entries with identical keys may share
+//! a larger leaf. Equal entry sets therefore have equal ids, and subtrees can be compared by id.
 
 mod diff;
 mod edit;
@@ -34,37 +33,37 @@ use leaf::Item;
 /// First byte of a leaf.
 const LEAF_VERSION: u8 = crate::base::format::TRIES;
 
-/// What a trie holds.
+/// A value stored in a trie.
 pub trait Entry: Clone + PartialEq + Serialize + Send + Sync + 'static {
-    /// What tells an entry from all others. Among equal keys it gives the order.
+    /// Uniquely identifies an entry, and orders entries with equal keys.
     type Id: Ord + Clone + Send + Sync;
 
     /// The entry's identity.
     fn id(&self) -> Self::Id;
 
-    /// Where entries of that identity are.
+    /// Returns the trie key for `id`.
     fn key(id: &Self::Id) -> Key;
 
-    /// The identity and the length of the encoded entry that begins here, or nothing if none
-    /// does.
+    /// Returns the id and length of the entry encoded at the start of `data`, or `None` if
+    /// malformed.
     fn take(data: &[u8]) -> Option<(Self::Id, usize)>;
 
-    /// Shows the entry of this identity and these bytes.
+    /// Decodes an entry and calls `f` with the result.
     ///
     /// # Errors
-    /// When the bytes are no entry.
+    /// Fails if `data` is malformed.
     fn show(id: &Self::Id, data: &[u8], f: &mut dyn FnMut(&Self)) -> postcard::Result<()>;
 
-    /// Where the entry is.
+    /// Returns the entry's trie key.
     fn place(&self) -> Key {
         Self::key(&self.id())
     }
 
-    /// Where decoded nodes of this trie are kept.
+    /// Selects the node cache for the entry type.
     fn nodes(cache: &Cache) -> &Mutex<BytesLru<Oid, Node<Self>>>;
 }
 
-/// The root of a trie or of a subtree: what a git tree says about a child.
+/// A reference to a stored trie node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Link {
     pub(crate) id: Oid,
@@ -81,7 +80,7 @@ pub enum Node<T: Entry> {
 }
 
 impl<T: Entry> Node<T> {
-    /// Memory that it takes, about.
+    /// Estimates the memory use in bytes.
     fn bytes(&self) -> usize {
         match self {
             Self::Leaf(leaf) => leaf.memory(),
@@ -90,28 +89,28 @@ impl<T: Entry> Node<T> {
     }
 }
 
-/// What a cache needs for a node besides.
+/// Cache overhead per node.
 const NODE_BYTES: usize = 128;
 
-/// A decoded git tree: the digits common to all below it, then one child for each digit.
+/// A decoded inner node: the common key digits of the subtree, and a child per following digit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Branch {
     pub(crate) skip: Vec<u8>,
     pub(crate) kids: [Option<Link>; 8],
 }
 
-/// The id of the trie without entries, which it puts to the store.
+/// Stores the empty trie and returns the root id.
 ///
 /// # Errors
-/// When the store fails.
+/// Fails if the store cannot be written.
 pub fn empty<T: Entry>(src: Source<'_>) -> Result<Oid> {
     put_leaf::<T>(src, &[]).map(|l| l.id)
 }
 
-/// The entry of that identity.
+/// Looks up an entry by id.
 ///
 /// # Errors
-/// When the trie cannot be read.
+/// Fails if the trie cannot be read.
 pub fn get<T: Entry>(src: Source<'_>, root: Oid, id: &T::Id) -> Result<Option<T>> {
     let key = T::key(id);
     let (mut node, mut depth) = (load_root::<T>(src, root)?, 0);
@@ -131,10 +130,11 @@ pub fn get<T: Entry>(src: Source<'_>, root: Oid, id: &T::Id) -> Result<Option<T>
     }
 }
 
-/// Shows all entries whose keys start with the first `digits` digits of `prefix`, in order.
+/// Calls `f`, in key order, for the entries matching the first `digits` digits of `prefix`. For a
+/// full-length prefix, `f` receives the whole leaf and must filter.
 ///
 /// # Errors
-/// When the trie cannot be read.
+/// Fails if the trie cannot be read.
 pub fn visit<T: Entry>(
     src: Source<'_>,
     root: Oid,
@@ -142,7 +142,7 @@ pub fn visit<T: Entry>(
     digits: usize,
     f: &mut dyn FnMut(&T),
 ) -> Result<()> {
-    // The root may be either kind of object; below it the tree says which.
+    // The root may be a blob or a tree. For deeper nodes the parent entry gives the kind.
     match load_root(src, root)? {
         Node::Leaf(leaf) => visit_leaf(&leaf, prefix, digits, f)?,
         Node::Branch(b) => visit_branch(src, &b, 0, prefix, digits, f)?,
@@ -157,7 +157,7 @@ fn visit_leaf<T: Entry>(
     f: &mut dyn FnMut(&T),
 ) -> Result<()> {
     for (i, id) in leaf.ids().iter().enumerate() {
-        // Whole keys are compared by identity by those who ask for them, which is cheaper.
+        // For a full key the caller filters by id, avoiding the cost of computing keys.
         if digits == 0 || digits >= DIGITS || T::key(id).common(prefix, 0) >= digits {
             leaf.show(i, f)?;
         }
@@ -234,7 +234,7 @@ fn keep<T: Entry>(src: Source<'_>, id: Oid, node: &Node<T>) {
 fn decode<T: Entry>(id: Oid, is_tree: bool, data: Arc<Vec<u8>>, depth: usize) -> Result<Node<T>> {
     if is_tree {
         let branch = decode_branch(&data, depth)
-            .ok_or_else(|| RecordError::malformed(id, "a trie node", "its names are no digits"))?;
+            .ok_or_else(|| RecordError::malformed(id, "a trie node", "invalid child entries"))?;
         return Ok(Node::Branch(Arc::new(branch)));
     }
     Ok(Node::Leaf(Arc::new(Leaf::parse(id, data)?)))
@@ -302,5 +302,5 @@ pub(crate) fn put_branch<T: Entry>(src: Source<'_>, branch: Branch) -> Result<Li
     Ok(Link { id, is_tree: true })
 }
 
-/// How many entries one leaf may hold.
+/// Maximum number of entries per leaf.
 pub(crate) const LEAF_MAX: usize = limit::TRIE_LEAF_ENTRIES_MAX;

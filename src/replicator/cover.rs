@@ -1,46 +1,46 @@
-//! Whose turn it is to cover heads for which nobody can vouch any more.
+//! Decides when the local node creates a cover commit over orphaned heads.
 //!
-//! A head travels by its author's signature, which counts while the author is a member. Of a
-//! node that left or was forgotten the others have what they took in before, and no way to
-//! prove it to those who join later. So a member that has such a head among its heads makes a
-//! commit without changes on top: that is the member's own head, and has all below it.
+//! A head is replicated on the strength of the author's signature, valid only while the author is a
+//! member. After the author leaves or is forgotten, members keep the accepted commits but cannot
+//! prove the commits to new members. A member with such a head therefore adds an empty commit on
+//! top. The cover commit is the member's own head and carries the history along.
 //!
-//! One such commit is enough. The connected members take turns by their ids: the first waits
-//! a second, each one after it two seconds longer, and who meanwhile hears of the commit
-//! has nothing left to cover. Invariant: a commit too many does no harm and begets none: it is
-//! alike all others on the same heads, and its author is a member.
+//! A single cover commit suffices, so connected members take turns in id order. The first member
+//! waits a second, and every following member two seconds longer. A member receiving the cover
+//! commit meanwhile has nothing left to cover. Invariant: a redundant cover commit is harmless and
+//! triggers no further cover commit, because the content is the same and the author is a member.
 
 use std::collections::BTreeMap;
 
 use crate::base::id::VolumeName;
 
-/// How long the first in turn waits: what its author last said may still be on its way.
+/// The first member's delay, allowing the author's last announcements to arrive.
 const FIRST_MS: u64 = 1_000;
-/// How much longer each next one waits.
+/// Additional delay per following member.
 const STEP_MS: u64 = 2_000;
-/// How much longer all wait when the author is a member, whose notice was only lost.
+/// Additional delay if the author is still a member and only the announcement is missing.
 const MEMBER_MS: u64 = 10_000;
 
-/// A volume's heads without a voucher, as a node sees them.
+/// The kind of heads in a volume that cannot be relayed with a valid announcement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Orphans {
-    /// None.
+    /// No head is orphaned.
     None,
-    /// Heads of members, whose signed notices are not here.
+    /// Members' heads with a missing announcement.
     OfMembers,
-    /// Heads of nodes that are no members.
+    /// Heads of former members.
     OfStrangers,
 }
 
-/// Since when each volume has heads to cover.
+/// Tracks since when a volume has had orphaned heads.
 #[derive(Debug, Default)]
 pub struct Turns {
     since: BTreeMap<VolumeName, (Orphans, u64)>,
 }
 
 impl Turns {
-    /// Whether to cover the volume's heads now. `place` is the number of connected members
-    /// that come before this node. Once due, the turn begins anew: a failed try is repeated.
+    /// Returns whether to create a cover commit now. `rank` is the number of connected members with
+    /// a smaller id. The delay then restarts, so a failed attempt is retried.
     pub fn due(&mut self, volume: &VolumeName, orphans: Orphans, place: usize, now: u64) -> bool {
         if orphans == Orphans::None {
             self.since.remove(volume);
@@ -77,10 +77,10 @@ mod tests {
         }
         assert!(first.due(&name, of, 0, 1_000));
         assert!(!second.due(&name, of, 1, 1_000));
-        // The first one's commit came: there is nothing to cover any more, at no time.
+        // The first member's cover commit arrives and resets the timer.
         assert!(!second.due(&name, Orphans::None, 1, 1_500));
         assert!(!second.due(&name, of, 1, 3_100));
-        // It did not come.
+        // No cover commit arrives.
         assert!(second.due(&name, of, 1, 6_100));
         assert!(!second.due(&name, of, 1, 6_200), "one try at a time");
         assert!(second.due(&name, of, 1, 9_100), "a failed try is repeated");
@@ -92,7 +92,7 @@ mod tests {
         let mut t = Turns::default();
         assert!(!t.due(&name, Orphans::OfMembers, 0, 0));
         assert!(!t.due(&name, Orphans::OfMembers, 0, 10_000));
-        // It leaves: a new wait, a short one.
+        // The author leaves, which starts the shorter delay.
         assert!(!t.due(&name, Orphans::OfStrangers, 0, 10_500));
         assert!(t.due(&name, Orphans::OfStrangers, 0, 11_500));
         assert!(!t.due(&name, Orphans::OfMembers, 0, 12_000));

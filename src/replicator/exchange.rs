@@ -1,8 +1,7 @@
-//! What is asked of a peer, what it is given, and what of that is believed. The streams are
-//! the callers'; what goes over them is decided here.
+//! Builds fetch requests and responses, and verifies received objects. The callers own the streams.
 //!
-//! Invariant: what came becomes part of what is here only when each head is the commit that its
-//! author signed for and all that it needs is here or came with it.
+//! Invariant: received objects are accepted only if every head matches its signed announcement, and
+//! the head's closure is complete between the local and the received objects.
 
 use std::collections::HashSet;
 
@@ -16,40 +15,40 @@ use crate::replicator::HeadNotice;
 use crate::store::incoming::{self, IncomingError};
 use crate::store::objects::{Object, ObjectError, Objects};
 
-/// Why what came is not believed.
+/// Why a response is rejected.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ExchangeError {
-    /// Not a pack that holds together with what is here.
+    /// The pack is malformed or leaves the closure incomplete.
     #[error("{0}")]
     Incoming(#[from] IncomingError),
-    /// A commit is not there, or something that it needs to be read.
-    #[error("a head is not here: {0}")]
+    /// A commit, or an object needed to decode the commit, is missing.
+    #[error("a head is missing: {0}")]
     Commit(RecordError),
-    /// What its branches and tags lead to cannot be read.
+    /// The targets of a head's branches and tags cannot be read.
     #[error("the refs of a head: {0}")]
     Refs(RecordError),
-    /// An answer to a question that was not asked.
-    #[error("it sends what nobody asked for")]
+    /// The peer offered a head that was not requested.
+    #[error("the peer offered a head that was not requested")]
     Unasked,
 }
 
-/// What heads that are here turned out to be.
+/// The result of checking commits against announcements.
 #[derive(Debug, Default)]
 pub struct Judged {
-    /// Commits that are what their authors signed for.
+    /// The commits matching the announcements.
     pub good: Vec<Oid>,
-    /// What has to be here, with all that it needs, for those to be here: the commits and what
-    /// their branches and tags lead to, since a tag is no commit's parent.
+    /// The roots of the required closure: the valid commits and the targets of their branches and
+    /// tags. Tags are not reachable through commit parents.
     pub roots: Vec<Oid>,
-    /// Notices of something else. Whoever sent the commits is not to blame for them.
+    /// Announcements contradicted by the commit. The author is at fault, not the serving peer.
     pub lies: Vec<HeadNotice>,
 }
 
-/// Looks whether heads are the commits that their authors signed for.
+/// Checks the announced commits against the signed author, branch and sequence number.
 ///
 /// # Errors
-/// When a commit is missing, or something that it needs to be read.
+/// Fails if a commit, or an object needed to decode the commit, is missing.
 pub fn judge(
     objs: &dyn Objects,
     cache: &Cache,
@@ -90,8 +89,8 @@ fn ref_values(
     values.map_err(ExchangeError::Refs)
 }
 
-/// The objects of a small pack that makes the closure of these heads complete where `held` is,
-/// and what the heads turned out to be.
+/// Verifies that a small pack and `held` together complete the closure of `heads`. Returns the
+/// pack's objects and the result per head.
 ///
 /// # Errors
 /// See [`ExchangeError`].
@@ -107,10 +106,11 @@ pub fn believe(
     Ok((objects, judged))
 }
 
-/// The heads that a peer says it will send, and whether any of them is not here.
+/// Returns the announcements of the heads offered by a peer, and whether any offered head is
+/// missing locally.
 ///
 /// # Errors
-/// When it says what was not asked.
+/// Fails if the peer offers an unrequested head.
 pub fn promised<'a>(
     held: &dyn Objects,
     promised: &[Oid],
@@ -124,21 +124,22 @@ pub fn promised<'a>(
     Ok((heads.collect(), missing))
 }
 
-/// Branches that a question names: more are left out, and more is sent than is needed.
+/// Maximum number of branches per request. Omitting branches only makes the response larger.
 const SEEN_MAX: usize = 32 << 10;
 
-/// What who asks has.
+/// The commits already held by the requester.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Known {
-    /// His heads.
+    /// The requester's heads.
     pub heads: Vec<[u8; 20]>,
-    /// The latest commit that he has of each branch, sorted by branch. A head that only he has
-    /// says nothing to whom he asks, so after a cut these alone tell what both have.
+    /// The requester's latest sequence number per branch, sorted by branch. After a partition the
+    /// server knows none of the requester's heads, and finds the common history through the
+    /// sequence numbers.
     pub seen: Vec<(BranchId, u64)>,
 }
 
 impl Known {
-    /// What is known to who has these heads, which cover `seen`.
+    /// Describes a node with the given heads and per-branch sequence numbers.
     #[must_use]
     pub fn new(heads: impl IntoIterator<Item = Oid>, mut seen: Vec<(BranchId, u64)>) -> Self {
         seen.truncate(SEEN_MAX);
@@ -148,8 +149,8 @@ impl Known {
         }
     }
 
-    /// The heads alone: two commits of one name, or a head that says it has seen more than it
-    /// has, make an answer to the rest useless. `None` if there is no more than that.
+    /// Returns a copy with only the heads, or `None` if `seen` is already empty. The fallback for
+    /// when two commits share a dot, or a head overstates its history.
     #[must_use]
     pub fn without_seen(&self) -> Option<Self> {
         let heads = || self.heads.clone();
@@ -160,13 +161,13 @@ impl Known {
     }
 }
 
-/// The bytes of an id, as they are sent.
+/// Returns the wire form of an object id.
 #[must_use]
 pub fn raw(id: &Oid) -> [u8; 20] {
     <[u8; 20]>::try_from(id.as_slice()).unwrap_or([0; 20])
 }
 
-/// The commits at which the history of `want` meets what is seen already.
+/// Returns the commits where the history of `want` reaches the commits in `seen`.
 fn shared(held: &dyn Objects, want: &[Oid], seen: &[(BranchId, u64)]) -> Vec<Oid> {
     let mut out = Vec::new();
     if seen.is_empty() {
@@ -178,7 +179,7 @@ fn shared(held: &dyn Objects, want: &[Oid], seen: &[(BranchId, u64)]) -> Vec<Oid
         let Ok(c) = commit::decode(held, &id) else {
             continue;
         };
-        // What is asked for is not there, whatever its name is.
+        // The requester lacks a wanted commit, regardless of the commit's dot.
         if has_seen(seen, c.head.stamp.dot()) && !want.contains(&id) {
             out.push(id);
         } else {
@@ -188,18 +189,18 @@ fn shared(held: &dyn Objects, want: &[Oid], seen: &[(BranchId, u64)]) -> Vec<Oid
     out
 }
 
-/// What of `want` is here.
+/// Returns the ids in `want` that are stored locally.
 #[must_use]
 pub fn held_of(held: &dyn Objects, want: &[Oid]) -> Vec<Oid> {
     let here = |id: &&Oid| held.has(id).unwrap_or(false);
     want.iter().filter(here).copied().collect()
 }
 
-/// Writes what `want`, all of it here, needs and who has `have` lacks. Returns how many objects:
-/// hardly more than he lacks, also when both sides went on apart.
+/// Writes a pack of the closure of `want`, minus the objects covered by `have`. Every wanted commit
+/// must be local. Returns the object count, close to the minimum even for diverged histories.
 ///
 /// # Errors
-/// As the store and the writer.
+/// Fails on errors of the store or the writer.
 pub fn give(
     held: &dyn Objects,
     cache: &Cache,

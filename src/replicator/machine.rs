@@ -15,92 +15,91 @@ use super::volume_heads::Volume;
 use crate::base::id::{BranchId, NodeId, Oid, VolumeName};
 use crate::base::limit::CARRIED_PACK_BYTES_MAX;
 
-/// A head that others do not gossip is announced again after this long, then after twice as long
-/// each time.
+/// Initial delay before re-announcing a head that too few peers gossip. Doubles with every repeat.
 const REPEAT_MS: u64 = 5_000;
-/// Longest time between two such announcements.
+/// Maximum delay between repeats.
 const REPEAT_MS_MAX: u64 = 80_000;
-/// So many others that gossip a head are enough, or all that are connected: one may be a liar, or
-/// two machines under one key, of which only one is heard.
+/// Repeats stop once this many peers, or every connected peer, gossip the head. A single peer is
+/// not enough: the peer may lie, or share its key with a second machine that hides its gossip.
 const VOUCHERS: usize = 3;
-/// Packs of announcements that are kept until it is decided what to fetch.
+/// Maximum number of announced packs cached until the next fetch.
 const CARRIED_MAX: NonZeroUsize = NonZeroUsize::new(64).expect("64");
-/// Notices found false that are remembered.
+/// Maximum number of remembered false announcements.
 const LIES_MAX: NonZeroUsize = NonZeroUsize::new(1024).expect("1024");
 
-/// Who is who in the cell, at the moment of asking.
+/// The current cell membership, as needed by replication.
 pub trait Cell {
-    /// This node.
+    /// Returns the local node's id.
     fn me(&self) -> NodeId;
 
     /// Whether a node is a member.
     fn is_member(&self, node: NodeId) -> bool;
 
-    /// Whether the notice's author signed it.
+    /// Returns whether the announcement has the author's valid signature.
     fn is_signed(&self, head: &HeadNotice) -> bool;
 }
 
-/// What a volume shows.
+/// The heads and per-branch positions of a volume's view.
 #[derive(Debug, Clone)]
 pub struct Frontier {
-    /// Which volume.
+    /// The volume.
     pub volume: VolumeName,
-    /// For each branch, the last commit in it or below it.
+    /// The latest sequence number in the view, per branch.
     pub seen: Vec<(BranchId, u64)>,
-    /// Its heads: who wrote each, and the commit.
+    /// The heads, as (author, commit).
     pub heads: Vec<(NodeId, Oid)>,
 }
 
-/// What happens to a node.
+/// An event for the replication state machine.
 #[derive(Debug)]
 pub enum Event {
-    /// A commit of ours is durable; its pack, if it is small.
+    /// A local commit is durable. Includes the pack, if small.
     Committed(HeadNotice, Option<Vec<u8>>),
     /// A volume was opened.
     Opened {
-        /// What it shows.
+        /// The volume's frontier.
         shown: Frontier,
-        /// Notices of our own heads among those, and those kept from the last run.
+        /// Announcements of the node's own heads, and announcements saved by the last run.
         notices: Vec<HeadNotice>,
     },
     /// A peer announced a head.
     Announced {
-        /// Who.
+        /// The announcing peer.
         from: NodeId,
         /// The head.
         head: HeadNotice,
-        /// What the commit adds to its parents, perhaps.
+        /// The commit's new objects, if included.
         pack: Option<Vec<u8>>,
     },
-    /// Heads are in a node's gossiped state.
+    /// A node's gossiped state lists heads.
     Gossiped {
-        /// Whose.
+        /// The gossiping node.
         from: NodeId,
         /// The heads.
         heads: Vec<HeadNotice>,
     },
     /// A connection to a peer is up.
     Up(NodeId),
-    /// It is down.
+    /// A peer disconnected.
     Down(NodeId),
-    /// A fetch is getting on.
+    /// A fetch made progress.
     Alive(VolumeName),
     /// A fetch ended.
     Fetched {
-        /// Its number.
+        /// The fetch number.
         fetch: u64,
-        /// What its volume shows now, if it is open.
+        /// The volume's current frontier, if the volume is open.
         shown: Option<Frontier>,
-        /// Whether what was asked for is here and shown.
+        /// Whether the fetch succeeded.
         ok: bool,
-        /// Notices whose commits turned out to be others.
+        /// Announcements contradicted by the fetched commits.
         lies: Vec<HeadNotice>,
     },
-    /// Time to look for heads that nobody vouches for.
+    /// The periodic check for heads to re-announce or cover.
     Look {
-        /// What the volumes show.
+        /// The volumes' frontiers.
         shown: Vec<Frontier>,
-        /// Number of connected members whose ids are before ours.
+        /// Number of connected members with a smaller id than the local node.
         place: usize,
     },
     /// Time passed.
@@ -112,52 +111,52 @@ pub enum Event {
 pub struct Wanted {
     /// The head.
     pub head: HeadNotice,
-    /// The pack that came with its announcement.
+    /// The pack included in the announcement, if any.
     pub pack: Option<Vec<u8>>,
 }
 
-/// What is to be done.
+/// An action for the caller to execute.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Effect {
-    /// Tell all peers.
+    /// Flood the announcement to the peers.
     Announce {
         /// The head.
         head: HeadNotice,
-        /// What goes with it.
+        /// The pack to include, if any.
         pack: Option<Vec<u8>>,
     },
-    /// Make these the volume's gossiped state, or as many of the first as fit; keep them.
+    /// Save the heads, and gossip as many leading heads as fit.
     Gossip {
-        /// Which volume.
+        /// The volume.
         volume: VolumeName,
-        /// Its heads.
+        /// The volume's heads.
         heads: Vec<HeadNotice>,
     },
-    /// Stop the volume's fetch; what it says afterwards counts for nothing.
+    /// Cancel the volume's fetch. A later result is ignored.
     GiveUp(VolumeName),
-    /// Show these heads: out of what came with them, else from the peer.
+    /// Add the heads to the view, from the included packs or else from the peer.
     Fetch {
-        /// Its number, for [`Event::Fetched`].
+        /// The fetch number, for [`ReplicationEvent::Fetched`].
         fetch: u64,
-        /// Which volume.
+        /// The volume.
         volume: VolumeName,
-        /// From whom.
+        /// The peer to fetch from.
         from: NodeId,
-        /// What is wanted.
+        /// The wanted heads.
         want: Vec<Wanted>,
     },
-    /// Make a commit without changes on top of these.
+    /// Create an empty cover commit on top of the heads.
     Cover {
-        /// Which volume.
+        /// The volume.
         volume: VolumeName,
         /// The heads.
         heads: Vec<Oid>,
-        /// Why.
+        /// Why the heads need a cover commit.
         orphans: Orphans,
     },
 }
 
-/// See the module.
+/// The replication state machine of a node.
 #[derive(Debug)]
 pub struct Machine {
     volumes: BTreeMap<VolumeName, Volume>,
@@ -169,21 +168,21 @@ pub struct Machine {
     /// Small packs that came with announcements, by head, until the next fetch.
     carried: LruCache<Oid, Vec<u8>>,
     last_fetch: u64,
-    /// Heads that are shown.
+    /// Propagation state per current head.
     told: BTreeMap<Oid, Told>,
 }
 
-/// How far a head has got.
+/// How far a head has spread.
 #[derive(Debug)]
 struct Told {
-    /// Others that gossip it, up to [`VOUCHERS`].
+    /// The peers gossiping the head, up to [`CONFIRMATIONS`].
     by: BTreeSet<NodeId>,
-    /// When it is announced again if they are too few, and how long after that.
+    /// The time of the next repeat, and the current delay.
     again: (u64, u64),
 }
 
 impl Machine {
-    /// A machine whose choices follow from `seed`.
+    /// Creates a state machine whose random choices follow from `seed`.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self {
@@ -198,7 +197,7 @@ impl Machine {
         }
     }
 
-    /// Number of heads announced for a volume whose closure is not here.
+    /// Returns the number of a volume's branches with announced but unfetched heads.
     #[must_use]
     pub fn behind(&self, volume: &VolumeName) -> usize {
         self.volumes.get(volume).map_or(0, Volume::behind)
@@ -210,8 +209,7 @@ impl Machine {
         self.volumes.values().all(|volume| volume.behind() == 0)
     }
 
-    /// Takes an event at `now` (milliseconds of any monotonic clock) and returns what is to be
-    /// done.
+    /// Handles an event at monotonic time `now`, in milliseconds, and returns the effects.
     pub fn handle(&mut self, event: Event, cell: &dyn Cell, now: u64) -> Vec<Effect> {
         let mut out = Vec::new();
         match event {
@@ -323,9 +321,9 @@ impl Machine {
         self.refuted.put(head, ());
     }
 
-    /// What few others seem to have heard: the announcement was lost, and what we gossip may
-    /// never be read, as when two machines have our name. Also what is not our own: its author
-    /// may have told us alone.
+    /// Re-announces heads gossiped by too few peers. The announcement may have been lost, and the
+    /// local gossip may be hidden by a second machine with the same key. Includes remote heads,
+    /// because the author may have reached only the local node.
     fn repeat(&mut self, shown: &[Frontier], now: u64) -> Vec<Effect> {
         let heads = shown
             .iter()
@@ -357,7 +355,7 @@ impl Machine {
         out
     }
 
-    /// What to cover, if anything is and it is our turn.
+    /// Returns a cover effect if the volume has orphaned heads and the local node's turn has come.
     fn cover(&mut self, f: &Frontier, cell: &dyn Cell, place: usize, now: u64) -> Option<Effect> {
         let others = || f.heads.iter().filter(|(node, _)| *node != cell.me());
         let strangers = others().filter(|(node, _)| !cell.is_member(*node));
@@ -413,11 +411,11 @@ fn next_random(state: &mut u64) -> usize {
     usize::try_from(state.wrapping_mul(0x2545_f491_4f6c_dd1d) >> 33).unwrap_or(0)
 }
 
-/// A head is believed only if its author is a member and signed it.
+/// Returns whether the announcement is signed by its author and the author is a member.
 fn believed(cell: &dyn Cell, head: &HeadNotice) -> bool {
     let good = cell.is_member(head.node) && cell.is_signed(head);
     if !good {
-        tracing::debug!(author = %head.node.short(), "a head that nobody vouches for");
+        tracing::debug!(author = %head.node.short(), "ignoring a head without a member's valid signature");
     }
     good
 }

@@ -11,37 +11,37 @@ use crate::base::id::{BranchId, NodeId, Oid};
 const RETRY_MS: u64 = 50;
 /// Longest pause between tries.
 const RETRY_MS_MAX: u64 = 5_000;
-/// A fetch without a sign of life for this long is given up, however long it has been alive.
+/// A fetch is cancelled after this time without progress. The total duration is unlimited.
 pub(super) const SILENT_MS_MAX: u64 = 20_000;
-/// A peer that was silent for so long is left alone for this long: to find it silent again
-/// would hold up the volume.
+/// Backoff after a silent fetch. Long, because a second silent fetch would stall the volume again.
 const SILENT_PAUSE_MS: u64 = 60_000;
-/// Heads of one branch that are wanted at once. The last is enough if its author is honest; one
-/// that is nowhere must not hide those that are.
+/// Maximum number of wanted heads per branch. The latest head suffices for an honest author, but a
+/// nonexistent head must not hide real heads.
 pub(super) const WANTED_OF_BRANCH_MAX: usize = 4;
-/// Branches of one volume that may be wanted at once.
+/// Maximum number of wanted branches per volume.
 const WANTED_MAX: usize = 4096;
-/// The same of one author: one that signs for what is not there keeps no others out.
+/// Maximum number of wanted branches per author, so a lying author cannot crowd out the rest.
 const WANTED_OF_ONE_MAX: usize = 64;
 
 #[derive(Debug, Clone)]
 struct Wanted {
     head: HeadNotice,
     told_by: BTreeSet<NodeId>,
-    /// In so many fetches.
+    /// Number of fetches that requested the head.
     asked: u32,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Volume {
-    /// Notices of all heads that the view has, or had before a commit of ours covered them.
+    /// Announcements of the view's heads, including heads since covered by a local commit.
     notices: BTreeMap<BranchId, HeadNotice>,
     seen: BTreeMap<BranchId, u64>,
     heads: BTreeMap<Oid, NodeId>,
-    /// By who signed and the branch: what one signs as another's branch stands in nobody's way.
+    /// Keyed by signer and branch, so a forged claim on a branch cannot displace the real author's
+    /// heads.
     wanted: BTreeMap<(NodeId, BranchId), Vec<Wanted>>,
     fetch: Option<RunningFetch>,
-    /// Peers that failed lately, with the number of failures in a row and when to try again.
+    /// Recently failed peers, with the consecutive failures and the retry time.
     failed: BTreeMap<NodeId, (u32, u64)>,
     gossiped: Vec<HeadNotice>,
 }
@@ -54,7 +54,7 @@ struct RunningFetch {
 }
 
 impl Volume {
-    /// All that is wanted, of each branch in order.
+    /// Iterates over the wanted heads, in sequence order per branch.
     fn wants(&self) -> impl Iterator<Item = &Wanted> {
         self.wanted.values().flatten()
     }
@@ -66,12 +66,12 @@ impl Volume {
         });
     }
 
-    /// Whether a notice is of a head that is shown, by its author.
+    /// Returns whether an announcement matches a head of the view and the head's author.
     fn shows(&self, n: &HeadNotice) -> bool {
         self.heads.get(&n.id) == Some(&n.node)
     }
 
-    /// A peer did not give what was asked for; it rests for at least so long.
+    /// Records a failed fetch and backs off from the peer for at least `at_least` milliseconds.
     fn fail(&mut self, peer: NodeId, now: u64, at_least: u64) {
         let (n, _) = self.failed.get(&peer).copied().unwrap_or_default();
         let pause = (RETRY_MS << n.min(10)).min(RETRY_MS_MAX).max(at_least);
@@ -130,7 +130,7 @@ impl Volume {
             return;
         }
         if of_branch.len() == WANTED_OF_BRANCH_MAX {
-            // The one that was asked for most often and nobody had; else the earliest.
+            // Evict the head with the most unsuccessful fetches, and the oldest head on a tie.
             let tried = of_branch.iter().map(|w| w.asked).max().unwrap_or(0);
             if let Some(at) = of_branch.iter().position(|w| w.asked == tried) {
                 of_branch.remove(at);
@@ -235,8 +235,8 @@ impl Volume {
     }
 }
 
-/// The connected peer that most likely has most of what is wanted: authors first, then those
-/// who told of it, then anybody; among equals by chance.
+/// Chooses the connected peer to fetch from: fewest recent failures first, then most wanted heads
+/// authored or reported. Breaks ties randomly.
 fn choose(v: &Volume, up: &BTreeSet<NodeId>, now: u64, roll: usize) -> Option<NodeId> {
     if v.wanted.is_empty() {
         return None;
@@ -245,7 +245,7 @@ fn choose(v: &Volume, up: &BTreeSet<NodeId>, now: u64, roll: usize) -> Option<No
     let score = |p: &NodeId| {
         let tellers = v.wants().filter(|w| w.told_by.contains(p)).count();
         let authored = v.wants().filter(|w| w.head.node == *p).count();
-        // Who failed goes behind those who did not.
+        // Rank peers with recent failures last.
         let failed = v.failed.get(p).map_or(0, |(n, _)| *n);
         (std::cmp::Reverse(failed), authored + tellers)
     };

@@ -1,4 +1,4 @@
-//! Checks on objects that come from outside, so that every store passes `git fsck --strict`.
+//! Validates received objects so every repository passes `git fsck --strict`.
 
 use super::links;
 use super::objects::{ObjectError, ObjectKind};
@@ -12,10 +12,10 @@ fn bad(id: &Oid, expected: &'static str, why: &str) -> ObjectError {
     }
 }
 
-/// Checks an object's form by its kind.
+/// Checks the format of an object.
 ///
 /// # Errors
-/// Says what git would not accept.
+/// Fails if git would reject the object.
 pub fn object(id: &Oid, kind: ObjectKind, data: &[u8]) -> Result<(), ObjectError> {
     match kind {
         ObjectKind::Blob => Ok(()),
@@ -25,20 +25,20 @@ pub fn object(id: &Oid, kind: ObjectKind, data: &[u8]) -> Result<(), ObjectError
     }
 }
 
-/// Checks a tree: canonical modes, sound names, git's order, no name twice.
+/// Checks a tree for parsable modes, valid names, git's sort order and duplicate names.
 ///
 /// # Errors
-/// Says what git would not accept.
+/// Fails if git would reject the tree.
 pub fn tree(id: &Oid, data: &[u8]) -> Result<(), ObjectError> {
     let mut last: Option<(Vec<u8>, bool)> = None;
     let mut names = std::collections::HashSet::new();
     for e in links::parse_tree(id, data)? {
         let name = e.name.to_vec();
         if matches!(name.as_slice(), b"" | b"." | b"..") || name.contains(&b'/') {
-            return Err(bad(id, "a tree", "a name in it is no file name"));
+            return Err(bad(id, "a tree", "an entry has an invalid file name"));
         }
         if name.eq_ignore_ascii_case(b".git") {
-            return Err(bad(id, "a tree", "a name in it is '.git'"));
+            return Err(bad(id, "a tree", "an entry is named '.git'"));
         }
         let is_tree = e.kind == ObjectKind::Tree;
         if e.id.is_null() {
@@ -51,7 +51,7 @@ pub fn tree(id: &Oid, data: &[u8]) -> Result<(), ObjectError> {
             return Err(bad(id, "a tree", "its entries are out of order"));
         }
         if !names.insert(name.clone()) {
-            return Err(bad(id, "a tree", "a name is in it twice"));
+            return Err(bad(id, "a tree", "two entries have the same name"));
         }
         last = Some((name, is_tree));
     }

@@ -1,8 +1,8 @@
-//! Which objects a set of commits needs, and which of them the other side lacks.
+//! Computes the objects reachable from a set of commits but missing on a peer.
 //!
-//! Invariant: what [`missing`] lists, added to a store that holds the closure of `have`, makes
-//! the closure of `want` complete. It may list an object that the other side has (bytes that
-//! came back from deep history), never too few.
+//! Invariant: adding the result of [`missing`] to a store with the closure of `have` completes the
+//! closure of `want`. The result may include objects the peer already has, such as content restored
+//! from old history, but never omits a needed object.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashMap, HashSet};
@@ -23,7 +23,7 @@ fn links(objs: &dyn Objects, id: &Oid) -> Result<CommitLinks, ObjectError> {
     parse_commit(id, &objs.get(id, ObjectKind::Commit)?)
 }
 
-/// Follows annotated tags to what they name; lists the tags on the way.
+/// Follows annotated tags to the final target, appending the visited tags to `tags`.
 fn peel(objs: &dyn Objects, id: Oid, tags: &mut Vec<Oid>) -> Result<Option<Oid>, ObjectError> {
     let mut at = id;
     loop {
@@ -40,17 +40,17 @@ fn peel(objs: &dyn Objects, id: Oid, tags: &mut Vec<Oid>) -> Result<Option<Oid>,
     }
 }
 
-/// The commit that an id names, directly or through tags; `None` when it names something else.
+/// Resolves `id` through any tags to a commit. Returns `None` if the target is not a commit.
 ///
 /// # Errors
-/// When a tag on the way is malformed or missing.
+/// Fails if a tag or the target is malformed or missing.
 pub fn peeled_commit(objs: &dyn Objects, id: Oid) -> Result<Option<Oid>, ObjectError> {
     let at = peel(objs, id, &mut Vec::new())?.ok_or(ObjectError::Missing(id))?;
     let kind = objs.find(&at)?.map(|o| o.kind);
     Ok((kind == Some(ObjectKind::Commit)).then_some(at))
 }
 
-/// A commit walk that stops where the other side's history starts.
+/// Walks commits until reaching history known to the peer.
 struct Paint<'a> {
     objs: &'a dyn Objects,
     links: HashMap<Oid, CommitLinks>,
@@ -84,12 +84,12 @@ impl Paint<'_> {
         if !theirs {
             self.wanted_in_queue += 1;
         }
-        // At equal times theirs go first, so that less is listed in vain.
+        // On equal times, visit the peer's commits first to list fewer redundant commits.
         self.heap.push((time, theirs, Reverse(id)));
         Ok(())
     }
 
-    /// The commits reachable from what was pushed as wanted and not from theirs.
+    /// Returns the commits reachable from the wanted commits but not from the peer's commits.
     fn run(&mut self) -> Result<Vec<Oid>, ObjectError> {
         let mut ours = Vec::new();
         let mut oldest = i64::MAX;
@@ -118,11 +118,11 @@ impl Paint<'_> {
 }
 
 impl Paint<'_> {
-    /// The commits in an order in which each comes after its parents.
+    /// Sorts commits topologically, parents first.
     fn parents_first(&self, commits: &[Oid], ours: &HashSet<Oid>) -> Vec<Oid> {
         let mut out = Vec::with_capacity(commits.len());
         let mut met = HashSet::new();
-        // Oldest first, so that the way back to what was met is short.
+        // Start with the oldest commit to keep the path to visited commits short.
         let mut stack: Vec<(Oid, bool)> = commits.iter().map(|c| (*c, false)).collect();
         while let Some((id, parents_done)) = stack.pop() {
             if parents_done {
@@ -140,11 +140,11 @@ impl Paint<'_> {
     }
 }
 
-/// The objects that make the closure of `want` complete where that of `have` is held, commits
-/// first. Entries of `have` that are not here are ignored.
+/// Returns the objects needed to extend the closure of `have` to the closure of `want`, commits
+/// before trees and blobs. Ignores unknown ids in `have`.
 ///
 /// # Errors
-/// When an object of the closure of `want` is missing or malformed here.
+/// Fails if an object reachable from `want` is missing or malformed.
 pub fn missing(objs: &dyn Objects, want: &[Oid], have: &[Oid]) -> Result<Vec<Oid>, ObjectError> {
     let mut paint = Paint {
         objs,
@@ -179,8 +179,8 @@ pub fn missing(objs: &dyn Objects, want: &[Oid], have: &[Oid]) -> Result<Vec<Oid
         old: HashSet::new(),
     };
     let ours: HashSet<Oid> = commits.iter().copied().collect();
-    // A tree is compared once, so what it is compared with must be listed before: by time alone
-    // a child may come first, and two trees would each be taken for what the other leaves out.
+    // A tree is compared only once, so the base trees must be listed first. In timestamp order a
+    // child could precede the parent, and two trees could mutually exclude a shared entry.
     for c in paint.parents_first(&commits, &ours) {
         let Some(l) = paint.links.get(&c).cloned() else {
             continue;
@@ -212,11 +212,11 @@ struct TreeWalk<'a> {
     objs: &'a dyn Objects,
     listed: Vec<Oid>,
     seen: HashSet<Oid>,
-    /// Everything named by the old trees that were opened.
+    /// Objects referenced by the peer's trees read so far.
     old: HashSet<Oid>,
 }
 
-/// Name -> (id, is a tree), submodules left out.
+/// Maps a name to (id, is a tree). Excludes submodules.
 type Entries = BTreeMap<Vec<u8>, (Oid, bool)>;
 
 fn entries(objs: &dyn Objects, id: &Oid) -> Result<Entries, ObjectError> {
@@ -231,8 +231,8 @@ fn entries(objs: &dyn Objects, id: &Oid) -> Result<Entries, ObjectError> {
 }
 
 impl TreeWalk<'_> {
-    /// Lists what `new` has and none of `bases` has at the same path. A base comes with
-    /// whether the other side holds it.
+    /// Lists the objects in `new` not found at the same path in any of `bases`. The flag on a base
+    /// is true if the peer has the base.
     fn compare(&mut self, new: Oid, bases: &[(Oid, bool)]) -> Result<(), ObjectError> {
         let mut stack = vec![(new, bases.to_vec())];
         while let Some((new, bases)) = stack.pop() {
@@ -282,10 +282,10 @@ impl TreeWalk<'_> {
     }
 }
 
-/// Pushes the ids that an object names, submodules left out.
+/// Appends the ids referenced by an object to `out`, excluding submodules.
 ///
 /// # Errors
-/// When the object is malformed.
+/// Fails if the object is malformed.
 pub fn children(id: &Oid, o: &Object, out: &mut Vec<Oid>) -> Result<(), ObjectError> {
     match o.kind {
         ObjectKind::Blob => {}
@@ -303,12 +303,13 @@ pub fn children(id: &Oid, o: &Object, out: &mut Vec<Oid>) -> Result<(), ObjectEr
     Ok(())
 }
 
-/// Checks that all that `want` and the `new` objects name is among these or in `held`, which has
-/// only objects whose closure is complete; `objs` can read the new ones. A new object that
-/// nothing wanted names is checked, too: it would count as held from then on.
+/// Checks connectivity: every object reachable from `want` or `new` must be in `new` or `held`.
+///
+/// Objects in `held` must have a complete closure, and `objs` must contain the new objects. New
+/// objects unreachable from `want` are checked too, because later checks trust every stored object.
 ///
 /// # Errors
-/// Names the first object that is missing or malformed.
+/// Reports the first missing or malformed object.
 pub fn verify(
     objs: &dyn Objects,
     held: &dyn Objects,
@@ -329,12 +330,12 @@ pub fn verify(
             return Err(ObjectError::Missing(id));
         }
         if expected == Some(ObjectKind::Blob) && !objs.is_structure(&id) {
-            // Its bytes were hashed when they came: there is nothing more to check in a blob.
+            // The blob was hashed on receipt and has no structure to check.
             continue;
         }
         let o = objs.find(&id)?.ok_or(ObjectError::Missing(id))?;
         if expected.is_some_and(|k| k != o.kind) {
-            return Err(malformed(&id, "what its parent says", o.kind));
+            return Err(malformed(&id, "of the kind declared by its parent", o.kind));
         }
         match o.kind {
             ObjectKind::Blob => {}
@@ -424,7 +425,7 @@ mod tests {
         };
         let c1 = commit(&m, t("old", "1"), &[], 5);
         let c2 = commit(&m, t("new", "1"), &[c1], 5);
-        // Made by a clock that is behind.
+        // The author's clock runs behind.
         let c3 = commit(&m, t("new", "2"), &[c2], 1);
         let c4 = commit(&m, t("new", "1"), &[c3], 1);
         let merge = commit(&m, t("new", "3"), &[c4, c2], 9);

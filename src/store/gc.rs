@@ -1,10 +1,9 @@
-//! One well compressed pack out of all: what a person asks for when the disk fills.
+//! Implements `cellfs gc`: rewrites a repository into a single well-compressed pack.
 //!
-//! Invariant: no object goes. The new pack holds all objects of the packs that it replaces,
-//! whether or not anything names them, so nothing has to be known of heads, journals, pushes or
-//! peers that are being served; a pack is removed only when each of its objects is in a pack
-//! that is durable. git writes into a directory of its own under `incoming/`, and what it wrote
-//! is moved from there: a crash leaves what [`super::pack::sweep`] clears.
+//! Invariant: no object is deleted. The new pack includes unreachable objects, so gc needs no
+//! knowledge of heads, journals, running pushes or fetches. An old pack is removed only after a
+//! durable pack contains every object of the old pack. git writes to a scratch directory under
+//! `incoming/`, and [`super::pack::sweep`] cleans up after a crash.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -16,21 +15,21 @@ use super::repack::{git, index, indexes, quietly, remove, run, within};
 use super::repo::Repo;
 use crate::base::durable;
 
-/// What a repository's objects take.
+/// Disk usage of a repository's objects.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Size {
-    /// Packs.
+    /// Number of packs.
     pub packs: u64,
-    /// Objects in them and beside them; one that is in two packs counts twice.
+    /// Number of packed and loose objects. An object in two packs counts twice.
     pub objects: u64,
-    /// Bytes on the disk, whole blocks, with indexes.
+    /// Allocated bytes on disk, including indexes.
     pub bytes: u64,
 }
 
 /// Measures a repository.
 ///
 /// # Errors
-/// As the file system.
+/// Fails on I/O errors.
 pub fn size(repo: &Path) -> io::Result<Size> {
     let mut out = Size::default();
     for i in indexes(repo)? {
@@ -39,7 +38,7 @@ pub fn size(repo: &Path) -> io::Result<Size> {
                 out.packs += 1;
                 out.objects += u64::from(i.num_objects());
             }
-            // Rolled up since it was listed.
+            // A concurrent repack removed the pack.
             Err(_) if !i.exists() => {}
             Err(e) => return Err(e),
         }
@@ -63,12 +62,14 @@ pub fn size(repo: &Path) -> io::Result<Size> {
     Ok(out)
 }
 
-/// Makes one pack of all, and git's index of commits; before and after. Safe beside readers,
-/// writers, git and a power cut; it waits for others that do such work, and gives way to
-/// everything else on the processor.
+/// Merges every pack into a single pack and writes the commit-graph. Returns the sizes before and
+/// after.
+///
+/// Safe against concurrent readers, writers, git processes and power loss. Waits for a running
+/// repack and runs at the lowest CPU priority.
 ///
 /// # Errors
-/// As the file system, or what git said. Nothing is lost then, and little is left to be cleared.
+/// Fails on I/O or git errors, without losing objects.
 pub fn gc(repo: &Repo) -> io::Result<(Size, Size)> {
     let _one = repo.packing();
     quietly(|| {
@@ -89,7 +90,7 @@ pub fn gc(repo: &Repo) -> io::Result<(Size, Size)> {
     })?
 }
 
-/// Writes the one pack, durably; the indexes of packs that are in it.
+/// Durably writes the combined pack. Returns the index paths of the now redundant packs.
 fn gather(repo: &Repo, scratch: &Path) -> io::Result<Vec<PathBuf>> {
     let before = indexes(repo.path())?;
     let out = run(git(repo.path())
@@ -110,10 +111,10 @@ fn gather(repo: &Repo, scratch: &Path) -> io::Result<Vec<PathBuf>> {
     within(old, &new)
 }
 
-/// Moves a pack to where it is seen, its index last.
+/// Moves a pack into the pack directory. The index moves last and makes the pack visible.
 fn install(from: &Path, to: &Path) -> io::Result<PathBuf> {
     let idx = to.with_extension("idx");
-    // One of that name has these bytes.
+    // Pack names are content hashes, so an existing pack is identical.
     if idx.exists() {
         return Ok(idx);
     }
@@ -128,8 +129,8 @@ fn install(from: &Path, to: &Path) -> io::Result<PathBuf> {
     Ok(idx)
 }
 
-/// git walks a long history several times faster by it. It may name any commit that is here, for
-/// none goes.
+/// Writes the commit-graph, making git's walks of long histories several times faster. The graph
+/// stays valid because commits are never deleted.
 fn commit_graph(repo: &Repo, scratch: &Path) -> io::Result<()> {
     let objects = scratch.join("objects");
     fs::create_dir(&objects)?;
@@ -141,7 +142,7 @@ fn commit_graph(repo: &Repo, scratch: &Path) -> io::Result<()> {
         )
         .args(["commit-graph", "write", "--reachable"]))?;
     let from = objects.join("info/commit-graph");
-    // No commits, no file.
+    // git writes no graph for a repository without commits.
     if !from.exists() {
         return Ok(());
     }
@@ -166,7 +167,7 @@ mod tests {
     use crate::base::id::Oid;
     use crate::store::objects::{ObjectKind, Objects};
 
-    /// Versions of one text, with nothing that names them.
+    /// Stores `n` versions of a text as unreachable blobs.
     fn texts(repo: &Repo, n: u32) -> Vec<(Oid, Vec<u8>)> {
         let text = |i: u32| -> Vec<u8> {
             let lines = (0..400).map(|l| format!("line {} {l}\n", if l == i { i } else { 0 }));
@@ -202,7 +203,7 @@ mod tests {
         let repo = Repo::create(&dir.path().join("r")).unwrap();
         gc(&repo).unwrap();
         let mut all = texts(&repo, 40);
-        // Some are named by a history with a ref, one lies loose.
+        // Make some blobs reachable from a ref, and add a loose object.
         let mut at = None;
         for (n, (id, _)) in all.iter().take(10).enumerate() {
             let mut tree = b"100644 f\0".to_vec();

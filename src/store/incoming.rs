@@ -1,8 +1,8 @@
-//! Objects that a peer sends: a pack stream of whole objects, kept aside until it is checked.
+//! Receives pack streams (without deltas) from peers and quarantines the objects until verified.
 //!
-//! Invariants: nothing of a stream is visible before all of it is verified and durable; memory
-//! is bounded by the trees and commits in it, not by the blobs; a stream that lies about a
-//! size, a count or a checksum is refused before its bytes are believed.
+//! Invariants: no object becomes visible before the whole stream is verified and durable. Only
+//! trees, commits and tags accumulate in memory, not blobs. A stream with a wrong size, count or
+//! checksum is rejected.
 
 use std::collections::BTreeSet;
 use std::io::{self, BufRead, BufReader, Read};
@@ -18,40 +18,40 @@ use super::repo::Repo;
 use crate::base::id::Oid;
 use crate::base::limit::OBJECT_BYTES_MAX;
 
-/// Blobs above this are hashed as they pass and not kept in memory.
+/// Larger blobs are hashed while streaming instead of being inflated into memory.
 const KEPT_BLOB_BYTES_MAX: u64 = 1 << 20;
-/// Trees and commits larger than this are refused.
+/// Largest accepted tree, commit or tag.
 const STRUCTURE_BYTES_MAX: u64 = 256 << 20;
-/// Most objects in one stream.
+/// Maximum number of objects in a stream.
 const OBJECTS_MAX: u32 = 50_000_000;
 
 /// Why a stream was refused.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum IncomingError {
-    /// Not a pack, or not one that we take.
-    #[error("not a pack that can be taken: {0}")]
+    /// The stream is not a valid pack or uses unsupported features.
+    #[error("invalid or unsupported pack: {0}")]
     Format(String),
     /// The connection or the disk failed.
     #[error("receiving objects: {0}")]
     Io(#[from] io::Error),
     /// An object is missing or malformed.
-    #[error("the objects received do not hold together: {0}")]
+    #[error("received objects are incomplete or invalid: {0}")]
     Objects(#[from] ObjectError),
 }
 
-/// A small pack in memory, checked for form.
+/// A small, well-formed pack held in memory.
 #[derive(Debug)]
 pub struct Small {
     ids: BTreeSet<Oid>,
     objects: Memory,
 }
 
-/// A received pack, checked for form, neither durable nor visible.
+/// A received, well-formed pack. Not yet durable or visible.
 #[derive(Debug)]
 pub struct Incoming {
     pack: WrittenPack,
-    /// What is in it.
+    /// Ids of the objects in the pack.
     pub ids: BTreeSet<Oid>,
     structure: Memory,
 }
@@ -60,7 +60,7 @@ fn format(why: impl Into<String>) -> IncomingError {
     IncomingError::Format(why.into())
 }
 
-/// How many objects of a pack have come, for whoever watches.
+/// Counts received objects for progress reporting.
 #[derive(Debug, Default)]
 pub struct Progress {
     done: AtomicU64,
@@ -68,14 +68,14 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// Objects that have come, and all that will; 0 while that is unknown.
+    /// Returns the received and total object counts. The total is 0 until known.
     #[must_use]
     pub fn objects(&self) -> (u64, u64) {
         let done = self.done.load(Ordering::Relaxed);
         (done, self.total.load(Ordering::Relaxed))
     }
 
-    /// Nothing has come.
+    /// Resets the counters.
     pub(crate) fn restart(&self) {
         self.done.store(0, Ordering::Relaxed);
         self.total.store(0, Ordering::Relaxed);
@@ -90,18 +90,18 @@ impl Progress {
     }
 }
 
-/// Receives a pack stream.
+/// Receives a pack stream into quarantine.
 ///
 /// # Errors
-/// See [`IncomingError`]; nothing is left behind then.
+/// See [`IncomingError`]. A failure leaves no files behind.
 pub fn receive(repo: &Repo, from: impl Read) -> Result<Incoming, IncomingError> {
     receive_watched(repo, from, &Progress::default())
 }
 
-/// As [`receive`], counting what came.
+/// Like [`receive`], with progress reporting.
 ///
 /// # Errors
-/// As [`receive`].
+/// See [`receive`].
 pub fn receive_watched(
     repo: &Repo,
     from: impl Read,
@@ -111,7 +111,7 @@ pub fn receive_watched(
     let (ids, structure) = read(from, progress, |count| {
         Ok(w.insert(PackWriter::create(&repo.incoming_dir(), count)?))
     })?;
-    let pack = w.ok_or_else(|| format("nothing came"))?.close()?;
+    let pack = w.ok_or_else(|| format("no data received"))?.close()?;
     Ok(Incoming {
         pack,
         ids,
@@ -148,9 +148,9 @@ pub fn parse(bytes: &[u8]) -> Result<Small, IncomingError> {
     Ok(Small { ids, objects })
 }
 
-/// Where the entries of a stream go.
+/// Destination for the entries of a pack stream.
 trait Sink {
-    /// Whether blobs need not be kept in memory.
+    /// Whether the sink stores blobs, so the reader can drop blobs from memory.
     const HOLDS_BLOBS: bool;
     fn entry(&mut self, id: Oid, entry: &[u8]) -> io::Result<()>;
 }
@@ -162,7 +162,7 @@ impl Sink for PackWriter {
     }
 }
 
-/// All is kept in memory.
+/// Discards entries, so the reader keeps every object in memory.
 struct Kept;
 
 impl Sink for Kept {
@@ -172,7 +172,7 @@ impl Sink for Kept {
     }
 }
 
-/// Reads a pack stream: the ids in it, and all objects that the sink does not hold.
+/// Reads a pack stream. Returns every id, and the objects except blobs stored by the sink.
 fn read<'a, S: Sink + 'a>(
     from: impl Read,
     progress: &Progress,
@@ -205,7 +205,7 @@ fn read<'a, S: Sink + 'a>(
             }
         }
         if !ids.insert(id) {
-            return Err(format("an object is in it twice"));
+            return Err(format("duplicate object"));
         }
         progress.came();
     }
@@ -217,7 +217,7 @@ fn read<'a, S: Sink + 'a>(
     let mut theirs = [0; 20];
     r.inner.read_exact(&mut theirs)?;
     if ours != Oid::from(theirs) {
-        return Err(format("its checksum is wrong"));
+        return Err(format("checksum mismatch"));
     }
     Ok((ids, objects))
 }
@@ -248,14 +248,14 @@ impl<R: Read> Stream<R> {
             2 => ObjectKind::Tree,
             3 => ObjectKind::Blob,
             4 => ObjectKind::Tag,
-            _ => return Err(format("it holds deltas")),
+            _ => return Err(format("deltas are not supported")),
         };
         let mut size = u64::from(first & 15);
         let (mut shift, mut more) = (4, first & 0x80 != 0);
         while more {
             let b = self.byte()?;
             if shift > 57 {
-                return Err(format("a size without end"));
+                return Err(format("object size overflows"));
             }
             size |= u64::from(b & 0x7f) << shift;
             shift += 7;
@@ -271,7 +271,8 @@ impl<R: Read> Stream<R> {
         Ok((kind, size))
     }
 
-    /// Copies one object into the pack; returns it too when it is small or structure.
+    /// Copies an object to the sink. Also returns the object, except for a large blob stored by the
+    /// sink.
     fn object<S: Sink>(
         &mut self,
         w: &mut S,
@@ -289,7 +290,7 @@ impl<R: Read> Stream<R> {
         loop {
             let input = self.inner.fill_buf()?;
             if input.is_empty() {
-                return Err(format("it ends within an object"));
+                return Err(format("truncated object"));
             }
             let (before_in, before_out) = (z.total_in(), z.total_out());
             let status = z
@@ -300,11 +301,14 @@ impl<R: Read> Stream<R> {
             let (Some(raw), Some(data)) = (input.get(..used), out.get(..made)) else {
                 return Err(format("zlib"));
             };
+            // The pack checksum covers the compressed bytes; the object id covers the inflated
+            // bytes.
             entry.extend_from_slice(raw);
             self.hash.update(raw);
             hash.update(data);
+            // Check while inflating, so a compression bomb cannot exceed the declared size.
             if z.total_out() > size {
-                return Err(format("an object longer than it says"));
+                return Err(format("object is longer than declared"));
             }
             if keep {
                 kept.extend_from_slice(data);
@@ -318,7 +322,7 @@ impl<R: Read> Stream<R> {
             }
         }
         if z.total_out() != size {
-            return Err(format("an object shorter than it says"));
+            return Err(format("object is shorter than declared"));
         }
         let id = hash.try_finalize().map_err(|e| format(e.to_string()))?;
         w.entry(id, entry)?;
@@ -330,7 +334,7 @@ impl<R: Read> Stream<R> {
     }
 }
 
-/// Reads what came, then what is held.
+/// A read-only store layering received objects over existing objects.
 pub struct With<'a> {
     ids: &'a BTreeSet<Oid>,
     objects: &'a Memory,
@@ -340,7 +344,7 @@ pub struct With<'a> {
 
 impl std::fmt::Debug for With<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("With").finish_non_exhaustive()
+        f.debug_struct("QuarantineView").finish_non_exhaustive()
     }
 }
 
@@ -353,7 +357,7 @@ impl Objects for With<'_> {
             return self.held.find(id);
         };
         let read = pack.read(id).map_err(|e| ObjectError::Store {
-            at: "reading what a peer sent",
+            at: "reading received objects",
             why: e.to_string(),
         })?;
         Ok(read.map(|data| Object {
@@ -368,19 +372,20 @@ impl Objects for With<'_> {
 
     fn put(&self, _: ObjectKind, _: Vec<u8>) -> Result<Oid, ObjectError> {
         Err(ObjectError::Store {
-            at: "checking what a peer sent",
-            why: "nothing can be put here".to_owned(),
+            at: "verifying received objects",
+            why: "the quarantine is read-only".to_owned(),
         })
     }
 }
 
 impl Incoming {
-    /// Checks that with what is held the closure of `want` is complete, has `held_lasts` make
-    /// that durable which is held so far, and then makes what came durable and visible: no pack
-    /// outlives what it builds on.
+    /// Verifies the closure of `want`, then makes the pack durable and visible.
+    ///
+    /// Calls `sync_existing` in between to make existing objects durable, so a pack never survives
+    /// a crash without the referenced objects.
     ///
     /// # Errors
-    /// Names what is missing or wrong; nothing is visible then.
+    /// Fails on missing or malformed objects and on I/O errors. The pack then stays invisible.
     pub fn admit(
         self,
         repo: &Repo,
@@ -394,7 +399,7 @@ impl Incoming {
         Ok(())
     }
 
-    /// Reads what came, and what is held where it is not among it.
+    /// Returns a view of the received objects layered over `repo`.
     #[must_use]
     pub fn with<'a>(&'a self, repo: &'a Repo) -> With<'a> {
         With {
@@ -407,10 +412,11 @@ impl Incoming {
 }
 
 impl Small {
-    /// Checks that with what is held the closure of `want` is complete, and returns what came.
+    /// Verifies the closure of `want` against the pack and `held`, and returns the received
+    /// objects.
     ///
     /// # Errors
-    /// Names what is missing or wrong.
+    /// Reports the first missing or malformed object.
     pub fn verified(
         self,
         held: &dyn Objects,
@@ -420,13 +426,13 @@ impl Small {
         Ok(self.objects.into_objects())
     }
 
-    /// The objects, without a look at what they name.
+    /// Returns the objects without checking connectivity.
     #[must_use]
     pub fn into_objects(self) -> Vec<(Oid, Object)> {
         self.objects.into_objects()
     }
 
-    /// Reads what came, and what is held where it is not among it.
+    /// Returns a view of the received objects layered over `held`.
     #[must_use]
     pub fn with<'a>(&'a self, held: &'a dyn Objects) -> With<'a> {
         With {
@@ -438,10 +444,11 @@ impl Small {
     }
 }
 
-/// Writes the objects that `want` needs and `have` lacks as a pack stream. Returns how many.
+/// Writes a pack stream of the objects reachable from `want` but not from `have`. Returns the
+/// object count.
 ///
 /// # Errors
-/// As the store and the writer.
+/// Fails if the store or the writer fails.
 pub fn send(
     held: &dyn Objects,
     want: &[Oid],

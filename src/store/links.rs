@@ -6,7 +6,7 @@
 use super::objects::{ObjectError, ObjectKind, canonical_mode};
 use crate::base::id::Oid;
 
-/// The parts of a commit that a walk needs.
+/// The commit fields needed for a history walk.
 #[derive(Debug, Clone)]
 pub(super) struct CommitLinks {
     pub(super) tree: Oid,

@@ -1,4 +1,4 @@
-//! The seam between those who read and write git objects and where the objects are.
+//! The interface to git object storage, with in-memory implementations.
 
 use std::collections::HashMap;
 use std::sync::{Arc, RwLock};
@@ -7,12 +7,12 @@ pub use gix::object::Kind as ObjectKind;
 
 use crate::base::id::Oid;
 
-/// A git object: its kind and its bytes without the header.
+/// The kind and content of a git object, without the header.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Object {
     /// Blob, tree, commit or tag.
     pub kind: ObjectKind,
-    /// The bytes.
+    /// The object content.
     pub data: Arc<Vec<u8>>,
 }
 
@@ -20,62 +20,62 @@ pub struct Object {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ObjectError {
-    /// Named by something that is here, but not here itself.
+    /// A referenced object is not in the store.
     #[error("object {0} is missing")]
     Missing(Oid),
-    /// Here, but not what its reader can use.
+    /// The object is malformed or of the wrong kind.
     #[error("object {id} is not {expected}: {why}")]
     Malformed {
         /// The object.
         id: Oid,
-        /// What the reader wanted.
+        /// The expected kind or format.
         expected: &'static str,
-        /// What is wrong with it.
+        /// Description of the defect.
         why: String,
     },
     /// The store failed.
-    #[error("the object store failed at {at}: {why}")]
+    #[error("the object store failed while {at}: {why}")]
     Store {
-        /// What was being done.
+        /// The failed operation.
         at: &'static str,
-        /// What the store said.
+        /// The underlying error message.
         why: String,
     },
 }
 
-/// Somewhere to get objects from and put them to.
+/// A content-addressed store of git objects.
 ///
-/// Putting the same bytes twice is free of effect; both calls return the same id.
+/// `put` is idempotent: storing the same bytes again returns the same id.
 pub trait Objects: Send + Sync {
-    /// The object, or `None` when it is not here.
+    /// Returns the object, if present.
     ///
     /// # Errors
-    /// When the store fails.
+    /// Fails if the store cannot be read.
     fn find(&self, id: &Oid) -> Result<Option<Object>, ObjectError>;
 
-    /// Keeps an object and returns its id.
+    /// Stores an object and returns the id.
     ///
     /// # Errors
-    /// When the store fails.
+    /// Fails if the store cannot be written.
     fn put(&self, kind: ObjectKind, data: Vec<u8>) -> Result<Oid, ObjectError>;
 
-    /// Whether the object is here.
+    /// Returns whether the object is present.
     ///
     /// # Errors
-    /// When the store fails.
+    /// Fails if the store cannot be read.
     fn has(&self, id: &Oid) -> Result<bool, ObjectError> {
         Ok(self.find(id)?.is_some())
     }
 
-    /// Whether the object may be anything but a blob; `true` when that is not known.
+    /// Returns `false` only if the object is known to be a blob.
     fn is_structure(&self, _id: &Oid) -> bool {
         true
     }
 
-    /// The object's bytes, which must be there and of the kind.
+    /// Returns the content of an object of the given kind.
     ///
     /// # Errors
-    /// When it is missing or of another kind.
+    /// Fails if the object is missing or of a different kind.
     fn get(&self, id: &Oid, kind: ObjectKind) -> Result<Arc<Vec<u8>>, ObjectError> {
         let o = self.find(id)?.ok_or(ObjectError::Missing(*id))?;
         if o.kind == kind {
@@ -94,11 +94,11 @@ pub trait Objects: Send + Sync {
     }
 }
 
-/// The id of an object.
+/// Computes the id of an object.
 #[must_use]
 pub fn id_of(kind: ObjectKind, data: &[u8]) -> Oid {
-    // The computation fails only on a detected SHA-1 collision attack; such bytes get an id
-    // that nothing else has.
+    // Hashing fails only on a detected SHA-1 collision attack. Such content gets the null id,
+    // unused by valid objects.
     gix::objs::compute_hash(gix::hash::Kind::Sha1, kind, data)
         .unwrap_or_else(|_| Oid::null(gix::hash::Kind::Sha1))
 }
@@ -120,8 +120,8 @@ pub fn canonical_mode(text: &[u8]) -> Option<u32> {
     })
 }
 
-/// Objects in memory: the test twin of a repository, and the stage for objects that are
-/// being made. With a base, what is not in memory is looked up there.
+/// An in-memory object store, used for staging new objects and in tests. Lookups fall back to an
+/// optional base store.
 #[derive(Default)]
 pub struct Memory {
     map: RwLock<HashMap<Oid, Object>>,
@@ -130,12 +130,12 @@ pub struct Memory {
 
 impl std::fmt::Debug for Memory {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Memory").finish_non_exhaustive()
+        f.debug_struct("MemoryStore").finish_non_exhaustive()
     }
 }
 
 impl Memory {
-    /// An empty stage before `base`: reads fall through, writes stay here.
+    /// Creates an empty staging store. Reads fall through to `base`; writes stay in memory.
     #[must_use]
     pub fn over(base: Arc<dyn Objects>) -> Self {
         Self {
@@ -144,13 +144,13 @@ impl Memory {
         }
     }
 
-    /// The object, if it is in memory; the base is not asked.
+    /// Returns the object if staged in memory, ignoring the base store.
     #[must_use]
     pub fn staged(&self, id: &Oid) -> Option<Object> {
         self.map.read().ok()?.get(id).cloned()
     }
 
-    /// Keeps an object whose id the caller has computed; the base is not asked.
+    /// Stages an object under a precomputed id, ignoring the base store.
     pub fn keep(&self, id: Oid, o: Object) {
         if let Ok(mut m) = self.map.write() {
             m.entry(id).or_insert(o);
@@ -165,7 +165,7 @@ impl Memory {
         }
     }
 
-    /// All objects in memory.
+    /// Returns the staged objects.
     #[must_use]
     pub fn into_objects(self) -> Vec<(Oid, Object)> {
         let map = self.map.into_inner();
@@ -217,7 +217,7 @@ impl Objects for Memory {
     }
 }
 
-/// Two places to read from.
+/// Reads from two stores in order.
 pub struct Both {
     one: Arc<dyn Objects>,
     two: Arc<dyn Objects>,
@@ -225,12 +225,12 @@ pub struct Both {
 
 impl std::fmt::Debug for Both {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Both").finish_non_exhaustive()
+        f.debug_struct("LayeredStore").finish_non_exhaustive()
     }
 }
 
 impl Both {
-    /// Reads `one`, then `two`; what is put goes to `two`.
+    /// Creates a store reading from `first`, then `second`. Writes go to `second`.
     #[must_use]
     pub fn new(one: Arc<dyn Objects>, two: Arc<dyn Objects>) -> Self {
         Self { one, two }

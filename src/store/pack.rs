@@ -1,12 +1,13 @@
-//! Writes packs: version 2 packs of whole objects with their index, both durable before either
-//! has a name that git looks at.
+//! Writes version 2 git packs without deltas. Pack and index are durable before becoming visible to
+//! git.
 //!
-//! Invariant: a pack appears under `objects/pack` complete or not at all. The order is: pack
-//! and index written under `incoming/`, both fsynced, pack renamed, index renamed, directory
-//! fsynced. git and gix find a pack by its index, so a crash between the two renames leaves a
-//! pack nobody sees; [`sweep`] removes such leftovers. A pack that is dropped on the way goes
-//! away. After an fsync that failed, the kernel may have dropped what it could not write, and say
-//! nothing when it is asked again: such a pack goes away, too, and its objects go into a new file.
+//! Invariant: a pack appears under `objects/pack` atomically. The order is: write pack and index
+//! under `incoming/`, fsync both, rename the pack, rename the index, fsync the directory. git and
+//! gix find packs through the index, so a crash between the renames leaves an invisible pack for
+//! [`sweep`] to remove. Dropping an uninstalled pack deletes the files.
+//!
+//! After a failed fsync the kernel may discard dirty pages and report success on a retry. Such a
+//! pack is therefore deleted, and a retry writes a new file.
 
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Read, Write};
@@ -19,7 +20,7 @@ use tempfile::TempPath;
 use super::objects::{Object, ObjectKind, id_of};
 use crate::base::id::Oid;
 
-/// Numbers the files that are being written, so that two writers never share one.
+/// Makes temporary file names unique among concurrent writers.
 static SERIAL: AtomicU64 = AtomicU64::new(0);
 
 /// A pack being written under `incoming/`.
@@ -49,7 +50,7 @@ struct IndexEntry {
     offset: u64,
 }
 
-/// A whole pack, not yet durable: what came from a peer is checked before it costs an fsync.
+/// A complete pack, not yet durable. Received packs are verified before paying for an fsync.
 #[derive(Debug)]
 pub struct WrittenPack {
     file: File,
@@ -75,7 +76,7 @@ impl PackWriter {
     /// Starts a pack of exactly `count` objects in the directory `incoming`.
     ///
     /// # Errors
-    /// As the file system.
+    /// Fails on I/O errors.
     pub fn create(incoming: &Path, count: u32) -> io::Result<Self> {
         fs::create_dir_all(incoming)?;
         let n = SERIAL.fetch_add(1, Ordering::Relaxed);
@@ -111,20 +112,20 @@ impl PackWriter {
         self.out.write_all(bytes)
     }
 
-    /// Adds an object and returns its id.
+    /// Adds an object and returns the id.
     ///
     /// # Errors
-    /// As the file system.
+    /// Fails on I/O errors.
     pub fn add(&mut self, kind: ObjectKind, data: &[u8]) -> io::Result<Oid> {
         let id = id_of(kind, data);
         self.add_known(id, kind, data)?;
         Ok(id)
     }
 
-    /// Adds an object whose id the caller has computed.
+    /// Adds an object with a precomputed id.
     ///
     /// # Errors
-    /// As the file system.
+    /// Fails on I/O errors.
     pub fn add_known(&mut self, id: Oid, kind: ObjectKind, data: &[u8]) -> io::Result<()> {
         let mut entry = std::mem::take(&mut self.scratch);
         entry.clear();
@@ -136,10 +137,10 @@ impl PackWriter {
         done
     }
 
-    /// Adds a finished entry: header and zlib stream, as it stands in a pack.
+    /// Adds an encoded pack entry: header and zlib stream.
     ///
     /// # Errors
-    /// As the file system.
+    /// Fails on I/O errors.
     pub fn add_compressed(&mut self, id: Oid, entry: &[u8]) -> io::Result<()> {
         self.entries.push(IndexEntry {
             id,
@@ -149,10 +150,10 @@ impl PackWriter {
         self.emit(entry)
     }
 
-    /// Writes the trailer and the index and fsyncs both.
+    /// Writes the trailer and the index, then fsyncs pack and index.
     ///
     /// # Errors
-    /// As [`Self::close`] and [`WrittenPack::seal`].
+    /// See [`Self::close`] and [`WrittenPack::index_and_sync`].
     pub fn finish(self) -> io::Result<SealedPack> {
         self.close()?.seal()
     }
@@ -160,11 +161,11 @@ impl PackWriter {
     /// Writes the trailer.
     ///
     /// # Errors
-    /// As the file system, or when more or fewer objects came than announced.
+    /// Fails on I/O errors or if the object count differs from the declared count.
     pub fn close(mut self) -> io::Result<WrittenPack> {
         if self.entries.len() != self.announced as usize {
             let why = format!(
-                "a pack announced with {} objects got {}",
+                "pack header declares {} objects, but {} were added",
                 self.announced,
                 self.entries.len()
             );
@@ -190,10 +191,10 @@ impl PackWriter {
 }
 
 impl WrittenPack {
-    /// Reads an object back; `None` when it is not in the pack.
+    /// Reads an object from the pack, if present.
     ///
     /// # Errors
-    /// As the file system.
+    /// Fails on I/O errors.
     pub fn read(&self, id: &Oid) -> io::Result<Option<Vec<u8>>> {
         let Ok(at) = self.entries.binary_search_by_key(id, |e| e.id) else {
             return Ok(None);
@@ -209,11 +210,11 @@ impl WrittenPack {
         self.entries.binary_search_by_key(id, |e| e.id).is_ok()
     }
 
-    /// Writes the index and fsyncs both: at the same time, so that the file system can make
-    /// one commit of its own journal out of it.
+    /// Writes the index, then fsyncs pack and index concurrently so the file system can use a
+    /// single journal commit.
     ///
     /// # Errors
-    /// As the file system.
+    /// Fails on I/O errors.
     pub fn seal(self) -> io::Result<SealedPack> {
         let idx = TempPath::try_from_path(self.pack.with_extension("idx"))?;
         let index = write_index(&idx, &self.entries, &self.checksum)?;
@@ -222,7 +223,7 @@ impl WrittenPack {
             let own = self.file.sync_all();
             let other = other
                 .join()
-                .unwrap_or_else(|_| Err(io::Error::other("the thread that syncs an index died")));
+                .unwrap_or_else(|_| Err(io::Error::other("the pack index sync thread panicked")));
             own.and(other)
         })?;
         Ok(SealedPack {
@@ -236,26 +237,26 @@ impl WrittenPack {
 }
 
 impl SealedPack {
-    /// Ids and offsets of what is in it, sorted by id.
+    /// Returns the object ids and offsets, sorted by id.
     pub(super) fn offsets(&self) -> impl Iterator<Item = (Oid, u64)> + '_ {
         self.entries.iter().map(|e| (e.id, e.offset))
     }
 
-    /// Where the pack is now.
+    /// Returns the temporary path of the pack.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.pack
     }
 
-    /// Makes the pack visible, durably.
+    /// Durably moves the pack into `pack_dir`.
     ///
     /// # Errors
-    /// As the file system. It is not visible then: the disk may have lost its names, so nothing
-    /// is to be found in it. Who tries again writes other files.
+    /// Fails on I/O errors. The pack is then removed, because the directory entries may not be
+    /// durable. A retry must write a new pack.
     pub fn install(self, pack_dir: &Path) -> io::Result<()> {
         let to = |ext: &str| pack_dir.join(format!("{}.{ext}", self.name));
         let (pack, idx) = (to("pack"), to("idx"));
-        // The same objects once more: what is there stays there.
+        // An identical pack may already be installed and must survive a failure here.
         let known = idx.exists();
         let persist = |from: TempPath, to: &Path| from.persist(to).map_err(|e| e.error);
         let done = File::open(pack_dir).and_then(|dir| {
@@ -267,7 +268,7 @@ impl SealedPack {
             for path in [idx, pack] {
                 match fs::remove_file(&path) {
                     Err(e) if e.kind() != io::ErrorKind::NotFound => {
-                        tracing::warn!(path = %path.display(), error = %e, "a pack stays that may not last");
+                        tracing::warn!(path = %path.display(), error = %e, "cannot remove a pack that may not be durable");
                     }
                     _ => {}
                 }
@@ -277,7 +278,7 @@ impl SealedPack {
     }
 }
 
-/// Reads a file from an offset on, without moving a cursor that others share.
+/// Reads a file from an offset without moving the shared file position.
 struct From<'a> {
     file: &'a File,
     at: u64,
@@ -291,22 +292,22 @@ impl Read for From<'_> {
     }
 }
 
-/// Kind and size of a whole object in a pack, and where its zlib stream starts.
+/// Returns the kind, size and zlib stream offset of a pack entry.
 ///
 /// # Errors
-/// As the file system, or when there is no whole object.
+/// Fails on I/O errors or if the entry is truncated or a delta.
 pub(super) fn read_entry_header(file: &File, offset: u64) -> io::Result<(ObjectKind, u64, u64)> {
     let mut head = [0; 16];
     let n = From { file, at: offset }.read(&mut head)?;
     let mut bytes = head.iter().take(n).copied().zip(1u64..);
-    let short = || io::Error::other("a pack ends within a header");
+    let short = || io::Error::other("truncated pack entry header");
     let (first, mut used) = bytes.next().ok_or_else(short)?;
     let kind = match (first >> 4) & 7 {
         1 => ObjectKind::Commit,
         2 => ObjectKind::Tree,
         3 => ObjectKind::Blob,
         4 => ObjectKind::Tag,
-        _ => return Err(io::Error::other("not a whole object")),
+        _ => return Err(io::Error::other("pack entry is a delta or has an unknown type")),
     };
     let mut size = u64::from(first & 15);
     let (mut shift, mut more) = (4, first & 0x80 != 0);
@@ -320,10 +321,10 @@ pub(super) fn read_entry_header(file: &File, offset: u64) -> io::Result<(ObjectK
     Ok((kind, size, offset + used))
 }
 
-/// Reads a whole object of a pack.
+/// Reads an object from a pack.
 ///
 /// # Errors
-/// As the file system, or when there is no whole object.
+/// Fails on I/O errors or if the entry is corrupt or a delta.
 pub(super) fn read_entry(file: &File, offset: u64) -> io::Result<(ObjectKind, Vec<u8>)> {
     let (kind, size, at) = read_entry_header(file, offset)?;
     let mut data = Vec::with_capacity(usize::try_from(size).map_err(io::Error::other)?);
@@ -331,25 +332,26 @@ pub(super) fn read_entry(file: &File, offset: u64) -> io::Result<(ObjectKind, Ve
     flate2::bufread::ZlibDecoder::new(from).read_to_end(&mut data)?;
     if data.len() as u64 != size {
         return Err(io::Error::other(
-            "an object of another size than its pack says",
+            "object size differs from the pack entry header",
         ));
     }
     Ok((kind, data))
 }
 
-/// Removes what a crash left behind: everything under `incoming`, and packs and indexes of which
-/// only one survived.
+/// Removes crash leftovers: everything under `incoming`, temporary files, packs without an index,
+/// and indexes without a pack.
 ///
 /// # Errors
-/// As the file system.
+/// Fails on I/O errors.
 pub fn sweep(incoming: &Path, pack_dir: &Path) -> io::Result<()> {
     fs::create_dir_all(incoming)?;
     for e in fs::read_dir(incoming)? {
         let p = e?.path();
         if p.is_dir() {
-            // A git that outlived its node may still write into it; names are never used twice.
+            // An orphaned git process may still be writing here. Failure is harmless: names are
+            // never reused.
             if let Err(e) = fs::remove_dir_all(&p) {
-                tracing::warn!(path = %p.display(), error = %e, "not cleared");
+                tracing::warn!(path = %p.display(), error = %e, "cannot remove leftover directory");
             }
         } else {
             remove(&p)?;
@@ -372,7 +374,7 @@ pub fn sweep(incoming: &Path, pack_dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// A git that outlived its node removes its own as well.
+/// Removes a file if present. An orphaned git process may be cleaning up concurrently.
 fn remove(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -380,10 +382,10 @@ fn remove(path: &Path) -> io::Result<()> {
     }
 }
 
-/// A pack of these objects, in memory.
+/// Encodes `objects` as an in-memory pack.
 ///
 /// # Errors
-/// More objects than a pack can hold.
+/// Fails if the object count exceeds the limit of the pack format.
 pub fn encode(objects: &[(Oid, Object)]) -> io::Result<Vec<u8>> {
     let count = u32::try_from(objects.len()).map_err(io::Error::other)?;
     let mut out = b"PACK\0\0\0\x02".to_vec();
@@ -401,7 +403,7 @@ pub fn encode(objects: &[(Oid, Object)]) -> io::Result<Vec<u8>> {
     Ok(out)
 }
 
-/// The type and size that open a pack entry.
+/// Appends the type and size header of a pack entry.
 pub fn write_entry_header(kind: ObjectKind, size: u64, out: &mut Vec<u8>) {
     let code: u8 = match kind {
         ObjectKind::Commit => 1,
@@ -435,10 +437,11 @@ pub(super) fn deflate(z: &mut Compress, data: &[u8], out: &mut Vec<u8>) -> io::R
     }
 }
 
-/// Writes the index of a pack whose entries are sorted; not durable.
+/// Writes a pack index without syncing. `entries` must be sorted by id.
 fn write_index(path: &Path, entries: &[IndexEntry], pack: &Oid) -> io::Result<File> {
     let mut b = Vec::with_capacity(1032 + entries.len() * 28 + 40);
     b.extend_from_slice(b"\xfftOc\0\0\0\x02");
+    // Fan-out table: cumulative object count by the first byte of the id.
     let mut seen = 0u32;
     let mut rest = entries.iter().peekable();
     for first in 0..=255u8 {
@@ -453,6 +456,7 @@ fn write_index(path: &Path, entries: &[IndexEntry], pack: &Oid) -> io::Result<Fi
     for e in entries.iter() {
         b.extend_from_slice(&e.crc32.to_be_bytes());
     }
+    // Offsets of 2 GiB and above go into a separate table of 64-bit values.
     let mut far = Vec::new();
     for e in entries.iter() {
         let small = u32::try_from(e.offset).ok().filter(|o| *o < 1 << 31);
@@ -518,13 +522,13 @@ mod tests {
             let all = fs::read_dir(repo.pack_dir()).unwrap();
             all.map(|e| e.unwrap().file_name()).collect::<Vec<_>>()
         };
-        // Its index cannot have its name.
+        // Make the rename of the index fail.
         let pack = sealed(b"one");
         let name = repo.pack_dir().join(format!("{}.idx", pack.name));
         fs::remove_file(&pack.idx).unwrap();
         pack.install(&repo.pack_dir()).unwrap_err();
         assert!(names().is_empty() && !name.exists(), "{:?}", names());
-        // The same objects, when they are there already.
+        // Fail again, with an identical pack already installed.
         sealed(b"one").install(&repo.pack_dir()).unwrap();
         let before = names();
         let pack = sealed(b"one");

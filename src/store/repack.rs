@@ -1,8 +1,8 @@
-//! Keeps the number of packs small: each commit adds one, and every lookup asks them all.
+//! Keeps the pack count low, because commits add packs and a lookup may search every pack.
 //!
-//! git looks for deltas meanwhile, at the lowest priority: what is like what was before takes little room
-//! then. On files of some MiB that are written on and on this takes longer than new ones need to come. So
-//! it is given up when too many wait, and done without: a later time finds the deltas.
+//! git searches for deltas during a repack, at the lowest priority. For multi-MiB files under
+//! constant modification, new packs arrive faster than the search proceeds. If the backlog grows
+//! too large, the repack restarts without delta search, leaving the deltas to a later repack.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -17,19 +17,19 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use super::repo::Repo;
 use crate::base::durable;
 
-/// More packs than this are rolled up.
+/// A higher pack count triggers a repack.
 pub const PACKS_WANTED_MAX: usize = 200;
-/// With more than this nobody looks for deltas.
+/// A higher pack count disables the delta search.
 const PACKS_BEARABLE_MAX: usize = if cfg!(test) { 100 } else { 1000 };
-/// With more than this nobody is given way to.
+/// A higher pack count makes the repack run at normal priority.
 const PACKS_URGENT_MIN: usize = 3000;
-/// How often that is looked at.
+/// Interval for checking the pack count during a repack.
 const LOOK_EVERY: Duration = Duration::from_millis(if cfg!(test) { 5 } else { 500 });
 
-/// Number of visible packs of a repository.
+/// Counts the visible packs of a repository.
 ///
 /// # Errors
-/// As the file system.
+/// Fails on I/O errors.
 pub fn packs(repo: &Path) -> io::Result<usize> {
     Ok(indexes(repo)?.len())
 }
@@ -45,12 +45,14 @@ pub(super) fn indexes(repo: &Path) -> io::Result<BTreeSet<PathBuf>> {
     Ok(out)
 }
 
-/// Rolls small packs up into larger ones, so that few are left and most bytes are not copied.
-/// Objects that nothing names are kept, too. Safe beside readers and writers, and at a power
-/// cut: git does not sync the directory, so it is not left to git to remove the small packs.
+/// Merges small packs geometrically, leaving few packs without copying most of the data. Keeps
+/// unreachable objects.
+///
+/// Safe against concurrent readers, writers and power loss. git does not fsync the directory, so
+/// cellfs removes the old packs itself.
 ///
 /// # Errors
-/// When git cannot be run, or what it said.
+/// Fails if git cannot start or reports an error.
 pub fn repack(repo: &Repo) -> io::Result<()> {
     let _one = repo.packing();
     let path = repo.path();
@@ -64,11 +66,11 @@ pub fn repack(repo: &Repo) -> io::Result<()> {
     repo.replace_packs(|| old.iter().try_for_each(|p| remove(p)))
 }
 
-/// Runs work on a thread that gives way to all others, and with it what the work starts.
+/// Runs `work` on a thread with the lowest CPU priority. Child processes inherit the priority.
 pub(super) fn quietly<T: Send>(work: impl FnOnce() -> T + Send) -> io::Result<T> {
     let nice = || {
         if let Err(e) = rustix::process::setpriority_process(None, 19) {
-            tracing::debug!(error = %e, "packs are rolled up at the usual priority");
+            tracing::debug!(error = %e, "cannot lower the priority; repacking at normal priority");
         }
         work()
     };
@@ -76,12 +78,12 @@ pub(super) fn quietly<T: Send>(work: impl FnOnce() -> T + Send) -> io::Result<T>
         let thread = std::thread::Builder::new()
             .name("repack".to_owned())
             .spawn_scoped(s, nice)?;
-        let died = |_| io::Error::other("the thread that rolls packs up died");
+        let died = |_| io::Error::other("the repack thread panicked");
         thread.join().map_err(died)
     })
 }
 
-/// git on a repository, untouched by anybody's configuration, on one processor.
+/// Builds a single-threaded git command ignoring system and user configuration.
 pub(super) fn git(repo: &Path) -> Command {
     let mut c = Command::new(crate::base::git_program::git_program());
     c.env_clear()
@@ -95,7 +97,7 @@ pub(super) fn git(repo: &Path) -> Command {
     c
 }
 
-/// Runs git; what it printed.
+/// Runs git and returns stdout.
 pub(super) fn run(command: &mut Command) -> io::Result<Vec<u8>> {
     said(command.output()?)
 }
@@ -108,7 +110,8 @@ fn said(out: Output) -> io::Result<Vec<u8>> {
     Err(io::Error::other(format!("git: {said}")))
 }
 
-/// Waits for git and all that it started, as long as it is to go on. It has a process group of its own.
+/// Waits for git while `should_continue` returns true, otherwise terminates the process group and
+/// returns `None`. `child` must lead a process group.
 fn wait_while(mut child: Child, goes_on: impl Fn() -> bool) -> io::Result<Option<Output>> {
     while child.try_wait()?.is_none() {
         if !goes_on() {
@@ -124,7 +127,7 @@ fn wait_while(mut child: Child, goes_on: impl Fn() -> bool) -> io::Result<Option
     child.wait_with_output().map(Some)
 }
 
-/// What git leaves behind when it is ended.
+/// Removes the temporary files of a terminated git process.
 fn clear(path: &Path, pid: u32) -> io::Result<()> {
     let begins = format!(".tmp-{pid}-");
     for e in fs::read_dir(path.join("objects/pack"))? {
@@ -136,8 +139,8 @@ fn clear(path: &Path, pid: u32) -> io::Result<()> {
     Ok(())
 }
 
-/// Writes the larger packs, durably; the indexes of packs that are in them. With deltas it may be given
-/// up: none then.
+/// Durably writes the merged packs and returns the index paths of the now redundant packs. Returns
+/// `None` if the delta search was abandoned.
 fn roll_up(path: &Path, with_deltas: bool) -> io::Result<Option<Vec<PathBuf>>> {
     let is_bearable = || packs(path).map_or(true, |n| n <= PACKS_BEARABLE_MAX);
     let goes_on = || !with_deltas || is_bearable();
@@ -166,7 +169,7 @@ fn roll_up(path: &Path, with_deltas: bool) -> io::Result<Option<Vec<PathBuf>>> {
     within(before, &new).map(Some)
 }
 
-/// Those of the packs that may go: all of their objects are in the new ones.
+/// Returns the `old` packs fully contained in the `new` packs and not protected by a `.keep` file.
 pub(super) fn within(old: BTreeSet<PathBuf>, new: &BTreeSet<PathBuf>) -> io::Result<Vec<PathBuf>> {
     let mut larger = Vec::new();
     for p in new {
@@ -181,7 +184,7 @@ pub(super) fn within(old: BTreeSet<PathBuf>, new: &BTreeSet<PathBuf>) -> io::Res
     Ok(out)
 }
 
-/// Without its index nobody looks for the pack, so the index goes first.
+/// Removes a pack, index first, because readers find packs through the index.
 pub(super) fn remove(index: &Path) -> io::Result<()> {
     for ext in ["idx", "rev", "pack"] {
         match fs::remove_file(index.with_extension(ext)) {
@@ -234,7 +237,7 @@ mod tests {
     fn files_that_are_like_one_another_are_rolled_up_however_many_come_meanwhile() {
         let dir = tempfile::tempdir().unwrap();
         let repo = Repo::create(&dir.path().join("r")).unwrap();
-        // Deltas of these take git some 100 ms each.
+        // The delta search takes git about 100 ms per blob.
         let mut bytes: Vec<u8> = (0..1_500_000_u32)
             .map(|n| (n.wrapping_mul(n) >> 7).to_le_bytes()[0])
             .collect();
@@ -272,11 +275,11 @@ mod tests {
     fn objects_are_never_missing_while_packs_are_replaced() {
         let dir = tempfile::tempdir().unwrap();
         let repo = Repo::create(&dir.path().join("r")).unwrap();
-        // Too large to be kept in memory, so that each read looks in the packs.
+        // Too large for the object cache, so every read goes to the packs.
         let bytes = |n: u8| vec![n; 70_000];
         let put = |n| repo.put(ObjectKind::Blob, bytes(n)).unwrap();
         let ids: Vec<_> = (0..20).map(put).collect();
-        // From here on no pack is open, and the indexes know only the small ones.
+        // After the refresh no pack is open, and gix knows only the small packs.
         repo.refresh();
         let old = roll_up(repo.path(), true).unwrap().unwrap();
         assert!(old.len() > 10);

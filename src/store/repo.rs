@@ -1,7 +1,7 @@
-//! One bare repository: reading by gix, writing by whole packs, refs as plain files.
+//! A bare git repository. Reads use gix, writes add whole packs, and refs are plain files.
 //!
-//! Invariant: objects are only ever added. Threads: any; handles of gix are pooled, since one
-//! handle serves one thread at a time.
+//! Invariant: objects are never removed. Threads: callable from any thread. gix handles are pooled
+//! because a handle cannot be used concurrently.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -24,21 +24,21 @@ mod ref_files;
 
 type Handle = gix::odb::Cache<gix::odb::store::Handle<Arc<gix::odb::Store>>>;
 
-/// Packs that one store can have open. gix fixes the number when a store is opened.
+/// Maximum number of open packs. gix fixes the limit when opening the store.
 const PACKS_MAX: u16 = 8192;
-/// Objects up to this size are kept decoded.
+/// Largest object kept in the cache of decoded objects.
 const CACHED_OBJECT_BYTES_MAX: usize = 64 << 10;
-/// Room for decoded objects.
+/// Capacity of the cache of decoded objects.
 const CACHED_BYTES_MAX: usize = 32 << 20;
-/// What the cache needs for one besides.
+/// Cache overhead per object, in bytes.
 const CACHED_EACH: usize = 128;
-/// Packs and objects that may be young at a time.
+/// Limits on unscanned packs and objects. Reaching either limit triggers a rescan.
 const YOUNG_PACKS_MAX: usize = 64;
 const YOUNG_OBJECTS_MAX: usize = 100_000;
 /// Memory for delta bases, per handle.
 const DELTA_CACHE_BYTES: usize = 16 << 20;
 
-/// See the module.
+/// The bare git repository of a volume.
 pub struct Repo {
     path: PathBuf,
     store: Arc<gix::odb::Store>,
@@ -46,25 +46,26 @@ pub struct Repo {
     recent: Mutex<BytesLru<Oid, Object>>,
     young: RwLock<Young>,
     tail: RwLock<Tail>,
-    /// Held while what waits is written.
+    /// Serializes [`Self::flush_held`].
     settling: Mutex<()>,
-    /// Held while packs are made of packs.
+    /// Serializes repack and gc.
     packing: Mutex<()>,
-    /// Locked for writing while packs are replaced: a miss meanwhile does not count.
+    /// Write-locked while packs are replaced. A lookup missing during a replacement is retried.
     replacing: RwLock<()>,
 }
 
-/// Handles that nobody uses, all of them made since gix last looked for packs. One that is older
-/// tells by an address in memory whether it is outdated, and an address may come again: it would
-/// miss what came since.
+/// Idle gix handles created since the last scan of the pack directory.
+///
+/// Older handles are discarded: gix detects staleness by comparing a memory address, so address
+/// reuse could hide new packs.
 #[derive(Default)]
 struct Idle {
     looked: u64,
     handles: Vec<Handle>,
 }
 
-/// Packs that were installed since gix last looked: it looks at every pack each time, which
-/// would cost more than a commit.
+/// Packs installed since the last scan. Indexed here because a gix rescan visits every pack and
+/// costs more than a commit.
 #[derive(Default)]
 struct Young {
     packs: Vec<Arc<File>>,
@@ -73,7 +74,7 @@ struct Young {
 
 impl std::fmt::Debug for Repo {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Repo")
+        f.debug_struct("BareRepo")
             .field("path", &self.path)
             .finish_non_exhaustive()
     }
@@ -87,10 +88,10 @@ fn store_error(at: &'static str) -> impl Fn(Box<dyn std::error::Error>) -> Objec
 }
 
 impl Repo {
-    /// Creates a bare repository, or completes one that a crash left half made.
+    /// Creates a bare repository, or completes a creation interrupted by a crash.
     ///
     /// # Errors
-    /// As the file system.
+    /// Fails on I/O errors.
     pub fn create(path: &Path) -> io::Result<Self> {
         for d in ["objects/pack", "objects/info", "info", "incoming"] {
             durable::dirs(&path.join(d))?;
@@ -103,15 +104,15 @@ impl Repo {
         }
         let config = "[core]\n\trepositoryformatversion = 0\n\tfilemode = true\n\tbare = true\n";
         write_once(&path.join("config"), config.as_bytes())?;
-        // Last: a directory without HEAD is no repository.
+        // Write HEAD last: git recognizes the repository only once HEAD exists.
         write_once(&path.join("HEAD"), b"ref: refs/heads/main\n")?;
         Self::open(path)
     }
 
-    /// Opens a repository and clears what a crash left in it.
+    /// Opens a repository and removes crash leftovers.
     ///
     /// # Errors
-    /// As the file system.
+    /// Fails on I/O errors.
     pub fn open(path: &Path) -> io::Result<Self> {
         sweep(&path.join("incoming"), &path.join("objects/pack"))?;
         let options = Options {
@@ -135,25 +136,25 @@ impl Repo {
             packing: Mutex::default(),
             replacing: RwLock::default(),
         };
-        // All packs there are, before somebody looks for an object: of two that load packs at once,
-        // one may miss what the other loads.
+        // Load every pack before the first lookup. With concurrent lazy loading, a thread can miss
+        // a pack being loaded by a second thread.
         repo.refresh();
         Ok(repo)
     }
 
-    /// Where the repository is.
+    /// Returns the repository path.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Where packs are written before they are visible.
+    /// Returns the directory for packs under construction.
     #[must_use]
     pub fn incoming_dir(&self) -> PathBuf {
         self.path.join("incoming")
     }
 
-    /// Where visible packs are.
+    /// Returns the directory of installed packs.
     #[must_use]
     pub fn pack_dir(&self) -> PathBuf {
         self.path.join("objects/pack")
@@ -163,7 +164,7 @@ impl Repo {
         self.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A handle, and how often gix had looked for packs before it was made.
+    /// Returns the current scan generation and a pooled or new handle.
     fn handle(&self) -> (u64, Handle) {
         let (looked, idle) = {
             let mut idle = self.idle();
@@ -176,7 +177,7 @@ impl Repo {
                     DELTA_CACHE_BYTES,
                 ))
             });
-            // A miss must not cost a directory scan: `refresh` says when there is news.
+            // A miss must not trigger a directory scan. `refresh` rescans explicitly.
             h.refresh_never();
             h
         };
@@ -190,7 +191,7 @@ impl Repo {
         }
     }
 
-    /// Looks for packs that came since: after an install, and after git wrote some.
+    /// Rescans the pack directory to pick up packs installed by cellfs or written by git.
     pub fn refresh(&self) {
         // gix rescans on a miss in this mode, so miss on purpose.
         let h = self.store.to_cache_arc();
@@ -207,16 +208,15 @@ impl Repo {
         drop(old);
     }
 
-    /// Waits until nobody else makes packs of packs, and keeps others from it.
+    /// Takes the lock serializing repack and gc.
     pub(super) fn packing(&self) -> MutexGuard<'_, ()> {
         self.packing.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Removes packs whose objects are in other packs, too: `remove` does it. Readers do not
-    /// notice.
+    /// Calls `remove` to delete redundant packs without disturbing concurrent readers.
     ///
     /// # Errors
-    /// As `remove`.
+    /// Returns the error of `remove`.
     pub fn replace_packs(&self, remove: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         self.refresh();
         let _alone = self
@@ -228,13 +228,13 @@ impl Repo {
         done
     }
 
-    /// How often gix looked for packs; waits while some are replaced.
+    /// Returns the scan generation. Blocks while packs are being replaced.
     fn looked(&self) -> u64 {
         let _still = self.replacing.read();
         self.idle().looked
     }
 
-    /// Looks in the packs, and once more if gix looked for packs while this looked in vain.
+    /// Runs a lookup in the packs. Retries if the lookup failed during a concurrent rescan.
     fn look<T>(
         &self,
         mut inside: impl FnMut(&Handle) -> Result<Option<T>, ObjectError>,
@@ -249,22 +249,22 @@ impl Repo {
         }
     }
 
-    /// The pack and offset of an object that was installed lately.
+    /// Returns the pack and offset of an object installed since the last scan.
     fn young(&self, id: &Oid) -> Option<(Arc<File>, u64)> {
         let y = self.young.read().unwrap_or_else(PoisonError::into_inner);
         let (pack, offset) = y.at.get(id)?;
         Some((y.packs.get(*pack)?.clone(), *offset))
     }
 
-    /// Makes a sealed pack visible, durably.
+    /// Durably installs a synced pack.
     ///
     /// # Errors
-    /// As the file system.
+    /// Fails on I/O errors.
     pub fn install(&self, pack: SealedPack) -> io::Result<()> {
         let file = Arc::new(File::open(pack.path())?);
         let offsets: Vec<(Oid, u64)> = pack.offsets().collect();
         if let Err(e) = pack.install(&self.pack_dir()) {
-            // Somebody may have looked while it was there.
+            // A concurrent scan may have seen the pack before the rollback.
             self.refresh();
             return Err(e);
         }
@@ -294,10 +294,10 @@ impl Repo {
         o
     }
 
-    /// Size of an object in bytes, from its header.
+    /// Returns the size of an object in bytes, reading only the header.
     ///
     /// # Errors
-    /// When it is missing or the store fails.
+    /// Fails if the object is missing or unreadable.
     pub fn size(&self, id: &Oid) -> Result<u64, ObjectError> {
         if let Ok(r) = self.recent.lock()
             && let Some(o) = r.peek(id)
@@ -319,33 +319,33 @@ impl Repo {
         found.map_or(Err(ObjectError::Missing(*id)), |header| Ok(header.size()))
     }
 
-    /// Takes objects that `log` makes safe; it returns the number of its entry. They can be
-    /// read from now on, by this process alone until [`Self::settle`].
+    /// Holds objects in memory, readable only by this process until [`Self::flush_held`]. `log`
+    /// must journal the objects and return the entry number.
     ///
     /// # Errors
-    /// Those of `log`; nothing is taken then.
+    /// Returns the error of `log` without holding the objects.
     pub fn hold<E>(
         &self,
         objects: Vec<(Oid, Object)>,
         log: impl FnOnce() -> Result<u64, E>,
     ) -> Result<(), E> {
-        // Under the lock, so that whoever trims the log and asks what waits does not miss it.
+        // Journal under the lock, so a concurrent journal trim sees the entry as still needed.
         let mut tail = self.tail.write().unwrap_or_else(PoisonError::into_inner);
         tail.add(log()?, objects);
         Ok(())
     }
 
-    /// What was taken by [`Self::hold`] and is in no pack yet.
+    /// Describes the objects passed to [`Self::hold`] and not yet written to a pack.
     #[must_use]
     pub fn waiting(&self) -> Option<Waiting> {
         let tail = self.tail.read().unwrap_or_else(PoisonError::into_inner);
         tail.waiting()
     }
 
-    /// Writes all that waits as one pack, durably.
+    /// Durably writes the held objects as a single pack.
     ///
     /// # Errors
-    /// As the file system; all of it still waits then.
+    /// Fails on I/O errors. The objects then remain held.
     pub fn settle(&self) -> io::Result<()> {
         let _one = self.settling.lock().unwrap_or_else(PoisonError::into_inner);
         let (batches, objects) = {
@@ -366,10 +366,10 @@ impl Repo {
         tail.find(id).cloned()
     }
 
-    /// Makes objects durable in one pack.
+    /// Durably writes `objects` as a single pack.
     ///
     /// # Errors
-    /// As the file system; nothing is visible then.
+    /// Fails on I/O errors, without making any object visible.
     pub fn flush(&self, objects: Vec<(Oid, Object)>) -> io::Result<()> {
         if objects.is_empty() {
             return Ok(());

@@ -1,10 +1,11 @@
-//! Objects of small commits, from when the log that the caller keeps holds them until they are
-//! in a pack.
+//! Holds the objects of small commits in memory between the journal write and the pack write.
 //!
-//! A pack costs two files, two renames and two rounds of fsync, several milliseconds; a line in
-//! a log costs one fsync. So small commits go to the log, and now and then one pack takes all of
-//! them. Invariant: an object is here from before it is named until its pack is durable. Plain
-//! data; the repository guards it.
+//! A pack costs two files, two renames and two rounds of fsync (several milliseconds), while a
+//! journal entry costs a single fsync. Small commits therefore go to the journal and are packed in
+//! batches.
+//!
+//! Invariant: an object is held from before the first reference until the object's pack is durable.
+//! The repository provides the locking.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::Instant;
@@ -12,7 +13,7 @@ use std::time::Instant;
 use super::objects::Object;
 use crate::base::id::Oid;
 
-/// See the module.
+/// Journaled objects not yet written to a pack.
 #[derive(Debug, Default)]
 pub(super) struct Tail {
     objects: HashMap<Oid, Object>,
@@ -22,20 +23,20 @@ pub(super) struct Tail {
 
 #[derive(Debug)]
 struct Batch {
-    /// Where the log holds it.
+    /// Number of the journal entry containing the objects.
     entry: u64,
     since: Instant,
     ids: Vec<Oid>,
 }
 
-/// How much waits for a pack.
+/// Age and size of the objects waiting for a pack.
 #[derive(Debug, Clone, Copy)]
 pub struct Waiting {
-    /// The log's first entry that is still needed.
+    /// The oldest journal entry still needed.
     pub entry: u64,
-    /// Since when that waits.
+    /// Time when the oldest batch was added.
     pub since: Instant,
-    /// Size of all objects in bytes, not compressed.
+    /// Total uncompressed size of the objects.
     pub bytes: usize,
 }
 
@@ -72,13 +73,13 @@ impl Tail {
         })
     }
 
-    /// All batches there are, for a pack; their number, to be given to [`Self::settled`].
+    /// Returns the batch count, for [`Self::mark_packed`], and the held objects.
     pub(super) fn all(&self) -> (usize, Vec<(Oid, Object)>) {
         let objects = self.objects.iter().map(|(id, o)| (*id, o.clone()));
         (self.batches.len(), objects.collect())
     }
 
-    /// The first `batches` are in a durable pack.
+    /// Releases the oldest `batches` batches once a durable pack contains the objects.
     pub(super) fn settled(&mut self, batches: usize) {
         for b in self.batches.drain(..batches.min(self.batches.len())) {
             for id in b.ids {

@@ -1,8 +1,7 @@
-//! What is known of one file that is wanted: which pieces lack, who holds them, how it gets on.
+//! Scheduler state per file: missing chunks, availability at peers, and progress.
 //!
-//! Invariant: what is asked of somebody lacks. Memory: a bit for each piece for what lacks and one
-//! for what is asked, a bit for each peer that holds a part, and two bytes for each piece as soon
-//! as there is one.
+//! Invariant: every requested chunk is missing. Memory per chunk: a missing bit, a requested bit, a
+//! bit per partial holder, and a two-byte counter once a partial holder exists.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,34 +9,34 @@ use std::sync::Arc;
 use super::pieces::{Holding, Pieces};
 use crate::base::id::NodeId;
 
-/// A peer is asked again what it holds after this long, doubling up to the second while its answer
-/// stays the same.
+/// Initial interval between availability queries. Doubles up to the maximum while the answer is
+/// unchanged.
 const AGAIN_MS: u64 = 2_000;
 const AGAIN_MS_MAX: u64 = 30_000;
-/// For each so many bytes of an answer the first pause is that much longer: what is told stays
-/// far below what is sent.
+/// The initial interval grows by `REQUERY_MS` per this many response bytes, keeping query traffic
+/// far below chunk traffic.
 const ANSWER_BYTES: u64 = 4096;
-/// Words in which the rarest piece is looked for; of a longer file, in so many somewhere.
+/// Number of bitmap words searched for the rarest chunk, from a random start.
 const SCAN_WORDS: usize = 1024;
-/// Pieces that follow one another and are asked of one peer: disks read and write on then, and the
-/// list of what is there stays short.
+/// Maximum run of consecutive chunks requested from a peer. Runs keep disk access sequential and
+/// availability lists short.
 const STRETCH_MAX: u32 = 16;
-/// First pause after our own disk failed; doubles up to the second.
+/// Initial backoff after a local disk failure. Doubles up to the maximum.
 const DISK_REST_MS: u64 = 500;
 const DISK_REST_MS_MAX: u64 = 30_000;
-/// The rate of a file is measured over so long.
+/// Measurement interval for a file's rate.
 const METER_MS: u64 = 1_000;
 
-/// What one peer has of the file, as far as it said.
+/// A peer's reported chunks of the file, and the query schedule.
 #[derive(Debug)]
 pub(super) struct Holder {
     pub(super) what: Holding,
-    /// It was asked and has not answered.
+    /// The start of the outstanding query, if any.
     pub(super) asked_at: Option<u64>,
-    /// When to ask.
+    /// The time of the next query.
     pub(super) next: u64,
     pause: u64,
-    /// It has answered once.
+    /// Whether the peer has ever answered.
     pub(super) is_known: bool,
 }
 
@@ -56,22 +55,22 @@ impl Default for Holder {
 #[derive(Debug)]
 pub(super) struct Wanted {
     pub(super) lens: Arc<[u32]>,
-    /// All of it is wanted, not only what readers wait for.
+    /// Whether to download the whole file instead of only the readers' chunks.
     pub(super) keep: bool,
     pub(super) lacking: Pieces,
     pub(super) asked: Pieces,
     pub(super) holders: BTreeMap<NodeId, Holder>,
-    /// For each piece, how many peers that hold a part of the file hold it. Empty if none does.
+    /// Number of partial holders per chunk. Empty until a partial holder appears.
     common: Vec<u16>,
     pub(super) total: u64,
     pub(super) left: u64,
-    /// What came from whom.
+    /// Bytes received per peer.
     pub(super) from: BTreeMap<NodeId, u64>,
     meter: (u64, u64),
     pub(super) rate: u64,
     pub(super) rests_until: u64,
     faults: u32,
-    /// Since when nobody can be asked for what lacks.
+    /// The start of the current stall.
     pub(super) stuck_since: Option<u64>,
     pub(super) stuck_told: bool,
 }
@@ -124,7 +123,7 @@ impl Wanted {
         self.common.get(piece as usize).copied().unwrap_or(0)
     }
 
-    /// Takes note of what a peer says that it holds; gives how long it took to say it.
+    /// Records a peer's availability. Returns the query's response time.
     pub(super) fn told(&mut self, peer: NodeId, what: Holding, now: u64) -> Option<u64> {
         let what = match what {
             Holding::Some(p) if p.len() != self.lacking.len() => Holding::Nothing,
@@ -156,7 +155,7 @@ impl Wanted {
         took
     }
 
-    /// A peer did not say what it holds.
+    /// Backs off after a failed availability query.
     pub(super) fn silent(&mut self, peer: NodeId, now: u64) {
         let holder = self.holders.entry(peer).or_default();
         holder.asked_at = None;
@@ -164,7 +163,7 @@ impl Wanted {
         holder.next = now + holder.pause;
     }
 
-    /// A peer has not got a piece after all.
+    /// Records that a peer lacks an advertised chunk.
     pub(super) fn has_not(&mut self, peer: NodeId, piece: u32) {
         let Some(mut holder) = self.holders.remove(&peer) else {
             return;
@@ -192,7 +191,7 @@ impl Wanted {
         self.holders.get(&peer).is_some_and(|h| h.what.has(piece))
     }
 
-    /// Whether a peer holds anything that lacks.
+    /// Returns whether a peer has any missing chunk.
     pub(super) fn helps(&self, peer: NodeId) -> bool {
         let what = self.holders.get(&peer).map(|h| &h.what);
         let what = what.filter(|w| **w != Holding::Nothing);
@@ -200,12 +199,12 @@ impl Wanted {
         what.is_some_and(|w| (0..lacking.words()).any(|n| w.word(n) & lacking.word(n) != 0))
     }
 
-    /// Whether a piece lacks and nobody is asked for it.
+    /// Returns whether a chunk is missing and not yet requested.
     pub(super) fn is_open(&self, piece: u32) -> bool {
         self.lacking.has(piece) && !self.asked.has(piece)
     }
 
-    /// A piece is here.
+    /// Marks a chunk as stored. Returns whether the chunk was missing.
     pub(super) fn came(&mut self, piece: u32, from: Option<(NodeId, u32)>, now: u64) -> bool {
         if !self.lacking.remove(piece) {
             return false;
@@ -231,15 +230,15 @@ impl Wanted {
         }
     }
 
-    /// Our own disk did not take a piece.
+    /// Pauses the download after a local write failure.
     pub(super) fn disk_failed(&mut self, now: u64) {
         let pause = (DISK_REST_MS << self.faults.min(10)).min(DISK_REST_MS_MAX);
         self.faults += 1;
         self.rests_until = now + pause;
     }
 
-    /// The piece to ask a peer for that fewest others hold, of several one at random, and how many
-    /// behind it are as rare. None if it holds nothing that is open.
+    /// Picks the rarest unrequested chunk held by `peer`, breaking ties randomly. Returns the index
+    /// and the length of the run of equally rare chunks starting there.
     pub(super) fn rarest(&self, peer: NodeId, chance: u32) -> Option<(u32, u32)> {
         let holder = self.holders.get(&peer)?;
         let len = self.lacking.len().max(1);
@@ -247,7 +246,8 @@ impl Wanted {
         let (words, first) = (self.lacking.words(), from as usize / 64);
         let behind = u64::MAX << (from % 64);
         let mut best: Option<(u16, u32)> = None;
-        // The first word twice: its end first, its beginning at last.
+        // The scan wraps around, so the first word is visited twice: high bits first, low bits
+        // last.
         for n in 0..=words {
             let at = (first + n) % words.max(1);
             let mask = match n {

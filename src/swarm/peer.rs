@@ -1,54 +1,54 @@
-//! What is known of one peer: how fast it is, what is asked of it, whether it is put aside.
+//! Scheduler state per peer: speed, outstanding requests and suspension.
 //!
-//! Invariant: what is under way from a peer never exceeds its window by more than what readers
-//! wait for. The window is twice what is on the way at the best rate of late, and a little: it
-//! doubles in each round trip while the rate does. A peer whose disk or processor takes longer
-//! than the way is found by trying: its window is doubled now and then, and stays so if more came.
+//! Invariant: only urgent requests may exceed a peer's window. The window is twice the
+//! bandwidth-delay product at the best recent rate, plus a constant, and so doubles per round trip
+//! while the rate doubles. Probing detects a peer whose disk or CPU latency exceeds the network
+//! latency: the window is doubled periodically, and stays doubled if throughput rises.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use super::{Class, File};
 
-/// The window of a peer that nothing has come from yet, and what is added to that of others.
+/// The initial window, also added to every computed window.
 const WINDOW_BYTES_MIN: u64 = 512 << 10;
-/// The largest window: what the connections keep under way.
+/// The largest window, matching the connection's send window.
 const WINDOW_BYTES_MAX: u64 = 8 << 20;
-/// Pieces under way from one peer; each is a stream.
+/// Maximum number of outstanding requests per peer. A request uses a stream.
 pub(super) const ASKS_MAX: usize = 64;
-/// What readers wait for may be under way beyond the window.
+/// Urgent bytes allowed in flight beyond the window.
 const URGENT_BYTES_MAX: u64 = 4 << 20;
-/// The rate of a peer that has none yet, bytes a second.
+/// The rate assumed before the first measurement, in bytes per second.
 const FIRST_RATE: u64 = 4 << 20;
-/// A rate is measured over at least this long.
+/// Minimum duration of a rate sample.
 const ROUND_MS: u64 = 50;
-/// Rates that are remembered: the best of them counts.
+/// Number of rate samples kept. The estimate is the maximum.
 const ROUNDS: usize = 8;
-/// The round trip of a peer that has none yet, and the shortest that windows are made for: a disk
-/// and a scheduler answer no faster.
+/// The round-trip time assumed before the first measurement. Windows are sized for at least
+/// `SHORTEST_RTT_MS`, to cover disk and scheduling latency.
 const FIRST_RTT_MS: u64 = 100;
 const SHORTEST_RTT_MS: u64 = 20;
-/// A doubled window stays if so many percent more come.
+/// A doubled window is kept if throughput reaches this percentage of the previous rate.
 const WORTH: u64 = 120;
-/// Rounds until it is tried again, after it was of no use.
+/// Rounds between an unsuccessful probe and the next probe.
 const TRY_AGAIN: u32 = 16;
-/// First pause of a peer that failed; doubles up to the second.
+/// Initial suspension after a failure. Doubles up to the maximum.
 const REST_MS: u64 = 100;
 const REST_MS_MAX: u64 = 10_000;
-/// Pieces that a peer says it holds and has not, one after the other, until that is a failure.
+/// Consecutive advertised but absent chunks tolerated before counting a failure.
 const ABSENT_MAX: u32 = 16;
-/// First pause of one that sent what it was not asked for; doubles up to the second.
+/// Initial suspension after corrupt data. Doubles up to the maximum.
 const LIE_REST_MS: u64 = 30_000;
 const LIE_REST_MS_MAX: u64 = 3_600_000;
 
-/// A piece that was asked for.
+/// An outstanding chunk request.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Asked {
     pub(super) at: u64,
     pub(super) len: u32,
     pub(super) class: Class,
-    /// The how-manieth of this peer: it answers in this order, within a class.
+    /// Sequence number per peer. Within a class, the peer responds in sequence order.
     pub(super) number: u64,
-    /// When it should be here.
+    /// The expected arrival time.
     pub(super) due: u64,
 }
 
@@ -59,30 +59,31 @@ pub(super) struct Peer {
     pub(super) under_way: u64,
     urgent_under_way: u64,
     next_number: u64,
-    /// When it last gave a sign of life.
+    /// The time of the peer's last activity.
     pub(super) heard: u64,
     rtt: Option<u64>,
-    /// The round that is being measured: since when, and how much has come.
+    /// The current rate sample: start time and bytes received.
     round: (u64, u64),
     rates: VecDeque<u64>,
-    /// The same of as much as a window holds.
+    /// Like `round`, but spanning a full window of bytes.
     windowful: (u64, u64),
-    /// The window that trying found, and whether what is asked for met its end since then.
+    /// The window found by probing. `is_full` records whether requests filled the window during the
+    /// current sample.
     tried: u64,
     is_full: bool,
-    /// What came at half of the window that is being tried, and rounds since that began.
+    /// The running probe: the rate before doubling, and the rounds since.
     trial: Option<(u64, u32)>,
     rounds: u32,
     failures: u32,
-    /// How often it had not got what it said it held, since it last gave something.
+    /// Advertised but absent chunks since the last received chunk.
     absent: u32,
     lies: u32,
     pub(super) rests_until: u64,
-    /// The stretch that it is working through.
+    /// The current run of consecutive chunks: file, next index and remaining count.
     pub(super) stretch: Option<(File, u32, u32)>,
-    /// There was nothing for it when it was last looked at.
+    /// The last search found no chunk to request from the peer.
     pub(super) is_dry: bool,
-    /// Bytes that came from it.
+    /// Total bytes received.
     pub(super) bytes: u64,
 }
 
@@ -117,12 +118,12 @@ impl Peer {
         self.up && self.rests_until <= now
     }
 
-    /// Whether it was found to lie and is put aside for that.
+    /// Returns whether the peer is suspended after sending corrupt data.
     pub(super) fn is_put_aside(&self, now: u64) -> bool {
         self.lies > 0 && self.rests_until > now
     }
 
-    /// Bytes a second, the best of late.
+    /// Returns the best recent rate, in bytes per second.
     pub(super) fn rate(&self) -> u64 {
         let best = self.rates.iter().copied().max();
         best.unwrap_or(FIRST_RATE).max(1)
@@ -146,8 +147,8 @@ impl Peer {
         by_the_way.max(self.tried).min(WINDOW_BYTES_MAX)
     }
 
-    /// Whether one more of this length and class may be asked of it. One always may: a piece can
-    /// be larger than a window.
+    /// Returns whether a further request fits. The first request always fits, because a chunk can
+    /// exceed the window.
     pub(super) fn has_room(&self, len: u32, class: Class) -> bool {
         if self.asked.len() >= ASKS_MAX {
             return false;
@@ -160,13 +161,13 @@ impl Peer {
         }
     }
 
-    /// How long it takes to send so many bytes.
+    /// Estimates the time to transfer `bytes`.
     pub(super) fn takes_ms(&self, bytes: u64) -> u64 {
         bytes.saturating_mul(1000) / self.rate()
     }
 
-    /// When a piece that is asked of it now should be here, from now: it answers what is urgent
-    /// first, and the rest in turn.
+    /// Estimates the latency of a new request. The peer sends urgent chunks first and the rest in
+    /// order.
     pub(super) fn expected_ms(&self, len: u32, class: Class) -> u64 {
         let before = if class == Class::Urgent {
             self.urgent_under_way
@@ -176,7 +177,7 @@ impl Peer {
         self.rtt_ms() + self.takes_ms(before + u64::from(len))
     }
 
-    /// How much it sends before a piece that it was asked for.
+    /// Returns the bytes queued before an outstanding request.
     pub(super) fn ahead_of(&self, asked: &Asked) -> u64 {
         let before = |a: &&Asked| (a.class, a.number) < (asked.class, asked.number);
         self.asked
@@ -204,12 +205,12 @@ impl Peer {
         if class == Class::Urgent {
             self.urgent_under_way += u64::from(len);
         }
-        // The next would not fit.
+        // The window counts as full if a further chunk of the same size would not fit.
         self.is_full |= self.under_way + u64::from(len) > self.window();
         self.asked.insert((file, piece), asked);
     }
 
-    /// It is not asked for this any more, whatever became of it.
+    /// Removes an outstanding request, regardless of the outcome.
     pub(super) fn forget(&mut self, file: File, piece: u32) -> Option<Asked> {
         let asked = self.asked.remove(&(file, piece))?;
         self.under_way -= u64::from(asked.len);
@@ -219,7 +220,7 @@ impl Peer {
         Some(asked)
     }
 
-    /// A piece of this length came, by so many bytes.
+    /// Records a received chunk of length `len`, transmitted as `bytes` bytes.
     pub(super) fn came(&mut self, len: u32, bytes: u32, now: u64) {
         self.heard = now;
         self.failures = 0;
@@ -242,14 +243,14 @@ impl Peer {
         }
     }
 
-    /// Looks whether a larger window is of use. A round has ended in which so much came a second.
+    /// Advances window probing after a round with the given rate.
     fn try_more(&mut self, rate: u64) {
         if !self.is_full {
             return;
         }
         self.rounds += 1;
         match self.trial {
-            // What came in the first round was asked for before.
+            // Skip the first round, whose chunks were requested with the old window.
             Some((_, 0)) => self.trial = self.trial.map(|(before, _)| (before, 1)),
             Some((before, _)) if rate * 100 < before * WORTH => {
                 self.tried = (self.tried / 2).max(WINDOW_BYTES_MIN);
@@ -270,25 +271,25 @@ impl Peer {
         (self.trial, self.rounds) = (None, TRY_AGAIN);
     }
 
-    /// It answered a question this long after it was asked.
+    /// Records a query's response time as a round-trip sample.
     pub(super) fn answered(&mut self, took: u64) {
         self.rtt = Some(self.rtt.map_or(took, |r| r.min(took)));
     }
 
-    /// It did not give what it was asked for, or not in time.
+    /// Suspends the peer after a failed or late request.
     pub(super) fn fails(&mut self, now: u64) {
         if self.rests_until > now {
-            // Of all that one break ends, the first counts.
+            // An outage fails many requests. Count only the first.
             return;
         }
         let pause = (REST_MS << self.failures.min(10)).min(REST_MS_MAX);
         self.failures += 1;
         self.rests_until = self.rests_until.max(now + pause);
-        // What it could do before says nothing any more.
+        // Earlier measurements no longer apply.
         self.is_new_to_us();
     }
 
-    /// It has not got what it said it holds. That may happen, but not all the time.
+    /// Records an advertised but absent chunk. Too many in a row count as a failure.
     pub(super) fn has_not(&mut self, now: u64) {
         self.absent += 1;
         if self.absent > ABSENT_MAX {
@@ -302,12 +303,12 @@ impl Peer {
         self.rests_until = self.rests_until.max(now + pause);
     }
 
-    /// It is to be asked nothing for so long, and is not to blame.
+    /// Suspends the peer without counting a failure.
     pub(super) fn rests(&mut self, now: u64, ms: u64) {
         self.rests_until = self.rests_until.max(now + ms);
     }
 
-    /// The connection is new. That it lied is not forgotten.
+    /// Resets the state for a new connection. A suspension for corrupt data stays.
     pub(super) fn comes_up(&mut self, now: u64) {
         self.up = true;
         self.heard = now;

@@ -1,9 +1,9 @@
-//! Sets of pieces of one file, and what a peer says that it holds of it.
+//! Sets of chunk indices within a file, and a peer's reported availability.
 //!
-//! Invariant: a set has no member at or above its length. A bit for each piece of the file: 1 GiB
-//! is 425 bytes, 1 TiB is 425 kB.
+//! Invariant: every index is below the set's length. A set takes a bit per chunk: about 425 bytes
+//! for 1 GiB, and 425 kB for 1 TiB.
 
-/// Some of the pieces of a file, by their numbers.
+/// A bitmap of a file's chunk indices.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Pieces {
     words: Vec<u64>,
@@ -12,7 +12,7 @@ pub struct Pieces {
 }
 
 impl Pieces {
-    /// None of so many.
+    /// Creates an empty set for a file of `len` chunks.
     #[must_use]
     pub fn none(len: u32) -> Self {
         Self {
@@ -22,7 +22,7 @@ impl Pieces {
         }
     }
 
-    /// All of so many.
+    /// Creates a full set for a file of `len` chunks.
     #[must_use]
     pub fn all(len: u32) -> Self {
         let mut out = Self::none(len);
@@ -36,42 +36,42 @@ impl Pieces {
         out
     }
 
-    /// How many pieces the file has.
+    /// Returns the number of chunks in the file.
     #[must_use]
     pub fn len(&self) -> u32 {
         self.len
     }
 
-    /// How many of them are in the set.
+    /// Returns the number of chunks in the set.
     #[must_use]
     pub fn count(&self) -> u32 {
         self.count
     }
 
-    /// Whether the set has none.
+    /// Returns whether the set is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 
-    /// Whether the set has all.
+    /// Returns whether the set holds every chunk.
     #[must_use]
     pub fn is_all(&self) -> bool {
         self.count == self.len
     }
 
-    /// Whether a piece is in the set.
+    /// Returns whether the set holds chunk `n`.
     #[must_use]
     pub fn has(&self, n: u32) -> bool {
         self.word(n as usize / 64) & (1 << (n % 64)) != 0
     }
 
-    /// Puts a piece in; says whether it was not.
+    /// Inserts a chunk. Returns whether the set changed.
     pub fn insert(&mut self, n: u32) -> bool {
         self.set(n, true)
     }
 
-    /// Takes a piece out; says whether it was in.
+    /// Removes a chunk. Returns whether the set changed.
     pub fn remove(&mut self, n: u32) -> bool {
         self.set(n, false)
     }
@@ -91,7 +91,7 @@ impl Pieces {
         true
     }
 
-    /// The first piece of the set from a number on.
+    /// Returns the first index at or after `from`.
     #[must_use]
     pub fn next(&self, from: u32) -> Option<u32> {
         let first = from as usize / 64;
@@ -108,7 +108,7 @@ impl Pieces {
         None
     }
 
-    /// The pieces of the set, in order, from a number on.
+    /// Iterates in order over the indices at or after `from`.
     pub fn iter_from(&self, from: u32) -> impl Iterator<Item = u32> + '_ {
         let mut at = Some(from);
         std::iter::from_fn(move || {
@@ -118,14 +118,14 @@ impl Pieces {
         })
     }
 
-    /// Stretches of the set: first piece, and how many.
+    /// Iterates over runs of consecutive indices, as (start, length).
     pub fn runs(&self) -> impl Iterator<Item = (u32, u32)> + '_ {
         let mut at = 0;
         std::iter::from_fn(move || {
             let first = self.next(at)?;
             let mut end = first + 1;
             while self.has(end) {
-                // Whole words at once: a long stretch is the usual case.
+                // Skip full words, since long runs are common.
                 let is_full = end.is_multiple_of(64) && self.word(end as usize / 64) == u64::MAX;
                 end += if is_full { 64 } else { 1 };
             }
@@ -134,30 +134,30 @@ impl Pieces {
         })
     }
 
-    /// 64 pieces at once; none beyond the end.
+    /// Returns a 64-bit word of the bitmap, or zero past the end.
     pub(super) fn word(&self, at: usize) -> u64 {
         self.words.get(at).copied().unwrap_or(0)
     }
 
-    /// Words that there are.
+    /// Returns the number of words in the bitmap.
     pub(super) fn words(&self) -> usize {
         self.words.len()
     }
 }
 
-/// What a peer holds of a file.
+/// The chunks of a file held by a peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Holding {
-    /// Nothing, or it does not know the file.
+    /// The peer has no chunks or does not know the file.
     Nothing,
-    /// These pieces.
+    /// The peer has the listed chunks.
     Some(Pieces),
-    /// All of it.
+    /// The peer has the whole file.
     Whole,
 }
 
 impl Holding {
-    /// What this set is.
+    /// Classifies a set as empty, partial or complete.
     #[must_use]
     pub fn of(pieces: Pieces) -> Self {
         if pieces.is_empty() {
@@ -169,7 +169,7 @@ impl Holding {
         }
     }
 
-    /// Whether a piece is among it.
+    /// Returns whether the peer has chunk `n`.
     #[must_use]
     pub fn has(&self, n: u32) -> bool {
         match self {

@@ -1,4 +1,4 @@
-//! What is asked of whom now.
+//! Assigns chunk requests to peers, and handles timeouts.
 
 use super::peer::{Asked, Peer};
 use super::{
@@ -6,31 +6,30 @@ use super::{
     Wanted, Why,
 };
 
-/// Of what one reader waits for, so many pieces are asked for at once, out of turn; what is behind
-/// them comes as if it were read ahead.
+/// Number of a reader's chunks requested as urgent at a time. The reader's further chunks are
+/// treated as read-ahead.
 const URGENT_PIECES: usize = 4;
-/// The same of all readers: those who wait longest first.
+/// Maximum number of urgent chunks across readers. Earlier deadlines go first.
 const URGENT_PIECES_MAX: usize = 128;
-/// Pieces that are asked for ahead of one reader.
+/// Maximum number of read-ahead chunks per reader.
 const AHEAD_PIECES: usize = 64;
-/// A peer that sends nothing for this long while something is asked of it is left alone.
+/// A peer with outstanding requests is suspended after this much silence.
 const SILENT_MS: u64 = 8_000;
-/// A piece that takes this much longer than it should is asked of another.
+/// A request overdue by this time is cancelled and reassigned.
 const LATE_MS: u64 = 30_000;
-/// What a reader waits for is asked of a second peer when it takes twice as long as it should and
-/// this.
+/// An urgent chunk is requested from a second peer after twice the expected time plus this slack.
 const SLACK_MS: u64 = 50;
-/// What others do is taken over from them only for as much.
+/// Minimum time gain for moving a request to an idle peer.
 const STEAL_MS: u64 = 200;
-/// A question is not answered any more after this long.
+/// Timeout for an availability query.
 const ANSWER_MS: u64 = 10_000;
-/// Nobody was there to ask for this long: that is told.
+/// A stall is reported after this time.
 const STUCK_MS: u64 = 2_000;
-/// While a reader waits and nobody holds it, all are asked this often.
+/// Query interval while a reader waits for a chunk without a known holder.
 const WAITING_MS: u64 = 500;
 
 impl Swarm {
-    /// Asks for all that may be asked for.
+    /// Issues as many queries and requests as the limits allow.
     pub(super) fn plan(&mut self, now: u64, out: &mut Vec<Output>) {
         if std::mem::take(&mut self.asks_holds) {
             self.ask_holds(now, out);
@@ -41,7 +40,7 @@ impl Swarm {
         self.keep(now, out);
     }
 
-    /// What only time brings about.
+    /// Handles timeouts and periodic work.
     pub(super) fn tick(&mut self, now: u64, out: &mut Vec<Output>) {
         self.give_up_silent(now, out);
         self.needs.retain(|_, n| n.deadline > now);
@@ -49,13 +48,13 @@ impl Swarm {
             f.read_meter(now);
             for (peer, h) in &mut f.holders {
                 if h.asked_at.is_some_and(|at| at + ANSWER_MS <= now) {
-                    tracing::trace!(?peer, "did not say what it holds");
+                    tracing::trace!(?peer, "availability query timed out");
                     h.asked_at = None;
                     h.next = now + ANSWER_MS;
                 }
             }
         }
-        // Who rested may be asked again.
+        // Backoffs may have expired, so reconsider every peer.
         self.no_peer_is_dry();
         self.hurry_waiting(now);
         self.ask_holds(now, out);
@@ -88,7 +87,8 @@ impl Swarm {
         }
     }
 
-    /// A file whose reader waits for what nobody is known to hold is asked about more often.
+    /// Shortens the query interval for files where a reader waits for a chunk without a known
+    /// holder.
     fn hurry_waiting(&mut self, now: u64) {
         for n in self.needs.values() {
             let Some(f) = self.files.get_mut(&n.file) else {
@@ -167,7 +167,7 @@ impl Swarm {
         Some((n.file, wanted.take(URGENT_PIECES).collect()))
     }
 
-    /// What is behind that, and was not asked for.
+    /// Returns a reader's unrequested chunks after the urgent chunks.
     fn wants_next(&self, reader: u64, now: u64) -> Option<(File, Vec<u32>)> {
         let n = self.needs.get(&reader)?;
         let f = self.files.get(&n.file).filter(|f| f.rests_until <= now)?;
@@ -180,13 +180,14 @@ impl Swarm {
         Some((n.file, open.filter(|p| f.is_open(*p)).collect()))
     }
 
-    /// Sees to it that a piece that a reader waits for is on the way, soon.
+    /// Requests an urgent chunk, or speeds up the existing request.
     fn urge(&mut self, file: File, piece: u32, deadline: u64, now: u64, out: &mut Vec<Output>) {
         let of = self
             .asked_of
             .get(&(file, piece))
             .cloned()
             .unwrap_or_default();
+        // Request an unrequested chunk. A chunk already requested from two peers is left alone.
         let [peer] = of[..] else {
             if of.is_empty()
                 && let Some(best) = self.soonest(file, piece, Class::Urgent, None, now)
@@ -210,11 +211,12 @@ impl Swarm {
             }
             return;
         }
-        // It waits behind others: it is asked for again, out of turn, if that is sooner.
+        // The request is queued with a lower priority. Reissue the request as urgent if clearly
+        // faster.
         let ahead = p.ahead_of(&asked);
         let will_take = p.takes_ms(ahead + u64::from(asked.len));
         if ahead == 0 {
-            // It is being sent.
+            // The peer is already sending the chunk.
             if now > asked.due + SLACK_MS {
                 self.ask_another(peer, file, piece, now, out);
             }
@@ -233,8 +235,8 @@ impl Swarm {
         }
     }
 
-    /// Asks a second peer for what is late at one, as long as that is rare: when all is slow it
-    /// makes all slower.
+    /// Requests a late chunk from a second peer, within the budget. Unlimited duplicates would
+    /// worsen general congestion.
     fn ask_another(
         &mut self,
         peer: NodeId,
@@ -253,7 +255,7 @@ impl Swarm {
         }
     }
 
-    /// Who should give a piece soonest, of those that hold it and may be asked.
+    /// Returns the available holder expected to deliver a chunk soonest.
     fn soonest(
         &self,
         file: File,
@@ -303,7 +305,7 @@ impl Swarm {
         });
     }
 
-    /// Fills the windows of all peers with what is to be kept, a piece at a time in turn.
+    /// Fills the peers' windows with background requests, round-robin.
     fn keep(&mut self, now: u64, out: &mut Vec<Output>) {
         let may = |p: &Peer| p.serves(now) && !p.is_dry;
         let up = self.peers.iter().filter(|(_, p)| may(p)).map(|(n, _)| *n);
@@ -323,7 +325,7 @@ impl Swarm {
         }
     }
 
-    /// The next piece to ask a peer for, if it has room for it.
+    /// Returns the next background chunk for a peer, if the window has capacity.
     fn next_to_keep(&mut self, peer: NodeId, now: u64) -> Option<(File, u32)> {
         let chance = self.chance();
         let p = self.peers.get_mut(&peer)?;
@@ -357,8 +359,8 @@ impl Swarm {
         Some((file, piece))
     }
 
-    /// At the end of a file, what waits long at a slow peer is asked of one that has nothing to
-    /// do. What a peer is sending just now is left to it.
+    /// Moves requests queued at slow peers to idle peers, to speed up the end of a download. A
+    /// chunk in transmission moves only if the transfer has stalled.
     fn steal(&mut self, now: u64, out: &mut Vec<Output>) {
         let idle = |p: &Peer| p.serves(now) && p.asked.is_empty();
         let all = self.peers.iter().filter(|(_, p)| idle(p)).map(|(n, _)| *n);
@@ -405,7 +407,7 @@ impl Swarm {
         best.map(|(_, what)| what)
     }
 
-    /// How long a peer still takes for a piece: what it should, and as long again as it is late.
+    /// Estimates a request's remaining time: the expected transfer time plus the time overdue.
     #[expect(clippy::unused_self, reason = "reads as a question to the plan")]
     fn will_take(&self, p: &Peer, asked: &Asked, now: u64) -> u64 {
         let late = now.saturating_sub(asked.due);
@@ -436,7 +438,7 @@ impl Swarm {
         }
     }
 
-    /// Why nobody can be asked for anything that lacks; none if somebody can.
+    /// Returns why no missing chunk can be requested, or `None` if a peer is available.
     pub(super) fn why_stuck(&self, f: &Wanted, now: u64) -> Option<Why> {
         if f.rests_until > now {
             return Some(Why::Disk);

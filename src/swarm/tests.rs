@@ -17,7 +17,7 @@ const MS: u64 = 1000;
 const SECOND: u64 = 1_000_000;
 const MB: u64 = 1 << 20;
 
-/// Chance that is the same in every run.
+/// A deterministic random number generator.
 struct Chance(u64);
 
 impl Chance {
@@ -34,7 +34,7 @@ impl Chance {
     }
 }
 
-/// So many pieces as a file without repetition has.
+/// Returns `count` chunk lengths typical for random content.
 fn usual(world: &mut World, count: usize) -> Vec<u32> {
     let len = |w: &mut World| (64 << 10) + u32::try_from(w.chance.below(512 << 10)).unwrap();
     let mut out: Vec<u32> = (0..count).map(|_| len(world)).collect();
@@ -44,8 +44,8 @@ fn usual(world: &mut World, count: usize) -> Vec<u32> {
     out
 }
 
-/// Holders with a file of so many pieces, and one who wants it; each link has so many bytes a
-/// millisecond.
+/// Builds a simulation with `holders` copies of a file of `count` chunks and a single downloader.
+/// `rate` is in bytes per millisecond.
 fn one_who_wants(holders: usize, count: usize, rate: u64, latency: u64) -> (World, usize) {
     let mut w = World::new(7, latency);
     let lens = usual(&mut w, count);

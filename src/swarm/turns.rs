@@ -1,22 +1,23 @@
-//! Who is served next: what readers wait for before all else, and peers in turn.
+//! Orders uploads: urgent requests first, then round-robin across peers.
 //!
-//! Invariants: at most [`SERVED_MAX`] are served at once, of one peer [`SERVED_OF_ONE_MAX`], and
-//! at most [`WAITING_OF_ONE_MAX`] of one peer wait; more are refused. Of one peer what came first
-//! goes first. A peer that asks for much keeps no other waiting for more than its turn. No threads.
+//! Invariants: at most [`SERVED_MAX`] uploads run concurrently, and at most [`SERVED_PER_PEER_MAX`]
+//! per peer. Requests beyond [`QUEUED_PER_PEER_MAX`] are refused. A peer's requests of a class are
+//! served in arrival order. A busy peer delays the remaining peers by at most its turn. The module
+//! runs no threads.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use super::Class;
 use crate::base::id::NodeId;
 
-/// Pieces that are read and sent at a time: each is in memory.
+/// Maximum number of concurrent uploads. An upload holds a chunk in memory.
 pub const SERVED_MAX: usize = 16;
-/// Of those, for one peer.
+/// Maximum number of concurrent uploads per peer.
 pub const SERVED_OF_ONE_MAX: usize = 4;
-/// Pieces that wait for one peer: more than it asks for at a time.
+/// Maximum number of queued requests per peer. Exceeds a peer's limit on outstanding requests.
 pub const WAITING_OF_ONE_MAX: usize = 128;
 
-/// A request, by a number that its owner gave it.
+/// A caller-assigned request number.
 pub type Ticket = u64;
 
 #[derive(Debug, Default)]
@@ -36,17 +37,17 @@ impl Line {
     }
 }
 
-/// See the module.
+/// A fair priority queue of chunk requests.
 #[derive(Debug, Default)]
 pub struct Turns {
     lines: BTreeMap<NodeId, Line>,
-    /// Whose turn it was last.
+    /// The peer served last.
     last: Option<NodeId>,
     served: usize,
 }
 
 impl Turns {
-    /// A request of a peer waits from now on. Says whether it may.
+    /// Queues a request. Returns false if the peer's queue is full.
     pub fn enter(&mut self, peer: NodeId, class: Class, ticket: Ticket) -> bool {
         let line = self.lines.entry(peer).or_default();
         if line.len() >= WAITING_OF_ONE_MAX {
@@ -56,7 +57,7 @@ impl Turns {
         true
     }
 
-    /// A request that waits is not to be served.
+    /// Removes a queued request.
     pub fn withdraw(&mut self, peer: NodeId, ticket: Ticket) {
         if let Some(line) = self.lines.get_mut(&peer) {
             for q in line.waiting.values_mut() {
@@ -66,7 +67,7 @@ impl Turns {
         self.sweep(peer);
     }
 
-    /// One of a peer's requests was served.
+    /// Releases the slot of a finished upload.
     pub fn leave(&mut self, peer: NodeId) {
         if let Some(line) = self.lines.get_mut(&peer)
             && line.served > 0
@@ -77,7 +78,7 @@ impl Turns {
         self.sweep(peer);
     }
 
-    /// Whether nobody waits or is served.
+    /// Returns whether no request is queued or running.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.lines.is_empty()
@@ -90,7 +91,7 @@ impl Turns {
         }
     }
 
-    /// The next request to serve, if there is one and room for it.
+    /// Starts the next request, if a slot is free.
     pub fn call(&mut self) -> Option<Ticket> {
         if self.served >= SERVED_MAX {
             return None;
@@ -100,7 +101,7 @@ impl Turns {
             .iter()
             .filter(|(_, l)| l.served < SERVED_OF_ONE_MAX);
         let last = self.last;
-        // The most urgent; of several peers the one behind whose turn it was.
+        // Pick the most urgent class, and break ties by round-robin order.
         let (class, _, peer) = may
             .filter_map(|(n, l)| Some((l.first()?, Some(*n) <= last, *n)))
             .min()?;

@@ -1,24 +1,25 @@
-//! What goes between nodes about large files.
+//! Wire format for transferring large-file content.
 //!
-//! A request is one frame on a stream of its own, `length u32 le | kind | postcard`; what is
-//! answered ends with the stream.
+//! A request is a single frame on a new stream: `length u32 le | kind | postcard`. The response
+//! ends with the stream.
 //!
-//! | kind | asks | answer |
+//! | kind | request | response |
 //! |---|---|---|
-//! | 3 | what is held of files: volume, heads of manifests | for each, a [`Holding`] |
-//! | 4 | a piece: volume, class, name, names of pieces that are like it | a byte; if it is [`GIVEN`], the bytes of the piece; if it is [`SPLICED`], a [`SplicedHead`] and a splice |
+//! | 3 | availability: volume, manifest heads | a [`ChunkAvailability`] per file |
+//! | 4 | chunk: volume, class, hash, delta bases | a status byte and a body |
 //!
-//! 5 is what the node asks by ids of bytes.
+//! After [`GIVEN`] the body is the chunk. After [`SPLICED`] the body is a [`DeltaHeader`] and a
+//! delta. Kind 5 is the node's lookup by content id.
 //!
-//! Pieces are asked for by their names, so that who answers needs no list of them: 32 bytes for a
-//! piece of at least 64 KiB. What is held is told by numbers: a bit for each piece, or the lengths
-//! of stretches, whichever is less.
+//! Chunks are requested by hash, so the server needs no manifest. The hash costs 32 bytes for a
+//! chunk of at least 64 KiB. Availability is encoded by chunk index, as a bitmap or as run lengths,
+//! whichever is shorter.
 //!
-//! Who asks has the pieces that he says are like it. Who gives may have them too, and then tells
-//! the piece by them ([`crate::chunk::splice`]) if that takes at most half as many bytes.
+//! The requester holds the named delta bases. A server that also holds the bases sends a delta
+//! (`chunk::splice`) if the delta is at most half the chunk's size.
 //!
-//! Invariant: foreign bytes give an error or a value within the bounds here, never a panic, and
-//! reserve no memory that they do not fill.
+//! Invariant: untrusted input yields an error or a bounded value, never a panic or an allocation
+//! out of proportion to the input.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -29,21 +30,21 @@ use crate::base::id::VolumeName;
 use crate::chunk::ChunkId;
 use crate::chunk::splice::{self, LIKES_MAX};
 
-/// Kind of a request for what is held.
+/// Request kind for an availability query.
 pub const KIND_HELD: u8 = 3;
-/// Kind of a request for a piece.
+/// Request kind for a chunk.
 pub const KIND_PIECE: u8 = 4;
-/// Longest request behind its length.
+/// Maximum request size, excluding the length prefix.
 pub const REQUEST_BYTES_MAX: usize = 4096;
 
-/// First byte of an answer: the piece follows.
+/// Response status: the chunk follows.
 pub const GIVEN: u8 = 1;
-/// First byte of an answer: it is not here.
+/// Response status: the server does not have the chunk.
 pub const ABSENT: u8 = 0;
-/// First byte of an answer: too much is asked for already.
+/// Response status: the upload queue is full.
 pub const BUSY: u8 = 2;
 
-/// First byte of an answer: how the piece is made of those that are like it follows.
+/// Response status: a delta follows.
 pub const SPLICED: u8 = 3;
 
 const NOTHING: u8 = 0;
@@ -51,34 +52,34 @@ const WHOLE: u8 = 1;
 const STRETCHES: u8 = 2;
 const BITS: u8 = 3;
 
-/// Bytes that are not what they should be.
+/// A malformed transfer message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("this is not {0}")]
 pub struct BadWire(&'static str);
 
-/// What is held of files.
+/// Asks for a peer's chunks of several files.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AskHeld {
-    /// Of which volume.
+    /// The files' volume.
     pub volume: VolumeName,
-    /// Of the files whose manifests have these heads.
+    /// The files' manifest heads.
     pub heads: Vec<[u8; 20]>,
 }
 
-/// A piece.
+/// Asks for a chunk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AskPiece {
-    /// Of which volume.
+    /// The chunk's volume.
     pub volume: VolumeName,
-    /// How urgent it is: 0 is most.
+    /// The priority, with 0 the most urgent.
     class: u8,
     name: [u8; 32],
-    /// Pieces that the asker holds and takes for like it.
+    /// Delta bases held by the requester.
     like: Vec<[u8; 32]>,
 }
 
 impl AskPiece {
-    /// A request for a piece.
+    /// Creates a request without delta bases.
     #[must_use]
     pub fn new(volume: VolumeName, class: Class, piece: ChunkId) -> Self {
         let class = match class {
@@ -94,14 +95,14 @@ impl AskPiece {
         }
     }
 
-    /// The same, of somebody who holds pieces like it; [`LIKES_MAX`] of them count.
+    /// Adds delta bases, up to [`LIKES_MAX`].
     #[must_use]
     pub fn like(mut self, pieces: impl IntoIterator<Item = ChunkId>) -> Self {
         self.like = pieces.into_iter().map(|p| p.0).take(LIKES_MAX).collect();
         self
     }
 
-    /// How urgent it is.
+    /// Returns the priority.
     #[must_use]
     pub fn class(&self) -> Class {
         match self.class {
@@ -111,74 +112,74 @@ impl AskPiece {
         }
     }
 
-    /// Which.
+    /// Returns the requested chunk's id.
     #[must_use]
     pub fn piece(&self) -> ChunkId {
         ChunkId(self.name)
     }
 
-    /// What the asker holds that is like it.
+    /// Returns the delta bases.
     pub fn likes(&self) -> impl Iterator<Item = ChunkId> + use<> {
         self.like.clone().into_iter().map(ChunkId)
     }
 }
 
-/// Comes before a splice.
+/// The header preceding a delta.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SplicedHead {
-    /// A bit for each piece that the asker named: whether the splice takes from it. It takes from
-    /// those as if they were one, in the order in which they were named.
+    /// Bit mask of the offered bases used. The delta refers to the used bases concatenated in
+    /// request order.
     pub used: u8,
-    /// The length of the splice.
+    /// The length of the delta.
     pub len: u32,
 }
 
 impl SplicedHead {
-    /// How long it is.
+    /// The encoded size.
     pub const BYTES: usize = 5;
 
-    /// As it is sent.
+    /// Encodes the header.
     #[must_use]
     pub fn encode(&self) -> [u8; Self::BYTES] {
         let [a, b, c, d] = self.len.to_le_bytes();
         [self.used, a, b, c, d]
     }
 
-    /// The head of an answer to a request for a piece of this length by so many that are like it.
+    /// Decodes a header for a chunk of `chunk_len` bytes, requested with `base_count` delta bases.
     ///
     /// # Errors
-    /// When the splice would be of others, or too long to be worth it.
+    /// Fails if the delta uses a base that was not offered, or is too long.
     pub fn decode(bytes: [u8; Self::BYTES], likes: usize, piece_len: u32) -> Result<Self, BadWire> {
         let [used, a, b, c, d] = bytes;
         let len = u32::from_le_bytes([a, b, c, d]);
         if u32::from(used) >> likes.min(8) != 0 {
-            return Err(BadWire("a splice of what was named"));
+            return Err(BadWire("a delta against the offered bases"));
         }
         if len as usize > splice::bytes_max(piece_len as usize) {
-            return Err(BadWire("a splice: it is too long"));
+            return Err(BadWire("a delta: it is too long"));
         }
         Ok(Self { used, len })
     }
 }
 
-/// A request.
+/// A request of the transfer protocol.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Request {
-    /// What is held.
+    /// An availability query.
     Held(AskHeld),
-    /// A piece.
+    /// A chunk request.
     Piece(AskPiece),
 }
 
 impl Request {
-    /// The frame, with its length.
+    /// Encodes the frame, including the length prefix.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let (kind, body) = match self {
             Self::Held(r) => (KIND_HELD, postcard::to_stdvec(r)),
             Self::Piece(r) => (KIND_PIECE, postcard::to_stdvec(r)),
         };
-        // Postcard fails on types without a length only; ours have one.
+        // Postcard fails only on sequences of unknown length, and requests have no such field.
         let body = body.unwrap_or_default();
         let len = u32::try_from(body.len() + 1).unwrap_or(u32::MAX);
         let mut out = len.to_le_bytes().to_vec();
@@ -187,10 +188,10 @@ impl Request {
         out
     }
 
-    /// What is behind the length.
+    /// Decodes a frame without the length prefix.
     ///
     /// # Errors
-    /// When it is no request.
+    /// Fails if the request is malformed or exceeds a limit.
     pub fn decode(bytes: &[u8]) -> Result<Self, BadWire> {
         if bytes.len() > REQUEST_BYTES_MAX {
             return Err(BadWire("a request: it is too long"));
@@ -206,7 +207,7 @@ impl Request {
             Some((&KIND_PIECE, body)) => {
                 let r: AskPiece = whole(body)?;
                 if r.like.len() > LIKES_MAX {
-                    return Err(BadWire("a request: too many pieces are like it"));
+                    return Err(BadWire("a request: it has too many delta bases"));
                 }
                 Ok(Self::Piece(r))
             }
@@ -222,7 +223,7 @@ fn whole<T: DeserializeOwned>(body: &[u8]) -> Result<T, BadWire> {
     }
 }
 
-/// Most bytes that tell what is held of a file of so many pieces.
+/// Returns the maximum encoded availability size for a file with the given chunk count.
 #[must_use]
 pub fn holding_bytes_max(pieces: u32) -> usize {
     1 + (pieces as usize).div_ceil(8)
@@ -250,7 +251,7 @@ fn number(bytes: &mut &[u8]) -> Result<u32, BadWire> {
     Err(BAD)
 }
 
-/// Tells what is held of a file.
+/// Appends a file's encoded availability to `out`.
 pub fn put_holding(out: &mut Vec<u8>, what: &Holding) {
     let pieces = match what {
         Holding::Nothing => return out.push(NOTHING),
@@ -282,12 +283,12 @@ pub fn put_holding(out: &mut Vec<u8>, what: &Holding) {
     }
 }
 
-/// What is held of a file of so many pieces, from the front of these bytes.
+/// Consumes the availability of a file of `len` chunks from the front of `bytes`.
 ///
 /// # Errors
-/// When they do not say it.
+/// Fails if the encoding is malformed.
 pub fn take_holding(bytes: &mut &[u8], len: u32) -> Result<Holding, BadWire> {
-    const BAD: BadWire = BadWire("what is held of a file");
+    const BAD: BadWire = BadWire("a valid chunk availability list");
     let (kind, rest) = bytes.split_first().ok_or(BAD)?;
     *bytes = rest;
     let mut pieces = Pieces::none(len);
@@ -402,7 +403,7 @@ mod tests {
         let like = |n| (0..n).map(|n| ChunkId([n; 32]));
         let spliced = piece.clone().like(like(3));
         assert!(spliced.likes().eq(like(3)));
-        // More than count are not sent.
+        // Excess bases are dropped.
         let most = piece.clone().like(like(20));
         assert_eq!(most.likes().count(), LIKES_MAX);
         for r in [
@@ -420,7 +421,8 @@ mod tests {
             assert_eq!(len, u32::try_from(body.len()).unwrap().to_le_bytes());
             assert_eq!(Request::decode(body), Ok(r));
         }
-        // With the byte before it and the one of the answer: 1.001 of the smallest pieces.
+        // Including the stream kind and the status byte, the overhead is at most 0.1 % of the
+        // smallest chunk.
         let piece = AskPiece::new(volume(), Class::Urgent, ChunkId([8; 32]));
         assert!((Request::Piece(piece).encode().len() + 2) * 1000 <= 64 << 10);
     }

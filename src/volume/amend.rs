@@ -1,4 +1,4 @@
-//! Changes that no mount and no git client made: what a person asked the node for.
+//! Commits requested by commands such as `restore`, rather than by a mount or a git client.
 
 use super::chain::{self, Deed};
 use super::view::View;
@@ -12,27 +12,29 @@ use std::sync::mpsc::sync_channel;
 
 use super::error::VolumeError;
 
-/// What the volume's thread is to do.
+/// A closure to run on the volume's worker thread.
 pub(super) type Job = Box<dyn FnOnce(&mut Worker<'_>) + Send>;
 
-/// Changes and what to say of them.
+/// Changes to commit, with the commit message and a result for the caller.
 #[derive(Debug)]
 pub struct Amendment<T> {
-    /// For the view that they were worked out on. None: nothing is to be done.
+    /// Changes relative to the view passed to the callback. If empty, no commit is made.
     pub changes: Vec<Change>,
-    /// What was done, for the commit.
+    /// The commit message.
     pub message: String,
-    /// Handed back to who asked.
+    /// The value returned to the caller.
     pub told: T,
 }
 
 impl Volume {
-    /// Makes one commit of changes that `make` works out on the view, after all that was written
-    /// and closed is in it. `make` may put objects into the stage that it is given, and mint ids.
-    /// Returns what it tells, and the content commit; no commit if nothing changes.
+    /// Commits closed files, then commits the changes that `make` computes from the view.
+    ///
+    /// `make` may add objects to the given stage and allocate file ids. Returns the request's
+    /// output and the content commit, or `None` for the commit if nothing changes.
     ///
     /// # Errors
-    /// As the store and the journal; nothing is changed then. The inner error is that of `make`.
+    /// Fails on an object store or journal error, without applying any change. The inner error
+    /// comes from `make`.
     pub fn amend<T: Send + 'static, E: Send + 'static>(
         &self,
         make: impl FnOnce(&View, &Memory, &mut dyn FnMut() -> FileId) -> Result<Amendment<T>, E>
@@ -40,41 +42,42 @@ impl Volume {
         + 'static,
     ) -> VolumeResult<Result<(T, Option<Oid>), E>> {
         let done = self.run(move |w| w.amend(make))?;
-        // Who asked looks at the folder next.
+        // The caller is likely to read the mount next, and must see the changes.
         self.shown();
         done
     }
 
-    /// Returns when git, run by hand in the repository, finds all commits that are shown.
+    /// Writes objects held only in the journal to a pack, so git commands run in the repository
+    /// find every visible commit.
     ///
     /// # Errors
-    /// As the store.
+    /// Fails on an object store error.
     pub fn settle(&self) -> VolumeResult<()> {
         self.run(|w| w.settle())?
     }
 
-    /// Returns when what was closed so far is in a commit.
+    /// Waits until every file closed so far is committed.
     pub(crate) fn commit_now(&self) -> VolumeResult<()> {
         self.run(|w| w.commit(false))?
     }
 
-    /// Makes one well compressed pack of all packs; what they took before and after. For threads
-    /// that may wait: it takes minutes for millions of objects, and nobody waits for it.
+    /// Repacks the repository into a single, well compressed pack. Returns the sizes before and
+    /// after. Takes minutes for millions of objects, but blocks only the caller.
     ///
     /// # Errors
-    /// As the store and git; nothing is lost then.
+    /// Fails on an object store or git error. No data is lost.
     pub fn gc(&self) -> VolumeResult<(Size, Size)> {
         self.settle()?;
         Ok(gc::gc(self.repo())?)
     }
 
-    /// From now on nothing is committed but what somebody waits for.
+    /// Disables background commits. Explicitly requested commits still run.
     #[cfg(test)]
     pub(crate) fn be_still(&self) {
         self.still.store(true, std::sync::atomic::Ordering::Release);
     }
 
-    /// Does this while nothing is committed, read for that, or rolled up.
+    /// Runs `work` while no commit, prehash or repack is in progress.
     #[cfg(test)]
     pub(crate) fn while_still<T: Send + 'static>(
         &self,
@@ -94,13 +97,13 @@ impl Volume {
         let (tx, rx) = sync_channel(1);
         self.begin(move |w| {
             if tx.try_send(work(w)).is_err() {
-                tracing::debug!("nobody waits for the answer any more");
+                tracing::debug!("dropping a job's result: the caller stopped waiting");
             }
         })?;
         rx.recv().map_err(|_| VolumeError::Stopped)
     }
 
-    /// Has the volume's thread do something, and does not wait for it.
+    /// Queues `work` for the worker thread without waiting for the result.
     pub(super) fn begin(
         &self,
         work: impl FnOnce(&mut Worker<'_>) + Send + 'static,

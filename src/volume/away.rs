@@ -26,10 +26,10 @@ use crate::base::record_file::RecordFile;
 const MAGIC: &[u8; 8] = b"cellfsA1";
 const _: () = assert!(MAGIC[7] == b'0' + format::AWAY);
 const BODY_BYTES: usize = 21;
-/// The file is written anew when it has so many records more than files.
+/// The log is compacted when records outnumber files by more than this number.
 const SLACK: u64 = 4096;
 
-/// What a file is, if anything is known.
+/// Whether the local content of a large file is evictable or counts as a replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Is {
     Away,
@@ -74,7 +74,7 @@ impl List {
     }
 }
 
-/// See the module.
+/// Persistent map from manifest head to `CopyState`. See the module documentation.
 #[derive(Debug)]
 pub(super) struct Away {
     list: Mutex<List>,
@@ -101,7 +101,7 @@ impl Away {
         self.list().heads.get(head).copied()
     }
 
-    /// Says what files are, of those that `of` is true of as they are.
+    /// Sets the state of every file in `heads` whose current state satisfies the predicate.
     fn set(&self, heads: &[Oid], is: Option<Is>, of: fn(Option<Is>) -> bool) -> io::Result<()> {
         let mut list = self.list();
         let mut new: Vec<Oid> = heads.to_vec();
@@ -114,7 +114,7 @@ impl Away {
         if new.is_empty() {
             return Ok(());
         }
-        // Also if the disk fails: who was allowed to let go does not count any more.
+        // Update memory even if the write fails: a released copy must stop counting as a replica.
         if is == Some(Is::Away) {
             new.iter().for_each(|h| list.set(*h, is));
         }
@@ -140,19 +140,20 @@ fn write(list: &mut List, new: &[Oid], is: Option<Is>) -> io::Result<()> {
 }
 
 impl Volume {
-    /// Whether what is here of a large file may go at any time.
+    /// Returns whether the local content of a large file is only cached and may be evicted.
     #[must_use]
     pub fn is_away(&self, head: &Oid) -> bool {
         self.away.is(head) == Some(Is::Away)
     }
 
-    /// Whether all of a large file was here once, and its bytes stay until others keep them.
+    /// Returns whether a large file counts as a replica and must stay until peers promise to keep a
+    /// copy.
     #[must_use]
     pub fn is_counted(&self, head: &Oid) -> bool {
         self.away.is(head) == Some(Is::Counted)
     }
 
-    /// All large files that count.
+    /// Returns the manifest heads of the retained files.
     #[must_use]
     pub fn all_counted(&self) -> Vec<Oid> {
         let list = self.away.list();
@@ -160,7 +161,7 @@ impl Volume {
         counted.map(|(head, _)| *head).collect()
     }
 
-    /// All large files that are away.
+    /// Returns the manifest heads of the cached-only files.
     #[must_use]
     pub fn all_away(&self) -> Vec<Oid> {
         let list = self.away.list();
@@ -168,47 +169,47 @@ impl Volume {
         away.map(|(head, _)| *head).collect()
     }
 
-    /// From now on these large files are away, but for those that count by now: what was written
-    /// here meanwhile stays. Who calls this saw that they were not all here.
+    /// Marks large files that the caller found incomplete as cached. Skips files retained since,
+    /// for example by a local write.
     ///
     /// # Errors
-    /// As the disk; after a restart nothing is known of them then.
+    /// Fails on an I/O error. The files then have no state after a restart.
     pub fn forgo(&self, heads: &[Oid]) -> VolumeResult<()> {
         let unknown = |was: Option<Is>| was.is_none();
         Ok(self.away.set(heads, Some(Is::Away), unknown)?)
     }
 
-    /// From now on these large files are away. Who calls this has it proven that others keep them.
+    /// Marks large files as cached. The caller must hold promises from peers to keep the files.
     ///
     /// # Errors
-    /// As the disk; after a restart they count again then.
+    /// Fails on an I/O error. The files are then retained again after a restart.
     pub fn give_away(&self, heads: &[Oid]) -> VolumeResult<()> {
         Ok(self.away.set(heads, Some(Is::Away), |_| true)?)
     }
 
-    /// These large files are not away any more: what comes of them stays.
+    /// Clears the cached state of large files, so fetched content is no longer evicted.
     ///
     /// # Errors
-    /// As the disk; then nothing is changed.
+    /// Fails on an I/O error, leaving the states unchanged.
     pub fn take_back(&self, heads: &[Oid]) -> VolumeResult<()> {
         let away = |was| was == Some(Is::Away);
         Ok(self.away.set(heads, None, away)?)
     }
 
-    /// All of these large files is here: they count from now on, durable, but for those that are
-    /// away.
+    /// Durably marks complete large files as retained. Skips cached-only files.
     ///
     /// # Errors
-    /// As the disk; then nothing is changed.
+    /// Fails on an I/O error, leaving the states unchanged.
     pub fn count_in(&self, heads: &[Oid]) -> VolumeResult<()> {
         let unknown = |was: Option<Is>| was.is_none();
         Ok(self.away.set(heads, Some(Is::Counted), unknown)?)
     }
 
-    /// This large file was written or added here: it counts from now on, durable, whatever it was.
+    /// Durably marks a locally written or added large file as retained, regardless of the previous
+    /// state.
     ///
     /// # Errors
-    /// As the disk; then nothing is changed.
+    /// Fails on an I/O error, leaving the state unchanged.
     pub fn has_written(&self, head: &Oid) -> VolumeResult<()> {
         Ok(self.away.set(&[*head], Some(Is::Counted), |_| true)?)
     }
@@ -257,7 +258,7 @@ mod tests {
             std::fs::write(&path, &whole[..whole.len() - cut]).unwrap();
             let cut = Away::open(path.clone()).unwrap();
             assert_eq!(all(&cut, Is::Away), [head(1), head(2), head(3)]);
-            // What comes next does not stand behind what was damaged.
+            // New records must not be appended after the torn record.
             cut.set(&[head(9)], COUNTED, any).unwrap();
             cut.set(&[head(3)], None, any).unwrap();
             let again = Away::open(path.clone()).unwrap();

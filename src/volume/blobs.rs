@@ -1,9 +1,9 @@
-//! Reading bytes: small blobs from memory, large ones from a file in the cache; and overlay
-//! files for large files that are being written.
+//! Reads file content and manages overlay files. Small blobs are cached in memory, and larger blobs
+//! as files under `cache/`.
 //!
-//! Invariants: everything under `cache/` can be removed at any time while the node is down. An
-//! overlay file stays until nothing refers to it and the journal that says so is durable; what
-//! refers to one at the end stays for the next start.
+//! Invariants: `cache/` can be emptied at any time while the node is stopped. An overlay file is
+//! deleted only after the last reference is dropped and the journal is synced. An overlay file
+//! still referenced at shutdown stays for the next start.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -24,39 +24,39 @@ use crate::base::id::Oid;
 use crate::record::model::Kind;
 use crate::store::objects::{ObjectKind, Objects};
 
-/// Blobs above this are read from a file in the cache.
+/// Blobs above this size are read from a cache file.
 const LARGE_BYTES: u64 = 1 << 20;
-/// Files of large blobs kept open, and the room that they may take together. The latest stays
-/// whatever it takes.
+/// Limits on the number and total size of cache files. The newest file stays regardless of size.
 const OPEN_MAX: usize = 64;
 const CACHED_BYTES_MAX: u64 = 8 << 30;
-/// Closed files whose bytes are in a commit keep their overlay files no more than so many, and no
-/// longer than this: who writes one again and again need not copy it each time.
+/// Limits on how many closed, committed files keep an overlay file, and for how long. Keeping the
+/// overlay file saves a copy when a file is rewritten repeatedly.
 pub(crate) const OVERLAYS_KEPT_MAX: usize = 32;
 pub(crate) const OVERLAY_KEPT: Duration = Duration::from_secs(5);
-/// Blobs between the store's own cache and `LARGE_BYTES` kept in memory: at most 32 MiB.
+/// Number of blobs of up to `LARGE_BYTES` cached in memory: at most 32 MiB in total.
 const MEMORY_MAX: usize = 32;
 
-/// See the module.
+/// The blob caches and the registry of overlay files. See the module documentation.
 #[derive(Debug)]
 pub struct Blobs {
     dir: PathBuf,
     open: Mutex<LruCache<Oid, (Arc<File>, u64)>>,
     memory: Mutex<LruCache<Oid, Arc<Vec<u8>>>>,
-    /// Overlay files that this run made and that are on the disk.
+    /// The overlay files of the current run that exist on disk.
     overlays: Mutex<BTreeMap<u64, Weak<Spill>>>,
-    /// Of an earlier run, and written to by programs of that: no name leads to them.
+    /// Overlay files of an earlier run that surviving programs may still write to. No inode refers
+    /// to an orphan.
     pub(super) orphans: Mutex<Vec<(PathBuf, File)>>,
 }
 
 impl Blobs {
-    /// A cache in `dir`, emptied.
+    /// Creates an empty cache in `dir`, deleting any old cache files.
     ///
     /// # Errors
-    /// As the file system.
+    /// Fails on an I/O error.
     pub fn new(dir: &Path) -> std::io::Result<Self> {
         fs::create_dir_all(dir)?;
-        // The directory stays: on a full disk no other could be made.
+        // Keep the directory itself: recreating a directory can fail on a full disk.
         for e in fs::read_dir(dir)? {
             fs::remove_file(e?.path())?;
         }
@@ -95,10 +95,10 @@ pub(super) fn read_at(file: &File, at: u64, len: u64) -> VolumeResult<Vec<u8>> {
 }
 
 impl Volume {
-    /// Up to `len` bytes at `at`.
+    /// Reads up to `len` bytes at offset `at`.
     ///
     /// # Errors
-    /// As the store and the disk.
+    /// Fails on an object store or I/O error.
     pub(crate) fn read(&self, data: &Data, at: u64, len: u32) -> VolumeResult<Vec<u8>> {
         let size = data.len();
         let want = u64::from(len).min(size.saturating_sub(at));
@@ -139,7 +139,7 @@ impl Volume {
         open.unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A large blob as a file.
+    /// Returns the cache file of a blob, creating the file if needed.
     fn large(&self, id: &Oid) -> VolumeResult<Arc<File>> {
         if let Some((f, _)) = self.cached().get(id) {
             return Ok(f.clone());
@@ -156,7 +156,7 @@ impl Volume {
         self.keep_cached(&mut all, *id, &path, bytes.len() as u64)
     }
 
-    /// Notes a file of the cache, and removes what is too much.
+    /// Registers a cache file and evicts the least recently used files over the limits.
     fn keep_cached(
         &self,
         all: &mut LruCache<Oid, (Arc<File>, u64)>,
@@ -180,18 +180,18 @@ impl Volume {
             gone.push(old);
         }
         for old in gone {
-            // Readers that hold it keep their descriptor.
+            // Current readers keep a valid descriptor.
             fs::remove_file(self.blobs.dir.join(old.to_string()))?;
         }
         Ok(f)
     }
 
-    /// Whether a large blob is a file in the cache.
+    /// Returns whether a blob has a cache file.
     pub(crate) fn is_cached(&self, id: &Oid) -> bool {
         self.cached().contains(id)
     }
 
-    /// Moves a large blob's file from the cache to the overlay: it is one inode's from then on.
+    /// Turns a blob's cache file into an overlay file, owned by a single inode.
     pub(crate) fn take_cached(&self, id: &Oid) -> VolumeResult<Arc<Spill>> {
         self.large(id)?;
         let from = self.blobs.dir.join(id.to_string());
@@ -201,7 +201,7 @@ impl Volume {
             all.pop(id).is_some() && fs::rename(&from, self.overlay(number)).is_ok()
         };
         if !moved {
-            // Somebody else took it just now.
+            // A concurrent caller took the cache file first.
             let bytes = self.repo.get(id, ObjectKind::Blob)?;
             let spill = Spill::create(&self.overlay_dir(), number)?;
             (&*spill.writer()?).write_all(&bytes)?;
@@ -216,13 +216,13 @@ impl Volume {
         spill
     }
 
-    /// An overlay file is on the disk, and goes when nothing refers to it.
+    /// Registers an overlay file for deletion after the last reference is dropped.
     pub(super) fn list_overlay(&self, spill: &Arc<Spill>) {
         let weak = Arc::downgrade(spill);
         self.overlays().insert(spill.number, weak);
     }
 
-    /// Moves an overlay file, which nobody writes to any more, to the cache as that blob's file.
+    /// Turns an overlay file without writers into the cache file of blob `id`.
     fn give_to_cache(&self, s: &Spill, id: Oid) -> VolumeResult<()> {
         let path = self.blobs.dir.join(id.to_string());
         let len = s.len();
@@ -236,12 +236,12 @@ impl Volume {
         Ok(())
     }
 
-    /// Whether an object is on disk.
+    /// Returns whether an object is in the repository.
     pub(crate) fn is_stored(&self, id: &Oid) -> VolumeResult<bool> {
         Ok(self.repo.has(id)?)
     }
 
-    /// Copies bytes into a new overlay file. It is not durable yet.
+    /// Copies `data` into a new overlay file, without syncing.
     pub(crate) fn spill(&self, data: &Data) -> VolumeResult<Arc<Spill>> {
         let number = self.next_spill();
         let spill = self.know(Spill::create(&self.overlay_dir(), number)?);
@@ -265,10 +265,10 @@ impl Volume {
         Ok(spill)
     }
 
-    /// The bytes of a file for a commit.
+    /// Reads a file's whole content for a commit.
     ///
     /// # Errors
-    /// As the store and the disk.
+    /// Fails on an object store or I/O error.
     pub(crate) fn snapshot(&self, data: &Data) -> VolumeResult<Vec<u8>> {
         if let Data::Spilled(s) = data
             && s.is_watched()
@@ -287,9 +287,10 @@ impl Volume {
         o.unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Makes an overlay file and its name durable.
+    /// Syncs an overlay file and the overlay directory.
     pub(crate) fn sync_spill(&self, s: &Spill) -> VolumeResult<()> {
-        // Opened first: that is no fsync, and may be tried again.
+        // Open the directory first: a failed open can be retried, but a failed fsync poisons the
+        // journal.
         let file = s.file()?;
         let dir = open_with_eviction(|| File::open(self.overlay_dir()))?;
         if let Err(e) = file.sync_data().and_then(|()| dir.sync_all()) {
@@ -300,8 +301,8 @@ impl Volume {
         Ok(())
     }
 
-    /// Removes overlay files that nothing refers to any more, once the journal cannot lose what
-    /// was written in their place.
+    /// Deletes unreferenced overlay files. Syncs the journal first, so the entries that supersede
+    /// the files are durable.
     pub(crate) fn sweep_overlays(&self) {
         let left: Vec<u64> = {
             let all = self.overlays();
@@ -312,18 +313,18 @@ impl Volume {
             return;
         }
         if let Err(e) = self.journal.sync(self.journal.last()) {
-            tracing::warn!(error = %e, "overlay files stay");
+            tracing::warn!(error = %e, "cannot sync the journal; keeping unused overlay files");
             return;
         }
         for number in left {
             self.overlays().remove(&number);
             if let Err(e) = fs::remove_file(self.overlay(number)) {
-                tracing::warn!(error = %e, number, "an overlay file stays");
+                tracing::warn!(error = %e, number, "cannot delete an overlay file");
             }
         }
     }
 
-    /// Whether a file is closed and its bytes are in a commit.
+    /// Returns whether a file is closed and fully committed.
     pub(super) fn is_clean(live: &Live, ino: Ino) -> bool {
         let is_clean = |i: &Inode| {
             let idle = i.opens == 0 && i.direct.is_none();
@@ -332,7 +333,7 @@ impl Volume {
         live.inodes.get(&ino).is_some_and(is_clean) && !live.committing.contains(&ino)
     }
 
-    /// A closed file whose bytes are in a commit needs no overlay file any more.
+    /// Releases the overlay file of a closed, fully committed file.
     pub(crate) fn unspill_if_clean(&self, live: &mut Live, ino: Ino) {
         if !Self::is_clean(live, ino) {
             return;
@@ -356,7 +357,7 @@ impl Volume {
             return;
         }
         if !self.repo.has(&id).unwrap_or(false) {
-            // A merge made it, and only the view has it.
+            // The blob is a merge result and exists only in the view's stage.
             let staged = live.view.stage.staged(&id);
             if let (Some(o), Some(i)) = (staged, live.inodes.get_mut(&ino)) {
                 i.data = Data::Memory(o.data);
@@ -365,7 +366,7 @@ impl Volume {
         }
         i.data = Data::Blob { id, len, chunked };
         if let Err(e) = self.give_to_cache(&s, id) {
-            tracing::warn!(error = %e, "an overlay file is not kept as a cache");
+            tracing::warn!(error = %e, "cannot move an overlay file to the cache");
         }
     }
 }

@@ -1,9 +1,10 @@
-//! How changes become a commit that lasts, and what this node's commits are called.
+//! Turns changes into durable commits on the local branch, and allocates stamps and file ids.
 //!
-//! Nothing here knows of mounts, threads or files: objects are read through a seam, and what
-//! must last goes to a [`Disk`]. A volume and a simulation of many run the same code. Invariant:
-//! when [`fix`] returns, the commit and all that it names outlive a loss of power; before, nobody
-//! has heard of it.
+//! The module is independent of mounts, threads and files: objects are read through a trait and
+//! written to a [`CommitStorage`], so the daemon and the simulator share the code.
+//!
+//! Invariant: when [`make_durable`] returns, the commit and every referenced object survive a power
+//! loss. The commit is not announced earlier.
 
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
@@ -29,58 +30,58 @@ use crate::store::closure;
 use crate::store::objects::{Memory, Object, ObjectError, ObjectKind, Objects};
 use crate::store::pack;
 
-/// Where what must last goes.
+/// Durable storage for commits: the journal and the object store.
 pub trait Disk: Send + Sync {
-    /// Makes objects readable at once, and appends the pack of them to the journal: what names
-    /// them must stand behind them there.
+    /// Appends `pack` to the journal and makes the objects readable immediately. Entries that
+    /// reference the objects must come later in the journal.
     ///
     /// # Errors
-    /// As the journal; the objects are not here then.
+    /// Fails on a journal error, without adding the objects.
     fn hold(&self, pack: Vec<u8>, objects: Vec<(Oid, Object)>) -> VolumeResult<()>;
 
-    /// Makes objects durable and readable, by themselves: see [`flush`].
+    /// Writes objects to a durable pack, independent of the journal; see [`flush`].
     ///
     /// # Errors
-    /// As the store.
+    /// Fails on an object store error.
     fn flush(&self, objects: Vec<(Oid, Object)>) -> VolumeResult<()>;
 
-    /// Appends an entry to the journal and returns its number.
+    /// Appends an entry to the journal and returns the entry number.
     ///
     /// # Errors
-    /// As the journal.
+    /// Fails on a journal error.
     fn append(&self, entry: &Entry) -> VolumeResult<u64>;
 
-    /// The number of the last entry.
+    /// Returns the number of the last journal entry.
     fn last(&self) -> u64;
 
-    /// Returns when the journal is durable up to this entry.
+    /// Waits until the journal is durable up to entry `number`.
     ///
     /// # Errors
-    /// As the journal.
+    /// Fails on a journal error.
     fn sync(&self, number: u64) -> VolumeResult<()>;
 }
 
-/// What a commit is made with.
+/// The stores and the author needed to create a commit.
 #[derive(Clone)]
 pub struct Desk<'a> {
-    /// All objects that are here.
+    /// The local object store.
     pub objects: Arc<dyn Objects>,
     /// Decoded records.
     pub cache: &'a Cache,
-    /// Who writes.
+    /// The author of the commit.
     pub who: &'a Identity,
-    /// Where it is written.
+    /// The storage that receives the commit.
     pub disk: &'a dyn Disk,
 }
 
 impl std::fmt::Debug for Desk<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Desk").finish_non_exhaustive()
+        f.debug_struct("CommitContext").finish_non_exhaustive()
     }
 }
 
 impl<'a> Desk<'a> {
-    /// A stage before the objects that are here.
+    /// Returns an empty in-memory stage layered over the local objects.
     #[must_use]
     pub fn stage(&self) -> Arc<Memory> {
         Arc::new(Memory::over(self.objects.clone()))
@@ -93,28 +94,30 @@ impl<'a> Desk<'a> {
     }
 }
 
-/// What goes into a record commit.
+/// The contents of a record commit, computed but not yet written.
 #[derive(Debug, Clone)]
 pub struct Sealed {
-    /// Its name and time.
+    /// The commit's dot and time.
     pub stamp: Stamp,
-    /// Ids minted so far.
+    /// Number of file ids allocated on the branch.
     pub births: u64,
-    /// The content commit that it describes.
+    /// The corresponding content commit.
     pub content: Option<Oid>,
-    /// The state that it pins.
+    /// The state after the commit.
     pub state: State,
-    /// The content's tree.
+    /// The tree of the content commit.
     pub tree: Oid,
-    /// Commits known by their content only, besides those that the view's heads know.
+    /// Content commits without local records, in addition to the commits listed by the view's
+    /// heads.
     pub carried: Vec<Carried>,
-    /// A commit of the versions that it adds and that the content shows merged with others.
+    /// A keep-commit that references new blobs missing from the content tree, such as merge inputs.
     pub kept: Option<Oid>,
 }
 
 impl Sealed {
-    /// A commit without changes: its content is the view itself, the same bytes on every node,
-    /// so that a later view descends from what a client was given.
+    /// Prepares a checkpoint commit, which has no changes. The content commit is the view's derived
+    /// commit, identical on every node, so later views descend from the commit given to a git
+    /// client.
     #[must_use]
     pub fn seal(view: &View, stamp: Stamp, births: u64) -> Self {
         Self {
@@ -129,17 +132,17 @@ impl Sealed {
     }
 }
 
-/// How far the journal is in a commit.
+/// The journal entries included in a commit.
 #[derive(Debug, Clone, Default)]
 pub struct Reach {
-    /// All entries up to this number are, but those about `held`.
+    /// Entries up to this number are included, except for entries about the files in `held`.
     pub upto: u64,
-    /// Files that are still being written.
+    /// Files held back because a write is still in progress.
     pub held: Vec<FileId>,
 }
 
 impl Reach {
-    /// As far as the commit before was.
+    /// Returns the coverage of the previous commit.
     #[must_use]
     pub fn of(last: Option<&Committed>) -> Self {
         last.map_or_else(Self::default, |l| Self {
@@ -149,25 +152,25 @@ impl Reach {
     }
 }
 
-/// A commit that lasts, and the view of it.
+/// A commit that is safely on disk, and the resulting view.
 #[derive(Debug)]
 pub struct Fixed {
-    /// What is shown with this commit as the only head.
+    /// The view with the commit as the only head.
     pub view: View,
     /// The commit.
     pub head: HeadInfo,
-    /// All that was written for it, if it is little: to go with its announcement.
+    /// The commit's new objects, if small enough to send with the announcement.
     pub pack: Option<Vec<u8>>,
-    /// What the journal says of it.
+    /// The head record written to the journal.
     pub record: Committed,
 }
 
-/// What an author did, and what people are told of it.
+/// The changes and metadata of a commit to be made.
 #[derive(Debug)]
 pub struct Deed<'a> {
-    /// The name and time of the commit to be made.
+    /// The commit's dot and time.
     pub stamp: Stamp,
-    /// Ids minted so far.
+    /// Number of file ids allocated on the branch.
     pub births: u64,
     /// The changes, in order.
     pub changes: &'a [Change],
@@ -175,10 +178,10 @@ pub struct Deed<'a> {
     pub message: &'a str,
 }
 
-/// Applies changes to a view.
+/// Prepares a commit by applying changes to a view.
 ///
 /// # Errors
-/// As the store; when bytes that the changes name are nowhere.
+/// Fails on an object store error, or if a change references a missing blob.
 pub fn change(
     desk: &Desk<'_>,
     base: &View,
@@ -186,7 +189,8 @@ pub fn change(
     deed: &Deed<'_>,
 ) -> VolumeResult<Sealed> {
     for c in deed.changes {
-        // The commit of a submodule is elsewhere.
+        // Referenced blobs must exist. A gitlink is exempt: the commit is in the submodule's
+        // repository.
         let (Change::Born { kind, blob, .. } | Change::Write { kind, blob, .. }) = c else {
             continue;
         };
@@ -210,11 +214,11 @@ pub fn change(
     })
 }
 
-/// New versions that the content does not show, because it shows what a merge made of them and
-/// others, or a pointer: no tree names their bytes, and whoever merges or reads them needs them.
+/// Creates a keep-commit for new blobs that the content tree does not reference, because the tree
+/// has a merge result or a git-lfs pointer instead. Later merges and reads need the blobs.
 ///
 /// # Errors
-/// As the store.
+/// Fails on an object store error.
 pub fn keep(
     base: &View,
     stage: &Memory,
@@ -240,7 +244,7 @@ pub fn keep(
     let mut lists = BTreeSet::new();
     for head in large.filter_map(Change::blob) {
         let head = stage.get(&head, ObjectKind::Blob)?;
-        // What is none names nothing.
+        // An invalid manifest head references no objects.
         lists.extend(manifest::head(&head).ok().map(|h| h.top));
     }
     let kept = record_commit::keep_alive(stage, blobs, lists, deed.stamp)?;
@@ -258,7 +262,7 @@ fn content_commit(
         && let [only] = base.heads.as_slice()
         && only.content.is_some()
     {
-        // Only records changed: the content commit stands.
+        // Only records changed, so reuse the content commit.
         return Ok(only.content);
     }
     let parents: BTreeSet<Oid> = base.heads.iter().filter_map(|h| h.content).collect();
@@ -275,11 +279,11 @@ fn content_commit(
     Ok(Some(merge_view::mint(stage, new)?))
 }
 
-/// Makes the record commit: writes all that it needs and the disk lacks, then the line in the
-/// journal by which it is a commit, and waits until both last.
+/// Creates the record commit. Writes the missing objects, appends the head record (the commit
+/// point), and syncs the journal.
 ///
 /// # Errors
-/// As the store and the journal. The same commit may be tried again.
+/// Fails on an object store or journal error. The same commit can be retried.
 pub fn fix(
     desk: &Desk<'_>,
     base: &View,
@@ -310,6 +314,7 @@ pub fn fix(
             .collect(),
     };
     let id = record_commit::encode(stage, new)?;
+    // The objects must precede the head record: recovery trusts every head in the journal.
     let pack = write(desk, unwritten(stage, &base.stage, id)?.0)?;
     let record = Committed {
         stamp: s.stamp,
@@ -348,11 +353,12 @@ pub fn fix(
     })
 }
 
-/// The view that also has these heads, whose closure is here; `None` when they change nothing.
-/// The journal knows of them then, so that a commit of ours that names them stands behind them.
+/// Returns the view extended by the heads `ids`, or `None` if the frontier does not change. The
+/// heads' closure must be present. The heads are journaled, and so precede any local commit built
+/// on top.
 ///
 /// # Errors
-/// As the store and the journal; nothing is changed then.
+/// Fails on an object store or journal error, leaving the view unchanged.
 pub fn take_in(desk: &Desk<'_>, base: &View, ids: &[Oid]) -> VolumeResult<Option<View>> {
     let Some(view) = derive::grow(desk.objects.clone(), desk.cache, base, ids)? else {
         return Ok(None);
@@ -363,11 +369,11 @@ pub fn take_in(desk: &Desk<'_>, base: &View, ids: &[Oid]) -> VolumeResult<Option
     Ok(Some(view))
 }
 
-/// Makes objects durable, or as durable as the journal: those of a large commit as a pack of the
-/// store, those of a small one as an entry of the journal, which must be synced before they are
-/// named. Returns the pack if it may go with an announcement.
+/// Stores a commit's objects: in a durable pack for a large commit, or in a journal entry for a
+/// small commit. The caller must sync the journal before publishing the objects. Returns the pack
+/// if small enough for an announcement.
 fn write(desk: &Desk<'_>, objects: Vec<(Oid, Object)>) -> VolumeResult<Option<Vec<u8>>> {
-    // A commit that is tried again, once its objects are held.
+    // On a retry, the objects may be stored already.
     if objects.is_empty() {
         return Ok(None);
     }
@@ -382,19 +388,19 @@ fn write(desk: &Desk<'_>, objects: Vec<(Oid, Object)>) -> VolumeResult<Option<Ve
     Ok(small)
 }
 
-/// Makes objects durable in a pack of their own. What the journal alone holds may be named by
-/// them, so it lasts first: whatever a pack has is taken to be whole from then on.
+/// Writes objects to a new durable pack. Syncs the journal first: the objects may reference
+/// journal-only objects, and a packed object is assumed to have a complete closure.
 ///
 /// # Errors
-/// As the store and the journal.
+/// Fails on an object store or journal error.
 pub fn flush(disk: &dyn Disk, objects: Vec<(Oid, Object)>) -> VolumeResult<()> {
     disk.sync(disk.last())?;
     disk.flush(objects)
 }
 
-/// The commits that refs of this state lead to and those of the base do not: they become
-/// parents, which keeps them alive for git. A tag itself can hang on no commit; it travels by
-/// the refs of the state ([`State::ref_values`]).
+/// Returns the commits that refs point to in `state` but not in `base`. The commits become parents
+/// of the record commit, and so stay reachable for git. A tag object cannot be a parent and is
+/// replicated through [`State::ref_values`] instead.
 fn tips(desk: &Desk<'_>, stage: &Memory, base: &View, state: &State) -> VolumeResult<Vec<Oid>> {
     if base.state.refs == state.refs {
         return Ok(Vec::new());
@@ -409,7 +415,7 @@ fn tips(desk: &Desk<'_>, stage: &Memory, base: &View, state: &State) -> VolumeRe
     Ok(out.into_iter().collect())
 }
 
-/// The objects reachable from `id` that are in memory only.
+/// Collects the objects reachable from `id` that exist only in memory.
 fn unwritten(stage: &Memory, below: &Memory, id: Oid) -> VolumeResult<Unwritten> {
     let mut out = Vec::new();
     let mut seen = HashSet::new();
@@ -427,5 +433,5 @@ fn unwritten(stage: &Memory, below: &Memory, id: Oid) -> VolumeResult<Unwritten>
     Ok((out, seen))
 }
 
-/// Objects that are not in the store, and the ids of all that they name.
+/// Objects missing from the store, and every id visited while collecting the objects.
 type Unwritten = (Vec<(Oid, Object)>, HashSet<Oid>);

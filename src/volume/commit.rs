@@ -1,8 +1,9 @@
-//! Group commit: what is pending becomes objects in one pack, then a head record.
+//! Group commit: writes pending changes as a single pack, followed by a head record.
 //!
-//! Three steps: [`take`] snapshots the table under the lock and costs no I/O; [`write()`] makes
-//! objects, fsyncs one pack and appends the head record; [`settle`] tells the table. A batch
-//! whose write failed is written again later, unchanged, before anything else.
+//! There are three steps. [`take_batch`] snapshots the inode table under the lock, without writing
+//! file content. [`write_batch`] creates the objects and makes the pack and the head record
+//! durable. [`mark_committed`] updates the table. A failed batch is retried unchanged before any
+//! further work.
 
 mod snapshot;
 
@@ -33,42 +34,42 @@ use crate::record::model::{Kind, Record};
 use crate::record::state::State;
 use crate::store::objects::{Memory, Objects};
 
-/// A file that is not closed is committed all the same after this long, milliseconds.
+/// Delay in milliseconds after which a dirty file is committed even if still open.
 const OPEN_COMMIT_MS: u64 = 1_000;
-/// Once more for each so many bytes of it, up to a minute.
+/// The delay grows by `OPEN_COMMIT_MS` per this many bytes of file size, up to a minute.
 const OPEN_COMMIT_BYTES: u64 = 64 << 20;
 const OPEN_COMMIT_MS_MAX: u64 = 60_000;
 
-/// What written bytes replace.
+/// The versions that a write replaces.
 #[derive(Debug)]
 pub(super) enum Over {
-    /// Nothing: the file is born in this commit.
+    /// No version: the commit creates the file.
     Nothing,
-    /// What the writer was shown.
+    /// The entry as the writer saw it.
     Shown(Box<Shown>),
-    /// These versions: all that is left to know after a crash.
+    /// The versions with the given dots. Recovery has no further information.
     Dots(Vec<Dot>),
 }
 
-/// Bytes of one file for a commit.
+/// A file's new content in a batch.
 #[derive(Debug)]
 pub(super) struct Written {
     pub(super) ino: Ino,
     pub(super) id: FileId,
-    /// An id for the bytes if they need a file of their own.
+    /// A spare id, used if the content becomes a separate file.
     pub(super) fresh: FileId,
-    /// They do: what is written is a copy beside another version of its file.
+    /// The write went to a conflict copy, which becomes a separate file with `spare_id`.
     pub(super) apart: bool,
     pub(super) over: Over,
     pub(super) kind: Kind,
     pub(super) data: Data,
-    /// What a large file that may be written to was made of when it was read for this commit; its
-    /// pieces are in the store.
+    /// The prehash result of a large file that may still be changing. The chunks are already in the
+    /// store.
     pub(super) made_of: Option<Arc<Survey>>,
     pub(super) mtime: i64,
 }
 
-/// See the module.
+/// A snapshot of the changes and file contents for a single commit.
 #[derive(Debug, Default)]
 pub(super) struct Batch {
     pub(super) stamp: Stamp,
@@ -78,7 +79,7 @@ pub(super) struct Batch {
     pub(super) held_entries: BTreeSet<u64>,
     pub(super) changes: Vec<Change>,
     pub(super) written: Vec<Written>,
-    /// Some file lost its name to a version from elsewhere while it was being written.
+    /// A remote version took over the name of a file during a local write.
     pub(super) detached: bool,
 }
 
@@ -88,28 +89,28 @@ impl Batch {
     }
 }
 
-/// What a commit takes.
+/// Selects the dirty files included in a commit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Reach {
-    /// What is closed, but for what is to be read first.
+    /// Closed files, except for large files still waiting to be prehashed.
     Read,
-    /// What is closed.
+    /// Every closed file.
     Closed,
-    /// Also what is being written.
+    /// Every dirty file, even if open for writing.
     All,
 }
 
-/// Whether it is time to commit what was written to an inode.
+/// Returns whether an inode's uncommitted writes are due for a commit.
 pub(super) fn is_due(i: &Inode, now_ms: u64) -> bool {
     let Some(d) = i.dirty else { return false };
-    // Who looks at all of a large file does so less often.
+    // A commit reads the whole file, so larger files are committed less often.
     let wait = OPEN_COMMIT_MS.saturating_mul(1 + i.data.len() / OPEN_COMMIT_BYTES);
     let old = now_ms.saturating_sub(d.since_ms) >= wait.min(OPEN_COMMIT_MS_MAX);
     d.settled || i.writers == 0 || old
 }
 
-/// Where these changes found or left a file elsewhere than they say: somebody else did something to
-/// it too.
+/// Returns the names where a file's location before or after the commit differs from the location
+/// in `changes`, because of a concurrent remote change.
 fn odd(
     src: Source<'_>,
     (base, state): (&State, &State),
@@ -126,8 +127,8 @@ fn odd(
         if let Change::Move { id, .. } = c {
             first.entry(*id).or_insert(prev);
         }
-        // Who did this saw it at another name than the one that it was given before: as when that
-        // name waited, and the file had come to this one from elsewhere.
+        // The change started from a different name than the previous change assigned. For example,
+        // a remote rename moved the file while the earlier change was held back.
         if let Change::Move { id, .. } | Change::Drop { id, .. } = c
             && let Some(Some((dir, name))) = last.get(id)
             && Some((*dir, *name)) != prev
@@ -153,7 +154,7 @@ fn odd(
         let record = state.record(src, id)?;
         let place = record.as_ref().and_then(Record::place);
         let found = place.as_ref().map(|p| (p.parent, &p.name));
-        // Another name of a file that is gone shows nothing.
+        // A hard link to a deleted file is not shown.
         let file = match record.as_ref().and_then(|r| r.kind()?.target()) {
             Some(file) => state.record(src, file)?.is_some_and(|f| f.is_shown()),
             None => true,
@@ -162,7 +163,7 @@ fn odd(
             let both = found.into_iter().chain(wanted);
             out.extend(both.map(|(dir, name)| (dir, name.clone())));
         }
-        // It leaves this name, too.
+        // The file also leaves the name recorded in the base state.
         if let Some(prev) = first.get(&id) {
             let was = base.record(src, id)?.and_then(|r| r.place());
             let at = was.as_ref().map(|p| (p.parent, &p.name));
@@ -173,7 +174,8 @@ fn odd(
     Ok(out)
 }
 
-/// Whether more than one version could be shown at the file's name. `dirs` is for the next call.
+/// Returns whether several versions compete for the file's name. `dirs` caches directory lookups
+/// across calls.
 fn is_contested(
     src: Source<'_>,
     state: &State,
@@ -186,7 +188,7 @@ fn is_contested(
     if record.is_contested() || record.filled.links > 0 {
         return Ok(true);
     }
-    // What lies beside a file goes from one of its names to another.
+    // Conflict copies can move between a file's hard links.
     if let Some(file) = record.kind().and_then(Kind::target)
         && state.record(src, file)?.is_some_and(|f| f.is_contested())
     {
@@ -195,7 +197,7 @@ fn is_contested(
     let Some(place) = record.place() else {
         return Ok(false);
     };
-    // A file with the name of a copy: the copy has a longer name while it is there.
+    // A file named like a conflict copy forces the real conflict copy to use a longer name.
     if conflict::parse(&place.name).is_some() {
         return Ok(true);
     }
@@ -210,8 +212,7 @@ fn is_contested(
     Ok(files > 1)
 }
 
-/// Leaves out files that were born and removed within the batch, and all but the last value
-/// of each field.
+/// Drops files created and deleted within the batch, and keeps only the last value of every field.
 fn fold(changes: Vec<Change>) -> Vec<Change> {
     let mut born = HashSet::new();
     let mut gone = HashSet::new();
@@ -226,8 +227,8 @@ fn fold(changes: Vec<Change>) -> Vec<Change> {
             _ => {}
         }
     }
-    // A name that nobody ever saw is taken away from nothing. That it was not in a commit yet was
-    // not known when a crash came before the commit that it was in was whole.
+    // Drop the `Unlink` of a hard link that was never committed. The journal has such an `Unlink`
+    // if a crash interrupted the commit creating the link.
     let links: HashMap<FileId, FileId> = (changes.iter())
         .filter_map(|c| match c {
             Change::Born { id, kind, .. } if gone.contains(id) => Some((*id, kind.target()?)),
@@ -270,7 +271,7 @@ fn fold(changes: Vec<Change>) -> Vec<Change> {
         .collect()
 }
 
-/// A field, and which of the extended attributes.
+/// A field's discriminant, plus the name for an extended attribute.
 type FieldName<'a> = (u8, &'a [u8]);
 
 fn name_of(f: &Field) -> FieldName<'_> {
@@ -290,22 +291,22 @@ pub(super) struct Done {
     pub(super) head: HeadInfo,
     pub(super) pack: Option<Vec<u8>>,
     pub(super) record: Committed,
-    /// Some file has several versions: what is shown beside it may be another now.
+    /// Some file has several versions, so the conflict copies may have changed.
     pub(super) contested: bool,
-    /// Names at which the state shows something else than the changes say.
+    /// Names where the new state differs from the outcome expected by the changes.
     pub(super) odd: Vec<(FileId, EntryName)>,
     blobs: Blobs,
 }
 
-/// What bytes are in a commit, and their name there.
+/// The kind and object id of the content committed for every written inode.
 pub(super) type Blobs = HashMap<Ino, (Kind, Oid)>;
 
-/// Puts bytes where a commit finds them: into its stage, or, if they are too many, into the store.
+/// Stores file content for a commit: in the stage or, for a large file, in the chunk store.
 pub(super) type Keep<'a> =
     dyn Fn(&dyn Objects, Cut, &Data, Option<&Survey>) -> VolumeResult<(Kind, Oid)> + 'a;
 
-/// Makes the batch durable on top of `base`. `keep` keeps what was written; `pin` is told of it
-/// before there is a head record.
+/// Commits the batch durably on top of `base`. `keep` stores the content of every written file.
+/// `pin` receives the resulting blobs before the head record is written.
 pub(super) fn write(
     desk: &Desk<'_>,
     base: &View,
@@ -328,6 +329,7 @@ pub(super) fn write(
         blobs.insert(w.ino, blob);
         by_id.insert(w.id, (blob, matches!(w.over, Over::Nothing)));
     }
+    // A new file's blob id is known only now, so fill in the creating change.
     let mut changes = batch.changes.clone();
     for c in &mut changes {
         if let Change::Born { id, kind, blob, .. } = c
@@ -366,6 +368,7 @@ pub(super) fn write(
         message: &message(batch),
     };
     let sealed = chain::change(desk, base, &stage, &deed)?;
+    // A conflict before or after the commit can change names outside the batch.
     let mut contested = false;
     let born: BTreeSet<FileId> = (changes.iter())
         .filter(|c| matches!(c, Change::Born { .. }))
@@ -405,11 +408,11 @@ pub(super) fn write(
     })
 }
 
-/// The changes for bytes written over what the writer was shown.
+/// Returns the changes for a write on top of the entry that the writer saw.
 ///
-/// If the view shows that still, the bytes replace it and all else at the name stays beside
-/// it. If a version from elsewhere came meanwhile, only what the writer saw is replaced: the
-/// rest is merged with it.
+/// If the view still shows the entry, the write replaces the entry, and competing versions remain
+/// as conflict copies. If a remote version arrived meanwhile, the write replaces only the versions
+/// seen and is merged with the rest.
 fn write_over(
     src: Source<'_>,
     state: &State,
@@ -422,7 +425,8 @@ fn write_over(
         return Ok(intent::write_apart(sight, s, (kind, blob), w.fresh)?);
     }
     let now = shown::lookup(src, state, &s.parents, &s.name)?;
-    // Its bytes count, not those that were shown: a commit that was under way then has made others.
+    // Use the current entry: a commit in progress at the time of the write may have changed the
+    // blob.
     if let Some(now) = now.filter(|n| n.versions == s.versions) {
         return Ok(intent::write_anew(sight, &now, (kind, blob), w.fresh)?);
     }
@@ -465,15 +469,15 @@ fn message(batch: &Batch) -> String {
     }
 }
 
-/// Tells the table that a batch is durable.
+/// Updates the inode table after a batch has become durable.
 pub(super) fn settle(live: &mut Live, batch: &Batch, done: &Done) {
     for w in &batch.written {
-        // One that goes on as another file since then has other bytes to be compared with.
+        // Record the blob only on inodes that still represent the committed file and version.
         let Some(blob) = done.blobs.get(&w.ino) else {
             continue;
         };
         let id = if w.apart { w.fresh } else { w.id };
-        // Another one may have taken the file over.
+        // A different inode may have taken over the file id.
         for ino in [Some(w.ino), live.by_id.get(&id).copied()]
             .into_iter()
             .flatten()
@@ -494,6 +498,7 @@ pub(super) fn settle(live: &mut Live, batch: &Batch, done: &Done) {
     }
     live.view = done.view.clone();
     live.last_committed = Some(done.record.clone());
+    // The view now contains the committed names, so the table need not override the view.
     let committed: Vec<u64> = live
         .overrides
         .range(..=batch.upto)
@@ -543,7 +548,7 @@ fn settle_name(live: &mut Live, n: u64, dir: Ino, name: &EntryName) {
 }
 
 impl Batch {
-    /// Whether the whole view has to be compared after this batch.
+    /// Returns whether the whole view must be compared with the table after the batch.
     pub(super) fn detached(&self) -> bool {
         self.detached
     }

@@ -1,18 +1,19 @@
-//! Containers of large files, and the overlay files that they are as long as nobody writes to them.
+//! Converts overlay files into chunk store containers, and back when a write arrives.
 //!
-//! - A new file that nobody writes to becomes a container when it is committed: its overlay file
-//!   gets a second name there (a hard link), and is sealed from before it is read until somebody
-//!   writes to it. Then its pieces move into packs, the container goes, and it is an overlay file
-//!   alone.
-//! - One that began as a copy becomes a container when nobody touched it for a while: who writes
-//!   a file again and again would have all of it moved about each time.
-//! - A container is handed to programs that read it, as overlay files are: one inode at a time has
-//!   it, since a writer takes it along.
+//! - A new file without writers becomes a container at commit time. The overlay file is frozen,
+//!   hashed and hard-linked into the chunk store. The next write thaws the file: the chunks move
+//!   into packs and the container is removed.
+//! - A modified copy of an earlier version becomes a container only after an idle period. Otherwise
+//!   every rewrite would move the whole content.
+//! - A container can back passthrough reads, for a single inode at a time, because a writer turns
+//!   the container into the inode's overlay file.
 //!
-//! Invariants: a sealed file is not written to. The journal's overlay file stays until a commit has
-//! its bytes; whatever step a crash falls behind, they are in one of the two places. Threads: any,
-//! under no lock but what says so; the volume's own makes containers, and the one beside it.
-//! Lock order: a seal comes before all locks of the store and of [`super::large::Large`].
+//! Invariants: a frozen file is never written. The overlay file named in the journal stays until
+//! the content is committed, so after a crash the content is in the overlay or in the store.
+//!
+//! Threads: any, with no lock held unless noted. The worker and the prehash thread create
+//! containers. Lock order: the freeze lock comes before the locks of the chunk store and of
+//! [`super::large::LargeFileState`].
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -31,17 +32,17 @@ use crate::chunk::store::{Adopted, ChunkError, Evicted};
 use crate::chunk::{Sha256, Survey, manifest};
 use crate::record::model::Kind;
 
-/// A file that began as a copy becomes a container when nobody touched it for so long.
+/// Idle time after which a modified copy becomes a container.
 const CONTAIN_AFTER: Duration = match cfg!(test) {
     true => Duration::from_millis(500),
     false => Duration::from_secs(60),
 };
-/// Or when more than so many wait.
+/// With more candidates than this limit, the oldest is converted immediately.
 const CONTAIN_MAX: usize = 8;
 
 impl Volume {
-    /// Whether bytes that nobody writes to become a container: those of a new file. Who writes a
-    /// file again and again would have it moved about each time.
+    /// Returns whether content without writers becomes a container at commit time. Only new files
+    /// qualify, because a repeatedly rewritten file would be moved on every write.
     pub(super) fn is_for_container(&self, kind: Kind, data: &Data) -> bool {
         match data {
             Data::Spilled(s) => {
@@ -54,8 +55,8 @@ impl Volume {
         }
     }
 
-    /// Makes a sealed overlay file the container of what it holds, durable. False if somebody
-    /// opened the seal since this turn, in which it was read.
+    /// Durably links a frozen overlay file into the store as a container. Returns false if the file
+    /// was thawed since `generation`, when `survey` was computed.
     pub(super) fn contain(&self, s: &Arc<Spill>, turn: u64, survey: &Survey) -> VolumeResult<bool> {
         let chunks = self.chunks()?;
         self.sync_spill(s)?;
@@ -79,7 +80,7 @@ impl Volume {
                 return Err(e.into());
             }
         };
-        // With the same content already here, both stay what they are.
+        // If the store already had the content, the overlay file was not linked.
         if adopted == Adopted::Container {
             let head = manifest::name(survey);
             *seal = Seal::Container(survey.sha256, head);
@@ -88,8 +89,8 @@ impl Volume {
         Ok(true)
     }
 
-    /// A sealed overlay file may be written to when this returns. If it was a container, its pieces
-    /// are in packs then. Not under the table's lock.
+    /// Makes a frozen overlay file writable again. If the file is a container, first moves the
+    /// chunks into packs. The caller must not hold the table lock.
     pub(crate) fn open_seal(&self, s: &Arc<Spill>) -> VolumeResult<()> {
         let seal = s.sealed();
         if let Seal::Container(sha256, head) = *seal {
@@ -108,7 +109,8 @@ impl Volume {
                 lock(&self.large.leaving).remove(&sha256);
             }
             let moved = match moved {
-                // It went already, or made room for the file that its name is of.
+                // The container was already removed, or replaced by the file that really has the
+                // SHA-256.
                 Err(ChunkError::Absent(..)) => Evicted::default(),
                 moved => moved?,
             };
@@ -121,8 +123,10 @@ impl Volume {
         Ok(())
     }
 
-    /// Gives a container that programs have a name in the overlay. One that went, as the file came that
-    /// its name is of, is nowhere else as a file: nobody writes to it as long as they have it.
+    /// Hard-links a container that is open for passthrough into the overlay directory.
+    ///
+    /// Fails with `ResourceBusy` if the file that really has the SHA-256 has replaced the
+    /// container. The old container has no path then, and writes must wait until the readers close.
     fn take_along(&self, s: &Spill, sha256: &Sha256) -> VolumeResult<()> {
         let busy = || io::Error::from(ErrorKind::ResourceBusy);
         let linked = fs::hard_link(self.container_path(sha256), s.path());
@@ -143,8 +147,8 @@ impl Volume {
         dir.join(format!("{sha256}.data"))
     }
 
-    /// The container of a large file, for one inode's readers; none if it is not complete or
-    /// another inode has it.
+    /// Opens a large file's container for passthrough reads of a single inode. Returns `None` if
+    /// the container is incomplete or already in use.
     pub(crate) fn hand_container(&self, head: &Oid) -> VolumeResult<Option<Arc<Spill>>> {
         let sha256 = self.known(head)?.head.sha256;
         let mut held = lock(&self.large.held);
@@ -164,12 +168,12 @@ impl Volume {
         Ok(Some(s))
     }
 
-    /// An inode whose bytes are in a commit and in an overlay file may become a container.
+    /// Queues a committed inode's overlay file for conversion to a container.
     pub(super) fn wait_to_contain(&self, ino: Ino) {
         lock(&self.large.waiting).insert(ino, Instant::now());
     }
 
-    /// An overlay file that nobody touched for a while, to become a container.
+    /// Dequeues the next inode that is due for conversion to a container.
     pub(super) fn next_container(&self) -> Option<Ino> {
         let mut waiting = lock(&self.large.waiting);
         let (ino, since) = waiting.iter().min_by_key(|(_, since)| **since)?;
@@ -180,18 +184,18 @@ impl Volume {
         })
     }
 
-    /// Makes a container of it, if nobody has touched it meanwhile.
+    /// Converts an inode's overlay file to a container if the inode is still clean. Logs failures.
     pub(super) fn contain_or_warn(&self, ino: Ino, goes_on: &dyn Fn() -> bool) {
         match self.contain_inode(ino, goes_on) {
             Err(e) if goes_on() => {
-                tracing::warn!(ino, error = %e, "a large file stays in the overlay");
+                tracing::warn!(ino, error = %e, "cannot convert a large file to a container; keeping its overlay file");
             }
             _ => {}
         }
     }
 
-    /// Makes containers of all that wait for it, as far as `patience` goes. Before the volume ends:
-    /// the next process has no overlay file of them, and reads in pieces what is no container.
+    /// Converts the queued files to containers, within `timeout`. Runs at shutdown: the next
+    /// process has no overlay files and would have to read the files chunk by chunk.
     pub(super) fn contain_all(&self, patience: Duration) {
         let began = Instant::now();
         let goes_on = || began.elapsed() < patience;
@@ -203,16 +207,16 @@ impl Volume {
         }
     }
 
-    /// Whether packs have what became a container: a file that was committed while somebody wrote to
-    /// it was put into packs then. Said once.
+    /// Returns and clears the flag that packs may duplicate a container's chunks. Duplicates come
+    /// from commits made while the file was still being written.
     pub(super) fn has_repeats(&self) -> bool {
         self.large.repeats.swap(false, Ordering::Relaxed)
     }
 
-    /// Takes out of packs what containers have.
+    /// Removes chunks from packs if a container also holds the chunks.
     pub(super) fn reclaim_or_warn(&self) {
         if let Err(e) = self.chunks().and_then(|c| Ok(c.reclaim()?)) {
-            tracing::warn!(error = %e, "packs keep what is in containers");
+            tracing::warn!(error = %e, "cannot remove duplicate chunks from packs");
         }
     }
 
@@ -235,7 +239,7 @@ impl Volume {
             let turn = s.turn();
             let survey = look::survey(&s, goes_on)?;
             if manifest::name(&survey) != blob {
-                // Whoever wrote it has said so by now.
+                // The file changed after the commit. The writer has marked the inode dirty by now.
                 return self.open_seal(&s);
             }
             self.contain(&s, turn, &survey)?;
@@ -247,7 +251,7 @@ impl Volume {
         Ok(())
     }
 
-    /// Bytes that a commit replaces by those of this inode.
+    /// Records that the inode's content supersedes the version with manifest `head`.
     pub(super) fn replaces(&self, ino: Ino, head: Oid) {
         lock(&self.large.replaced)
             .entry(ino)
@@ -255,8 +259,8 @@ impl Volume {
             .push(head);
     }
 
-    /// Versions that an inode replaced, and that are mostly in what it is now, are containers no
-    /// more: what is in them alone moves into packs.
+    /// Dissolves the containers of superseded versions that mostly overlap the inode's current
+    /// version.
     fn give_up_replaced(&self, ino: Ino, now: &Oid) -> VolumeResult<()> {
         let olds = lock(&self.large.replaced).remove(&ino).unwrap_or_default();
         for old in olds.iter().filter(|o| *o != now) {
@@ -265,11 +269,11 @@ impl Volume {
         Ok(())
     }
 
-    /// A version is a container no more if most of it is in another, newer one: what is in it
-    /// alone moves into packs.
+    /// Dissolves the container of `old` if version `now` shares at least half of the content. The
+    /// unshared chunks move into packs.
     ///
     /// # Errors
-    /// As the store.
+    /// Fails on a chunk store error.
     pub fn give_up_version(&self, old: &Oid, now: &Oid) -> VolumeResult<()> {
         let (from, to) = (self.known(now)?.head, self.known(old)?.head);
         if self.chunks()?.container_of(&to.sha256, old)?.is_none() {
@@ -283,11 +287,12 @@ impl Volume {
         Ok(())
     }
 
-    /// Gives a container up, unless somebody reads it by the file itself. What is in it alone moves
-    /// into packs. Who wants room goes by this: the store does not know who has a container.
+    /// Moves a container's unshared chunks into packs and removes the container, unless open for
+    /// passthrough. Use this method to free disk space: the chunk store does not track open
+    /// containers.
     ///
     /// # Errors
-    /// As the store.
+    /// Fails on a chunk store error.
     pub fn give_container_up(&self, sha256: &Sha256) -> VolumeResult<()> {
         let sha256 = *sha256;
         if !self.begin_leaving(&sha256) {

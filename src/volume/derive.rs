@@ -1,5 +1,7 @@
-//! From a set of heads to the view: pure but for reading objects. Invariant: the view follows
-//! from the heads alone; an object that is missing is an error, never a view without it.
+//! Derives the view from a set of heads. Pure, apart from reading objects.
+//!
+//! Invariant: the view depends only on the heads. A missing object causes an error, never a partial
+//! view.
 
 use std::sync::Arc;
 
@@ -14,7 +16,7 @@ use crate::record::git_commit;
 use crate::record::state::State;
 use crate::store::objects::{Memory, Objects};
 
-/// The view of no heads.
+/// Returns the view of an empty frontier.
 fn empty(src: Source<'_>, stage: Arc<Memory>) -> VolumeResult<View> {
     let state = State::empty(src)?;
     let tree = project::project(src, None, &state)?;
@@ -30,7 +32,7 @@ fn empty(src: Source<'_>, stage: Arc<Memory>) -> VolumeResult<View> {
 /// Reads a head's record commit.
 ///
 /// # Errors
-/// When it is not here, or no record commit.
+/// Fails if the object is missing or is not a record commit.
 pub fn read_head(src: Source<'_>, id: Oid) -> VolumeResult<HeadInfo> {
     let c = commit::decode(src.objs, &id)?;
     Ok(HeadInfo {
@@ -44,12 +46,12 @@ pub fn read_head(src: Source<'_>, id: Oid) -> VolumeResult<HeadInfo> {
     })
 }
 
-/// The heads that no other head has in its history, sorted by id.
+/// Returns the frontier: the heads that are not ancestors of any head in the list, sorted by id.
 #[must_use]
 pub fn maximal(mut heads: Vec<HeadInfo>) -> Vec<HeadInfo> {
     heads.sort_by_key(|h| h.id);
     heads.dedup_by_key(|h| h.id);
-    // Two commits of one name, of a member that lies, see each other: both stay.
+    // A faulty member may sign two commits with the same dot. Neither commit covers its twin.
     let below = |h: &HeadInfo, o: &HeadInfo| {
         o.id != h.id && has_seen(&o.seen, h.stamp.dot()) && !has_seen(&h.seen, o.stamp.dot())
     };
@@ -60,10 +62,10 @@ pub fn maximal(mut heads: Vec<HeadInfo>) -> Vec<HeadInfo> {
     heads
 }
 
-/// The view that also has these heads; `None` when they change nothing.
+/// Returns the view extended by the heads `ids`, or `None` if the frontier does not change.
 ///
 /// # Errors
-/// When an object of theirs is missing or malformed.
+/// Fails if a required object is missing or malformed.
 pub fn grow(
     objects: Arc<dyn Objects>,
     cache: &Cache,
@@ -88,10 +90,10 @@ pub fn grow(
     derive(objects, cache, heads).map(Some)
 }
 
-/// The view of these maximal heads. Derived objects are in the view's stage.
+/// Derives the view of a frontier. Objects created by the merge are kept in the view's stage.
 ///
 /// # Errors
-/// When an object of theirs is missing or malformed.
+/// Fails if a required object is missing or malformed.
 pub fn derive(
     objects: Arc<dyn Objects>,
     cache: &Cache,
@@ -107,6 +109,7 @@ pub fn derive(
         Some(c) => git_commit::read(src.objs, &c)?.tree,
         None => project::project(src, None, &first.state)?,
     };
+    // Heads with the same state and content need no merge.
     if heads.iter().all(alike) {
         return Ok(View {
             state: first.state,

@@ -1,21 +1,21 @@
-//! Files that the kernel hands to programs past this process: large ones, by their overlay files.
+//! Tracks overlay files that programs access directly through FUSE passthrough.
 //!
-//! Their reads and writes raise no request, and a mapping may be written to when its descriptor
-//! is closed and the inode forgotten. So, for one that somebody may write to:
+//! Passthrough reads and writes cause no FUSE request, and a mapping stays writable after the
+//! descriptor is closed and the inode forgotten. So for a writable passthrough file:
 //!
-//! - the journal names it, durably, before anybody can write ([`Patch::Bind`]); a restart compares
-//!   its bytes with those that it had;
-//! - it is looked at whenever somebody asks for its attributes, syncs, closes or acts on it, and
-//!   now and then: what changed its times is a write ([`Live::observe`]);
-//! - it stays bound until nobody has it open and a lease says that nobody has it mapped for writing
-//!   ([`Volume::let_go`]).
+//! - The journal durably binds the overlay file before the first write ([`Patch::Bind`]). Recovery
+//!   compares the content with the bound blob.
+//! - Writes are detected by timestamp ([`InodeTable::detect_writes`]): periodically, and on every
+//!   stat, sync, close or further operation on the file.
+//! - The file stays bound until the last close, and until a lease proves that no writable mapping
+//!   remains ([`Volume::unbind_if_idle`]).
 //!
-//! A program that outlives this process writes on: the kernel does not end what it gave him. What
-//! he wrote by the next start is in a commit of that start. His file is kept aside then, until he
-//! has closed it, and for good if he wrote more.
+//! A program that outlives the daemon can keep writing, because the kernel does not revoke
+//! passthrough. The next start commits the writes made so far and moves the file to `aside/`. The
+//! file is deleted after the program closes it, unless the program wrote more.
 //!
-//! Invariant: an inode's opens all go to its overlay file, or none does: the kernel mixes no two
-//! caches of one inode. Threads: any, under the table's lock, but for what says otherwise.
+//! Invariant: an inode's open handles never mix passthrough and cached I/O, because the kernel does
+//! not support the mix. Threads: any, under the table lock unless noted.
 
 use std::fs::File;
 use std::io;
@@ -35,7 +35,8 @@ use crate::journal::{Entry, Patch};
 use crate::record::change::{Change, OWN};
 
 impl Live {
-    /// Sees what programs wrote by themselves: it is for the next commit. Whether there was any.
+    /// Checks the overlay file's timestamps for passthrough writes. If the file changed, marks the
+    /// inode dirty and returns true.
     pub fn observe(&mut self, ino: Ino) -> bool {
         let Some(i) = self.inodes.get_mut(&ino) else {
             return false;
@@ -51,7 +52,7 @@ impl Live {
             Ok(Some(t)) => t,
             Ok(None) => return false,
             Err(e) => {
-                tracing::warn!(ino, error = %e, "an overlay file cannot be looked at");
+                tracing::warn!(ino, error = %e, "cannot stat an overlay file");
                 return false;
             }
         };
@@ -77,8 +78,8 @@ impl Live {
         true
     }
 
-    /// What the journal has to say of an overlay file that programs may write to; nothing while
-    /// what it says of bytes that are in no commit names the file.
+    /// Returns the binding that the journal needs for a writable passthrough file. Returns `None`
+    /// while journal entries for uncommitted content already reference the overlay file.
     fn bound(&self, ino: Ino, blobs: Option<&Blobs>) -> Option<Told> {
         let i = self.inodes.get(&ino)?;
         let base: Vec<Dot> = i.shown.versions.iter().map(|v| v.content).collect();
@@ -102,8 +103,9 @@ impl Live {
 }
 
 impl Volume {
-    /// Says in the journal that programs may write to an inode's overlay file, which holds what the
-    /// inode shows and is durable. The journal has to be synced before anybody can.
+    /// Journals that an inode's overlay file is open for passthrough writes. The overlay file must
+    /// be durable and match the inode's content. The caller must sync the journal before allowing
+    /// writes.
     pub(crate) fn bind(&self, live: &mut Live, ino: Ino) -> VolumeResult<()> {
         let Data::Spilled(s) = live.inode(ino)?.data.clone() else {
             return Ok(());
@@ -112,7 +114,7 @@ impl Volume {
             s.detector.add_writer();
             return Ok(());
         }
-        // The journal would name what others name, too.
+        // A frozen file may also be a container, and must not be bound for writing.
         if s.is_sealed() {
             return Err(io::Error::from(io::ErrorKind::ResourceBusy).into());
         }
@@ -151,8 +153,8 @@ impl Volume {
         Ok(())
     }
 
-    /// What is about to be committed of files that programs write to by themselves is what they
-    /// began as from then on. Before the head record is in the journal.
+    /// Rebinds writable passthrough files to the blobs about to be committed. Must run before the
+    /// head record is appended.
     pub(super) fn pin(&self, blobs: &Blobs) -> VolumeResult<()> {
         let mut live = self.lock();
         for (ino, blob) in blobs {
@@ -167,7 +169,7 @@ impl Volume {
         Ok(())
     }
 
-    /// The patch that ends what the journal says of an inode's overlay file, if it says something.
+    /// Clears an inode's binding, if any, and returns the `Unbind` patch for the journal.
     pub(crate) fn unbind(live: &mut Live, ino: Ino) -> Option<Patch> {
         let i = live.inodes.get_mut(&ino)?;
         let file = overlay_number(&i.data)?;
@@ -175,7 +177,7 @@ impl Volume {
         Some(Patch::Unbind { file })
     }
 
-    /// The patches that end what the journal says of overlay files of files that these changes end.
+    /// Clears the bindings of the files that `changes` delete, and returns the `Unbind` patches.
     pub(super) fn unbind_ended(live: &mut Live, changes: &[Change]) -> Vec<Patch> {
         if live.directs.is_empty() {
             return Vec::new();
@@ -203,7 +205,7 @@ impl Volume {
         out
     }
 
-    /// What a new segment of the journal says of overlay files that programs may write to.
+    /// Returns the current bindings as patches, to repeat in a new journal segment.
     pub(super) fn bound_now(live: &Live) -> Vec<Patch> {
         let each = live.directs.iter().filter_map(|ino| {
             let i = live.inodes.get(ino)?;
@@ -213,14 +215,15 @@ impl Volume {
         each.collect()
     }
 
-    /// Overlay files that programs of an earlier run may write to are kept aside. What they held is
-    /// in a commit. What is aside already is looked at again: its programs may have ended.
+    /// Moves overlay files that still have writers from an earlier run to `aside/`. The content so
+    /// far must be committed. Also resumes watching the files already in `aside/`, whose writers
+    /// may have exited.
     pub(super) fn keep_orphans(&self, bound: &[u64]) -> VolumeResult<()> {
         for path in self.aside()? {
-            // People may take files away from there, and put others there.
+            // Users may add and remove files in `aside/`.
             match File::open(&path) {
                 Ok(file) => self.orphans().push((path, file)),
-                Err(e) => tracing::warn!(path = %path.display(), error = %e, "it stays"),
+                Err(e) => tracing::warn!(path = %path.display(), error = %e, "cannot check or delete a file in aside/; keeping the file"),
             }
         }
         let mut kept = Vec::new();
@@ -237,20 +240,21 @@ impl Volume {
         if kept.is_empty() {
             return Ok(());
         }
-        // What an overlay file held is where it is no more: the commit must last.
+        // Recovery cannot find the overlay files after the move, so the commit must be durable
+        // first.
         self.journal.sync(self.journal.last())?;
         for (number, file) in kept {
             let path = move_aside(&self.overlay_dir(), number)?;
-            tracing::warn!(path = %path.display(), "a program of before the start has this file still");
+            tracing::warn!(path = %path.display(), "a program still has this file open from before the node restarted");
             self.orphans().push((path, file));
         }
         Ok(())
     }
 
-    /// Files with bytes that could be in no commit.
+    /// Lists the files in `aside/`, which may hold uncommitted data.
     ///
     /// # Errors
-    /// When they cannot be listed.
+    /// Fails if the directory cannot be read.
     fn aside(&self) -> io::Result<Vec<PathBuf>> {
         let all = match std::fs::read_dir(aside_of(&self.overlay_dir())) {
             Ok(all) => all,
@@ -267,8 +271,8 @@ impl Volume {
         Ok(files)
     }
 
-    /// Where files are kept whose bytes are in no commit and never will be, and how many, if any.
-    /// People are to take from them what they need, and remove them.
+    /// Returns the `aside/` directory and the number of files there that will never be committed,
+    /// if any. The user should rescue the data and delete the files.
     #[must_use]
     pub fn kept_aside(&self) -> Option<(PathBuf, usize)> {
         let all = self.aside().unwrap_or_default();
@@ -285,7 +289,8 @@ impl Volume {
         all.unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Files of [`Self::keep_orphans`] that nobody has any more go, if the history has their bytes.
+    /// Deletes the files of [`Self::set_orphans_aside`] that have no writers left and whose content
+    /// is in the history.
     fn end_orphans(&self) {
         let all = std::mem::take(&mut *self.orphans());
         for (path, file) in all {
@@ -302,18 +307,19 @@ impl Volume {
             match known() {
                 Ok(true) => {
                     if let Err(e) = std::fs::remove_file(&path) {
-                        tracing::warn!(path = %path.display(), error = %e, "it stays");
+                        tracing::warn!(path = %path.display(), error = %e, "cannot check or delete a file in aside/; keeping the file");
                     }
                 }
                 Ok(false) => {
-                    tracing::error!(path = %path.display(), "a program wrote to a file that it had from before the start: it is in no commit, and kept there");
+                    tracing::error!(path = %path.display(), "a program wrote to a file opened before the node restarted; recover \
+                         the data from this path (it is in no commit, and kept there)");
                 }
-                Err(e) => tracing::warn!(path = %path.display(), error = %e, "it stays"),
+                Err(e) => tracing::warn!(path = %path.display(), error = %e, "cannot check or delete a file in aside/; keeping the file"),
             }
         }
     }
 
-    /// Looks at all files that programs may write to, and lets those go that nobody can any more.
+    /// Checks the writable passthrough files for writes, and unbinds the files without writers.
     pub(super) fn watch_directs(&self) {
         self.end_orphans();
         let mut stale = Vec::new();
@@ -324,7 +330,7 @@ impl Volume {
                 stale.push(Stale::Attr { ino });
             }
             if let Err(e) = self.let_go(&mut live, ino, &mut stale) {
-                tracing::warn!(ino, error = %e, "an overlay file stays bound");
+                tracing::warn!(ino, error = %e, "cannot unbind a passthrough file");
             }
         }
         drop(live);
@@ -333,7 +339,7 @@ impl Volume {
         }
     }
 
-    /// Ends what `bind` began, once nobody can write any more and all is in a commit.
+    /// Undoes `bind_passthrough` once the file has no writers and is fully committed.
     fn let_go(&self, live: &mut Live, ino: Ino, stale: &mut Vec<Stale>) -> VolumeResult<()> {
         let busy = live.committing.contains(&ino);
         let Some(i) = live.inodes.get(&ino) else {
@@ -345,7 +351,7 @@ impl Volume {
             live.directs.remove(&ino);
             return Ok(());
         };
-        // Whoever holds the bytes reads them.
+        // An extra reference means that a read is in progress.
         let is_read = Arc::strong_count(s) > 1;
         if i.opens > 0 || is_read || (!i.removed && (busy || waits)) {
             return Ok(());
@@ -373,7 +379,7 @@ impl Volume {
         Ok(())
     }
 
-    /// Nobody has the file open any more, and nobody could write to it.
+    /// Ends read-only passthrough after the last close.
     pub(crate) fn end_reading(&self, live: &mut Live, ino: Ino) {
         if let Some(i) = live.inodes.get_mut(&ino)
             && i.direct.as_ref().is_some_and(|d| !d.writable)
@@ -383,7 +389,7 @@ impl Volume {
         self.unspill_if_clean(live, ino);
     }
 
-    /// Programs have the inode's overlay file from now on.
+    /// Switches an inode to passthrough on overlay file `s`.
     pub(crate) fn hand_over(live: &mut Live, ino: Ino, s: Arc<Spill>) -> VolumeResult<()> {
         let i = live.inode_mut(ino)?;
         i.data = Data::Spilled(s);

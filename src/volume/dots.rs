@@ -11,8 +11,8 @@ use crate::record::commit;
 use crate::record::draft::Dots;
 use crate::store::objects::Objects;
 
-/// The history of some heads. Asked only when a merge has to fill in what nobody asserts any
-/// more, so a walk is fine.
+/// Resolves dots in the history of a set of heads. A linear walk suffices, because a merge asks
+/// only to restore a value that no current record asserts.
 pub(super) struct Ancestry {
     objects: Arc<dyn Objects>,
     heads: Vec<Oid>,
@@ -36,7 +36,7 @@ impl Dots for Ancestry {
             if c.head.stamp.dot() == dot {
                 return Ok(Some(id));
             }
-            // A commit that has not seen the dot has no ancestor that has.
+            // If a commit has not seen the dot, neither have the commit's ancestors.
             if c.head.has_seen(dot) {
                 queue.extend(c.frontier.iter().copied().filter(|p| met.insert(*p)));
             }

@@ -1,4 +1,4 @@
-//! Why an operation on a volume failed.
+//! The error type of volume operations.
 
 use std::ops::Range;
 
@@ -8,12 +8,12 @@ use crate::chunk::store::ChunkError;
 use crate::journal::JournalError;
 use crate::store::objects::ObjectError;
 
-/// Bytes did not come in time, or nobody has them.
+/// A fetch timed out, or no peer has the content.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("bytes of a large file did not come: {0}")]
+#[error("cannot fetch chunks of a large file: {0}")]
 pub struct Lacking(pub String);
 
-/// See the module. Each variant is one situation; `fs` gives each its errno.
+/// A failed volume operation. The `fs` module maps the variants to errno values.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum VolumeError {
@@ -23,43 +23,43 @@ pub enum VolumeError {
     /// The name is taken.
     #[error("file exists")]
     Exists,
-    /// A directory was needed.
+    /// The operation requires a directory.
     #[error("not a directory")]
     NotDir,
-    /// Anything but a directory was needed.
+    /// The operation does not apply to a directory.
     #[error("is a directory")]
     IsDir,
-    /// No extended attribute of this name.
+    /// The extended attribute does not exist.
     #[error("no such attribute")]
     NoData,
-    /// More extended attributes than a file may have.
-    #[error("no room for the attribute")]
+    /// The file's extended attributes would exceed the limit.
+    #[error("the file's extended attributes would exceed the limit")]
     NoRoom,
-    /// The directory has names in it.
+    /// The directory is not empty.
     #[error("directory not empty")]
     NotEmpty,
-    /// An inode that is no more.
+    /// The inode no longer exists.
     #[error("stale file handle")]
     Stale,
-    /// Asked for something that makes no sense.
+    /// An argument is invalid.
     #[error("invalid argument: {0}")]
     Invalid(&'static str),
-    /// Larger than a file may be.
-    #[error("a file has at most {0} bytes")]
+    /// The file would exceed the given maximum size in bytes.
+    #[error("file too large: the limit is {0} bytes")]
     TooLarge(u64),
-    /// Nothing to be found from there to the end of the file.
+    /// A seek found no match between the offset and the end of the file.
     #[error("past the end of the file")]
     PastEnd,
     /// Mounted read-only.
     #[error("read-only file system")]
     ReadOnly,
-    /// Not offered.
+    /// The operation is not supported.
     #[error("not supported: {0}")]
     Unsupported(&'static str),
-    /// Bytes that cannot name a file.
+    /// The file name is invalid.
     #[error(transparent)]
     Name(#[from] BadName),
-    /// The journal refused.
+    /// A journal operation failed.
     #[error("journal: {0}")]
     Journal(#[from] JournalError),
     /// The object store failed.
@@ -68,7 +68,7 @@ pub enum VolumeError {
     /// The disk failed or is full.
     #[error("disk: {0}")]
     Io(#[from] std::io::Error),
-    /// The records are not what they should be.
+    /// The records are inconsistent.
     #[error("records: {0}")]
     Record(String),
     /// The records could not be read or written.
@@ -77,21 +77,21 @@ pub enum VolumeError {
     /// The chunk store failed.
     #[error("chunks: {0}")]
     Chunks(#[from] ChunkError),
-    /// Bytes of a large file are not here; they may be fetched.
-    #[error("bytes {range:?} of the file {head} are not here")]
+    /// Part of a large file is not stored locally and must be fetched first.
+    #[error("bytes {range:?} of large file {head} are not stored on this node")]
     Lacking {
-        /// The head of its manifest.
+        /// The file's manifest head.
         head: Oid,
-        /// Which bytes are needed.
+        /// The required byte range.
         range: Range<u64>,
     },
-    /// So many wait for such bytes that there is no room for more.
-    #[error("too many wait for bytes that are not here")]
+    /// Too many requests are already waiting for missing content.
+    #[error("too many requests are waiting for content from other nodes")]
     TooMany,
     /// A signal to the calling program ended the wait for content.
     #[error("interrupted while waiting for content")]
     Interrupted,
-    /// They did not come.
+    /// Fetching missing content failed.
     #[error(transparent)]
     Unsupplied(#[from] Lacking),
     /// The node is shutting down.
@@ -100,7 +100,7 @@ pub enum VolumeError {
 }
 
 impl VolumeError {
-    /// Whether the disk has no room.
+    /// Returns whether the error means that the disk is full.
     #[must_use]
     pub fn is_full(&self) -> bool {
         use std::io::ErrorKind::{QuotaExceeded, StorageFull};

@@ -1,9 +1,11 @@
-//! Bytes of large files go, of files that are away.
+//! Evicts the content of cached-only large files.
 //!
-//! Invariant: a piece that a file lists which is not away stays, also of one that comes meanwhile:
-//! the last look at which those are, and the going, are done on the volume's thread, where nothing
-//! is committed, and while nobody adds bytes outside of commits ([`Volume::keep_still`]). A file
-//! that a program has open stays. Threads: any that may wait; the volume's.
+//! Invariant: a chunk stays if any file that is not cached-only lists the chunk, even a file added
+//! during the eviction. The final check and the removal run on the worker, which excludes commits,
+//! and under the eviction lock, which excludes uploads ([`Volume::block_eviction`]). Open files are
+//! not evicted.
+//!
+//! Threads: any thread that may block, and the worker.
 
 use std::collections::{BTreeSet, HashSet};
 use std::sync::{Arc, PoisonError, RwLockReadGuard};
@@ -15,13 +17,14 @@ use crate::chunk::manifest::Cursor;
 use crate::chunk::store::ChunkError;
 use crate::chunk::{ChunkId, Sha256};
 
-/// Pieces of files that go at a time, which are in memory meanwhile.
+/// Chunks evicted per batch. Bounds the memory used for chunk ids.
 const PIECES_MAX: usize = 1 << 20;
 
-/// Lists all files that are known and in no commit, or were once in the view.
+/// Lists the manifest heads of known large files: files stored outside commits, and files seen in a
+/// view.
 pub type Known = Arc<dyn Fn() -> Vec<Oid> + Send + Sync>;
 
-/// What goes.
+/// A file selected for eviction.
 struct Going {
     head: Oid,
     sha256: Sha256,
@@ -29,17 +32,18 @@ struct Going {
 }
 
 impl Volume {
-    /// Nothing goes while this is held: for who puts bytes that are in no commit, and of which
-    /// some may be here already. What [`Known`] lists has to have them before it is let go.
+    /// Blocks eviction while the guard lives. Required for storing content outside a commit, since
+    /// the content may reuse existing chunks. [`KnownFilesFn`] must list the new file before the
+    /// guard is dropped.
     pub fn keep_still(&self) -> RwLockReadGuard<'_, ()> {
         self.letting.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Removes the bytes of these large files, of those that are away and that nobody has open;
-    /// which those were. Blocks. Time: a look at each piece of each file that is known.
+    /// Evicts the files in `heads` that are cached-only and not open, and returns the evicted
+    /// heads. Blocks for a time linear in the total chunk count of the known files.
     ///
     /// # Errors
-    /// As the store; what did not go is away all the same.
+    /// Fails on a store error. The remaining files stay cached-only.
     pub fn evict(&self, heads: Vec<Oid>, known: &Known) -> VolumeResult<Vec<Oid>> {
         let mut gone = Vec::new();
         let mut heads = heads.into_iter().peekable();
@@ -67,6 +71,7 @@ impl Volume {
     fn evict_some(&self, some: Vec<Going>, known: &Known) -> VolumeResult<Vec<Oid>> {
         let mut free: HashSet<ChunkId> = some.iter().flat_map(|g| &g.pieces).copied().collect();
         let mut seen = BTreeSet::new();
+        // Do the bulk of the scan on the calling thread, so the worker only checks late arrivals.
         let mut early = known();
         early.extend(self.all_counted());
         self.keep_wanted(early, &mut seen, &mut free)?;
@@ -88,7 +93,7 @@ impl Volume {
         })?
     }
 
-    /// Takes the pieces of files that are to stay out of those that may go.
+    /// Removes from `evictable` the chunks of files that must stay.
     fn keep_wanted(
         &self,
         all: Vec<Oid>,
@@ -96,7 +101,8 @@ impl Volume {
         free: &mut HashSet<ChunkId>,
     ) -> VolumeResult<()> {
         for head in all {
-            // One that was away and is not any more is looked at again.
+            // Cached-only files are not marked as seen, because the state may change before the
+            // second pass.
             if free.is_empty() || self.is_away(&head) || !seen.insert(head) {
                 continue;
             }
@@ -123,7 +129,7 @@ impl Volume {
         Ok(())
     }
 
-    /// False if a program has it open.
+    /// Evicts a file. Returns false if a program has the file open.
     fn evict_one(&self, g: &Going, free: &HashSet<ChunkId>) -> VolumeResult<bool> {
         if !self.begin_leaving(&g.sha256) {
             return Ok(false);
@@ -151,8 +157,8 @@ impl Volume {
         Ok(())
     }
 
-    /// From now on nobody opens a container, unless somebody has it already or takes it away: false
-    /// then.
+    /// Blocks new opens of a container. Returns false if the container is open or already being
+    /// removed.
     pub(super) fn begin_leaving(&self, sha256: &Sha256) -> bool {
         let mut held = lock(&self.large.held);
         held.retain(|_, s| s.strong_count() > 0);

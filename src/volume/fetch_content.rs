@@ -14,25 +14,25 @@ use crate::base::id::Oid;
 use crate::base::interrupt;
 use crate::chunk::manifest::Cursor;
 
-/// How long a program waits for a step.
+/// Timeout of a fetch step.
 const WAIT: Duration = Duration::from_secs(30);
-/// Who asks again for what did not come waits again after this long.
+/// How long a failed fetch is remembered. A repeated request fails immediately in the meantime.
 const FAILED_FOR: Duration = Duration::from_secs(2);
 
 impl Volume {
-    /// Brings these bytes of a large file. For threads that may wait.
+    /// Fetches a byte range of a large file. May block on the network.
     ///
     /// # Errors
-    /// [`VolumeError::Unsupplied`] when they did not come.
+    /// Fails with [`VolumeError::FetchFailed`] if the range does not arrive.
     pub fn bring(&self, head: &Oid, range: Range<u64>) -> VolumeResult<()> {
         self.fetch(*head, range)
     }
 
     fn fetch(&self, head: Oid, range: Range<u64>) -> VolumeResult<()> {
         let Some(supply) = self.large.supply.get() else {
-            return Err(Lacking("nobody brings them".to_owned()).into());
+            return Err(Lacking("the volume has no content fetcher".to_owned()).into());
         };
-        // The kernel asks once more for what it was to read ahead: nobody waits twice for that.
+        // The kernel retries a failed read-ahead. Fail fast instead of waiting twice.
         let asked = (head, range.start);
         if let Some((at, why)) = lock(&self.large.failed).get(&asked)
             && at.elapsed() < FAILED_FOR
@@ -51,10 +51,10 @@ impl Volume {
         Ok(came?)
     }
 
-    /// Does something that reads, and brings what is lacking for it. For threads that may wait.
+    /// Runs `work`, fetching missing content and retrying as needed. May block on the network.
     ///
     /// # Errors
-    /// [`VolumeError::Unsupplied`] when something did not come.
+    /// Fails with [`VolumeError::FetchFailed`] if a fetch fails.
     pub(crate) fn supplied<T>(&self, work: impl Fn() -> VolumeResult<T>) -> VolumeResult<T> {
         let mut before = None;
         loop {
@@ -63,16 +63,16 @@ impl Volume {
                 done => return done,
             };
             if before.replace((head, range.clone())) == Some((head, range.clone())) {
-                return Err(Lacking("they went again".to_owned()).into());
+                return Err(Lacking("the fetched chunks were removed before the read".to_owned()).into());
             }
             self.fetch(head, range)?;
         }
     }
 
-    /// Brings all of a large file that is lacking. For threads that may wait.
+    /// Fetches every missing chunk of a large file. May block on the network.
     ///
     /// # Errors
-    /// [`VolumeError::Unsupplied`] when something did not come; what came stays.
+    /// Fails with [`VolumeError::FetchFailed`] if a fetch fails. Chunks already received are kept.
     pub fn bring_all(&self, head: &Oid) -> VolumeResult<()> {
         if lock(&self.large.instead).contains_key(head) {
             return Ok(());
@@ -93,10 +93,10 @@ impl Volume {
         Ok(())
     }
 
-    /// Whether something with these bytes may have to wait for some that are not here.
+    /// Returns whether accessing the content may require a fetch.
     ///
     /// # Errors
-    /// As the store.
+    /// Fails on a store error.
     pub(crate) fn may_lack(&self, data: &Data) -> VolumeResult<bool> {
         match data {
             Data::Blob { id, chunked, .. } if *chunked => {

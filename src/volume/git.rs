@@ -20,7 +20,8 @@ impl Worker<'_> {
         (stamp, live.numbers.births)
     }
 
-    /// Makes a commit that holds nothing of the journal the head, and tells the node.
+    /// Makes a prepared commit the new head and notifies the node. The commit covers no new journal
+    /// entries.
     pub(super) fn publish(
         &mut self,
         before: &View,
@@ -53,8 +54,8 @@ impl Worker<'_> {
         Ok(())
     }
 
-    /// Pointers that a push brought, and what they point to is a container here, become large files,
-    /// by a commit after it: whoever has its record knows that the bytes are to be had.
+    /// Converts pushed git-lfs pointers into large files, in a follow-up commit, if the node has
+    /// the content as a container. A large-file record tells peers that the content can be fetched.
     pub(super) fn promote(&mut self) -> VolumeResult<()> {
         let pushed = std::mem::take(&mut self.pushed);
         let v = self.volume;

@@ -13,7 +13,7 @@ use crate::base::id::Oid;
 use crate::merge::view::{NewContent, mint};
 use crate::store::objects::{Memory, Objects};
 
-/// At most one new seal is handed out in this time.
+/// Minimum interval between checkpoint commits created for git clients.
 const SEAL_EVERY: Duration = Duration::from_millis(200);
 
 /// State that outlives one request of a fetching client.
@@ -23,7 +23,7 @@ pub(super) struct PublishState {
 }
 
 impl Worker<'_> {
-    /// See [`Volume::hand_out`].
+    /// See [`Volume::publish_main`].
     pub(super) fn hand_out(&mut self) -> VolumeResult<Option<Oid>> {
         self.commit(false)?;
         self.prepare_fetch()?;
@@ -90,8 +90,9 @@ impl Worker<'_> {
         Ok(refresh)
     }
 
-    /// A record commit without operations whose content is the view itself: the same bytes on
-    /// every node, so that a later view descends from what a client was given.
+    /// Creates a checkpoint commit: a record commit without changes whose content is the view's
+    /// derived commit. The derived commit is identical on every node, so later views descend from
+    /// the commit given to a client.
     pub(super) fn seal(&mut self, view: &View) -> VolumeResult<()> {
         let (stamp, births) = self.next_stamp();
         let stage = Memory::over(view.stage.clone());

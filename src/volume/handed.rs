@@ -1,18 +1,17 @@
-//! What programs have of a volume, handed from one process to the next: a node that starts anew takes
-//! the kernel's connection over, and with it all inodes that the kernel knows, by their numbers.
+//! Hands the inode table to the next process on a restart. The new process takes over the FUSE
+//! connection, and so must know every inode number that the kernel holds.
 //!
-//! [`Volume::freeze`] commits all, then writes the table down and keeps the volume's thread still until
-//! [`Frozen`] is dropped. The next process begins with [`Volume::open_handed`]. Overlay files that
-//! programs have or may write to stay where they are; what they write meanwhile is seen by the files'
-//! times, as ever. Should the next process die before it is done, the journal has all that a start
-//! needs.
+//! [`Volume::freeze`] commits everything, writes the table to a file and pauses the worker until
+//! [`FrozenVolume`] is dropped. The new process calls [`Volume::open_after_handover`]. Overlay
+//! files in use stay in place, and passthrough writes during the handover are detected by timestamp
+//! as usual. If the new process dies midway, normal recovery from the journal still works.
 //!
-//! The table is a file of frames, each a length and as many bytes: a head, then the inodes. It is for
-//! a program that says the same [`crate::base::format::HANDED`] (another one when [`Inode`] or anything here
-//! changes), and never synced: no start of the machine reads it.
+//! The file consists of length-prefixed frames: a header, then the inodes. The reader must have the
+//! same [`crate::base::format::HANDED`] version; increase the version when [`Inode`] or a type in
+//! this module changes. The file is never synced, since the file is not read after a reboot.
 //!
-//! Invariant: no operation of a mount is under way from before the table is listed until it is taken
-//! over: who calls this sees to it. Threads: any that may wait; the volume's.
+//! Invariant: the caller ensures that no mount operation runs between writing and restoring the
+//! table. Threads: any thread that may block, and the worker.
 
 use std::collections::HashSet;
 use std::fs::{self, File};
@@ -37,15 +36,15 @@ use crate::journal::{Entry, JournalError, Recovered};
 use crate::record::model::{Kind, oid_bytes};
 use crate::store::objects::{ObjectKind, id_of};
 
-/// The file, beside the volume's repository.
+/// Name of the handover file in the volume's directory.
 const FILE: &str = "handed";
-/// Longest frame: the bytes of a file that is in memory, and some.
+/// Maximum frame size. Must fit an inode with in-memory content.
 const FRAME_BYTES_MAX: u32 = 1 << 30;
 
-/// What is said once.
+/// The first frame of the handover file.
 #[derive(Debug, Serialize, Deserialize)]
 struct Head {
-    /// The heads that the table was brought to.
+    /// The frontier that the table reflects.
     heads: Vec<[u8; 20]>,
     by_id: Vec<(FileId, Ino)>,
     stale: Vec<(Ino, EntryName)>,
@@ -55,7 +54,7 @@ struct Head {
     inodes: usize,
 }
 
-/// Where the bytes of an inode are.
+/// The serialized location of an inode's content.
 #[derive(Debug, Serialize, Deserialize)]
 enum Bytes {
     None,
@@ -65,19 +64,19 @@ enum Bytes {
         len: u64,
         chunked: bool,
     },
-    /// They are nowhere else.
+    /// Content that exists only in memory.
     Here(Vec<u8>),
     Overlay {
         number: u64,
         derived: bool,
-        /// Its times when its bytes were last known, if programs write to it by themselves.
+        /// For a writable passthrough file, the timestamps at the last check for writes.
         watched: Option<Option<Times>>,
     },
-    /// Programs have the container of this large file itself.
+    /// A large file whose container is open for passthrough.
     Container(#[serde(with = "oid_bytes")] Oid),
 }
 
-/// A volume whose thread does nothing until this is dropped.
+/// Guard that keeps the volume's worker paused until dropped.
 #[derive(Debug)]
 pub struct Frozen {
     _thaws: SyncSender<()>,
@@ -103,11 +102,11 @@ fn take<T: DeserializeOwned>(from: &mut impl Read) -> io::Result<T> {
 }
 
 impl Volume {
-    /// Commits all, writes down what programs have, and keeps the volume's thread still as long as
-    /// what is returned is there.
+    /// Commits everything, writes the handover file, and pauses the worker until the guard is
+    /// dropped.
     ///
     /// # Errors
-    /// When not all can be committed or written down: the volume goes on then.
+    /// Fails if the commit or the write fails. The volume then keeps running.
     pub fn freeze(&self) -> VolumeResult<Frozen> {
         let (tell, told) = sync_channel(1);
         let (thaws, frozen) = sync_channel::<()>(0);
@@ -116,10 +115,10 @@ impl Volume {
         Ok(Frozen { _thaws: thaws })
     }
 
-    /// Where an inode's bytes will be.
+    /// Returns where the next process finds an inode's content.
     fn bytes_of(&self, i: &Inode) -> VolumeResult<Bytes> {
         let (id, chunked) = (i.shown.blob, i.shown.kind == Kind::Large);
-        // What a merge made is in no commit: only this process has it.
+        // A merge result may exist only in the memory of the current process.
         let is_stored = || Ok::<_, VolumeError>(!i.removed && self.is_stored(&id)?);
         Ok(match &i.data {
             Data::None => Bytes::None,
@@ -151,7 +150,8 @@ impl Volume {
                 None => Bytes::Overlay {
                     number: s.number,
                     derived: s.is_derived(),
-                    // What was seen and is in no commit is to be seen again.
+                    // Omit the timestamps of a dirty file, so the next process detects the writes
+                    // again.
                     watched: s
                         .is_watched()
                         .then(|| s.noted().filter(|_| i.dirty.is_none())),
@@ -183,7 +183,7 @@ impl Volume {
             Bytes::Container(head) => match self.hand_container(&head)? {
                 Some(s) => Data::Spilled(s),
                 None => {
-                    tracing::error!(ino = i.ino, %head, "the container that programs have is gone");
+                    tracing::error!(ino = i.ino, %head, "a container that was open for passthrough is missing after the restart");
                     let (len, chunked) = (self.large_head(&head)?.len, true);
                     let id = head;
                     Data::Blob { id, len, chunked }
@@ -192,7 +192,7 @@ impl Volume {
         })
     }
 
-    /// Goes on where the process before left off.
+    /// Restores the view and the inode table from the handover file.
     pub(super) fn take_over(&self, found: &Recovered) -> VolumeResult<()> {
         restore_objects(self, found)?;
         let mut from = BufReader::new(File::open(self.dir.join(FILE))?);
@@ -228,7 +228,7 @@ impl Volume {
         live.taken = self.journal().last();
         live.take_over(inodes, head);
         drop(live);
-        // What nothing refers to went with the process.
+        // Delete the overlay files that no restored inode references.
         for e in fs::read_dir(self.overlay_dir())? {
             let e = e?;
             if !overlays.contains(&*e.file_name().to_string_lossy()) {
@@ -239,11 +239,11 @@ impl Volume {
         Ok(())
     }
 
-    /// What was handed over is of no use any more.
+    /// Deletes the handover file, if present.
     pub(super) fn forget_handed(&self) {
         match fs::remove_file(self.dir.join(FILE)) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => {
-                tracing::warn!(error = %e, "an old table stays");
+                tracing::warn!(error = %e, "cannot delete the old handover file");
             }
             _ => {}
         }
@@ -258,7 +258,7 @@ impl Worker<'_> {
         let done = done.and_then(|()| self.write_table());
         let stays = done.is_ok();
         if tell.try_send(done).is_ok() && stays {
-            // Ends when the other side goes.
+            // Blocks until the `FrozenVolume` guard is dropped.
             let _thawed = frozen.recv();
         }
     }
@@ -268,8 +268,8 @@ impl Worker<'_> {
         if v.waits_for_room() {
             return Err(io::Error::from(io::ErrorKind::StorageFull).into());
         }
-        // Who takes over goes on in the same journal. After a failed fsync none may: what stands in it may
-        // be in the memory of the machine alone. A start like any other begins a new one.
+        // The next process would continue the same journal. After a failed fsync, entries may exist
+        // only in the page cache, so only a regular start with a new journal is safe.
         if let Some(why) = v.journal().poisoned() {
             return Err(JournalError::Poisoned(why).into());
         }

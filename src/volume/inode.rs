@@ -1,4 +1,4 @@
-//! What the mount knows of one file: an inode of the kernel's view of this volume.
+//! In-memory inodes: the per-file state behind a mount.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::journal::Patch;
 use crate::merge::shown::{Role, Shown, Version};
 use crate::record::model::{Kind, oid_bytes};
 
-/// Number of an inode, as the kernel sees it. Never reused while the node runs.
+/// An inode number as seen by the kernel. Never reused while the node runs.
 pub type Ino = u64;
 
 /// The root directory's number, fixed by FUSE.
@@ -37,22 +37,22 @@ pub struct Attr {
     pub atime: i64,
 }
 
-/// Where the bytes of a regular file or link are.
+/// The location of the content of a regular file or symlink.
 #[derive(Debug, Clone, Default)]
 pub enum Data {
-    /// A directory has none.
+    /// No content, as for a directory.
     #[default]
     None,
     /// In the store.
     Blob {
-        /// Which object.
+        /// The id of the blob or manifest head.
         id: Oid,
-        /// Bytes in it, or in what it lists.
+        /// File size in bytes.
         len: u64,
-        /// It is the head of a manifest, which lists the chunks that hold the bytes.
+        /// Whether `id` is a manifest head rather than a plain blob.
         chunked: bool,
     },
-    /// In memory, and in the journal if they differ from the store.
+    /// In memory. Uncommitted writes are also in the journal.
     Memory(Arc<Vec<u8>>),
     /// In an overlay file.
     Spilled(Arc<Spill>),
@@ -70,7 +70,7 @@ impl Data {
         }
     }
 
-    /// Whether they are in an overlay file.
+    /// Returns whether the content is in an overlay file.
     #[must_use]
     pub fn is_spilled(&self) -> bool {
         matches!(self, Self::Spilled(_))
@@ -83,26 +83,26 @@ impl Data {
     }
 }
 
-/// A name in a directory, where what the mount shows may differ from the view.
+/// A directory entry in the inode table, which takes precedence over the view.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Child {
-    /// The name is this inode. `since`: number of the journal entry that made it so, until
-    /// that entry is in the view.
+    /// The name refers to an inode.
     Bound {
         /// The inode.
         ino: Ino,
-        /// See above; 0: as in the view.
+        /// Number of the uncommitted journal entry that created the name, or 0 if the view has the
+        /// name.
         since: u64,
     },
-    /// The name was removed here by this journal entry, which is not in the view yet.
+    /// The name was removed locally, and the removal is not committed yet.
     Absent {
-        /// Number of the entry.
+        /// Number of the journal entry that removed the name.
         since: u64,
     },
 }
 
 impl Child {
-    /// The journal entry that the view lacks; 0 for none.
+    /// Returns the number of the uncommitted journal entry, or 0 if the name matches the view.
     #[must_use]
     pub fn since(self) -> u64 {
         match self {
@@ -111,23 +111,24 @@ impl Child {
     }
 }
 
-/// Bytes that are not in a commit yet.
+/// Tracks an inode's uncommitted writes.
 #[derive(Debug, Clone, Copy)]
 pub struct Dirty {
-    /// When they began to be, milliseconds since 1970.
+    /// Time of the first uncommitted write, in milliseconds since 1970.
     pub since_ms: u64,
-    /// The journal has nothing of them in entries up to this one.
+    /// The journal entries for the writes come after this entry number.
     pub behind: u64,
-    /// Someone closed or fsynced the file after the last write: a good moment to commit.
+    /// The file was closed or fsynced after the last write, and is ready to commit.
     pub settled: bool,
-    /// Someone fsynced the file since: what it held then must not be lost.
+    /// The file was fsynced while dirty, so the synced content must not be lost.
     pub synced: bool,
-    /// Counts writes, so that the committer knows whether more came meanwhile.
+    /// Write counter, used to detect concurrent writes.
     pub generation: u64,
 }
 
 impl Dirty {
-    /// No write yet, after the last of the journal's entries that a commit took up.
+    /// Returns the state before the first write. `after_entry` is the last journal entry taken by a
+    /// commit.
     #[must_use]
     pub fn new(behind: u64) -> Self {
         Self {
@@ -139,7 +140,7 @@ impl Dirty {
         }
     }
 
-    /// One more write.
+    /// Returns the state after a further write.
     #[must_use]
     pub fn more(self) -> Self {
         Self {
@@ -150,33 +151,33 @@ impl Dirty {
     }
 }
 
-/// A name of a file beside the one that it is shown under.
+/// A hard link of an inode, in addition to the primary name.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct OtherName {
     /// The directory.
     pub dir: Ino,
-    /// The name in it.
+    /// The entry name.
     pub name: EntryName,
-    /// All ids of the directory.
+    /// The file ids of the directory; a merged directory has several.
     pub parents: Vec<FileId>,
-    /// Whether another file has the name, and this one is beside it.
+    /// Whether the entry owns the name or is shown as a conflict copy.
     pub role: Role,
-    /// The records of this name; none if it is the file's own.
+    /// The link records for the name. Empty if the file's own record holds the name.
     pub link: Vec<Version>,
 }
 
-/// Directories in a directory.
+/// The cached number of subdirectories of a directory.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Subdirs {
-    /// Nobody has listed it since somebody else changed its names.
+    /// The directory has not been listed since the last remote change.
     #[default]
     Unknown,
-    /// So many.
+    /// The exact count.
     Count(u32),
 }
 
 impl Subdirs {
-    /// One came to be, or went.
+    /// Adjusts a known count after a subdirectory is added or removed.
     pub fn change(&mut self, by: i32) {
         if let Self::Count(n) = self {
             *self = n.checked_add_signed(by).map_or(Self::Unknown, Self::Count);
@@ -184,111 +185,110 @@ impl Subdirs {
     }
 }
 
-/// What the journal says of an overlay file that programs write to by themselves.
+/// The journaled baseline of a writable passthrough file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Told {
     /// The file.
     pub id: FileId,
-    /// The versions that the bytes began as.
+    /// The versions that the content is based on.
     pub base: Vec<Dot>,
-    /// What its bytes were in the commit: those of a large file have another name.
+    /// The committed kind, which determines how `blob` is computed.
     pub kind: Kind,
-    /// The name they had there.
+    /// The id of the committed blob or manifest head.
     #[serde(with = "oid_bytes")]
     pub blob: Oid,
 }
 
-/// The kernel hands programs the overlay file itself: reads and writes do not come here. While
-/// anybody has the file open it stays so, and so it does while a mapping may outlive its descriptor.
+/// State of an inode whose reads and writes go straight to the overlay file. Lasts while the file
+/// is open or a mapping may still exist.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Direct {
-    /// Somebody may write to it.
+    /// A program may write to the overlay file.
     pub writable: bool,
-    /// What the journal says of it, beside what it says of bytes that are in no commit.
+    /// The binding last written to the journal, if any.
     pub told: Option<Told>,
-    /// Number of the journal's entry that has to last before anybody writes.
+    /// Number of the journal entry that must be durable before the first write.
     pub entry: u64,
 }
 
-/// What the kernel may have cached of a file's bytes.
+/// State of the kernel's page cache for a file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Pages {
-    /// None: nobody has opened it yet.
+    /// Empty: the file was never opened.
     #[default]
     None,
-    /// Some, as they are.
+    /// Any cached pages are up to date.
     Current,
-    /// Some that are older.
+    /// Cached pages may be outdated.
     Old,
 }
 
-/// Versions that an inode remembers.
+/// Maximum number of previous versions remembered per inode.
 const BEFORE_MAX: usize = 8;
 
-/// See the module. Written down for the process after this one: [`super::handed`].
+/// A file as known to the mounts. Serialized for the next process by [`super::handover`].
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Inode {
-    /// Its number.
+    /// The inode number.
     pub ino: Ino,
-    /// What it is.
+    /// The file type.
     pub kind: Kind,
-    /// What is shown: ids, versions, the name it was found under. Dots of
-    /// [`crate::base::stamp::Dot::default`] stand for the commit to come.
+    /// The view entry: ids, versions and primary name. [`crate::base::stamp::Dot::default`] is a
+    /// placeholder for the dot of the next commit.
     pub shown: Shown,
-    /// What was shown before that and may be in the view still, the latest last.
+    /// Earlier versions that may still be in the view, oldest first.
     pub before: Vec<Version>,
     /// Times and permissions.
     pub attr: Attr,
-    /// Directory and name, while it has one: the name that [`Self::shown`] is about.
+    /// The directory and primary name described by [`Self::shown`], or `None` if no name is bound.
     pub place: Option<(Ino, EntryName)>,
-    /// Its other names, as far as anybody looked at them.
+    /// Further hard links that have been looked up.
     pub others: Vec<OtherName>,
-    /// Number of names the file has, whether anybody looked at them or not; 0 once it has gone on
-    /// without this inode.
+    /// Link count, including names not looked up. 0 once the inode is unlinked or superseded.
     pub names: u32,
-    /// For a directory.
+    /// For a directory, the number of subdirectories.
     pub subdirs: Subdirs,
-    /// The bytes.
+    /// The content.
     #[serde(skip)]
     pub data: Data,
-    /// Set while programs have the overlay file itself, or may have.
+    /// Set while programs may have passthrough access to the overlay file.
     pub direct: Option<Direct>,
-    /// What the kernel may have of its bytes.
+    /// State of the kernel's page cache.
     pub pages: Pages,
-    /// Set while the bytes differ from those of the last commit.
+    /// Set while the content has uncommitted writes.
     #[serde(skip)]
     pub dirty: Option<Dirty>,
-    /// Born here and not in a commit yet.
+    /// Created locally and not committed yet.
     pub born: bool,
-    /// Removed here: what is written from now on goes with the last handle.
+    /// Unlinked locally. Further writes are discarded at the last close.
     pub removed: bool,
-    /// When it was made through a mount, milliseconds since 1970; 0 if it was not.
+    /// Time of creation through a mount, in milliseconds since 1970, or 0 for a file from the view.
     pub made_ms: u64,
-    /// References that the kernels hold.
+    /// FUSE lookup count, summed over the mounts.
     pub lookups: u64,
     /// Open handles.
     pub opens: u32,
     /// Open handles that may write.
     pub writers: u32,
-    /// A directory's names, as far as the kernel or the journal knows them.
+    /// For a directory, the entries known to the kernel or changed since the last commit.
     pub children: HashMap<EntryName, Child>,
 }
 
 impl Inode {
-    /// The file's id; of a directory that unites several, the smallest.
+    /// Returns the file id. A merged directory uses the smallest id.
     #[must_use]
     pub fn id(&self) -> FileId {
         self.shown.id()
     }
 
-    /// What the journal is told when its bytes begin to differ from what it shows: from these on, or
-    /// from none.
+    /// Returns the journal patch that precedes the first write. `blob` is the initial content, or
+    /// null for an empty file.
     #[must_use]
     pub fn open_patch(&self, blob: Oid) -> Patch {
         Patch::Open {
             id: self.id(),
             base: self.shown.versions.iter().map(|v| v.content).collect(),
-            // What the name is one of.
+            // The kind tells recovery whether `blob` is a manifest head.
             kind: if blob.is_null() {
                 self.kind
             } else {
@@ -298,7 +298,7 @@ impl Inode {
         }
     }
 
-    /// What is shown is about to be another version, or at another place.
+    /// Saves the current versions before the content or the location changes.
     pub fn remember(&mut self) {
         for v in &self.shown.versions {
             if !self.before.contains(v) {
@@ -310,7 +310,7 @@ impl Inode {
         self.before.drain(..over);
     }
 
-    /// Makes one of its names the one that is shown and acted upon.
+    /// Makes the given hard link the primary name, on which operations act.
     pub fn turn(&mut self, dir: Ino, name: &EntryName) {
         let Some(at) = self.find_other(dir, name) else {
             return;
@@ -328,8 +328,8 @@ impl Inode {
         self.show(new);
     }
 
-    /// Whether the file has other names than the one that it is shown under: in the view, or here,
-    /// where a name may lead to it that the view took away while it was written to.
+    /// Returns whether the file has further hard links, in the view or only locally. A name removed
+    /// from the view stays bound during a write.
     #[must_use]
     pub fn has_other_names(&self) -> bool {
         self.names > 1 || !self.others.is_empty()
@@ -348,7 +348,7 @@ impl Inode {
         self.place = Some((new.dir, new.name));
     }
 
-    /// A name leads to it no more. Another one is shown from now on, if one is known.
+    /// Removes a name. If the name was primary, promotes a remaining known name.
     pub fn unbind(&mut self, dir: Ino, name: &EntryName) {
         if let Some(at) = self.find_other(dir, name) {
             self.others.swap_remove(at);
@@ -364,13 +364,13 @@ impl Inode {
         }
     }
 
-    /// All names that are known to lead to it.
+    /// Iterates over the known names.
     pub fn places(&self) -> impl Iterator<Item = (Ino, &EntryName)> {
         let first = self.place.iter().map(|(d, n)| (*d, n));
         first.chain(self.others.iter().map(|o| (o.dir, &o.name)))
     }
 
-    /// The dots of what it shows and of its names.
+    /// Iterates over the dots of the inode's versions and link records.
     pub fn dots_mut(&mut self) -> impl Iterator<Item = &mut Dot> {
         let links = self.others.iter_mut().flat_map(|o| &mut o.link);
         let all = self.shown.versions.iter_mut().chain(&mut self.shown.link);
@@ -378,13 +378,13 @@ impl Inode {
             .flat_map(|v| [&mut v.content, &mut v.location])
     }
 
-    /// Whether somebody may write to its overlay file without telling.
+    /// Returns whether programs can write to the overlay file without a FUSE request.
     #[must_use]
     pub fn is_shared(&self) -> bool {
         self.direct.as_ref().is_some_and(|d| d.writable)
     }
 
-    /// Nobody refers to it and nothing would be lost with it.
+    /// Returns whether the inode is unreferenced and can be dropped without losing data.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.lookups == 0
@@ -396,40 +396,39 @@ impl Inode {
     }
 }
 
-/// Inodes by their numbers. The table holds pointers: a table grows by doubling, and one of the
-/// inodes themselves had room for up to twice as many as there are.
+/// Inodes by number. The inodes are boxed because up to half of a hash map's slots are unused.
 #[derive(Debug, Default)]
 pub struct Inodes(HashMap<Ino, Box<Inode>>);
 
 impl Inodes {
-    /// The inode of this number, if there is one.
+    /// Returns the inode with number `ino`.
     #[must_use]
     pub fn get(&self, ino: &Ino) -> Option<&Inode> {
         self.0.get(ino).map(|i| &**i)
     }
 
-    /// The same, to be changed.
+    /// Returns the inode with number `ino` for modification.
     pub fn get_mut(&mut self, ino: &Ino) -> Option<&mut Inode> {
         self.0.get_mut(ino).map(|i| &mut **i)
     }
 
-    /// Whether there is one of this number.
+    /// Returns whether inode `ino` exists.
     #[must_use]
     pub fn contains_key(&self, ino: &Ino) -> bool {
         self.0.contains_key(ino)
     }
 
-    /// Adds one, in place of another of its number.
+    /// Inserts an inode, replacing any inode with the same number.
     pub fn insert(&mut self, ino: Ino, inode: Inode) {
         self.0.insert(ino, Box::new(inode));
     }
 
-    /// Takes one out.
+    /// Removes and returns an inode.
     pub fn remove(&mut self, ino: &Ino) -> Option<Inode> {
         self.0.remove(ino).map(|i| *i)
     }
 
-    /// All of them, in no order.
+    /// Iterates over the inodes in arbitrary order.
     pub fn values(&self) -> impl Iterator<Item = &Inode> {
         self.0.values().map(|i| &**i)
     }
@@ -444,7 +443,7 @@ impl std::ops::Index<&Ino> for Inodes {
     }
 }
 
-// There are as many as the kernel remembers.
+// Size matters: the table holds every inode that the kernel has cached.
 const _: () = assert!(size_of::<Inode>() <= 640);
 
 pub(super) fn attr_of(s: &Shown) -> Attr {

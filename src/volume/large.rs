@@ -1,14 +1,14 @@
-//! Files whose bytes are chunks: committed from overlay files, read, and copied to be written.
+//! Large (chunked) files: committing from overlay files, reading, and copying for a writer.
 //!
-//! A file that is larger than a volume's threshold when it is committed becomes a manifest, which
-//! is in the commit, and pieces in the chunk store. Nobody holds all of it in memory.
+//! A file above the volume's threshold is committed as a manifest in git plus chunks in the chunk
+//! store. The whole content is never held in memory.
 //!
-//! One that nobody writes to becomes a container as it is (`contain.rs`). Of others the pieces
-//! that are not here are put into packs as they are read.
+//! A file without writers becomes a container in place (`containers.rs`). Otherwise, new chunks are
+//! copied into packs while the file is hashed.
 //!
-//! Invariants: what a commit names of the store is durable before the commit's head is in the
-//! journal. Reads wait for nobody: what is not here is [`VolumeError::Lacking`], and who may wait
-//! asks [`Supply`]. Threads: any; nothing here is done under the table's lock but what says so.
+//! Invariants: a commit's chunks are durable before the head record is journaled. Reads never wait
+//! for the network: missing data yields [`VolumeError::ContentMissing`], and callers that may block
+//! then use the [`ContentFetcher`]. Threads: any, without the table lock unless noted.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fs::File;
@@ -41,85 +41,84 @@ use crate::store::objects::{Both, ObjectError, ObjectKind, Objects, id_of};
 
 /// A threshold that no file reaches.
 pub const NEVER: u64 = u64::MAX;
-/// Files whose heads are parsed and whose containers are open.
+/// Capacity of the cache of parsed manifest heads and open containers.
 const KNOWN_MAX: usize = 64;
-/// Pieces that were read last: who reads on gets the rest of one.
+/// Capacity of the cache of recently read chunks, which serves sequential reads.
 const PIECES_MAX: usize = 8;
-/// Bytes that are asked for at a time when all of a file is needed.
+/// Bytes requested per step when fetching a whole file.
 pub(super) const STEP_BYTES: u64 = 64 << 20;
-/// What did not come and is kept in mind.
+/// Maximum number of remembered fetch failures.
 const FAILED_MAX: usize = 256;
 
-/// Brings bytes that are not here.
+/// Fetches missing large-file content from peers.
 pub trait Supply: Send + Sync {
-    /// Blocks until these bytes of the file whose manifest has this head are in the chunk store,
-    /// or the deadline.
+    /// Blocks until `range` of the file with manifest `head` is in the chunk store.
     ///
     /// # Errors
-    /// When they did not come.
+    /// Fails if the content does not arrive by `deadline`.
     fn fetch(&self, head: Oid, range: Range<u64>, deadline: Instant) -> Result<(), Lacking>;
 }
 
-/// What a file is, and the most bytes that it has as one object, if that is said of it.
+/// A file's kind, and the large-file threshold set for the file's path, if any.
 pub(super) type Cut = (Kind, Option<u64>);
 
-/// A large file that came into the view.
+/// A large file version that entered the view.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Met {
-    /// The head of its manifest.
+    /// The manifest head.
     pub head: Oid,
-    /// Whether some of it is not here.
+    /// Whether any chunk is missing locally.
     pub lacks: bool,
-    /// The version of the same file that it came instead of.
+    /// The manifest head of the replaced version, if any.
     pub over: Option<Oid>,
 }
 
-/// What is new of a volume's large files.
+/// Changes to a volume's large files between two views.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Meeting {
-    /// Large files that came.
+    /// The versions that entered the view.
     pub met: Vec<Met>,
-    /// Files that are large or were, and the heads of their versions now.
+    /// Changed files that are or were large, with the current manifest heads.
     pub files: Vec<(FileId, Vec<Oid>)>,
-    /// Others may have other paths than before, or other attributes.
+    /// The paths or attributes of unlisted files may have changed too.
     pub is_moved: bool,
 }
 
-/// A large file that is read.
+/// Cached state for reading a large file.
 #[derive(Debug)]
 pub(super) struct Known {
     id: Oid,
     pub(super) head: Head,
-    /// Its container, while all of it is there and its pieces are those of the manifest. Who takes
-    /// the container away empties this.
+    /// The container, if complete and matching the manifest. Cleared before the container is
+    /// removed.
     file: RwLock<Option<File>>,
 }
 
-/// See the module.
+/// A volume's state for large files. See the module documentation.
 pub(super) struct Large {
-    /// Files with more bytes than this are cut.
+    /// Files above this size in bytes are chunked.
     pub(super) above: u64,
     pub(super) store: Mutex<Option<Arc<Chunks>>>,
     pub(super) supply: OnceLock<Arc<dyn Supply>>,
     pub(super) known: Mutex<LruCache<Oid, Arc<Known>>>,
     pub(super) pieces: Mutex<LruCache<ChunkId, Arc<Vec<u8>>>>,
-    /// Containers that are overlay files, too, or that programs have: by the file's name, and the
-    /// head of its manifest, as somebody else's file may be called the same.
+    /// Containers that are also overlay files or are open for passthrough. The key includes the
+    /// manifest head, because a different manifest may claim the same SHA-256.
     pub(super) held: Mutex<BTreeMap<(Sha256, Oid), Weak<Spill>>>,
-    /// Containers that are being taken away: nobody opens them any more. Who takes one that no
-    /// program has puts it here under the lock of `held`, where who hands one out looks, too.
+    /// Containers being removed, which must not be opened. An unclaimed container is inserted under
+    /// the `claimed` lock, and `claim_container` checks the set under the same lock.
     pub(super) leaving: Mutex<HashSet<Sha256>>,
-    /// Of commits made in memory on a full disk: where the bytes are.
+    /// Overlay files that hold the content of in-memory commits while the disk is full.
     pub(super) instead: Mutex<HashMap<Oid, Arc<Spill>>>,
-    /// Inodes that may become containers, and since when nobody touched them.
+    /// Inodes queued for conversion to containers, with the time of last use.
     pub(super) waiting: Mutex<BTreeMap<Ino, Instant>>,
-    /// What such inodes replaced since they were containers last.
+    /// Per inode, the versions superseded since the inode was last a container.
     pub(super) replaced: Mutex<BTreeMap<Ino, Vec<Oid>>>,
-    /// A container was made of what packs may have: they have it for nothing.
+    /// Set when packs may duplicate the chunks of a new container.
     pub(super) repeats: AtomicBool,
-    /// What did not come lately: a file's head and where in it, when, and why.
+    /// Time and cause of recent fetch failures, by manifest head and offset.
     pub(super) failed: Mutex<LruCache<(Oid, u64), (Instant, Lacking)>>,
-    /// The view whose large files are known to who keeps them.
+    /// The view at the last call of `take_large_file_changes`.
     pub(super) told: Mutex<Option<View>>,
 }
 
@@ -153,7 +152,7 @@ impl Large {
         }
     }
 
-    /// Whoever reads the container of a file by a name of its own does so no more.
+    /// Closes the cached descriptors of a container.
     pub(super) fn let_go(&self, sha256: &Sha256) {
         let all: Vec<Arc<Known>> = {
             let known = lock(&self.known);
@@ -166,7 +165,7 @@ impl Large {
     }
 }
 
-/// Puts the nodes of a manifest into a stage; the id of the head.
+/// Writes a manifest's nodes to a stage and returns the id of the manifest head.
 fn put_manifest(stage: &dyn Objects, survey: &Survey) -> Result<Oid, ObjectError> {
     let mut put = |kind, bytes| match kind {
         NodeKind::Blob => stage.put(ObjectKind::Blob, bytes),
@@ -175,7 +174,7 @@ fn put_manifest(stage: &dyn Objects, survey: &Survey) -> Result<Oid, ObjectError
     Ok(manifest::write(survey, &mut put)?.0)
 }
 
-/// Reads nodes of manifests.
+/// Reads a manifest node.
 pub(super) fn node(
     objs: &dyn Objects,
     id: &Oid,
@@ -189,7 +188,7 @@ pub(super) fn node(
         },
     )?;
     if bytes.len() > NODE_BYTES_MAX {
-        return Err(malformed(*id, "it is too long for a node".to_owned()));
+        return Err(malformed(*id, "the manifest node exceeds the size limit".to_owned()));
     }
     Ok(bytes)
 }
@@ -202,20 +201,20 @@ fn malformed(id: Oid, why: String) -> ObjectError {
     }
 }
 
-/// Whether a change of this record may be one of others' paths or attributes.
+/// Returns whether a change to the record can affect the paths or attributes of further files.
 fn moves_others(r: &Record) -> bool {
     let is_dir = r.content.iter().any(|c| c.kind == Kind::Dir);
     is_dir || r.place().is_some_and(|p| names_drivers(&p))
 }
 
-/// The large versions of a file, the one that is shown first.
+/// Returns the manifest heads of a record's large versions, starting with the visible version.
 pub(super) fn large_of(record: Option<&Record>) -> Vec<Oid> {
     let all = record.into_iter().flat_map(|r| &r.content);
     let large = all.filter(|c| c.kind == Kind::Large);
     large.map(|c| c.blob).collect()
 }
 
-/// The name that bytes of a file have in commits, as this kind.
+/// Computes the object id that the file's content gets when committed as `kind`.
 pub(super) fn name_of(kind: Kind, file: &File) -> VolumeResult<Oid> {
     if kind == Kind::Large {
         return Ok(manifest::name(&cut::survey(file)?));
@@ -228,10 +227,10 @@ pub(super) fn name_of(kind: Kind, file: &File) -> VolumeResult<Oid> {
 }
 
 impl Volume {
-    /// The chunk store, opened when it is first needed: on a full disk it cannot be made.
+    /// Returns the chunk store. The store is opened lazily, because creation fails on a full disk.
     ///
     /// # Errors
-    /// As the disk.
+    /// Fails on an I/O error.
     pub fn chunks(&self) -> VolumeResult<Arc<Chunks>> {
         let mut store = lock(&self.large.store);
         if let Some(c) = &*store {
@@ -242,20 +241,21 @@ impl Volume {
         Ok(opened)
     }
 
-    /// Whether there is a chunk store, which is made when it is first needed.
+    /// Returns whether the chunk store has been created.
     #[must_use]
     pub fn has_chunks(&self) -> bool {
         lock(&self.large.store).is_some() || self.dir.join("chunks").exists()
     }
 
-    /// Who brings what is not here. Once.
+    /// Sets the fetcher for missing content. Only the first call has an effect.
     pub fn set_supply(&self, supply: Arc<dyn Supply>) {
         if self.large.supply.set(supply).is_err() {
-            tracing::warn!(volume = %self.name, "missing bytes are brought by another already");
+            tracing::warn!(volume = %self.name, "the volume already has a content fetcher");
         }
     }
 
-    /// Shows the records in which a view differs from one before, or from none.
+    /// Visits the records that differ between `before` and `view`, or every record if `before` is
+    /// `None`.
     pub(super) fn visit_news(
         &self,
         before: Option<&View>,
@@ -277,12 +277,13 @@ impl Volume {
         Ok(())
     }
 
-    /// All large files are new to who asks [`Volume::meet`] next.
+    /// Makes the next [`Volume::take_large_file_changes`] report every large file.
     pub fn meet_anew(&self) {
         *lock(&self.large.told) = None;
     }
 
-    /// Large files that are in the view and were not when [`Volume::meet`] was asked.
+    /// Returns the large files that entered the view since the last
+    /// [`Volume::take_large_file_changes`].
     pub(super) fn not_met(&self) -> VolumeResult<BTreeSet<Oid>> {
         let told = lock(&self.large.told).clone();
         let mut heads = BTreeSet::new();
@@ -292,11 +293,11 @@ impl Volume {
         Ok(heads)
     }
 
-    /// Large files that are in the view and were not when this was asked before. Cost follows the
-    /// difference; the first time it is all files.
+    /// Returns the changes to large files since the previous call. The first call scans every file;
+    /// later calls cost time proportional to the difference.
     ///
     /// # Errors
-    /// As the store; then all of that is for the next time.
+    /// Fails on a store error. The next call then reports the same changes.
     pub fn meet(&self) -> VolumeResult<Meeting> {
         let mut told = lock(&self.large.told);
         let view = self.view();
@@ -323,9 +324,9 @@ impl Volume {
                     lacks: !lacking.is_empty(),
                     over,
                 }),
-                // Whoever wrote that lies.
+                // A faulty member wrote the record. Skip the file.
                 Err(VolumeError::Objects(ObjectError::Malformed { why, .. })) => {
-                    tracing::warn!(%head, why, "not the manifest of a file");
+                    tracing::warn!(%head, why, "ignoring a large file with an invalid manifest");
                 }
                 Err(e) => return Err(e),
             }
@@ -338,8 +339,8 @@ impl Volume {
         })
     }
 
-    /// What a file of git means whose bytes are a pointer to what is a container here: the head of
-    /// its manifest, which is put into the stage.
+    /// If `blob` is a git-lfs pointer to a local container, stages the manifest and returns the
+    /// manifest head.
     pub(super) fn meant_by(&self, stage: &dyn Objects, blob: &Oid) -> VolumeResult<Option<Oid>> {
         if stage
             .find(blob)?
@@ -365,12 +366,12 @@ impl Volume {
         Ok(Some(head))
     }
 
-    /// Whether there is somebody to wait for.
+    /// Returns whether a content fetcher is set.
     pub(crate) fn is_supplied(&self) -> bool {
         self.large.supply.get().is_some()
     }
 
-    /// Bytes that a file may have.
+    /// Returns the maximum file size in bytes.
     pub(crate) fn file_bytes_max(&self) -> u64 {
         match self.large.above <= FILE_BYTES_MAX {
             true => chunk::FILE_BYTES_MAX,
@@ -378,18 +379,19 @@ impl Volume {
         }
     }
 
-    /// Whether bytes are cut when they are committed; `above`: what is said of the file.
+    /// Returns whether the content is chunked on commit. `threshold` is the per-path override, if
+    /// any.
     pub(super) fn is_large(&self, kind: Kind, above: Option<u64>, data: &Data) -> bool {
-        // Without chunks no attribute brings them.
+        // An attribute cannot enable chunking on a volume that has chunking disabled.
         let above = above.filter(|_| self.large.above != NEVER);
         kind == Kind::File && data.len() > above.unwrap_or(self.large.above)
     }
 
-    /// Puts bytes where the commit to come finds them: into the stage, or the store. What they are
-    /// there, and their name.
+    /// Stores content for the next commit, in the stage or in the chunk store. Returns the kind and
+    /// the object id.
     ///
     /// # Errors
-    /// As the disk and the store. The same may be tried again.
+    /// Fails on an I/O or store error. The call can be retried.
     pub(super) fn keep(
         &self,
         stage: &dyn Objects,
@@ -402,7 +404,7 @@ impl Volume {
             Data::Spilled(s) if self.is_large(kind, above, data) => {
                 return Ok((Kind::Large, self.keep_large(stage, s, made_of)?));
             }
-            // As when a merge made them.
+            // Large content can be in memory, for example after a merge.
             Data::Memory(_) if self.is_large(kind, above, data) => {
                 let s = self.spill(data)?;
                 return Ok((Kind::Large, self.keep_large(stage, &s, None)?));
@@ -416,7 +418,8 @@ impl Volume {
         Ok((kind, stage.put(ObjectKind::Blob, bytes)?))
     }
 
-    /// Also of what was away: who wrote it here has no promise that others keep it.
+    /// Stores a large file and marks the file as retained, even if cached-only before: no peer has
+    /// promised to keep a local write.
     fn keep_large(
         &self,
         stage: &dyn Objects,
@@ -434,7 +437,7 @@ impl Volume {
         s: &Arc<Spill>,
         made_of: Option<&Survey>,
     ) -> VolumeResult<Oid> {
-        // Bytes of files that are away may have gone since it was read, and some of it with them.
+        // Eviction may have removed shared chunks since the prehash.
         if let Some(survey) = made_of
             && self.chunks()?.lacks(&survey.pieces, 1).is_empty()
         {
@@ -458,20 +461,20 @@ impl Volume {
                 }
                 Ok(false) => {}
                 Err(e) if e.is_full() => return Err(e),
-                Err(e) => tracing::warn!(error = %e, "a large file is put into packs"),
+                Err(e) => tracing::warn!(error = %e, "cannot create a container; storing the large file in packs"),
             }
         }
         Ok(put_manifest(stage, &self.put_pieces(s, &|| true)?)?)
     }
 
-    /// Puts the pieces of an overlay file that somebody may write to into the store, durable, as
-    /// long as it is to go on.
+    /// Durably copies the chunks of a possibly changing overlay file into the store. Aborts when
+    /// `should_continue` returns false.
     pub(super) fn put_pieces(&self, s: &Spill, goes_on: &dyn Fn() -> bool) -> VolumeResult<Survey> {
         if s.is_watched() {
             s.begin_snapshot()?;
         }
         let chunks = self.chunks()?;
-        // What is read is what is kept, whoever writes meanwhile: he is in the commit after this.
+        // Store exactly the bytes that were hashed. Concurrent writes go into the next commit.
         let mut failed = None;
         let survey = cut::survey_into(&*s.file()?, &mut |piece, bytes| {
             if !goes_on() {
@@ -479,7 +482,7 @@ impl Volume {
             }
             chunks.put(&piece.id, bytes).map(drop).map_err(|e| {
                 failed = Some(e);
-                io::Error::other("a piece was not put")
+                io::Error::other("cannot store a chunk")
             })
         });
         let survey = match (survey, failed) {
@@ -490,7 +493,7 @@ impl Volume {
         Ok(survey)
     }
 
-    /// Whether the history has the bytes of a file, as whichever it would be in a commit.
+    /// Returns whether the repository has the file's content, as a blob or as a manifest.
     pub(super) fn has_bytes_of(&self, file: &File) -> VolumeResult<bool> {
         let len = file.metadata()?.len();
         if len <= FILE_BYTES_MAX && self.is_stored(&name_of(Kind::File, file)?)? {
@@ -499,10 +502,10 @@ impl Volume {
         self.is_stored(&name_of(Kind::Large, file)?)
     }
 
-    /// What the head of a manifest says.
+    /// Returns a parsed manifest head.
     ///
     /// # Errors
-    /// When it is missing or is none.
+    /// Fails if the object is missing or is not a manifest head.
     pub fn large_head(&self, head: &Oid) -> VolumeResult<Head> {
         Ok(self.known(head)?.head)
     }
@@ -522,8 +525,8 @@ impl Volume {
         Ok(k)
     }
 
-    /// Up to `len` bytes of a large file from `at` on; [`VolumeError::Lacking`] if one of them is
-    /// not here.
+    /// Reads up to `len` bytes of a large file at offset `at`. Fails with
+    /// [`VolumeError::ContentMissing`] if part of the range is not stored locally.
     pub(super) fn read_large(&self, id: &Oid, at: u64, len: u32) -> VolumeResult<Vec<u8>> {
         if let Some(s) = lock(&self.large.instead).get(id).cloned() {
             return read_at(&*s.file()?, at, len.into());
@@ -543,6 +546,7 @@ impl Volume {
         if let Some(bytes) = self.by_container(&k, |f| read_at(f, at, end - at))? {
             return bytes;
         }
+        // There is no complete container, so assemble the range from chunks.
         let mut out = Vec::new();
         let mut cursor = Cursor::new(&k.head, at);
         let mut get = |id: &Oid, kind| node(&*self.repo, id, kind);
@@ -564,8 +568,8 @@ impl Volume {
         Ok(out)
     }
 
-    /// Does something with the container of a file, if all of it is here and nobody takes it away.
-    /// One of other pieces is not its container, whatever it is called.
+    /// Runs `work` on the file's container, if complete and not being removed. A container with the
+    /// same SHA-256 but different chunks is ignored.
     pub(super) fn by_container<T>(
         &self,
         k: &Known,
@@ -580,7 +584,7 @@ impl Volume {
         Ok(file.as_ref().map(work))
     }
 
-    /// Does something while it has the container of a file in hand as a reader has it.
+    /// Runs `work` while holding a file's container like a reader.
     #[cfg(test)]
     pub(crate) fn while_read<T>(&self, head: &Oid, work: impl FnOnce() -> T) -> T {
         let k = self.known(head).expect("it is here");
@@ -595,7 +599,7 @@ impl Volume {
         }
         let bytes = match chunks.read(&id) {
             Ok(Some(bytes)) => bytes,
-            // It comes again, as what was never here does.
+            // A damaged chunk is fetched again like a missing chunk.
             Ok(None) | Err(ChunkError::Damaged(_)) => return Err(ChunkError::Lacking(id).into()),
             Err(e) => return Err(e.into()),
         };
@@ -607,10 +611,10 @@ impl Volume {
         Ok(bytes)
     }
 
-    /// Writes all of a large file to another, which is empty, with holes for zeros; its length.
+    /// Copies a large file into the empty file `to`, leaving holes for zeros. Returns the length.
     ///
     /// # Errors
-    /// [`VolumeError::Lacking`] when a piece is not here; as the disk.
+    /// Fails with [`VolumeError::ContentMissing`] if a chunk is missing, or on an I/O error.
     pub fn copy_large(&self, id: &Oid, to: &File) -> VolumeResult<u64> {
         if let Some(s) = lock(&self.large.instead).get(id).cloned() {
             return Ok(io::copy(&mut s.file()?, &mut &*to)?);
@@ -637,19 +641,19 @@ impl Volume {
         Ok(k.head.len)
     }
 
-    /// The same, once all of it is here. For threads that may wait.
+    /// Like [`Volume::copy_large`], but fetches missing chunks first. May block on the network.
     ///
     /// # Errors
-    /// [`VolumeError::Unsupplied`] when something did not come; as the disk.
+    /// Fails with [`VolumeError::FetchFailed`] if a fetch fails, or on an I/O error.
     pub fn write_out(&self, id: &Oid, to: &File) -> VolumeResult<u64> {
         self.bring_all(id)?;
         self.supplied(|| self.copy_large(id, to))
     }
 
-    /// Pieces of a large file that are not here, the first so many.
+    /// Returns the first `limit` chunks of a large file that are missing locally.
     ///
     /// # Errors
-    /// As the store.
+    /// Fails on a store error.
     pub fn lacks(&self, head: &Oid, most: usize) -> VolumeResult<Vec<Place>> {
         let k = self.known(head)?;
         let chunks = self.chunks()?;
@@ -669,7 +673,8 @@ impl Volume {
         Ok(out)
     }
 
-    /// What a commit on a full disk would be named by, and where its bytes are until there is room.
+    /// Like `store_content`, for a full disk: computes the object id but leaves large content in
+    /// the overlay file.
     pub(super) fn keep_in_mind(
         &self,
         stage: &dyn Objects,
@@ -678,7 +683,7 @@ impl Volume {
     ) -> VolumeResult<(Kind, Oid)> {
         let s = match data {
             Data::Spilled(s) if self.is_large(kind, above, data) => s,
-            // There is no room to cut it.
+            // There is no disk space for an overlay file to chunk.
             Data::Memory(bytes) => {
                 return Ok((kind, stage.put(ObjectKind::Blob, bytes.as_ref().clone())?));
             }
@@ -689,7 +694,7 @@ impl Volume {
         Ok((Kind::Large, head))
     }
 
-    /// There is room: the store has what [`Self::keep_in_mind`] kept.
+    /// Drops the entries of [`Self::store_provisionally`] once the chunk store has the content.
     pub(super) fn out_of_mind(&self) {
         lock(&self.large.instead).clear();
     }

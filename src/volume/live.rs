@@ -31,7 +31,7 @@ use crate::record::model::{Kind, oid_bytes};
 use crate::store::objects::{ObjectKind, id_of};
 use crate::store::repo::Repo;
 
-/// What lookups need beside the table.
+/// The stores that lookups read, in addition to the inode table.
 #[derive(Debug, Clone, Copy)]
 pub struct Context<'a> {
     /// The repository.
@@ -40,14 +40,14 @@ pub struct Context<'a> {
     pub cache: &'a Cache,
 }
 
-/// A name that the kernel may hold an outdated idea of.
+/// A kernel cache entry that must be invalidated.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Stale {
-    /// The entry of a directory.
+    /// A directory entry.
     Entry {
         /// The directory.
         dir: Ino,
-        /// The name in it.
+        /// The entry name.
         name: EntryName,
     },
     /// Times and permissions of an inode.
@@ -81,7 +81,7 @@ impl Stale {
     }
 }
 
-/// A change with the journal entry that it stands in.
+/// An uncommitted change and the journal entry that holds the change.
 #[derive(Debug, Clone)]
 pub struct Pending {
     /// Number of the journal entry.
@@ -90,74 +90,72 @@ pub struct Pending {
     pub change: Change,
 }
 
-/// A name of a directory, for a listing.
+/// An entry in a directory listing.
 #[derive(Debug)]
 pub struct Listed {
     /// The name.
     pub name: EntryName,
-    /// What it is.
+    /// The file type.
     pub kind: Kind,
-    /// Its inode, if it has one.
+    /// The inode, if the name is bound.
     pub ino: Option<Ino>,
-    /// What the view shows there, if it is not bound.
+    /// The view entry, if the name is not bound.
     pub shown: Option<Shown>,
 }
 
-/// See the module.
+/// The inodes and uncommitted changes of a volume. See the module documentation.
 #[derive(Debug)]
 pub struct Live {
-    /// What all nodes with the same heads show.
+    /// The current view, identical on every node with the same heads.
     pub view: View,
-    /// All inodes.
+    /// Inodes by number.
     pub inodes: Inodes,
-    /// The inode of an id, while it is bound or may be again.
+    /// The inode for a file id, while the inode is bound or can be rebound.
     pub by_id: HashMap<FileId, Ino>,
     /// Metadata changes for the next commit, in order.
     pub pending: Vec<Pending>,
-    /// Inodes with bytes for the next commit.
+    /// Inodes with uncommitted writes.
     pub dirty: BTreeSet<Ino>,
-    /// The journal's last entry when a commit was last begun.
+    /// Number of the last journal entry when the latest commit started.
     pub taken: u64,
-    /// Inodes in the commit that is being made.
+    /// Inodes in the commit in progress.
     pub committing: BTreeSet<Ino>,
-    /// Inodes whose overlay files programs may write to by themselves.
+    /// Inodes open for passthrough writes.
     pub directs: BTreeSet<Ino>,
-    /// Inodes whose bytes are in the commit that is being made, and what they are there once that
-    /// is known.
+    /// Inodes with content in the commit in progress, with the kind and object id once computed.
     pub sealing: HashMap<Ino, Option<(Kind, Oid)>>,
-    /// Which inode a file was last written through: a version that lost its name to one from
-    /// elsewhere, or a copy beside it, has the same id. One at a time has bytes for a commit.
+    /// The inode through which a file was last written. Superseded versions and conflict copies
+    /// share the file's id, but only one inode per id may have uncommitted content.
     pub writing: HashMap<FileId, Ino>,
-    /// Files of which a pending change itself holds bytes: no other bytes go into its commit.
+    /// Files whose content a pending change sets. The same commit takes no further content for the
+    /// files.
     pub rewritten: HashSet<FileId>,
-    /// Inodes whose names or attributes wait for the commit to come; their dots may stand
-    /// for it.
+    /// Inodes with uncommitted name or attribute changes. The inodes may hold placeholder dots.
     pub touched: HashSet<Ino>,
-    /// Names that differ from the view, by the journal entry that made them so.
+    /// Names that differ from the view, keyed by the journal entry of the change.
     pub overrides: BTreeMap<u64, Vec<(Ino, EntryName)>>,
-    /// Names that changed elsewhere while they were being written here.
+    /// Names that changed remotely during a local write and still need reconciling.
     pub stale: HashSet<(Ino, EntryName)>,
-    /// What this run of the node has used up of its branch.
+    /// Counters of the current run's branch.
     pub numbers: Numbers,
     /// The last head record in the journal.
     pub last_committed: Option<crate::journal::Committed>,
     /// The state that the root's attributes were read from.
     pub root_of: Option<crate::record::state::State>,
-    /// Names that files were taken away from lately.
+    /// Names recently vacated by an unlink or a rename.
     pub left: LruCache<(Ino, EntryName), Left>,
-    /// Files that the kernel has forgotten, if their numbers and times do not follow from what is
-    /// shown.
+    /// Inodes forgotten by the kernel whose numbers or times cannot be derived from the view.
     pub(super) forgotten: LruCache<FileId, Forgotten>,
     pub(super) next_ino: Ino,
     pub(super) growth: GrowthChecks,
 }
 
-/// A file that lost its name.
+/// The file that last occupied a vacated name.
 #[derive(Debug, Clone)]
 pub struct Left {
-    /// What was shown of it.
+    /// The file's view entry.
     pub shown: Shown,
-    /// Where it was moved to, if it was not removed.
+    /// The rename destination, or `None` if the file was unlinked.
     pub moved: Option<(Ino, EntryName)>,
     /// When, in milliseconds since 1970.
     pub at_ms: u64,
@@ -167,32 +165,32 @@ pub struct Left {
     pub len: u64,
 }
 
-/// What is known of a file here alone, when the kernel has forgotten it: it does so whenever it needs
-/// the room, and nobody is to notice.
+/// Local-only attributes of an inode that the kernel has forgotten. The kernel evicts inodes at
+/// will, and programs must not notice.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(super) struct Forgotten {
-    /// Its number.
+    /// The inode number.
     ino: Ino,
-    /// The bytes that it had: with others it is another inode.
+    /// The content at eviction. Different content gets a different inode.
     #[serde(with = "oid_bytes")]
     blob: Oid,
-    /// When it was read last.
+    /// Access time.
     atime: i64,
-    /// When something of it changed last.
+    /// Change time.
     ctime: i64,
 }
 
-/// Files that are remembered so, some 100 bytes each.
+/// Maximum number of `ForgottenInode` entries, at about 100 bytes per entry.
 const FORGOTTEN_MAX: NonZeroUsize = NonZeroUsize::new(1 << 18).expect("not 0");
 
-/// Numbers from here on follow from nothing.
+/// Start of the sequentially allocated inode numbers. Lower numbers are hashes.
 pub(super) const FIRST_FRESH: Ino = 1 << 63;
 
-/// Names that are remembered.
+/// Maximum number of remembered vacated names.
 const LEFT_MAX: NonZeroUsize = NonZeroUsize::new(256).expect("256");
 
 impl Live {
-    /// A table that knows only the root.
+    /// Creates a table with only the root inode.
     #[must_use]
     pub fn new(view: View, numbers: Numbers, first_ino: Ino) -> Self {
         let mut live = Self {
@@ -223,7 +221,7 @@ impl Live {
         live
     }
 
-    /// The first of the journal's entries that tell of what is in no commit.
+    /// Returns a lower bound on the numbers of journal entries with uncommitted changes.
     pub(super) fn first_waiting(&self) -> u64 {
         if !self.committing.is_empty() {
             return 0;
@@ -234,13 +232,14 @@ impl Live {
         bytes.into_iter().chain(changes).min().unwrap_or(u64::MAX)
     }
 
-    /// A number that no inode of this node ever had.
+    /// Allocates an unused inode number.
     pub fn fresh_ino(&mut self) -> Ino {
         self.next_ino += 1;
         self.next_ino
     }
 
-    /// The number for what is shown: the same at each look, another one for other bytes.
+    /// Returns the inode number for a view entry: stable across lookups, and different for a new
+    /// version.
     pub(super) fn ino_for(&mut self, s: &Shown) -> Ino {
         let ino = stable_ino(s);
         if self.inodes.contains_key(&ino) {
@@ -249,8 +248,7 @@ impl Live {
         ino
     }
 
-    /// The number that it had before the kernel forgot it, and when it was read and changed last, if it
-    /// is the same still.
+    /// Takes the number, atime and ctime of a forgotten inode, if the content is unchanged.
     pub(super) fn remembered(&mut self, s: &Shown) -> Option<(Ino, i64, i64)> {
         let f = self.forgotten.pop(&s.id())?;
         let is_it = f.blob == s.blob && !self.inodes.contains_key(&f.ino);
@@ -275,31 +273,31 @@ impl Live {
         self.forgotten.put(gone.id(), f);
     }
 
-    /// An id for a new file.
+    /// Allocates an id for a new file.
     pub fn mint(&mut self) -> FileId {
         self.numbers.mint()
     }
 
-    /// The inode, which the kernel said it knows.
+    /// Returns the inode for a number received from the kernel.
     ///
     /// # Errors
-    /// `Stale` when it does not.
+    /// Fails with `ESTALE` if the inode does not exist.
     pub fn inode(&self, ino: Ino) -> Result<&Inode, VolumeError> {
         self.inodes.get(&ino).ok_or(VolumeError::Stale)
     }
 
-    /// The inode, to change it.
+    /// Returns an inode for modification.
     ///
     /// # Errors
-    /// `Stale` when there is none.
+    /// Fails with `ESTALE` if the inode does not exist.
     pub fn inode_mut(&mut self, ino: Ino) -> Result<&mut Inode, VolumeError> {
         self.inodes.get_mut(&ino).ok_or(VolumeError::Stale)
     }
 
-    /// The names of a directory, sorted.
+    /// Lists a directory, sorted by name.
     ///
     /// # Errors
-    /// As the store; `NotDir`.
+    /// Fails with `NotDir`, or on an object store error.
     pub fn list(&self, cx: Context<'_>, dir: Ino) -> Result<Vec<Listed>, VolumeError> {
         let d = self.inode(dir)?;
         if d.kind != Kind::Dir {
@@ -320,6 +318,7 @@ impl Live {
                 );
             }
         }
+        // The table's entries take precedence over the view.
         for (name, child) in &d.children {
             match child {
                 Child::Absent { .. } => {
@@ -362,7 +361,7 @@ impl Live {
         }
     }
 
-    /// The kernel gives up `n` references.
+    /// Drops `n` kernel references to an inode.
     pub fn forget(&mut self, ino: Ino, n: u64) {
         if let Some(i) = self.inodes.get_mut(&ino) {
             i.lookups = i.lookups.saturating_sub(n);
@@ -370,8 +369,8 @@ impl Live {
         self.drop_if_idle(ino);
     }
 
-    /// A closed file whose bytes are those of its blob, in a commit, needs them in memory no more.
-    /// Whoever calls this knows that they are.
+    /// Frees the in-memory content of a closed, committed file. The caller must have checked that
+    /// the content equals the inode's blob.
     fn give_bytes_up(&mut self, ino: Ino) {
         let Some(i) = self.inodes.get_mut(&ino) else {
             return;
@@ -382,7 +381,7 @@ impl Live {
             Data::Memory(bytes) if clean => bytes.len() as u64,
             _ => return,
         };
-        // What a merge made is in no commit: only the view has it.
+        // A merge result exists only in the view's stage and cannot be reread from the store.
         if self.committing.contains(&ino) || self.view.stage.staged(&id).is_some() {
             return;
         }
@@ -390,7 +389,7 @@ impl Live {
         i.data = Data::Blob { id, len, chunked };
     }
 
-    /// The same of a file with these bytes, which a commit has as this blob.
+    /// Frees an inode's buffer if the buffer is still `written`, which was committed as `blob`.
     pub(super) fn give_up_committed(&mut self, ino: Ino, written: &Data, blob: Oid) {
         let is_it = |i: &Inode| match (&i.data, written) {
             (Data::Memory(now), Data::Memory(then)) => Arc::ptr_eq(now, then),
@@ -402,7 +401,7 @@ impl Live {
         }
     }
 
-    /// The same of one that was open when its bytes were committed.
+    /// Frees the buffer of a file that was committed while still open.
     pub fn give_up_closed(&mut self, ino: Ino) {
         let is_it = |i: &Inode| match &i.data {
             Data::Memory(m) if i.dirty.is_none() && i.opens == 0 => {
@@ -416,7 +415,7 @@ impl Live {
         }
     }
 
-    /// Removes an inode that nobody needs, and then its directory if that is idle too.
+    /// Removes an idle inode, then any ancestors that become idle.
     pub fn drop_if_idle(&mut self, ino: Ino) {
         let mut at = ino;
         loop {
@@ -451,7 +450,7 @@ impl Live {
         }
     }
 
-    /// A directory's name leads nowhere that is known, if it led to this inode.
+    /// Removes a directory's cached entry if the entry refers to inode `to`.
     pub(super) fn unlist(&mut self, dir: Ino, name: &EntryName, to: Ino) {
         if let Some(d) = self.inodes.get_mut(&dir)
             && matches!(d.children.get(name), Some(Child::Bound { ino, .. }) if *ino == to)
@@ -460,7 +459,7 @@ impl Live {
         }
     }
 
-    /// A dot that stands for the commit to come becomes that commit's.
+    /// Replaces the placeholder dots of touched inodes with the commit's dot.
     pub fn settle_dots(&mut self, dot: Dot) {
         for ino in std::mem::take(&mut self.touched) {
             if let Some(i) = self.inodes.get_mut(&ino) {
@@ -471,21 +470,21 @@ impl Live {
         }
     }
 
-    /// Whether everything about an inode is in the view.
+    /// Returns whether the view includes an inode's creation, names and attributes.
     #[must_use]
     pub fn is_settled(&self, ino: Ino) -> bool {
         let born = self.inodes.get(&ino).is_some_and(|i| i.born);
         !born && !self.committing.contains(&ino) && !self.touched.contains(&ino)
     }
 
-    /// Another inode of the same file whose bytes are in no commit yet.
+    /// Returns a different inode of the same file with uncommitted content, if any.
     #[must_use]
     pub fn other_writer(&self, ino: Ino) -> Option<Ino> {
         let id = self.inodes.get(&ino)?.id();
         self.writer_of(id).filter(|other| *other != ino)
     }
 
-    /// The inode whose bytes are the next version of a file, and in no commit yet.
+    /// Returns the inode that holds a file's uncommitted next version, if any.
     #[must_use]
     pub fn writer_of(&self, id: FileId) -> Option<Ino> {
         let ino = *self.writing.get(&id)?;
@@ -502,7 +501,7 @@ impl Live {
         unsettled || self.committing.contains(&ino) || self.touched.contains(&ino)
     }
 
-    /// A name was made or removed in a directory.
+    /// Updates a directory's times after an entry is added or removed.
     pub fn touch_dir(&mut self, dir: Ino, now: i64) {
         if let Some(d) = self.inodes.get_mut(&dir) {
             d.attr.mtime = now;
@@ -511,8 +510,8 @@ impl Live {
         }
     }
 
-    /// An inode lost the name that it was shown under, here. It goes on under its others; with
-    /// the last, only its bytes stay, for those who have it open.
+    /// Records a local unlink of an inode's primary name. After the last name is gone, the content
+    /// stays only for open handles.
     pub fn mark_removed(&mut self, ino: Ino, now: i64) {
         if let Some(i) = self.inodes.get_mut(&ino) {
             if i.has_other_names() {
@@ -534,7 +533,7 @@ impl Live {
         self.drop_if_idle(ino);
     }
 
-    /// An inode has a new name.
+    /// Records a local rename of an inode.
     pub fn moved(&mut self, ino: Ino, dir: Ino, name: EntryName, now: i64) {
         let parents = self.inodes.get(&dir).map(|d| d.shown.dirs.clone());
         let Some(i) = self.inodes.get_mut(&ino) else {
@@ -546,7 +545,7 @@ impl Live {
         i.shown.name = name;
         i.shown.role = Role::Main;
         i.shown.parents = parents.unwrap_or_default();
-        // Whatever it was before, it is one file, and this is one name of it now.
+        // The entry may have combined several files or links. A rename keeps only the first.
         let first = i.shown.versions.first().map(|v| v.id);
         i.shown.versions.retain(|v| Some(v.id) == first);
         i.shown.link.truncate(1);
@@ -560,7 +559,7 @@ impl Live {
         self.touched.insert(ino);
     }
 
-    /// Names that wait, in the journal or as bytes, for a commit.
+    /// Returns the number of files with uncommitted changes.
     #[must_use]
     pub fn dirty_count(&self) -> usize {
         let mut all: BTreeSet<FileId> = self.pending.iter().filter_map(|p| p.change.id()).collect();
@@ -570,8 +569,8 @@ impl Live {
     }
 }
 
-/// A number that follows from what is shown: for a directory from its id, for a file from the
-/// versions too. The upper half of the range is left to [`Live::fresh_ino`].
+/// Derives an inode number from a directory's id, or from a file's id and versions. The upper half
+/// of the range is reserved for [`InodeTable::fresh_ino`].
 #[must_use]
 pub fn stable_ino(s: &Shown) -> Ino {
     let mut h = blake3::Hasher::new();
@@ -604,7 +603,7 @@ pub fn default_mode(kind: Kind) -> u32 {
 
 fn root_inode() -> Inode {
     let shown = Shown {
-        name: EntryName::new(b"root").expect("four letters are a name"),
+        name: EntryName::new(b"root").expect("the literal is a valid entry name"),
         role: Role::Main,
         dirs: vec![FileId::ROOT],
         kind: Kind::Dir,
@@ -644,13 +643,13 @@ fn root_inode() -> Inode {
     }
 }
 
-/// The null object id: no bytes.
+/// Returns the null object id, which means no content.
 #[must_use]
 pub fn null_oid() -> Oid {
     Oid::null(gix::hash::Kind::Sha1)
 }
 
-/// Bytes held in memory.
+/// Wraps bytes as in-memory inode content.
 #[must_use]
 pub fn memory(bytes: Vec<u8>) -> Data {
     Data::Memory(Arc::new(bytes))

@@ -1,17 +1,20 @@
-//! Large files are read beside the commits that they go into.
+//! Hashes large files in the background, ahead of the commit.
 //!
-//! To know what a file is made of, all of it is read, a second for each GiB or two. So a commit takes
-//! only what was read before it, and holds nobody up. A thread reads one file at a time:
+//! Chunking reads the whole file, at 1 to 2 GiB per second. To avoid delaying small files, a
+//! background commit takes only large files that are already hashed. A thread hashes one file at a
+//! time:
 //!
-//! - one that becomes a container as it is sealed, and read ([`super::contain`]);
-//! - of any other, which somebody may write to, the pieces are put into the store as they are read.
-//!   What was written to it since that was begun is for the next commit, and the journal knows that
-//!   before this one is made ([`Volume::goes_on`]).
+//! - A file that becomes a container in place is frozen and then hashed ([`super::containers`]).
+//! - A file that may still change has the chunks copied into the store while hashing. Writes since
+//!   the start of hashing belong to the next commit, and are journaled as such before the current
+//!   commit ([`Volume::carry_over_writes`]).
 //!
-//! When nothing waits for a commit, the thread makes containers of files that nobody touched for a
-//! while, and takes out of packs what containers have. Whoever asks for a commit of all that is closed waits until it is read on the volume's thread.
+//! When idle, the thread converts unused overlay files to containers and removes duplicate chunks
+//! from packs. An explicit commit of closed files hashes on the worker instead, and the caller
+//! waits.
 //!
-//! Invariant: one such thread at a time, and none when the volume has stopped.
+//! Invariant: at most one prehash thread runs per volume, and the thread ends before the volume
+//! stops.
 
 use std::io;
 use std::sync::Arc;
@@ -27,14 +30,14 @@ use crate::base::clock;
 use crate::chunk::{Survey, cut};
 use crate::journal::Patch;
 
-/// Files of so many bytes are read beside the commits, before they are in one.
+/// Minimum size of a file for prehashing.
 const BESIDE_BYTES: u64 = if cfg!(test) { 30_000 } else { 32 << 20 };
 
-/// The thread that reads, if there is one.
+/// Handle of the prehash thread, if started.
 #[derive(Debug, Default)]
 pub(super) struct Looking {
     thread: Option<JoinHandle<()>>,
-    /// It is to end at once.
+    /// Tells the thread to stop early.
     ends: Arc<AtomicBool>,
 }
 
@@ -43,7 +46,7 @@ impl Looking {
         self.thread.as_ref().is_some_and(|t| !t.is_finished())
     }
 
-    /// Returns when nothing is read any more.
+    /// Waits for the thread to finish.
     #[cfg(test)]
     pub(super) fn wait(&mut self) {
         if let Some(Err(e)) = self.thread.take().map(JoinHandle::join) {
@@ -51,32 +54,32 @@ impl Looking {
         }
     }
 
-    /// Ends what is under way.
+    /// Cancels the current task and joins the thread.
     pub(super) fn end(&mut self) {
         self.ends.store(true, Ordering::Relaxed);
         if let Some(Err(_)) = self.thread.take().map(JoinHandle::join) {
-            tracing::error!("the thread that reads large files died");
+            tracing::error!("the prehash thread panicked");
         }
         self.ends.store(false, Ordering::Relaxed);
     }
 }
 
-/// What is read next.
+/// A task for the prehash thread.
 #[derive(Debug)]
 enum Next {
-    /// For a commit; with the turn of the look.
+    /// Hash an overlay file for a commit, at the given generation.
     Commit(Arc<Spill>, u64),
     /// Passed-through files to compare with their commits.
     Compare(Vec<Ino>),
-    /// To become a container.
+    /// Convert an idle overlay file to a container.
     Container(Ino),
-    /// Packs, for what containers have, too.
+    /// Remove chunks from packs that containers also hold.
     Packs,
 }
 
 impl Looking {
-    /// Has a large file read that is to be committed, or made a container. A commit takes it when
-    /// that is done.
+    /// Starts the next background task, unless a task is running. The thread wakes the worker when
+    /// done.
     pub(super) fn look_beside(&mut self, volume: &Arc<Volume>) {
         if self.is_under_way() {
             return;
@@ -109,9 +112,9 @@ impl Looking {
             });
         match looks {
             Ok(t) => self.thread = Some(t),
-            // It is read when it is committed.
+            // The commit hashes the file instead.
             Err(e) => {
-                tracing::warn!(error = %e, "no thread to read a large file");
+                tracing::warn!(error = %e, "cannot start the prehash thread");
                 if let Some((s, turn)) = of {
                     s.end_look(turn, None);
                 }
@@ -120,7 +123,7 @@ impl Looking {
     }
 }
 
-/// Reads what a file is made of, as long as that is to go on.
+/// Chunks and hashes an overlay file. Aborts when `should_continue` returns false.
 pub(super) fn survey(s: &Spill, goes_on: &dyn Fn() -> bool) -> io::Result<Survey> {
     cut::survey_into(&*s.file()?, &mut |_, _| match goes_on() {
         true => Ok(()),
@@ -129,8 +132,8 @@ pub(super) fn survey(s: &Spill, goes_on: &dyn Fn() -> bool) -> io::Result<Survey
 }
 
 impl Volume {
-    /// A large file that is to be read before it is in a commit, and whether it is to become a
-    /// container as it is.
+    /// If the inode needs prehashing, returns the overlay file and whether the file becomes a
+    /// container in place.
     pub(super) fn to_be_read<'a>(&self, i: &'a Inode) -> Option<(&'a Arc<Spill>, bool)> {
         let Data::Spilled(s) = &i.data else {
             return None;
@@ -156,7 +159,7 @@ impl Volume {
             due.map(|i| i.ino).collect()
         };
         due.into_iter().find_map(|ino| {
-            // What is known of it by now is read.
+            // Account for earlier passthrough writes now, since the hash will include the writes.
             live.observe(ino);
             let (s, as_it_is) = self.to_be_read(live.inodes.get(&ino)?)?;
             if as_it_is && !s.seal() {
@@ -169,33 +172,32 @@ impl Volume {
     fn look(&self, s: &Arc<Spill>, turn: u64, goes_on: &dyn Fn() -> bool) {
         let sync = || {
             if let Err(e) = self.sync_spill(s) {
-                tracing::error!(error = %e, "a large file is not durable");
+                tracing::error!(error = %e, "cannot sync a large file");
             }
         };
         let found = std::thread::scope(|scope| {
-            // The disk has time while the processor hashes.
+            // Overlap the fsync with hashing.
             scope.spawn(sync);
             match s.is_sealed() {
                 true => survey(s, goes_on).map_err(Into::into),
                 false => self.put_pieces(s, goes_on),
             }
         });
-        let found = found.map_err(|e| tracing::warn!(error = %e, "a large file is not read"));
-        // What was written since. The commit of a container does that, too, and has nothing left to wait
-        // for.
+        let found = found.map_err(|e| tracing::warn!(error = %e, "cannot prehash a large file"));
+        // Sync data written in the meantime, so the fsync during the commit is quick.
         if goes_on() {
             sync();
         }
         s.end_look(turn, found.ok());
     }
 
-    /// A commit takes what an inode was when it was read, and more was written to it since: that is
-    /// for the next one. False if the journal cannot be told; then the file is to be read again.
+    /// Keeps an inode dirty when a commit takes the prehashed content and newer writes exist.
+    /// Returns false if journaling fails; the file must then be hashed again.
     pub(super) fn goes_on(&self, live: &mut Live, ino: Ino, wrote: Dirty) -> bool {
         let mut again = || -> VolumeResult<()> {
             let i = live.inode(ino)?;
             let id = i.id();
-            // Of one that programs write to by themselves the journal knows already.
+            // A passthrough file is already bound in the journal.
             if let (Data::Spilled(s), false) = (&i.data, i.is_shared()) {
                 let s = s.clone();
                 let (open, file) = (i.open_patch(null_oid()), s.number);
@@ -213,7 +215,7 @@ impl Volume {
             Ok(())
         };
         let done = again();
-        done.map_err(|e| tracing::warn!(error = %e, "a large file is read once more"))
+        done.map_err(|e| tracing::warn!(error = %e, "cannot journal later writes; hashing the large file again"))
             .is_ok()
     }
 }

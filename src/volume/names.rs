@@ -1,9 +1,7 @@
-//! What names lead to: an inode for what the view shows, and what becomes of it when the view
-//! shows something else.
+//! Binds names to inodes, and reconciles the bindings when the view changes.
 //!
-//! Invariant: a name is bound to an inode only while that inode's kind, bytes and files are those
-//! of the view there, or what was done to it here is not in the view yet. All of it is under the
-//! table's lock.
+//! Invariant: a name stays bound only while the inode's kind, content and file ids match the view,
+//! or while the inode has uncommitted local changes. Everything runs under the table lock.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -19,10 +17,10 @@ use crate::record::model::Kind;
 use crate::store::objects::{ObjectKind, Objects};
 
 impl Live {
-    /// The inode that a name leads to, if any.
+    /// Looks up the inode for a name in a directory.
     ///
     /// # Errors
-    /// As the store; `NotDir` when `dir` is none.
+    /// Fails with `NotDir`, or on an object store error.
     pub fn child(
         &mut self,
         cx: Context<'_>,
@@ -44,10 +42,10 @@ impl Live {
         found.map(|s| self.bind(cx, dir, s)).transpose()
     }
 
-    /// Gives what the view shows an inode: the one it had, or a new one.
+    /// Binds a view entry to an inode, reusing the file's previous inode if possible.
     ///
     /// # Errors
-    /// As the store.
+    /// Fails on an object store error.
     pub fn bind(&mut self, cx: Context<'_>, dir: Ino, s: Shown) -> Result<Ino, VolumeError> {
         let name = s.name.clone();
         let id = s
@@ -99,7 +97,7 @@ impl Live {
                 self.inodes.insert(ino, inode);
                 let known = known.and_then(|k| self.inodes.get(&k));
                 let is_linked = s.links > 0 || !s.link.is_empty();
-                // An inode without a name stands for its file no longer.
+                // An inode without a name no longer represents the file.
                 let gone = |k: &Inode| is_copy(&k.shown) || k.place.is_none();
                 let names_it = is_linked && !is_copy(&s) && known.is_none_or(gone);
                 if s.role == Role::Main || names_it || !self.by_id.contains_key(&id) {
@@ -118,8 +116,8 @@ impl Live {
         Ok(ino)
     }
 
-    /// Whether what is shown is another name of an inode's file, with the version that the inode
-    /// has or one before what was done to it here.
+    /// Returns whether a view entry is a hard link to the inode's file, at the inode's version or
+    /// at a version preceding local changes.
     fn is_name_of(&self, ino: Ino, s: &Shown) -> bool {
         let Some(i) = self.inodes.get(&ino) else {
             return false;
@@ -137,7 +135,7 @@ impl Live {
         has_names && names && same && ours && s.kind != Kind::Dir
     }
 
-    /// Another name leads to an inode, as the view shows it.
+    /// Binds a further hard link from the view to an inode.
     fn add_name(&mut self, ino: Ino, dir: Ino, s: Shown) {
         let settled = !self.is_being_written(ino);
         let name = s.name.clone();
@@ -151,7 +149,7 @@ impl Live {
             };
             i.others.push(other);
             if settled {
-                // It may have been without a name when its file changed.
+                // The file may have changed while the inode had no name.
                 i.turn(dir, &name);
                 i.show_now(s);
             } else if i.place.is_none() {
@@ -163,27 +161,28 @@ impl Live {
         }
     }
 
-    /// An inode is acted on by this name of it from now on.
+    /// Makes the given hard link the inode's primary name.
     pub fn turn(&mut self, ino: Ino, dir: Ino, name: &EntryName) {
         if let Some(i) = self.inodes.get_mut(&ino) {
             i.turn(dir, name);
         }
     }
 
-    /// Whether an inode that lost its name is what is shown now.
+    /// Returns whether a nameless inode can be reused for a view entry.
     fn may_rebind(&self, ino: Ino, s: &Shown) -> bool {
         let Some(i) = self.inodes.get(&ino) else {
             return false;
         };
-        // Who writes to a file goes on with it, not with a copy beside it: also who is about to
-        // open it by a name that the kernel has yet to forget.
+        // A writer must not be redirected to a conflict copy. The same holds for a program about to
+        // open the file through a stale kernel dentry.
         let apart = s.role != Role::Main && (i.writers > 0 || i.shown.role == Role::Main);
         let free = i.place.is_none() && !i.removed && i.kind == s.kind.plain() && !apart;
         let clean = i.dirty.is_none() && !i.born && !self.committing.contains(&ino);
         free && (s.kind == Kind::Dir || (clean && i.shown.blob == s.blob))
     }
 
-    /// The bytes that are shown: those that only this view derives are kept in memory.
+    /// Returns the content of a view entry. A merge result that exists only in the stage is kept in
+    /// memory.
     pub(super) fn data_of(&self, cx: Context<'_>, s: &Shown) -> Result<Data, VolumeError> {
         if !s.kind.has_bytes() {
             return Ok(Data::None);
@@ -203,10 +202,10 @@ impl Live {
         Ok(Data::Blob { id, len, chunked })
     }
 
-    /// Takes over what the view now shows under a name. Pushes what the kernel must be told.
+    /// Updates a name to match the view, and appends the required invalidations to `out`.
     ///
     /// # Errors
-    /// As the store.
+    /// Fails on an object store error.
     pub fn reconcile(
         &mut self,
         cx: Context<'_>,
@@ -215,14 +214,15 @@ impl Live {
         out: &mut Vec<Stale>,
     ) -> Result<(), VolumeError> {
         let mut next = self.reconcile_one(cx, dir, name, out)?;
-        // What else leads to the same inode has a name less beside it.
+        // The inode lost a link, so reconcile the remaining names too.
         while let Some((dir, name)) = next {
             next = self.reconcile_one(cx, dir, &name, out)?;
         }
         Ok(())
     }
 
-    /// The same of this name alone; another name of an inode that lost this one.
+    /// Reconciles a single name. If the inode loses the name, returns a remaining name of the
+    /// inode.
     fn reconcile_one(
         &mut self,
         cx: Context<'_>,
@@ -241,6 +241,7 @@ impl Live {
         let busy = child.is_some_and(|c| {
             c.since() > 0 || matches!(c, Child::Bound { ino, .. } if self.is_being_written(ino))
         });
+        // Local changes take precedence until committed. Reconcile the name afterwards.
         if busy {
             self.stale.insert((dir, name.clone()));
             return Ok(None);
@@ -257,7 +258,7 @@ impl Live {
         let same = match (&now, self.inodes.get(&ino)) {
             (Some(s), Some(i)) if s.kind == i.shown.kind => match s.kind {
                 Kind::Dir => s.dirs.iter().any(|d| i.shown.dirs.contains(d)),
-                // Under several names it is the same files by each, or none of them is it.
+                // With several hard links, the file ids must match exactly.
                 _ if !i.others.is_empty() => s.blob == i.shown.blob && ids(s) == ids(&i.shown),
                 _ => s.blob == i.shown.blob && s.versions.iter().any(|v| v.id == i.id()),
             },
@@ -271,7 +272,8 @@ impl Live {
                 i.turn(dir, name);
                 let was = i.id();
                 i.show_now(s);
-                // Of files that showed the same bytes another one may be left.
+                // If the entry combined files with equal content, a different file may be the
+                // survivor.
                 let is = i.id();
                 if was != is && self.by_id.get(&was) == Some(&ino) {
                     self.by_id.remove(&was);
@@ -297,7 +299,7 @@ impl Live {
         Ok(next)
     }
 
-    /// A name that was another thing before may have been a directory, or be one now.
+    /// Invalidates the subdirectory count if the name may have changed to or from a directory.
     fn recount_subdirs(&mut self, dir: Ino, was: Option<Child>, now: Option<&Shown>) {
         let was = match was {
             Some(Child::Bound { ino, .. }) => self.inodes.get(&ino).map(|i| i.kind),
@@ -310,7 +312,7 @@ impl Live {
         }
     }
 
-    /// The file of a name that came has another number of names.
+    /// Updates the link count of the inode behind a new name.
     fn recount(&mut self, s: &Shown) -> Option<Stale> {
         let ino = *self.by_id.get(&s.id())?;
         if s.kind == Kind::Dir || is_copy(s) || !self.is_settled(ino) {
@@ -326,8 +328,8 @@ impl Live {
 }
 
 impl Inode {
-    /// All that the view says of it now, under the name that it is acted on by. When it was read
-    /// last and when something of it changed last are known here alone.
+    /// Updates the inode from the view entry of the primary name. Preserves the local atime and
+    /// ctime.
     fn show_now(&mut self, s: Shown) {
         let old = self.attr;
         self.attr = attr_of(&s);
@@ -338,12 +340,12 @@ impl Inode {
     }
 }
 
-/// Whether an entry is a version beside another one, and not a name of a file.
+/// Returns whether an entry is a conflict copy of a version rather than a file's name.
 fn is_copy(s: &Shown) -> bool {
     s.role != Role::Main && s.link.is_empty() && !s.versions.iter().any(|v| v.first)
 }
 
-/// Number of names of what an entry shows.
+/// Returns the link count of a view entry.
 fn names_of(s: &Shown) -> u32 {
     if is_copy(s) {
         return 1;
@@ -351,7 +353,7 @@ fn names_of(s: &Shown) -> u32 {
     s.links.saturating_add(1)
 }
 
-/// The files that an entry stands for.
+/// Returns the ids of the files combined in a view entry.
 fn ids(s: &Shown) -> BTreeSet<FileId> {
     s.versions.iter().map(|v| v.id).collect()
 }

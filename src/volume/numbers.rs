@@ -4,26 +4,27 @@ use super::view::HeadInfo;
 use crate::base::id::{BranchId, FileId};
 use crate::base::stamp::{Hlc, Stamp};
 
-/// What one run of a node has used up of its branch. Invariant: no branch is written by two
-/// runs, so no number is given twice, whatever a disk forgot.
+/// Counters of the branch written by the current run of a node.
+///
+/// Invariant: every run writes a new branch, so no number is reused even if the disk loses data.
 #[derive(Debug, Clone, Copy)]
 pub struct Numbers {
-    /// The branch that this run writes.
+    /// The branch of the current run.
     pub branch: BranchId,
-    /// Commits on it so far.
+    /// Number of commits on the branch.
     pub seq: u64,
-    /// Ids minted on it so far.
+    /// Number of file ids allocated on the branch.
     pub births: u64,
     /// The latest clock reading seen or made.
     pub hlc: Hlc,
 }
 
 impl Numbers {
-    /// Those of a run that begins, on a branch of its own.
+    /// Returns the counters for a new branch, with an id derived from `random`.
     #[must_use]
     pub fn begin(random: u64) -> Self {
         Self {
-            // The top bit is for ids that are hashes.
+            // The top bit is reserved for ids derived from hashes.
             branch: BranchId(random >> 1 | 1),
             seq: 0,
             births: 0,
@@ -31,7 +32,7 @@ impl Numbers {
         }
     }
 
-    /// The stamp that the next commit would get.
+    /// Returns the stamp for the next commit, without consuming the stamp.
     #[must_use]
     pub fn next(&self, wall_ms: u64) -> Stamp {
         Stamp {
@@ -41,19 +42,19 @@ impl Numbers {
         }
     }
 
-    /// A commit has this stamp, whether or not it comes to be.
+    /// Marks a stamp as used, even if the commit later fails.
     pub fn took(&mut self, stamp: Stamp) {
         self.hlc = self.hlc.max(stamp.hlc);
         self.seq = stamp.seq;
     }
 
-    /// Commits of others came: what is made from now on is later.
+    /// Advances the clock so that future local commits are later than `heads`.
     pub fn saw(&mut self, heads: &[HeadInfo]) {
         let latest = heads.iter().map(|h| h.stamp.hlc).max();
         self.hlc = self.hlc.max(latest.unwrap_or_default());
     }
 
-    /// A new id.
+    /// Allocates a file id.
     pub fn mint(&mut self) -> FileId {
         self.births += 1;
         FileId {

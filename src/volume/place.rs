@@ -1,6 +1,6 @@
-//! Where files are and what is said of them there, for rules that go by path.
+//! Resolves file paths and `.gitattributes` values, for path-based rules.
 //!
-//! Invariant: what is answered follows from the view. Threads: any.
+//! Invariant: results depend only on the view. Threads: any.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,10 +14,10 @@ use crate::record::git_tree;
 use crate::record::model::Kind;
 use crate::store::objects::{ObjectKind, Objects};
 
-/// Deeper files have no path.
+/// Files nested deeper than this limit are treated as having no path.
 const DEPTH_MAX: usize = 4096;
 
-/// Answers about files of one view; directories that were met are kept in mind.
+/// Resolves paths and attributes in a view, with a per-directory cache.
 pub struct Places<'a> {
     volume: &'a Volume,
     view: &'a View,
@@ -27,12 +27,12 @@ pub struct Places<'a> {
 
 impl std::fmt::Debug for Places<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Places").finish_non_exhaustive()
+        f.debug_struct("ViewPathResolver").finish_non_exhaustive()
     }
 }
 
 impl<'a> Places<'a> {
-    /// Answers about this view.
+    /// Creates a resolver for `view`.
     #[must_use]
     pub fn new(volume: &'a Volume, view: &'a View) -> Self {
         Self {
@@ -43,10 +43,11 @@ impl<'a> Places<'a> {
         }
     }
 
-    /// The path of a file from the root, without a slash at the front; none if it has no name.
+    /// Returns a file's path from the root without a leading slash, or `None` if the file has no
+    /// name.
     ///
     /// # Errors
-    /// As the store.
+    /// Fails on an object store error.
     pub fn path(&mut self, id: FileId) -> VolumeResult<Option<Arc<Vec<u8>>>> {
         let src = self.volume.source(self.view);
         let mut below = Vec::new();
@@ -78,10 +79,10 @@ impl<'a> Places<'a> {
         Ok(path)
     }
 
-    /// The value of an attribute that `.gitattributes` files set for a path.
+    /// Returns the value of a git attribute for a path.
     ///
     /// # Errors
-    /// As the store.
+    /// Fails on an object store error.
     pub fn attribute(&mut self, path: &[u8], name: &str) -> VolumeResult<Option<String>> {
         let mut files: Vec<Attributes> = Vec::new();
         let ends = path.iter().enumerate().filter(|(_, b)| **b == b'/');
@@ -104,7 +105,7 @@ impl<'a> Places<'a> {
     }
 }
 
-/// What the `.gitattributes` of a directory says, if it shows one.
+/// Returns the content of a directory's `.gitattributes`, if present.
 pub(super) fn attributes_in(
     objs: &dyn Objects,
     root: &Oid,
@@ -130,20 +131,20 @@ pub(super) fn attributes_in(
 pub struct Placed {
     /// The file.
     pub id: FileId,
-    /// From the root, without a slash at the front.
+    /// The path from the root, without a leading slash.
     pub path: Vec<u8>,
-    /// The head of its manifest, of the version that is shown.
+    /// The manifest head of the visible version.
     pub head: Oid,
-    /// Those of all its versions.
+    /// The manifest heads of every version.
     pub heads: Vec<Oid>,
 }
 
 impl Volume {
-    /// The large files of the view at a path or below it, by path. Looks at all of the volume's
-    /// files. No slash at either end of the path; all files for none.
+    /// Returns the large files at or below `path`, sorted by path. Scans the whole volume. `path`
+    /// has no leading or trailing slash, and is empty for the root.
     ///
     /// # Errors
-    /// As the store.
+    /// Fails on an object store error.
     pub fn large_below(&self, view: &View, path: &[u8]) -> VolumeResult<Vec<Placed>> {
         let mut files = Vec::new();
         self.visit_news(None, view, &mut |id, row| {
@@ -174,7 +175,7 @@ impl Volume {
     }
 }
 
-/// Whether a path is another one or below it; all are below none.
+/// Returns whether `path` equals or is inside `above`. An empty `above` is the root.
 #[must_use]
 pub fn is_below(path: &[u8], above: &[u8]) -> bool {
     above.is_empty()

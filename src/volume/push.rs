@@ -73,7 +73,7 @@ impl Worker<'_> {
         self.drop_replaced_history()?;
         let volume = self.volume;
         volume.export_heads()?;
-        // What git wrote becomes durable before anything names it.
+        // The packs written by git must be durable before a commit references the objects.
         File::open(volume.repo().pack_dir())?.sync_all()?;
         let view = volume.view();
         let table = volume.ref_table(&view)?;

@@ -27,7 +27,7 @@ pub(super) enum ChangeOrigin {
 }
 
 impl Volume {
-    /// Moves the table from one view to another and to names that waited.
+    /// Updates the inode table from view `from` to view `to`, including names deferred earlier.
     pub(super) fn reconcile_views(
         self: &Arc<Self>,
         live: &mut Live,
@@ -36,7 +36,7 @@ impl Volume {
         stale: &mut Vec<Stale>,
     ) -> VolumeResult<()> {
         let waiting: Vec<_> = live.stale.drain().collect();
-        // The older view's stage reads everything that either view needs.
+        // The diff needs the derived objects of the two views.
         let both = Both::new(from.stage.clone(), to.stage.clone());
         let known = |id| live.by_id.contains_key(&id);
         let changes = diff::diff(self.source_of(&both), &from.state, &to.state, &known)?;

@@ -1,8 +1,8 @@
-//! After a crash: the heads that were known, and what was written after the last commit.
+//! Crash recovery: restores the known heads and the writes made after the last commit.
 //!
-//! What the journal holds beyond the last head record becomes one commit before anything is
-//! mounted, so that a restarted node shows what was written up to the crash. [`replay`] decides;
-//! the rest is the disk.
+//! The journal entries after the last head record are committed before any mount starts, so a
+//! restarted node shows the writes up to the crash. [`replay`] holds the logic and is shared with
+//! the simulator; the rest of the module handles the disk.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fs;
@@ -31,36 +31,38 @@ use crate::record::model::Kind;
 use crate::store::objects::{Memory, Object, ObjectError, ObjectKind, Objects};
 use crate::store::{closure, incoming};
 
-/// What an earlier run left on the disk.
+/// The on-disk state of the previous run, as input to [`replay`].
 #[derive(Debug)]
 pub struct Found<'a> {
-    /// The journal's entries by their numbers.
+    /// The journal entries, with entry numbers.
     pub entries: &'a [(u64, Entry)],
-    /// Heads that refs name: not synced, so any may be missing or outdated.
+    /// Heads read from refs. Refs are not synced, and may be missing or outdated.
     pub refs: Vec<Oid>,
-    /// Where files of larger bytes are.
+    /// The directory of overlay files.
     pub overlay: &'a Path,
-    /// Bytes that a file may have.
+    /// The maximum file size in bytes.
     pub len_max: u64,
 }
 
-/// What the new run starts with.
+/// The initial state of the new run.
 #[derive(Debug)]
 pub struct Replayed {
-    /// What is shown.
+    /// The view after recovery.
     pub view: View,
     /// The last head record in the journal.
     pub committed: Option<Committed>,
-    /// Number of files that a crash had left uncommitted and that are now in a commit.
+    /// Number of files whose content recovery committed, or `None` if no commit was needed.
     pub caught_up: Option<usize>,
 }
 
-/// Finds the heads that were known, begins the branch of this run, and commits on it what the
-/// journal holds beyond the last head record. Objects are here already. `keep` keeps the bytes
-/// of what was written; the time is in nanoseconds since 1970.
+/// Loads the known heads, starts the current run's branch, and commits the journal entries after
+/// the last head record.
+///
+/// The git objects must be restored already. `keep` stores the content of written files. `now_ns`
+/// is in nanoseconds since 1970.
 ///
 /// # Errors
-/// As the store and the journal.
+/// Fails on an object store or journal error.
 pub fn replay(
     desk: &Desk<'_>,
     found: Found<'_>,
@@ -91,14 +93,14 @@ pub fn replay(
     Ok(done)
 }
 
-/// What an earlier run left, as the journal has it.
+/// The journal and refs left by the previous run, kept until recovery completes.
 #[derive(Debug)]
 pub(super) struct Left {
     pub(super) recovered: Recovered,
     pub(super) refs: Vec<Oid>,
     pub(super) overlay: PathBuf,
     pub(super) len_max: u64,
-    /// Of this start: who recovers the same twice makes the same of it.
+    /// The startup time. Fixed, so a repeated recovery produces the same commit.
     pub(super) now_ns: i64,
 }
 
@@ -117,7 +119,7 @@ impl Left {
     }
 }
 
-/// [`replay`] of what was left; what is used up then of the branch of this run.
+/// Runs [`replay`] on the previous run's state. Also returns the updated branch counters.
 pub(super) fn replay_left(
     volume: &Volume,
     desk: &Desk<'_>,
@@ -129,8 +131,8 @@ pub(super) fn replay_left(
     Ok((done, numbers))
 }
 
-/// Keeps what an earlier run left. A file that no program has from then becomes a container as it
-/// is.
+/// Returns the function that stores content during recovery. A large file without surviving writers
+/// becomes a container in place.
 pub(super) fn keep_all(
     volume: &Volume,
 ) -> impl Fn(&dyn Objects, Cut, &Data, Option<&Survey>) -> VolumeResult<(Kind, Oid)> {
@@ -145,10 +147,10 @@ pub(super) fn keep_all(
     }
 }
 
-/// All is in a commit: the rest of what the earlier run left goes.
+/// Cleans up the previous run's refs, overlay files and journal once everything is committed.
 pub(super) fn finish(volume: &Volume, left: &Left, caught_up: Option<usize>) -> VolumeResult<()> {
     if let Some(files) = caught_up {
-        tracing::info!(files, "committed what a crash had left");
+        tracing::info!(files, "committed the changes left in the journal by a crash");
     }
     settle_if_room(volume)?;
     volume.project_refs(&volume.view());
@@ -160,19 +162,19 @@ pub(super) fn finish(volume: &Volume, left: &Left, caught_up: Option<usize>) -> 
     begin_anew(volume, left.was_empty(), is_damaged)
 }
 
-/// What the journal alone holds goes into a pack; on a full disk it stays there for now.
+/// Writes journal-only objects to a pack. On a full disk, the objects stay in the journal.
 fn settle_if_room(volume: &Volume) -> VolumeResult<()> {
     match volume.repo().settle().map_err(VolumeError::from) {
         Err(e) if e.is_full() => {
-            tracing::warn!(volume = %volume.name(), error = %e, "objects stay in the journal");
+            tracing::warn!(volume = %volume.name(), error = %e, "cannot write a pack; the objects stay in the journal");
             Ok(())
         }
         done => done,
     }
 }
 
-/// All is in packs: the journal needs no entries of earlier runs any more. They may be in the memory
-/// of the machine alone, if an fsync of them failed.
+/// Starts a fresh journal once the objects are in packs. The old entries are not trustworthy: after
+/// a failed fsync, entries may exist only in the page cache.
 fn begin_anew(volume: &Volume, was_empty: bool, is_damaged: bool) -> VolumeResult<()> {
     let waits = volume.repo().waiting().is_some();
     if was_empty || (waits && !is_damaged) {
@@ -187,18 +189,18 @@ fn begin_anew(volume: &Volume, was_empty: bool, is_damaged: bool) -> VolumeResul
         )
     };
     match volume.journal().renew(opening) {
-        // Behind damage nothing would be replayed.
+        // Entries appended after the damage would not be replayed.
         Err(e) if is_damaged => Err(e.into()),
         Err(e) => {
-            tracing::warn!(volume = %volume.name(), error = %e, "the journal goes on in its old file");
+            tracing::warn!(volume = %volume.name(), error = %e, "cannot start a new journal segment; continuing in the old segment");
             Ok(())
         }
         Ok(()) => Ok(()),
     }
 }
 
-/// What programs wrote by themselves is in a commit: the journal forgets the files before they go,
-/// since others will have their numbers.
+/// Durably unbinds the committed passthrough files before deletion, because the new run reuses
+/// overlay numbers.
 fn unbind_all(volume: &Volume, bound: &[u64]) -> VolumeResult<()> {
     if bound.is_empty() {
         return Ok(());
@@ -208,7 +210,7 @@ fn unbind_all(volume: &Volume, bound: &[u64]) -> VolumeResult<()> {
     Ok(volume.journal().sync(n)?)
 }
 
-/// Overlay files that the journal says programs could write to.
+/// Returns the numbers of the overlay files still bound at the end of the journal.
 fn bound_in(entries: &[(u64, Entry)]) -> Vec<u64> {
     let mut out = BTreeSet::new();
     for (_, e) in entries {
@@ -228,12 +230,12 @@ fn bound_in(entries: &[(u64, Entry)]) -> Vec<u64> {
     out.into_iter().collect()
 }
 
-/// What was in the journal alone goes into a pack.
+/// Loads the objects stored only in the journal and writes a pack.
 pub(super) fn restore_objects(volume: &Volume, found: &Recovered) -> VolumeResult<()> {
     let repo = volume.repo();
     for (n, e) in &found.entries {
         let Entry::Objects(pack) = e else { continue };
-        // Of none: a commit was tried again whose objects were held already.
+        // An empty pack comes from a retried commit whose objects were already stored.
         if pack.get(8..12) == Some(&[0; 4]) {
             continue;
         }
@@ -241,7 +243,7 @@ pub(super) fn restore_objects(volume: &Volume, found: &Recovered) -> VolumeResul
         let mut objects = came.into_objects();
         objects.retain(|(id, _)| !repo.has(id).unwrap_or(false));
         if found.damage.is_some() && !is_whole(volume, &objects)? {
-            tracing::error!(volume = %volume.name(), entry = n, "objects are not used, as others that they name are gone");
+            tracing::error!(volume = %volume.name(), entry = n, "skipping journaled objects that reference missing objects");
             continue;
         }
         if !objects.is_empty() {
@@ -251,7 +253,8 @@ pub(super) fn restore_objects(volume: &Volume, found: &Recovered) -> VolumeResul
     settle_if_room(volume)
 }
 
-/// Whether all that these objects name is among them or here: whatever is here is taken to be whole.
+/// Returns whether every object referenced by `objects` is present. Stored objects are assumed to
+/// have a complete closure.
 fn is_whole(volume: &Volume, objects: &[(Oid, Object)]) -> VolumeResult<bool> {
     let held: Arc<dyn Objects> = volume.repo().clone();
     let new = Memory::over(held);
@@ -266,7 +269,7 @@ fn is_whole(volume: &Volume, objects: &[(Oid, Object)]) -> VolumeResult<bool> {
     }
 }
 
-/// Numbers of overlay files begin anew: none of an earlier run may come back under one.
+/// Durably empties the overlay directory, so an old file cannot reappear under a reused number.
 fn clear_overlay(volume: &Volume) -> VolumeResult<()> {
     let dir = volume.overlay_dir();
     for e in fs::read_dir(&dir)? {
@@ -276,7 +279,7 @@ fn clear_overlay(volume: &Volume) -> VolumeResult<()> {
     Ok(())
 }
 
-/// What the refs of heads name.
+/// Returns the commit ids under `refs/cellfs/heads`.
 pub(super) fn head_refs(volume: &Volume) -> Vec<Oid> {
     // The journal names all heads too, so an unreadable ref does not stop the start.
     let entries = fs::read_dir(volume.repo().path().join("refs/cellfs/heads"));
@@ -289,13 +292,13 @@ pub(super) fn head_refs(volume: &Volume) -> Vec<Oid> {
         .collect()
 }
 
-/// Heads named by the journal and by refs, as far as they are here.
+/// Returns the frontier of the heads in the journal and in refs, skipping missing commits.
 pub(super) fn known_heads(desk: &Desk<'_>, found: &Found<'_>) -> VolumeResult<Vec<HeadInfo>> {
     let mut ids: BTreeSet<Oid> = found.refs.iter().copied().collect();
     let mut entries = found.entries.iter().map(|(_, e)| e).rev().peekable();
     for e in entries.by_ref() {
         match e {
-            // It has all heads that were known before it in its history.
+            // A local commit descends from every head admitted earlier.
             Entry::Committed(c) if desk.objects.has(&c.head)? => {
                 ids.insert(c.head);
                 break;
@@ -306,7 +309,8 @@ pub(super) fn known_heads(desk: &Desk<'_>, found: &Found<'_>) -> VolumeResult<Ve
             Entry::Committed(_) | Entry::Started(_) | Entry::Op(_) | Entry::Objects(_) => {}
         }
     }
-    // But for those that a segment begins with, which may be later: see [`opening`].
+    // Exception: the heads at the start of a segment may be newer than the head record; see
+    // [`segment_preamble`].
     let mut opening = Vec::new();
     while let Some(Entry::Admitted(id)) = entries.peek() {
         opening.push(*id);
@@ -333,19 +337,19 @@ struct Bytes {
     mtime: i64,
 }
 
-/// What the journal holds beyond the last head record.
+/// The uncommitted changes reconstructed from the journal.
 #[derive(Debug, Default)]
 struct Tail {
     changes: Vec<Change>,
     files: BTreeMap<FileId, Bytes>,
     committed: Option<Committed>,
-    /// Commits that came to be, by the branches that this journal began.
+    /// The last committed sequence number of every branch started in the journal.
     done: HashMap<BranchId, u64>,
-    /// What overlay files that programs could write to began as, by their numbers.
+    /// The successive bindings of passthrough files, by overlay number.
     bound: BTreeMap<u64, Vec<Told>>,
-    /// What such files began as whose entries an operation ended, by its number and their ids.
+    /// Bindings removed by an `Unbind`, by entry number and file id.
     ended: HashMap<(u64, FileId), Vec<Told>>,
-    /// Other versions of files that are in `files`: each goes into a commit of its own.
+    /// Further versions of the files in `files`. Every version needs a separate commit.
     later: Vec<(FileId, Bytes)>,
     last: u64,
     now_ns: i64,
@@ -357,7 +361,7 @@ impl Tail {
             now_ns,
             ..Self::default()
         };
-        // In order, since a file may be held back by one commit and be in the next.
+        // Process entries in order: a file held back from a commit may be in the next commit.
         let mut waiting: Vec<(u64, &Patch)> = Vec::new();
         for (n, e) in found.entries {
             tail.last = *n;
@@ -373,9 +377,10 @@ impl Tail {
                 Entry::Started(branch) => {
                     tail.done.entry(*branch).or_default();
                 }
-                // Behind damage there may be one whose objects are gone: it did not come to be.
+                // After journal damage, a commit's objects may be missing. Treat the commit as
+                // never made.
                 Entry::Committed(c) if !objs.has(&c.head)? => {
-                    tracing::error!(head = %c.head, "a commit is gone");
+                    tracing::error!(head = %c.head, "skipping a head record whose commit is missing");
                 }
                 Entry::Committed(c) => {
                     let held: HashSet<FileId> = c.held.iter().copied().collect();
@@ -424,9 +429,8 @@ impl Tail {
         }
     }
 
-    /// What the versions of a file that an entry names stand for: those that came to be, and for
-    /// one that did not, if the entry ends what was said of an overlay file, those that it was to
-    /// replace.
+    /// If `dots` refer to a commit that never completed, adds the base versions of the binding that
+    /// entry `n` removed. The lost version would have replaced the base versions.
     fn came_to_be(&self, n: u64, id: FileId, dots: &mut Vec<Dot>) {
         let is_known = |t: &&Told| !t.base.iter().any(|d| lost(&self.done, *d));
         if dots.iter().any(|d| lost(&self.done, *d))
@@ -437,8 +441,8 @@ impl Tail {
         }
     }
 
-    /// What programs wrote by themselves into an overlay file is a version over those that it began
-    /// as. What else the journal says of the file names the overlay file already.
+    /// Compares a bound overlay file with the bound blob, and records a difference as a new version
+    /// on top of the binding's base. Skips overlay files already recovered through regular entries.
     fn compare(&mut self, found: &Found<'_>, number: u64, told: Vec<Told>) -> VolumeResult<()> {
         let is_it = |b: &Bytes| matches!(&b.data, Data::Spilled(s) if s.number == number);
         if self.files.values().any(is_it) {
@@ -458,13 +462,13 @@ impl Tail {
         if size > found.len_max {
             return set_aside(found.overlay, number, size);
         }
-        // One that was a blob and is too long to be one has changed.
+        // A former blob that now exceeds the blob size limit must have changed.
         let is_same = match told.kind != Kind::Large && size > FILE_BYTES_MAX {
             true => false,
             false => large::name_of(told.kind, &*s.file()?)? == told.blob,
         };
         if !is_same {
-            // One version of a file in one commit.
+            // A commit holds at most one version per file.
             match self.files.contains_key(&told.id) {
                 true => self.later.push((told.id, b)),
                 false => drop(self.files.insert(told.id, b)),
@@ -484,7 +488,8 @@ impl Tail {
                     false => d,
                 });
                 match &c {
-                    // One that has bytes already is a file that was moved aside.
+                    // A file created with a blob is an editor's backup, and has no writes to
+                    // replay.
                     Change::Born { id, kind, blob, .. } if kind.has_bytes() && blob.is_null() => {
                         let born = Bytes::empty(Over::Nothing, *kind, self.now_ns);
                         self.files.insert(*id, born);
@@ -515,8 +520,9 @@ impl Tail {
                     },
                     _ => Data::Memory(bytes),
                 };
-                // A file may begin anew before the commit of what it was came to be. What follows
-                // builds on this, not on what was; an overlay file would hide it.
+                // A file may be reopened before the previous content is committed. Later patches
+                // apply to the new starting content, so replace the old data: an old overlay file
+                // would hide the patches.
                 let b = self.files.entry(id).or_insert_with(|| {
                     let base = base.into_iter().filter(|d| !lost(&self.done, *d)).collect();
                     Bytes::empty(Over::Dots(base), kind.plain(), self.now_ns)
@@ -548,7 +554,7 @@ impl Tail {
         Ok(())
     }
 
-    /// What goes into the next commit; nothing when all is in one.
+    /// Returns the next batch to commit, or `None` when done.
     fn next_batch(&mut self, numbers: &Numbers, wall_ms: u64) -> Option<Batch> {
         let changes = std::mem::take(&mut self.changes);
         let files = std::mem::take(&mut self.files);
@@ -584,7 +590,8 @@ impl Tail {
     }
 }
 
-/// A dot of a commit that did not come to be: it stands for the commit to come.
+/// Returns whether a dot belongs to a commit that never completed. The recovery commit takes the
+/// place of such a commit.
 fn lost(done: &HashMap<BranchId, u64>, d: Dot) -> bool {
     done.get(&d.branch).is_some_and(|seq| d.seq > *seq)
 }
@@ -627,12 +634,13 @@ impl Bytes {
         }
     }
 
-    /// The overlay file holds all bytes from here on. Without it what memory has stands.
+    /// Switches the content to an overlay file. If the file is missing, keeps the in-memory
+    /// content.
     fn spill(&mut self, overlay: &Path, number: u64) {
         let spill = match Spill::open(overlay, number) {
             Ok(s) => s,
             Err(e) => {
-                tracing::warn!(error = %e, number, "an overlay file is gone");
+                tracing::warn!(error = %e, number, "cannot open an overlay file named in the journal");
                 return;
             }
         };
@@ -643,19 +651,19 @@ impl Bytes {
     }
 }
 
-/// Bytes that cannot go into a commit are kept beside the repository.
+/// Moves a file that is too large to commit to `aside/`.
 fn set_aside(overlay: &Path, number: u64, size: u64) -> VolumeResult<()> {
     let to = move_aside(overlay, number)?;
-    tracing::error!(bytes = size, path = %to.display(), "a file that was being written can be in no commit: it is kept there");
+    tracing::error!(bytes = size, path = %to.display(), "a file is too large to commit; recover the data from this path");
     Ok(())
 }
 
-/// Where files are kept that can be in no commit.
+/// Returns the `aside/` directory, which holds files that cannot be committed.
 pub(super) fn aside_of(overlay: &Path) -> PathBuf {
     overlay.with_file_name("aside")
 }
 
-/// Where an overlay file is from now on.
+/// Moves an overlay file to `aside/` and returns the new path.
 pub(super) fn move_aside(overlay: &Path, number: u64) -> VolumeResult<PathBuf> {
     let dir = aside_of(overlay);
     durable::dirs(&dir)?;
@@ -666,7 +674,7 @@ pub(super) fn move_aside(overlay: &Path, number: u64) -> VolumeResult<PathBuf> {
     Ok(to)
 }
 
-/// Entries that stand for all that dropped journal segments said.
+/// Returns the entries that start a new journal segment and summarize the dropped segments.
 #[must_use]
 pub fn opening(branch: BranchId, view: &View, last: Option<&Committed>) -> Vec<Entry> {
     let mut out = vec![Entry::Started(branch)];

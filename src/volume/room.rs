@@ -1,9 +1,12 @@
-//! A start on a full disk: what an earlier run left can be read, and is recovered when there is room.
+//! Starts a volume on a full disk: the previous run's data is readable, and recovery completes once
+//! space is available.
 //!
-//! Recovery makes a commit of what the journal holds, which needs room. Without, the commit is made
-//! in memory alone: the mounts show its state, and nobody else hears of it. Nothing is written
-//! meanwhile; the journal and the overlay files stay as they are. Invariant: heads that the view
-//! names last, also now. Threads: the volume's own; any may ask whether it waits.
+//! Recovery commits the journal's entries, which needs disk space. Without space, the commit is
+//! made only in memory: the mounts show the commit's state, but peers are not told. Writes are
+//! rejected, and the journal and the overlay files stay untouched.
+//!
+//! Invariant: the view's heads are durable even then. Threads: the worker; any thread may check the
+//! state.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
@@ -20,7 +23,7 @@ use crate::chunk::Survey;
 use crate::journal::{Entry, JournalError};
 use crate::store::objects::{Object, Objects};
 
-/// A disk on which nothing can be written.
+/// Commit storage that writes nothing to disk.
 struct NoRoom<'a>(&'a Volume);
 
 impl Disk for NoRoom<'_> {
@@ -29,7 +32,7 @@ impl Disk for NoRoom<'_> {
     }
 
     fn flush(&self, objects: Vec<(Oid, Object)>) -> VolumeResult<()> {
-        // Made of what the journal has, which stays until they are in a pack.
+        // The objects derive from journal entries, which stay until the objects are in a pack.
         self.0.repo().hold(objects, || Ok(self.last()))
     }
 
@@ -46,16 +49,16 @@ impl Disk for NoRoom<'_> {
     }
 }
 
-/// What there was no room for.
+/// The recovery step that failed for lack of disk space.
 #[derive(Debug, Clone)]
 pub(super) enum Waits {
-    /// A commit of what an earlier run left.
+    /// The previous run's changes are not committed yet.
     Recovery(Arc<Left>),
-    /// The commit lasts; the journal is still to forget what it was made of.
+    /// The commit is durable, but the journal still needs cleaning up.
     End(Arc<Left>),
 }
 
-/// Shows what an earlier run left, and keeps it for when there is room.
+/// Shows the previous run's changes from memory and defers the commit.
 pub(super) fn show(volume: &Volume, left: Left) -> VolumeResult<()> {
     let no_room = NoRoom(volume);
     let desk = Desk {
@@ -77,21 +80,21 @@ pub(super) fn show(volume: &Volume, left: Left) -> VolumeResult<()> {
     Ok(())
 }
 
-/// Takes no writes until this is done.
+/// Rejects writes until the given step completes.
 pub(super) fn wait(volume: &Volume, what: Waits) {
     *volume.left.lock().unwrap_or_else(PoisonError::into_inner) = Some(what);
     volume.waits.store(true, Ordering::Release);
 }
 
 impl Volume {
-    /// Whether the disk was full when this volume was opened, and still is: it is shown, and takes
-    /// no writes.
+    /// Returns whether recovery is waiting for disk space. Meanwhile the volume is readable but
+    /// rejects writes.
     #[must_use]
     pub fn waits_for_room(&self) -> bool {
         self.waits.load(Ordering::Acquire)
     }
 
-    /// Fails while nothing may be written.
+    /// Fails if recovery is deferred or the journal is poisoned.
     pub(crate) fn may_write(&self) -> Result<(), JournalError> {
         if self.waits_for_room() {
             return Err(JournalError::Full);
@@ -104,7 +107,7 @@ impl Volume {
 }
 
 impl Worker<'_> {
-    /// Recovers what waits for room, if anything does.
+    /// Retries a deferred recovery, if any.
     pub(super) fn recover_what_waits(&mut self) -> VolumeResult<()> {
         let volume = self.volume;
         if !volume.waits_for_room() {
@@ -117,7 +120,7 @@ impl Worker<'_> {
             Some(Waits::End(left)) => (left, None),
             Some(Waits::Recovery(left)) => {
                 let caught_up = self.recover_now(&left)?;
-                // Not twice, whatever comes.
+                // Do not commit a second time if the cleanup fails.
                 wait(volume, Waits::End(left.clone()));
                 (left, caught_up)
             }
@@ -125,14 +128,15 @@ impl Worker<'_> {
         recover::finish(volume, &left, caught_up)?;
         *volume.left.lock().unwrap_or_else(PoisonError::into_inner) = None;
         volume.waits.store(false, Ordering::Release);
-        tracing::info!(volume = %volume.name(), "there is room again");
+        tracing::info!(volume = %volume.name(), "disk space is available again; recovery is complete");
         Ok(())
     }
 
-    /// Makes the commit, if one is to be made, and shows it. Of how many files.
+    /// Makes the recovery commit, if needed, and updates the view. Returns the number of recovered
+    /// files.
     fn recover_now(&mut self, left: &Left) -> VolumeResult<Option<usize>> {
         let volume = self.volume;
-        // What was made in memory lasts before a head names it.
+        // The objects created in memory must be durable before the head record.
         volume.repo().settle()?;
         let keep = recover::keep_all(volume);
         let (done, numbers) = recover::replay_left(volume, &volume.desk(), left, &keep)?;

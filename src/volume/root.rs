@@ -1,4 +1,4 @@
-//! The root directory's attributes: it has no name, so nothing else loads them.
+//! Loads the root directory's attributes. The root has no name, so no lookup covers the root.
 
 use super::live::Live;
 use super::{Volume, VolumeResult};
@@ -6,14 +6,14 @@ use crate::base::id::FileId;
 use crate::record::state::State;
 
 impl Volume {
-    /// Reads the root's record into its inode when the view changed.
+    /// Refreshes the root inode from the root's record if the view has changed.
     pub(crate) fn load_root(&self, live: &mut Live) -> VolumeResult<()> {
         if live.root_of == Some(live.view.state) {
             return Ok(());
         }
         let state: State = live.view.state;
         let record = state.record(self.source(&live.view), FileId::ROOT)?;
-        // What was set here and is not in a commit yet is newer than the view.
+        // Uncommitted local changes are newer than the view.
         let waits = live
             .pending
             .iter()

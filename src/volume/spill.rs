@@ -19,10 +19,10 @@ use crate::base::id::Oid;
 use crate::base::sys;
 use crate::chunk::{Sha256, Survey};
 
-/// See the module.
+/// A file under `overlay/` with an inode's content. See the module documentation.
 #[derive(Debug)]
 pub struct Spill {
-    /// Its name under `overlay/`.
+    /// The file name under `overlay/`.
     pub number: u64,
     /// Open for reading only: see [`Self::has_writers`].
     reader: PooledFile,
@@ -30,39 +30,39 @@ pub struct Spill {
     pub(super) detector: WriteDetector,
     /// The end of the furthest range that `fallocate` reserved; 0 if there is none.
     reserved_end: AtomicU64,
-    /// Asked where nobody may wait; set while [`Self::seal`] is held.
+    /// Lock-free copy of `freeze_state`, for callers that must not block. Updated under the mutex.
     sealed: AtomicBool,
     seal: Mutex<Seal>,
-    /// It began as a copy of what is in chunks: most of it is.
+    /// The file started as a copy of chunked content, so the store has most of the chunks.
     derived: AtomicBool,
-    /// The journal has yet to hear that it holds the bytes again.
+    /// The file was thawed, and the journal must reference the file again.
     untold: AtomicBool,
     look: Mutex<Look>,
-    /// Changes of its bytes that are known. Counted under the table's lock.
+    /// Number of known writes. Incremented under the table lock.
     writes: AtomicU64,
 }
 
-/// What it is made of, as somebody read it before a commit takes it.
+/// Progress and result of hashing the file ahead of a commit.
 #[derive(Debug, Default)]
 struct Look {
-    /// How often what was read ceased to count: a seal was opened, or a commit took the file.
+    /// Incremented when a thaw or a commit invalidates the result.
     turn: u64,
     is_under_way: bool,
-    /// Changes that were known when it was begun: all of them were read.
+    /// The write count when hashing started. The result includes the counted writes.
     since: u64,
-    /// None in it: it could not be read.
+    /// `Some(None)` if hashing failed.
     found: Option<Option<Arc<Survey>>>,
 }
 
 /// Whether an overlay file may be written to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Seal {
-    /// It may.
+    /// Writes are allowed.
     #[default]
     Open,
-    /// Not without saying so: somebody names its bytes.
+    /// The content is being hashed or committed. A writer must thaw the file first.
     Sealed,
-    /// Not at all: it is the container of this file, whose manifest has this head.
+    /// The file is the container with the given SHA-256 and manifest head.
     Container(Sha256, Oid),
 }
 
@@ -71,10 +71,10 @@ fn lock<T>(m: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Spill {
-    /// A new one, empty.
+    /// Creates an empty overlay file.
     ///
     /// # Errors
-    /// As the file system.
+    /// Fails on an I/O error.
     pub fn create(dir: &Path, number: u64) -> io::Result<Self> {
         let path = dir.join(number.to_string());
         let writer = open_with_eviction(|| File::create(&path))?;
@@ -83,18 +83,18 @@ impl Spill {
         Ok(new)
     }
 
-    /// One that is there.
+    /// Opens an existing overlay file.
     ///
     /// # Errors
-    /// As the file system.
+    /// Fails on an I/O error.
     pub fn open(dir: &Path, number: u64) -> io::Result<Self> {
         let path = dir.join(number.to_string());
         path.metadata()?;
         Ok(Self::new(path, number, Seal::Open))
     }
 
-    /// The file of a container, to be read. It has no name in the overlay, but will have this one
-    /// when somebody writes to it.
+    /// Wraps a container for reading. The path under `overlay/` is created only when a writer thaws
+    /// the file.
     #[must_use]
     pub fn container(dir: &Path, number: u64, file: File, of: (Sha256, Oid)) -> Self {
         let path = dir.join(number.to_string());
@@ -119,8 +119,8 @@ impl Spill {
         }
     }
 
-    /// From now on nobody writes to it unless he opens the seal. False if somebody has it in hand.
-    /// Under the table's lock, as writes are.
+    /// Forbids writes until the next thaw. Returns false if the freeze lock is taken. The caller
+    /// must hold the table lock, which excludes writes.
     pub fn seal(&self) -> bool {
         let mut s = match self.seal.try_lock() {
             Ok(s) => s,
@@ -135,19 +135,19 @@ impl Spill {
         true
     }
 
-    /// Whether a writer has to open the seal first.
+    /// Returns whether a writer must thaw the file first.
     #[must_use]
     pub fn is_sealed(&self) -> bool {
         self.sealed.load(Ordering::Acquire)
     }
 
-    /// How it is sealed, which stays so as long as this is kept. Waits for who changes it; not under
-    /// the table's lock.
+    /// Locks the freeze state. May block, so the caller must not hold the table lock.
     pub fn sealed(&self) -> MutexGuard<'_, Seal> {
         lock(&self.seal)
     }
 
-    /// Opens the seal: it may be written to. What it was is out of the way.
+    /// Makes the file writable. If the file was a container, the caller must have removed the
+    /// container from the store.
     pub fn open_seal(&self, mut seal: MutexGuard<'_, Seal>) {
         if matches!(*seal, Seal::Container(..)) {
             self.set_derived();
@@ -158,7 +158,7 @@ impl Spill {
         self.sealed.store(false, Ordering::Release);
     }
 
-    /// Its bytes changed, or may have. Under the table's lock.
+    /// Records a possible change of the content. The caller must hold the table lock.
     pub fn wrote(&self) {
         self.writes.fetch_add(1, Ordering::Relaxed);
     }
@@ -185,14 +185,14 @@ impl Spill {
         end > 0 && self.file().map_or(0, first_hole) < end
     }
 
-    /// Which turn it is: another one when what was read of it before counts no more.
+    /// Returns the prehash generation, which changes whenever a result is invalidated.
     #[must_use]
     pub fn turn(&self) -> u64 {
         lock(&self.look).turn
     }
 
-    /// Somebody begins to read what it is made of, who says so with this number; none if another one
-    /// does. Under the table's lock.
+    /// Starts a prehash and returns the generation, or `None` if a prehash is running. The caller
+    /// must hold the table lock.
     pub fn begin_look(&self) -> Option<u64> {
         let mut look = lock(&self.look);
         if look.is_under_way {
@@ -207,7 +207,7 @@ impl Spill {
         Some(look.turn)
     }
 
-    /// What it is made of; none if it could not be read. Says whether that counts still.
+    /// Stores a prehash result (`None` on failure). Returns false if `generation` is outdated.
     pub fn end_look(&self, turn: u64, found: Option<Survey>) -> bool {
         let mut look = lock(&self.look);
         let counts = look.turn == turn;
@@ -218,7 +218,7 @@ impl Spill {
         counts
     }
 
-    /// What was read of it counts no more.
+    /// Invalidates any finished or running prehash.
     pub fn void_look(&self) {
         let mut look = lock(&self.look);
         *look = Look {
@@ -227,28 +227,28 @@ impl Spill {
         };
     }
 
-    /// Whether it was read, or could not be.
+    /// Returns whether a prehash has finished, successfully or not.
     #[must_use]
     pub fn was_looked_at(&self) -> bool {
         lock(&self.look).found.is_some()
     }
 
-    /// The same, and no change is known since.
+    /// Returns whether a prehash has finished with no known write since the start.
     #[must_use]
     pub fn is_known(&self) -> bool {
         let look = lock(&self.look);
         look.found.is_some() && look.since == self.writes.load(Ordering::Relaxed)
     }
 
-    /// What it is made of, if that is known. For one that is sealed.
+    /// Returns the prehash result of a frozen file, if current.
     #[must_use]
     pub fn survey(&self) -> Option<Arc<Survey>> {
         let known = self.is_known();
         lock(&self.look).found.clone().flatten().filter(|_| known)
     }
 
-    /// What it was made of when it was read, and whether it changed since. That counts once. Under
-    /// the table's lock.
+    /// Takes the prehash result, and whether the file has changed since. The caller must hold the
+    /// table lock.
     pub fn take_look(&self) -> Option<(Arc<Survey>, bool)> {
         let known = self.is_known();
         let found = lock(&self.look).found.take().flatten();
@@ -256,8 +256,8 @@ impl Spill {
         found.map(|survey| (survey, !known))
     }
 
-    /// The container that it is, and the head of its manifest, as far as that is known without
-    /// waiting.
+    /// Returns the SHA-256 and manifest head if the file is a container. Returns `None` rather than
+    /// wait for the freeze lock.
     #[must_use]
     pub fn contained(&self) -> Option<(Sha256, Oid)> {
         let s = match self.seal.try_lock() {
@@ -271,7 +271,7 @@ impl Spill {
         }
     }
 
-    /// It holds what is in chunks, or most of that.
+    /// Marks the file as a copy of content that is already in the chunk store.
     pub fn set_derived(&self) {
         self.derived.store(true, Ordering::Release);
     }
@@ -282,13 +282,13 @@ impl Spill {
         self.derived.load(Ordering::Acquire)
     }
 
-    /// Whether the journal has to be told that this holds the bytes, even if it was before.
+    /// Returns whether the journal must reference the file again before the next write.
     #[must_use]
     pub fn is_untold(&self) -> bool {
         self.untold.load(Ordering::Acquire)
     }
 
-    /// The journal was told.
+    /// Records that the journal references the file.
     pub fn told(&self) {
         self.untold.store(false, Ordering::Release);
     }
@@ -315,16 +315,16 @@ impl Spill {
         std::fs::rename(self.path(), path)
     }
 
-    /// Where it is.
+    /// Returns the path under `overlay/`.
     #[must_use]
     pub fn path(&self) -> &Path {
         self.reader.path()
     }
 
-    /// To write to.
+    /// Returns the descriptor for writing, opened on demand.
     ///
     /// # Errors
-    /// As the file system.
+    /// Fails if the file is frozen, or on an I/O error.
     pub fn writer(&self) -> io::Result<Arc<File>> {
         if self.is_sealed() {
             return Err(io::ErrorKind::ResourceBusy.into());
@@ -332,22 +332,22 @@ impl Spill {
         self.writer.get()
     }
 
-    /// Bytes in it.
+    /// Returns the size in bytes.
     #[must_use]
     pub fn len(&self) -> u64 {
         self.reader.metadata().map_or(0, |m| m.len())
     }
 
-    /// Whether there are none.
+    /// Returns whether the file is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Its times now.
+    /// Returns the current timestamps and size.
     ///
     /// # Errors
-    /// As the file system.
+    /// Fails on an I/O error.
     pub fn times(&self) -> io::Result<Times> {
         let m = self.reader.metadata()?;
         let ns = |s: i64, n: i64| s.saturating_mul(1_000_000_000).saturating_add(n);
@@ -358,22 +358,22 @@ impl Spill {
         })
     }
 
-    /// The times that were noted last.
+    /// Returns the baseline for detecting writes.
     #[must_use]
     pub fn noted(&self) -> Option<Times> {
         self.detector.noted()
     }
 
-    /// Whether programs may write to it by themselves, or might once.
+    /// Returns whether the file has ever been open for passthrough writes.
     #[must_use]
     pub fn is_watched(&self) -> bool {
         self.detector.is_on()
     }
 
-    /// The times, if somebody wrote since they were noted.
+    /// Returns the current timestamps if different from the baseline.
     ///
     /// # Errors
-    /// As the file system.
+    /// Fails on an I/O error.
     pub fn changed(&self) -> io::Result<Option<Times>> {
         let now = self.times()?;
         Ok(self.detector.shows_write(now).then_some(now))
@@ -395,11 +395,10 @@ impl Spill {
         file.sync_data()
     }
 
-    /// Whether a program can write to it still, by a mapping that outlived its descriptor. For
-    /// one whose descriptors are closed.
+    /// Returns whether a program can still write after the last close, through a remaining mapping.
     ///
     /// # Errors
-    /// As [`sys::has_writers`].
+    /// See [`sys::has_writers`].
     pub fn has_writers(&self) -> io::Result<bool> {
         self.writer.close();
         let found = sys::has_writers(&*self.file()?)?;

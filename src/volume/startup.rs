@@ -8,10 +8,10 @@ use super::{Volume, VolumeResult, room};
 use crate::base::clock;
 use crate::journal::Recovered;
 
-/// Brings the volume to where it was.
+/// Recovers a volume from the journal. On a full disk, defers the steps that need space.
 pub(super) fn recover(volume: &Volume, found: Recovered) -> VolumeResult<()> {
     if found.torn_bytes > 0 {
-        tracing::info!(bytes = found.torn_bytes, "the journal's torn end was cut");
+        tracing::info!(bytes = found.torn_bytes, "truncated an incomplete entry at the end of the journal");
     }
     if let Some(d) = &found.damage {
         tracing::error!(volume = %volume.name(), "{d}");
@@ -28,7 +28,7 @@ pub(super) fn recover(volume: &Volume, found: Recovered) -> VolumeResult<()> {
     let (done, numbers) = match replay_left(volume, &volume.desk(), &left, &keep_all(volume)) {
         Ok(done) => done,
         Err(e) if e.is_full() && left.recovered.damage.is_none() => {
-            tracing::error!(volume = %volume.name(), error = %e, "nothing is written until there is room");
+            tracing::error!(volume = %volume.name(), error = %e, "the disk is full; the volume rejects writes until space is freed");
             return room::show(volume, left);
         }
         Err(e) => return Err(e),
@@ -41,7 +41,7 @@ pub(super) fn recover(volume: &Volume, found: Recovered) -> VolumeResult<()> {
     }
     match finish(volume, &left, done.caught_up) {
         Err(e) if e.is_full() && left.recovered.damage.is_none() => {
-            tracing::error!(volume = %volume.name(), error = %e, "nothing is written until there is room");
+            tracing::error!(volume = %volume.name(), error = %e, "the disk is full; the volume rejects writes until space is freed");
             room::wait(volume, room::Waits::End(Arc::new(left)));
             Ok(())
         }

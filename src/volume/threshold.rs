@@ -1,8 +1,10 @@
-//! From which length on a file is cut into pieces, where `.gitattributes` says so of its path.
+//! Per-path large-file thresholds from `.gitattributes`.
 //!
-//! `filter=lfs` means every file that has bytes, `large=SIZE` those above that; of others the
-//! volume's own threshold holds. Invariant: what is answered follows from the view below the commit
-//! and its changes, so a commit that is made again after a crash is the same. Threads: the volume's.
+//! `filter=lfs` chunks every non-empty file, and `large=SIZE` chunks files above `SIZE`. Otherwise
+//! the volume's threshold applies.
+//!
+//! Invariant: the result depends only on the commit's base view and changes, so a commit repeated
+//! after a crash is identical. Threads: the worker.
 
 use std::collections::HashMap;
 
@@ -17,16 +19,16 @@ use crate::driver::attributes::{self, Attributes};
 use crate::record::Source;
 use crate::record::change::Change;
 
-/// Deeper files go by the volume's threshold.
+/// Files nested deeper than this limit use the volume's threshold.
 const DEPTH_MAX: usize = 4096;
 
 type Place = (FileId, EntryName);
 
-/// Answers for the files of one commit.
+/// Looks up the thresholds for the files of a commit.
 pub(super) struct Thresholds<'a> {
     src: Source<'a>,
     base: &'a View,
-    /// Where the commit puts files.
+    /// Locations of the files that the commit creates or moves.
     places: HashMap<FileId, Place>,
     files: HashMap<Vec<u8>, Option<Vec<u8>>>,
 }
@@ -53,7 +55,8 @@ impl<'a> Thresholds<'a> {
         }
     }
 
-    /// The most bytes that a file may have and be one object of git; none if nothing is said.
+    /// Returns the maximum size for storing a file as a git blob, or `None` if no attribute
+    /// applies.
     pub(super) fn of(&mut self, id: FileId) -> VolumeResult<Option<u64>> {
         let Some(names) = self.names(id)? else {
             return Ok(None);
@@ -110,7 +113,7 @@ impl<'a> Thresholds<'a> {
         Ok(Some(names))
     }
 
-    /// The attributes of a directory, if they may be about this.
+    /// Returns a directory's `.gitattributes` if the file mentions `large` or `filter`.
     fn said_in(&mut self, dir: &[u8]) -> VolumeResult<Option<Vec<u8>>> {
         if let Some(known) = self.files.get(dir) {
             return Ok(known.clone());

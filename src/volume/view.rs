@@ -1,4 +1,4 @@
-//! What all nodes with the same heads show.
+//! The view: the merged state shown by every node with the same heads.
 
 use std::sync::Arc;
 
@@ -11,23 +11,23 @@ use crate::store::objects::Memory;
 /// A head: the last record commit of a branch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HeadInfo {
-    /// Who wrote it.
+    /// The authoring node.
     pub node: NodeId,
-    /// Branch, place and time.
+    /// Branch, sequence number and time.
     pub stamp: Stamp,
     /// The record commit.
     pub id: Oid,
-    /// The content commit it describes; none before the first file.
+    /// The corresponding content commit, or `None` before the first file.
     pub content: Option<Oid>,
-    /// For each branch, the last commit that this head has seen.
+    /// Version vector: the last sequence number seen per branch.
     pub seen: Arc<Vec<(BranchId, u64)>>,
-    /// Commits that it knows by their content only; sorted.
+    /// Commits imported as content only, without records. Sorted.
     pub carried: Arc<Vec<Carried>>,
-    /// The records at this head.
+    /// The head's records.
     pub state: State,
 }
 
-/// See the module. A pure function of `heads`.
+/// The merged state of a frontier. A pure function of `heads`.
 #[derive(Debug, Clone)]
 pub struct View {
     /// The frontier, sorted by commit id.
@@ -36,14 +36,15 @@ pub struct View {
     pub state: State,
     /// The merged content tree.
     pub tree: Oid,
-    /// The content commit: the head's own, or the derived merge; none for an empty volume.
+    /// The content commit of a single head, or the derived merge commit. `None` for an empty
+    /// volume.
     pub commit: Option<Oid>,
-    /// Reads the repository, and holds what was derived and is not on disk.
+    /// Derived objects that are not on disk, layered over the repository.
     pub stage: Arc<Memory>,
 }
 
 impl View {
-    /// For each branch, the last commit in the view; sorted by branch.
+    /// Returns the view's version vector, sorted by branch.
     #[must_use]
     pub fn seen(&self) -> Vec<(BranchId, u64)> {
         join_seen(self.heads.iter().map(|h| h.seen.as_slice()))

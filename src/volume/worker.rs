@@ -1,4 +1,4 @@
-//! The volume's thread: commits what was written, takes in heads, serves git clients.
+//! The volume's worker thread: commits local writes, admits remote heads and serves git requests.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -23,63 +23,62 @@ use crate::record::model::Kind;
 use crate::store::objects::Objects;
 use crate::store::repack::{PACKS_WANTED_MAX, packs, repack};
 
-/// How often files that stay open are looked at.
+/// Polling interval for files that stay open.
 const OPEN_FILES_EVERY: Duration = Duration::from_millis(250);
 /// Replaces [`OPEN_FILES_EVERY`] while no file has changes. A write to an open file does not wake
 /// the worker, and its commit is due after one second.
 const IDLE_CHECK_EVERY: Duration = Duration::from_secs(1);
-/// When nothing happened for this long, what the journal alone holds goes into a pack, heads
-/// that were taken in become durable, and git is shown the heads.
+/// Idle time after which the worker packs journal-only objects, syncs admitted heads and writes
+/// refs.
 const SETTLE_WHEN_QUIET: Duration = Duration::from_millis(50);
-/// The same under load: after this long, or when this much waits.
+/// Under load, the flush happens at the latest at this age or size of unflushed data.
 const SETTLE_AFTER: Duration = Duration::from_secs(1);
 const SETTLE_BYTES: usize = 4 << 20;
 /// Packs are counted after this many commits and merges.
 const COUNT_PACKS_EVERY: u32 = 64;
-/// Who writes for longer without a pause is better served by fewer and larger commits.
+/// After committing continuously for this long, the worker switches to fewer and larger commits.
 const BUSY_AFTER: Duration = Duration::from_millis(50);
-/// How long a request may wait for the end of a rest.
+/// Maximum delay of a request while the worker pauses between commits.
 const NAP: Duration = Duration::from_millis(2);
-/// How long the end of a volume may take longer for files that were written in place: 1 GiB takes half
-/// a second.
+/// Time budget at shutdown for converting modified files to containers. 1 GiB takes half a second.
 const CONTAIN_WITHIN: Duration = Duration::from_secs(5);
 /// Pause after a failed commit.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
-/// Heads of other nodes that wait are taken in together, at most this many requests.
+/// Maximum number of queued admit requests handled in a single merge.
 const HEADS_TOGETHER: usize = 64;
 
-/// Commits that all of what is written may need: of one file, each version that programs write by
-/// themselves needs one.
+/// Maximum number of commits per flush. Every dirty version of the same file needs a separate
+/// commit.
 const TURNS_MAX: usize = 16;
 
-/// What the thread owns.
+/// State owned by the worker thread.
 pub(super) struct Worker<'a> {
     pub(super) volume: &'a Arc<Volume>,
     /// A batch whose write failed.
     failed: Option<Batch>,
-    /// Since when heads that were taken in are not synced.
+    /// Time of the oldest admitted head that is not synced yet.
     admitted: Option<Instant>,
-    /// When the journal's objects last could not be written as a pack.
+    /// Time of the last failure to pack the journal-only objects.
     unsettled: Option<Instant>,
-    /// What git is shown.
+    /// The view that the git refs reflect.
     projected: View,
-    /// Packs are being rolled up.
+    /// The background repack thread, if started.
     repacking: Option<std::thread::JoinHandle<()>>,
     /// Commits and merges since packs were counted.
     uncounted: u32,
-    /// Files that were committed from overlay files, and when; the latest last.
+    /// Inodes committed from overlay files, with the commit time, oldest first.
     spilled: VecDeque<(Instant, Ino)>,
-    /// How long there was always something to commit.
+    /// Time spent committing without a break.
     busy: Duration,
-    /// When files that programs write to by themselves were last looked at.
+    /// Time of the last poll of passthrough files.
     watched: Instant,
     pub(super) looking: Looking,
-    /// Files that git clients pushed, which may be pointers to what is here.
+    /// Files from the last push, to check for git-lfs pointers.
     pub(super) pushed: Vec<(FileId, Dot, Oid)>,
     pub(super) pushes: super::push::PushState,
 }
 
-/// Runs until told to stop or until nobody can tell it any more.
+/// Runs the worker until a stop request arrives or the channel closes.
 pub(super) fn run(volume: &Arc<Volume>, inbox: &Receiver<Work>) {
     let mut w = Worker {
         volume,
@@ -108,7 +107,7 @@ pub(super) fn run(volume: &Arc<Volume>, inbox: &Receiver<Work>) {
         }
         match work {
             Ok(Work::Wake) | Err(RecvTimeoutError::Timeout) => {
-                // Before the table is looked at: what comes later wakes again.
+                // Clear the flag before reading the table, so any later change sends a new wake-up.
                 volume.woken.store(false, Ordering::Release);
                 #[cfg(test)]
                 if volume.still.load(Ordering::Acquire) {
@@ -121,6 +120,7 @@ pub(super) fn run(volume: &Arc<Volume>, inbox: &Receiver<Work>) {
                 next = w.rest(inbox, began.elapsed());
             }
             Ok(Work::Heads(heads, reply)) => {
+                // Drain consecutive admit requests, to derive the view only once.
                 let mut all = heads;
                 let mut replies = vec![reply];
                 while replies.len() < HEADS_TOGETHER {
@@ -138,7 +138,7 @@ pub(super) fn run(volume: &Arc<Volume>, inbox: &Receiver<Work>) {
                 }
                 let done = w.take_in(&all);
                 if let Err(e) = &done {
-                    tracing::warn!(volume = %volume.name(), error = %e, "heads were not taken in");
+                    tracing::warn!(volume = %volume.name(), error = %e, "cannot admit heads");
                 }
                 for r in replies {
                     let answer = match &done {
@@ -153,7 +153,7 @@ pub(super) fn run(volume: &Arc<Volume>, inbox: &Receiver<Work>) {
             Ok(Work::Push(updates, atomic, reply)) => {
                 reply_to(&reply, w.push(&updates, atomic));
                 if let Err(e) = w.promote() {
-                    tracing::warn!(volume = %volume.name(), error = %e, "pushed pointers stay what they are");
+                    tracing::warn!(volume = %volume.name(), error = %e, "cannot convert pushed git-lfs pointers to large files");
                 }
             }
             Ok(Work::Run(job)) => job(&mut w),
@@ -178,20 +178,20 @@ pub(super) fn run(volume: &Arc<Volume>, inbox: &Receiver<Work>) {
 
 fn reply_to<T>(to: &std::sync::mpsc::SyncSender<VolumeResult<T>>, answer: VolumeResult<T>) {
     if to.try_send(answer).is_err() {
-        tracing::debug!("nobody waits for the answer any more");
+        tracing::debug!("dropping a reply: the caller stopped waiting");
     }
 }
 
 impl Worker<'_> {
-    /// Commits what is fit; `all` takes open files, too.
+    /// Commits the changes that are due. With `all`, also commits open files.
     ///
     /// # Errors
-    /// As the store and the journal.
+    /// Fails on an object store or journal error.
     pub(super) fn commit(&mut self, all: bool) -> VolumeResult<()> {
         self.commit_what(if all { Reach::All } else { Reach::Closed })
     }
 
-    /// Commits what is fit and needs no reading of large files: that is done beside it.
+    /// Commits the changes that are due, except for large files that still need prehashing.
     fn commit_beside(&mut self) -> VolumeResult<()> {
         self.commit_what(Reach::Read)
     }
@@ -218,7 +218,7 @@ impl Worker<'_> {
                 break;
             }
             self.finish(batch)?;
-            // Of several versions of one file each has a commit of its own.
+            // Several dirty versions of a file need several commits.
             if !all || self.volume.lock().dirty.is_empty() {
                 break;
             }
@@ -227,8 +227,8 @@ impl Worker<'_> {
         Ok(())
     }
 
-    /// Files that were written a while ago are read from the repository, and what nothing needs any
-    /// more is removed.
+    /// Releases the overlay files of files committed a while ago, and deletes unreferenced overlay
+    /// files.
     fn give_overlays_up(&mut self) {
         while let Some((since, ino)) = self.spilled.front().copied()
             && (self.spilled.len() > OVERLAYS_KEPT_MAX || since.elapsed() > OVERLAY_KEPT)
@@ -245,7 +245,8 @@ impl Worker<'_> {
         self.volume.sweep_overlays();
     }
 
-    /// All is in commits: what was written in place is put where the next process has it as a file.
+    /// Converts committed overlay files to containers at shutdown, for fast reads in the next
+    /// process.
     fn contain_all(&mut self) {
         self.volume.watch_directs();
         for (_, ino) in self.spilled.drain(..) {
@@ -308,8 +309,8 @@ impl Worker<'_> {
         Ok(())
     }
 
-    /// After work that took this long, leaves a core to those who write: most of it to those who
-    /// write on and on. A request ends it.
+    /// Pauses in proportion to the last commit's duration, to leave CPU time to writers. The pause
+    /// is longer under sustained writes. Any request ends the pause and is returned.
     fn rest(&mut self, inbox: &Receiver<Work>, took: Duration) -> Option<Work> {
         let took = took.min(Duration::from_millis(100));
         let goes_on = self.volume.woken.load(Ordering::Acquire);
@@ -346,10 +347,10 @@ impl Worker<'_> {
         woken.then_some(Work::Wake)
     }
 
-    /// Takes in heads of other nodes.
+    /// Admits remote heads and advances the view.
     fn take_in(&mut self, ids: &[Oid]) -> VolumeResult<()> {
-        // First what was written here, on the base it had; then the merge. What has to be read
-        // first keeps its base, as what is being written does.
+        // Commit local changes on the old base before merging. Files still open or waiting for a
+        // prehash remember the base versions.
         self.commit_beside()?;
         let base = self.volume.view();
         let Some(view) = chain::take_in(&self.volume.desk(), &base, ids)? else {
@@ -373,18 +374,19 @@ impl Worker<'_> {
         Ok(())
     }
 
-    /// Syncs the journal for heads that were taken in, off the way from a write there to a read
-    /// here. A commit of ours needs no such care: it is in the journal after the heads that it
-    /// names, and is synced with them. Nor does the view: whoever lacks a head after a loss of
-    /// power hears of it again, as long as somebody has it. This is for when nobody does, so
-    /// that what was shown here for a while is not lost with its author.
+    /// Syncs the journal entries of admitted heads, outside the replication latency path.
+    ///
+    /// Local commits do not depend on the sync: a commit follows the parent heads in the journal
+    /// and syncs the earlier entries too. A head lost in a power failure is normally received
+    /// again. The sync matters only if no peer has the head any more, so data shown locally is not
+    /// lost along with the author.
     fn sync_admitted(&mut self) {
         if self.admitted.take().is_none() {
             return;
         }
         let journal = self.volume.journal();
         if let Err(e) = journal.sync(journal.last()) {
-            tracing::warn!(volume = %self.volume.name(), error = %e, "heads taken in may be forgotten");
+            tracing::warn!(volume = %self.volume.name(), error = %e, "cannot sync the journal; a power loss may drop admitted heads");
         }
     }
 
@@ -412,14 +414,15 @@ impl Worker<'_> {
             || self.admitted.is_some_and(|t| t.elapsed() > SETTLE_AFTER)
     }
 
-    /// Whether [`Self::settle`] did; it is tried again later if not.
+    /// Runs [`Self::flush_held`] and returns whether the flush succeeded. A failed flush is retried
+    /// later.
     pub(super) fn settle_or_warn(&mut self) -> bool {
         if self.unsettled.is_some_and(|t| t.elapsed() < RETRY_AFTER) {
             return false;
         }
         let done = self.settle();
         if let Err(e) = &done {
-            tracing::warn!(volume = %self.volume.name(), error = %e, "the journal's objects are in no pack yet");
+            tracing::warn!(volume = %self.volume.name(), error = %e, "cannot write the journal's objects to a pack; will retry");
             self.volume.set_trouble(Some(e.to_string()));
         } else if self.unsettled.is_some() {
             self.volume.set_trouble(None);
@@ -428,8 +431,7 @@ impl Worker<'_> {
         done.is_ok()
     }
 
-    /// Writes a pack of what the journal alone holds, makes heads that were taken in durable, and
-    /// shows git the view.
+    /// Syncs admitted heads, writes journal-only objects to a pack, and updates the git refs.
     pub(super) fn settle(&mut self) -> VolumeResult<()> {
         self.sync_admitted();
         self.volume.repo().settle()?;
@@ -455,7 +457,7 @@ impl Worker<'_> {
         Ok(())
     }
 
-    /// Now and then rolls small packs up, beside everything else.
+    /// Starts a background repack if there are too many packs.
     fn keep_packs_few(&mut self) {
         self.uncounted += 1;
         if self.uncounted < COUNT_PACKS_EVERY
@@ -470,7 +472,7 @@ impl Worker<'_> {
         let repo = self.volume.repo().clone();
         let work = move || {
             if let Err(e) = repack(&repo) {
-                tracing::warn!(error = %e, "packs were not rolled up");
+                tracing::warn!(error = %e, "repack failed");
             }
         };
         match std::thread::Builder::new()
@@ -478,7 +480,7 @@ impl Worker<'_> {
             .spawn(work)
         {
             Ok(t) => self.repacking = Some(t),
-            Err(e) => tracing::warn!(error = %e, "no thread to roll packs up"),
+            Err(e) => tracing::warn!(error = %e, "cannot start the repack thread"),
         }
     }
 
@@ -489,7 +491,7 @@ impl Worker<'_> {
         }
     }
 
-    /// Moves the table from one view to another and to names that waited.
+    /// Updates the inode table from view `from` to view `to`, including names deferred earlier.
     pub(super) fn reconcile_all(
         &self,
         live: &mut super::live::Live,
@@ -526,12 +528,12 @@ fn or_warn(separation: VolumeResult<Option<chain::Fixed>>) -> Option<chain::Fixe
 }
 
 impl Volume {
-    /// Writes refs that show the heads to git; they follow, they do not decide.
+    /// Writes the heads as git refs. The refs only mirror the journal, which is authoritative.
     pub(super) fn project(&self, view: &View, before: &View) {
         for h in view.heads.iter() {
             let name = format!("refs/cellfs/heads/{}", h.stamp.branch);
             if let Err(e) = self.repo.set_ref(&name, Some(&h.id)) {
-                tracing::warn!(error = %e, name, "a ref was not written");
+                tracing::warn!(error = %e, name, "cannot write a ref");
             }
         }
         for old in before.heads.iter() {
@@ -542,20 +544,20 @@ impl Volume {
             {
                 let name = format!("refs/cellfs/heads/{}", old.stamp.branch);
                 if let Err(e) = self.repo.set_ref(&name, None) {
-                    tracing::warn!(error = %e, name, "a ref was not removed");
+                    tracing::warn!(error = %e, name, "cannot delete a ref");
                 }
             }
         }
     }
 
     pub(super) fn trim_journal(&self, view: &View) {
-        // In this order: what comes in between has a larger number.
+        // Read `last` first, so an entry appended between the two reads has a larger number.
         let last = self.journal.last();
         let waiting = self.repo.waiting().map_or(u64::MAX, |w| w.entry);
         let (needed, opening) = {
             let live = self.lock();
-            // While something waits, its entries are needed; and what comes from now on may
-            // still go to the segment that is about to be closed.
+            // Keep the entries of uncommitted changes and unpacked objects. Also keep entries after
+            // `last`, which may still land in the segment being closed.
             let needed = live.first_waiting().min(waiting).min(last + 1);
             let branch = live.numbers.branch;
             let mut opening = recover::opening(branch, view, live.last_committed.as_ref());
@@ -564,7 +566,7 @@ impl Volume {
             (needed, opening)
         };
         if let Err(e) = self.journal.trim(needed, || opening) {
-            tracing::warn!(error = %e, "the journal was not trimmed");
+            tracing::warn!(error = %e, "cannot trim the journal");
         }
     }
 }

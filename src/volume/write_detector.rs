@@ -23,14 +23,14 @@ const ARMED_MTIME: i64 = 1_000_000_000 * SECOND_NS;
 const TIMED_STORES: [u32; 4] = [0xEF53, 0x5846_5342, 0x9123_683E, 0xF2F5_2010];
 const POLL_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
-/// What a write changes about a file.
+/// The file metadata used to detect writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Times {
     /// Modification, nanoseconds since 1970.
     pub mtime: i64,
     /// Change, nanoseconds since 1970.
     pub ctime: i64,
-    /// Bytes.
+    /// File size in bytes.
     pub len: u64,
 }
 

@@ -1,4 +1,4 @@
-//! Cut points as a format, and cutting anew against cutting all.
+//! Tests that chunk boundaries are stable and that incremental chunking matches full chunking.
 
 use std::io::Write;
 use std::os::unix::fs::FileExt;
@@ -8,7 +8,7 @@ use sha2::Digest;
 
 use super::*;
 
-/// Bytes that anybody can make again: BLAKE3's stream for a seed.
+/// Returns reproducible pseudorandom bytes: the BLAKE3 output stream of `seed`.
 pub(crate) fn noise(seed: u64, len: usize) -> Vec<u8> {
     let mut out = vec![0; len];
     let mut hash = blake3::Hasher::new();
@@ -27,7 +27,7 @@ fn small() -> Cutter {
     Cutter::new(64, 256, 1024)
 }
 
-/// Without blocks, holes or threads.
+/// Reference chunking without buffers, holes or threads.
 fn plainly(cutter: &Cutter, bytes: &[u8]) -> Vec<Piece> {
     let mut out = Vec::new();
     assert!(cutter.pieces(bytes, true, &mut out).is_empty());
@@ -65,7 +65,7 @@ fn cut_points_are_a_format() {
     );
 }
 
-/// As the paper has it: a byte at a time.
+/// Compares with the byte-by-byte algorithm in the FastCDC paper.
 #[test]
 fn cuts_are_where_a_plain_reading_of_the_algorithm_has_them() {
     let (gear, _) = fastcdc::v2020::get_gear_with_seed(0);
@@ -135,7 +135,7 @@ fn zeros_are_cut_at_the_largest_size_whether_a_hole_or_written() {
     assert_eq!(zeros.len, PIECE_BYTES_MAX);
     let same = real.pieces.iter().filter(|p| **p == zeros).count();
     assert!(same >= 8, "{same}");
-    // A hole at the end, and nothing but a hole.
+    // Files consisting only of a hole.
     for len in [0, 1, 5 << 20, (5 << 20) + 1] {
         let f = tempfile::tempfile().unwrap();
         f.set_len(len).unwrap();
@@ -160,7 +160,7 @@ fn a_file_that_gets_shorter_meanwhile_is_an_error() {
     assert_eq!(got.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
 }
 
-/// Bytes with runs in them that repeat, and holes.
+/// Generates content with repeated runs and holes.
 fn content() -> impl Strategy<Value = Vec<(u8, u64, usize)>> {
     prop::collection::vec((0..4u8, 0..5u64, 1..6000usize), 0..12)
 }
@@ -218,7 +218,7 @@ enum Edit {
     Write(usize, u64, usize),
     Zero(usize, usize),
     Resize(usize),
-    /// To a cut or next to it.
+    /// Resize to a chunk boundary or close to a boundary.
     ResizeToCut(usize, usize),
     Append(u64, usize),
 }
@@ -233,7 +233,7 @@ fn edit() -> impl Strategy<Value = Edit> {
     ]
 }
 
-/// Edits the bytes; says what may differ.
+/// Applies an edit and returns the overwritten range, if any.
 fn apply(edit: &Edit, bytes: &mut Vec<u8>) -> Option<Range<u64>> {
     let len = bytes.len();
     let within = |at: usize, n: usize| {
@@ -288,7 +288,7 @@ proptest! {
             changed.extend(apply(e, &mut bytes));
             least = least.min(bytes.len() as u64);
         }
-        // What was cut off and grew again may differ, too.
+        // A truncated and regrown range also counts as changed.
         changed.push(least..bytes.len() as u64);
         let new = resurvey_with(&small(), &sparse(&bytes), &old, &changed).unwrap();
         prop_assert_eq!(new, plainly(&small(), &bytes));
@@ -302,7 +302,7 @@ fn a_change_reads_a_few_pieces() {
     let at = 9 << 20;
     bytes[at..at + 4096].copy_from_slice(&noise(7, 4096));
     let new = survey(&file_of(&bytes)).unwrap();
-    // What lies elsewhere is wrong in the file that is read: it must not matter.
+    // Corrupt the data far from the change. The result must be unaffected.
     let mut elsewhere = vec![1; bytes.len()];
     let around = at - (2 << 20)..at + (5 << 20);
     elsewhere[around.clone()].copy_from_slice(&bytes[around]);

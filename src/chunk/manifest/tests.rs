@@ -9,7 +9,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// git objects by their names, and which were asked for.
+/// An in-memory object store with a log of reads.
 #[derive(Default)]
 struct Nodes {
     all: HashMap<Oid, (NodeKind, Vec<u8>)>,
@@ -55,8 +55,7 @@ impl Nodes {
         self.asked.take().len()
     }
 
-    /// How many nodes a write of this survey adds, and their bytes: as they are, and as git keeps
-    /// them.
+    /// Writes a manifest. Returns the count, raw size and compressed size of the new nodes.
     fn added(&mut self, s: &Survey) -> (usize, usize, usize) {
         let before: HashSet<Oid> = self.all.keys().copied().collect();
         self.write(s);
@@ -97,7 +96,7 @@ fn pieces(n: u64) -> Vec<Piece> {
     (0..n).map(piece).collect()
 }
 
-/// The last piece may be short.
+/// Returns a file with a 1-byte last chunk.
 fn ending_short(n: u64) -> Survey {
     let mut s = survey(pieces(n));
     if let Some(last) = s.pieces.last_mut() {
@@ -132,7 +131,7 @@ fn what_was_written_is_read_and_found_by_offset() {
                     let got = piece_at(&head, offset, &mut nodes.get()).unwrap().unwrap();
                     assert_eq!(got, want);
                     assert_eq!(nodes.asked(), usize::from(head.level) + 1, "a path");
-                    // A cursor that was elsewhere.
+                    // Seek with a cursor positioned elsewhere.
                     cursor.seek(offset);
                     assert_eq!(cursor.next(&mut nodes.get()).unwrap(), Some(want));
                     cursor.seek((offset * 7919) % s.len);
@@ -178,14 +177,14 @@ fn a_cursor_goes_on_where_a_node_was_missing_and_opens_few() {
     }
     assert_eq!(got, s.pieces);
     assert_eq!(nodes.asked(), nodes.all.len() - 1);
-    // Near where it is, nothing is opened.
+    // A nearby seek loads no node.
     cursor.seek(s.len / 2);
     let here = cursor.next(&mut nodes.get()).unwrap().unwrap();
     nodes.asked();
     cursor.seek(here.at);
     assert_eq!(cursor.next(&mut nodes.get()).unwrap(), Some(here));
     assert_eq!(nodes.asked(), 0);
-    // The iterator ends behind an error.
+    // The iterator ends after an error.
     let mut get = |_: &Oid, _| Err(());
     let mut all = pieces_of(&head, &mut get);
     assert!(all.next().is_some_and(|e| e.is_err()));
@@ -218,7 +217,7 @@ fn equal_pieces_in_a_row_are_few_nodes() {
     assert_eq!(read(&head, &mut nodes.get()).unwrap(), s);
 }
 
-/// git on a new repository.
+/// Runs git in `dir` and returns stdout.
 fn git(dir: &Path, args: &[&str], input: &[u8]) -> String {
     let mut git = Command::new("git")
         .arg("-C")
@@ -271,11 +270,11 @@ fn git_keeps_a_manifest_and_finds_nothing_wrong_in_it() {
     let said = git(dir, &["fsck", "--strict", "--full", "--no-dangling"], b"");
     assert_eq!(said, "");
     let reached = git(dir, &["rev-list", "--objects", "--all"], b"");
-    // The two others are the commit and its tree.
+    // The two extra objects are the commit and the root tree.
     assert_eq!(reached.lines().count(), count + 2);
 }
 
-/// Of a file of 1 GiB.
+/// Uses the chunk count of a 1 GiB file.
 #[test]
 fn a_small_change_is_a_few_nodes() {
     let base = pieces(3390);
@@ -288,7 +287,7 @@ fn a_small_change_is_a_few_nodes() {
         let mut edited = base.clone();
         edited[n * 51 + 7] = piece(1_000_000 + n as u64);
         let (count, bytes, packed) = nodes.added(&survey(edited));
-        // It may end its leaf, or the leaf that it was in may not end there any more.
+        // The new chunk may add or remove a leaf boundary.
         assert!((3..=5).contains(&count), "{count}");
         most = most.max(packed);
         sum += packed;
@@ -296,7 +295,7 @@ fn a_small_change_is_a_few_nodes() {
     }
     assert!(sum / 64 < 6_500, "{} in the mean", sum / 64);
     assert!(most < 16_000, "{most}");
-    // A byte at the start: the first piece is another, or is two.
+    // Inserting a byte at the start changes or splits the first chunk.
     let mut first = base;
     first.splice(0..1, [piece(2_000_000), piece(2_000_001)]);
     let (count, _, packed) = nodes.added(&survey(first));
@@ -337,11 +336,11 @@ fn where_files_differ_is_found_in_nodes_that_differ() {
         fresh,
         [(8_999, piece(5_000_000)), (14_999, piece(5_000_001))]
     );
-    // Nothing to open of what is the same.
+    // Identical manifests need no reads.
     let mut same = diff(&new, &new, &mut nodes.get()).unwrap();
     assert!(all(&mut same, &nodes).is_empty());
     assert_eq!(nodes.asked(), 0);
-    // A file that grew by levels, and back.
+    // Manifests of different heights, in either direction.
     let small = nodes.write(&survey(base[..300].to_vec()));
     for (from, to, want) in [(&small, &old, 20_000 - 300), (&old, &small, 0)] {
         let mut d = diff(from, to, &mut nodes.get()).unwrap();
@@ -369,7 +368,7 @@ fn what_is_not_a_head_is_refused() {
     assert_eq!(head(&long), Err(BadManifest::Size(63)));
 }
 
-/// What reading all says when one node, or the head, is another than it was.
+/// Corrupts the head or the node at depth `n` and returns the read error.
 fn with(n: usize, change: impl FnOnce(&mut Head, &mut Vec<u8>)) -> BadManifest {
     let mut nodes = Nodes::default();
     let mut head = nodes.write(&survey(pieces(12_000)));
@@ -395,11 +394,11 @@ fn with(n: usize, change: impl FnOnce(&mut Head, &mut Vec<u8>)) -> BadManifest {
 
 #[test]
 fn what_is_not_a_node_is_refused_and_said_to_be_which() {
-    // The head: another length, another level.
+    // Head: wrong length, wrong level.
     let sum = with(0, |h, _| h.len += 1);
     assert!(matches!(sum, BadManifest::Sum(a, b) if a + 1 == b));
     assert_eq!(with(0, |h, _| h.level = 1), BadManifest::Level(1));
-    // A tree: an index, digits, a byte behind the name, mode, lengths, counts, order, end.
+    // Top tree: wrong index, digits, terminator, mode, lengths, counts and size.
     let entry = 6 + 26 + 1 + 20;
     assert_eq!(with(0, |_, b| b[9] = b'1'), BadManifest::Name(0));
     assert_eq!(with(0, |_, b| b[entry + 21] = b'A'), BadManifest::Name(1));
@@ -420,7 +419,7 @@ fn what_is_not_a_node_is_refused_and_said_to_be_which() {
     assert!(matches!(sum, BadManifest::Sum(..)));
     let sum = with(0, |_, b| b[22] ^= 1);
     assert!(matches!(sum, BadManifest::Sum(..)));
-    // A tree within: nothing, too much, an end where none is.
+    // Inner tree: empty, oversized, wrong boundary.
     assert_eq!(with(1, |_, b| b.clear()), BadManifest::Size(0));
     assert!(matches!(
         with(1, |_, b| b.extend(b.clone().repeat(9))),
@@ -438,7 +437,7 @@ fn what_is_not_a_node_is_refused_and_said_to_be_which() {
     assert_eq!(length, BadManifest::Length(u32::MAX.into()));
     let sum = with(2, |_, b| b[33] ^= 1);
     assert!(matches!(sum, BadManifest::Sum(..)));
-    // Two entries that ended their nodes: the first and the last one of one node.
+    // Copy the final boundary entry into the middle of the node.
     let end = with(2, |_, b| {
         let last = b.len() - 36;
         b.copy_within(last..last + 36, 1 + 36 * 15);
@@ -446,8 +445,8 @@ fn what_is_not_a_node_is_refused_and_said_to_be_which() {
     assert!(matches!(end, BadManifest::End(_)));
 }
 
-/// A tree that names itself, or nodes that are many times the same, of a file as long as one can
-/// be: whoever reads goes through what the head says there is, and no further.
+/// A self-referencing tree claiming the maximum file size must not make readers go beyond the
+/// bounds in the head.
 #[test]
 fn a_tree_that_goes_round_ends() {
     let mut nodes = Nodes::default();
@@ -486,7 +485,7 @@ proptest! {
             match kind {
                 0 => new.insert(at, piece(10_000 + n)),
                 1 if at < new.len() => new[at] = piece(20_000 + n),
-                // Something that the old file has, too, elsewhere.
+                // Insert a chunk also present elsewhere in the old file.
                 2 => new.insert(at, piece(n)),
                 _ => drop(new.drain(at.saturating_sub(40)..at)),
             }

@@ -1,8 +1,8 @@
-//! Ways through a manifest: from any offset on, all of it, and where two differ.
+//! Manifest traversal: seeking, full reads and diffs.
 //!
-//! Invariant: nothing here goes on after an entry that was not read; what failed can be asked
-//! for again. Memory: a cursor holds one node of each level; a diff the names of the leaves that
-//! differ. No threads.
+//! Invariant: a traversal never skips an unreadable entry, so a failed step can be retried. Memory:
+//! a cursor holds a node per level, and a diff holds the ids of the differing leaves. Starts no
+//! threads.
 
 use std::collections::HashSet;
 use std::vec;
@@ -11,26 +11,26 @@ use super::{BadManifest, Child, Entries, Get, Head, ReadError, Side, kind};
 use crate::base::id::Oid;
 use crate::chunk::{Piece, Survey};
 
-/// A piece and where it is.
+/// A chunk with a position in a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Place {
-    /// Its number among the pieces of the file.
+    /// Index among the file's chunks.
     pub index: u32,
-    /// Where in the file it begins.
+    /// File offset of the first byte.
     pub at: u64,
-    /// The piece.
+    /// The chunk id and length.
     pub piece: Piece,
 }
 
 impl Place {
-    /// Where in the file it ends.
+    /// Returns the file offset just past the chunk.
     #[must_use]
     pub fn end(&self) -> u64 {
         self.at + u64::from(self.piece.len)
     }
 }
 
-/// A node, and where what it lists begins.
+/// A manifest node with the index and file offset of the node's first chunk.
 #[derive(Debug, Clone, Copy)]
 struct Spot {
     child: Child,
@@ -65,7 +65,7 @@ fn open<E>(s: &Spot, level: u8, get: &mut Get<E>) -> Result<Entries, ReadError<E
     Ok(entries)
 }
 
-/// What of a node that is open comes next, and where.
+/// A loaded node and the iteration state within the node.
 #[derive(Debug)]
 struct Frame {
     level: u8,
@@ -131,7 +131,7 @@ impl Frame {
         self.next += 1;
     }
 
-    /// Goes to the entry that holds the byte at `offset`, or to the first or behind the last one.
+    /// Moves to the entry containing `offset`, clamped to the start or end of the node.
     fn seek(&mut self, offset: u64) {
         (self.next, self.index, self.at) = (0, self.first, self.begin);
         loop {
@@ -148,8 +148,8 @@ impl Frame {
     }
 }
 
-/// A place in a manifest. Nodes that are open stay so: the next piece, and one nearby, mostly
-/// need no other.
+/// A seekable cursor over the chunks of a manifest. Keeps the current path loaded, so sequential
+/// and nearby reads rarely load a node.
 #[derive(Debug)]
 pub struct Cursor {
     head: Head,
@@ -158,7 +158,7 @@ pub struct Cursor {
 }
 
 impl Cursor {
-    /// Begins at the piece that holds the byte at `offset`. Opens nothing yet.
+    /// Creates a cursor at the chunk containing `offset`. Nodes are loaded lazily.
     #[must_use]
     pub fn new(head: &Head, offset: u64) -> Self {
         Self {
@@ -168,7 +168,7 @@ impl Cursor {
         }
     }
 
-    /// Goes to the piece that holds the byte at `offset`, anywhere.
+    /// Moves forward or backward to the chunk containing `offset`.
     pub fn seek(&mut self, offset: u64) {
         self.want = offset;
         let is_outside = |f: &Frame| f.side != Side::Top && !(f.begin..f.end).contains(&offset);
@@ -180,10 +180,10 @@ impl Cursor {
         }
     }
 
-    /// The next piece; none behind the last one. Opens a path of nodes at most.
+    /// Returns the next chunk, or `None` at the end. Loads at most a root-to-leaf path.
     ///
     /// # Errors
-    /// When a node is missing or wrong; the same piece is the next one then.
+    /// Fails without advancing if a node is missing or invalid.
     pub fn next<E>(&mut self, get: &mut Get<E>) -> Result<Option<Place>, ReadError<E>> {
         if self.stack.is_empty() {
             let entries = open_top(&self.head, get)?;
@@ -220,11 +220,11 @@ impl Cursor {
     }
 }
 
-/// Reads a manifest as a whole. Look at the length first if it comes from somebody: the list takes
-/// 36 bytes for each 64 KiB that the head says the file has.
+/// Reads a whole manifest. Check the length of an untrusted head first: the result takes up to 36
+/// bytes per 64 KiB of declared length.
 ///
 /// # Errors
-/// When a node is missing or wrong.
+/// Fails if a node is missing or invalid.
 pub fn read<E>(head: &Head, get: &mut Get<E>) -> Result<Survey, ReadError<E>> {
     let mut cursor = Cursor::new(head, 0);
     let mut pieces = Vec::new();
@@ -238,10 +238,10 @@ pub fn read<E>(head: &Head, get: &mut Get<E>) -> Result<Survey, ReadError<E>> {
     })
 }
 
-/// The piece that holds the byte at `offset`, if the file has one there. Opens a path of nodes.
+/// Returns the chunk containing `offset`, or `None` past the end. Loads a root-to-leaf path.
 ///
 /// # Errors
-/// When a node on the path is missing or wrong.
+/// Fails if a node on the path is missing or invalid.
 pub fn piece_at<E>(
     head: &Head,
     offset: u64,
@@ -253,8 +253,7 @@ pub fn piece_at<E>(
     Cursor::new(head, offset).next(get)
 }
 
-/// All pieces of a file, in order, holding one node of each level at a time. Ends behind an
-/// error.
+/// Iterates over the chunks in file order, holding a node per level. Ends after the first error.
 pub fn pieces<'a, E: 'a>(
     head: &Head,
     get: &'a mut Get<'a, E>,
@@ -269,7 +268,7 @@ pub fn pieces<'a, E: 'a>(
     })
 }
 
-/// The pieces of a file in leaves that another has not, in order.
+/// Yields, in file order, the chunks of the leaves found only in the new manifest.
 #[derive(Debug)]
 pub struct Diff {
     leaves: vec::IntoIter<Spot>,
@@ -278,16 +277,16 @@ pub struct Diff {
 }
 
 impl Diff {
-    /// Bytes of all that there are, from the first on.
+    /// Returns the total size of the diff's chunks, including chunks already yielded.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// The next piece.
+    /// Returns the next chunk.
     ///
     /// # Errors
-    /// When a node is missing or wrong; the same piece is the next one then.
+    /// Fails without advancing if a node is missing or invalid.
     pub fn next<E>(&mut self, get: &mut Get<E>) -> Result<Option<Place>, ReadError<E>> {
         loop {
             if let Some(f) = &mut self.open
@@ -305,7 +304,7 @@ impl Diff {
     }
 }
 
-/// The nodes below these.
+/// Loads the given nodes and returns the children.
 fn below<E>(spots: &[Spot], level: u8, get: &mut Get<E>) -> Result<Vec<Spot>, ReadError<E>> {
     let mut out = Vec::new();
     for s in spots {
@@ -321,12 +320,13 @@ fn list(mut f: Frame, out: &mut Vec<Spot>) {
     }
 }
 
-/// Where a new file differs from an old one: what of it a node may lack that has the old one.
-/// Opens only nodes of both that the other has not, and no leaves. A piece that moved, or is near
-/// one that changed, may be listed although the old file has it; none is left out.
+/// Finds the chunks of `new` possibly absent from `old`.
+///
+/// Loads only differing inner nodes and no leaves. The result may include moved chunks and
+/// neighbours of changed chunks, but never omits a new chunk.
 ///
 /// # Errors
-/// When a node that differs is missing or wrong.
+/// Fails if a differing node is missing or invalid.
 pub fn diff<E>(old: &Head, new: &Head, get: &mut Get<E>) -> Result<Diff, ReadError<E>> {
     let (mut new_spots, mut old_spots) = (Vec::new(), Vec::new());
     if (old.top, old.level) != (new.top, new.level) {
@@ -334,7 +334,7 @@ pub fn diff<E>(old: &Head, new: &Head, get: &mut Get<E>) -> Result<Diff, ReadErr
             list(Frame::new(head.level, open_top(head, get)?, None), spots);
         }
     }
-    // The levels of what is listed.
+    // Descend in the taller tree until the levels match, then drop shared nodes level by level.
     let (mut new_level, mut old_level) = (new.level - 1, old.level - 1);
     loop {
         if new_level == old_level {

@@ -1,4 +1,4 @@
-//! What goes, what is moved so that it can go, and looking after what stays.
+//! Chunk store maintenance: container eviction, chunk removal, pack compaction and scrubbing.
 
 use std::collections::{BTreeMap, HashSet};
 use std::io;
@@ -12,38 +12,38 @@ use super::{ChunkError, Chunks, Spot, disk, failed, is_damage, pack};
 use crate::base::id::Oid;
 use crate::chunk::{ChunkId, Sha256};
 
-/// What became of the chunks of a container that went.
+/// The result of evicting a container.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Evicted {
-    /// Chunks that moved into packs.
+    /// Number of chunks moved into packs.
     pub moved: u64,
-    /// Their bytes.
+    /// Total size of the moved chunks.
     pub moved_bytes: u64,
-    /// Chunks that were wanted and were damaged.
+    /// Wanted chunks lost to damage.
     pub lost: Vec<ChunkId>,
 }
 
-/// A chunk that was not what it should be, and is not here any more.
+/// A corrupt chunk removed by a scrub.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Wrong {
-    /// Which chunk.
+    /// The chunk id.
     pub id: ChunkId,
-    /// The container that it was a piece of; none if it was in a pack.
+    /// The affected container, or `None` for a packed chunk.
     pub container: Option<Sha256>,
 }
 
-/// What a scrub saw.
+/// The result of a scrub step.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Scrubbed {
-    /// Bytes that were read.
+    /// Bytes read.
     pub bytes: u64,
-    /// What was taken out.
+    /// The removed chunks.
     pub wrong: Vec<Wrong>,
-    /// All was looked at: the next scrub begins at the start.
+    /// Whether the pass is complete. The next scrub then starts from the beginning.
     pub is_round: bool,
 }
 
-/// Where a scrub goes on: packs first, containers then.
+/// The resume position of a scrub. Packs come before containers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Cursor {
     Pack(u32, u32),
@@ -71,7 +71,7 @@ impl Cursor {
     }
 }
 
-/// What a scrub reads next.
+/// A stored chunk awaiting verification.
 struct Due {
     id: ChunkId,
     spot: Spot,
@@ -82,12 +82,12 @@ struct Due {
 }
 
 impl Chunks {
-    /// Removes a container. The chunks of it that `keep` wants and that are nowhere else move
-    /// into packs first, durable. Time: a look at each piece of each container, and what moves.
+    /// Removes a container. Chunks selected by `keep` and stored nowhere else first move durably
+    /// into packs. Scans the chunk lists of every container.
     ///
     /// # Errors
-    /// When there is no such container, or as the disk; the container is there then, unless its
-    /// file could not be removed.
+    /// Fails on I/O errors or if the container does not exist. The container stays usable, unless
+    /// only the final file deletion failed.
     pub fn evict(
         &self,
         sha256: &Sha256,
@@ -96,10 +96,10 @@ impl Chunks {
         self.evict_in(&self.turn(), sha256, None, keep)
     }
 
-    /// The same with one whose pieces are those of the manifest with this head.
+    /// Like [`ChunkStore::evict`], but only if the container matches the manifest `head`.
     ///
     /// # Errors
-    /// As [`Chunks::evict`].
+    /// See [`ChunkStore::evict`].
     pub fn evict_of(
         &self,
         sha256: &Sha256,
@@ -139,13 +139,14 @@ impl Chunks {
             there.retain(read_there);
             let mut ids = there.iter().map(|(_, id)| *id).collect();
             t.find_again(&mut ids);
-            // In the order of the file.
+            // Keep the chunks with no copy elsewhere, in file order.
             there.retain(|(_, id)| ids.contains(id));
             (
                 slot,
                 there.into_iter().map(|(_, id)| id).collect::<Vec<_>>(),
             )
         };
+        // The copies must be durable before the container is deleted.
         let moved = self
             .move_out(turn, &only_here, keep)
             .and_then(|m| self.flush_in(turn).map(|()| m));
@@ -189,7 +190,7 @@ impl Chunks {
                 flushed = out.moved_bytes;
             }
             match self.look(id) {
-                // Somebody put it into a pack meanwhile, or found it damaged.
+                // A concurrent call packed the chunk or found damage.
                 None | Some((Spot::Pack { .. }, _)) => {}
                 Some((_, Ok(bytes))) if ChunkId::of(&bytes) == *id => {
                     self.append(&mut self.table(), id, &bytes)?;
@@ -206,19 +207,19 @@ impl Chunks {
         Ok(out)
     }
 
-    /// The file first: a sidecar alone is nothing.
+    /// Deletes the data file before the sidecar, because an orphaned sidecar is harmless.
     pub(super) fn remove_files(&self, sha256: &Sha256) -> io::Result<()> {
         disk::remove(&data_path(&self.dir, sha256))?;
         disk::sync_dir(&self.dir.join("containers"))?;
         disk::remove(&sidecar_path(&self.dir, sha256))
     }
 
-    /// Removes chunks from packs, and gives back packs of which more than half is dead. What a
-    /// container has stays in it. Says how many are not here any more. A removal that is not
-    /// flushed may be forgotten.
+    /// Removes chunks from packs, then compacts packs with more than half dead bytes. Copies in
+    /// containers remain. Returns the number of chunks no longer stored. A crash may undo an
+    /// unflushed removal.
     ///
     /// # Errors
-    /// As the disk; the chunks are removed all the same.
+    /// Fails on I/O errors. The chunks are removed regardless.
     pub fn remove(&self, ids: &[ChunkId]) -> Result<usize, ChunkError> {
         let turn = self.turn();
         let count = {
@@ -237,19 +238,18 @@ impl Chunks {
         Ok(count)
     }
 
-    /// Gives back packs of which more than half is dead: the living are copied, durable, then
-    /// the pack is removed. Needs room for half a pack. Time: a look at each chunk, and what is
-    /// copied.
+    /// Compacts packs with more than half dead bytes: durably copies the live chunks, then deletes
+    /// the pack. Needs free space for half a pack and scans the whole chunk table.
     ///
     /// # Errors
-    /// As the disk; no chunk is lost by it.
+    /// Fails on I/O errors, without losing chunks.
     pub fn reclaim(&self) -> Result<(), ChunkError> {
         let turn = self.turn();
         self.reclaim_in(&turn)
     }
 
     fn reclaim_in(&self, turn: &MutexGuard<'_, ()>) -> Result<(), ChunkError> {
-        // Packs, and what lives in them.
+        // Collect the live chunks of the packs to compact.
         let mut dead: BTreeMap<u32, Vec<(ChunkId, Spot)>> = {
             let mut t = self.table();
             let is_dead = |p: &pack::Pack| p.end > 8 && (p.end - 8 - p.live) * 2 > p.end - 8;
@@ -269,7 +269,8 @@ impl Chunks {
             dead
         };
         while !dead.is_empty() {
-            // Some at a time: as many as half a pack has room for, and one.
+            // Work in batches to bound disk usage: add packs until the live data exceeds half a
+            // pack.
             let (mut some, mut living, mut bytes) = (Vec::new(), Vec::new(), 0);
             while bytes <= self.pack_bytes_max / 2
                 && let Some((n, mut chunks)) = dead.pop_first()
@@ -289,7 +290,7 @@ impl Chunks {
         Ok(())
     }
 
-    /// Removes packs when what lives in them is durable elsewhere.
+    /// Durably copies the live chunks, then deletes `packs`.
     fn give_back(
         &self,
         turn: &MutexGuard<'_, ()>,
@@ -304,7 +305,7 @@ impl Chunks {
         });
         let mut t = self.table();
         if moved.is_err() {
-            // What could not be made durable where it went is still where it was.
+            // Restore the old location of chunks without a durable new copy.
             for (id, spot) in living {
                 if !t.chunks.contains_key(id) {
                     t.place(*id, Some(*spot));
@@ -336,12 +337,13 @@ impl Chunks {
         Ok(())
     }
 
-    /// Reads about so many bytes of what is here, from where the last scrub ended, and takes out
-    /// what is damaged or cannot be read. Goes on after a restart where it was, or a bit before.
-    /// Time: what is read, and the index of each pack that is reached.
+    /// Verifies about `budget_bytes` of stored data and removes damaged or unreadable chunks.
+    ///
+    /// Resumes where the last scrub ended; after a restart, possibly slightly earlier. Also reads
+    /// the index of every visited pack.
     ///
     /// # Errors
-    /// When reading fails for another reason than what is read.
+    /// Fails on I/O errors unrelated to data damage.
     pub fn scrub(&self, budget_bytes: u64) -> Result<Scrubbed, ChunkError> {
         let mut kept = self.scrub.lock().unwrap_or_else(PoisonError::into_inner);
         let path = self.dir.join("scrub");
@@ -372,15 +374,16 @@ impl Chunks {
             cursor = after;
         }
         *kept = Some(cursor);
+        // No fsync: losing the position only repeats work.
         let text = cursor.to_text();
         let noted = disk::create(&path).and_then(|f| disk::write(&path, &f, text.as_bytes(), 0));
         if let Err(e) = noted {
-            tracing::warn!(error = %e, "where the scrub was is not noted");
+            tracing::warn!(error = %e, "cannot save the scrub position");
         }
         result.map(|()| out)
     }
 
-    /// The rest of the pack or container that a scrub is at, and where it goes on behind that.
+    /// Returns the remaining chunks of the pack or container at `cursor`, and the following cursor.
     fn due(&self, cursor: Cursor) -> Option<(Vec<Due>, Cursor)> {
         let (sha256, from) = match cursor {
             Cursor::Pack(n, at) => {
@@ -419,7 +422,7 @@ impl Chunks {
         Some((due, Cursor::Container(c.sha256, c.total())))
     }
 
-    /// What is read from a pack, in its order: as its index says, if that says all.
+    /// Returns the live chunks of a pack in offset order, using the pack index if complete.
     fn due_of_pack(&self, n: u32) -> Vec<Due> {
         let (listed, mut records) = {
             let t = self.table();
@@ -449,7 +452,7 @@ impl Chunks {
         let bytes = out.iter().map(|d| pack::FRAME_HEAD + u64::from(d.len));
         let live = t.packs.get(&n).map_or(0, |p| p.live);
         if bytes.sum::<u64>() < live {
-            // The index is damaged. The next to open the store makes it again.
+            // The index is damaged, so scan the table. The next open rebuilds the index.
             let all = t.chunks.iter().filter_map(|(id, spot)| match *spot {
                 Spot::Pack { pack, at, len } if pack == n => Some(due(*id, at, len)),
                 _ => None,
@@ -474,7 +477,7 @@ impl Chunks {
             }
             _ => {}
         }
-        // What moved or went meanwhile is not wrong.
+        // A concurrently moved or removed chunk is not damaged.
         let is_there = {
             let t = self.table();
             match d.spot {

@@ -1,8 +1,8 @@
-//! Containers: files that are the whole content of one large file, or become it, each with a
-//! sidecar that says what its pieces are and which of them are there.
+//! Containers: complete or partially filled copies of a large file. A sidecar file lists the chunks
+//! and marks the present chunks.
 //!
-//! Invariant: a sidecar says that a piece is there only after its bytes are durable. A sidecar
-//! is made before its file is: one without a file is nothing.
+//! Invariant: the sidecar marks a chunk as present only after the data is durable. The sidecar is
+//! created before the data file, and a sidecar without a data file is discarded.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -21,7 +21,7 @@ const _: () = assert!(MAGIC[7] == b'0' + format::CHUNKS);
 const HEAD_BYTES: usize = 52;
 const MARK_BYTES: usize = 16;
 
-/// So many pieces from one on are there, or are not.
+/// A sidecar record marking a range of chunks as present or absent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Mark {
     pub(super) from: u32,
@@ -61,10 +61,10 @@ fn decode_mark(bytes: &[u8], pieces: usize) -> Option<Mark> {
     (u64::from(m.from) + u64::from(m.count) <= pieces as u64).then_some(m)
 }
 
-/// Marks that say that these pieces are there, in as few as it takes.
+/// Coalesces per-chunk presence changes into range marks.
 pub(super) fn marks_of(mut there: Vec<(u32, bool)>) -> Vec<Mark> {
     let mut out: Vec<Mark> = Vec::new();
-    // The last word on each piece counts; sorting keeps the order of words on one piece.
+    // The last change to a chunk wins, so the sort must be stable.
     there.sort_by_key(|(n, _)| *n);
     for (n, there) in there {
         match out.last_mut() {
@@ -87,27 +87,27 @@ pub(super) fn sidecar_path(dir: &Path, sha256: &Sha256) -> PathBuf {
     dir.join(format!("containers/{sha256}.pieces"))
 }
 
-/// A container as the store has it in memory: 48 bytes for each piece.
+/// The in-memory state of a container: 48 bytes per chunk.
 #[derive(Debug)]
 pub(super) struct Container {
     pub(super) sha256: Sha256,
     pub(super) len: u64,
-    /// Each piece, and where it begins.
+    /// The chunks with file offsets.
     pub(super) pieces: Vec<(Piece, u64)>,
     there: Vec<u64>,
     pub(super) count: u32,
     pub(super) bytes: u64,
-    /// Bytes of the sidecar that are durable.
+    /// Durable length of the sidecar.
     pub(super) listed: u64,
-    /// What the sidecar does not say yet.
+    /// Presence changes not yet written to the sidecar.
     pub(super) pending: Vec<(u32, bool)>,
-    /// Open while there is something that is not durable, so that no failed write is missed.
+    /// Kept open while data is unsynced, so fsync reports any writeback error.
     pub(super) file: Option<Arc<File>>,
-    /// How often a sync failed: what was written meanwhile is not certain.
+    /// Number of failed syncs. A write overlapping a failed sync cannot be trusted.
     pub(super) faults: u32,
-    /// It is being taken away: nothing that is only here counts as here.
+    /// Eviction is in progress. Chunks stored only in the container count as absent.
     pub(super) leaving: bool,
-    /// The head of the manifest of its pieces, once somebody asked.
+    /// Id of the manifest head for the chunk list, computed lazily.
     pub(super) head: Option<Oid>,
 }
 
@@ -139,7 +139,7 @@ impl Container {
     }
 
     pub(super) fn total(&self) -> u32 {
-        u32::try_from(self.pieces.len()).expect("a file has fewer")
+        u32::try_from(self.pieces.len()).expect("a chunk count fits in u32")
     }
 
     pub(super) fn is_complete(&self) -> bool {
@@ -176,14 +176,14 @@ impl Container {
         }
     }
 
-    /// The pieces that are there, by their numbers.
+    /// Returns the index and id of every present chunk.
     pub(super) fn present(&self) -> impl Iterator<Item = (u32, ChunkId)> + '_ {
         let all = (0u32..).zip(&self.pieces);
         all.filter(|(n, _)| self.has(*n))
             .map(|(n, (p, _))| (n, p.id))
     }
 
-    /// The sidecar without marks.
+    /// Encodes the sidecar without marks.
     fn encode(&self) -> Vec<u8> {
         let mut out = MAGIC.to_vec();
         out.extend_from_slice(&self.len.to_le_bytes());
@@ -233,8 +233,8 @@ impl Container {
         Some(c)
     }
 
-    /// Writes the sidecar beside its name, synced, with all pieces there or none. Nothing counts
-    /// until it is published.
+    /// Writes and syncs a temporary sidecar, with every chunk marked present if `all` is set. Takes
+    /// effect with [`Self::publish_sidecar`].
     pub(super) fn write_sidecar(&mut self, dir: &Path, all: bool) -> io::Result<()> {
         let mut bytes = self.encode();
         if all {
@@ -258,7 +258,7 @@ impl Container {
         done
     }
 
-    /// Gives the sidecar its name, durable.
+    /// Durably renames the temporary sidecar into place.
     pub(super) fn publish_sidecar(&self, dir: &Path) -> io::Result<()> {
         let path = sidecar_path(dir, &self.sha256);
         let beside = path.with_extension("new");
@@ -270,7 +270,7 @@ impl Container {
         done
     }
 
-    /// What it says that it is.
+    /// Returns the length, claimed SHA-256 and chunk list.
     pub(super) fn survey(&self) -> Survey {
         Survey {
             len: self.len,
@@ -279,14 +279,14 @@ impl Container {
         }
     }
 
-    /// Whether its list is this one.
+    /// Returns whether the container has exactly the given chunk list.
     pub(super) fn is_of(&self, pieces: &[Piece]) -> bool {
         self.pieces.len() == pieces.len()
             && self.pieces.iter().zip(pieces).all(|((a, _), b)| a == b)
     }
 }
 
-/// Whether these can be the pieces of a file of this length.
+/// Returns whether the chunk lengths are valid and sum to `len`.
 pub(super) fn adds_up(pieces: &[Piece], len: u64) -> bool {
     let fit = |p: &Piece| (1..=PIECE_BYTES_MAX).contains(&p.len);
     len <= FILE_BYTES_MAX
@@ -294,8 +294,8 @@ pub(super) fn adds_up(pieces: &[Piece], len: u64) -> bool {
         && pieces.iter().map(|p| u64::from(p.len)).sum::<u64>() == len
 }
 
-/// Opens what is in a directory of containers. What is of no use, but not ours to remove, goes
-/// to `lost`.
+/// Loads every container. A data file without a valid sidecar moves to `lost/` instead of being
+/// deleted.
 pub(super) fn open_all(dir: &Path) -> io::Result<Vec<Container>> {
     let mut out = Vec::new();
     let mut kinds: BTreeMap<String, Vec<String>> = BTreeMap::new();
@@ -329,7 +329,7 @@ pub(super) fn open_all(dir: &Path) -> io::Result<Vec<Container>> {
             Vec::new()
         };
         let Some(mut c) = Container::decode(&read).filter(|c| c.sha256 == sha256) else {
-            tracing::error!(%sha256, "the list of a large file's pieces is damaged; the file is in lost/");
+            tracing::error!(%sha256, "container sidecar is damaged; moving the container to lost/");
             for path in [&data, &sidecar].into_iter().filter(|p| p.exists()) {
                 let name = path.file_name().unwrap_or_default();
                 disk::rename(path, &dir.join("lost").join(name))?;
@@ -340,10 +340,10 @@ pub(super) fn open_all(dir: &Path) -> io::Result<Vec<Container>> {
         if c.listed < read.len() as u64 {
             disk::set_len(&sidecar, &beside, c.listed)?;
         }
-        // Who was killed may have written it and not synced it.
+        // A killed process may have left the sidecar unsynced.
         disk::sync(&sidecar, &beside)?;
         if fs::metadata(&data)?.len() != c.len {
-            // Made and never filled, or damaged: nothing in it is certain.
+            // Creation was interrupted or the file is damaged. No chunk can be trusted.
             disk::set_len(&data, &disk::open(&data)?, c.len)?;
             let present: Vec<u32> = c.present().map(|(n, _)| n).collect();
             for n in present {
@@ -356,7 +356,7 @@ pub(super) fn open_all(dir: &Path) -> io::Result<Vec<Container>> {
     Ok(out)
 }
 
-/// Bytes of a piece in a container, as they are.
+/// Reads a chunk from a container without verification.
 pub(super) fn read(dir: &Path, sha256: &Sha256, at: u64, len: u32) -> io::Result<Vec<u8>> {
     let file = File::open(data_path(dir, sha256))?;
     let mut bytes = vec![0; len as usize];

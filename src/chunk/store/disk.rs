@@ -1,8 +1,8 @@
-//! Each change that the store makes to the disk is one of these calls, so that tests can see
-//! their order, let one of them fail, and put together what a loss of power leaves.
+//! Wraps the chunk store's disk mutations, so tests can check ordering, inject failures and
+//! simulate power loss.
 //!
-//! Invariant: nothing else in [`crate::chunk::store`] writes, names or removes a file of the
-//! store. Threads: any.
+//! Invariant: [`crate::chunk::store`] writes, renames and removes files only through this module.
+//! Threads: any.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -14,7 +14,7 @@ use rustix::io::Errno;
 
 use crate::base::durable;
 
-/// A file that is empty now, whatever it was.
+/// Creates or truncates a file.
 pub(super) fn create(path: &Path) -> io::Result<File> {
     #[cfg(test)]
     tape::note(tape::Op::Create(path.to_owned()))?;
@@ -26,7 +26,7 @@ pub(super) fn create(path: &Path) -> io::Result<File> {
         .open(path)
 }
 
-/// Opens a file that is there, to change it.
+/// Opens an existing file for reading and writing.
 pub(super) fn open(path: &Path) -> io::Result<File> {
     OpenOptions::new().read(true).write(true).open(path)
 }
@@ -34,7 +34,7 @@ pub(super) fn open(path: &Path) -> io::Result<File> {
 pub(super) fn write(path: &Path, file: &File, bytes: &[u8], at: u64) -> io::Result<()> {
     #[cfg(test)]
     if let Err(e) = tape::note(tape::Op::Write(path.to_owned(), at, bytes.to_vec())) {
-        // As a full disk does it: some of the bytes are written.
+        // Simulate the partial write of a full disk.
         file.write_all_at(&bytes[..bytes.len() / 2], at)?;
         return Err(e);
     }
@@ -42,7 +42,7 @@ pub(super) fn write(path: &Path, file: &File, bytes: &[u8], at: u64) -> io::Resu
     file.write_all_at(bytes, at)
 }
 
-/// Zeros, for which the disk keeps no blocks if it can do that.
+/// Zeroes a range, punching a hole where supported.
 pub(super) fn zeros(path: &Path, file: &File, at: u64, len: u32) -> io::Result<()> {
     use rustix::fs::FallocateFlags as Flags;
     #[cfg(test)]
@@ -57,7 +57,7 @@ pub(super) fn zeros(path: &Path, file: &File, at: u64, len: u32) -> io::Result<(
     }
 }
 
-/// Says by the time of its last change that a file was used now. Nothing rests on it.
+/// Sets the mtime to record a use of the file. Not needed for correctness.
 pub(super) fn touch(path: &Path) -> io::Result<()> {
     let at = |tv_nsec| Timespec { tv_sec: 0, tv_nsec };
     let times = Timestamps {
@@ -93,7 +93,7 @@ pub(super) fn rename(from: &Path, to: &Path) -> io::Result<()> {
     fs::rename(from, to)
 }
 
-/// Removes a file; one that is not there is removed.
+/// Removes a file if present.
 pub(super) fn remove(path: &Path) -> io::Result<()> {
     #[cfg(test)]
     tape::note(tape::Op::Remove(path.to_owned()))?;
@@ -125,7 +125,7 @@ pub(super) mod tape {
     struct Tape {
         ops: Vec<Op>,
         keep: bool,
-        /// The change that fails, counted from now, and how.
+        /// Number of operations before the injected failure, and the error kind.
         fails: Option<(usize, io::ErrorKind)>,
     }
 
@@ -150,22 +150,23 @@ pub(super) mod tape {
         })
     }
 
-    /// From now on the changes that this thread makes are kept.
+    /// Starts recording the current thread's operations.
     pub(crate) fn record() {
         TAPE.with_borrow_mut(|t| t.keep = true);
     }
 
-    /// How many were kept so far.
+    /// Returns the number of recorded operations.
     pub(crate) fn len() -> usize {
         TAPE.with_borrow(|t| t.ops.len())
     }
 
-    /// What was kept; nothing is any more.
+    /// Stops recording and returns the operations.
     pub(crate) fn stop() -> Vec<Op> {
         TAPE.take().ops
     }
 
-    /// Lets the `n`th change from now fail. Says whether the last one that should has not yet.
+    /// Makes the `n`th operation from now fail. Returns whether an earlier injected failure was
+    /// still pending.
     pub(crate) fn fail(n: Option<(usize, io::ErrorKind)>) -> bool {
         TAPE.with_borrow_mut(|t| std::mem::replace(&mut t.fails, n))
             .is_some()

@@ -1,4 +1,4 @@
-//! Making durable, and containers that come.
+//! Flushes the chunk store, and creates, fills and adopts containers.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -12,16 +12,16 @@ use super::{ChunkError, Chunks, OPEN_FILES_MAX, Spot, Table, disk, failed, pack}
 use crate::base::descriptors::cache_capacity;
 use crate::chunk::{ChunkId, Piece, Sha256, Survey};
 
-/// What became of a file that was given.
+/// The result of [`ChunkStore::adopt`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Adopted {
-    /// It is a container.
+    /// The file became a container.
     Container,
-    /// Its content was here, and it is removed.
+    /// The content was already stored, so the file was deleted.
     Here,
 }
 
-/// What of a pack is made durable.
+/// A snapshot of a pack's unflushed state.
 struct PackWork {
     n: u32,
     file: Option<Arc<File>>,
@@ -31,7 +31,7 @@ struct PackWork {
     count: usize,
 }
 
-/// What of a container is made durable.
+/// A snapshot of a container's unflushed state.
 struct ContainerWork {
     slot: u32,
     sha256: Sha256,
@@ -41,8 +41,8 @@ struct ContainerWork {
     count: usize,
 }
 
-/// Appends to an index or sidecar, durable. After an error the same is appended at the same
-/// place again; what of it is there until then is true.
+/// Durably appends to an index or sidecar. A retry writes at the same offset, and records left by a
+/// failed attempt are still accurate.
 fn append(path: &Path, bytes: &[u8], at: u64) -> io::Result<()> {
     let file = disk::open(path)?;
     disk::write(path, &file, bytes, at)?;
@@ -50,11 +50,11 @@ fn append(path: &Path, bytes: &[u8], at: u64) -> io::Result<()> {
 }
 
 impl Chunks {
-    /// Makes durable what is here: bytes first, then what says that they are there.
+    /// Makes stored chunks durable: first the data, then the indexes and sidecars.
     ///
     /// # Errors
-    /// As the disk. Of what came since the last flush, what is not certain to become durable is
-    /// not here any more: a failed fsync is not to be repeated.
+    /// Fails on I/O errors. Chunks affected by a failed fsync are dropped from the store, because a
+    /// repeated fsync can report false success.
     pub fn flush(&self) -> Result<(), ChunkError> {
         let turn = self.turn();
         self.flush_in(&turn)
@@ -90,6 +90,7 @@ impl Chunks {
                 }
             }
         }
+        // Flush the remaining files after a failure, and report the first error.
         for w in packs {
             if let Err(e) = self.flush_pack(&w) {
                 note(e);
@@ -123,7 +124,7 @@ impl Chunks {
         Ok(())
     }
 
-    /// Takes out what was not durable in a pack, and puts nothing into it any more.
+    /// Drops the unsynced chunks of a pack and stops appending to the pack.
     fn give_up_pack(&self, n: u32) {
         let mut t = self.table();
         t.active = t.active.filter(|a| *a != n);
@@ -144,7 +145,7 @@ impl Chunks {
         }
         t.find_again(&mut ids);
         if let Some(file) = file {
-            // If it stays, the next to open the store checks it.
+            // If truncation fails, the next open verifies the leftover frames.
             let _best = disk::set_len(&pack::pack_path(&self.dir, n), &file, durable);
         }
     }
@@ -170,7 +171,7 @@ impl Chunks {
         Ok(())
     }
 
-    /// Takes out the pieces of a container that were filled in and not durable.
+    /// Marks the unsynced chunks of a container as absent.
     fn give_up_pieces(&self, slot: u32) {
         let mut t = self.table();
         let Some(c) = t.containers.get_mut(&slot) else {
@@ -197,11 +198,13 @@ impl Chunks {
         t.find_again(&mut lost);
     }
 
-    /// Makes an empty container for a file of these pieces, durable. One that is there stays. False
-    /// if that has other pieces, whoever gave it the name: these belong into packs.
+    /// Durably creates an empty container, unless a container exists for `sha256`.
+    ///
+    /// Returns `false` if the existing container has a different chunk list. The caller must then
+    /// store the chunks in packs.
     ///
     /// # Errors
-    /// When no file has these pieces, or as the disk.
+    /// Fails on I/O errors or if the chunk list is invalid.
     pub fn begin(&self, sha256: Sha256, pieces: &[Piece]) -> Result<bool, ChunkError> {
         let _turn = self.turn();
         {
@@ -216,7 +219,8 @@ impl Chunks {
             return Err(ChunkError::Survey(sha256));
         }
         let data = container::data_path(&self.dir, &sha256);
-        // What could not be removed before may have another name, by which somebody writes to it.
+        // Unlink instead of truncating: a leftover file may be hard-linked to a file still being
+        // written.
         let done = disk::remove(&data).and_then(|()| {
             c.write_sidecar(&self.dir, false)?;
             c.publish_sidecar(&self.dir)?;
@@ -228,20 +232,20 @@ impl Chunks {
         if let Err(e) = done {
             let sidecar = container::sidecar_path(&self.dir, &sha256);
             let _first_error_counts = (disk::remove(&data), disk::remove(&sidecar));
-            return Err(failed("make a container")(e));
+            return Err(failed("create a container")(e));
         }
         self.table().add_container(c);
         Ok(true)
     }
 
-    /// Writes a piece of a container that is being filled. It is here at once, but outlives the
-    /// process only after a [`Chunks::flush`]. Zeros stay a hole.
+    /// Writes a chunk into a container. The chunk is readable immediately, but survives a restart
+    /// only after [`ChunkStore::flush`]. Zero chunks stay holes.
     ///
     /// # Errors
-    /// When these are not the piece's bytes, there is no such piece, or as the disk.
+    /// Fails on I/O errors, an unknown container or index, or a hash mismatch.
     pub fn fill(&self, sha256: &Sha256, index: u32, bytes: &[u8]) -> Result<(), ChunkError> {
         let (slot, piece, at, is_there) = self.place_of(sha256, index)?;
-        // Also if it is there: who fills it in may mean another container of this name.
+        // Verify even if present: the caller may have a different chunk list for the same SHA-256.
         if bytes.len() != piece.len as usize || ChunkId::of(bytes) != piece.id {
             return Err(ChunkError::Mismatch(piece.id));
         }
@@ -251,11 +255,11 @@ impl Chunks {
         self.fill_in(sha256, slot, index, (&piece, at), bytes)
     }
 
-    /// Fills in a piece from what is here, wherever. Says whether it is there now; if it is not,
-    /// its chunk is not here.
+    /// Fills a container chunk from a copy elsewhere in the store. Returns `false` if the store has
+    /// no copy.
     ///
     /// # Errors
-    /// When the chunk is damaged, there is no such piece, or as the disk.
+    /// Fails on I/O errors, an unknown container or index, or a damaged copy.
     pub fn fill_from_here(&self, sha256: &Sha256, index: u32) -> Result<bool, ChunkError> {
         let (slot, piece, at, is_there) = self.place_of(sha256, index)?;
         if is_there {
@@ -271,7 +275,7 @@ impl Chunks {
         Ok(true)
     }
 
-    /// A piece of a container: of which, where in it, and whether it is there.
+    /// Returns the container slot, chunk, file offset and presence flag for a chunk index.
     fn place_of(&self, sha256: &Sha256, index: u32) -> Result<(u32, Piece, u64, bool), ChunkError> {
         let absent = || ChunkError::Absent(*sha256, index);
         let t = self.table();
@@ -282,7 +286,7 @@ impl Chunks {
         Ok((slot, piece, at, c.has(index)))
     }
 
-    /// Writes bytes that were checked.
+    /// Writes verified bytes into a container.
     fn fill_in(
         &self,
         sha256: &Sha256,
@@ -310,6 +314,7 @@ impl Chunks {
             c.file = Some(file.clone());
             (file, c.faults)
         };
+        // Write without the table lock, then check for a concurrent eviction or sync failure.
         let done = if bytes.iter().all(|b| *b == 0) {
             disk::zeros(&data, &file, at, piece.len)
         } else {
@@ -325,10 +330,11 @@ impl Chunks {
             return Err(failed("fill a container")(e));
         }
         if c.faults != faults {
-            let e = io::Error::other("a sync failed meanwhile");
+            let e = io::Error::other("a concurrent sync failed");
             return Err(failed("fill a container")(e));
         }
-        // A flush may have let go of it meanwhile: the next one syncs it again.
+        // A concurrent flush may have dropped the descriptor. The next flush must sync the file
+        // again.
         c.file = Some(file);
         t.mark(slot, index, true);
         if !t.holds(&piece.id) {
@@ -337,36 +343,37 @@ impl Chunks {
         Ok(())
     }
 
-    /// Whether the content of a file is here: as a container, or in pieces if that is enough.
+    /// Returns whether the file is stored as a complete container or, unless `as_container`, as
+    /// chunks.
     fn is_here(&self, survey: &Survey, as_container: bool) -> bool {
         let is_complete = {
             let t = self.table();
             let slot = t.slots.get(&survey.sha256);
             let c = slot.and_then(|s| t.containers.get(s));
-            // One that a list of somebody else's was filled by may be of other bytes, whatever it
-            // is called.
+            // A container filled from a peer's manifest may hold different content under the same
+            // SHA-256.
             c.is_some_and(|c| c.is_complete() && c.is_of(&survey.pieces))
         };
         is_complete || (!as_container && self.lacks(&survey.pieces, 1).is_empty())
     }
 
-    /// Takes a file over as a container, durable: no bytes are copied, the name it had is gone.
-    /// It must be on the same file system, nobody may write to it any more, and the survey must
-    /// be of what it holds: it is not read. When its content is here already, as a container or,
-    /// unless `as_container`, all its pieces wherever they are, the file is removed. The directory
-    /// it was in is not synced. Other calls wait while its name changes, not while it is synced.
+    /// Durably moves the file at `path` into the store as a container, without copying.
+    ///
+    /// The file must be on the same file system, have no writers, and match `chunked`; the content
+    /// is not verified. The file is deleted instead if the content is already stored as a container
+    /// or, unless `as_container`, as chunks. The source directory is not synced. The maintenance
+    /// lock is held for the rename, but not for the data sync.
     ///
     /// # Errors
-    /// When its length is not that of the survey, or as the disk. The file is where it was then,
-    /// but for a disk that fails to sync the new name of one that was being filled before: that
-    /// has all of it then.
+    /// Fails on I/O errors or a length mismatch. The file stays at `path`, unless a sync fails
+    /// after the file replaced a partial container. The container then holds the whole content.
     pub fn adopt(
         &self,
         path: &Path,
         survey: &Survey,
         as_container: bool,
     ) -> Result<Adopted, ChunkError> {
-        let io = failed("take a file over");
+        let io = failed("move a file into the chunk store");
         let file = File::open(path).map_err(&io)?;
         let len = file.metadata().map_err(&io)?.len();
         if len != survey.len || !container::adds_up(&survey.pieces, len) {
@@ -375,7 +382,7 @@ impl Chunks {
         if self.is_here(survey, as_container) {
             let turn = self.turn();
             self.flush_in(&turn)?;
-            // It may have gone before our turn came.
+            // The content may have been evicted before the lock was acquired.
             if self.is_here(survey, as_container) {
                 disk::remove(path).map_err(&io)?;
                 return Ok(Adopted::Here);
@@ -397,8 +404,8 @@ impl Chunks {
         Ok(Adopted::Container)
     }
 
-    /// Puts a whole file in the place of one that was being filled: what was there of that is as
-    /// right in this.
+    /// Replaces the data file of a partial container with the complete file. Existing marks stay
+    /// valid.
     fn complete(&self, path: &Path, slot: u32, sha256: &Sha256) -> io::Result<()> {
         disk::rename(path, &container::data_path(&self.dir, sha256))?;
         disk::sync_dir(&self.dir.join("containers"))?;
@@ -411,7 +418,7 @@ impl Chunks {
         let lacking: Vec<_> = lacking.map(|(n, (p, _))| (n, p.id)).collect();
         for (index, id) in lacking {
             t.mark(slot, index, true);
-            // What is in packs stays there until the marks are durable.
+            // Keep the copies in packs until the marks are durable.
             if !t.holds(&id) {
                 t.place(id, Some(Spot::Container { slot, index }));
             }
@@ -419,8 +426,8 @@ impl Chunks {
         Ok(())
     }
 
-    /// Makes a container of a file, instead of one of other pieces if there is one: that came
-    /// from others. What is only in that is somebody's all the same, and moves into packs.
+    /// Installs a file as a new container. Evicts any container built from a peer's different chunk
+    /// list for the same SHA-256. The evicted chunks may still be referenced and move into packs.
     fn take_in(
         &self,
         turn: &MutexGuard<'_, ()>,
@@ -428,19 +435,19 @@ impl Chunks {
         survey: &Survey,
         is_named: bool,
     ) -> Result<(), ChunkError> {
-        let io = failed("take a file over");
+        let io = failed("move a file into the chunk store");
         let sha256 = survey.sha256;
         let mut c = Container::new(sha256, &survey.pieces);
         let data = container::data_path(&self.dir, &sha256);
         let sidecar = container::sidecar_path(&self.dir, &sha256);
-        // First what takes room.
+        // Write the sidecar first, so a full disk fails before any destructive step.
         c.write_sidecar(&self.dir, true).map_err(&io)?;
         if is_named {
             match self.evict_in(turn, &sha256, None, &mut |_| true) {
                 Ok(gone) if gone.lost.is_empty() => {}
                 Ok(gone) => {
                     let pieces = gone.lost.len();
-                    tracing::error!(%sha256, pieces, "another file of this name is damaged");
+                    tracing::error!(%sha256, pieces, "the replaced container had damaged chunks");
                 }
                 Err(e) => {
                     let _first_error_counts = disk::remove(&sidecar.with_extension("new"));
@@ -448,7 +455,7 @@ impl Chunks {
                 }
             }
         }
-        // One that could not be removed when its container went.
+        // Left behind by an eviction that failed to delete the file.
         if data.exists() {
             self.remove_files(&sha256).map_err(&io)?;
         }

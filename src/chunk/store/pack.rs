@@ -1,8 +1,7 @@
-//! Packs: files that only grow, with chunks in frames, and beside each an index that says what
-//! is in it for certain.
+//! Chunk packs: append-only files of framed chunks, with an index file listing the durable frames.
 //!
-//! Invariant: a record is in an index only after the frame that it names is durable. What a pack
-//! holds behind that is read and checked when the pack is opened; what is not whole is cut off.
+//! Invariant: an index record is written only after the frame is durable. Opening a pack verifies
+//! the frames past the indexed part and truncates a torn tail.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -18,24 +17,24 @@ use crate::chunk::{ChunkId, PIECE_BYTES_MAX};
 pub(super) const PACK_MAGIC: &[u8; 8] = b"cellfsP1";
 pub(super) const INDEX_MAGIC: &[u8; 8] = b"cellfsI1";
 const _: () = assert!(PACK_MAGIC[7] == b'0' + format::CHUNKS && INDEX_MAGIC[7] == PACK_MAGIC[7]);
-/// Name, length and checksum before a chunk's bytes.
+/// Size of a frame header: chunk id, length and checksum.
 pub(super) const FRAME_HEAD: u64 = HEAD_BYTES as u64;
 const HEAD_BYTES: usize = 40;
-/// Bytes of a record of an index.
+/// Size of an index record.
 pub(super) const RECORD_BYTES: usize = 44;
 
-/// What an index says: a chunk came, or went.
+/// Records the addition or removal of a chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Record {
     pub(super) id: ChunkId,
-    /// Where its frame begins.
+    /// Offset of the frame in the pack.
     pub(super) at: u32,
-    /// Bytes of the chunk.
+    /// Length of the chunk.
     pub(super) len: u32,
     pub(super) gone: bool,
 }
 
-/// The bit of the length that says that the chunk went.
+/// Flag in the length field marking a removal.
 const GONE: u32 = 1 << 31;
 
 impl Record {
@@ -102,26 +101,26 @@ pub(super) fn index_path(dir: &Path, n: u32) -> PathBuf {
     dir.join(format!("packs/{n:08x}.index"))
 }
 
-/// A pack as the store has it in memory.
+/// The in-memory state of a pack.
 #[derive(Debug, Default)]
 pub(super) struct Pack {
-    /// Where the next frame goes.
+    /// Offset for the next frame.
     pub(super) end: u64,
-    /// Where what is durable and in the index ends.
+    /// End offset of the durable, indexed frames.
     pub(super) durable: u64,
-    /// Bytes of frames that chunks are read from.
+    /// Total size of the frames in use.
     pub(super) live: u64,
-    /// Bytes of the index that are durable.
+    /// Durable length of the index.
     pub(super) listed: u64,
-    /// What the index does not say yet.
+    /// Records not yet written to the index.
     pub(super) pending: Vec<Record>,
-    /// Open while there is something that is not durable, so that no failed write is missed.
+    /// Kept open while data is unsynced, so fsync reports any writeback error.
     pub(super) file: Option<Arc<File>>,
-    /// Its name is not durable yet.
+    /// The directory entry is not yet durable.
     pub(super) unnamed: bool,
 }
 
-/// The numbers of the packs in a directory.
+/// Returns the sorted pack numbers and deletes orphaned indexes.
 pub(super) fn numbers(dir: &Path) -> io::Result<Vec<u32>> {
     let mut packs = Vec::new();
     let mut indices = Vec::new();
@@ -141,13 +140,13 @@ pub(super) fn numbers(dir: &Path) -> io::Result<Vec<u32>> {
     }
     packs.sort_unstable();
     for n in indices.iter().filter(|n| packs.binary_search(n).is_err()) {
-        // Its pack was removed, or never became durable.
+        // The pack was removed or never became durable.
         disk::remove(&index_path(dir, *n))?;
     }
     Ok(packs)
 }
 
-/// Makes an empty pack and its index.
+/// Creates an empty pack with an index.
 pub(super) fn create(dir: &Path, n: u32) -> io::Result<Pack> {
     let (path, index) = (pack_path(dir, n), index_path(dir, n));
     let made = disk::create(&path).and_then(|file| {
@@ -166,15 +165,17 @@ pub(super) fn create(dir: &Path, n: u32) -> io::Result<Pack> {
             ..Pack::default()
         }),
         Err(e) => {
-            // What stays is an empty pack, or an index without one: opening clears both.
+            // A failed cleanup leaves an empty pack or an orphaned index. The next open handles
+            // either.
             let _first_error_counts = (disk::remove(&path), disk::remove(&index));
             Err(e)
         }
     }
 }
 
-/// Opens a pack: what its index says is in it, in order, and what follows in the pack and is
-/// whole. Reads the index and what is behind it, nothing else. `None` if it is not one of ours.
+/// Opens a pack and returns the index records in order, followed by records for intact unindexed
+/// frames. Reads only the index and the unindexed tail. Returns `None` if the magic number is
+/// wrong.
 pub(super) fn open(dir: &Path, n: u32) -> io::Result<Option<(Pack, Vec<Record>)>> {
     let (path, index) = (pack_path(dir, n), index_path(dir, n));
     let file = disk::open(&path)?;
@@ -198,7 +199,8 @@ pub(super) fn open(dir: &Path, n: u32) -> io::Result<Option<(Pack, Vec<Record>)>
             let Some(r) = Record::decode(r) else { break };
             let end = u64::from(r.at) + r.frame();
             if end > size {
-                // A pack that lost its end: other frames will be there.
+                // The pack was truncated. Drop the remaining records, because new frames will reuse
+                // the offsets.
                 break;
             }
             pack.listed += RECORD_BYTES as u64;
@@ -215,9 +217,10 @@ pub(super) fn open(dir: &Path, n: u32) -> io::Result<Option<(Pack, Vec<Record>)>
         if pack.listed < bytes.len() as u64 {
             disk::set_len(&index, &beside, pack.listed)?;
         }
-        // Who was killed may have written it and not synced it.
+        // A killed process may have left the index unsynced.
         disk::sync(&index, &beside)?;
     }
+    // Recover the frames written after the last flush.
     pack.end = pack.durable;
     let mut bytes = vec![0; PIECE_BYTES_MAX as usize];
     let mut head = [0; HEAD_BYTES];
@@ -257,7 +260,7 @@ pub(super) fn open(dir: &Path, n: u32) -> io::Result<Option<(Pack, Vec<Record>)>
     Ok(Some((pack, records)))
 }
 
-/// What the index of a pack says, as far as it can be read.
+/// Reads the index records up to the first unreadable record.
 pub(super) fn records(dir: &Path, n: u32, listed: u64) -> Vec<Record> {
     let bytes = fs::read(index_path(dir, n)).unwrap_or_default();
     let listed = usize::try_from(listed).unwrap_or(usize::MAX);
@@ -268,7 +271,7 @@ pub(super) fn records(dir: &Path, n: u32, listed: u64) -> Vec<Record> {
         .collect()
 }
 
-/// Bytes of a chunk in a pack, as they are.
+/// Reads a chunk from a pack without verification.
 pub(super) fn read(dir: &Path, n: u32, at: u32, len: u32) -> io::Result<Vec<u8>> {
     let file = File::open(pack_path(dir, n))?;
     let mut bytes = vec![0; len as usize];
@@ -276,5 +279,5 @@ pub(super) fn read(dir: &Path, n: u32, at: u32, len: u32) -> io::Result<Vec<u8>>
     Ok(bytes)
 }
 
-/// Packs by their numbers.
+/// Packs by number.
 pub(super) type Packs = BTreeMap<u32, Pack>;

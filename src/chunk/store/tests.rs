@@ -1,4 +1,4 @@
-//! What the store promises, against a model, damage and a disk that fails.
+//! Tests the chunk store against a model, corruption and disk failures.
 
 mod crash;
 mod liars;
@@ -24,13 +24,13 @@ pub(super) fn noise(seed: u64, len: usize) -> Vec<u8> {
     out
 }
 
-/// Small chunks: their number says what is in them.
+/// Returns a small chunk with content determined by `n`.
 pub(super) fn chunk(n: u64) -> (ChunkId, Vec<u8>) {
     let bytes = noise(n, 200 + usize::try_from(n * 37 % 900).unwrap());
     (ChunkId::of(&bytes), bytes)
 }
 
-/// A file of such chunks.
+/// Builds a file from the chunks numbered `ns`.
 pub(super) fn file_of(ns: &[u64]) -> (Survey, Vec<u8>) {
     let mut all = Vec::new();
     let mut pieces = Vec::new();
@@ -52,12 +52,12 @@ pub(super) fn file_of(ns: &[u64]) -> (Survey, Vec<u8>) {
     )
 }
 
-/// Small packs.
+/// Opens a store with a small pack size.
 pub(super) fn open(dir: &Path) -> Chunks {
     Chunks::open_with(dir, 6000).unwrap()
 }
 
-/// On a disk of memory, where there is one: the tests here sync a lot.
+/// Creates a temporary directory, on tmpfs if available because the tests sync often.
 pub(super) fn folder() -> tempfile::TempDir {
     let memory = Path::new("/dev/shm");
     if memory.is_dir() {
@@ -100,7 +100,7 @@ fn what_was_put_is_read_also_after_a_restart() {
     c.put(&late, &bytes).unwrap();
     let before = c.stats();
     drop(c);
-    // Killed: what was put and not flushed is here, too.
+    // Unflushed chunks also survive a process crash.
     let c = open(dir.path());
     assert_eq!(c.stats(), before);
     for n in (0..40).chain([99]) {
@@ -183,17 +183,17 @@ fn a_file_is_taken_over_without_a_copy() {
     let (file, is_complete) = c.container(&survey.sha256).unwrap().unwrap();
     assert!(is_complete);
     assert_eq!(file.metadata().unwrap().ino(), inode);
-    // Once more: the same content is here.
+    // Adopting the same content again adds no container.
     adopt(&c, &[1, 2, 3]).unwrap();
     assert_eq!(c.stats().containers, 1);
-    // What is not what its survey says stays where it is.
+    // A file with the wrong length stays in place.
     fs::write(&path, &bytes[1..]).unwrap();
     assert!(matches!(
         c.adopt(&path, &survey, true),
         Err(ChunkError::Survey(_))
     ));
     assert!(path.exists());
-    // Instead of one that others began, of other pieces.
+    // Replace a partial container with a different chunk list.
     let (other, _) = file_of(&[5, 6]);
     c.begin(other.sha256, &file_of(&[6, 5, 4]).0.pieces)
         .unwrap();
@@ -208,7 +208,7 @@ fn a_file_is_taken_over_without_a_copy() {
     }
 }
 
-/// Somebody calls another file by the name of one that is written here.
+/// A peer claims the SHA-256 of a local file for different content.
 #[test]
 fn a_file_is_taken_over_also_where_another_one_has_its_name() {
     let dir = folder();
@@ -305,7 +305,7 @@ fn damage_is_found_and_taken_out_and_can_be_mended() {
     flip(&pack::pack_path(dir.path(), pack), u64::from(at) + 90);
     let data = container::data_path(dir.path(), &sha256);
     flip(&data, chunk(30).1.len() as u64 + 5);
-    // In steps, with a restart between: each is looked at once.
+    // Scrub in steps with restarts in between. Every chunk must be read exactly once.
     let (mut wrong, mut bytes, mut rounds) = (Vec::new(), 0, 0);
     let mut c = c;
     while rounds == 0 {
@@ -336,14 +336,15 @@ fn damage_is_found_and_taken_out_and_can_be_mended() {
     assert_eq!(content(&c, &sha256), Some((file_of(&[30, 31, 32]).1, true)));
     let again = c.scrub(u64::MAX).unwrap();
     assert_eq!((again.wrong, again.is_round), (Vec::new(), true));
-    // Who reads finds it, too, and once.
+    // A read also detects damage, and reports the damage once.
     flip(&data, 3);
     let id = chunk(30).0;
     assert!(matches!(c.read(&id), Err(ChunkError::Damaged(i)) if i == id));
     assert_eq!(c.read(&id).unwrap(), None);
 }
 
-/// A store with something of everything.
+/// Builds a store with flushed, unflushed and removed chunks and with complete and partial
+/// containers.
 fn sample(dir: &Path) -> BTreeMap<ChunkId, Vec<u8>> {
     let c = open(dir);
     let mut all = BTreeMap::new();
@@ -365,7 +366,7 @@ fn sample(dir: &Path) -> BTreeMap<ChunkId, Vec<u8>> {
     all
 }
 
-/// All files of a store.
+/// Lists the pack and container files.
 fn files(dir: &Path) -> Vec<PathBuf> {
     let mut out = Vec::new();
     for sub in ["packs", "containers"] {
@@ -433,7 +434,7 @@ proptest! {
             }
         }
         c.scrub(u64::MAX).unwrap();
-        // It goes on, and what comes is there to stay.
+        // The store remains usable, and new chunks persist.
         for id in &lost {
             c.put(id, &all[id]).unwrap();
         }
@@ -480,7 +481,7 @@ fn act() -> impl Strategy<Value = Act> {
     ]
 }
 
-/// The chunks of some files, which share some.
+/// Returns the chunk numbers of a test file. The files share some chunks.
 fn parts(file: u8) -> Vec<u64> {
     match file {
         0 => vec![0, 1, 2, 3],
@@ -493,7 +494,7 @@ fn parts(file: u8) -> Vec<u64> {
 #[derive(Debug, Default)]
 struct Model {
     packs: BTreeSet<u64>,
-    /// Files, and which of their pieces are there.
+    /// Indexes of the present chunks, per file.
     files: BTreeMap<u8, BTreeSet<usize>>,
 }
 
@@ -507,7 +508,7 @@ impl Model {
         self.packs.contains(&n) || self.files.keys().any(|f| self.in_file(*f, n))
     }
 
-    /// Complete files need no packs.
+    /// Drops the packed copies of chunks in complete files.
     fn settle(&mut self) {
         for (f, there) in &self.files {
             if there.len() == parts(*f).len() {
@@ -579,7 +580,7 @@ proptest! {
                                 moved += 1;
                             }
                         }
-                        // It flushes on the way.
+                        // Eviction includes a flush.
                         m.settle();
                     }
                     prop_assert_eq!(done.map_or(0, |d| d.moved), moved);
@@ -618,7 +619,7 @@ proptest! {
     }
 }
 
-/// What each step of a life does, for failing at any place within.
+/// Runs a step of the fault injection workload.
 fn life(c: &Chunks, step: usize) -> Result<(), ChunkError> {
     match step {
         0..=11 => c
@@ -647,7 +648,7 @@ fn life(c: &Chunks, step: usize) -> Result<(), ChunkError> {
             c.fill(&s.sha256, 2, &chunk(5).1)?;
             c.flush()
         }
-        // Another file of a name, and the file that the name is of.
+        // A container with a false hash, replaced by the real file in the next step.
         19 => {
             let (s, _) = file_of(&[23, 24]);
             c.begin(s.sha256, &file_of(&[4, 22]).0.pieces)?;
@@ -679,7 +680,7 @@ fn after_any_failure_all_is_sound_and_the_same_can_be_done_again() {
                         assert_eq!(got.is_some(), c.has(&id), "{at} {step} {n}");
                         assert!(got.is_none_or(|g| g == bytes));
                     }
-                    // What a failed sync took has to be put again.
+                    // Chunks dropped by a failed sync must be stored again.
                     for n in 0..12.min(step as u64) {
                         if step <= 16 || [0, 4, 5, 10, 11].contains(&n) {
                             c.put(&chunk(n).0, &chunk(n).1).unwrap();
@@ -714,7 +715,7 @@ fn after_any_failure_all_is_sound_and_the_same_can_be_done_again() {
     }
 }
 
-/// Bytes that a folder takes on the disk.
+/// Returns the disk usage of a directory.
 fn disk_bytes(dir: &Path) -> u64 {
     let mut sum = 0;
     for e in fs::read_dir(dir).unwrap() {
@@ -733,7 +734,7 @@ fn what_is_left_of_a_container_is_not_written_to_by_another_name() {
     let dir = tempfile::tempdir().unwrap();
     let c = open(dir.path());
     let (survey, _) = file_of(&[1, 2]);
-    // It could not be removed when it went, and somebody writes to it by now.
+    // Eviction failed to delete the file, and a writer now uses a hard link to the file.
     let left = container::data_path(dir.path(), &survey.sha256);
     fs::write(&left, "somebody's").unwrap();
     let name = dir.path().join("overlay");
@@ -753,7 +754,7 @@ fn a_large_file_is_on_disk_once_and_a_new_version_costs_what_changed() {
         fs::write(&path, bytes).unwrap();
         cut::survey(&File::open(&path).unwrap()).unwrap()
     };
-    // As chunks, twice; then as a file, twice.
+    // Store the content twice as chunks, then twice as a file.
     let survey = bring(&bytes);
     for _ in 0..2 {
         let mut at = 0;
@@ -775,7 +776,7 @@ fn a_large_file_is_on_disk_once_and_a_new_version_costs_what_changed() {
         let got = disk_bytes(dir.path());
         assert!(got < one, "{got} bytes with a container");
     }
-    // A new version: the old one goes, and is kept.
+    // Add a new version and evict the old container, keeping the old chunks.
     bytes[50 << 20..][..4096].copy_from_slice(&noise(2, 4096));
     let next = bring(&bytes);
     c.adopt(&path, &next, true).unwrap();

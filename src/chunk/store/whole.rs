@@ -1,7 +1,7 @@
-//! Whole files and parts of them, from wherever their chunks are; and which containers there are.
+//! Reads whole files and byte ranges from the chunk store, and lists containers.
 //!
-//! Invariant: bytes that go out were hashed on the way, but for those that are read from a
-//! container's file. The largest piece of zeros is always here and is nowhere. Threads: any.
+//! Invariant: returned data is hash-verified, except for direct reads of a container file. The
+//! maximum-size zero chunk is always available without being stored. Threads: any.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -14,44 +14,44 @@ use crate::base::id::Oid;
 use crate::chunk::manifest::{self, Place};
 use crate::chunk::{ChunkId, PIECE_BYTES_MAX, Piece, Sha256};
 
-/// Pieces that are looked for while others wait.
+/// Maximum number of lookups per acquisition of the table lock.
 const LOOK_UPS: usize = 4096;
 
 static ZEROS: LazyLock<ChunkId> = LazyLock::new(|| ChunkId::of(&vec![0; PIECE_BYTES_MAX as usize]));
 
-/// Whether this is the name of the largest piece of zeros, of which holes are made.
+/// Returns whether `id` is the maximum-size zero chunk used for holes.
 pub(super) fn is_zeros(id: &ChunkId) -> bool {
     *id == *ZEROS
 }
 
-/// A container, for choosing which is to go.
+/// Size and last use of a container, for eviction decisions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Held {
-    /// Names the file.
+    /// The claimed hash of the file.
     pub sha256: Sha256,
-    /// Its length.
+    /// Length of the file.
     pub len: u64,
-    /// How much of it is there.
+    /// Total size of the present chunks.
     pub bytes: u64,
-    /// When it was last filled or asked for with [`Chunks::container`].
+    /// Time of the last fill or [`ChunkStore::container`] call.
     pub used: SystemTime,
 }
 
 impl Chunks {
-    /// The file of a container, open for reading, and whether all of it is there. Counts as a
-    /// use.
+    /// Opens a container for reading and updates the last-use time. The flag is true if the
+    /// container is complete.
     ///
     /// # Errors
-    /// As the disk.
+    /// Fails on I/O errors.
     pub fn container(&self, sha256: &Sha256) -> Result<Option<(File, bool)>, ChunkError> {
         self.open_container(sha256, |_| true)
     }
 
-    /// The same, if its pieces are those of the manifest with this head. Who gave a container its
-    /// name may have lied: only this says that its bytes are those of the manifest.
+    /// Like [`ChunkStore::container`], but only if the container matches the manifest `head`. A
+    /// peer may claim a false SHA-256, so only the head ties the content to a manifest.
     ///
     /// # Errors
-    /// As the disk.
+    /// Fails on I/O errors.
     pub fn container_of(
         &self,
         sha256: &Sha256,
@@ -61,7 +61,7 @@ impl Chunks {
         self.open_container(sha256, |c| c.head == Some(*head))
     }
 
-    /// The head of the manifest of what the container of this name is.
+    /// Returns the manifest head id of the container stored under `sha256`.
     #[must_use]
     pub fn head_of(&self, sha256: &Sha256) -> Option<Oid> {
         self.learn_head(sha256);
@@ -69,7 +69,7 @@ impl Chunks {
         t.containers.get(t.slots.get(sha256)?)?.head
     }
 
-    /// Whether there is a container for this file that has these pieces, or some of them.
+    /// Returns whether a complete or partial container with the given chunk list exists.
     #[must_use]
     pub fn is_begun(&self, sha256: &Sha256, pieces: &[Piece]) -> bool {
         let t = self.table();
@@ -78,8 +78,7 @@ impl Chunks {
         found.is_some_and(|c| !c.leaving && c.is_of(pieces))
     }
 
-    /// Works out which manifest the pieces of a container are of, unless that is known. Once for
-    /// each: see [`manifest::name`].
+    /// Computes and caches the manifest head id of a container. See [`manifest::head_id`].
     pub(super) fn learn_head(&self, sha256: &Sha256) {
         let (slot, survey) = {
             let t = self.table();
@@ -112,12 +111,12 @@ impl Chunks {
         let is_complete = c.is_complete();
         drop(t);
         if let Err(e) = disk::touch(&container::sidecar_path(&self.dir, sha256)) {
-            tracing::debug!(%sha256, error = %e, "the use of a large file is not noted");
+            tracing::debug!(%sha256, error = %e, "cannot update the last-use time of a container");
         }
         Ok(Some((file, is_complete)))
     }
 
-    /// All containers, complete or not, in no order. Looks at a file for each.
+    /// Lists complete and partial containers in arbitrary order. Costs a `stat` per container.
     #[must_use]
     pub fn containers(&self) -> Vec<Held> {
         let all: Vec<_> = {
@@ -126,7 +125,7 @@ impl Chunks {
             there.map(|c| (c.sha256, c.len, c.bytes)).collect()
         };
         let held = |(sha256, len, bytes)| {
-            // Unless it went meanwhile.
+            // Skip a concurrently evicted container.
             let sidecar = fs::metadata(container::sidecar_path(&self.dir, &sha256)).ok()?;
             Some(Held {
                 sha256,
@@ -138,8 +137,7 @@ impl Chunks {
         all.into_iter().filter_map(held).collect()
     }
 
-    /// The first so many of these pieces, by their places in the list, that are not here. Nothing
-    /// is read.
+    /// Returns the indexes of the first `limit` missing chunks, without reading any data.
     #[must_use]
     pub fn lacks(&self, pieces: &[Piece], most: usize) -> Vec<usize> {
         let mut out = Vec::new();
@@ -157,7 +155,7 @@ impl Chunks {
         out
     }
 
-    /// The bytes of a piece.
+    /// Reads a required chunk and checks the length.
     fn piece(&self, piece: &Piece) -> Result<Vec<u8>, ChunkError> {
         let bytes = self.read(&piece.id)?.ok_or(ChunkError::Lacking(piece.id))?;
         if bytes.len() != piece.len as usize {
@@ -166,10 +164,10 @@ impl Chunks {
         Ok(bytes)
     }
 
-    /// Writes a piece to where it belongs in a file that has a hole there. Zeros are not written.
+    /// Writes a chunk to `to` at offset `at`. Zero chunks are skipped, so the range must be a hole.
     ///
     /// # Errors
-    /// When it is not here or damaged, or as the disk.
+    /// Fails on I/O errors or if the chunk is missing or damaged.
     pub fn copy_piece(&self, piece: &Piece, at: u64, to: &File) -> Result<(), ChunkError> {
         if is_zeros(&piece.id) && piece.len == PIECE_BYTES_MAX {
             return Ok(());
@@ -179,19 +177,19 @@ impl Chunks {
             return Ok(());
         }
         to.write_all_at(&bytes, at)
-            .map_err(failed("put a file together"))
+            .map_err(failed("assemble a file from chunks"))
     }
 
-    /// Makes a file be these pieces and nothing else, with holes for zeros. It is not synced.
-    /// Gives its length.
+    /// Replaces the content of `to` with `chunks`, leaving holes for zeros. Returns the length.
+    /// Does not sync.
     ///
     /// # Errors
-    /// When one of them is not here or damaged, or as the disk. The file is of no use then.
+    /// Fails on I/O errors or if a chunk is missing or damaged, leaving `to` incomplete.
     pub fn copy_out(&self, pieces: &[Piece], to: &File) -> Result<u64, ChunkError> {
         let len = pieces.iter().map(|p| u64::from(p.len)).sum();
         to.set_len(0)
             .and_then(|()| to.set_len(len))
-            .map_err(failed("put a file together"))?;
+            .map_err(failed("assemble a file from chunks"))?;
         let mut at = 0;
         for p in pieces {
             self.copy_piece(p, at, to)?;
@@ -200,11 +198,11 @@ impl Chunks {
         Ok(len)
     }
 
-    /// Bytes of a file from one on, so many or as far as these pieces reach, which follow one
-    /// another. Whole pieces are read, as their names say nothing of a part.
+    /// Reads up to `len` bytes at file offset `from` out of consecutive chunks. Reads whole chunks
+    /// internally to verify the hashes.
     ///
     /// # Errors
-    /// When a piece is not here or damaged, or as the disk.
+    /// Fails on I/O errors or if a chunk is missing or damaged.
     pub fn range(&self, places: &[Place], from: u64, len: usize) -> Result<Vec<u8>, ChunkError> {
         let mut out = Vec::new();
         for p in places {

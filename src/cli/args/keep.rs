@@ -1,4 +1,4 @@
-//! What may be said of where large files are.
+//! Arguments of the large-file placement commands.
 
 use std::path::PathBuf;
 
@@ -8,7 +8,7 @@ use super::{Show, Volume};
 
 #[derive(Debug, Group)]
 pub(in crate::cli) struct At {
-    /// A file or a directory: in a mounted folder, or with --volume from the volume's root
+    /// File or directory: a path in a mounted folder, or relative to the root of --volume
     pub(in crate::cli) path: PathBuf,
     #[command(flatten)]
     pub(in crate::cli) volume: Volume,
@@ -18,7 +18,7 @@ pub(in crate::cli) struct At {
 
 #[derive(Debug, Group)]
 pub(in crate::cli) struct Tags {
-    /// Give this node these tags, and no others
+    /// Replace this node's tags
     #[arg(
         long,
         value_name = "TAG,TAG",
@@ -26,7 +26,7 @@ pub(in crate::cli) struct Tags {
         conflicts_with = "clear"
     )]
     set: Vec<String>,
-    /// Take all tags from this node
+    /// Remove this node's tags
     #[arg(long)]
     clear: bool,
     #[command(flatten)]

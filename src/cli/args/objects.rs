@@ -1,4 +1,4 @@
-//! What may be said of bytes by their ids.
+//! Arguments of the commands that address content by id.
 
 use std::path::PathBuf;
 
@@ -7,7 +7,7 @@ use clap::{Args as Group, Subcommand};
 use super::{Show, State, Volume};
 use crate::base::cid::Cid;
 
-/// Requests that are served beside one another, with some left for others.
+/// Maximum for `--parallel`. Leaves control connections free for further commands.
 const PARALLEL_MAX: i64 = 32;
 
 fn id(text: &str) -> Result<Cid, String> {
@@ -27,12 +27,12 @@ pub(in crate::cli) struct Add {
 
 #[derive(Debug, Group)]
 pub(in crate::cli) struct Get {
-    /// As cellfs add prints it; or a SHA-256, or git's id of an object
+    /// An id printed by cellfs add, a SHA-256, or a git object id
     #[arg(value_parser = id)]
     pub(in crate::cli) id: Cid,
     /// The file to write; - for standard output
     pub(in crate::cli) out: PathBuf,
-    /// Also in the place of a file that is there
+    /// Overwrite an existing file
     #[arg(long)]
     pub(in crate::cli) force: bool,
     #[command(flatten)]
@@ -43,13 +43,13 @@ pub(in crate::cli) struct Get {
 
 #[derive(Debug, Subcommand)]
 pub(in crate::cli) enum Object {
-    /// How long it is, what it is, and how much of it is here
+    /// Show the length, the kind and the locally stored amount
     Stat(Stat),
 }
 
 #[derive(Debug, Group)]
 pub(in crate::cli) struct Stat {
-    /// As cellfs add prints it; or a SHA-256, or git's id of an object
+    /// An id printed by cellfs add, a SHA-256, or a git object id
     #[arg(value_parser = id)]
     pub(in crate::cli) id: Cid,
     #[command(flatten)]
@@ -62,14 +62,14 @@ pub(in crate::cli) struct Stat {
 pub(in crate::cli) struct Import {
     /// The directory
     pub(in crate::cli) dir: PathBuf,
-    /// Files at a time
+    /// Number of files to add concurrently
     #[arg(long, value_name = "N", default_value_t = 4,
           value_parser = clap::value_parser!(u8).range(1..=PARALLEL_MAX))]
     pub(in crate::cli) parallel: u8,
-    /// File that lists what is done, and is gone on with; made if need be
+    /// File recording the imported files, for resuming; created if missing
     #[arg(long, value_name = "FILE")]
     pub(in crate::cli) record: Option<PathBuf>,
-    /// How often a file that failed is tried again, after a second each
+    /// Number of retries per failed file, a second apart
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub(in crate::cli) retry: u8,
     #[command(flatten)]

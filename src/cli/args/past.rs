@@ -1,4 +1,4 @@
-//! What may be said of the past and of conflicts.
+//! Arguments of the history and conflict commands.
 
 use std::path::PathBuf;
 
@@ -8,7 +8,7 @@ use super::{Show, State, Volume};
 
 #[derive(Debug, Group)]
 pub(in crate::cli) struct Conflicts {
-    /// Only those at or below this path [default: all]
+    /// List only conflicts at or below this path [default: all]
     #[arg(value_name = "DIR")]
     pub(in crate::cli) below: Option<PathBuf>,
     #[command(flatten)]
@@ -19,9 +19,10 @@ pub(in crate::cli) struct Conflicts {
 
 #[derive(Debug, Group)]
 pub(in crate::cli) struct Resolve {
-    /// The file: in a mounted folder, or with --volume from the volume's root
+    /// The file: a path in a mounted folder, or relative to the root of --volume
     pub(in crate::cli) path: PathBuf,
-    /// Version to take: a copy's name or path, main for the one that has the name, node:NAME
+    /// Version to keep: a conflict copy's name or path, main for the version at the path, or
+    /// node:NAME
     #[arg(
         long,
         value_name = "COPY|main|node:NAME",
@@ -29,7 +30,7 @@ pub(in crate::cli) struct Resolve {
         conflicts_with = "edit"
     )]
     pub(in crate::cli) take: Option<PathBuf>,
-    /// Put the versions together in $EDITOR
+    /// Merge the versions in $EDITOR
     #[arg(long)]
     pub(in crate::cli) edit: bool,
     #[command(flatten)]
@@ -40,7 +41,7 @@ pub(in crate::cli) struct Resolve {
 
 #[derive(Debug, Group)]
 pub(in crate::cli) struct Merges {
-    /// At most so many
+    /// Maximum number of merges
     #[arg(short = 'n', long, value_name = "N", default_value_t = 20)]
     pub(in crate::cli) limit: u32,
     #[command(flatten)]
@@ -54,10 +55,10 @@ pub(in crate::cli) struct Diff {
     /// Time, commit, branch or tag: 2026-11-21T10:00 (UTC), 10min, 1a2b3c4d, main
     #[arg(value_name = "A")]
     pub(in crate::cli) a: String,
-    /// The same, for the other side
+    /// The state to compare with, in the same forms as A
     #[arg(value_name = "B")]
     pub(in crate::cli) b: String,
-    /// The file or directory: in a mounted folder, or with --volume from the volume's root
+    /// File or directory: a path in a mounted folder, or relative to the root of --volume
     pub(in crate::cli) path: PathBuf,
     #[command(flatten)]
     pub(in crate::cli) volume: Volume,
@@ -67,9 +68,9 @@ pub(in crate::cli) struct Diff {
 
 #[derive(Debug, Group)]
 pub(in crate::cli) struct Restore {
-    /// The file or directory: in a mounted folder, or with --volume from the volume's root
+    /// File or directory: a path in a mounted folder, or relative to the root of --volume
     pub(in crate::cli) path: PathBuf,
-    /// As of when: 2026-11-21T10:00 (UTC), 10min, a commit, a branch or a tag
+    /// State to restore: 2026-11-21T10:00 (UTC), 10min, a commit, a branch or a tag
     #[arg(long, value_name = "TIME|COMMIT")]
     pub(in crate::cli) at: String,
     #[command(flatten)]

@@ -1,4 +1,4 @@
-//! Requests with bytes behind them, and answers that have some.
+//! Requests and responses that stream file content.
 
 use std::io::{self, Read, Write};
 
@@ -7,7 +7,7 @@ use crate::control::failure::{Answer, Code, Failure};
 use crate::control::flow::{self, Broken};
 use crate::control::wire::{AddTo, Added, Object, ObjectOf, Request};
 
-/// A file could not be read or written: who has it says which.
+/// Converts a local file error. The caller adds the file name.
 fn of_file(e: &io::Error) -> Failure {
     match e.kind() {
         io::ErrorKind::BrokenPipe => Failure::new(Code::BrokenPipe, e),
@@ -16,7 +16,7 @@ fn of_file(e: &io::Error) -> Failure {
 }
 
 impl Client {
-    /// However long it takes: the node reads, hashes or fetches before it answers.
+    /// Disables the timeouts, since the node may read, hash or fetch before responding.
     fn patiently(&mut self) -> Answer<()> {
         let stream = self.stream.get_mut();
         let set = stream.set_read_timeout(None);
@@ -24,17 +24,17 @@ impl Client {
         set.map_err(|e| self.silent(&e))
     }
 
-    /// Has all that is read kept, durable.
+    /// Durably stores the content of `from` on the node.
     ///
     /// # Errors
-    /// As [`Self::ask`], or as the reader: then the connection is of no more use.
+    /// See [`Self::call`]. A read error leaves the connection unusable.
     pub fn add(&mut self, what: AddTo, from: &mut dyn Read) -> Answer<Added> {
         self.patiently()?;
         self.send(Request::Add(what))?;
         match flow::pour(from, self.stream.get_mut()) {
             Ok(()) => self.answer(),
             Err(Broken::File(e)) => Err(of_file(&e)),
-            // It says why it takes no more before it closes.
+            // The node sends the reason before closing the connection.
             Err(Broken::Socket(e)) => match self.answer::<Added>() {
                 Err(failure) if failure.code != Code::Unreachable => Err(failure),
                 _ => Err(self.silent(&e)),
@@ -42,11 +42,11 @@ impl Client {
         }
     }
 
-    /// Writes bytes as they come; how many there are, which is for the caller to compare, as is
-    /// what they are.
+    /// Streams content into `to` and returns the announced length. The caller must verify the
+    /// length and the hash.
     ///
     /// # Errors
-    /// As [`Self::ask`], or as the writer: then the connection is of no more use.
+    /// See [`Self::call`]. A write error leaves the connection unusable.
     pub fn get(&mut self, what: ObjectOf, to: &mut dyn Write) -> Answer<u64> {
         self.patiently()?;
         self.send(Request::Get(what))?;
@@ -60,10 +60,10 @@ impl Client {
         Ok(length)
     }
 
-    /// What is known of bytes.
+    /// Returns the metadata of stored content.
     ///
     /// # Errors
-    /// As [`Self::ask`].
+    /// See [`Self::call`].
     pub fn object(&mut self, what: ObjectOf) -> Answer<Object> {
         self.patiently()?;
         self.ask(Request::Object(what))

@@ -1,4 +1,4 @@
-//! Where the bytes of large files are, and where they are to be.
+//! Messages about the placement and retention of large files.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,91 +6,90 @@ use crate::base::cid::Cid;
 use crate::base::id::VolumeName;
 use crate::base::path::VolumePath;
 
-/// What is said of a path on a node.
+/// Sets or removes the pin rule for a path.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PinOf {
-    /// The volume; the node's own default when absent.
+    /// The volume. Defaults to the node's volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume: Option<VolumeName>,
     /// A file or a directory.
     pub path: VolumePath,
-    /// Whether the bytes of large files there are kept on the node; nothing is said any more when
-    /// absent.
+    /// Whether to retain the path's large files. Absent removes the rule.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kept: Option<bool>,
 }
 
-/// What came of it.
+/// The result of `pin`, `unpin` or `drop`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pinned {
-    /// Large files at the path or below it.
+    /// Number of large files at or below the path.
     pub files: u64,
-    /// Their bytes.
+    /// The files' total size.
     pub bytes: u64,
-    /// Of those, bytes that are on the node.
+    /// The bytes stored on the node.
     pub bytes_here: u64,
-    /// Files that are not to be kept and stay for now, and why; the first of them.
+    /// The first files that could not be dropped yet.
     pub stays: Vec<Stay>,
-    /// How many more there are.
+    /// Number of further such files.
     pub stays_more: u64,
 }
 
-/// A file that stays.
+/// A file that could not be dropped yet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stay {
-    /// Which.
+    /// The file's path.
     pub path: VolumePath,
-    /// Why.
+    /// The reason.
     pub why: String,
 }
 
-/// Large files, and who has them.
+/// Large files and the nodes holding the files.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Whereabouts {
-    /// The files, by path; the first of them.
+    /// The first files, sorted by path.
     pub files: Vec<FileAt>,
-    /// How many more there are.
+    /// Number of omitted files.
     pub more: u64,
-    /// Members that could not be asked, by name.
+    /// The names of unreachable members.
     pub silent: Vec<String>,
 }
 
-/// A large file, and who has it.
+/// The placement of a large file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileAt {
-    /// Where it is in the volume.
+    /// The path in the volume.
     pub path: VolumePath,
-    /// Its id.
+    /// The content id.
     pub id: Cid,
-    /// Its length in bytes.
+    /// The length in bytes.
     pub length: u64,
-    /// Whether it is to be kept on this node.
+    /// Whether the node is to retain the file.
     pub kept: bool,
-    /// Why it is or is not.
+    /// The reason for `kept`.
     pub because: String,
-    /// Why it is not all here and does not come, or how it comes; null if all of it is here.
+    /// The download state. Null if the local copy is complete.
     pub coming: Option<String>,
-    /// Who has some of it, this node first.
+    /// The nodes storing any part of the file, local node first.
     pub nodes: Vec<Holder>,
 }
 
-/// A node that has some of a file.
+/// A node storing at least part of a file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Holder {
-    /// Its id.
+    /// The node's id.
     pub node: String,
-    /// Its name.
+    /// The node's name.
     pub name: String,
-    /// Bytes that it has.
+    /// The bytes stored.
     pub bytes: u64,
-    /// Whether it keeps them: else they may go at any time.
+    /// Whether the copy is retained. Cached content may be evicted at any time.
     pub keeps: bool,
 }
 
-/// Tags to be given to a node.
+/// The parameters of `cellfs tags`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TagsOf {
-    /// Its tags from now on; as they are when absent.
+    /// The node's new tags. Absent leaves the tags unchanged.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub set: Option<Vec<String>>,
 }
@@ -98,14 +97,14 @@ pub struct TagsOf {
 /// A node's tags.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tagged {
-    /// Its id.
+    /// The node's id.
     pub node: String,
-    /// Its name.
+    /// The node's name.
     pub name: String,
-    /// Whether it is this one.
+    /// Whether the node is the local node.
     pub us: bool,
-    /// Which large files it keeps: `all`, `pinned` or `tagged`; empty while unknown.
+    /// The `--keep` policy: `all`, `pinned` or `tagged`. Empty while unknown.
     pub keeps: String,
-    /// Its tags.
+    /// The node's tags.
     pub tags: Vec<String>,
 }

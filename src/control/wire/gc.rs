@@ -1,40 +1,40 @@
-//! What `cellfs gc` tells: what a volume's repository took before and after.
+//! The results of `cellfs gc` and `cellfs scrub`.
 
 use serde::{Deserialize, Serialize};
 
-/// What was done to one volume.
+/// The result of compacting a volume's repository.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Gathered {
     /// The volume's name.
     pub volume: String,
-    /// What there was.
+    /// The size before compaction.
     pub before: Kept,
-    /// What there is.
+    /// The size after compaction.
     pub after: Kept,
-    /// How long it took.
+    /// The duration.
     pub seconds: f64,
 }
 
-/// What a repository holds.
+/// The size of a repository.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Kept {
-    /// Packs.
+    /// Number of packs.
     pub packs: u64,
-    /// Objects in them; one that is in two packs counts twice.
+    /// Number of packed objects, counting duplicates.
     pub objects: u64,
     /// Bytes on the disk, with indexes.
     pub bytes: u64,
 }
 
-/// What was read of a volume's large files.
+/// The result of verifying a volume's large files.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Scrubbed {
-    /// Its name.
+    /// The volume's name.
     pub volume: String,
-    /// Bytes that were read.
+    /// Bytes read.
     pub bytes: u64,
-    /// Pieces that were damaged, and are not here any more.
+    /// Number of damaged chunks, now marked as missing.
     pub damaged: u64,
-    /// How long it took.
+    /// The duration.
     pub seconds: f64,
 }

@@ -1,50 +1,50 @@
-//! Bytes by their ids: what is asked for, and what is told of them.
+//! Messages for storing and reading content by id.
 
 use serde::{Deserialize, Serialize};
 
 use crate::base::cid::Cid;
 use crate::base::id::VolumeName;
 
-/// Where bytes are to be kept. They follow the request, as [`crate::control::flow`] says.
+/// Stores the content following the request, framed by [`crate::control::byte_stream`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AddTo {
-    /// In which volume; in the node's own default when absent.
+    /// The volume. Defaults to the node's volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume: Option<VolumeName>,
 }
 
-/// Bytes that somebody means.
+/// Identifies content by volume and id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ObjectOf {
-    /// Of which volume; of the node's own default when absent.
+    /// The volume. Defaults to the node's volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume: Option<VolumeName>,
-    /// Which.
+    /// The content id.
     pub id: Cid,
 }
 
-/// What is kept and durable.
+/// Confirms durably stored content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Added {
-    /// Its id.
+    /// The content id.
     pub id: Cid,
-    /// Its length in bytes.
+    /// The length in bytes.
     pub length: u64,
 }
 
-/// What is known of bytes.
+/// The metadata of a file or git object.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Object {
-    /// Their id.
+    /// The content id.
     pub id: Cid,
-    /// `file`, or of a git object `blob`, `tree`, `commit` or `tag`.
+    /// `file`, or a git object type: `blob`, `tree`, `commit` or `tag`.
     pub kind: String,
-    /// How many there are.
+    /// The length in bytes.
     pub length: u64,
-    /// How many of them are on this node.
+    /// The bytes stored on the node.
     pub length_here: u64,
-    /// Pieces that a file is kept in; null for a git object.
+    /// A file's chunk count. Null for a git object.
     pub pieces: Option<u64>,
-    /// How many of those are on this node.
+    /// Number of chunks stored on the node.
     pub pieces_here: Option<u64>,
 }

@@ -1,4 +1,4 @@
-//! What commands ask of the past and of conflicts, and the JSON that they print.
+//! Messages of the history and conflict commands.
 
 use std::path::PathBuf;
 
@@ -10,201 +10,201 @@ use crate::base::path::VolumePath;
 /// A path in a volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PathOf {
-    /// The volume; the node's own default when absent.
+    /// The volume. Defaults to the node's volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume: Option<VolumeName>,
     /// The path.
     pub path: VolumePath,
 }
 
-/// Which conflicts to list.
+/// Requests a page of the conflict list.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConflictsOf {
-    /// The volume; the node's own default when absent.
+    /// The volume. Defaults to the node's volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume: Option<VolumeName>,
-    /// Only those at or below this path.
+    /// Restricts the list to conflicts at or below the path.
     #[serde(default)]
     pub below: VolumePath,
-    /// So many are known already.
+    /// Number of conflicts to skip.
     #[serde(default)]
     pub skip: u64,
 }
 
-/// Some of the conflicts.
+/// A page of the conflict list.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Conflicts {
-    /// By path.
+    /// The conflicts, sorted by path.
     pub conflicts: Vec<Conflict>,
-    /// How many there are in all.
+    /// The total across pages.
     pub total: u64,
     /// Mistakes in `.gitattributes` files, and encodings that prevent a merge.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
 }
 
-/// A name that several versions claim.
+/// A path with several concurrent versions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Conflict {
-    /// Its path.
+    /// The conflicted path.
     pub path: VolumePath,
-    /// The version that has it; null when someone took the name away.
+    /// The version shown at the path. Null if the path was deleted.
     pub main: Option<Version>,
-    /// The others, as copies beside it.
+    /// The remaining versions, shown as conflict copies.
     pub copies: Vec<Version>,
 }
 
-/// One version of a file.
+/// A version of a conflicted file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Version {
-    /// Where its bytes are.
+    /// The path showing the version.
     pub path: VolumePath,
     /// `file`, `link` or `directory`.
     pub kind: String,
-    /// Id of the node that wrote it; empty if that is not known.
+    /// The author's node id. Empty if unknown.
     pub node: String,
-    /// That node's name; empty if that is not known.
+    /// The author's name. Empty if unknown.
     pub name: String,
-    /// When it was written, in seconds since 1970.
+    /// The write time in Unix seconds.
     pub time: i64,
-    /// Bytes.
+    /// The size in bytes.
     pub size: u64,
 }
 
-/// A conflict to settle.
+/// Resolves a conflict.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResolveOf {
-    /// Where.
+    /// The conflicted path.
     #[serde(flatten)]
     pub of: PathOf,
-    /// What to take.
+    /// The version to keep.
     pub take: Take,
 }
 
-/// Which version a conflict is settled with.
+/// The version chosen to resolve a conflict.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Take {
-    /// The one that has the name.
+    /// The version shown at the path.
     Main,
-    /// The copy of this name, in the same directory.
+    /// The named conflict copy in the same directory.
     Copy(VolumePath),
-    /// The one that this node wrote: its name, or the start of its id.
+    /// The version written by a node, given by name or id prefix.
     Node(String),
-    /// What a person made of the versions that [`Checkout`] named.
+    /// The user's edit of a [`ConflictCheckout`].
     Edited {
-        /// A file that the node made.
+        /// The result file created by the node.
         file: PathBuf,
-        /// [`Checkout::seen`].
+        /// The value of [`ConflictCheckout::seen`].
         seen: String,
     },
 }
 
-/// Versions of a conflict as files, to be edited.
+/// A conflict's versions, exported to files for editing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Checkout {
-    /// What there is.
+    /// The conflict.
     pub conflict: Conflict,
-    /// A directory that the caller removes.
+    /// A temporary directory, to be removed by the caller.
     pub dir: PathBuf,
-    /// In it, a file for each version: that of the name, if there is one, then the copies.
+    /// A file in `dir` per version: the main version, if any, then the copies.
     pub files: Vec<PathBuf>,
-    /// In it, an empty file for the result.
+    /// An empty file in `dir` for the result.
     pub result: PathBuf,
-    /// Tells these versions from others.
+    /// A fingerprint of the versions, for detecting concurrent changes.
     pub seen: String,
 }
 
-/// A path to bring back.
+/// Restores an earlier state of a path.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreOf {
-    /// Where.
+    /// The path to restore.
     #[serde(flatten)]
     pub of: PathOf,
-    /// As of when: a time, a commit, a branch or a tag.
+    /// The source state: a time, a commit, a branch or a tag.
     pub at: String,
 }
 
-/// What was done.
+/// The result of `resolve` or `restore`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Changed {
     /// The path.
     pub path: VolumePath,
-    /// The content commit that it is in; null if nothing was to be done.
+    /// The new content commit. Null if nothing changed.
     pub commit: Option<String>,
-    /// Files, links and directories that came back.
+    /// Number of recreated files, links and directories.
     pub made: u64,
-    /// Those that were there and became what they had been.
+    /// Number of modified entries.
     pub changed: u64,
-    /// Those that ended.
+    /// Number of removed entries.
     pub removed: u64,
 }
 
-/// Merges to list.
+/// The parameters of `cellfs merges`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MergesOf {
-    /// The volume; the node's own default when absent.
+    /// The volume. Defaults to the node's volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume: Option<VolumeName>,
-    /// At most so many.
+    /// The maximum number of merges.
     pub limit: u32,
 }
 
-/// What merges did.
+/// A list of automatic merges.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Merges {
-    /// The latest first.
+    /// The merges, newest first.
     pub merges: Vec<Merge>,
-    /// Whether all of history was looked at, or as many were found as asked for.
+    /// Whether the search covered the whole history or reached the limit.
     pub complete: bool,
 }
 
-/// What a merge made of two changes.
+/// An automatic merge of concurrent changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Merge {
-    /// `text`: edits of one file are both in it. `directory`: directories of one name are one.
-    /// `copy`: one version has the name, others are conflict copies.
+    /// `text`: edits of a file were combined. `directory`: directories with the same name were
+    /// united. `copy`: a version keeps the name and the rest became conflict copies.
     pub what: String,
-    /// Where.
+    /// The merged path.
     pub path: VolumePath,
-    /// When the later of the changes was made, in seconds since 1970.
+    /// The time of the later change, in Unix seconds.
     pub time: i64,
     /// The changes.
     pub sides: Vec<Side>,
 }
 
-/// One of the changes that came together.
+/// A change taking part in a merge.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Side {
-    /// Id of the node that made it.
+    /// The author's node id.
     pub node: String,
-    /// Its name; empty if that is not known.
+    /// The author's name. Empty if unknown.
     pub name: String,
-    /// When, in seconds since 1970.
+    /// The time of the change, in Unix seconds.
     pub time: i64,
-    /// The commit at which the path shows this side alone.
+    /// The commit showing only this side at the path.
     pub commit: String,
-    /// The command that brings this side back.
+    /// The command restoring this side.
     pub undo: String,
 }
 
 /// Two states of a path to compare.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiffOf {
-    /// Where.
+    /// The path to compare.
     #[serde(flatten)]
     pub of: PathOf,
-    /// The one: a time, a commit, a branch or a tag.
+    /// The old state: a time, a commit, a branch or a tag.
     pub a: String,
-    /// The other.
+    /// The new state.
     pub b: String,
 }
 
-/// Two states of a path as files, to be compared.
+/// Two states of a path, exported to files for comparison.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Differing {
-    /// A directory that the caller removes; below it, `a/PATH` and `b/PATH`.
+    /// A temporary directory holding `a/PATH` and `b/PATH`, to be removed by the caller.
     pub dir: PathBuf,
-    /// Files that differ. One that is on one side only is not on the other.
+    /// The differing files. An added or deleted file is exported on a single side.
     pub paths: Vec<VolumePath>,
 }

@@ -1,4 +1,4 @@
-//! Each rule by itself.
+//! A test per protocol rule.
 
 use std::collections::BTreeSet;
 
@@ -90,7 +90,7 @@ fn is_on(m: &mut Machine, peer: u32, attempt: u64, on: bool) -> Out {
     m.handle(input, 0)
 }
 
-/// Asked, looked at, found sound, promised.
+/// Runs a request and a successful check, and asserts a promise.
 fn promises(m: &mut Machine, peer: u32, file: File, attempt: u64) {
     assert_eq!(
         asked(m, peer, file, attempt, 0),
@@ -160,7 +160,7 @@ fn a_copy_may_go_as_soon_as_so_many_promised_as_are_wanted() {
     assert_eq!(out, [ask(1, 1), ask(2, 1), ask(3, 1)]);
     assert!(m.is_on(&F) && !m.is_on(&8));
     assert_eq!(answered(&mut m, 1, 1, true, 0), []);
-    // Who says it twice is one, and who was not asked is none.
+    // Duplicate and unsolicited promises do not count.
     assert_eq!(answered(&mut m, 1, 1, true, 0), []);
     assert_eq!(answered(&mut m, 9, 1, true, 0), [release(9, 1)]);
     assert_eq!(answered(&mut m, 3, 1, true, 0), [go(1)]);
@@ -186,7 +186,7 @@ fn a_peer_counts_once_however_often_it_is_named() {
 
 #[test]
 fn a_node_promises_nothing_to_itself() {
-    // It does not know which it is, and need not.
+    // The state machine does not need to know the local node's id.
     let mut m = new();
     assert_eq!(let_go(&mut m, F, 1, 1, &[0, 1]), [ask(0, 1), ask(1, 1)]);
     assert_eq!(asked(&mut m, 0, F, 1, 0), [answer(0, F, 1, false)]);
@@ -223,7 +223,7 @@ fn what_cannot_be_reached_any_more_is_over_and_all_who_were_asked_hear_it() {
     assert_eq!(out.remove(0), kept(1, Why::Under(1, 2)));
     assert_eq!(out, over);
     assert!(!m.is_on(&F));
-    // The file can be let go of by another.
+    // A new attempt can start.
     assert_eq!(let_go(&mut m, F, 2, 1, &[1]), [ask(1, 2)]);
 }
 
@@ -236,12 +236,12 @@ fn an_attempt_past_its_time_is_over() {
     let out = m.handle(Input::Tick, UNTIL + 1);
     let over = [kept(1, Why::Under(1, 2)), release(1, 1), release(2, 1)];
     assert_eq!(out, over);
-    // Also when the last promise comes before the tick.
+    // A late promise fails the attempt even before the next tick.
     let mut m = new();
     let_go(&mut m, F, 1, 1, &[1]);
     let out = answered(&mut m, 1, 1, true, UNTIL + 1);
     assert_eq!(out, [kept(1, Why::Under(1, 1)), release(1, 1)]);
-    // One that begins too late asks nobody.
+    // An attempt starting after the deadline sends no requests.
     let input = Input::LetGo {
         file: F,
         attempt: 3,
@@ -323,7 +323,7 @@ fn a_promise_is_made_on_a_sound_copy_and_noted_before_it_is_told() {
     assert_eq!(m.promised_to(&8), []);
     asked(&mut m, 3, F, 7, 0);
     assert_eq!(checked(&mut m, 3, F, 7, false), [answer(3, F, 7, false)]);
-    // Nobody asked for it.
+    // An unrequested check yields no promise.
     assert_eq!(checked(&mut m, 4, F, 8, true), [answer(4, F, 8, false)]);
     assert_eq!(m.promised_to(&F), [id(1), id(2)]);
 }
@@ -348,7 +348,7 @@ fn what_is_promised_to_anybody_stays() {
     assert_eq!(let_go(&mut m, F, 1, 1, &[1, 2, 3]), stays);
     assert_eq!(let_go(&mut m, F, 1, 1, &[4]), stays);
     assert!(!m.is_on(&F));
-    // Also after a restart.
+    // The promise survives a restart.
     let mut m = Copies::new(m.promises().clone());
     assert_eq!(let_go(&mut m, F, 1, 1, &[1]), stays);
 }
@@ -374,13 +374,13 @@ fn what_a_check_saw_before_an_attempt_counts_for_nothing() {
     assert_eq!(checked(&mut m, 2, F, 5, true), [answer(2, F, 5, false)]);
     let out = checked(&mut m, 2, 8, 5, true);
     assert_eq!(out, [Output::Note, answer(2, 8, 5, true)], "another file");
-    // Also when the attempt is over by then.
+    // The check stays invalid after the attempt has ended.
     let mut m = new();
     asked(&mut m, 2, F, 5, 0);
     let_go(&mut m, F, 1, 1, &[1]);
     answered(&mut m, 1, 1, true, 0);
     done(&mut m, F, 1);
-    // He asks again: two checks of one attempt could not be told apart.
+    // A repeated request is refused, because two checks for an attempt would be indistinguishable.
     assert_eq!(asked(&mut m, 2, F, 5, 0), [answer(2, F, 5, false)]);
     assert_eq!(checked(&mut m, 2, F, 5, true), [answer(2, F, 5, false)]);
     assert_eq!(m.promised_to(&F), []);
@@ -465,7 +465,7 @@ fn an_attempt_that_is_over_and_asks_late_takes_nothing_from_the_one_that_is_on()
     assert_eq!(is_on(&mut m, 1, 6, true), []);
     assert_eq!(checked(&mut m, 1, F, 5, true), [answer(1, F, 5, false)]);
     assert_eq!(m.promises()[&F], [(id(1), 6)].into());
-    // The same by two checks, of which the first is slow.
+    // A slow check for the old attempt does not displace the promise either.
     let mut m = new();
     asked(&mut m, 1, F, 5, 0);
     promises(&mut m, 1, F, 6);
@@ -480,7 +480,7 @@ fn a_promise_takes_the_place_of_one_that_is_over() {
     let now = 60_000;
     let out = asked(&mut m, 1, F, 6, now);
     assert_eq!(out, [inquire(1, 5), check(1, F, 6)]);
-    // He is not asked the same at each question.
+    // Inquiries are rate-limited.
     assert_eq!(asked(&mut m, 1, F, 7, now + 1), [check(1, F, 7)]);
     assert_eq!(m.handle(Input::Tick, now + INQUIRE_MS - 1), []);
     assert_eq!(is_on(&mut m, 1, 5, false), [Output::Note]);
@@ -535,7 +535,7 @@ fn who_is_no_member_is_promised_nothing_and_does_not_count() {
     let out = m.handle(Input::Gone(id(3)), 0);
     assert_eq!(out, [kept(1, Why::Under(1, 2)), release(2, 1)]);
 
-    // What may go already goes.
+    // An approved attempt stays approved.
     let mut m = new();
     let_go(&mut m, F, 1, 1, &[1, 2]);
     answered(&mut m, 1, 1, true, 0);
@@ -551,7 +551,7 @@ fn so_many_checks_are_under_way() {
         assert_eq!(asked(&mut m, n, F, 5, 0), [check(n, F, 5)]);
     }
     assert_eq!(asked(&mut m, 99, 8, 5, 0), [answer(99, 8, 5, false)]);
-    // Those that count for nothing any more are under way, too.
+    // Invalidated checks count against the limit.
     released(&mut m, 3, 5);
     assert_eq!(asked(&mut m, 99, 8, 5, 0), [answer(99, 8, 5, false)]);
     checked(&mut m, 3, F, 5, true);
@@ -570,7 +570,7 @@ fn so_many_promises_stand_and_all_are_asked_about_in_turn() {
     let no = [answer(3, most, 5, false)];
     assert_eq!(checked(&mut m, 3, most, 5, true), no, "the last is taken");
     assert_eq!(asked(&mut m, 3, most, 5, 0), no);
-    // Who has one may ask again.
+    // A peer holding a promise may repeat the request.
     assert_eq!(asked(&mut m, 2, most, 5, 0), [check(2, most, 5)]);
     checked(&mut m, 2, most, 5, true);
     let mut met = BTreeSet::new();
@@ -583,7 +583,7 @@ fn so_many_promises_stand_and_all_are_asked_about_in_turn() {
         }));
     }
     assert_eq!(met.len(), PROMISES_MAX);
-    // There is room again.
+    // A release frees capacity.
     released(&mut m, 1, 5);
     promises(&mut m, 3, most, 5);
 }

@@ -1,5 +1,5 @@
-//! Worlds by their seeds. Copies never get fewer than are wanted by letting go; when nothing goes
-//! wrong any more no promise stays, and whoever may let go does.
+//! Seeded simulations. Safety: drops never reduce the copies below the requirement. Liveness: once
+//! faults stop, every promise ends and every permitted drop happens.
 
 use super::Chance;
 use super::world::{Plan, Seen, World};
@@ -8,7 +8,7 @@ fn set(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
-/// Two nodes with the only copies, which both want to let go of at once.
+/// The holders of the only two copies try to drop simultaneously.
 fn two(seed: u64) -> Plan {
     let mut c = Chance(seed);
     Plan {
@@ -26,7 +26,7 @@ fn two(seed: u64) -> Plan {
     }
 }
 
-/// All sorts.
+/// A random mix of cell sizes and faults.
 fn mixed(seed: u64) -> Plan {
     let mut c = Chance(seed);
     let nodes = 2 + c.index(6);
@@ -86,12 +86,12 @@ fn of_two_who_let_go_of_the_last_two_copies_one_keeps_his() {
     let (count, seeds) = seeds(2000);
     let mut all = Seen::default();
     for seed in seeds {
-        let name = "of_two_who_let_go_of_the_last_two_copies_one_keeps_his";
+        let name = "concurrent_drops_keep_the_last_copy";
         let seen = run(seed, two, name);
         assert_eq!(seen.left, [1], "seed {seed}");
         add(&mut all, &seen);
     }
-    // What is to be met is met.
+    // Check that the seeds cover the interesting cases.
     if count >= 2000 {
         assert_eq!(all.let_go, count);
         let met = [all.kept, all.promised];
@@ -110,7 +110,7 @@ fn whatever_goes_wrong_enough_copies_stay_and_who_may_lets_go() {
     let (count, seeds) = seeds(500);
     let mut all = Seen::default();
     for seed in seeds {
-        let name = "whatever_goes_wrong_enough_copies_stay_and_who_may_lets_go";
+        let name = "drops_are_safe_and_live_under_random_faults";
         add(&mut all, &run(seed, mixed, name));
     }
     if count >= 500 {

@@ -1,7 +1,7 @@
-//! Several nodes in one thread, in virtual time, each with a disk: messages that are lost, late,
-//! twice and out of order, cuts of one way and of both, crashes at any moment, nodes that get
-//! their copy back, nodes that are forgotten. After each event is looked whether what was allowed
-//! is still covered by promises, and at each copy that goes whether enough are left.
+//! Simulates several nodes with disks in virtual time on a single thread. Models lost, late,
+//! duplicated and reordered messages, one-way and two-way partitions, crashes, refetched copies and
+//! forgotten nodes. After every event, approved drops must be covered by promises. After every
+//! drop, enough copies must remain.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
@@ -13,42 +13,42 @@ use crate::copies::{Copies, Input, Output, Promises};
 type File = u8;
 
 const SECOND: u64 = 1000;
-/// Time after which all has to be quiet when nothing goes wrong any more.
+/// Time allowed for settling after the faults stop.
 const PATIENCE: u64 = 400 * SECOND;
 
-/// What a world is like.
+/// The parameters of a simulation.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Plan {
     pub(super) nodes: usize,
     pub(super) files: u8,
-    /// How many hold each file at first.
+    /// Initial number of copies per file.
     pub(super) holders: usize,
     pub(super) wanted: u32,
-    /// How long things go wrong.
+    /// Duration of the fault phase.
     pub(super) storm: u64,
-    /// One message in so many is lost, or comes twice; none if 0.
+    /// One in `n` messages is lost or, for `twice`, duplicated. Zero disables the fault.
     pub(super) lost: u64,
     pub(super) twice: u64,
-    /// One message, check, flush or deed in so many takes long.
+    /// One in `n` messages, checks, flushes and drops is slow.
     pub(super) late: u64,
     pub(super) cuts: u64,
     pub(super) crashes: u64,
     pub(super) fetches: u64,
-    /// Up to three.
+    /// Number of nodes to forget, at most three.
     pub(super) forgotten: u64,
 }
 
 #[derive(Debug)]
 enum Event {
-    /// A node hears something, or is told of what it began itself, if this is its run.
+    /// A local input, discarded if the node has restarted since.
     Hears(usize, u64, Input<File>),
-    /// The same from another node, whatever its run.
+    /// A message from a peer, delivered even after a restart.
     Comes {
         to: usize,
         from: usize,
         said: Input<File>,
     },
-    /// What a node promised is on its disk, and it goes on with what stood behind that.
+    /// The promises are durable, and the node executes the remaining outputs.
     Flushed {
         node: usize,
         run: u64,
@@ -56,9 +56,9 @@ enum Event {
         promises: Promises<File>,
         rest: Vec<Output<File>>,
     },
-    /// What may be let go of goes.
+    /// An approved drop is executed.
     Goes(usize, u64, File),
-    /// A node wants to let go.
+    /// A node starts a drop attempt.
     Tries(usize, File),
     Tick(usize, u64),
     Crash(usize),
@@ -67,16 +67,16 @@ enum Event {
     Link(usize, usize),
     Fetch(usize, File),
     Forget(usize),
-    /// A node hears that another is no member any more.
+    /// A node learns of a member's removal.
     Learns(usize, usize),
     Calm,
 }
 
-/// What a node was told it may do.
+/// An approved drop, not yet executed.
 #[derive(Debug)]
 struct Going {
     attempt: u64,
-    /// Whom it took for members then.
+    /// The members known to the node at approval.
     members: BTreeSet<usize>,
 }
 
@@ -84,7 +84,7 @@ struct Node {
     copies: Copies<File>,
     is_up: bool,
     run: u64,
-    /// Its clock is so far ahead.
+    /// The node's clock offset.
     ahead: u64,
     version: u64,
     disk: Promises<File>,
@@ -95,7 +95,7 @@ struct Node {
     going: BTreeMap<File, Going>,
 }
 
-/// What happened in a world, to see that something did.
+/// Counters for checking the simulation's coverage.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(super) struct Seen {
     pub(super) let_go: u64,
@@ -104,7 +104,7 @@ pub(super) struct Seen {
     pub(super) crashes_while_going: u64,
     pub(super) asked_beside_another: u64,
     pub(super) inquired: u64,
-    /// Of each file, how many hold it in the end.
+    /// Final number of copies per file.
     pub(super) left: Vec<usize>,
 }
 
@@ -119,7 +119,7 @@ pub(super) struct World {
     forgotten: BTreeSet<usize>,
     is_calm: bool,
     pub(super) seen: Seen,
-    /// What went on, if somebody watches.
+    /// The event trace, if enabled.
     pub(super) trace: Option<String>,
 }
 
@@ -197,7 +197,7 @@ impl World {
             let at = self.chance.below(storm);
             let back = at + self.chance.below(storm);
             let both = self.chance.one_in(2);
-            // All of one node, or a single way.
+            // Cut either every link of the node or a single link.
             let alone = self.chance.one_in(3);
             for other in (0..nodes).filter(|n| *n == b || alone) {
                 for way in [(a, other), (other, a)]
@@ -234,7 +234,7 @@ impl World {
         self.queue.insert((at, self.queued), event);
     }
 
-    /// How long something takes: mostly not long.
+    /// Returns a random delay, usually short.
     fn while_it_takes(&mut self) -> u64 {
         if !self.is_calm && self.plan.late > 0 && self.chance.one_in(self.plan.late) {
             let long = self.chance.one_of(&[SECOND, 5 * SECOND, self.plan.storm]);
@@ -248,7 +248,7 @@ impl World {
         !self.is_calm && one_in > 0 && self.chance.one_in(one_in)
     }
 
-    /// Runs until all is quiet.
+    /// Runs until the simulation settles.
     pub(super) fn run(&mut self) -> Result<(), String> {
         while let Some(((at, _), event)) = self.queue.pop_first() {
             self.now = at;
@@ -282,7 +282,7 @@ impl World {
             .map(|(_, node)| node)
     }
 
-    /// Nothing is on or promised, and nobody wants to let go of what he may.
+    /// Returns whether no attempt, promise or permitted drop remains.
     fn is_quiet(&self) -> bool {
         let is_idle = |n: &Node| {
             let mut files = 0..self.plan.files;
@@ -297,7 +297,7 @@ impl World {
         self.members().all(is_idle) && (0..self.plan.files).all(is_settled)
     }
 
-    /// Whether a node keeps a file for an attempt of another, also if it crashes now.
+    /// Returns whether a node holds the file and a durable promise for the given attempt.
     fn keeps_for(&self, node: usize, file: File, who: usize, attempt: u64) -> bool {
         let n = &self.nodes[node];
         let has =
@@ -305,7 +305,7 @@ impl World {
         n.holds.contains(&file) && has(&n.disk) && (!n.is_up || has(n.copies.promises()))
     }
 
-    /// What holds after each event.
+    /// Checks the invariants after an event.
     fn look(&self) -> Result<(), String> {
         for (who, n) in self.nodes.iter().enumerate() {
             for f in n.copies.promises().keys() {
@@ -328,7 +328,7 @@ impl World {
         Ok(())
     }
 
-    /// A copy goes.
+    /// Drops a copy and checks the remaining count.
     fn let_go(&mut self, node: usize, file: File) -> Result<u64, String> {
         let going = self.nodes[node].going.remove(&file);
         let going = going.expect("it may");
@@ -479,7 +479,7 @@ impl World {
                     file,
                     attempt,
                 } => {
-                    // What it sees is what is there when it begins.
+                    // A check observes the state at its start.
                     let sound = self.nodes[node].holds.contains(&file);
                     let input = Input::Checked {
                         peer,
@@ -537,7 +537,7 @@ impl World {
                     } else {
                         self.while_it_takes()
                     };
-                    // Longer than any promise would be kept by a clock.
+                    // Sometimes delay the drop beyond any plausible promise timeout.
                     let is_slow = self.plan.late > 0 && self.goes_wrong(20);
                     let takes = takes + u64::from(is_slow) * self.chance.below(120 * SECOND);
                     self.may_crash_before(node, self.now + takes);
@@ -595,7 +595,7 @@ impl World {
         }
     }
 
-    /// Crashes come also when they hurt most.
+    /// Sometimes schedules a crash within a critical window.
     fn may_crash_before(&mut self, node: usize, at: u64) {
         if self.plan.crashes > 0 && self.goes_wrong(8) {
             let at = self.now + self.chance.below(at + 1 - self.now);
@@ -658,7 +658,7 @@ impl World {
         let going: Vec<File> = self.nodes[node].going.keys().copied().collect();
         for f in going {
             self.seen.crashes_while_going += 1;
-            // It was done, and the crash came before anybody heard of it.
+            // The drop completed just before the crash, without a release.
             if self.chance.one_in(2) {
                 self.let_go(node, f)?;
             }
@@ -698,7 +698,7 @@ impl World {
         }
     }
 
-    /// Nothing goes wrong from now on, and all hear what there is to hear.
+    /// Stops the faults, restarts the nodes and delivers pending membership changes.
     fn calm(&mut self) {
         self.is_calm = true;
         self.cut.clear();

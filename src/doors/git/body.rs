@@ -1,4 +1,4 @@
-//! A request's body: as sent or gunzipped, piece by piece, within a bound.
+//! Streams a request body, with optional gzip decoding and a size limit.
 
 use std::io::{self, Write};
 
@@ -7,23 +7,23 @@ use flate2::write::MultiGzDecoder;
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 
-/// Gunzipped in steps, so that a small piece cannot become a huge one at once.
+/// Compressed bytes per decoding step. Bounds the expansion of a compression bomb.
 const STEP: usize = 4 << 10;
 
-/// The bytes of a request.
+/// A decoded request body.
 pub(super) struct Input {
     body: Incoming,
     gzip: Option<MultiGzDecoder<Vec<u8>>>,
-    /// Sent but not yet gunzipped.
+    /// Received but not yet decoded.
     raw: Bytes,
-    /// Ready but not yet taken.
+    /// Decoded but not yet consumed.
     ready: BytesMut,
     left: u64,
     ended: bool,
 }
 
 impl Input {
-    /// At most `limit` bytes, after gunzipping.
+    /// Wraps `body`, allowing at most `limit` decoded bytes.
     pub(super) fn new(body: Incoming, gzip: bool, limit: u64) -> Self {
         Self {
             body,
@@ -35,7 +35,7 @@ impl Input {
         }
     }
 
-    /// The next piece; `None` at the end.
+    /// Returns the next buffer, or `None` at the end.
     pub(super) async fn next(&mut self) -> io::Result<Option<Bytes>> {
         if self.ready.is_empty() {
             self.fill().await?;
@@ -53,7 +53,7 @@ impl Input {
         Ok(&mut self.ready)
     }
 
-    /// Adds at least a byte to what is ready, unless the end is reached.
+    /// Decodes at least another byte, unless the body has ended.
     async fn fill(&mut self) -> io::Result<()> {
         let before = self.ready.len();
         while self.ready.len() == before && !self.ended {

@@ -1,7 +1,7 @@
-//! One git process for one request: fed from the request, drained into the answer.
+//! Runs a git process per request, piping the request to stdin and stdout to the response.
 //!
-//! The process leads a group of its own; when the client goes, stalls or errs, its input
-//! ends, its hooks are refused, and soon after the group is killed.
+//! git runs in a separate process group. If the client disconnects, stalls or fails, the gateway
+//! closes stdin, refuses the hooks and then kills the group.
 
 use std::io;
 use std::path::Path;
@@ -21,18 +21,18 @@ use super::body::Input;
 use super::session::Session;
 use super::{GitDoor, hook, repo};
 
-/// Neither side moves a byte for so long: the client is taken for gone.
+/// A client idle in both directions for this long counts as disconnected.
 const STALL: Duration = Duration::from_secs(300);
-/// From each way of ending a process to the next, rougher one.
+/// Delay between shutdown steps: closed stdin, SIGTERM, SIGKILL.
 const GRACE: Duration = Duration::from_secs(5);
-/// For a client that still sends what git no longer reads.
+/// Time spent draining the request after git has finished.
 const LINGER: Duration = Duration::from_secs(10);
 /// Size of a read from git.
 const PIECE: usize = 64 << 10;
-/// Pieces between git and a slow client.
+/// Number of buffers queued between git and a slow client.
 const PIECES: usize = 4;
 
-/// What to run.
+/// The arguments and resources of a git process.
 pub(super) struct Run<'a> {
     pub(super) args: &'a [&'a str],
     pub(super) repo: &'a Path,
@@ -43,10 +43,10 @@ pub(super) struct Run<'a> {
     pub(super) permit: OwnedSemaphorePermit,
 }
 
-/// Pieces of git's output; an error when it failed.
+/// The stdout of git, followed by an error if git fails.
 pub(super) type Output = Receiver<io::Result<Bytes>>;
 
-/// Starts git; it runs to its end, or until the output is dropped.
+/// Spawns git. Dropping the output terminates the process.
 pub(super) fn start(run: Run<'_>, input: Option<Input>) -> io::Result<Output> {
     let mut command = repo::git();
     command
@@ -79,7 +79,7 @@ pub(super) fn start(run: Run<'_>, input: Option<Input>) -> io::Result<Output> {
     tokio::spawn(async move {
         let kept = run.permit;
         if let Err(error) = drive(group, input, &send).await {
-            tracing::debug!(%error, "a git process was cut short");
+            tracing::debug!(%error, "git process failed or was aborted");
             let _ = tokio::time::timeout(LINGER, send.send(Err(error))).await;
         }
         drop(kept);
@@ -87,7 +87,7 @@ pub(super) fn start(run: Run<'_>, input: Option<Input>) -> io::Result<Output> {
     Ok(output)
 }
 
-/// A git process and its children.
+/// A git process and any child processes.
 struct Group {
     child: Child,
     group: Option<Pid>,
@@ -95,12 +95,12 @@ struct Group {
 }
 
 impl Group {
-    /// Ends it before its time. Its standard input is closed by now.
+    /// Terminates the group. The caller has already closed stdin.
     async fn end(mut self, stdout: Option<ChildStdout>) {
         let push = self.push.take().and_then(Session::stop);
         if push.is_some() {
-            // A receive-pack that a signal ends leaves its quarantine behind; one whose
-            // input ends, or whose hook is refused, does not. It must be able to say so.
+            // receive-pack cleans up the quarantine after EOF or a refused hook, but not after a
+            // signal. Drain stdout so git can report the failure and exit.
             let _ = tokio::time::timeout(GRACE, async {
                 if let Some(mut stdout) = stdout {
                     let _ = tokio::io::copy(&mut stdout, &mut tokio::io::sink()).await;
@@ -127,7 +127,7 @@ impl Group {
     }
 }
 
-/// When a byte last moved.
+/// Tracks the time of the last transferred byte.
 #[derive(Clone)]
 struct Pulse {
     begin: Instant,
@@ -150,7 +150,7 @@ impl Pulse {
         self.last_ms.store(self.now_ms(), Ordering::Relaxed);
     }
 
-    /// Returns when none did for [`STALL`].
+    /// Resolves after [`STALL_TIMEOUT`] without progress.
     async fn stalled(&self) {
         let limit = u64::try_from(STALL.as_millis()).unwrap_or(u64::MAX);
         loop {
@@ -184,12 +184,12 @@ async fn drive(
                     }
                 }
                 done = &mut drain => break done,
-                () = send.closed() => break Err(io::Error::other("the client has gone")),
+                () = send.closed() => break Err(io::Error::other("the client disconnected")),
                 () = pulse.stalled() => break Err(io::ErrorKind::TimedOut.into()),
             }
         };
         if done.is_ok() && !fed {
-            // An answer cut off while the client sends would never be read.
+            // A client still sending would miss the response if the connection closed now.
             let _ = tokio::time::timeout(LINGER, feed).await;
         }
         done
@@ -206,7 +206,7 @@ async fn drive(
     }
 }
 
-/// Request to git. When git has read enough, the rest is read and dropped.
+/// Copies the request to git, discarding the remainder once git closes stdin.
 async fn feed(
     input: Option<Input>,
     mut stdin: Option<ChildStdin>,
@@ -227,7 +227,7 @@ async fn feed(
     Ok(())
 }
 
-/// git to answer.
+/// Copies git's output to the response.
 async fn drain(
     stdout: Option<&mut ChildStdout>,
     send: &Sender<io::Result<Bytes>>,
@@ -245,12 +245,12 @@ async fn drain(
         pulse.beat();
         send.send(Ok(buffer.split().freeze()))
             .await
-            .map_err(|_| io::Error::other("the client has gone"))?;
+            .map_err(|_| io::Error::other("the client disconnected"))?;
         pulse.beat();
     }
 }
 
-/// What git says on standard error goes to the log, line by line, each bounded.
+/// Logs git's stderr in lines of bounded length.
 async fn log(stderr: impl tokio::io::AsyncRead + Unpin) {
     let mut lines = BufReader::new(stderr);
     loop {

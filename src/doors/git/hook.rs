@@ -1,7 +1,7 @@
-//! The hooks' side: what `cellfs hook` does when git runs it during a push.
+//! Implements `cellfs hook`, run by git during a push.
 //!
-//! Blocking, one question and one answer over the door's `hook.sock`. When the node is not
-//! there, or no longer knows the push, the hook fails and with it the push.
+//! The hook makes a single blocking request over the gateway's `hook.sock`. The hook, and thus the
+//! push, fails if the node is unreachable or the push session has ended.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -12,16 +12,16 @@ use serde::{Deserialize, Serialize};
 use super::pkt::{self, Pkt};
 use crate::control::socket::SocketPath;
 
-/// Environment of the hook: the directory of `hook.sock`.
+/// Environment variable holding the directory of `hook.sock`.
 pub(super) const ENV_DIR: &str = "CELLFS_HOOK_DIR";
-/// Environment of the hook: the secret of the push.
+/// Environment variable holding the secret key of the push session.
 pub(super) const ENV_PUSH: &str = "CELLFS_PUSH";
-/// Name of the socket in the door's directory.
+/// Name of the socket in the gateway's directory.
 pub(super) const SOCKET_NAME: &str = "hook.sock";
-/// Longest question or answer, in bytes: some 400,000 refs.
+/// Maximum size of a request or reply. Enough for about 400,000 refs.
 pub(super) const LINE_BYTES_MAX: u64 = 64 << 20;
 
-/// Which hook asks.
+/// The calling hook.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum Which {
@@ -31,7 +31,7 @@ pub(super) enum Which {
     ProcReceive,
 }
 
-/// What a hook asks.
+/// A request from a hook to the node.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Question {
     pub(super) push: String,
@@ -42,29 +42,30 @@ pub(super) struct Question {
     pub(super) updates: Vec<(String, String, String)>,
 }
 
-/// What it is told.
+/// The node's reply to a hook.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Reply {
-    /// Why nothing is accepted.
+    /// The reason for rejecting the whole push.
     pub(super) refused: Option<String>,
-    /// For each update why it is not accepted, or null.
+    /// The rejection reason per update, or null if accepted.
     pub(super) verdicts: Vec<Option<String>>,
 }
 
-/// Why a hook failed. Its text is shown to the person who pushes.
+/// A hook failure. git shows the message to the pushing user.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum HookError {
-    /// Run by hand, or by a receive-pack that is not ours.
+    /// The hook was run manually or by a receive-pack outside cellfs.
     #[error(
-        "this hook runs only during a push through cellfs: push to what `cellfs url --write` prints"
+        "this hook runs only during a push through cellfs: push to the URL printed by `cellfs \
+         url --write`"
     )]
     NotOurs,
-    /// The node cannot be asked.
-    #[error("the node cannot be asked: {0}")]
+    /// The node is unreachable.
+    #[error("cannot reach the cellfs node: {0}")]
     Node(#[source] io::Error),
-    /// git said something unexpected.
-    #[error("git cannot be understood: {0}")]
+    /// git violated the hook protocol.
+    #[error("unexpected input from git: {0}")]
     Git(#[source] io::Error),
     /// The node refuses the push.
     #[error("{0}")]
@@ -88,10 +89,10 @@ fn update(line: &[u8]) -> io::Result<(String, String, String)> {
     }
 }
 
-/// The `pre-receive` hook.
+/// Runs the `pre-receive` hook.
 ///
 /// # Errors
-/// When the push is refused, or nobody can be asked.
+/// Fails if the node refuses the push or is unreachable.
 pub fn pre_receive() -> Result<(), HookError> {
     let lines = io::stdin().lock().split(b'\n');
     let updates = lines.map(|l| update(&l?)).collect::<io::Result<Vec<_>>>();
@@ -104,10 +105,10 @@ pub fn pre_receive() -> Result<(), HookError> {
     .map(drop)
 }
 
-/// The `proc-receive` hook: githooks(5), version 1.
+/// Runs the `proc-receive` hook (protocol version 1, see githooks(5)).
 ///
 /// # Errors
-/// When git is not understood, or nobody can be asked.
+/// Fails on protocol errors or if the node is unreachable.
 pub fn proc_receive() -> Result<(), HookError> {
     let (mut from, mut to) = (io::stdin().lock(), io::stdout().lock());
     let asked = read_push(&mut from, &mut to).map_err(HookError::Git)?;
@@ -139,7 +140,7 @@ fn read_push(from: &mut impl Read, to: &mut impl Write) -> io::Result<Asked> {
         None => (Some(hello.as_slice()), None),
     };
     if text(version.unwrap_or_default())?.trim_end() != "version=1" {
-        return Err(bad("another version of proc-receive than 1"));
+        return Err(bad("unsupported proc-receive version; expected 1"));
     }
     let features = text(features.unwrap_or_default())?;
     let has = |f: &str| features.split_ascii_whitespace().any(|x| x == f);
@@ -164,21 +165,21 @@ fn read_push(from: &mut impl Read, to: &mut impl Write) -> io::Result<Asked> {
     })
 }
 
-/// Lines up to a flush.
+/// Reads pkt-lines up to a flush packet.
 fn section(from: &mut impl Read) -> io::Result<Vec<Vec<u8>>> {
     let mut lines = Vec::new();
     loop {
         match pkt::read(from)? {
             Some(Pkt::Data(line)) => lines.push(line),
             Some(Pkt::Flush) => return Ok(lines),
-            None => return Err(bad("the end came early")),
+            None => return Err(bad("unexpected end of input")),
         }
     }
 }
 
 fn report(to: &mut impl Write, names: &[String], verdicts: &[Option<String>]) -> io::Result<()> {
     if names.len() != verdicts.len() {
-        return Err(bad("the node answered for other refs than asked"));
+        return Err(bad("the node returned the wrong number of ref results"));
     }
     for (name, verdict) in names.iter().zip(verdicts) {
         let line = match verdict {

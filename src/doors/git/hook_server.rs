@@ -1,5 +1,5 @@
-//! The node's side of the hooks: asks the host, and keeps what git does not keep: all or
-//! nothing, and objects durable before refs move.
+//! Answers hook requests by calling the host. Adds two guarantees missing from git: atomic pushes
+//! stay atomic, and objects are durable before refs move.
 
 use std::fs::File;
 use std::io;
@@ -18,7 +18,7 @@ use super::{GitHost, RefUpdate};
 use crate::base::id::Oid;
 use crate::control::socket::SocketPath;
 
-/// Time for a hook's question to come in.
+/// Timeout for reading a hook request.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Binds `hook.sock` in `dir` and answers hooks until the handle is dropped.
@@ -67,7 +67,7 @@ async fn serve(stream: UnixStream, host: &dyn GitHost, sessions: &Sessions) -> i
     write.write_all(&bytes).await
 }
 
-/// The reply, or why nothing of the push is accepted.
+/// Handles a hook request. An error rejects the whole push.
 async fn answer(
     question: Question,
     host: &dyn GitHost,
@@ -82,7 +82,7 @@ async fn answer(
         return Ok(Reply::default());
     }
     if question.atomic && push.announced != Some(updates.len()) {
-        // git leaves refs out that it refused itself, and asks for the rest all the same.
+        // git omits refs rejected by git's checks, but still runs the hook for the remaining refs.
         return Err("another ref of this atomic push was refused".to_owned());
     }
     sync_packs(&push).await?;
@@ -93,8 +93,8 @@ async fn answer(
     let asked = updates.len();
     let mut verdicts = host.push(&push.volume, updates, question.atomic).await;
     if verdicts.len() != asked {
-        tracing::error!(asked, got = verdicts.len(), "the host judged other refs");
-        verdicts.resize(asked, Err("the node did not judge this ref".to_owned()));
+        tracing::error!(asked, got = verdicts.len(), "the host returned the wrong number of ref results");
+        verdicts.resize(asked, Err("the node returned no result for this ref".to_owned()));
     }
     Ok(Reply {
         refused: None,
@@ -120,7 +120,7 @@ fn parse(updates: Vec<(String, String, String)>) -> Result<Vec<RefUpdate>, Strin
         .collect()
 }
 
-/// git has synced the packs; their names in the directory are synced here.
+/// Syncs the object directories. git syncs only the pack files.
 async fn sync_packs(push: &Push) -> Result<(), String> {
     let objects = push.repo.join("objects");
     let sync = move || {

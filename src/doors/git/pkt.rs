@@ -2,30 +2,30 @@
 
 use std::io::{self, Read, Write};
 
-/// Longest pkt-line with its length, in bytes.
+/// Maximum size of a pkt-line, including the length prefix.
 pub(super) const PKT_BYTES_MAX: usize = 65_520;
 
-/// One pkt-line.
+/// A decoded pkt-line.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Pkt {
     /// `0000`.
     Flush,
-    /// Its bytes, without the length.
+    /// The payload.
     Data(Vec<u8>),
 }
 
-/// What the first bytes of a stream tell of its first pkt-line.
+/// The result of peeking at the first pkt-line of a buffer.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum First<'a> {
-    /// Not all of it is here.
+    /// More data is needed.
     Partial,
-    /// A flush or another line without bytes, or no pkt-line at all.
+    /// A control packet such as flush, or invalid data.
     Special,
-    /// Its bytes, without the length.
+    /// The payload.
     Data(&'a [u8]),
 }
 
-/// Looks at the first pkt-line without taking it.
+/// Inspects the first pkt-line without consuming any input.
 pub(super) fn first(bytes: &[u8]) -> First<'_> {
     let Some(head) = bytes.get(..4) else {
         return First::Partial;
@@ -55,7 +55,7 @@ fn length(head: &[u8]) -> Option<usize> {
     (n <= PKT_BYTES_MAX).then_some(n)
 }
 
-/// Reads one; `None` at the end of the stream.
+/// Reads a pkt-line. Returns `None` at the end of the stream.
 pub(super) fn read(from: &mut impl Read) -> io::Result<Option<Pkt>> {
     let mut head = [0; 4];
     match from.read(&mut head)? {
@@ -73,7 +73,7 @@ pub(super) fn read(from: &mut impl Read) -> io::Result<Option<Pkt>> {
     }
 }
 
-/// Writes one.
+/// Writes a data pkt-line.
 pub(super) fn write(to: &mut impl Write, data: &[u8]) -> io::Result<()> {
     let n = data.len() + 4;
     if n > PKT_BYTES_MAX {

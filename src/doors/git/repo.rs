@@ -1,6 +1,6 @@
-//! Repositories as the git door needs them: bare, with their own settings and our hooks.
+//! Creates bare repositories with the settings and hooks required by the git gateway.
 //!
-//! Nothing here depends on the user's or the system's git configuration.
+//! User and system git configuration is ignored.
 
 use std::fs::{File, Permissions};
 use std::io::Write;
@@ -16,12 +16,12 @@ pub(super) const ENV_PROGRAM: &str = "CELLFS_HOOK_PROGRAM";
 /// File of our settings, included by the repository's `config`.
 const SETTINGS_NAME: &str = "cellfs.config";
 
-/// Settings of every repository that the door serves.
+/// Settings of every served repository.
 ///
-/// Refs are moved by the node alone (`procReceiveRefs`), and what git puts on disk is synced
-/// before (`fsync`, and `unpackLimit`, since loose objects are not). Pushed objects are
-/// checked as `fsck --strict` does, but for faults in old history that harm nobody: people
-/// push repositories that have them, and `fsck` here knows of the same exceptions.
+/// Only the node moves refs (`procReceiveRefs`), and git syncs the objects first (`fsync`;
+/// `unpackLimit` avoids unsynced loose objects). Pushed objects get the checks of `fsck --strict`,
+/// except for harmless defects common in old histories. `git fsck` is configured with the same
+/// exceptions.
 const SETTINGS: &str = "\
 # Written by cellfs at each start; changes here are lost.
 [core]
@@ -51,7 +51,7 @@ const SETTINGS: &str = "\
 	advertisePushOptions = true
 ";
 
-/// Faults that old repositories have, and that stay warnings.
+/// Defects common in old repositories, downgraded to warnings.
 const OLD_FAULTS: [&str; 8] = [
     "badTimezone",
     "badEmail",
@@ -63,7 +63,7 @@ const OLD_FAULTS: [&str; 8] = [
     "zeroPaddedFilemode",
 ];
 
-/// Why a repository cannot be had.
+/// Error from setting up a repository.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RepoError {
@@ -75,7 +75,7 @@ pub enum RepoError {
     Git {
         /// The repository.
         path: PathBuf,
-        /// What git said.
+        /// The stderr of git.
         why: String,
     },
     /// A file cannot be read or written.
@@ -83,12 +83,12 @@ pub enum RepoError {
     Io {
         /// The file.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying error.
         source: std::io::Error,
     },
 }
 
-/// git with an environment of our own.
+/// Builds a git command with a clean environment.
 pub(super) fn git() -> Command {
     let mut command = Command::new(git_program());
     command
@@ -100,7 +100,7 @@ pub(super) fn git() -> Command {
         .env("LC_ALL", "C")
         .env("GIT_CONFIG_NOSYSTEM", "1")
         .env("GIT_CONFIG_GLOBAL", "/dev/null")
-        // The state directory is ours, whoever owns it on disk.
+        // Trust the state directory regardless of file ownership.
         .env("GIT_CONFIG_COUNT", "1")
         .env("GIT_CONFIG_KEY_0", "safe.directory")
         .env("GIT_CONFIG_VALUE_0", "*")
@@ -118,21 +118,21 @@ pub(super) fn running_program(cellfs: &Path) -> PathBuf {
     }
 }
 
-/// The version of git, such as `2.47.3`.
+/// Returns the git version, such as `2.47.3`.
 ///
 /// # Errors
-/// When git is not installed.
+/// Fails if git is not installed.
 pub fn git_version() -> Result<String, RepoError> {
     let out = git().arg("--version").output().map_err(RepoError::NoGit)?;
     let text = String::from_utf8_lossy(&out.stdout);
     Ok(text.split(' ').nth(2).unwrap_or("").trim().to_owned())
 }
 
-/// Makes a bare repository with the branch `main`, unless it is there, and configures it.
-/// It appears whole, durable and configured, or not at all.
+/// Atomically and durably creates a configured bare repository with the branch `main`. Only
+/// reconfigures an existing repository.
 ///
 /// # Errors
-/// When git fails or the disk does.
+/// Fails on git or I/O errors.
 pub fn create(path: &Path, cellfs: &Path) -> Result<(), RepoError> {
     if path.join("HEAD").exists() {
         return configure(path, cellfs);
@@ -155,17 +155,17 @@ pub fn create(path: &Path, cellfs: &Path) -> Result<(), RepoError> {
     configure(&made, cellfs)?;
     sync_tree(&made).map_err(io(&made))?;
     match std::fs::rename(&made, path) {
-        // Somebody else was faster.
+        // A concurrent call created the repository first.
         Err(_) if path.join("HEAD").exists() => Ok(()),
         done => done.and_then(|()| sync(parent)).map_err(io(path)),
     }
 }
 
-/// Settings and hooks, durable; what is right already is left alone. `cellfs` is the program
-/// that the hooks run.
+/// Durably installs the settings and hooks, skipping up-to-date files. `cellfs` is the executable
+/// run by the hooks.
 ///
 /// # Errors
-/// When git fails or the disk does.
+/// Fails on I/O errors.
 pub fn configure(path: &Path, cellfs: &Path) -> Result<(), RepoError> {
     let mut settings = SETTINGS.to_owned();
     for section in ["receive \"fsck\"", "fsck"] {
@@ -178,7 +178,7 @@ pub fn configure(path: &Path, cellfs: &Path) -> Result<(), RepoError> {
     let config = path.join("config");
     let text = std::fs::read_to_string(&config).map_err(io(&config))?;
     if !text.contains(SETTINGS_NAME) {
-        // Not by `git config`, which renames a file that it has not synced.
+        // `git config` renames the file without an fsync, so write the file directly.
         let with = format!("{}\n[include]\n\tpath = {SETTINGS_NAME}\n", text.trim_end());
         changed |= put(&config, with.as_bytes(), 0o644)?;
     }
@@ -203,11 +203,11 @@ pub fn configure(path: &Path, cellfs: &Path) -> Result<(), RepoError> {
     Ok(())
 }
 
-/// Removes what git processes left behind that died with the machine: quarantines and
-/// unfinished packs. Only when no push runs, such as at a node's start.
+/// Removes quarantines and partial packs left by dead git processes. Must not run concurrently with
+/// a push.
 ///
 /// # Errors
-/// When the disk fails.
+/// Fails on I/O errors.
 pub fn sweep(path: &Path) -> Result<(), RepoError> {
     let objects = path.join("objects");
     for (dir, prefix) in [
@@ -229,7 +229,7 @@ pub fn sweep(path: &Path) -> Result<(), RepoError> {
                 false => std::fs::remove_file(&file),
             });
             match removed {
-                // Its maker, which outlived the node, removes it as well.
+                // An orphaned git process may be cleaning up concurrently.
                 Err(e) if e.kind() == std::io::ErrorKind::NotFound => {}
                 removed => removed.map_err(io(&file))?,
             }
@@ -249,8 +249,7 @@ fn run(path: &Path, command: &mut Command) -> Result<(), RepoError> {
     })
 }
 
-/// Writes a file whole or not at all, if it is not so already. Its directory is to be synced
-/// when it was written.
+/// Atomically writes a file if the content differs. On `true`, the caller must sync the directory.
 fn put(path: &Path, bytes: &[u8], mode: u32) -> Result<bool, RepoError> {
     if std::fs::read(path).is_ok_and(|old| old == bytes) {
         return Ok(false);
@@ -267,8 +266,8 @@ fn put(path: &Path, bytes: &[u8], mode: u32) -> Result<bool, RepoError> {
     };
     match write() {
         Err(e) if e.kind() == std::io::ErrorKind::StorageFull && path.exists() => {
-            // The next start will; what was there works as it did before.
-            tracing::warn!(path = %path.display(), error = %e, "not brought up to date");
+            // The old file still works, and the next start retries the update.
+            tracing::warn!(path = %path.display(), error = %e, "cannot bring the file up to date; keeping the old version");
             Ok(false)
         }
         done => done.map_err(io(path)),
@@ -279,7 +278,7 @@ fn sync(path: &Path) -> std::io::Result<()> {
     File::open(path)?.sync_all()
 }
 
-/// Syncs all files and directories of a small tree.
+/// Recursively syncs a small directory tree.
 fn sync_tree(dir: &Path) -> std::io::Result<()> {
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;

@@ -25,7 +25,7 @@ use crate::doors::http::{Body, answer, basic_password, stream, text, unauthorize
 const PREFIX_BYTES: usize = 64 << 10;
 /// How long a client may take to send that part, or the rest of a fetch request.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Largest request of a client that fetches, gunzipped: some 600,000 ids.
+/// Maximum decoded size of a fetch request. Enough for about 600,000 ids.
 const FETCH_BYTES_MAX: u64 = 32 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,12 +54,12 @@ impl Service {
     }
 }
 
-/// What a request is for.
+/// A parsed smart HTTP route.
 #[derive(Debug, PartialEq, Eq)]
 struct Target {
     volume: VolumeName,
     service: Service,
-    /// `info/refs`, not the service itself.
+    /// Whether the request is for `info/refs` instead of the service.
     refs: bool,
 }
 
@@ -87,7 +87,7 @@ fn target(method: &Method, path: &str, query: &str) -> Result<Target, Refused> {
     let not_found = || {
         refused(
             StatusCode::NOT_FOUND,
-            "nothing here: git repositories are at /VOLUME.git\n",
+            "not found: git repositories are at /VOLUME.git\n",
         )
     };
     let (volume, rest) = path
@@ -98,7 +98,7 @@ fn target(method: &Method, path: &str, query: &str) -> Result<Target, Refused> {
     let (service, refs, wanted) = match rest {
         "info/refs" => {
             let service = query.split('&').find_map(|p| p.strip_prefix("service="));
-            let dumb = "this is for smart git clients: info/refs?service=git-upload-pack\n";
+            let dumb = "only smart HTTP is supported: info/refs?service=git-upload-pack\n";
             let service = service
                 .and_then(Service::parse)
                 .filter(|service| *service != Service::UploadArchive)
@@ -108,7 +108,7 @@ fn target(method: &Method, path: &str, query: &str) -> Result<Target, Refused> {
         other => (Service::parse(other).ok_or_else(not_found)?, false, "POST"),
     };
     if !wanted.split(", ").any(|allowed| method == allowed) {
-        let why = format!("only {wanted} here\n");
+        let why = format!("method not allowed: use {wanted}\n");
         return Err(Box::new(with_allow(
             text(StatusCode::METHOD_NOT_ALLOWED, why),
             wanted,
@@ -140,7 +140,7 @@ async fn authorize(
     }
 }
 
-/// The list of refs, or with protocol 2 what the server can do.
+/// Advertises the refs or, with protocol v2, the capabilities.
 async fn info_refs(
     door: &GitDoor,
     request: &Request<Incoming>,
@@ -191,7 +191,7 @@ async fn info_refs(
     .await
 }
 
-/// The service itself.
+/// Runs upload-pack or receive-pack for a POST request.
 async fn exchange(
     door: &GitDoor,
     request: Request<Incoming>,
@@ -206,7 +206,7 @@ async fn exchange(
         .map(HeaderValue::as_bytes)
         != Some(kind.as_bytes())
     {
-        let why = format!("only {kind} here\n");
+        let why = format!("unsupported content type: use {kind}\n");
         return Err(refused(StatusCode::UNSUPPORTED_MEDIA_TYPE, why));
     }
     let gzip = gzip(&head.headers)?;
@@ -300,7 +300,7 @@ async fn receive_pack(
         return Err(git_error(Service::ReceivePack, screen::SHA256_REFUSAL));
     }
     let repo = match &*start {
-        // A client with a large push asks first whether it may, with a flush alone.
+        // Before a large push, git probes authorization with a lone flush packet.
         b"0000" => door.empty.clone(),
         _ => door
             .host
@@ -406,7 +406,7 @@ async fn permit(pool: &ProcessPool) -> Result<OwnedSemaphorePermit, Refused> {
     pool.acquire().await.map_err(|r| because(&r))
 }
 
-/// The client's `Git-Protocol`, if it is well formed. receive-pack has no version 2.
+/// Returns the `Git-Protocol` header if well formed. receive-pack has no version 2.
 fn protocol(headers: &HeaderMap, service: Service) -> Option<&str> {
     let value = headers.get("git-protocol")?.to_str().ok()?;
     let plain = |b: u8| b.is_ascii_alphanumeric() || b"=:._-".contains(&b);
@@ -427,12 +427,12 @@ fn gzip(headers: &HeaderMap) -> Result<bool, Refused> {
         Some(b"gzip" | b"x-gzip") => Ok(true),
         Some(_) => Err(refused(
             StatusCode::UNSUPPORTED_MEDIA_TYPE,
-            "only gzip here\n",
+            "unsupported content encoding: use gzip or none\n",
         )),
     }
 }
 
-/// Answers once git has said something, so that a git that fails is not a success.
+/// Waits for git's first output before responding, so an early failure yields an error status.
 async fn respond(
     mut output: Output,
     head: Bytes,

@@ -1,4 +1,4 @@
-//! The pushes that run: which volume a hook speaks for.
+//! Tracks running pushes, mapping a hook's secret key to a volume.
 
 use std::collections::HashMap;
 use std::io;
@@ -8,22 +8,22 @@ use std::sync::{Arc, Mutex, PoisonError};
 use super::repo;
 use crate::base::id::VolumeName;
 
-/// The pushes that run, by the secret that their hooks show.
+/// The running pushes by secret key.
 #[derive(Debug, Default)]
 pub(super) struct Sessions(Mutex<HashMap<String, Push>>);
 
-/// A push that runs.
+/// The state of a running push.
 #[derive(Clone, Debug)]
 pub(super) struct Push {
-    /// To where.
+    /// The target volume.
     pub(super) volume: VolumeName,
     /// The volume's repository.
     pub(super) repo: PathBuf,
-    /// How many refs it wants to move, once the pre-receive hook has told.
+    /// Number of ref updates, once reported by the pre-receive hook.
     pub(super) announced: Option<usize>,
 }
 
-/// A push's place among those that run; dropped, its hooks are refused.
+/// Registration guard for a push. After the drop, the push's hooks are refused.
 #[derive(Debug)]
 pub(super) struct Session {
     key: String,
@@ -36,7 +36,7 @@ impl Session {
     }
 }
 
-/// A push that was cut short: its hooks are refused from now on.
+/// An unregistered push awaiting cleanup.
 #[derive(Debug)]
 pub(super) struct Stopped {
     repo: PathBuf,
@@ -44,7 +44,7 @@ pub(super) struct Stopped {
 }
 
 impl Session {
-    /// Has its hooks refused.
+    /// Unregisters the push so further hook calls are refused.
     pub(super) fn stop(self) -> Option<Stopped> {
         let repo = self.all.find(&self.key)?.repo;
         let all = Arc::clone(&self.all);
@@ -53,15 +53,15 @@ impl Session {
 }
 
 impl Stopped {
-    /// Removes what its git left behind, unless another push to the repository runs.
+    /// Removes git's temporary files, unless the repository has a running push.
     pub(super) fn sweep(self) {
-        // Under the lock, so that none begins meanwhile.
+        // Hold the lock so no push starts during the sweep.
         let running = self.all.lock();
         if running.values().any(|p| p.repo == self.repo) {
             return;
         }
         if let Err(error) = repo::sweep(&self.repo) {
-            tracing::warn!(%error, "leftovers of a push remain");
+            tracing::warn!(%error, "cannot remove the temporary files of an aborted push");
         }
     }
 }
@@ -77,7 +77,7 @@ impl Sessions {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds a push.
+    /// Registers a push under a random key.
     pub(super) fn begin(self: &Arc<Self>, push: Push) -> io::Result<Session> {
         let mut key = [0; 16];
         getrandom::fill(&mut key).map_err(|e| io::Error::other(e.to_string()))?;
@@ -89,12 +89,12 @@ impl Sessions {
         })
     }
 
-    /// The push that a hook speaks for, while it runs.
+    /// Returns the running push with the given key.
     pub(super) fn find(&self, key: &str) -> Option<Push> {
         self.lock().get(key).cloned()
     }
 
-    /// Notes how many refs a push wants to move.
+    /// Records the number of ref updates in a push.
     pub(super) fn announce(&self, key: &str, refs: usize) {
         if let Some(push) = self.lock().get_mut(key) {
             push.announced = Some(refs);

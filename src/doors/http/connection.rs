@@ -1,5 +1,5 @@
-//! One connection: TLS or plain by its first byte, that of another node by its hello, else HTTP/1.1
-//! within bounds.
+//! Serves a connection: detects TLS by the first byte and bulk connections by ALPN, and otherwise
+//! speaks HTTP/1.1.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -21,7 +21,7 @@ use super::{HEAD_BYTES_MAX, HEAD_TIMEOUT, Peer, Site, route};
 /// First byte of every TLS connection: a handshake record.
 const TLS_HANDSHAKE: u8 = 0x16;
 
-/// Serves a connection. A spare one is closed unless it is that of another node.
+/// Serves a connection. On a spare slot, only a bulk connection is accepted.
 pub(super) async fn serve(
     stream: TcpStream,
     addr: SocketAddr,
@@ -45,8 +45,8 @@ pub(super) async fn serve(
     let hello = LazyConfigAcceptor::new(Acceptor::default(), stream);
     let begun = match timeout(HEAD_TIMEOUT, hello).await {
         Ok(Ok(begun)) => begun,
-        Ok(Err(error)) => return tracing::debug!(%addr, %error, "no hello of TLS"),
-        Err(_) => return tracing::debug!(%addr, "the hello of TLS took too long"),
+        Ok(Err(error)) => return tracing::debug!(%addr, %error, "invalid TLS ClientHello"),
+        Err(_) => return tracing::debug!(%addr, "timed out waiting for the TLS ClientHello"),
     };
     if let Some(lanes) = &site.lanes {
         let asks = begun.client_hello().alpn();

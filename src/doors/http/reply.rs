@@ -1,4 +1,4 @@
-//! Bodies and answers.
+//! HTTP response builders and Basic authentication parsing.
 
 use std::io;
 
@@ -11,37 +11,37 @@ use hyper::body::Frame;
 use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::{Response, StatusCode};
 
-/// Longest name that a sender may have.
+/// Maximum length of a client's display name.
 const NAME_BYTES_MAX: usize = 100;
 
-/// The body of an answer: all at once or as a stream.
+/// A buffered or streamed response body.
 pub type Body = UnsyncBoxBody<Bytes, io::Error>;
 
-/// A body that is all here.
+/// Builds a buffered body.
 pub(super) fn full(bytes: impl Into<Bytes>) -> Body {
     Full::new(bytes.into())
         .map_err(|never| match never {})
         .boxed_unsync()
 }
 
-/// A body that comes in pieces; an error breaks the connection off.
+/// Builds a streamed body. A stream error aborts the connection.
 pub fn stream(pieces: impl Stream<Item = io::Result<Bytes>> + Send + 'static) -> Body {
     use futures::StreamExt;
     StreamBody::new(pieces.map(|p| p.map(Frame::data))).boxed_unsync()
 }
 
-/// A plain text answer.
+/// Builds a plain text response.
 pub fn text(status: StatusCode, body: impl Into<String>) -> Response<Body> {
     answer(status, "text/plain; charset=utf-8", body.into())
 }
 
-/// A JSON answer.
+/// Builds a JSON response.
 #[must_use]
 pub fn json(value: &serde_json::Value) -> Response<Body> {
     answer(StatusCode::OK, "application/json", format!("{value}\n"))
 }
 
-/// 401, asking for Basic.
+/// Builds a 401 response with a Basic challenge.
 #[must_use]
 pub fn unauthorized() -> Response<Body> {
     let mut r = text(
@@ -64,7 +64,7 @@ pub fn with_allow(mut response: Response<Body>, methods: &'static str) -> Respon
     response
 }
 
-/// An answer of a media type.
+/// Builds a response with the media type `kind`.
 pub fn answer(status: StatusCode, kind: &'static str, body: impl Into<Bytes>) -> Response<Body> {
     let mut r = Response::new(full(body));
     *r.status_mut() = status;
@@ -74,17 +74,17 @@ pub fn answer(status: StatusCode, kind: &'static str, body: impl Into<Bytes>) ->
     r
 }
 
-/// What a request says of who sends it.
+/// Credentials from a Basic `Authorization` header.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Basic {
-    /// What the sender calls itself: `NAME` for the user `cell+NAME`, nothing for `cell`.
+    /// The display name: `NAME` for the user `cell+NAME`, `None` for `cell`.
     pub name: Option<String>,
     /// The password.
     pub token: String,
 }
 
-/// Basic authentication for the user `cell` or `cell+NAME`. The token alone says what is allowed;
-/// the name is only told to others.
+/// Parses Basic credentials for the user `cell` or `cell+NAME`. Only the token determines access;
+/// the name is informational.
 #[must_use]
 pub fn basic(headers: &HeaderMap) -> Option<Basic> {
     let value = headers.get(header::AUTHORIZATION)?.to_str().ok()?;
@@ -111,7 +111,7 @@ fn is_name(name: &str) -> bool {
     fits && !name.chars().any(char::is_control)
 }
 
-/// The password of [`basic`].
+/// Returns the token parsed by [`parse_basic_auth`].
 #[must_use]
 pub fn basic_password(headers: &HeaderMap) -> Option<String> {
     basic(headers).map(|b| b.token)

@@ -12,27 +12,27 @@ use tokio_rustls::rustls::{self, ServerConfig};
 use crate::base::text_file;
 use crate::control::failure::Failure;
 
-/// Why TLS cannot be had.
+/// Error from loading the TLS configuration.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TlsError {
     /// A file cannot be read, or is not PEM.
     #[error("{}: {source}", path.display())]
     Read {
-        /// Which file.
+        /// The file path.
         path: PathBuf,
-        /// What is wrong.
+        /// The underlying error.
         source: io::Error,
     },
-    /// A file has nothing of what it should.
+    /// A file lacks the expected PEM item.
     #[error("{} has no {what} in it", path.display())]
     Empty {
-        /// Which file.
+        /// The file path.
         path: PathBuf,
-        /// What it should have.
+        /// The expected item.
         what: &'static str,
     },
-    /// They do not fit, or are of no use.
+    /// The certificate and key are mismatched or unsupported.
     #[error("the certificate and the key cannot be used: {0}")]
     Unusable(#[from] rustls::Error),
 }
@@ -53,14 +53,14 @@ impl TlsError {
 
 impl From<TlsError> for Failure {
     fn from(e: TlsError) -> Self {
-        Self::failed(&e).hint("--tls-cert takes a PEM chain, --tls-key the PEM key that fits it")
+        Self::failed(&e).hint("--tls-cert takes a PEM chain, --tls-key the matching PEM key")
     }
 }
 
-/// Reads a certificate chain and its key.
+/// Loads a certificate chain and private key.
 ///
 /// # Errors
-/// When they cannot be read or do not fit each other.
+/// Fails if the files are unreadable or do not match.
 pub fn load(cert: &Path, key: &Path) -> Result<Arc<ServerConfig>, TlsError> {
     let chain = certificates(cert)?;
     let key = private_key(key)?;

@@ -1,4 +1,4 @@
-//! The batch request: for many objects at once, what the client is to do.
+//! The git-lfs batch API: returns the transfer actions for a list of objects.
 
 use hyper::body::Incoming;
 use hyper::{Request, StatusCode, header};
@@ -47,7 +47,7 @@ pub(super) async fn answer(
         Operation::Download => door.host.downloadable(volume, ids.clone()).await,
     };
     let presence = match presence {
-        // The first push to a volume makes it, and git-lfs comes before git.
+        // git-lfs uploads before git pushes, so the volume may not exist yet.
         Err(LfsRefusal::NotFound(_)) if operation == Operation::Upload => {
             vec![Presence::Absent; ids.len()]
         }
@@ -85,7 +85,7 @@ fn requested_operation(batch: &Batch, caller: &Caller) -> Result<Operation, Refu
         "download" => Operation::Download,
         "upload" => Operation::Upload,
         _ => {
-            let why = "the operation is download or upload";
+            let why = "the operation must be download or upload";
             return Err(refused(StatusCode::UNPROCESSABLE_ENTITY, why));
         }
     };
@@ -94,7 +94,7 @@ fn requested_operation(batch: &Batch, caller: &Caller) -> Result<Operation, Refu
     }
     let transfers = batch.transfers.as_deref().unwrap_or_default();
     if !transfers.is_empty() && !transfers.iter().any(|t| t == "basic") {
-        let why = "the only transfer here is basic";
+        let why = "only the basic transfer adapter is supported";
         return Err(refused(StatusCode::UNPROCESSABLE_ENTITY, why));
     }
     if batch.objects.len() > BATCH_OBJECTS_MAX {
@@ -111,22 +111,22 @@ fn wrong(status: StatusCode, message: impl Into<String>) -> ObjectError {
     }
 }
 
-/// The name and length of an object that there can be.
+/// Validates the id and size of a requested object.
 fn check(
     asked: &Asked,
     is_sha256: bool,
     operation: Operation,
 ) -> Result<(LfsId, u64), ObjectError> {
     if !is_sha256 {
-        let why = "objects are named by sha256 here";
+        let why = "only the sha256 hash algorithm is supported";
         return Err(wrong(StatusCode::CONFLICT, why));
     }
     let invalid = |why: String| wrong(StatusCode::UNPROCESSABLE_ENTITY, why);
     let id: LfsId = asked.oid.parse().map_err(|e| invalid(format!("{e}")))?;
     let size = u64::try_from(asked.size)
-        .map_err(|_| invalid(format!("{} bytes are no length", asked.size)))?;
+        .map_err(|_| invalid(format!("invalid object size {}", asked.size)))?;
     if operation == Operation::Upload && size > OBJECT_BYTES_MAX {
-        let why = format!("objects have at most {OBJECT_BYTES_MAX} bytes here");
+        let why = format!("an object may have at most {OBJECT_BYTES_MAX} bytes");
         return Err(invalid(why));
     }
     Ok((id, size))

@@ -1,5 +1,5 @@
-//! The requests for locks. Whoever may push may lock, and take any lock away by force; others may
-//! look. A lock keeps nobody from writing: git-lfs looks at them before it pushes.
+//! The git-lfs locking API. Write access allows locking and forced unlocking; read access allows
+//! listing. Locks are advisory: the git-lfs client checks the locks before a push.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -14,7 +14,7 @@ use super::wire::{self, Answered, Refused, because, body, disk, refused};
 use super::{LOCKS_LISTED_MAX, LfsDoor, LfsRefusal};
 use crate::base::id::VolumeName;
 
-/// Locks in an answer, unless fewer are asked for.
+/// Number of locks per page if the request sets no limit.
 const LISTED: usize = 100;
 
 #[derive(Debug, Deserialize)]
@@ -34,7 +34,7 @@ struct ToVerify {
     limit: Option<usize>,
 }
 
-/// Which locks somebody wants to see.
+/// The query parameters of a lock listing.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Filter {
     path: Option<String>,
@@ -102,7 +102,7 @@ pub(super) async fn verify(
     let wish: ToVerify = body(request).await?;
     let from = cursor(wish.cursor.as_deref())?;
     let page = match door.host.dir(volume, false).await {
-        // It is asked for before the first push to a volume, too.
+        // git-lfs verifies locks before the first push, when the volume does not exist yet.
         Err(LfsRefusal::NotFound(_)) => Page::default(),
         _ => {
             let all = with_locks(door, volume, move |locks| {
@@ -120,7 +120,7 @@ pub(super) async fn verify(
     Ok(wire::json(StatusCode::OK, &with_next(told, &page)))
 }
 
-/// Does something with the locks of a volume, on a thread that may wait for the disk.
+/// Runs `work` on a volume's locks on a blocking thread.
 async fn with_locks<T: Send + 'static>(
     door: &LfsDoor,
     volume: &VolumeName,
@@ -166,7 +166,7 @@ fn with_next(mut told: serde_json::Value, page: &Page) -> serde_json::Value {
     told
 }
 
-/// How many to list: at least one, so that whoever turns pages comes to the end.
+/// Returns the page size. Never 0, so pagination always advances.
 fn most(limit: Option<usize>) -> usize {
     match limit {
         None | Some(0) => LISTED,
@@ -184,7 +184,7 @@ fn cursor(text: Option<&str>) -> Result<u64, Refused> {
 fn unclear(what: &str) -> Refused {
     refused(
         StatusCode::UNPROCESSABLE_ENTITY,
-        format!("the {what} is not understood"),
+        format!("invalid {what}"),
     )
 }
 
@@ -198,7 +198,7 @@ fn filter(query: &str) -> Result<Filter, Refused> {
         }
         match name {
             "path" => out.path = Some(value),
-            // What is no id of ours is of no lock.
+            // Ids start at 1, so an unparsable id matches no lock.
             "id" => out.id = Some(value.parse().unwrap_or(0)),
             "cursor" => out.from = cursor(Some(&value))?,
             "limit" => out.limit = Some(value.parse().map_err(|_| unclear("limit"))?),
@@ -208,7 +208,7 @@ fn filter(query: &str) -> Result<Filter, Refused> {
     Ok(out)
 }
 
-/// A value of a query, as forms have them.
+/// Decodes a form-urlencoded value.
 fn decode(value: &str) -> Option<String> {
     let mut out = Vec::with_capacity(value.len());
     let mut rest = value.as_bytes();

@@ -1,8 +1,9 @@
-//! Locks on the files of one volume, in a file.
+//! Persistent git-lfs locks of a volume.
 //!
-//! Invariants: a path is locked once. Ids count up and are not used again. The file is replaced
-//! whole and durable before a change is seen; when that fails, nothing changed. One that is
-//! damaged is an error and stays as it is. Memory: all of it, [`LOCKS_MAX`] locks at most.
+//! Invariants: a path has at most a single lock. Ids increase and are never reused. A change
+//! becomes visible only after an atomic, durable rewrite of the file, and is rolled back on
+//! failure. A damaged file causes an error and is left untouched. The whole table, at most
+//! [`LOCKS_MAX`] locks, is held in memory.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -13,19 +14,19 @@ use serde::{Deserialize, Serialize};
 use super::{LOCK_PATH_BYTES_MAX, LOCKS_MAX};
 use crate::base::{calendar, durable, format};
 
-/// A lock.
+/// A lock on a path.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Lock {
-    /// Of the file, from the top of the volume.
+    /// The path relative to the volume root.
     pub(super) path: String,
-    /// When it was taken, in seconds since 1970.
+    /// Creation time in seconds since 1970.
     pub(super) since: i64,
-    /// Whose it is.
+    /// The owner's display name.
     pub(super) owner: String,
 }
 
 impl Lock {
-    /// As git-lfs has it.
+    /// Returns the lock in the JSON format of the git-lfs API.
     pub(super) fn shown(&self, id: u64) -> serde_json::Value {
         serde_json::json!({
             "id": id.to_string(),
@@ -43,32 +44,33 @@ struct Kept {
     locks: BTreeMap<u64, Lock>,
 }
 
-/// Why there is no lock, or why it stays.
+/// Error from locking or unlocking.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum LockError {
     #[error("{} is locked already", .1.path)]
     Taken(u64, Lock),
-    #[error("{0:?} is no path of a file")]
+    #[error("{0:?} is not a valid file path")]
     Path(String),
-    #[error("there are {LOCKS_MAX} locks on this volume, the most there may be")]
+    #[error("the volume has reached the limit of {LOCKS_MAX} locks; release some with `git lfs \
+         unlock`")]
     Many,
     #[error("there is no lock {0}")]
     Absent(u64),
-    #[error("the lock is of {0}; --force takes it away all the same")]
+    #[error("the lock is held by {0}; use `git lfs unlock --force` to remove it")]
     Foreign(String),
     #[error("could not {0}")]
     Io(&'static str, #[source] io::Error),
 }
 
-/// Some of the locks.
+/// A page of a lock listing.
 #[derive(Debug, Default)]
 pub(super) struct Page {
     pub(super) locks: Vec<(u64, Lock)>,
-    /// Where the next page begins, if there is one.
+    /// The first id of the next page, if any.
     pub(super) next: Option<u64>,
 }
 
-/// See the module.
+/// The locks of a volume, backed by a file.
 #[derive(Debug)]
 pub(super) struct Locks {
     path: PathBuf,
@@ -76,7 +78,7 @@ pub(super) struct Locks {
 }
 
 impl Locks {
-    /// Reads the locks in a file, or none if there is no file.
+    /// Loads the locks. A missing file means no locks.
     pub(super) fn open(path: &Path) -> io::Result<Self> {
         let kept = match std::fs::read(path) {
             Ok(text) => serde_json::from_slice(&text).map_err(io::Error::from),
@@ -89,7 +91,7 @@ impl Locks {
         };
         let kept = kept.and_then(|k| match k.v {
             format::LFS_LOCKS => Ok(k),
-            v => Err(io::Error::other(format!("version {v} is not known here"))),
+            v => Err(io::Error::other(format!("unsupported format version {v}"))),
         });
         let named = |e: io::Error| io::Error::new(e.kind(), format!("{}: {e}", path.display()));
         Ok(Self {
@@ -137,7 +139,7 @@ impl Locks {
         Ok((id, lock))
     }
 
-    /// Gives a lock back; that of somebody else only by force.
+    /// Releases a lock. Releasing the lock of a different owner requires `force`.
     pub(super) fn unlock(&mut self, id: u64, who: &str, force: bool) -> Result<Lock, LockError> {
         let lock = self.kept.locks.get(&id).ok_or(LockError::Absent(id))?;
         if lock.owner != who && !force {
@@ -151,7 +153,7 @@ impl Locks {
         Ok(lock)
     }
 
-    /// The locks from an id on that are wanted, in the order of their ids.
+    /// Returns up to `limit` matching locks in id order, starting at the id `from`.
     pub(super) fn list(
         &self,
         from: u64,
@@ -172,7 +174,7 @@ impl Locks {
     }
 }
 
-/// Whether a text can be the path of a file from the top of a volume.
+/// Returns whether `path` is a normalized path relative to the volume root.
 fn is_path(path: &str) -> bool {
     let is_name = |n: &str| !n.is_empty() && n != "." && n != "..";
     path.len() <= LOCK_PATH_BYTES_MAX && !path.contains('\0') && path.split('/').all(is_name)
@@ -207,7 +209,7 @@ mod tests {
             Err(LockError::Absent(2))
         ));
         assert_eq!(locks.unlock(1, "ben", true).unwrap(), lock);
-        // An id is never of two locks.
+        // Ids are never reused.
         let mut locks = open(&dir);
         assert_eq!(locks.lock("a/b", "ben", 8).unwrap().0, 2);
         assert_eq!(locks.unlock(2, "ben", false).unwrap().owner, "ben");
@@ -227,7 +229,7 @@ mod tests {
             seen.extend(page.locks.iter().map(|(id, _)| *id));
             let Some(next) = page.next else { break };
             from = next;
-            // The one that the next page begins with.
+            // Remove the first lock of the next page.
             let _ = locks.unlock(next, "anna", false);
         }
         assert_eq!(seen, [1, 2, 3, 6, 7, 8, 10]);

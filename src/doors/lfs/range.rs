@@ -1,17 +1,17 @@
-//! Ranges of bytes that a client asks for, as RFC 9110 has them: one of them, or all.
+//! Parses `Range` headers (RFC 9110). Supports only single ranges.
 
-/// What of an object is to be sent.
+/// The part of an object to send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Wanted {
-    /// All of it: no range was asked for, or none that is understood.
+    /// The whole object: the header is absent or unsupported.
     All,
-    /// From the first of these on, up to before the second.
+    /// Start offset and exclusive end offset.
     Part(u64, u64),
-    /// A range with nothing in it.
+    /// The range selects no bytes.
     Nothing,
 }
 
-/// Which part of so many bytes a `Range` header wants.
+/// Parses a `Range` header for an object of `len` bytes.
 pub(super) fn wanted(header: &str, len: u64) -> Wanted {
     let Some(range) = header.strip_prefix("bytes=").map(str::trim) else {
         return Wanted::All;
@@ -36,7 +36,7 @@ fn part(from: u64, to: u64, len: u64) -> Wanted {
     }
 }
 
-/// A number without a sign. One that is too large is very large.
+/// Parses an unsigned number, saturating on overflow.
 fn number(digits: &str) -> Option<u64> {
     let all = !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit());
     all.then(|| digits.parse().unwrap_or(u64::MAX))

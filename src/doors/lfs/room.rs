@@ -1,6 +1,6 @@
-//! What this door keeps of a volume on disk: files that are coming, and the locks.
+//! Per-volume disk state of the git-lfs gateway: partial uploads and locks.
 //!
-//! Invariant: what an earlier run was receiving when it died is removed before anything comes.
+//! Invariant: partial uploads from an earlier run are removed before the first new upload.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,12 +12,12 @@ use super::{LfsDoor, LfsRefusal};
 use crate::base::durable;
 use crate::base::id::VolumeName;
 
-/// See the module.
+/// The upload directory and lock table of a volume.
 #[derive(Debug)]
 pub(super) struct Room {
     incoming: PathBuf,
     locks_path: PathBuf,
-    /// Read when somebody first asks for them: locks that cannot be read keep no file from coming.
+    /// Loaded lazily, so a damaged lock file does not block uploads.
     locks: Mutex<Option<Locks>>,
 }
 
@@ -35,12 +35,13 @@ impl Room {
         })
     }
 
-    /// Where files that are coming are.
+    /// Returns the directory for uploads in progress.
     pub(super) fn incoming(&self) -> &Path {
         &self.incoming
     }
 
-    /// Does something with the locks. Uses the disk: not on a thread of the runtime.
+    /// Runs `work` on the lock table. Blocks on disk I/O, so must not run on an async worker
+    /// thread.
     pub(super) fn with_locks<T>(
         &self,
         work: impl FnOnce(&mut Locks) -> Result<T, LockError>,
@@ -57,7 +58,7 @@ impl Room {
 }
 
 impl LfsDoor {
-    /// What is kept of a volume. With `create`, a volume that does not exist is made.
+    /// Returns the state of a volume, opened on first use. With `create`, creates a missing volume.
     pub(super) async fn room(
         &self,
         volume: &VolumeName,
@@ -72,7 +73,7 @@ impl LfsDoor {
         let opened = opened.await.map_err(io::Error::other);
         let room = opened
             .flatten()
-            .map_err(|e| disk("open what is kept of large files", &e))?;
+            .map_err(|e| disk("open the git-lfs directory of the volume", &e))?;
         let room = Arc::new(room);
         rooms.insert(volume.clone(), Arc::clone(&room));
         Ok(room)

@@ -1,4 +1,4 @@
-//! The routes of git-lfs's API, and who may take which.
+//! Routing and authorization for the git-lfs API.
 
 use std::sync::Arc;
 
@@ -14,10 +14,10 @@ use crate::base::id::VolumeName;
 use crate::doors::git::Access;
 use crate::doors::http::{Body, Peer, basic, with_allow};
 
-/// Where the API of a volume begins, behind the volume's name.
+/// The API path prefix following the volume name.
 const ROOT: &str = ".git/info/lfs/";
 
-/// What a request is for.
+/// A parsed git-lfs route.
 #[derive(Debug, PartialEq, Eq)]
 enum Route {
     Batch,
@@ -30,30 +30,33 @@ enum Route {
     Unlock(u64),
 }
 
-/// Who asks.
+/// An authenticated client.
 #[derive(Debug)]
 pub(super) struct Caller {
-    /// What they may do.
+    /// The permissions of the client's token.
     pub(super) access: Access,
-    /// What locks of theirs are of.
+    /// The owner name for the client's locks.
     pub(super) name: String,
 }
 
 impl Caller {
+    /// Checks for write access.
+    ///
     /// # Errors
-    /// When they may only read.
+    /// Returns a 403 response for a read-only token.
     pub(super) fn must_write(&self, what: &str) -> Result<(), Refused> {
         if self.access >= Access::Write {
             return Ok(());
         }
         let why = format!(
-            "this token may read but not {what}: `cellfs url --write` prints a URL that may"
+            "this token may read but not {what}: `cellfs url --write` prints a URL with write \
+             access"
         );
         Err(refused(StatusCode::FORBIDDEN, why))
     }
 }
 
-/// Whether a path is of this API.
+/// Returns whether `path` belongs to the git-lfs API.
 pub(super) fn is_lfs(path: &str) -> bool {
     let inside = path.strip_prefix('/').and_then(|p| p.split_once(ROOT));
     inside.is_some_and(|(volume, _)| !volume.contains('/'))
@@ -100,7 +103,7 @@ async fn serve(door: &LfsDoor, request: Request<Incoming>, peer: Peer) -> Answer
 }
 
 fn target(method: &Method, path: &str) -> Result<(VolumeName, Route), Refused> {
-    let not_found = || refused(StatusCode::NOT_FOUND, "nothing here");
+    let not_found = || refused(StatusCode::NOT_FOUND, "no such git-lfs endpoint");
     let (volume, rest) = path
         .strip_prefix('/')
         .and_then(|p| p.split_once(ROOT))
@@ -127,7 +130,7 @@ fn target(method: &Method, path: &str) -> Result<(VolumeName, Route), Refused> {
         }
         _ => return Err(not_found()),
     };
-    // HEAD is GET without a body; hyper leaves that out.
+    // Treat HEAD as GET. hyper omits the body.
     if method != wanted && !(*wanted == Method::GET && method == Method::HEAD) {
         let allowed = match route {
             Route::Download(_) => "GET, HEAD, PUT",
@@ -155,7 +158,7 @@ async fn caller(door: &LfsDoor, headers: &HeaderMap) -> Result<Caller, Refused> 
     })
 }
 
-/// The URL that the client has of this API, so that it comes the same way again.
+/// Builds the API base URL from the scheme and host used by the client.
 fn base(
     uri: &Uri,
     headers: &HeaderMap,
@@ -167,14 +170,14 @@ fn base(
     let host = host.and_then(|h| h.parse::<Authority>().ok());
     let host = host.filter(|h| !h.as_str().contains('@'));
     let host = host.ok_or_else(|| {
-        let why = "a Host is needed, as objects are named by their URLs";
+        let why = "a valid Host header is required to build object URLs";
         refused(StatusCode::BAD_REQUEST, why)
     })?;
     let scheme = if peer.secure { "https" } else { "http" };
     Ok(format!("{scheme}://{host}/{volume}.git/info/lfs"))
 }
 
-/// A place among the transfers.
+/// Waits for a free transfer slot.
 pub(super) async fn place(places: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, Refused> {
     let waiting = Arc::clone(places).acquire_owned();
     match tokio::time::timeout(PATIENCE, waiting).await {

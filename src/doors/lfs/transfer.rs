@@ -1,8 +1,7 @@
-//! Objects on their way: down, with ranges, and up, checked as they come.
+//! Object downloads with range support, and uploads with hash verification.
 //!
-//! Bytes go between network and disk in pieces through a bounded queue; the disk is used on
-//! threads that may block. Whichever side ends, the other ends soon after, and a file that is
-//! not whole goes away with the one who was writing it.
+//! Data moves between the network and blocking disk threads through a bounded queue. When either
+//! side stops, the opposite side stops soon after. A partial upload is deleted on drop.
 
 use std::io::{self, Write};
 use std::path::Path;
@@ -26,11 +25,11 @@ use crate::base::id::VolumeName;
 use crate::base::sha256::Sha256Hasher;
 use crate::doors::http::{Body, answer, stream};
 
-/// For a client that still sends what was refused, so that it hears why.
+/// Limits for draining a rejected upload so the client can read the error.
 const LINGER: Duration = Duration::from_secs(120);
 const LINGER_BYTES: u64 = 64 << 20;
 
-/// The object without bytes.
+/// Reader for the empty object.
 struct Nothing;
 
 impl Source for Nothing {
@@ -82,7 +81,7 @@ pub(super) async fn download(
         let (send, pieces) = channel(PIECES);
         tokio::spawn(async move {
             if let Err(error) = give(source, from, to, &send).await {
-                tracing::debug!(%id, %error, "a download was cut short");
+                tracing::debug!(%id, %error, "download aborted");
                 let _ = timeout(STALL, send.send(Err(error))).await;
             }
             drop(place);
@@ -150,8 +149,7 @@ fn set(headers: &mut HeaderMap, name: HeaderName, value: String) {
     }
 }
 
-/// What a request wants of an object. What has that name never changes, so a range of another
-/// one is of no use to whoever asks.
+/// Returns the requested range, or the whole object if `If-Range` does not match `tag`.
 fn range_of(request: &Request<Incoming>, tag: &str, len: u64) -> Wanted {
     let headers = request.headers();
     let of_this = headers
@@ -164,7 +162,7 @@ fn range_of(request: &Request<Incoming>, tag: &str, len: u64) -> Wanted {
     }
 }
 
-/// Sends bytes until all are sent or the client has gone.
+/// Sends the bytes `from..to`, stopping early if the client disconnects.
 async fn give(
     mut source: Box<dyn Source>,
     mut from: u64,
@@ -211,7 +209,7 @@ pub(super) async fn upload(
     ))
 }
 
-/// Takes the body in and gives it to the host.
+/// Receives an upload and passes the file to the host.
 async fn keep(
     door: &LfsDoor,
     head: &Parts,
@@ -228,7 +226,8 @@ async fn keep(
     Ok(())
 }
 
-/// How long the object is that comes: as was said in the batch and as is said now.
+/// Returns the upload size. The `size` parameter from the batch response and `Content-Length` must
+/// agree.
 fn length(query: &str, headers: &HeaderMap) -> Result<u64, Refused> {
     let number = |text: &str| {
         let digits = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
@@ -239,7 +238,7 @@ fn length(query: &str, headers: &HeaderMap) -> Result<u64, Refused> {
     let sent = sent.and_then(|v| v.to_str().ok());
     let (size, sent) = match (said, sent) {
         (None, None) => {
-            let why = "the length of the object has to be said";
+            let why = "an upload needs a Content-Length header or a size parameter";
             return Err(refused(StatusCode::LENGTH_REQUIRED, why));
         }
         (Some(said), None) => (number(said), number(said)),
@@ -247,29 +246,30 @@ fn length(query: &str, headers: &HeaderMap) -> Result<u64, Refused> {
         (Some(said), Some(sent)) => (number(said), number(sent)),
     };
     if headers.contains_key(header::CONTENT_ENCODING) {
-        let why = "objects are sent as they are, without an encoding";
+        let why = "Content-Encoding is not supported for uploads";
         return Err(refused(StatusCode::UNSUPPORTED_MEDIA_TYPE, why));
     }
     match (size, sent) {
         (Some(size), Some(sent)) if size == sent && size <= OBJECT_BYTES_MAX => Ok(size),
         (Some(size), Some(_)) if size > OBJECT_BYTES_MAX => {
-            let why = format!("objects have at most {OBJECT_BYTES_MAX} bytes here");
+            let why = format!("an object may have at most {OBJECT_BYTES_MAX} bytes");
             Err(refused(StatusCode::UNPROCESSABLE_ENTITY, why))
         }
         _ => Err(refused(
             StatusCode::UNPROCESSABLE_ENTITY,
-            "another length was said than is sent",
+            "the size parameter is invalid or differs from Content-Length",
         )),
     }
 }
 
-/// What is written of an object that comes.
+/// A temporary upload file and the hash of the content.
 struct Written {
     file: TempPath,
     sha256: [u8; 32],
 }
 
-/// Takes the body in. None for the object without bytes, which needs no file.
+/// Writes the body to a temporary file and verifies size and hash. Returns `None` for the empty
+/// object.
 async fn receive(
     door: &LfsDoor,
     body: &mut Incoming,
@@ -284,11 +284,11 @@ async fn receive(
     let came = feed(body, size, &send).await;
     drop(send);
     let written = writing.await.map_err(io::Error::other).flatten();
-    // A disk that fails is why not all was taken from the client.
-    let written = written.map_err(|e| because(&disk("keep an upload", &e)))?;
+    // Report a disk error first, because a disk error also causes a short upload.
+    let written = written.map_err(|e| because(&disk("store an upload", &e)))?;
     let came = came?;
     if came != size {
-        let why = format!("{came} bytes came of an object of {size}");
+        let why = format!("received {came} bytes, expected {size}");
         return Err(refused(StatusCode::UNPROCESSABLE_ENTITY, why));
     }
     if written.sha256 != id.0 {
@@ -297,7 +297,7 @@ async fn receive(
     Ok((size > 0).then_some(written.file))
 }
 
-/// Gives the bytes of a body to the one who writes, as long as it takes them; how many came.
+/// Forwards the body to the writer thread until either ends. Returns the number of bytes received.
 async fn feed(body: &mut Incoming, size: u64, send: &Sender<Bytes>) -> Result<u64, Refused> {
     let mut came = 0;
     loop {
@@ -318,7 +318,7 @@ async fn feed(body: &mut Incoming, size: u64, send: &Sender<Bytes>) -> Result<u6
         };
         came += piece.len() as u64;
         if came > size {
-            let why = format!("more bytes came than the {size} of the object");
+            let why = format!("received more than the declared {size} bytes");
             return Err(refused(StatusCode::UNPROCESSABLE_ENTITY, why));
         }
         if send.send(piece).await.is_err() {
@@ -327,7 +327,7 @@ async fn feed(body: &mut Incoming, size: u64, send: &Sender<Bytes>) -> Result<u6
     }
 }
 
-/// Writes what comes to a new file, and hashes it. The file goes when what is returned goes.
+/// Writes and hashes the received buffers. Dropping the result deletes the file.
 fn write(dir: &Path, mut pieces: Receiver<Bytes>) -> io::Result<Written> {
     let mut file = tempfile::NamedTempFile::new_in(dir)?;
     let mut hash = Sha256Hasher::default();
@@ -341,8 +341,8 @@ fn write(dir: &Path, mut pieces: Receiver<Bytes>) -> io::Result<Written> {
     })
 }
 
-/// Reads on for a while after a refusal: a client that still sends when the connection is
-/// closed does not hear why.
+/// Drains a rejected upload for a limited time. A client still sending would miss the error if the
+/// connection closed.
 async fn linger(mut body: Incoming) {
     let end = Instant::now() + LINGER;
     let mut left = LINGER_BYTES;

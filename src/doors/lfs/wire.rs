@@ -1,4 +1,4 @@
-//! What git-lfs says and is told: JSON bodies, and errors as its API has them.
+//! JSON bodies and error responses of the git-lfs API.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -13,16 +13,16 @@ use serde::{Deserialize, Serialize};
 use super::{JSON_BYTES_MAX, LfsRefusal, PATIENCE};
 use crate::doors::http::{Body, answer};
 
-/// The media type of all JSON here.
+/// The media type of git-lfs JSON bodies.
 pub(super) const MEDIA_TYPE: &str = "application/vnd.git-lfs+json";
 
-/// An answer that says why not.
+/// An HTTP error response.
 pub(super) type Refused = Box<Response<Body>>;
 
-/// What is answered.
+/// The result of a request handler.
 pub(super) type Answered = Result<Response<Body>, Refused>;
 
-/// `POST objects/batch`. The ref that it may name decides nothing here.
+/// The body of `POST objects/batch`. The optional `ref` field is ignored.
 #[derive(Debug, Deserialize)]
 pub(super) struct Batch {
     pub(super) operation: String,
@@ -31,14 +31,14 @@ pub(super) struct Batch {
     pub(super) hash_algo: Option<String>,
 }
 
-/// An object that somebody asks for.
+/// An object listed in a request.
 #[derive(Debug, Deserialize)]
 pub(super) struct Asked {
     pub(super) oid: String,
     pub(super) size: i64,
 }
 
-/// The answer to a batch.
+/// The response to a batch request.
 #[derive(Debug, Serialize)]
 pub(super) struct Batched {
     pub(super) transfer: &'static str,
@@ -46,7 +46,7 @@ pub(super) struct Batched {
     pub(super) hash_algo: &'static str,
 }
 
-/// What is answered of one object.
+/// The batch result for an object.
 #[derive(Debug, Serialize)]
 pub(super) struct Told {
     pub(super) oid: String,
@@ -57,7 +57,7 @@ pub(super) struct Told {
     pub(super) error: Option<ObjectError>,
 }
 
-/// What the client is to do next.
+/// The requests the client should make next.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct Actions {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -68,7 +68,7 @@ pub(super) struct Actions {
     pub(super) verify: Option<Action>,
 }
 
-/// Where to do it. Who may is asked there again, so nothing expires.
+/// The URL for an action. Never expires, because every request is authenticated separately.
 #[derive(Debug, Serialize)]
 pub(super) struct Action {
     pub(super) href: String,
@@ -76,7 +76,7 @@ pub(super) struct Action {
     pub(super) header: BTreeMap<&'static str, String>,
 }
 
-/// Why nothing can be done with one object.
+/// A per-object error in a batch response.
 #[derive(Debug, Serialize)]
 pub(super) struct ObjectError {
     pub(super) code: u16,
@@ -88,20 +88,20 @@ struct Message {
     message: String,
 }
 
-/// A JSON answer.
+/// Builds a JSON response.
 pub(super) fn json<T: Serialize>(status: StatusCode, value: &T) -> Response<Body> {
-    // Strings and numbers only: that cannot fail.
+    // Serializing strings and numbers cannot fail.
     let text = serde_json::to_vec(value).unwrap_or_default();
     answer(status, MEDIA_TYPE, text)
 }
 
-/// An error.
+/// Builds an error response.
 pub(super) fn refused(status: StatusCode, why: impl Into<String>) -> Refused {
     let message = why.into();
     Box::new(json(status, &Message { message }))
 }
 
-/// 401, asking for Basic.
+/// Builds a 401 response with a Basic challenge.
 pub(super) fn unauthorized() -> Refused {
     let why = "a token is needed: `cellfs url` on a node prints a URL that carries one";
     let mut r = refused(StatusCode::UNAUTHORIZED, why);
@@ -111,7 +111,7 @@ pub(super) fn unauthorized() -> Refused {
     r
 }
 
-/// Which status says this.
+/// Maps a refusal to an HTTP status.
 pub(super) fn status(refusal: &LfsRefusal) -> StatusCode {
     match refusal {
         LfsRefusal::NotFound(_) | LfsRefusal::Absent(_) | LfsRefusal::Partly(_) => {
@@ -124,10 +124,10 @@ pub(super) fn status(refusal: &LfsRefusal) -> StatusCode {
     }
 }
 
-/// What the host refused.
+/// Converts a refusal to an error response.
 pub(super) fn because(refusal: &LfsRefusal) -> Refused {
     if let LfsRefusal::Failed(why) = refusal {
-        tracing::warn!(error = %why, "git-lfs was not served");
+        tracing::warn!(error = %why, "git-lfs request failed");
     }
     let mut r = refused(status(refusal), refusal.to_string());
     if r.status() == StatusCode::TOO_MANY_REQUESTS {
@@ -137,7 +137,7 @@ pub(super) fn because(refusal: &LfsRefusal) -> Refused {
     r
 }
 
-/// What a disk refused.
+/// Converts an I/O error to a refusal.
 pub(super) fn disk(what: &str, e: &io::Error) -> LfsRefusal {
     match e.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => LfsRefusal::Full,
@@ -151,7 +151,7 @@ fn media_type(headers: &HeaderMap) -> &str {
     value.split(';').next().unwrap_or_default().trim()
 }
 
-/// The JSON body of a request.
+/// Reads and parses the JSON body of a request.
 pub(super) async fn body<T: DeserializeOwned>(request: Request<Incoming>) -> Result<T, Refused> {
     let (head, body) = request.into_parts();
     let kind = media_type(&head.headers);
@@ -159,7 +159,7 @@ pub(super) async fn body<T: DeserializeOwned>(request: Request<Incoming>) -> Res
         .iter()
         .any(|k| kind.eq_ignore_ascii_case(k));
     if !is_json || head.headers.contains_key(header::CONTENT_ENCODING) {
-        let why = format!("only {MEDIA_TYPE} here, without an encoding");
+        let why = format!("the body must be {MEDIA_TYPE} without a Content-Encoding");
         return Err(refused(StatusCode::UNSUPPORTED_MEDIA_TYPE, why));
     }
     let all = Limited::new(body, JSON_BYTES_MAX).collect();
@@ -171,12 +171,12 @@ pub(super) async fn body<T: DeserializeOwned>(request: Request<Incoming>) -> Res
         }
         Ok(Err(e)) => return Err(refused(StatusCode::BAD_REQUEST, e.to_string())),
         Err(_) => {
-            let why = "the request did not come in time";
+            let why = "timed out reading the request body";
             return Err(refused(StatusCode::REQUEST_TIMEOUT, why));
         }
     };
     serde_json::from_slice(&all).map_err(|e| {
-        let why = format!("the request is not understood: {e}");
+        let why = format!("invalid JSON request: {e}");
         refused(StatusCode::BAD_REQUEST, why)
     })
 }

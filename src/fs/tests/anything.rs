@@ -1,6 +1,5 @@
-//! Two nodes on which programs do anything at all to a few files, and what their kernels, which
-//! forget only what they are told to, go on to show. `CELLFS_SEED` and `CELLFS_HISTORIES` as for
-//! the laws of merging.
+//! Random operations on a few files on two nodes, through fake kernels that cache entries until
+//! invalidated. `CELLFS_SEED` and `CELLFS_HISTORIES` work as in the merge property tests.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +12,7 @@ use crate::volume::error::VolumeError;
 use crate::volume::inode::{Child, Inode};
 use crate::volume::live::Stale;
 
-/// Numbers that follow from a seed (splitmix64).
+/// A seeded random number generator (splitmix64).
 pub(super) struct Rng(pub(super) u64);
 
 impl Rng {
@@ -26,12 +25,12 @@ impl Rng {
     }
 }
 
-/// What a kernel has in its caches of the top directory.
+/// A fake kernel's cache of the root directory.
 #[derive(Default)]
 struct Cached {
     names: BTreeMap<EntryName, Option<Ino>>,
     listing: Option<BTreeSet<EntryName>>,
-    /// How often it was told to forget something: an answer that is older is not kept.
+    /// Invalidation counter. A reply that raced with an invalidation is not cached.
     told: u64,
 }
 
@@ -101,7 +100,7 @@ impl Kernel {
         names
     }
 
-    /// What it did itself it knows.
+    /// Drops the cache entries affected by the kernel's own operation.
     pub(super) fn did(&self, names: &[&EntryName]) {
         let mut c = self.cached.lock().unwrap();
         c.listing = None;
@@ -110,7 +109,7 @@ impl Kernel {
         }
     }
 
-    /// All that is in its caches is what is shown.
+    /// Asserts that the cache matches the file system.
     fn check(&self, about: &str) {
         let all = self.fs.list(ROOT_INO).unwrap();
         let now: BTreeSet<EntryName> = all.into_iter().map(|e| e.name).collect();
@@ -125,23 +124,23 @@ impl Kernel {
     }
 }
 
-/// A node with its programs.
+/// A node and the state of the simulated programs.
 struct Side {
     v: Arc<Volume>,
     k: Arc<Kernel>,
     name: &'static str,
     held: Vec<Ino>,
     count: u64,
-    /// Lines that were written, and those that somebody who had read them took away.
+    /// The lines written, and the lines deliberately removed after being read.
     made: BTreeSet<String>,
     gone: BTreeSet<String>,
-    /// A commit fell between a look and what was done next: nobody knows what that replaced.
+    /// A commit came between a lookup and an operation, so the replaced content is unknown.
     blind: bool,
-    /// When it commits, if it does so between two calls of a program alone.
+    /// If set, decides when to commit between calls, in place of background commits.
     commits: Option<Rng>,
 }
 
-/// A name may be gone by now that the kernel was not yet told of.
+/// Accepts `NotFound`, because an invalidation may still be pending.
 fn may(f: &Fs, done: crate::fs::Result<()>) {
     assert!(
         matches!(done, Ok(()) | Err(VolumeError::NotFound)),
@@ -182,7 +181,7 @@ impl Side {
         all.join("\n") + "\n"
     }
 
-    /// Time passes between two calls.
+    /// Randomly commits between two calls.
     fn pause(&mut self) {
         if let Some(rng) = &mut self.commits
             && rng.below(3) == 0
@@ -195,12 +194,12 @@ impl Side {
         self.k.fs.getattr(ino).map_or(0, |s| s.nlink)
     }
 
-    /// Notes whether what was done ended this file, which had so many names.
+    /// Sets `blind` unless the operation reduced the inode's link count from `names`.
     fn ended(&mut self, ino: Ino, names: u32) {
         self.blind |= self.names(ino) > names.saturating_sub(1);
     }
 
-    /// Notes that a file is about to end, with what another inode of it has for a commit.
+    /// Marks a file's lines as removed, including uncommitted lines in further inodes of the file.
     fn ends(&mut self, ino: Option<Ino>) {
         let Some(ino) = ino else {
             return;
@@ -271,7 +270,7 @@ impl Side {
             3 | 4 => {
                 let text = self.changed(rng, ino);
                 let tmp = EntryName::new(".tmp").unwrap();
-                // The other side's, whose rename is still to come: it is written anew.
+                // The peer's temporary file may still exist, and gets overwritten.
                 let theirs = f.lookup(ROOT_INO, b".tmp").unwrap();
                 self.ends(theirs.map(|s| s.ino));
                 put(f, ".tmp", &text);
@@ -307,7 +306,7 @@ impl Side {
                 let line = self.token(rng);
                 f.write(ino, end, (line.clone() + "\n").as_bytes()).unwrap();
                 if f.getattr(ino).unwrap().nlink == 0 {
-                    // It goes with the last handle.
+                    // A write to an unlinked file is discarded at the last close.
                     self.gone.insert(line);
                 }
                 format!("append to {ino}")
@@ -322,7 +321,7 @@ impl Side {
             }
             10 if name.as_bytes().len() < 60 => {
                 let to = EntryName::new(format!("g{}", rng.below(3))).unwrap();
-                // Two names of one file when it was looked at may be those of two files by now.
+                // Names that were hard links at lookup time may refer to different files by now.
                 let (moved, over) = (k.lookup(&name), k.lookup(&to));
                 self.ends(over.filter(|o| Some(*o) != moved));
                 let (from, target) = ((ROOT_INO, name.as_bytes()), (ROOT_INO, to.as_bytes()));
@@ -381,7 +380,7 @@ fn same([a, b]: &[Manifest; 2], about: &str) {
     }
 }
 
-/// Every line is there that nobody took away who had read it.
+/// Asserts that every written line is present unless deliberately removed.
 fn whole(shown: &Manifest, sides: &[Side; 2], about: &str) {
     if sides.iter().any(|s| s.blind) {
         return;
@@ -396,7 +395,7 @@ fn whole(shown: &Manifest, sides: &[Side; 2], about: &str) {
     }
 }
 
-/// What the view of a node has at the top.
+/// Describes the root directory in the view and in the inode table, for failure messages.
 pub(super) fn viewed(v: &Volume) -> String {
     let view = v.view();
     let all = shown::list(v.source(&view), &view.state, &[FileId::ROOT]).unwrap();
@@ -423,7 +422,7 @@ pub(super) fn viewed(v: &Volume) -> String {
     )
 }
 
-/// Each name in the table leads to an inode that knows it.
+/// Checks that every bound name refers to an inode that lists the name.
 fn is_sound(v: &Volume) -> Result<(), String> {
     let live = v.lock();
     for (name, c) in &live.inodes[&ROOT_INO].children {
@@ -445,8 +444,8 @@ pub(super) fn number(name: &str, default: u64) -> u64 {
     set.and_then(|s| s.parse().ok()).unwrap_or(default)
 }
 
-/// Seeds that failed once: a copy that was moved kept the mark of one, a removal took away what
-/// nobody had read, a link was that of another file with the same bytes.
+/// Regression seeds. The bugs: a moved conflict copy stayed marked as a copy; an unlink removed
+/// unseen content; a link pointed to a different file with equal content.
 const FOUND: [u64; 3] = [605, 671, 923];
 
 #[test]
@@ -454,16 +453,18 @@ fn whatever_programs_do_both_nodes_and_their_kernels_show_the_same() {
     run(&FOUND.map(|seed| (seed, 0)), 0, |_| None);
 }
 
-/// Seeds that failed once, with those of their commits: a name that a file had elsewhere stayed
-/// when it was moved here; what was written after a file's last name had gone went with it; a copy
-/// that took the plain name and another one in one commit was a copy there; what was removed above a
-/// copy put the bytes of one who was still writing to it in place of those shown; a file that got
-/// its first name again showed the time that it had before; a save of a file whose bytes went into a
-/// commit meanwhile took away what had come beside them; a program that saw two names of one file put
-/// another file over it, which had come to one of them (the test was mistaken); a file that was moved
-/// from two names in one commit kept both in the table; a rename of what was gone took its name from
-/// what had come to the other one; of two names of one file, one was forgotten when it was moved over the
-/// other.
+/// Regression seeds, paired with commit seeds. The bugs:
+///
+/// - A file's remote name survived a local rename.
+/// - Writes made after a file lost the last name were dropped.
+/// - A conflict copy renamed twice in a commit, via the main name, stayed a copy.
+/// - Removing the main file replaced a conflict copy's content with an open writer's content.
+/// - A file renamed back to the original name showed an old timestamp.
+/// - A save racing with a commit removed a concurrent version.
+/// - A rename between presumed hard links replaced a different file (a bug in the test).
+/// - A file moved from two names in a commit kept the old names in the table.
+/// - Renaming a vanished source unbound the file at the destination.
+/// - Renaming a hard link over a link of the same file lost a name.
 const FOUND_STILL: [(u64, u64); 10] = [
     (298, 1),
     (63785, 2),
@@ -483,7 +484,7 @@ fn whichever_commits_fall_between_calls_both_nodes_show_the_same() {
     run(&FOUND_STILL, commits, |seed| Some(Rng(seed)));
 }
 
-/// Small files are cut into chunks, too: they are copied beside one another, not merged.
+/// A tiny threshold chunks small files too, so conflicts produce copies instead of merges.
 #[test]
 fn whatever_programs_do_to_large_files_both_nodes_show_the_same() {
     ABOVE.set(20);
@@ -491,12 +492,12 @@ fn whatever_programs_do_to_large_files_both_nodes_show_the_same() {
     run(&[], number("CELLFS_COMMITS", 1), |seed| Some(Rng(seed)));
 }
 
-/// `commits` says when there are commits, by a seed of each node; if it does not, time does.
+/// `commits` returns a node's generator for commit timing, or `None` for background commits.
 fn run(found: &[(u64, u64)], mixed: u64, commits: impl Fn(u64) -> Option<Rng>) {
     let first = number("CELLFS_SEED", 0);
     let fresh = (first..first + number("CELLFS_HISTORIES", 4)).map(|seed| (seed, mixed));
     for (seed, mixed) in found.iter().copied().chain(fresh) {
-        // Seen if it fails.
+        // Shown only if the test fails.
         eprintln!("seed {seed}");
         let mut rng = Rng(seed);
         let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];

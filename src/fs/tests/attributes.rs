@@ -1,4 +1,4 @@
-//! From which length on a file is cut, as `.gitattributes` says.
+//! Tests of large-file thresholds set in `.gitattributes`.
 
 use super::large::{CUT, bytes, kind, noise, put_bytes};
 use super::*;
@@ -23,7 +23,7 @@ fn what_is_for_git_lfs_is_cut_whatever_its_length_and_stays_so() {
     let mut v = volume(&home, 1);
     put(&fs(&v), ".gitattributes", RULES);
     v.flush_all().unwrap();
-    // In memory, in an overlay file, and above what is cut anyway.
+    // Sizes for content in memory, in an overlay file, and above the volume's threshold.
     let mut files: Vec<(String, Vec<u8>)> = [1, 5_000, 90_000, 300_000]
         .map(|n| (format!("{n}.lfs"), noise(n as u64, n)))
         .into();
@@ -45,7 +45,7 @@ fn what_is_for_git_lfs_is_cut_whatever_its_length_and_stays_so() {
         fsck(&v);
         let f = fs(&v);
         for (n, (name, content)) in files.iter_mut().enumerate() {
-            // Written anew, in place, at the end, and by a file that is renamed over it.
+            // Rewrite after truncation, in place, and by renaming a new file.
             *content = noise((round * 10 + n) as u64 + 100, content.len() + 1);
             match round {
                 0 => drop(put_bytes(&f, name, content)),
@@ -65,7 +65,7 @@ fn what_is_for_git_lfs_is_cut_whatever_its_length_and_stays_so() {
         }
         if round == 3 {
             drop(f);
-            // What a crash leaves in the journal is committed by the same rule.
+            // Recovery applies the same thresholds.
             v = crash(&v, &home, 1);
         } else {
             v.flush_all().unwrap();
@@ -110,7 +110,7 @@ fn a_length_that_is_said_of_a_path_counts_there() {
     for n in sizes {
         assert!(bytes(&f, &format!("{n}x.big")) == noise(n as u64, n));
     }
-    // Where nothing is ever cut, nothing is.
+    // Attributes have no effect if chunking is disabled.
     ABOVE.set(NEVER);
     let plain = volume(&dir.path().join("plain"), 1);
     let f = fs(&plain);

@@ -1,4 +1,4 @@
-//! Large files that are read beside the commits: what is written, here and elsewhere, meanwhile.
+//! Tests of local and remote writes during the prehash of a large file.
 
 use std::os::unix::fs::FileExt;
 
@@ -23,7 +23,7 @@ fn a_large_file_that_is_read_holds_no_commit_up_and_is_in_the_next() {
     let v = volume(dir.path(), 1);
     let f = fs(&v);
     let content = noise(31, LEN);
-    // Nobody looks at it while this goes on: as if that took for ever.
+    // Simulate a prehash that never finishes.
     v.be_still();
     let ino = put_bytes(&f, "big", &content);
     let s = spill_of(&v, ino);
@@ -34,12 +34,12 @@ fn a_large_file_that_is_read_holds_no_commit_up_and_is_in_the_next() {
     let fo = fs(&other);
     put(&fo, "there", "too");
     other.flush_all().unwrap();
-    // What others wrote comes, and what is small goes out.
+    // Remote changes still arrive, and small files are still committed.
     pull(&other, &v);
     let names = |v: &Volume| git_names(v);
     assert_eq!(names(&v), ["small", "there"]);
     assert_eq!(get(&f, "there"), "too");
-    // It is opened and written to: what was read of it is of no use.
+    // A write invalidates the prehash.
     f.open(ino, true, false).unwrap();
     f.write(ino, 0, b"new").unwrap();
     f.release(ino, true);
@@ -133,7 +133,7 @@ fn what_others_write_to_a_file_that_is_read_for_a_commit_is_kept_and_so_is_that(
     }
 }
 
-/// As the thread beside the commits reads a file that somebody may write to.
+/// Prehashes a file with possible writers, like the prehash thread.
 fn look(v: &Volume, s: &Spill, meanwhile: impl FnOnce()) {
     let turn = s.begin_look().unwrap();
     if s.is_watched() {
@@ -183,7 +183,7 @@ fn what_is_written_while_a_large_file_is_read_is_in_the_next_commit_whatever_cra
             let s = spill_of(&v, ino);
             look(&v, &s, || write(2_000_000, b"meanwhile"));
             f.fsync(ino).unwrap();
-            // Who takes in what others wrote commits what is fit for that first.
+            // Admitting a head first commits the prehashed content.
             put(&fo, "there", "too");
             other.flush_all().unwrap();
             pull(&other, &v);
@@ -236,7 +236,7 @@ fn a_large_file_that_is_changed_in_place_holds_no_commit_up() {
     v.be_still();
     write_at(&f, "big", 100, b"changed");
     content[100..107].copy_from_slice(b"changed");
-    // Somebody reads it, for as long as he likes.
+    // Start a prehash without finishing.
     let turn = spill_of(&v, ino).begin_look().unwrap();
     put(&f, "small", "text");
     put(&fo, "there", "too");
@@ -244,7 +244,7 @@ fn a_large_file_that_is_changed_in_place_holds_no_commit_up() {
     pull(&other, &v);
     assert_eq!(git_names(&v), ["big", "small", "there"]);
     assert_eq!(head(&v, "big"), before, "not yet");
-    // It could not be read: the commit does it.
+    // After a failed prehash, the commit hashes the file.
     spill_of(&v, ino).end_look(turn, None);
     put(&fo, "there", "again");
     other.flush_all().unwrap();

@@ -1,5 +1,4 @@
-//! Files that programs read and write past the node: by their overlay files, as the kernel hands
-//! them over.
+//! Tests of passthrough I/O, simulated by opening the overlay files directly.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
@@ -24,14 +23,14 @@ fn line(n: usize, what: &str) -> String {
 
 const LINE: u64 = 32;
 
-/// What a program has: a descriptor, or a mapping that outlived one.
+/// A program's passthrough descriptor.
 struct Program {
     ino: Ino,
     file: File,
     write: bool,
 }
 
-/// As the kernel opens a file by itself.
+/// Opens a file with passthrough, or returns `None` if the volume declines.
 fn open(f: &Fs, ino: Ino, write: bool) -> Option<Program> {
     let access = Access {
         write,
@@ -65,7 +64,7 @@ impl Program {
             .unwrap();
     }
 
-    /// The descriptor is closed; a mapping stays.
+    /// Closes the handle. The returned file simulates a remaining mapping.
     fn close(self, f: &Fs) -> File {
         f.release(self.ino, self.write);
         self.file
@@ -114,7 +113,7 @@ fn what_a_program_writes_by_itself_is_seen_and_committed() {
     assert_eq!(now.size, before.size + 5);
     assert!(now.attr.mtime > before.attr.mtime);
     assert!(has(&f, "text", 7, "by itself"));
-    // Nobody closes it: it is committed after a while all the same.
+    // The file is committed after a delay even while open.
     let head = v.view().heads;
     soon("a commit", || v.view().heads != head && v.dirty() == 0);
     p.put(8, "closed");
@@ -122,7 +121,7 @@ fn what_a_program_writes_by_itself_is_seen_and_committed() {
     soon("it is let go", || is_let_go(&v, ino));
     assert_eq!(v.dirty(), 0);
     assert!(has(&f, "text", 8, "closed"));
-    // What nobody writes to makes no commit.
+    // An open without a write causes no commit.
     let head = v.view().heads;
     let p = open(&f, ino, true).unwrap();
     drop(p.close(&f));
@@ -155,7 +154,7 @@ fn what_a_program_writes_by_itself_survives_a_crash_wherever_it_falls() {
             p.put(2, "second");
         }
         let commits = v.view().heads[0].stamp.seq;
-        // A mapping may be written to when its descriptor is closed.
+        // A mapping stays writable after the descriptor is closed.
         let mapped = match closed {
             true => Some(p.close(&f)),
             false => {
@@ -175,12 +174,12 @@ fn what_a_program_writes_by_itself_survives_a_crash_wherever_it_falls() {
         assert!(has(&f, "text", 1, "first"), "{about}");
         assert_eq!(has(&f, "text", 2, "second"), !committed || again, "{about}");
         assert_eq!(has(&f, "text", 3, "mapped"), closed, "{about}");
-        // One version, and no commit for what is in one already.
+        // No conflict copy appears, and committed content is not committed again.
         assert_eq!(f.list(ROOT_INO).unwrap().len(), 1, "{about}");
         if committed && !again && !closed {
             assert_eq!(v.view().heads[0].stamp.seq, commits, "{about}");
         }
-        // Another crash finds nothing of the first.
+        // A second crash does not replay the same writes.
         let v = crash(&v, &home, 1);
         let f = fs(&v);
         assert!(has(&f, "text", 1, "first"), "{about}");
@@ -261,7 +260,7 @@ fn who_only_reads_costs_the_journal_nothing_and_a_writer_may_join_him() {
     let mut seen = [0; 7];
     reader.file.read_exact_at(&mut seen, 5).unwrap();
     assert_eq!(&seen, b"written");
-    // Small ones are as fast from the kernel's own cache, and new ones are not known to be large.
+    // Small files use the page cache, and so do new files, whose size is unknown.
     put(&f, "small", "small");
     v.flush_all().unwrap();
     assert!(open(&f, walk(&f, "small"), true).is_none());
@@ -410,12 +409,12 @@ fn a_version_from_elsewhere_merges_with_what_a_program_writes_on() {
         &text().replace(&line(100, "as it was"), &line(100, "there")),
     );
     sync(&a, &b);
-    // The program goes on with the version that it has.
+    // The open handle keeps the old version.
     let mut seen = [0; 32];
     p.file.read_exact_at(&mut seen, 100 * LINE).unwrap();
     assert_eq!(seen, line(100, "as it was").as_bytes());
     p.put(20, "after");
-    // And so does another one, at the name.
+    // A second program opens the merged version.
     let now = open(&fa, walk(&fa, "text"), true).unwrap();
     now.put(30, "at the name");
     p.put(40, "at once");
@@ -469,8 +468,8 @@ fn a_file_is_known_to_the_journal_when_its_segments_go() {
     v.stop().unwrap();
 }
 
-/// Programs on two nodes write lines of one file, each line once, by descriptors and mappings that
-/// stay open for a while, among commits, versions from elsewhere and crashes of one node.
+/// Programs on two nodes write distinct lines of a file through long-lived descriptors and
+/// mappings, interleaved with commits, replication and crashes.
 #[test]
 fn no_line_that_programs_write_by_themselves_is_lost() {
     let first = number("CELLFS_SEED", 0);
@@ -480,8 +479,7 @@ fn no_line_that_programs_write_by_themselves_is_lost() {
     }
 }
 
-/// The same of a file whose bytes are chunks: nobody merges its versions, so what is not in one is
-/// in another beside it.
+/// Chunked files are not merged, so a line may end up in a conflict copy.
 #[test]
 fn no_line_that_programs_write_to_a_large_file_is_lost() {
     ABOVE.set(100_000);
@@ -535,7 +533,7 @@ fn history(seed: u64) {
                 let Some(file) = files.get(rng.below(files.len().max(1))) else {
                     continue;
                 };
-                // Not beside a line that somebody else writes.
+                // Keep edits far enough apart to merge cleanly.
                 slot += 8;
                 let what = format!("{side} {step}");
                 file.write_all_at(line(slot, &what).as_bytes(), slot as u64 * LINE)

@@ -1,4 +1,4 @@
-//! Bytes of large files that go: nothing goes with them that others need.
+//! Tests that eviction never removes chunks still needed.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -12,7 +12,7 @@ fn known(heads: &[Oid]) -> Known {
     Arc::new(move || heads.clone())
 }
 
-/// Two that are the same for their first two thirds.
+/// Returns two contents that share the first two thirds.
 fn alike() -> [Vec<u8>; 2] {
     let mut a = noise(71, LEN);
     let mut b = a.clone();
@@ -21,7 +21,7 @@ fn alike() -> [Vec<u8>; 2] {
     [a, b]
 }
 
-/// Commits a file while it is open: its bytes are in packs, but for those that are here already.
+/// Commits a file while open, so new chunks go into packs.
 fn put_open(v: &Arc<Volume>, name: &str, bytes: &[u8]) -> Ino {
     let f = fs(v);
     let ino = f.create(ROOT_INO, name.as_bytes(), 0o644, ME, true);
@@ -65,14 +65,14 @@ fn what_goes_takes_nothing_of_a_file_that_stays() {
     assert_eq!(v.evict(vec![hx], &all).unwrap(), [hx]);
     let gone = lacks(&v, &hx);
     assert!(gone > 0 && lacks(&v, &hy) == 0, "{gone}");
-    // The same after a crash, and once more.
+    // The result survives a crash, and eviction can be repeated.
     let v = crash(&v, &root.path().join("v"), 1);
     assert_eq!((lacks(&v, &hx), lacks(&v, &hy)), (gone, 0));
     assert!(v.is_away(&hx));
     assert_eq!(v.evict(vec![hx], &all).unwrap(), [hx]);
     let f = fs(&v);
     assert!(bytes(&f, "y") == y);
-    // It is read from elsewhere, all that lacks and no more.
+    // A read fetches exactly the evicted chunks.
     let asked = line(&other, &v);
     let out = root.path().join("out");
     v.write_out(&hx, &std::fs::File::create(&out).unwrap())
@@ -124,7 +124,7 @@ fn what_is_written_again_counts_again() {
     put_bytes(&f, "x", &content);
     v.flush_all().unwrap();
     let hx = head(&v, "x");
-    // Who saw that it was not all here before it was written does not take it away.
+    // An outdated observation that the file was incomplete must not mark the file as cached.
     v.forgo(&[hx]).unwrap();
     assert!(!v.is_away(&hx));
     v.give_away(&[hx]).unwrap();
@@ -155,7 +155,7 @@ fn a_file_that_came_meanwhile_keeps_its_pieces() {
     let v = volume(&root.path().join("v"), 1);
     v.meet().unwrap();
     v.give_away(&[hx]).unwrap();
-    // Between the first look at what is known and the last.
+    // Add a file between the two scans of the known files.
     let looked = Arc::new(AtomicUsize::new(0));
     let (n, weak, late) = (looked.clone(), Arc::downgrade(&v), y.clone());
     let all: Known = Arc::new(move || {

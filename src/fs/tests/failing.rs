@@ -1,4 +1,4 @@
-//! Commits that fail for a while, what programs do meanwhile, and journals that were damaged.
+//! Tests of temporarily failing commits and of damaged journals.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -11,7 +11,7 @@ use crate::store::objects::{Memory, Object, Objects};
 use crate::volume::VolumeResult;
 use crate::volume::chain::{self, Deed, Desk, Disk, Reach};
 
-/// Commits of more than a few bytes fail until this goes.
+/// Guard that makes commits fail if a pack file is needed.
 pub(super) struct Broken(Arc<Volume>);
 
 impl Broken {
@@ -96,7 +96,7 @@ fn bytes_that_a_commit_took_before_its_time_make_no_copy() {
     let broken = Broken::disk(&v);
     put(&f, "file", &large("b", 200_000));
     v.flush_all().unwrap_err();
-    // In the same overlay file: the commit that is tried again has these bytes, too.
+    // The write goes to the same overlay file, so the retried commit includes the write.
     let ino = walk(&f, "file");
     f.open(ino, true, false).unwrap();
     f.write(ino, 0, b"later").unwrap();
@@ -141,7 +141,7 @@ fn nothing_is_written_once_the_journal_is_poisoned() {
     f.open(ino, true, false).unwrap();
     f.write(ino, 0, b"before").unwrap();
     v.journal().poison("a test");
-    // Its bytes are not in the journal.
+    // The write must fail even though overlay writes bypass the journal.
     let refused = f.write(ino, 0, b"after!").unwrap_err();
     assert!(refused.to_string().contains("poisoned"), "{refused}");
     let set = SetAttr {
@@ -155,7 +155,7 @@ fn nothing_is_written_once_the_journal_is_poisoned() {
     v.stop().unwrap_err();
 }
 
-/// A disk that is full when the line that makes a commit one is to be written.
+/// Storage that reports a full disk on the first attempt to append a head record.
 struct FullOnce<'a>(&'a Volume, AtomicBool);
 
 impl Disk for FullOnce<'_> {
@@ -243,12 +243,12 @@ fn a_journal_that_the_disk_damaged_brings_nothing_old_back_and_says_so() {
     put(&f, "late", "late");
     v.stop().unwrap();
     let journal = dir.join("journal");
-    // The first: what stands last of all may as well be what a crash cut off.
+    // Use the first segment: damage at the very end looks like a torn write.
     let segments = std::fs::read_dir(&journal).unwrap();
     let segment = segments.map(Result::unwrap).min_by_key(|e| e.file_name());
     let segment = segment.unwrap();
     let whole = std::fs::read(segment.path()).unwrap();
-    // Any place.
+    // Corrupt offsets spread over the segment.
     let written = whole.len() - whole.iter().rev().take_while(|b| **b == 0).count();
     for part in 0..12 {
         let at = 8 + (written - 9) * part / 12;
@@ -281,7 +281,7 @@ fn a_journal_that_the_disk_damaged_brings_nothing_old_back_and_says_so() {
     }
 }
 
-/// The process after this one would build on what may be in the memory of the machine alone.
+/// The next process would rely on entries that may exist only in the page cache.
 #[test]
 fn what_a_failed_fsync_left_is_handed_to_nobody() {
     let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! A descriptor that is kept open while versions from elsewhere take the name.
+//! Tests of descriptors that stay open while a remote version takes over the name.
 
 use super::*;
 use crate::volume::Amendment;
@@ -7,8 +7,8 @@ fn lines(count: usize) -> String {
     (0..count).map(|n| format!("line {n}\n")).collect()
 }
 
-/// Two nodes, and an inode of the first that is open for writing and lost its name to a version
-/// of the second, which differs in line 3.
+/// Two nodes. Node `a` has an inode open for writing that was superseded by a version from `b` with
+/// a change in line 3.
 struct Detached {
     _dirs: [tempfile::TempDir; 2],
     a: Arc<Volume>,
@@ -44,7 +44,7 @@ fn two_inodes_of_one_file_are_both_written() {
     let d = detached();
     let (fa, fb) = (fs(&d.a), fs(&d.b));
     let end = d.text.len() as u64;
-    // Through the old inode and at the name, in turns, and nobody closes the old one.
+    // Alternate writes through the old inode, which stays open, and through the name.
     for n in 0..5 {
         fa.write(d.held, end + n * 4, format!("a {n}\n").as_bytes())
             .unwrap();
@@ -101,7 +101,7 @@ fn bytes_that_the_same_commit_merges_are_kept() {
     fa.release(d.held, true);
     let now = get(&fb, "text");
     put(&fb, "text", &now.replace("line 20\n", "LINE 20\n"));
-    // What b wrote replaces one of the two versions that a merged; the other is needed again.
+    // The write on b replaces one input of a's merge. The new merge needs the second input again.
     sync(&d.a, &d.b);
     for f in [&fa, &fb] {
         let got = get(f, "text");
@@ -130,7 +130,7 @@ fn a_file_and_its_copy_are_both_written() {
         .map(|p| p[1..].to_owned())
         .collect();
     assert_eq!(names.len(), 2, "{names:?}");
-    // Both stay open, and are written in turns.
+    // Keep the two files open and alternate writes.
     let inos: Vec<Ino> = names.iter().map(|n| walk(&fa, n)).collect();
     for ino in &inos {
         fa.open(*ino, true, false).unwrap();
@@ -189,7 +189,7 @@ fn a_file_saved_over_one_that_is_written_through_an_old_inode() {
     d.b.stop().unwrap();
 }
 
-/// Two nodes that show one text, merged from an edit of each.
+/// Returns two nodes that show a text merged from concurrent edits.
 fn merged() -> ([tempfile::TempDir; 2], Arc<Volume>, Arc<Volume>) {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let (a, b) = (volume(dirs[0].path(), 1), volume(dirs[1].path(), 2));
@@ -200,7 +200,7 @@ fn merged() -> ([tempfile::TempDir; 2], Arc<Volume>, Arc<Volume>) {
     put(&fs(&a), "text", &text.replace("line 33\n", "LINE 33\n"));
     put(&fs(&b), "text", &text.replace("line 3\n", "LINE 3\n"));
     sync(&a, &b);
-    // The second made none of the files, so that no move of one passes for a save.
+    // Return b first: b created no file, so no rename on b counts as an editor save.
     (dirs, b, a)
 }
 
@@ -211,7 +211,7 @@ fn merged_bytes_that_a_move_names_are_kept() {
     let text = walk(&fa, "text");
     let blob = a.lock().inode(text).unwrap().shown.blob;
     assert!(!a.is_stored(&blob).unwrap(), "the merge alone has it");
-    // While the volume's thread is at something else, nothing is committed.
+    // Keep the worker busy, so nothing is committed.
     let (go, going) = std::sync::mpsc::sync_channel::<()>(0);
     let v = a.clone();
     let busy = std::thread::spawn(move || {
@@ -244,8 +244,8 @@ fn merged_bytes_that_a_move_names_are_kept() {
     b.stop().unwrap();
 }
 
-/// Two nodes made one name at once, or wrote to one file: the volume of one, and the name of the
-/// copy.
+/// Creates a conflict by concurrent creates or concurrent writes. Returns a volume and the conflict
+/// copy's name.
 fn with_a_copy(dir: &Path, of_one_file: bool) -> (Arc<Volume>, String) {
     let (a, b) = (volume(&dir.join("1"), 1), volume(&dir.join("2"), 2));
     if of_one_file {
@@ -343,7 +343,7 @@ fn a_copy_that_is_moved_after_the_file_above_it_went_has_the_name_it_was_given()
     put(&fa, "f", "old");
     fa.link(walk(&fa, "f"), ROOT_INO, b"other").unwrap();
     sync(&a, &b);
-    // It lives on without a name of its own, beside another file at the name it had.
+    // The edited file survives the unlinks, and conflicts with a new file at the old name.
     put(&fa, "f", "of a");
     fb.unlink(ROOT_INO, b"other").unwrap();
     fb.unlink(ROOT_INO, b"f").unwrap();
@@ -386,7 +386,7 @@ fn a_name_that_a_file_had_elsewhere_goes_when_it_is_moved_from_another_one_here(
     let there = (ROOT_INO, b"there".as_slice());
     fb.rename(from, there, RenameMode::NoReplace).unwrap();
     b.flush_all().unwrap();
-    // It waits with the bytes that are being written.
+    // The open writer holds the rename back from commits.
     let ino = walk(&fa, "f");
     fa.open(ino, true, false).unwrap();
     fa.write(ino, 0, b"two").unwrap();

@@ -1,4 +1,4 @@
-//! Files whose bytes are chunks: with a low threshold, so that all of it happens with little.
+//! Tests of chunked files, with a low threshold to keep the test data small.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -13,7 +13,7 @@ use crate::volume::error::VolumeError;
 use crate::volume::inode::Data;
 use crate::volume::large::Supply;
 
-/// Files above this are cut.
+/// The large-file threshold for tests.
 pub(super) const CUT: u64 = 100_000;
 pub(super) const LEN: usize = 3 << 20;
 
@@ -55,7 +55,7 @@ pub(super) fn kind(v: &Arc<Volume>, name: &str) -> Kind {
     live.inodes.get(&ino).unwrap().shown.kind
 }
 
-/// What git has at a name.
+/// Returns the blob at `name` in the git tree.
 fn in_git(v: &Volume, name: &str) -> Vec<u8> {
     let tree = v.view().tree;
     let all = git_tree::read(&*v.view().stage, &tree).unwrap();
@@ -96,7 +96,7 @@ fn give(from: &Volume, to: &Volume, head: &Oid, range: &Range<u64>) -> usize {
     n
 }
 
-/// Another node, as if its connections were calls.
+/// A fetcher that copies chunks directly from a second volume.
 struct Line {
     from: Arc<Volume>,
     to: std::sync::Weak<Volume>,
@@ -112,7 +112,7 @@ impl Supply for Line {
     }
 }
 
-/// `to` is given what it lacks by `from`; how many pieces were.
+/// Lets `to` fetch missing chunks from `from`. Returns a counter of fetched chunks.
 pub(super) fn line(from: &Arc<Volume>, to: &Arc<Volume>) -> Arc<AtomicUsize> {
     let pieces = Arc::new(AtomicUsize::new(0));
     to.set_supply(Arc::new(Line {
@@ -178,7 +178,7 @@ fn a_file_that_was_committed_while_it_grew_is_on_the_disk_once_when_it_is_closed
     }
     let before = v.chunks().unwrap().stats();
     assert!(before.live_bytes >= LEN as u64, "{before:?}");
-    // The last line is in no commit when it is closed.
+    // The last write is still uncommitted at the close.
     let content = [&content[..], b"the end"].concat();
     f.write(ino, LEN as u64, b"the end").unwrap();
     f.release(ino, true);
@@ -218,7 +218,7 @@ fn a_change_of_a_large_file_costs_what_changed_and_the_old_one_stays() {
     soon("the new one is a container", || is_contained(&v, ino));
     assert!(bytes(&f, "big") == content);
     assert!(f_copy(&v, &old) == noise(2, LEN), "the old version");
-    // Cut short it is a plain file, and grown again a large one.
+    // The kind follows the size, when shrinking and when growing.
     let set = SetAttr {
         size: Some(1000),
         ..SetAttr::default()
@@ -265,21 +265,21 @@ fn what_others_wrote_is_read_when_its_bytes_come() {
     let ino = walk(&fb, "big");
     assert_eq!(fb.getattr(ino).unwrap().size, LEN as u64);
     assert_eq!(in_git(&a, "big"), in_git(&b, "big"));
-    // Nobody brings it.
+    // No fetcher is set yet.
     let lacks = fb.read(ino, 0, 10);
     assert!(
         matches!(lacks, Err(VolumeError::Unsupplied(_))),
         "{lacks:?}"
     );
     let pieces = line(&a, &b);
-    // To cut a file takes nothing of it.
+    // Truncating to zero fetches nothing.
     put_bytes(&fb, "cut", b"short");
     assert_eq!(pieces.load(Ordering::Relaxed), 0);
     let (at, offset) = (1_500_000, 1_500_000);
     assert!(fb.may_wait(ino));
     assert_eq!(fb.read(ino, offset, 100).unwrap(), content[at..][..100]);
     assert!((1..=2).contains(&pieces.load(Ordering::Relaxed)));
-    // To write to it takes all.
+    // A write fetches the whole file.
     fb.open(ino, true, false).unwrap();
     fb.write(ino, offset, b"of b").unwrap();
     fb.release(ino, true);
@@ -289,7 +289,7 @@ fn what_others_wrote_is_read_when_its_bytes_come() {
     line(&b, &a);
     sync(&a, &b);
     assert!(bytes(&fa, "big") == changed);
-    // Both change it: neither is lost, and nobody merges them.
+    // Concurrent edits produce a conflict copy instead of a merge.
     for (f, text) in [(&fa, b"of a"), (&fb, b"of B")] {
         let ino = walk(f, "big");
         f.open(ino, true, false).unwrap();
@@ -313,7 +313,7 @@ fn a_large_file_survives_a_crash_before_and_after_its_commit() {
     let home = dir.path().join("v");
     let content = noise(5, LEN);
     let mut v = volume(&home, 1);
-    // Before.
+    // Crash before the commit.
     let (f, c) = (fs(&v), content.clone());
     v = crash_after(&v, &home, 1, move || {
         let ino = put_bytes(&f, "big", &c);
@@ -321,7 +321,7 @@ fn a_large_file_survives_a_crash_before_and_after_its_commit() {
     });
     assert!(bytes(&fs(&v), "big") == content);
     assert_eq!(kind(&v, "big"), Kind::Large);
-    // After.
+    // Crash after the commit.
     let f = fs(&v);
     put_bytes(&f, "more", &content);
     put_bytes(&f, "other", &noise(6, LEN));
@@ -330,7 +330,7 @@ fn a_large_file_survives_a_crash_before_and_after_its_commit() {
     v = crash(&v, &home, 1);
     assert!(bytes(&fs(&v), "more") == content);
     assert!(bytes(&fs(&v), "other") == noise(6, LEN));
-    // A change of a container, with and without a commit after it.
+    // Crash after modifying a file stored as a container.
     let f = fs(&v);
     v = crash_after(&v, &home, 1, move || {
         let ino = walk(&f, "more");
@@ -342,7 +342,7 @@ fn a_large_file_survives_a_crash_before_and_after_its_commit() {
     more[..4].copy_from_slice(b"more");
     assert!(bytes(&fs(&v), "more") == more);
     assert!(bytes(&fs(&v), "big") == content);
-    // A save over it by a new name that was committed, and a write after that.
+    // Crash after renaming a committed temporary file over the file and then writing.
     let f = fs(&v);
     put_bytes(&f, "tmp", &noise(7, LEN));
     v.flush_all().unwrap();
@@ -372,7 +372,7 @@ fn a_large_file_survives_a_crash_before_and_after_its_commit() {
     v.stop().unwrap();
 }
 
-/// Bytes that the process has had in memory at most.
+/// Returns the peak resident memory of the process in bytes.
 fn peak() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let line = status.lines().find(|l| l.starts_with("VmHWM:")).unwrap();
@@ -386,7 +386,7 @@ fn a_file_of_3_gib_takes_no_memory() {
     const NAME: &str = "fs::tests::large::a_file_of_3_gib_takes_no_memory";
     const LEN: u64 = 3 << 30;
     if std::env::var_os(CHILD).is_none() {
-        // Other tests' memory does not count.
+        // Run in a child process, to exclude the memory of concurrent tests.
         let mut child = Command::new(std::env::current_exe().unwrap());
         let out = child.args(["--exact", NAME]).env(CHILD, "1").output();
         let out = out.unwrap();
@@ -418,7 +418,7 @@ fn a_file_of_3_gib_takes_no_memory() {
         assert!(f_read(&v, "big", at, 1 << 20) == part, "at {at}");
     }
     assert_eq!(f_read(&v, "big", LEN - 5, 100), [0; 5]);
-    // Another version, by a copy, and a crash before its commit.
+    // Modify the file and crash before the commit.
     let v = crash_after(&v, &home, 1, move || {
         f.open(ino, true, false).unwrap();
         f.write(ino, LEN - 3, b"end").unwrap();
@@ -455,7 +455,7 @@ fn a_copy_of_a_large_file_copies_nothing() {
     v.flush_all().unwrap();
     assert_eq!(head(&v, "copy"), head(&v, "big"));
     assert_eq!(v.chunks().unwrap().stats(), before);
-    // What is written to it is its own.
+    // A write to the copy does not affect the original.
     let to = walk(&f, "copy");
     f.open(to, true, false).unwrap();
     f.write(to, 100, b"copy").unwrap();
@@ -471,7 +471,7 @@ fn a_copy_of_a_large_file_copies_nothing() {
     v.stop().unwrap();
 }
 
-/// Runs git in a volume's repository; what it says, without the end of the line.
+/// Runs git in a volume's repository and returns the trimmed output.
 fn git(v: &Volume, args: &[&str], stdin: &[u8]) -> String {
     let mut child = Command::new("git")
         .args(args)
@@ -488,7 +488,7 @@ fn git(v: &Volume, args: &[&str], stdin: &[u8]) -> String {
     String::from_utf8(out.stdout).unwrap().trim_end().to_owned()
 }
 
-/// As a client pushes one more commit, in which a name has these bytes.
+/// Pushes a commit that sets `name` to `content`.
 fn push(v: &Volume, name: &str, content: &[u8]) {
     let old = v.hand_out().unwrap().map(|id| id.to_string());
     let blob = git(v, &["hash-object", "-w", "--stdin"], content);
@@ -523,7 +523,7 @@ fn a_pointer_that_is_pushed_becomes_the_file_if_that_is_here() {
     let content = noise(10, LEN);
     put(&f, "small", "text");
     v.flush_all().unwrap();
-    // As the door of git-lfs does with what is uploaded.
+    // Store the content like a git-lfs upload.
     let path = dir.path().join("uploaded");
     std::fs::write(&path, &content).unwrap();
     let survey = crate::chunk::cut::survey(&std::fs::File::open(&path).unwrap()).unwrap();
@@ -539,12 +539,12 @@ fn a_pointer_that_is_pushed_becomes_the_file_if_that_is_here() {
     assert!(bytes(&f, "big") == content);
     assert_eq!(in_git(&v, "big"), pointer.as_bytes());
     assert_eq!(kind(&v, "else"), Kind::File);
-    // A commit on top that changes something else leaves it what it is.
+    // An unrelated push leaves the large file unchanged.
     push(&v, "small", b"by git");
     assert_eq!(kind(&v, "big"), Kind::Large);
     assert_eq!(get(&f, "small"), "by git");
     assert!(bytes(&f, "big") == content);
-    // With another content by git it is a plain file.
+    // Pushing regular content turns the file back into a blob.
     push(&v, "big", b"plain");
     assert_eq!(kind(&v, "big"), Kind::File);
     assert_eq!(get(&f, "big"), "plain");

@@ -1,4 +1,4 @@
-//! Large files: what falls between the steps of a commit, who has a container, and the past.
+//! Tests of large files: crashes during a commit, container ownership, and history.
 
 use std::os::unix::fs::{FileExt, MetadataExt};
 
@@ -14,7 +14,7 @@ fn copy(from: &Path, to: &Path) {
     assert!(done.unwrap().success());
 }
 
-/// As the kernel opens a file by itself.
+/// Opens a file and returns the overlay file if passthrough is used.
 pub(super) fn direct(f: &Fs, ino: Ino, write: bool) -> Option<Arc<Spill>> {
     let access = Access {
         write,
@@ -63,7 +63,7 @@ fn a_crash_between_any_two_steps_of_a_commit_loses_nothing() {
     };
     assert_eq!(overlays(&before).len(), 1);
     let parts = ["git", "journal", "overlay", "chunks"];
-    // Which state each part is of; what else is done to it.
+    // A case selects the old or new state of every directory, plus a further modification.
     type Harm = fn(&Path);
     let states: [(&str, [bool; 4], Harm); 7] = [
         ("nothing is done", [false, false, false, false], |_| ()),
@@ -94,7 +94,7 @@ fn a_crash_between_any_two_steps_of_a_commit_loses_nothing() {
             "the objects are there",
             [true, false, false, true],
             |home| {
-                // Refs follow the journal.
+                // Refs are written only after the head record.
                 std::fs::remove_dir_all(home.join("git/refs/cellfs")).unwrap();
             },
         ),
@@ -124,7 +124,7 @@ fn a_crash_between_any_two_steps_of_a_commit_loses_nothing() {
         assert_eq!((s.containers, s.live_bytes), (1, 0), "{what}");
         fsck(&v);
         v.stop().unwrap();
-        // And nothing of it is only in memory.
+        // The recovered state survives a restart.
         let v = volume(&home, 1);
         assert!(bytes(&fs(&v), "big") == content, "{what}");
         v.stop().unwrap();
@@ -155,7 +155,7 @@ fn programs_have_the_container_itself_until_somebody_writes() {
     let number = |m: std::fs::Metadata| m.ino();
     let same = number(reader.file().unwrap().metadata().unwrap());
     assert_eq!(same, number(std::fs::metadata(&container).unwrap()));
-    // Another inode reads it through the node: a writer takes the file with it.
+    // A second inode gets no passthrough, because a writer would take over the container.
     assert!(direct(&f, two, false).is_none());
     f.release(two, false);
     let writer = direct(&f, one, true).expect("by the file itself");
@@ -185,7 +185,7 @@ fn programs_have_the_container_itself_until_somebody_writes() {
     let new = v.large_head(&head(&v, "one")).unwrap().sha256;
     assert!(home.join(format!("chunks/containers/{new}.data")).exists());
     assert!(bytes(&f, "one") == changed && bytes(&f, "two") == content);
-    // A writer through the node, while a program reads the file itself.
+    // Write through the daemon while a reader uses passthrough.
     let reader = direct(&f, one, false).expect("by the file itself");
     write_at(&f, "one", 0, b"first");
     reader
@@ -266,12 +266,12 @@ fn a_large_file_of_the_past_is_read_and_comes_back() {
     past::restore(&a, "big", &first).unwrap().unwrap();
     assert!(bytes(&fa, "big") == content);
     assert_eq!(kind(&a, "big"), Kind::Large);
-    // Who joins has what names all of it.
+    // A new peer receives the manifests of old versions too.
     sync(&a, &b);
     line(&a, &b);
     assert!(bytes(&fb, "big") == content);
     assert!(then(&fb, &second) == later);
-    // Two versions: one is chosen, and comes back whole.
+    // Resolving a conflict restores the chosen version intact.
     write_at(&fa, "big", 0, b"of a");
     write_at(&fb, "big", 0, b"of b");
     sync(&a, &b);
@@ -334,7 +334,7 @@ fn nothing_is_lost_of_one_who_writes_while_commits_are_made() {
         for n in 0..LINES {
             let tmp = format!("new{}", n % 3);
             match n % 4 {
-                // A new one that is sealed when it is closed, and written to at once.
+                // Write to a new file just as the commit freezes the file.
                 0 => {
                     put_bytes(&f, &tmp, &bytes(&f, "big"));
                     std::thread::sleep(Duration::from_millis(n % 7));
@@ -392,13 +392,13 @@ fn who_lacks_a_version_is_told_which_one_it_came_instead_of() {
     let before = head(&a, "big");
     write_at(&fa, "big", 100_000, &[7; 4096]);
     assert_eq!(met_after("a write"), Some(before));
-    // A save of an editor: another file, renamed over it.
+    // An editor save by rename.
     let before = head(&a, "big");
     put_bytes(&fa, "new", &content[..LEN - 5]);
     fa.rename((ROOT_INO, b"new"), (ROOT_INO, b"big"), RenameMode::Replace)
         .unwrap();
     assert_eq!(met_after("a save"), Some(before));
-    // The same bytes in another way replace nothing.
+    // A metadata change replaces no version.
     let ino = walk(&fa, "big");
     let mode = SetAttr {
         mode: Some(0o600),

@@ -1,4 +1,4 @@
-//! Somebody else's file that is called by the SHA-256 of another one.
+//! Tests of manifests that falsely claim the SHA-256 of a different file.
 
 use std::os::unix::fs::FileExt;
 
@@ -20,7 +20,7 @@ fn survey_of(content: &[u8]) -> Survey {
     cut::survey(&file).unwrap()
 }
 
-/// Commits a file of these bytes, and says that they have this SHA-256. The head of its manifest.
+/// Commits `content` with a manifest that claims the SHA-256 `as_of`. Returns the manifest head.
 fn forge(v: &Volume, name: &str, content: &[u8], as_of: Sha256) -> Oid {
     let survey = survey_of(content);
     let mut at = 0;
@@ -56,7 +56,7 @@ fn forge(v: &Volume, name: &str, content: &[u8], as_of: Sha256) -> Oid {
     made.unwrap().unwrap().0
 }
 
-/// As who keeps a file does: what came is in its container.
+/// Downloads a file into a container, as for a pinned file.
 fn keep(from: &Volume, to: &Volume, head: &Oid) {
     let (there, here) = (from.chunks().unwrap(), to.chunks().unwrap());
     let pieces: Vec<_> = to.lacks(head, usize::MAX).unwrap();
@@ -72,16 +72,16 @@ fn keep(from: &Volume, to: &Volume, head: &Oid) {
 
 struct Believed {
     dir: tempfile::TempDir,
-    /// Who wrote the true file.
+    /// The author of the genuine file.
     a: Arc<Volume>,
-    /// Who believed the false one first.
+    /// The node that received the forged file first.
     b: Arc<Volume>,
     truth: Vec<u8>,
     lie: Vec<u8>,
     sha256: Sha256,
 }
 
-/// One node has all of a false file, and hears of the true one.
+/// Sets up a node with the complete forged file and only the record of the genuine file.
 fn believed(seed: u64) -> Believed {
     ABOVE.set(CUT);
     let dir = tempfile::tempdir().unwrap();
@@ -91,7 +91,7 @@ fn believed(seed: u64) -> Believed {
         volume(&at("b"), 2),
         volume(&at("liar"), 3),
     );
-    // Of one length, so that nothing else tells them apart.
+    // Use equal lengths, so only the chunks differ.
     let (truth, lie) = (noise(seed, LEN), noise(seed + 1, LEN));
     let sha256 = survey_of(&truth).sha256;
     let forged = forge(&liar, "lie", &lie, sha256);
@@ -117,7 +117,7 @@ impl Believed {
         assert!(bytes(f, name) == self.truth, "{name}");
     }
 
-    /// Nobody has to show it.
+    /// Asserts that reading the forged file returns the forged content or fails.
     fn lies_or_fails(&self, f: &Fs) {
         let read = f.read(walk(f, "lie"), 0, u32::MAX);
         assert!(read.is_err() || read.is_ok_and(|r| r == self.lie));
@@ -158,7 +158,7 @@ fn the_true_file_is_copied_handed_over_and_written_to_where_another_one_has_its_
     line(&t.a, &t.b);
     let f = fs(&t.b);
     let ino = walk(&f, "true");
-    // A program that reads it has its bytes, by the file itself or through the node.
+    // A reader gets the genuine content, with or without passthrough.
     match direct(&f, ino, false) {
         Some(s) => {
             let mut read = vec![0; LEN];
@@ -199,12 +199,12 @@ fn the_bytes_of_a_false_file_are_its_own_when_the_true_one_is_written_here() {
     soon("a container", || is_contained(&t.b, mine));
     t.is_true(&f, "mine");
     t.is_true(&f, "true");
-    // The program that has the false one reads what it was.
+    // The open handle still reads the forged content.
     let mut read = vec![0; LEN];
     reader.file().unwrap().read_exact_at(&mut read, 0).unwrap();
     assert!(read == t.lie);
     t.lies_or_fails(&f);
-    // Another one has the true one meanwhile, which a writer of the false one does not take along.
+    // A writer of the forged file must not take over the genuine container.
     let other = direct(&f, mine, false).expect("by the file itself");
     other.file().unwrap().read_exact_at(&mut read, 0).unwrap();
     assert!(read == t.truth);
@@ -219,7 +219,7 @@ fn the_bytes_of_a_false_file_are_its_own_when_the_true_one_is_written_here() {
     f.release(mine, false);
     f.release(lie, false);
     drop((reader, other));
-    // When nobody has it any more, it is written to as any file.
+    // After the last close, the forged file is writable as usual.
     write_at(&f, "lie", 7, b"later");
     let mut later = t.lie.clone();
     later[7..12].copy_from_slice(b"later");
@@ -243,7 +243,7 @@ fn a_container_that_is_given_up_is_not_handed_to_a_program_meanwhile() {
     let of = head(&v, "big");
     let sha256 = v.large_head(&of).unwrap().sha256;
     std::thread::scope(|s| {
-        // Who gives it up waits for who reads it.
+        // Dissolving waits for the current reader.
         let (gives, got) = v.while_read(&of, || {
             let gives = s.spawn(|| v.give_container_up(&sha256).unwrap());
             std::thread::sleep(Duration::from_millis(200));
@@ -256,7 +256,7 @@ fn a_container_that_is_given_up_is_not_handed_to_a_program_meanwhile() {
     let container = || v.chunks().unwrap().container(&sha256).unwrap();
     assert!(container().is_none());
     assert!(bytes(&f, "big") == content);
-    // And the other way round.
+    // Conversely, a claimed container is not dissolved.
     let path = dir.path().join("again");
     std::fs::write(&path, &content).unwrap();
     let survey = survey_of(&content);

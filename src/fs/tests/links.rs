@@ -1,9 +1,9 @@
-//! Several names of one file: random programs on two directories, against a model of POSIX.
+//! Tests of hard links, including random operations checked against a POSIX model.
 
 use super::*;
 use std::collections::BTreeSet;
 
-/// The files of a model: their bytes, and which name leads to which.
+/// Reference model: file contents, and a map from name to file.
 #[derive(Debug, Clone, Default)]
 struct Model {
     files: Vec<String>,
@@ -96,7 +96,7 @@ fn history(seed: u64) {
             }
             (7 | 8, Some(file), _) => {
                 f.rename(from, to, RenameMode::Replace).unwrap();
-                // Two names of one file: POSIX leaves both.
+                // POSIX: a rename between links of the same file does nothing.
                 if new != old {
                     m.names.remove(one);
                     m.names.insert(two.to_owned(), file);
@@ -244,7 +244,7 @@ fn a_copy_can_be_moved_while_what_was_done_above_it_waits_for_another_file() {
     let copy = manifest(&fa).into_keys().find(|n| n.contains("conflict"));
     let copy = copy.unwrap().trim_start_matches('/').to_owned();
     assert_eq!(get(&fa, &copy), "there");
-    // The end of its name waits with the bytes that are being written.
+    // The open writer holds back the removal of the name.
     let ino = walk(&fa, "other");
     fa.open(ino, true, false).unwrap();
     fa.write(ino, 0, b"more").unwrap();
@@ -275,7 +275,7 @@ fn what_is_written_to_a_file_whose_last_name_went_with_a_commit_is_not_lost() {
     let (f, g) = (fs(&a), fs(&b));
     put(&g, "f", "first\n");
     sync(&a, &b);
-    // One removes the file, not knowing of its other name, and makes another one.
+    // Node a removes the file, unaware of the new link, and reuses the name.
     let (from, to) = ((ROOT_INO, &b"f"[..]), (ROOT_INO, &b"h"[..]));
     f.rename(from, to, RenameMode::NoReplace).unwrap();
     f.unlink(ROOT_INO, b"h").unwrap();
@@ -288,7 +288,7 @@ fn what_is_written_to_a_file_whose_last_name_went_with_a_commit_is_not_lost() {
     g.open(ino, true, false).unwrap();
     g.write(ino, 6, b"second\n").unwrap();
     pull(&a, &b);
-    // The other takes the other name away, and writes on by the one that he still sees.
+    // Node b replaces the link and keeps writing, since b still sees the original name.
     put(&g, ".tmp", "third\n");
     let (from, to) = ((ROOT_INO, &b".tmp"[..]), (ROOT_INO, &b"g"[..]));
     g.rename(from, to, RenameMode::Replace).unwrap();

@@ -1,4 +1,4 @@
-//! Files that are too large for memory while they are written: their overlay files.
+//! Tests of the lifetime of overlay files and memory buffers.
 
 use super::*;
 use crate::base::limit::SMALL_FILE_BYTES_MAX;
@@ -11,7 +11,7 @@ fn large(letter: &str) -> String {
     letter.repeat(LARGE)
 }
 
-/// Overlay files on the disk.
+/// Counts the overlay files on disk.
 fn overlays(v: &Volume) -> usize {
     std::fs::read_dir(v.dir().join("overlay")).unwrap().count()
 }
@@ -56,7 +56,7 @@ fn overlay_files_go_when_nothing_needs_them() {
     let dir = tempfile::tempdir().unwrap();
     let v = volume(dir.path(), 1);
     let f = fs(&v);
-    // Closed before their commit, which the kernel still knows.
+    // Files closed before the commit and still referenced by the kernel.
     for n in 0..100 {
         put(&f, &format!("closed{n}"), &large("a"));
     }
@@ -64,7 +64,7 @@ fn overlay_files_go_when_nothing_needs_them() {
     wait_for_overlays(&v, crate::volume::blobs::OVERLAYS_KEPT_MAX);
     wait_for_overlays(&v, 0);
     assert!(get(&f, "closed7") == large("a"));
-    // Cut while it is open; removed before its first commit.
+    // A file truncated while open, and a file removed before the first commit.
     let open = f.create(ROOT_INO, b"open", 0o644, ME, true).unwrap().ino;
     f.write(open, 0, large("b").as_bytes()).unwrap();
     v.flush_all().unwrap();
@@ -123,7 +123,7 @@ fn bytes_that_are_in_a_commit_are_not_kept_in_memory() {
     assert!(in_memory(closed) && in_memory(open));
     v.flush_all().unwrap();
     assert!(!in_memory(closed));
-    // Who has it open may go on; then it is in the commit, too.
+    // An open file keeps the buffer until the close.
     assert!(in_memory(open));
     f.release(open, true);
     assert!(!in_memory(open));

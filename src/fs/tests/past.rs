@@ -1,4 +1,4 @@
-//! The past of volumes without a kernel: what times mean, what comes back, what merges make.
+//! Tests of history: snapshots by commit or time, restores and merge reports.
 
 use super::*;
 use crate::base::clock;
@@ -58,7 +58,7 @@ pub(super) fn resolve(v: &Volume, p: &str, take: Take) -> crate::history::Result
     amend(v, move |h, now, _, keep| h.resolve(now, &p, &take, keep))
 }
 
-/// The head, once all that was written is in it.
+/// Commits everything and returns the head's id.
 pub(super) fn head(v: &Volume) -> String {
     v.flush_all().unwrap();
     v.view().heads[0].id.to_string()
@@ -71,7 +71,7 @@ fn bytes_at(v: &Volume, spec: &str, p: &str) -> Option<String> {
     Some(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// All nodes learn what all others wrote.
+/// Replicates between every pair of nodes.
 fn meet(all: &[&Arc<Volume>]) {
     for _ in 0..2 {
         for a in all {
@@ -144,7 +144,7 @@ fn a_time_means_what_all_had_written_by_then() {
     let two = moment();
     put(&fa, "f", "3");
     a.flush_all().unwrap();
-    // What b wrote while a did not know of it belongs to the time when it was written.
+    // Once replicated, b's write appears at the time of writing, not of arrival.
     assert_eq!(bytes_at(&a, &two, "g"), None);
     meet(&[&a, &b]);
     put(&fb, "f", "4");
@@ -185,7 +185,7 @@ fn what_was_is_restored_whatever_happened_since() {
     put(&f, "d/0", "first");
     let names = ["0", "1", "2", "x", "y"];
     let mut commits = Vec::new();
-    // Directories two deep, in which everything moves about.
+    // Random changes in a tree two levels deep.
     for round in 0..60 {
         for _ in 0..5 {
             let all: Vec<(Ino, String)> = std::iter::once((top, "d".to_owned()))
@@ -222,7 +222,7 @@ fn what_was_is_restored_whatever_happened_since() {
             }
         }
         let id = head(&a);
-        // Times of directories are those of then, but for what the restore itself puts there.
+        // Ignore times, because the restore itself changes directory times.
         let facts = |f: &Fs| {
             let all = manifest(f).into_iter();
             all.map(|(p, (k, m, _, b))| (p, (k, m, b)))

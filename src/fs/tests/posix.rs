@@ -1,11 +1,11 @@
-//! Access control lists that were changed in two places, holes, and copies within a folder.
+//! Tests of ACL merging, sparse files, range copies and inode stability.
 
 use super::*;
 use crate::fs::{Seek, SetXattr, errno};
 
 const ACCESS: &[u8] = b"system.posix_acl_access";
 
-/// A list with one user in it.
+/// Encodes an ACL with a single named user.
 fn list(owner: u16, user: u16, group: u16, mask: u16, others: u16) -> Vec<u8> {
     let mut out = 2u32.to_le_bytes().to_vec();
     let none = u32::MAX;
@@ -37,7 +37,7 @@ fn shown(f: &Fs, path: &str) -> (u32, Option<Vec<u8>>) {
     (mode, f.xattr(ino, ACCESS).ok())
 }
 
-/// Either of the two may be the later one; both nodes show the same, and in it bits and list agree.
+/// In either order, the nodes converge and the mode agrees with the ACL.
 #[test]
 fn a_list_set_here_and_bits_set_there_agree() {
     let dir = tempfile::tempdir().unwrap();
@@ -54,7 +54,7 @@ fn a_list_set_here_and_bits_set_there_agree() {
     set(&fa, "z", &list(6, 6, 4, 6, 0));
     sync(&a, &b);
     assert_eq!(shown(&fb, "z").0, 0o660);
-    // The bits are later, the list is, and the list goes while the bits are set.
+    // x: chmod is later. y: setfacl is later. z: the ACL is removed concurrently with a chmod.
     set(&fa, "x", &list(6, 6, 4, 6, 0));
     a.flush_all().unwrap();
     chmod(&fb, "x", 0o604);
@@ -69,11 +69,11 @@ fn a_list_set_here_and_bits_set_there_agree() {
         assert_eq!(shown(f, "y"), (0o771, Some(list(7, 6, 5, 7, 1))));
         assert_eq!(shown(f, "z"), (0o640, None));
     }
-    // What is set is what is shown, so to set it again changes nothing.
+    // Setting the currently reported ACL is a no-op.
     let before = a.journal().last();
     set(&fa, "x", &list(6, 6, 4, 0, 4));
     assert_eq!(a.journal().last(), before);
-    // A list that says no more than bits ends one that was there.
+    // A minimal ACL removes the stored ACL.
     let bits = [
         &list(6, 0, 4, 0, 0)[..12],
         &list(6, 0, 4, 0, 0)[20..28],
@@ -132,7 +132,7 @@ fn holes_are_found_in_the_overlay_once_nobody_writes() {
     let blocks = f.getattr(ino).unwrap().blocks;
     assert!((8..=64).contains(&blocks), "{blocks} blocks");
     let seek = |f: &Fs, what, at| f.seek(ino, 0, what, at).map_err(|e| errno(&e));
-    // A writer may have mapped bytes into a hole, of which nobody has told us.
+    // Holes are hidden while a writer may have dirty mapped pages.
     assert_eq!(seek(&f, Seek::Data, 5), Ok(5));
     assert_eq!(seek(&f, Seek::Hole, 5), Ok(8 * MIB));
     assert_eq!(seek(&f, Seek::Hole, 8 * MIB), Err(libc::ENXIO));
@@ -149,7 +149,7 @@ fn holes_are_found_in_the_overlay_once_nobody_writes() {
         ]
     });
     assert_eq!(found.unwrap(), [true; 5]);
-    // In a commit all of it is bytes.
+    // Committed content has no holes.
     v.flush_all().unwrap();
     let again = walk(&f, "f");
     let seek = |what, at| f.seek(again, 0, what, at).map_err(|e| errno(&e));
@@ -199,7 +199,7 @@ fn a_range_is_copied_within_files_and_between_them() {
     v.stop().unwrap();
 }
 
-/// The kernel hands such a file to programs, who have all of its bytes from the file itself.
+/// Passthrough writes reach the overlay file directly, so holes can be reported.
 #[test]
 fn a_file_that_programs_have_is_looked_into_while_they_write() {
     use std::os::unix::fs::FileExt;
@@ -235,7 +235,7 @@ fn a_file_that_programs_have_is_looked_into_while_they_write() {
     let all = f.copy_range((ino, 0, 0), (to, 0), 10 * MIB).unwrap();
     assert_eq!(u64::from(all), 6 * MIB + 7);
     assert_eq!(f.copy_range((to, 0, 0), (ino, 5 * MIB), 9).unwrap(), 9);
-    // Another name tells the time of the latest write, too.
+    // The reply to `link` also reflects the latest write.
     let before = f.getattr(ino).unwrap().attr.mtime;
     std::thread::sleep(Duration::from_millis(30));
     program.write_all_at(b"later", 7 * MIB).unwrap();
@@ -260,7 +260,7 @@ fn a_file_that_programs_have_is_looked_into_while_they_write() {
     v.stop().unwrap();
 }
 
-/// Who sees that a file takes no room at all looks no further.
+/// Programs treat a file with 0 blocks as a single hole.
 #[test]
 fn what_has_bytes_takes_room() {
     let dir = tempfile::tempdir().unwrap();
@@ -279,7 +279,7 @@ fn what_has_bytes_takes_room() {
     v.stop().unwrap();
 }
 
-/// When a file was read last is known here alone, and stays so when others do something to its name.
+/// The atime is local, and a remote rename must not reset the atime.
 #[test]
 fn a_file_that_others_move_keeps_its_time_of_access() {
     let dir = tempfile::tempdir().unwrap();
@@ -312,7 +312,7 @@ fn a_file_that_others_move_keeps_its_time_of_access() {
     }
 }
 
-/// The kernel forgets what it has no room for, and programs compare numbers.
+/// The kernel evicts inodes under memory pressure, but programs compare inode numbers.
 #[test]
 fn what_the_kernel_forgets_is_the_same_when_it_asks_again() {
     let dir = tempfile::tempdir().unwrap();
@@ -338,7 +338,7 @@ fn what_the_kernel_forgets_is_the_same_when_it_asks_again() {
             assert_eq!(f.getattr(was.ino).unwrap().attr, was.attr, "{name}");
         }
     }
-    // Other bytes are another inode.
+    // New content gets a new inode.
     let ino = known[0].ino;
     f.forget(ino, u64::MAX);
     let other = volume(&dir.path().with_extension("other"), 2);
@@ -352,7 +352,7 @@ fn what_the_kernel_forgets_is_the_same_when_it_asks_again() {
     }
 }
 
-/// The kernel asks for no bytes that it has, and takes none from under somebody who reads.
+/// Prefilling is useless for cached pages and unsafe with a concurrent reader.
 #[test]
 fn the_bytes_of_a_small_file_are_offered_to_who_opens_it_first_and_alone() {
     use crate::fs::Access;

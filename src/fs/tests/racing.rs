@@ -1,5 +1,5 @@
-//! Programs on two nodes that save one file in the ways that editors do, at once, while heads
-//! travel all the time: no line is lost that nobody took away who had read it.
+//! Two nodes save the same file concurrently, in the ways editors do, under continuous replication.
+//! A line may disappear only if a writer read and then removed the line.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,7 +12,7 @@ use crate::base::name::EntryName;
 use crate::volume::Invalidate;
 use crate::volume::live::Stale;
 
-/// Edits from one look to the next.
+/// Edits per writer between checks.
 const EDITS: usize = 10;
 const LINES_MAX: usize = 60;
 
@@ -26,8 +26,7 @@ enum How {
 
 const ALL: [How; 4] = [How::InPlace, How::Renamed, How::Truncated, How::Append];
 
-/// A kernel: it keeps names until it is told to forget them, hears of that late, and gives up
-/// inodes and handles late, too.
+/// A fake kernel that caches names and delays invalidations, forgets and releases.
 struct Kernel {
     fs: Fs,
     table: Mutex<Table>,
@@ -36,11 +35,11 @@ struct Kernel {
 #[derive(Default)]
 struct Table {
     names: BTreeMap<EntryName, Ino>,
-    /// References to inodes that were handed out.
+    /// Lookup counts by inode.
     lookups: BTreeMap<Ino, u64>,
-    /// What it is yet to be told.
+    /// Invalidations not applied yet.
     told: Vec<EntryName>,
-    /// Handles that programs have closed.
+    /// Closed handles not released yet.
     closed: Vec<(Ino, bool)>,
 }
 
@@ -85,7 +84,7 @@ impl Kernel {
         self.table.lock().unwrap().closed.push((ino, write));
     }
 
-    /// What happens at some time.
+    /// Applies the delayed invalidations, releases and forgets.
     fn later(&self, held: &[Ino]) {
         let mut t = self.table.lock().unwrap();
         for name in std::mem::take(&mut t.told) {
@@ -127,7 +126,7 @@ struct Writer {
     name: &'static str,
     count: u64,
     made: BTreeSet<String>,
-    /// Lines that it read and took away.
+    /// Lines that the editor read and then removed.
     gone: BTreeSet<String>,
     blind: bool,
     told: Vec<String>,
@@ -196,7 +195,7 @@ impl Writer {
         }
     }
 
-    /// What is known of an inode, for who reads the story.
+    /// Describes an inode for the failure log.
     fn state(&self, ino: Ino) -> String {
         let live = self.k.fs.volume.lock();
         let told = live.inodes.get(&ino).map(|i| {
@@ -281,7 +280,7 @@ impl Writer {
                     k.rename(&tmp, &name);
                     self.blind |= f.getattr(ino).unwrap().nlink > 0 || self.read(ino) != seen;
                 } else {
-                    // A careful editor asks; it is told not to save.
+                    // The file changed on disk, so a careful editor cancels the save.
                     f.unlink(ROOT_INO, tmp.as_bytes()).unwrap();
                     k.table.lock().unwrap().names.remove(&tmp);
                     (self.made, self.gone) = before;
@@ -326,7 +325,7 @@ impl Writer {
     }
 }
 
-/// Heads travel until told to stop.
+/// Replicates heads until `stop` is set.
 fn travel(from: &Volume, to: &Volume, stop: &AtomicBool, seed: u64) {
     let mut rng = Rng(seed);
     while !stop.load(Ordering::Acquire) {

@@ -1,4 +1,4 @@
-//! How editors save, against edits from elsewhere.
+//! Tests of editor saves with concurrent remote edits.
 
 use super::*;
 
@@ -11,7 +11,7 @@ fn lines(count: usize) -> String {
     (0..count).map(|n| format!("line {n}\n")).collect()
 }
 
-/// Both nodes show these lines of the one file, and nothing else is there.
+/// Asserts that the nodes show only the file `name`, containing `parts`.
 fn both_have(a: &Fs, b: &Fs, name: &str, parts: &[&str]) {
     for f in [a, b] {
         let got = get(f, name);
@@ -26,7 +26,7 @@ fn both_have(a: &Fs, b: &Fs, name: &str, parts: &[&str]) {
 
 #[test]
 fn a_new_file_renamed_over_another_is_a_save_of_it() {
-    // Small and large files; the commit falls before, between or after.
+    // Small and large files, with and without a commit before the rename.
     for (count, between) in [(40, false), (40, true), (40_000, false), (40_000, true)] {
         let (da, db) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let (a, b) = (volume(da.path(), 1), volume(db.path(), 2));
@@ -42,7 +42,7 @@ fn a_new_file_renamed_over_another_is_a_save_of_it() {
         put(&fa, "text", &text.replace("line 33\n", "LINE 33\n"));
         sync(&a, &b);
         both_have(&fa, &fb, "text", &["LINE 3\n", "LINE 33\n"]);
-        // And again, at once, as an editor does that is used: of the file that came of it.
+        // Save the merged file repeatedly, as in an editing session.
         for round in 0..3 {
             let now = get(&fb, "text");
             let (old, new) = (format!("line {}\n", 10 + round), format!("B {round}\n"));
@@ -158,14 +158,14 @@ fn who_has_the_new_file_open_goes_on_writing_to_the_saved_one() {
     v.flush_all().unwrap();
     assert_eq!(get(&f, "text"), "new and more!");
     assert_eq!(walk(&f, "text"), ino);
-    // Who has the old one open keeps it.
+    // A handle on the replaced file still reads the old content.
     assert_eq!(f.read(reader, 0, 100).unwrap(), b"old");
     v.stop().unwrap();
 }
 
 #[test]
 fn a_file_moved_aside_or_removed_and_made_again_is_the_file_that_it_was() {
-    // Commits fall between any of the steps, and the backup stays or goes.
+    // Try a commit after every step, with the backup kept or removed.
     for mask in 0..32_u32 {
         let (da, db) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let (a, b) = (volume(da.path(), 1), volume(db.path(), 2));
@@ -277,7 +277,7 @@ fn a_save_of_the_bytes_that_were_there_before_the_last_one_is_a_change() {
         f.rename((ROOT_INO, b"tmp"), (ROOT_INO, b"f"), RenameMode::Replace)
             .unwrap();
     };
-    // The commit of the other bytes is under way when these come, in some of the rounds.
+    // In some rounds, the second save races with the commit of the first.
     for round in 0..60 {
         save(&format!("second {round}"));
         std::thread::sleep(Duration::from_micros(100 * round));

@@ -1,4 +1,4 @@
-//! What a kernel finds that looks again as soon as it is told to forget.
+//! Tests that a lookup right after an invalidation sees the new state.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -12,7 +12,7 @@ use crate::volume::{Invalidate, Volume};
 
 type Manifest = BTreeMap<String, (Kind, u32, i64, Vec<u8>)>;
 
-/// Looks at everything whenever it is told that anything is stale.
+/// Reads the whole tree on every invalidation.
 struct Looks {
     fs: Fs,
     found: Mutex<Vec<Manifest>>,
@@ -34,7 +34,7 @@ fn watch(v: &Arc<Volume>) -> Arc<Looks> {
     looks
 }
 
-/// All that was found is what is shown in the end.
+/// Asserts that every read saw the final state.
 fn assert_found_new(looks: &Looks) {
     let found = std::mem::take(&mut *looks.found.lock().unwrap());
     assert!(!found.is_empty(), "nobody was told");
@@ -55,7 +55,7 @@ fn who_is_told_to_look_again_finds_what_is_new() {
     sync(&a, &b);
     let looks = watch(&b);
     assert_eq!(manifest(&fb).len(), 4);
-    // Heads come.
+    // Remote heads arrive.
     put(&fa, "d/x", "two");
     put(&fa, "new", "new");
     fa.unlink(ROOT_INO, b"gone").unwrap();
@@ -66,7 +66,7 @@ fn who_is_told_to_look_again_finds_what_is_new() {
     pull(&a, &b);
     assert_eq!(get(&fb, "x"), "two");
     assert_found_new(&looks);
-    // A file that was held open merges when it is committed.
+    // A file held open is merged at commit time.
     let ino = walk(&fb, "text");
     fb.open(ino, true, false).unwrap();
     let mine = text.replace("line 3\n", "LINE 3\n");

@@ -1,7 +1,7 @@
-//! Several names of one file (rule 14): a name of its own, and records of other names.
+//! Hard links (merge rule 14). A file has a primary name, and a link record per additional name.
 //!
-//! What is done by any of the names is done to the file; who takes a name away takes that name
-//! alone, and with the last one the file.
+//! A write through any name changes the file. An unlink removes only the given name, and removing
+//! the last name deletes the file.
 
 use std::collections::BTreeSet;
 
@@ -16,11 +16,11 @@ use crate::record::Result;
 use crate::record::change::{Change, OWN};
 use crate::record::model::{Kind, Record};
 
-/// Another name of a file, for what is shown. `fresh` names it; the second id is used when what
-/// is shown has to become a file of its own first, because it is one of several versions.
+/// Creates a hard link with the id `fresh`. If the source is an older version shown as a conflict
+/// copy, the source first becomes a new file with the id `own`.
 ///
 /// # Errors
-/// When the state cannot be read.
+/// Fails if the state cannot be read.
 pub fn link(
     at: Sight<'_>,
     shown: &Shown,
@@ -31,7 +31,7 @@ pub fn link(
     let mut out = Vec::new();
     let file = match keeper(at, shown)? {
         Some(keeper) => {
-            // Files that show the same bytes are one from now on.
+            // Collapse concurrently created files with identical content into a single file.
             out.extend(end(at, &shown.versions, Some(keeper.id))?);
             out.extend(keep_own(at, shown, keeper.id)?);
             keeper.id
@@ -46,18 +46,18 @@ pub fn link(
     Ok(out)
 }
 
-/// A place that nobody asserts any more, at which a file is shown for an edit of it, is left once
-/// the file has another name: who gives it one asserts both.
+/// Asserts the derived location of a file before adding a hard link. Files with hard links get no
+/// derived location, so the name would otherwise disappear.
 ///
 /// # Errors
-/// When the state cannot be read.
+/// Fails if the state cannot be read.
 pub fn keep_own(at: Sight<'_>, shown: &Shown, file: FileId) -> Result<Option<Change>> {
     let record = at.state.record(at.src, file)?;
     let record = record.filter(|r| shown.link.is_empty() && r.location.is_empty());
     Ok(record.map(|r| relocate(&r, place_of(shown), None)))
 }
 
-/// New bytes for a file by another name of it.
+/// Writes a file through a hard link.
 pub(super) fn write_link(at: Sight<'_>, shown: &Shown, (kind, blob): Bytes) -> Result<Vec<Change>> {
     let Some(file) = shown.versions.first() else {
         return Ok(Vec::new());
@@ -72,7 +72,7 @@ pub(super) fn write_link(at: Sight<'_>, shown: &Shown, (kind, blob): Bytes) -> R
     let beside = leave_beside(record.as_ref(), file.id, &shown.versions, file.location);
     out.extend(beside);
     if let Role::Copy { .. } = &shown.role {
-        // It was a copy because another file has the name. Now it goes by the copy's name.
+        // A different file holds the original name. Make the conflict name the link's real name.
         for name in &shown.link {
             let record = at.state.record(at.src, name.id)?;
             out.extend(record.map(|r| relocate(&r, place_of(shown), None)));
@@ -81,9 +81,10 @@ pub(super) fn write_link(at: Sight<'_>, shown: &Shown, (kind, blob): Bytes) -> R
     Ok(out)
 }
 
-/// An end of another name of a file; whether it was the last one is seen when it is done. Versions
-/// beside the last one, but for those in `all`, stay the copies that they are: the name becomes the
-/// file's own, without what it showed.
+/// Removes a hard link. Applying the changes determines whether the link was the last name.
+///
+/// Conflict copies next to the last name survive unless listed in `all`: the name becomes the
+/// file's primary location, and only the main version is dropped.
 fn end_link(at: Sight<'_>, shown: &Shown, all: &[Version]) -> Result<Vec<Change>> {
     let file = shown.versions.first().map(|v| v.id);
     let file = match file {
@@ -117,7 +118,7 @@ fn end_link(at: Sight<'_>, shown: &Shown, all: &[Version]) -> Result<Vec<Change>
             let location = record.shown_location().map(|l| l.stamp.dot());
             let location: Vec<Dot> = location.into_iter().collect();
             let mut taken = take_name(file, &shown.versions, location);
-            // The end of a name's record is followed by what it takes from the file.
+            // The drop of the link record must directly precede the unlink on the target.
             taken.insert(taken.len().saturating_sub(1), end);
             out.append(&mut taken);
         } else {
@@ -127,9 +128,8 @@ fn end_link(at: Sight<'_>, shown: &Shown, all: &[Version]) -> Result<Vec<Change>
     Ok(out)
 }
 
-/// An end of one of a file's names, given by its places, the one shown first. Versions beside what
-/// it showed live on beside the others, as copies; and without the name, should the others be taken
-/// away meanwhile.
+/// Unlinks a name given by location dots, visible location first. Sibling versions survive as
+/// conflict copies, even if the remaining names are removed concurrently.
 fn take_name(file: &Record, versions: &[Version], location: Vec<Dot>) -> Vec<Change> {
     let content = dots_of(versions, file.id);
     let mut out = Vec::new();
@@ -144,7 +144,7 @@ fn take_name(file: &Record, versions: &[Version], location: Vec<Dot>) -> Vec<Cha
     out
 }
 
-/// The versions of a file that are shown as copies beside its last name.
+/// Returns the versions visible as conflict copies next to the file's last name.
 fn beside_last(
     at: Sight<'_>,
     shown: &Shown,
@@ -162,7 +162,7 @@ fn beside_last(
     Ok(own.filter(|v| v.id == file && !all.contains(v)).collect())
 }
 
-/// An end of what is shown at a name, but for files that have others: those lose this one.
+/// Removes an entry. A file with further names loses only the entry's name.
 pub(super) fn end_name(at: Sight<'_>, shown: &Shown, all: &[Version]) -> Result<Vec<Change>> {
     if !shown.link.is_empty() {
         return end_link(at, shown, all);
@@ -173,7 +173,7 @@ pub(super) fn end_name(at: Sight<'_>, shown: &Shown, all: &[Version]) -> Result<
     if shown.role == Role::Main {
         return unlink(at, &shown.versions);
     }
-    // Other names of a displaced file show its latest version too.
+    // The file lost a name conflict, but hard links still need the latest version.
     let (latest, older): (Vec<Version>, Vec<Version>) =
         shown.versions.iter().partition(|v| v.first);
     let mut out = unlink(at, &latest)?;
@@ -183,7 +183,7 @@ pub(super) fn end_name(at: Sight<'_>, shown: &Shown, all: &[Version]) -> Result<
     Ok(out)
 }
 
-/// A new place for another name of a file.
+/// Moves a hard link.
 pub(super) fn rename_link(
     at: Sight<'_>,
     shown: &Shown,
@@ -215,7 +215,7 @@ pub(super) fn rename_link(
     Ok(out)
 }
 
-/// An end of these versions at a plain name: files that have other names live on under those.
+/// Removes `versions` at a primary name. Files with hard links survive under the links.
 fn unlink(at: Sight<'_>, versions: &[Version]) -> Result<Vec<Change>> {
     let ids: BTreeSet<FileId> = versions.iter().map(|v| v.id).collect();
     let mut out = Vec::new();
@@ -224,7 +224,8 @@ fn unlink(at: Sight<'_>, versions: &[Version]) -> Result<Vec<Change>> {
             continue;
         };
         if record.filled.links > 0 {
-            // Other names show the latest version; another one ends with the name that has it.
+            // Hard links show only the latest version, so an older version is dropped with the
+            // name.
             let acted_on = dots_of(versions, id);
             let latest = record.shown_content().first().map(|c| c.stamp.dot());
             if latest.is_some_and(|l| !acted_on.contains(&l)) {

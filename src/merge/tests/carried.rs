@@ -1,10 +1,11 @@
-//! Content that came ahead of its records.
+//! Tests content commits arriving before the matching records.
 
 use super::world::World;
 use crate::base::id::Oid;
 use crate::record::commit::{Carried, join_carried};
 
-/// `/p=v1` in one commit; `/p=v1 and more` in another, which knows the first by content alone.
+/// Builds a commit writing `/p=v1`, and a commit writing `/p=v1 and more` that knows the first
+/// commit by content only.
 fn bridged(claim: Oid) -> (World, usize, usize) {
     let mut w = World::default();
     let o = w.act(0, &[], 1, &["+/p=O", "^/d"]);

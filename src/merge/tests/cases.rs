@@ -1,8 +1,8 @@
-//! What two people who did not know of each other get: each case by name, with all that is
-//! shown afterwards, byte for byte and name for name.
+//! Merge outcomes of concurrent operations, checked against complete listings.
 //!
-//! Each outcome holds in whatever order the heads come together, at once or by way of seals, and
-//! git's tree of it holds the same bytes. `W` is the later of two: (hybrid clock, branch, seq).
+//! Every outcome must hold for any order of the heads, with or without intermediate checkpoint
+//! commits, and in the projected git tree. "Later" refers to stamp order: hybrid clock, branch,
+//! sequence number.
 
 mod attributes;
 mod content;
@@ -21,15 +21,15 @@ use crate::record::git_tree;
 use crate::record::model::Kind;
 use crate::record::state::State;
 
-/// A history of one commit.
+/// Starts a history with a single commit.
 fn start(acts: &[&str]) -> (World, usize) {
     let mut w = World::default();
     let o = w.act(0, &[], 1, acts);
     (w, o)
 }
 
-/// A line for each entry: `path = bytes`, `path -> target`, `path/`; of a copy also what it is
-/// a copy of.
+/// Formats entries as `path = content`, `path -> target` or `path/`. Conflict copies also show the
+/// original name.
 fn listing(w: &World, state: &State) -> Vec<String> {
     let tree = w.tree(state);
     let line = |(path, s): (&String, &Shown)| {
@@ -46,7 +46,7 @@ fn listing(w: &World, state: &State) -> Vec<String> {
     tree.iter().map(line).collect()
 }
 
-/// Whoever has these heads shows exactly this.
+/// Asserts that `heads` merge to exactly the `expected` listing.
 fn shows(w: &mut World, heads: &[usize], expected: &[&str]) {
     let state = w.state(heads);
     let story = w.notes.join("\n");
@@ -58,7 +58,7 @@ fn shows(w: &mut World, heads: &[usize], expected: &[&str]) {
     }
     assert_found(w, &state);
     assert_in_git(w, &state);
-    // By way of a seal of some of them, in one step or in several.
+    // Merge incrementally through checkpoint commits.
     for order in orders(heads) {
         let mut sealed = order[0];
         for (n, next) in order.iter().enumerate().skip(1) {
@@ -89,7 +89,7 @@ fn orders(of: &[usize]) -> Vec<Vec<usize>> {
     out
 }
 
-/// Every entry is found by its name.
+/// Asserts that a lookup finds every listed entry.
 fn assert_found(w: &World, state: &State) {
     for s in w.tree(state).values() {
         let found = lookup(w.src(), state, &s.parents, &s.name);
@@ -97,7 +97,7 @@ fn assert_found(w: &World, state: &State) {
     }
 }
 
-/// git's tree holds the same bytes under the same names.
+/// Asserts that the git tree has the same names and content.
 fn assert_in_git(w: &World, state: &State) {
     let mut todo = vec![(
         String::new(),
@@ -120,7 +120,7 @@ fn assert_in_git(w: &World, state: &State) {
     assert_eq!(found, files);
 }
 
-/// The file at a path.
+/// Returns the id of the file at `path`.
 fn id(w: &World, commits: &[usize], path: &str) -> FileId {
     w.tree(&w.state(commits))[path].id()
 }

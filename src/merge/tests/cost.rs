@@ -1,4 +1,4 @@
-//! Cost follows what changed: counted in objects that are read and written, not in time.
+//! Checks that cost is proportional to the change, measured in object reads and writes.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -17,7 +17,7 @@ use crate::record::state::State;
 use crate::record::{Result, Source};
 use crate::store::objects::{Memory, Object, ObjectError, ObjectKind, Objects};
 
-/// Objects that count how often they are asked.
+/// An object store counting reads and writes.
 #[derive(Default)]
 struct Counted {
     inner: Memory,
@@ -56,7 +56,7 @@ fn stamp(branch: u64, seq: u64) -> Stamp {
     }
 }
 
-/// Directories of ten files each.
+/// Returns changes creating `dirs` directories with `each` files per directory.
 fn births(objs: &dyn Objects, dirs: u64, each: u64) -> Vec<Change> {
     let blob = objs.put(ObjectKind::Blob, b"x".to_vec()).expect("memory");
     let null = Oid::null(gix::hash::Kind::Sha1);

@@ -1,4 +1,4 @@
-//! What is derived from states, on random histories: git trees, differences, stock commits.
+//! Tests tree projection, diffs and git import on random histories.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +18,7 @@ use crate::record::git_tree;
 use crate::record::model::Kind;
 use crate::record::state::State;
 
-/// States of a history, some with several heads.
+/// Samples states of a history, including merges of several heads.
 fn states(h: &mut History, sets: &[Vec<usize>]) -> Vec<State> {
     let mut out: Vec<State> = sets.iter().map(|s| h.world.state(s)).collect();
     for _ in 0..4 {
@@ -28,7 +28,7 @@ fn states(h: &mut History, sets: &[Vec<usize>]) -> Vec<State> {
     out
 }
 
-/// What a git tree holds, by path.
+/// Returns the file contents of a git tree by path.
 fn files(w: &World, tree: Oid) -> Disk {
     let mut out = Disk::new();
     let mut todo = vec![(String::new(), tree)];
@@ -86,7 +86,7 @@ fn listing(w: &World, state: &State) -> Listing {
     entries.collect()
 }
 
-/// All ids of a directory in a state; none if this id does not stand for it there.
+/// Returns the unified ids of `dir`, or an empty list unless `dir` is visible and canonical.
 fn unified_if_placed(w: &World, state: &State, dir: FileId) -> Vec<FileId> {
     let record = state.record(w.src(), dir).expect("reads");
     if dir != FileId::ROOT && record.and_then(|r| r.place()).is_none() {
@@ -111,7 +111,7 @@ fn differences_turn_one_listing_into_the_other() {
                     let (before, after) = (listing(w, a), listing(w, b));
                     let mut patched = before.clone();
                     let all = diff(w.src(), a, b, &|_| true).expect("reads");
-                    // Who knows few directories is told of those alone.
+                    // A filtered diff reports only the known directories.
                     let some = |id: FileId| (id.n ^ seed).is_multiple_of(3);
                     let few = diff(w.src(), a, b, &some).expect("reads").names;
                     let want = all.names.iter().filter(|c| {
@@ -164,7 +164,7 @@ fn a_stock_commit_is_shown_as_it_was_made() {
                     exact += usize::from(tree == stock.tree);
                     let (made, wanted_files) = (files(w, tree), files(w, stock.tree));
                     let copies = w.tree(base).values().any(|s| s.role != Role::Main);
-                    // Other attributes merge anew what several versions are shown as.
+                    // Changed attributes can change the merge result of multi-version files.
                     let rules = |tree| {
                         let rules = files(w, tree).into_iter();
                         let rules = rules.filter(|(path, _)| path.ends_with(".gitattributes"));
@@ -178,7 +178,7 @@ fn a_stock_commit_is_shown_as_it_was_made() {
                         meant.changes,
                         w.notes.join("\n")
                     );
-                    // Whatever copies do to names, all bytes are there.
+                    // Conflict copies may change names, but no content may be lost.
                     let texts = |d: &Disk| d.values().cloned().collect::<BTreeSet<String>>();
                     assert!(
                         ruled() || texts(&made).is_superset(&texts(&wanted_files)),
@@ -217,7 +217,7 @@ fn trees_follow_modes_links_and_refused_names() {
     ];
     assert_eq!(found, expected.map(|(n, m)| (n.to_owned(), m)));
     assert!(files(&w, tree).contains_key("/d/%67it~1"));
-    // What git sends back without a change means nothing.
+    // Importing an unchanged tree yields no changes.
     let base = w.state(&[c]);
     let stock = Stock {
         base: &base,

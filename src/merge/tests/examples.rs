@@ -1,8 +1,8 @@
-//! Rules that several people and steps are needed for, by example; for two, see `cases`.
+//! Merge examples with several nodes and steps. See `cases` for two-node examples.
 
 use super::world::{World, copies};
 
-/// The texts shown at a path and in copies of it, the plain one first.
+/// Returns the content at `path` and the contents of the conflict copies.
 fn at(w: &World, commits: &[usize], path: &str) -> (Option<String>, Vec<String>) {
     let tree = w.tree(&w.state(commits));
     let main = tree.get(path).map(|s| w.text(&s.blob));
@@ -45,14 +45,14 @@ fn two_commits_of_one_name_end_nothing_of_each_other() {
 
 #[test]
 fn writing_what_is_shown_is_no_operation_and_writing_over_a_merge_ends_both_sides() {
-    // W(b) > W(a): c's write of v1 replaces the shown v2, so nothing is left of v2.
+    // b is later than a: c's write of v1 replaces the visible v2.
     let (mut w, o) = start(&["+/p=O"]);
     let a = w.act(1, &[o], 2, &["=/p=v1"]);
     let b = w.act(2, &[o], 3, &["=/p=v2"]);
     let c = w.act(3, &[a, b], 4, &["=/p=v1"]);
     let d = w.act(2, &[b], 5, &["+/other=x"]);
     assert_eq!(at(&w, &[c, d], "/p"), some("v1", &[]));
-    // W(a) > W(b): c writes what is shown already, so v2 stays beside it.
+    // a is later than b: c's write is a no-op, so v2 remains a conflict copy.
     let (mut w, o) = start(&["+/p=O"]);
     let a = w.act(1, &[o], 3, &["=/p=v1"]);
     let b = w.act(2, &[o], 2, &["=/p=v2"]);
@@ -87,24 +87,24 @@ fn attributes_of_the_merged_tree_decide_how_files_merge() {
     let a = w.act(1, &[o], 2, &["=/p=v1\n", "=/d/p=v1\n"]);
     let b = w.act(2, &[o], 3, &["=/p=v2\n", "=/d/p=v2\n"]);
     assert_eq!(at(&w, &[a, b], "/p"), some("v2\n", &["v1\n"]));
-    // The rules come from a third side: what was merged long ago is merged anew.
+    // Attributes from a third node also apply to previously merged files.
     let s = w.seal(4, &[a, b], 4);
     let c = w.act(3, &[o], 5, &["+/.gitattributes=d/* merge=union\n"]);
     for set in [[a, b, c].as_slice(), &[s, c]] {
         assert_eq!(at(&w, set, "/p"), some("v2\n", &["v1\n"]));
         assert_eq!(at(&w, set, "/d/p"), some("v1\nv2\n", &[]));
     }
-    // A directory that moves takes its files to other rules, and rules that change take effect.
+    // Moving a directory or editing the attributes changes the driver.
     let d = w.act(4, &[s, c], 6, &["/d>/e"]);
     assert_eq!(at(&w, &[d], "/e/p"), some("v2\n", &["v1\n"]));
     let e = w.act(4, &[d], 7, &["=/.gitattributes=e/* merge=lww\n"]);
     assert_eq!(at(&w, &[e], "/e/p"), some("v2\n", &[]));
     let f = w.act(4, &[e], 8, &["=/.gitattributes=e/* merge=none-of-ours\n"]);
     assert_eq!(at(&w, &[f], "/e/p"), some("v2\n", &["v1\n"]));
-    // Rules in a directory count for what is in it, and two sides' rules merge as text.
+    // Attributes in a subdirectory override the root attributes.
     let g = w.act(5, &[e], 9, &["+/e/.gitattributes=p merge=union\n"]);
     assert_eq!(at(&w, &[f, g], "/e/p"), some("v1\nv2\n", &[]));
-    // Who writes over what is shown ends all that is in it.
+    // Overwriting the merged content replaces every merged version.
     let h = w.act(6, &[g], 10, &["=/e/p=v3\n"]);
     let i = w.act(6, &[h], 11, &["-/e/.gitattributes"]);
     assert_eq!(at(&w, &[i], "/e/p"), some("v3\n", &[]));
@@ -116,7 +116,7 @@ fn a_merged_copy_stays_one_when_the_name_beside_it_is_moved_away() {
     let (mut w, o) = start(&[&format!("+/p={base}"), "+/q=v"]);
     let a = w.act(1, &[o], 2, &[&format!("=/p={}", base.replace('1', "a"))]);
     let b = w.act(2, &[o], 3, &[&format!("=/p={}", base.replace('6', "b"))]);
-    // Another file takes the name; what the edits make together is a copy beside it.
+    // A different file takes the name, so the merged edits become a conflict copy.
     let c = w.act(3, &[o], 4, &["-/p"]);
     let c = w.act(3, &[c], 5, &["/q>/p"]);
     let both = base.replace('1', "a").replace('6', "b");

@@ -1,4 +1,4 @@
-//! Random histories: several nodes that write, delete and move what they see.
+//! Generates random histories of nodes writing, deleting and moving visible entries.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +9,7 @@ use crate::record::conflict;
 use crate::record::model::Kind;
 use crate::record::state::State;
 
-/// A small generator of numbers (splitmix64): equal on every machine.
+/// A portable pseudorandom generator (splitmix64).
 pub(super) struct Rng(pub(super) u64);
 
 impl Rng {
@@ -34,26 +34,26 @@ impl Rng {
     }
 }
 
-/// What an author expects to see after his commit: path to text, `/` for a directory.
+/// The listing expected after a commit: path to content, with `/` for a directory.
 pub(super) type Disk = BTreeMap<String, String>;
 
-/// A history and what its authors expected.
+/// A generated history with the listing expected after every commit.
 pub(super) struct History {
     pub(super) world: World,
     pub(super) expected: Vec<(usize, Disk)>,
     pub(super) rng: Rng,
 }
 
-/// What files are like.
+/// Selects the kind of generated files.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Flavour {
     /// Single words: nothing merges.
     Words,
     /// Several lines: edits may merge.
     Texts,
-    /// The same, and `.gitattributes` files that come, change and go.
+    /// Like `Texts`, with changing `.gitattributes` files.
     Drivers,
-    /// Single words, and files with several names. Authors say nothing of what they expect.
+    /// Single words and hard links. Records no expected listings.
     Links,
 }
 
@@ -78,10 +78,10 @@ const RULES: [&str; 5] = [
     "*.x merge=union\n* merge=unheard-of\n",
 ];
 
-/// A file with room for edits that do not touch each other.
+/// A file long enough for non-overlapping edits.
 const LINES: &str = "1\n2\n3\n4\n5\n6\n7\n8\n9\n";
 
-/// What a random author may do, with weights. The first that applies to what he sees is done.
+/// Operations and weights. A step draws until an operation is applicable.
 const WEIGHTS: [(&str, usize); 11] = [
     ("link", 5),
     ("write", 6),
@@ -97,7 +97,7 @@ const WEIGHTS: [(&str, usize); 11] = [
 ];
 
 impl History {
-    /// The history of a seed.
+    /// Generates the history for `seed`.
     pub(super) fn random(seed: u64, flavour: Flavour) -> Self {
         let texts = flavour.has_texts();
         let mut h = Self {
@@ -301,7 +301,7 @@ fn paths(tree: &BTreeMap<String, Shown>, keep: impl Fn(&Shown) -> bool) -> Vec<S
     kept.map(|(p, _)| p.clone()).collect()
 }
 
-/// A moved file takes its other versions along: their copies are expected beside the target.
+/// Updates the expected listing for a rename. The file's conflict copies move along.
 fn follow(disk: &mut Disk, tree: &BTreeMap<String, Shown>, from: &str, to: &str) {
     let moved = &tree[from];
     let keeper = match moved.role {

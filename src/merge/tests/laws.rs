@@ -1,5 +1,5 @@
-//! The laws on random histories. `CELLFS_HISTORIES` sets how many are tried; a failure names
-//! its seed.
+//! Property tests of the merge on random histories. `CELLFS_HISTORIES` sets the number of
+//! histories, and a failure prints the seed.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +19,7 @@ fn histories(default: u64) -> u64 {
     set.and_then(|s| s.parse().ok()).unwrap_or(default)
 }
 
-/// Seeds of histories that broke a law once.
+/// Seeds of past failures.
 const FOUND: [u64; 8] = [
     118_277, 121_332, 200_012, 200_829, 408_345, 425_895, 710_383, 718_973,
 ];
@@ -27,7 +27,7 @@ const FOUND: [u64; 8] = [
 /// Seeds of histories with displaced records, which a short seed range lacks.
 const DISPLACING_SEEDS: [u64; 2] = [105, 142];
 
-/// Which histories are tried.
+/// Returns the seeds to test, starting at `CELLFS_SEED` if set.
 fn seeds(count: u64) -> Vec<u64> {
     let set = std::env::var("CELLFS_SEED").ok();
     match set.and_then(|s| s.parse::<u64>().ok()) {
@@ -46,7 +46,7 @@ const ALL: [Flavour; 4] = [
     Flavour::Links,
 ];
 
-/// Tells which history broke a law, and how it went.
+/// Asserts a property and prints the history on failure.
 macro_rules! law {
     ($h:expr, $holds:expr, $($said:tt)+) => {
         if !$holds {
@@ -147,13 +147,13 @@ fn no_write_is_lost_and_what_was_ended_stays_ended() {
                 let w = &h.world;
                 let state = w.state(set);
                 let mut shown: BTreeSet<Oid> = w.tree(&state).values().map(|s| s.blob).collect();
-                // Bytes that went into a merged text are in it.
+                // The inputs of a text merge count as visible.
                 for r in state.records(w.src()).expect("reads") {
                     let text = r.filled.text.as_ref();
                     let text = text.map(|t| t.versions.clone()).unwrap_or_default();
                     let within = r.content.iter().filter(|c| text.contains(&c.stamp.dot()));
                     shown.extend(within.map(|c| c.blob));
-                    // Somebody unlinked each of the names, nobody the last one.
+                    // Concurrent unlinks removed every name, so the content is legitimately gone.
                     let hidden = r.place().is_none() || !r.filled.content.is_empty();
                     if hidden && r.filled.links == 0 {
                         let ended = r.content.iter().filter(|c| !c.gone_from.is_empty());
@@ -192,12 +192,12 @@ fn no_write_is_lost_and_what_was_ended_stays_ended() {
                 }
             }
         });
-        // A move that outlives the bytes which it moved brings them back: rare, and nothing is lost.
+        // A surviving move can revive deleted content. The case is rare and loses nothing.
         assert!(back <= histories(50) / 50 + 1, "{back} came back");
     }
 }
 
-/// Plain entries, and per plain name the texts beside it that differ from it.
+/// Normalizes a listing to main entries and distinct conflict copies, keyed by original name.
 fn outline(disk: &Disk) -> BTreeSet<(String, bool, String)> {
     let split = |path: &str| {
         let (dir, last) = path.rsplit_once('/').expect("absolute");
@@ -287,7 +287,7 @@ fn states_are_whole() {
                     let is_shown = shown.contains(&r.id) || unlinked && flavour == Flavour::Links;
                     law!(h, is_shown, "seed {seed} {set:?} hides {r:?}");
                 }
-                // Every entry is found by its name, and nothing else is.
+                // Lookups find exactly the listed entries.
                 for (path, s) in &tree {
                     let found = lookup(w.src(), &state, &s.parents, &s.name).expect("reads");
                     law!(
@@ -331,7 +331,7 @@ fn rebuilt_names(w: &World, state: &State, records: &[Record]) -> Oid {
 
 #[test]
 fn directories_hold_names_of_their_own() {
-    // A listing never shows two entries of one name, whatever collided.
+    // Name collisions must never produce duplicate entries.
     for_all(50, false, |h, sets, seed| {
         for set in sets {
             let w = &h.world;
@@ -350,7 +350,7 @@ fn directories_hold_names_of_their_own() {
 
 #[test]
 fn the_histories_are_hard_enough() {
-    // The laws above say little if nothing ever collides.
+    // The properties are meaningful only if the histories contain conflicts.
     let (mut copies, mut merged, mut standing_in, mut fallen_back) = (0, 0, 0, 0);
     for texts in [false, true] {
         for_all(50, texts, |h, sets, _| {

@@ -1,10 +1,10 @@
-//! Several names of one file.
+//! Merge tests for hard links.
 
 use super::world::World;
 use crate::base::id::FileId;
 use crate::merge::shown::Shown;
 
-/// Paths of what shows these bytes.
+/// Returns the paths with the content `text`.
 fn paths(w: &World, commits: &[usize], text: &str) -> Vec<String> {
     let disk = w.disk(commits);
     let same = disk.into_iter().filter(|(_, t)| t == text);
@@ -16,7 +16,7 @@ fn file(w: &World, commits: &[usize], path: &str) -> Option<(FileId, u32)> {
     tree.get(path).map(|s: &Shown| (s.versions[0].id, s.links))
 }
 
-/// `/p`, with `/d/q` as another name of it.
+/// Creates `/p` with the hard link `/d/q`.
 fn start() -> (World, usize) {
     let mut w = World::default();
     let o = w.act(0, &[], 1, &["+/p=O", "^/d"]);
@@ -34,11 +34,11 @@ fn both_names_show_one_file_and_an_edit_by_either_is_seen_by_both() {
     assert_eq!(paths(&w, &[a], "v1"), ["/d/q", "/p"]);
     let b = w.act(1, &[a], 4, &["=/d/q=v2"]);
     assert_eq!(paths(&w, &[b], "v2"), ["/d/q", "/p"]);
-    // A third name, by way of the second.
+    // Create a third name through the link.
     let c = w.act(1, &[b], 5, &["/d/q~~/r"]);
     assert_eq!(paths(&w, &[c], "v2"), ["/d/q", "/p", "/r"]);
     assert_eq!(file(&w, &[c], "/r").map(|f| f.1), Some(2));
-    // All go, one after the other; the last takes the bytes along.
+    // Unlink the names in turn. The last unlink deletes the content.
     let d = w.act(1, &[c], 6, &["-/p"]);
     assert_eq!(paths(&w, &[d], "v2"), ["/d/q", "/r"]);
     let e = w.act(1, &[d], 7, &["-/r"]);
@@ -85,7 +85,7 @@ fn a_new_name_meets_a_delete_and_a_move() {
     let c = w.act(2, &[o], 3, &["/p>/r"]);
     assert_eq!(paths(&w, &[a, c], "O"), ["/d/q", "/r"]);
     assert_eq!(file(&w, &[a, c], "/r"), file(&w, &[a, c], "/d/q"));
-    // The name that is left is edited, moved and unlinked as any.
+    // The remaining link supports edit, move and unlink.
     let d = w.act(3, &[a, b], 4, &["=/d/q=v1"]);
     let d = w.act(3, &[d], 5, &["/d/q>/p"]);
     assert_eq!(paths(&w, &[d], "v1"), ["/p"]);
@@ -97,18 +97,18 @@ fn a_new_name_meets_a_delete_and_a_move() {
 fn two_new_names_and_files_of_one_name() {
     let mut w = World::default();
     let o = w.act(0, &[], 1, &["+/p=O", "+/r=R"]);
-    // The same link twice is one entry.
+    // Identical links form a single entry.
     let a = w.act(1, &[o], 2, &["/p~~/q"]);
     let b = w.act(2, &[o], 3, &["/p~~/q"]);
     assert_eq!(paths(&w, &[a, b], "O"), ["/p", "/q"]);
-    // Links to two files, or a link and a file: the later one has the name.
+    // Links to different files, or a link and a file: the later entry wins the name.
     let c = w.act(2, &[o], 3, &["/r~~/q"]);
     assert_eq!(w.disk(&[a, c])["/q"], "R");
     assert_eq!(paths(&w, &[a, c], "O").len(), 2, "{:?}", w.disk(&[a, c]));
     let d = w.act(2, &[o], 3, &["+/q=new"]);
     assert_eq!(w.disk(&[a, d])["/q"], "new");
     assert_eq!(paths(&w, &[a, d], "O").len(), 2);
-    // The copy is the file, too: an edit of it is seen at the plain name.
+    // The conflict copy is still a hard link, so an edit also shows under the primary name.
     let copy = paths(&w, &[a, d], "O").into_iter().find(|p| p != "/p");
     let copy = copy.expect("a copy");
     let e = w.act(3, &[a, d], 4, &[&format!("={copy}=v1")]);
@@ -123,7 +123,7 @@ fn two_versions_of_a_file_of_several_names_are_both_shown() {
     let b = w.act(2, &[o], 4, &["=/d/q=v2"]);
     assert_eq!(paths(&w, &[a, b], "v2"), ["/d/q", "/p"]);
     assert_eq!(paths(&w, &[a, b], "v1").len(), 1);
-    // Without a place of its own, the file shows the other version beside a name that it has.
+    // Without a primary name, the conflict copy appears next to a link.
     let c = w.act(3, &[o], 5, &["-/p"]);
     assert_eq!(paths(&w, &[a, b, c], "v2"), ["/d/q"]);
     let beside = paths(&w, &[a, b, c], "v1");
@@ -131,7 +131,7 @@ fn two_versions_of_a_file_of_several_names_are_both_shown() {
         beside.len() == 1 && beside[0].starts_with("/d/q.conflict-"),
         "{beside:?}"
     );
-    // It can be removed and taken over the name like any copy.
+    // The copy can be deleted or renamed over the link.
     let d = w.act(4, &[a, b, c], 6, &[&format!("-{}", beside[0])]);
     assert_eq!(w.disk(&[d]).into_keys().collect::<Vec<_>>(), ["/d", "/d/q"]);
     let e = w.act(4, &[a, b, c], 6, &[&format!("{}>/d/q", beside[0])]);
@@ -146,7 +146,7 @@ fn a_rename_over_one_of_several_names_leaves_the_others() {
         let a = w.act(1, &[o], 4, &[&format!("/n>{over}")]);
         assert_eq!(paths(&w, &[a], "N"), [over]);
         assert_eq!(paths(&w, &[a], "O"), [left]);
-        // And one of several names over a file.
+        // Rename a link over a file.
         let (mut w, o) = start();
         let o = w.act(0, &[o], 3, &["+/n=N"]);
         let a = w.act(1, &[o], 4, &[&format!("{over}>/n")]);

@@ -1,4 +1,4 @@
-//! Histories for tests: commits with any parents, and authors who act on what they see.
+//! Builds test histories from user operations, with arbitrary commit parents.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +17,7 @@ use crate::record::state::State;
 use crate::record::{Result, Source};
 use crate::store::objects::{Memory, ObjectKind, Objects};
 
-/// Commits of a volume, by number.
+/// An in-memory volume history. Commits are addressed by index.
 #[derive(Default)]
 pub(super) struct World {
     pub(super) objs: Memory,
@@ -27,13 +27,13 @@ pub(super) struct World {
     dots: BTreeMap<Dot, Oid>,
     seqs: BTreeMap<BranchId, u64>,
     births: u64,
-    /// The content that the next commits describe, if any.
+    /// The content commit referenced by new record commits.
     pub(super) content: Option<Oid>,
-    /// What each commit did, for people who read a failure.
+    /// A description per commit, for failure messages.
     pub(super) notes: Vec<String>,
-    /// Per commit: file, bytes, whether it wrote them rather than asserted them again.
+    /// Per commit: file, blob, and whether the blob was written rather than re-asserted.
     pub(super) written: Vec<Vec<(FileId, Oid, bool)>>,
-    /// Per commit: file, bytes whose version it ended.
+    /// Per commit: file and blob of the removed versions.
     pub(super) ended: Vec<BTreeSet<(FileId, Oid)>>,
 }
 
@@ -87,7 +87,7 @@ impl World {
         }
     }
 
-    /// Makes a commit on these parents.
+    /// Commits `changes` on top of `parents` and returns the commit index.
     pub(super) fn commit(
         &mut self,
         node: u64,
@@ -142,12 +142,12 @@ impl World {
         index
     }
 
-    /// A commit without changes.
+    /// Adds a checkpoint commit without changes.
     pub(super) fn seal(&mut self, node: u64, parents: &[usize], time: u64) -> usize {
         self.commit(node, parents, time, "seal", &[])
     }
 
-    /// Notes which bytes the commit wrote and which it ended.
+    /// Records the blobs written and removed by a commit.
     fn account(&mut self, before: &State, after: &State, stamp: Stamp, changes: &[Change]) {
         let mut written = Vec::new();
         let mut ended = BTreeSet::new();
@@ -165,7 +165,7 @@ impl World {
         for (id, row) in rows.expect("memory") {
             let (old, new) = (row[0].clone(), row[1].clone());
             let new_content = new.as_ref().map_or(&[][..], |r| r.shown_content());
-            // Also those that no place shows any more: who acts on the file ends them.
+            // Include hidden versions, because any operation on the file removes hidden versions.
             let hidden = old.as_ref().filter(|_| !new_content.is_empty());
             let hidden = hidden.map_or(&[][..], |r| &r.content);
             let all = old.as_ref().map_or(&[][..], |r| r.shown_content());
@@ -182,7 +182,7 @@ impl World {
             let moved = new
                 .as_ref()
                 .is_some_and(|r| r.location.iter().any(|l| l.stamp == stamp));
-            // Another name keeps the bytes alive that its author saw.
+            // A hard link keeps the content seen by the author alive.
             for target in new_content.iter().filter_map(|c| c.kind.target()) {
                 let new = new_content.iter().any(|c| c.stamp == stamp) || moved;
                 let file = after.record(self.src(), target).expect("memory");
@@ -200,7 +200,7 @@ impl World {
         self.ended.push(ended);
     }
 
-    /// All that is shown, by path.
+    /// Returns the visible entries by path.
     pub(super) fn tree(&self, state: &State) -> BTreeMap<String, Shown> {
         let mut out = BTreeMap::new();
         let mut todo = vec![(String::new(), vec![FileId::ROOT])];
@@ -216,7 +216,7 @@ impl World {
         out
     }
 
-    /// All bytes that are shown, by path; directories end in a slash.
+    /// Returns the visible content by path, with `/` as the content of a directory.
     pub(super) fn disk(&self, commits: &[usize]) -> BTreeMap<String, String> {
         let tree = self.tree(&self.state(commits));
         let text = |s: &Shown| match s.kind {
@@ -238,7 +238,7 @@ impl World {
         self.tree(state)[path].dirs.clone()
     }
 
-    /// What creating an entry means.
+    /// Returns the changes for creating a file or directory.
     pub(super) fn create(&mut self, state: &State, path: &str, text: Option<&str>) -> Vec<Change> {
         let (dir, last) = split(path);
         let dirs = self.dirs(state, dir);
@@ -253,7 +253,7 @@ impl World {
         intent::create(target, self.fresh(), bytes)
     }
 
-    /// What writing an entry means.
+    /// Returns the changes for writing a file.
     pub(super) fn write(&mut self, state: &State, path: &str, text: &str) -> Vec<Change> {
         let fresh = self.fresh();
         let shown = &self.tree(state)[path];
@@ -268,7 +268,7 @@ impl World {
         }
     }
 
-    /// What deleting an entry means, with all that is in it.
+    /// Returns the changes for a recursive delete.
     pub(super) fn delete(&self, state: &State, path: &str) -> Vec<Change> {
         let tree = self.tree(state);
         let below = format!("{path}/");
@@ -281,7 +281,7 @@ impl World {
         each.collect()
     }
 
-    /// What renaming an entry means.
+    /// Returns the changes for a rename.
     pub(super) fn rename(&mut self, state: &State, from: &str, to: &str) -> Vec<Change> {
         let fresh = self.fresh();
         let tree = self.tree(state);
@@ -294,7 +294,7 @@ impl World {
         intent::rename(self.sight(state), &tree[from], target, tree.get(to), fresh).expect("reads")
     }
 
-    /// What giving a file another name means.
+    /// Returns the changes for creating a hard link.
     pub(super) fn link(&mut self, state: &State, from: &str, to: &str) -> Vec<Change> {
         let ids = (self.fresh(), self.fresh());
         let tree = self.tree(state);
@@ -307,14 +307,14 @@ impl World {
         intent::link(self.sight(state), &tree[from], target, ids).expect("reads")
     }
 
-    /// What a new file that is renamed over another means.
+    /// Returns the changes for a save-by-rename.
     fn save(&mut self, state: &State, from: &str, to: &str) -> Vec<Change> {
         let fresh = self.fresh();
         let tree = self.tree(state);
         intent::save_over(self.sight(state), &tree[from], &tree[to], fresh).expect("reads")
     }
 
-    /// What creating a symbolic link means.
+    /// Returns the changes for creating a symbolic link.
     fn symlink(&mut self, state: &State, path: &str, to: &str) -> Vec<Change> {
         let (dir, last) = split(path);
         let dirs = self.dirs(state, dir);
@@ -325,8 +325,8 @@ impl World {
         intent::create(target, self.fresh(), (Kind::Symlink, self.blob(to)))
     }
 
-    /// What setting a field means: `mode` in octal, `mtime`, or an extended attribute, which
-    /// an empty value ends.
+    /// Returns the changes for setting `mode` (octal), `mtime` or an extended attribute. An empty
+    /// value removes the attribute.
     fn set(&self, state: &State, path: &str, field: &str, value: &str) -> Vec<Change> {
         let field = match field {
             "mode" => SetField::SetMode(u32::from_str_radix(value, 8).expect("octal")),
@@ -351,7 +351,7 @@ impl World {
         self.commit(node, parents, time, &acts.join(" "), &changes)
     }
 
-    /// The next commit of this node has the number of its last one.
+    /// Makes the node's next commit reuse the last sequence number.
     pub(super) fn roll_back(&mut self, node: u64) {
         let seq = self.seqs.get_mut(&BranchId(node + 1));
         *seq.expect("a commit of the node") -= 1;
@@ -387,7 +387,7 @@ fn is_bytes(kind: Kind) -> bool {
     kind != Kind::Dir && kind.target().is_none()
 }
 
-/// The copies in a listing: plain path to the texts beside it.
+/// Returns the original path and the blob of every conflict copy.
 pub(super) fn copies(tree: &BTreeMap<String, Shown>) -> BTreeSet<(String, Oid)> {
     tree.iter()
         .filter_map(|(path, s)| match &s.role {

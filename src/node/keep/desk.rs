@@ -1,8 +1,8 @@
-//! Which large files of a volume this node wants, as of the last look.
+//! The large files wanted on the local node, per volume, as of the last scan.
 //!
-//! Invariant: a file that is wanted is not away, and comes if it is not here; one that is not
-//! wanted is let go of only as [`crate::copies`] allows, or if it was never all here. Threads: who
-//! looks, one at a time, and who asks.
+//! Invariants: a wanted file is never marked as cached, and missing content is fetched. An unwanted
+//! file is dropped only if [`crate::copies`] allows the drop, or if the local copy was never
+//! complete. Threads: the current scan, and command handlers.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -16,39 +16,39 @@ use crate::volume::large::Meeting;
 use crate::volume::place::Places;
 use crate::volume::{Volume, VolumeResult};
 
-/// See the module.
+/// The retention rules and decisions for a volume.
 #[derive(Debug, Default)]
 pub(in crate::node) struct Desk {
     pub(in crate::node) rules: Rules,
-    /// Each large file of the view: its versions, and whether they are wanted.
+    /// For every large file in the view: the versions, and whether the file is wanted.
     files: BTreeMap<FileId, (Vec<Oid>, bool)>,
     /// The rules or tags have changed.
     is_stale: bool,
-    /// Files that could not be let go of: when that is to be tried again, and how often it was.
+    /// Files that could not be dropped, with the next retry time and the number of attempts.
     pub(super) tried: HashMap<Oid, (Instant, u32)>,
 }
 
 impl Desk {
-    /// Versions that some file of the view wants.
+    /// Returns the versions of the wanted files in the view.
     pub(in crate::node) fn wanted(&self) -> HashSet<Oid> {
         let all = self.files.values().filter(|(_, wanted)| *wanted);
         all.flat_map(|(heads, _)| heads.iter().copied()).collect()
     }
 
-    /// Whether it is too early to try again to let go of a file.
+    /// Returns whether the next attempt to drop a file is not due yet.
     pub(super) fn waits(&self, head: &Oid) -> bool {
         let until = self.tried.get(head);
         until.is_some_and(|(until, _)| *until > Instant::now())
     }
 
-    /// Versions that the view shows, of the files that are looked at.
+    /// Returns the versions of every tracked file in the view.
     pub(super) fn shown(&self) -> HashSet<Oid> {
         let all = self.files.values();
         all.flat_map(|(heads, _)| heads.iter().copied()).collect()
     }
 }
 
-/// The desks of all volumes.
+/// The retention state per volume.
 #[derive(Debug, Default)]
 pub(in crate::node) struct Desks(Mutex<BTreeMap<VolumeName, Arc<Mutex<Desk>>>>);
 
@@ -56,17 +56,17 @@ pub(in crate::node) fn lock(desk: &Mutex<Desk>) -> MutexGuard<'_, Desk> {
     desk.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// What is to be done about versions of files.
+/// The file versions to retain and to drop after a scan.
 #[derive(Debug, Default)]
 pub(super) struct Wishes {
-    /// Wanted, with the version before.
+    /// Wanted versions, paired with the previous version.
     pub(super) wanted: Vec<(Oid, Option<Oid>)>,
     /// Not wanted.
     pub(super) unwanted: Vec<Oid>,
 }
 
 impl NodeInner {
-    /// What is said and known of a volume's large files. Blocking the first time.
+    /// Returns a volume's retention state. The first call reads from disk.
     pub(in crate::node) fn desk_of(&self, v: &Volume) -> VolumeResult<Arc<Mutex<Desk>>> {
         let mut all = self.desks.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(d) = all.get(v.name()) {
@@ -82,12 +82,13 @@ impl NodeInner {
         Ok(desk)
     }
 
-    /// Whether all large files of a volume are wanted, whatever their paths.
+    /// Returns whether every large file of the volume is wanted, regardless of path.
     pub(in crate::node) fn wants_all(&self, desk: &Desk) -> bool {
         self.options.keep == Keep::All && desk.rules.is_empty()
     }
 
-    /// Says of a path that it is kept here, is not, or nothing any more. Blocking.
+    /// Pins a path (`Some(true)`), excludes the path (`Some(false)`) or removes the rule (`None`).
+    /// Blocking.
     pub(in crate::node) fn say(
         &self,
         v: &Arc<Volume>,
@@ -106,7 +107,7 @@ impl NodeInner {
         self.look_now(v)
     }
 
-    /// The tags of this node have changed. Blocking.
+    /// Re-evaluates every volume after the node's tags have changed. Blocking.
     pub(in crate::node) fn looks_anew(&self) -> VolumeResult<()> {
         for v in self.all_volumes() {
             lock(&*self.desk_of(&v)?).is_stale = true;
@@ -115,11 +116,12 @@ impl NodeInner {
         Ok(())
     }
 
-    /// What the last look and what is new come to.
+    /// Updates the retention state with the view's changes and returns the resulting plan.
     pub(super) fn wishes(&self, v: &Volume, m: &Meeting) -> VolumeResult<Wishes> {
         let desk = self.desk_of(v)?;
         let mut desk = lock(&desk);
         let mut out = Wishes::default();
+        // Without rules every file is wanted, so paths need no tracking.
         if self.wants_all(&desk) && desk.files.is_empty() {
             out.wanted = m.met.iter().map(|m| (m.head, m.over)).collect();
             return Ok(out);
@@ -131,7 +133,7 @@ impl NodeInner {
         let mut places = Places::new(v, &view);
         let mut ids: BTreeSet<FileId> = BTreeSet::new();
         for (id, heads) in &m.files {
-            // What is gone, or is not that version any more, is of no one.
+            // The file no longer holds on to deleted or replaced versions.
             if let Some((before, _)) = desk.files.remove(id) {
                 news.extend(before);
             }
@@ -140,6 +142,7 @@ impl NodeInner {
                 ids.insert(*id);
             }
         }
+        // Changed rules, tags or directory paths can affect any file.
         if std::mem::take(&mut desk.is_stale) || m.is_moved {
             ids.extend(desk.files.keys());
         }
@@ -167,7 +170,7 @@ impl NodeInner {
         Ok(out)
     }
 
-    /// Whether a file at a path is kept here, and why.
+    /// Returns whether the file at `path` is to be retained locally, and the reason.
     pub(in crate::node) fn judge(
         &self,
         v: &Volume,

@@ -1,11 +1,11 @@
-//! Which large files are to be kept here: what was said of paths, and what holds for all others.
+//! Pin rules: the paths whose large files are retained locally.
 //!
-//! Of a path and all below it one can say that it is kept here, or that it is not. What was said
-//! of the longest path that a file is at or below counts; of a file of which nothing was said
-//! `--keep` decides. Invariant: what was said is durable before anybody is told. Threads: any.
+//! A rule pins or excludes a path and everything below the path. The rule with the longest matching
+//! path wins. Without a matching rule, `--keep` decides. Invariant: a rule is durable before the
+//! command is acknowledged. Threads: any.
 //!
-//! The file `pins` of a volume is `cellfsP1`, then for each path a `+` or `-`, the path from the
-//! root, and a zero byte.
+//! A volume's `pins` file holds `cellfsP1`, then per rule a `+` or `-`, the path from the root, and
+//! a zero byte.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -18,28 +18,28 @@ use crate::volume::place::{Places, is_below};
 
 const MAGIC: &[u8; 8] = b"cellfsP1";
 const _: () = assert!(MAGIC[7] == b'0' + format::PINS);
-/// Paths of which something may be said.
+/// Maximum number of rules per volume.
 pub(in crate::node) const RULES_MAX: usize = 10_000;
-/// The attribute of `.gitattributes` that says for which tags a file is.
+/// The `.gitattributes` attribute listing the node tags a file is retained for.
 const ATTRIBUTE: &str = "keep";
 
-/// What was said of paths of a volume.
+/// The pin rules of a volume.
 #[derive(Debug, Default)]
 pub(in crate::node) struct Rules {
     path: PathBuf,
     said: BTreeMap<Vec<u8>, bool>,
 }
 
-/// Why a file is kept here or not.
+/// Why a file is or is not retained locally.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::node) enum Reason {
-    /// It is pinned, or was dropped, at this path.
+    /// A rule pins or excludes the given path.
     Said(Vec<u8>),
-    /// It is for this tag of the node.
+    /// The file's `keep` attribute lists the given tag of the node.
     Tag(String),
-    /// It is for none of the node's tags: what it is for, if for any.
+    /// No tag of the node matches. Holds the file's `keep` attribute, if set.
     NoTag(Option<String>),
-    /// As `--keep` says.
+    /// The `--keep` default applies.
     Keep(Keep),
 }
 
@@ -56,24 +56,24 @@ impl Rules {
             parse(&bytes)
         };
         let said = said.ok_or_else(|| {
-            let why = format!("{} is of another version, or damaged", path.display());
+            let why = format!("{} is damaged or has an unsupported version", path.display());
             io::Error::other(why)
         })?;
         let path = path.to_owned();
         Ok(Self { path, said })
     }
 
-    /// Whether nothing was said.
+    /// Returns whether there are no rules.
     pub(super) fn is_empty(&self) -> bool {
         self.said.is_empty()
     }
 
-    /// Says that a path is kept here, is not, or nothing any more; durable.
+    /// Durably pins a path, excludes the path or, with `None`, removes the rule.
     pub(super) fn say(&mut self, path: &[u8], kept: Option<bool>) -> io::Result<()> {
         let mut said = self.said.clone();
         match kept {
             Some(kept) => {
-                // What was said below it is of no more use.
+                // The new rule replaces the rules below the path.
                 said.retain(|p, _| !is_below(p, path));
                 said.insert(path.to_vec(), kept);
             }
@@ -83,7 +83,7 @@ impl Rules {
             return Ok(());
         }
         if said.len() > RULES_MAX {
-            let why = format!("of more than {RULES_MAX} paths nothing can be said");
+            let why = format!("a volume can have at most {RULES_MAX} pinned or dropped paths");
             return Err(io::Error::other(why));
         }
         let mut bytes = MAGIC.to_vec();
@@ -97,14 +97,14 @@ impl Rules {
         Ok(())
     }
 
-    /// What was said of the longest path that this one is at or below.
+    /// Returns the rule with the longest path matching `path`.
     fn of(&self, path: &[u8]) -> Option<(&[u8], bool)> {
         let all = self.said.iter().filter(|(above, _)| is_below(path, above));
         let longest = all.max_by_key(|(above, _)| above.len());
         longest.map(|(above, kept)| (above.as_slice(), *kept))
     }
 
-    /// Whether a file at this path is to be kept, and why.
+    /// Returns whether the file at `path` is to be retained, and the reason.
     pub(in crate::node) fn judge(
         &self,
         keep: Keep,

@@ -1,8 +1,7 @@
-//! Bytes of large files are read again, now and then all of them, and what was damaged on the disk
-//! comes again from other nodes.
+//! Periodically verifies large-file content on disk and fetches damaged chunks again from peers.
 //!
-//! Invariant: what is damaged is not here any more before it is looked for, so nobody is told that
-//! it is. Tasks: one, whose reading runs on a thread that may wait for the disk, a little at a time.
+//! Invariant: a damaged chunk is marked as missing before the repair starts, so the node never
+//! advertises the chunk. Tasks: a single task, reading in small steps on a blocking thread.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,18 +13,18 @@ use crate::control::wire::Scrubbed;
 use crate::node::NodeInner;
 use crate::volume::{Volume, VolumeResult};
 
-/// A little is read this often.
+/// Interval between scrub steps.
 const EVERY: Duration = Duration::from_secs(60);
-/// All is read within this, unless the least or the most says otherwise.
+/// Target duration of a full pass, subject to `STEP_BYTES_RANGE`.
 const ROUND: Duration = Duration::from_secs(30 * 24 * 3600);
-/// What is read each time.
+/// Minimum and maximum bytes per background step.
 const BYTES: (u64, u64) = (4 << 20, 1 << 30);
-/// What is read at a time when somebody asked for all.
+/// Bytes per step of `cellfs scrub`.
 const STEP_BYTES: u64 = 64 << 20;
 
 /// Scrubs until the node stops.
 pub(in crate::node) async fn run(node: Arc<NodeInner>) {
-    // Damage that was found, by whoever read, when this was looked at last.
+    // The damage count per volume at the previous step, including damage found by ordinary reads.
     let mut found: BTreeMap<VolumeName, u64> = BTreeMap::new();
     loop {
         tokio::select! {
@@ -41,14 +40,14 @@ pub(in crate::node) async fn run(node: Arc<NodeInner>) {
             });
             match done.await {
                 Ok(damage) => drop(found.insert(v.name().clone(), damage)),
-                Err(e) => tracing::warn!(volume = %v.name(), error = %e, "not all was looked at"),
+                Err(e) => tracing::warn!(volume = %v.name(), error = %e, "scrub step failed"),
             }
         }
     }
 }
 
 impl NodeInner {
-    /// Reads a little; how much damage was found since the volume was opened.
+    /// Runs a scrub step. Returns the damage count since the volume was opened.
     fn scrub_some(&self, v: &Arc<Volume>, before: u64) -> VolumeResult<u64> {
         if !v.has_chunks() {
             return Ok(before);
@@ -67,13 +66,13 @@ impl NodeInner {
         Ok(damage)
     }
 
-    /// What lacks of files that are wanted comes again.
+    /// Starts fetching the missing chunks of wanted files.
     fn repair(&self, v: &Arc<Volume>) -> VolumeResult<()> {
         v.meet_anew();
         self.look_now(v)
     }
 
-    /// Reads all bytes of large files of all volumes. Blocking.
+    /// Verifies the large-file content of every volume. Blocking.
     pub(in crate::node) fn scrub_all(&self) -> Answer<Vec<Scrubbed>> {
         let mut out = Vec::new();
         for v in self.all_volumes() {
@@ -90,7 +89,7 @@ impl NodeInner {
         let before = chunks.damage();
         let mut bytes = 0;
         let mut rounds = 0;
-        // To the end, and once more from the start: wherever the last one was.
+        // The scrub cursor may be anywhere, so finish the current pass and then run a full pass.
         while rounds < 2 {
             let some = chunks.scrub(STEP_BYTES)?;
             bytes += some.bytes;

@@ -1,6 +1,6 @@
-//! The tags of this node, which say what it is for: paths are kept by nodes with some tag.
+//! The node's tags. The `keep` attribute assigns paths to nodes by tag.
 //!
-//! Invariant: what was set is durable before members hear of it. Threads: any.
+//! Invariant: tags are durable before being gossiped. Threads: any.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -9,32 +9,33 @@ use std::sync::{Mutex, PoisonError};
 
 use crate::base::{durable, text_file};
 
-/// The key of a node's state under which members see its tags.
+/// Gossip key for a node's tags.
 pub(in crate::node) const KEY: &str = "tags";
-/// The key under which they see what it keeps.
+/// Gossip key for a node's `--keep` policy.
 pub(in crate::node) const KEY_KEEPS: &str = "keeps";
-/// Tags of a node.
+/// Maximum number of tags per node.
 const TAGS_MAX: usize = 32;
 const TAG_BYTES_MAX: usize = 64;
 
-/// See the module. The file has one tag on each line.
+/// The local node's tags, stored in a file with a tag per line.
 #[derive(Debug)]
 pub(in crate::node) struct Tags {
     path: PathBuf,
     own: Mutex<BTreeSet<String>>,
 }
 
-/// What is wrong with a tag.
+/// Returns an error message if the tag is invalid.
 fn fault(tag: &str) -> Option<String> {
     let is_good = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
     let good = (1..=TAG_BYTES_MAX).contains(&tag.len()) && tag.chars().all(is_good);
     let shown = tag.escape_debug();
     (!good).then(|| {
-        format!("'{shown}' is no tag: 1 to {TAG_BYTES_MAX} letters, digits, '.', '_' and '-'")
+        format!("'{shown}' is not a valid tag: use 1 to {TAG_BYTES_MAX} letters, digits, '.', '_' \
+             and '-'")
     })
 }
 
-/// What members were told.
+/// Parses a gossiped tag list, skipping invalid tags.
 pub(in crate::node) fn parse(told: &str) -> Vec<String> {
     let all = told.split(',').filter(|t| fault(t).is_none());
     all.take(TAGS_MAX).map(str::to_owned).collect()
@@ -60,18 +61,18 @@ impl Tags {
         Ok(Self { path, own })
     }
 
-    /// Those of this node.
+    /// Returns the local node's tags.
     pub(in crate::node) fn own(&self) -> BTreeSet<String> {
         let own = self.own.lock().unwrap_or_else(PoisonError::into_inner);
         own.clone()
     }
 
-    /// As members are told.
+    /// Formats the tags for gossip.
     pub(in crate::node) fn told(&self) -> String {
         self.own().into_iter().collect::<Vec<_>>().join(",")
     }
 
-    /// Gives the node other tags. Blocking.
+    /// Replaces the node's tags. Blocking.
     pub(in crate::node) fn set(&self, tags: Vec<String>) -> Result<(), String> {
         if let Some(why) = tags.iter().find_map(|t| fault(t)) {
             return Err(why);

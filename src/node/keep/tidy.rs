@@ -1,9 +1,9 @@
-//! What is not wanted here goes: files that others have promised to keep become a cache, and of
-//! the cache goes what was used last longest ago when there is too much of it.
+//! Evicts unwanted large files. A file is marked as cached once peers promise to retain the file.
+//! When the cache is too large, the least recently used files are deleted.
 //!
-//! Invariant: only what [`crate::copies`] allows, or what was never all here, is taken out of what
-//! counts; only what does not count is removed. Tasks: one, whose work runs on threads that may
-//! wait for the disk.
+//! Invariants: a file is marked as cached only if [`crate::copies`] allows the drop, or if the
+//! local copy was never complete. Only cached content is deleted. Tasks: a single task, working on
+//! blocking threads.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -19,18 +19,17 @@ use crate::node::copies::Stays;
 use crate::volume::evict::Known;
 use crate::volume::{Volume, VolumeResult};
 
-/// What is not wanted is looked for this often, and soon after something became so.
+/// Interval between eviction passes. A pass also runs when a file becomes unwanted.
 const EVERY: Duration = Duration::from_secs(20);
-/// Files that others are asked for at a time.
+/// Maximum number of concurrent drop attempts.
 const AT_ONCE: usize = 32;
-/// What could not be let go of is tried again after about this long, then after twice that and so
-/// on.
+/// Initial delay before retrying a failed drop. Doubles with every failure.
 const AGAIN: Duration = Duration::from_secs(10);
 const AGAIN_MAX: Duration = Duration::from_secs(600);
-/// What the disk is to have free when nothing else bounds the cache: a twentieth, within these.
+/// Lower and upper bound of the free-space target, which is 5 % of the disk.
 const FREE_BYTES: (u64, u64) = (256 << 20, 2 << 30);
 
-/// Tidies until the node stops.
+/// Runs eviction passes until the node stops.
 pub(in crate::node) async fn run(node: Arc<NodeInner>) {
     loop {
         tokio::select! {
@@ -62,22 +61,22 @@ async fn tidy(node: &Arc<NodeInner>, v: &Arc<Volume>) {
                     gone.map_err(Failure::failed)
                 };
                 if let Err(e) = node.blocking(work).await {
-                    tracing::warn!(volume = %v.name(), error = %e, "what went takes room yet");
+                    tracing::warn!(volume = %v.name(), error = %e, "cannot delete the content of dropped files");
                 }
             }
         }
-        Err(e) => tracing::warn!(volume = %v.name(), error = %e, "what is not wanted stays"),
+        Err(e) => tracing::warn!(volume = %v.name(), error = %e, "cannot list unwanted files"),
     }
     let volume = v.clone();
     let freed = node
         .blocking(move |n| n.free_cache(&volume).map_err(Failure::failed))
         .await;
     if let Err(e) = freed {
-        tracing::warn!(volume = %v.name(), error = %e, "the cache is larger than it should be");
+        tracing::warn!(volume = %v.name(), error = %e, "cannot shrink the cache");
     }
 }
 
-/// The files that went, and those that stay.
+/// Splits the files into dropped and still retained.
 fn sort(all: &[Oid], done: &[Result<(), Stays>]) -> (Vec<Oid>, Vec<Oid>) {
     let (went, stays): (Vec<_>, Vec<_>) = all.iter().zip(done).partition(|(_, d)| d.is_ok());
     let heads = |of: Vec<(&Oid, _)>| of.into_iter().map(|(head, _)| *head).collect();
@@ -85,8 +84,8 @@ fn sort(all: &[Oid], done: &[Result<(), Stays>]) -> (Vec<Oid>, Vec<Oid>) {
 }
 
 impl NodeInner {
-    /// Large files that count here and are not wanted. Of what was never all here, nothing counts
-    /// any more.
+    /// Returns the retained files that are no longer wanted. Marks unwanted files that were never
+    /// complete as cached.
     fn surplus(&self, v: &Arc<Volume>) -> VolumeResult<Vec<Oid>> {
         let desk = self.desk_of(v)?;
         let (wanted, shown) = {
@@ -97,7 +96,7 @@ impl NodeInner {
             (desk.wanted(), desk.shown())
         };
         let all = match self.options.keep {
-            // Versions of the past are kept, too.
+            // Past versions stay retained, so only files in the view are candidates.
             Keep::All => shown.into_iter().collect::<Vec<Oid>>(),
             Keep::Pinned | Keep::Tagged => {
                 let known: Vec<Oid> = (self.known_files(v)?)();
@@ -116,7 +115,7 @@ impl NodeInner {
             if lock(&desk).waits(&head) {
                 continue;
             }
-            // Of what was damaged the rest goes as all of it would.
+            // Dropping a damaged copy needs promises, like dropping a complete copy.
             if v.is_counted(&head) || v.lacks(&head, 1)?.is_empty() {
                 out.push(head);
             } else {
@@ -136,7 +135,7 @@ impl NodeInner {
                 .get(head)
                 .copied()
                 .unwrap_or_else(|| (Instant::now(), 0));
-            // All at once, to all at once, would be refused by all again.
+            // Add jitter: nodes retrying at the same moment would refuse each other again.
             let mut random = [0; 2];
             let _fixed_without = getrandom::fill(&mut random);
             let jitter = 0.5 + f64::from(u16::from_le_bytes(random)) / 65_536.0;
@@ -146,13 +145,13 @@ impl NodeInner {
         }
     }
 
-    /// All large files that this node knows of a volume, by the heads of their manifests.
+    /// Returns a function listing the manifest heads of the volume's known large files.
     pub(in crate::node) fn known_files(&self, v: &Arc<Volume>) -> VolumeResult<Known> {
         let shelf = self.shelf(v).map_err(std::io::Error::other)?;
         Ok(Arc::new(move || shelf.all()))
     }
 
-    /// Files of which never all was here, and which are not wanted, are away.
+    /// Marks the given unwanted files as cached if the local copy was never complete.
     pub(super) fn forgo(&self, v: &Arc<Volume>, heads: &[Oid]) -> VolumeResult<()> {
         let copies = self.copies.still();
         let mut away = Vec::new();
@@ -166,7 +165,7 @@ impl NodeInner {
         v.forgo(&away)
     }
 
-    /// Removes what is over of the cache. How many bytes.
+    /// Shrinks the cache to the limit. Returns the number of bytes freed.
     fn free_cache(&self, v: &Arc<Volume>) -> VolumeResult<u64> {
         let away: HashSet<Oid> = v.all_away().into_iter().collect();
         if away.is_empty() {
@@ -176,7 +175,7 @@ impl NodeInner {
         for head in away {
             match v.large_head(&head) {
                 Ok(h) => drop(named.insert(h.sha256, head)),
-                Err(e) => tracing::debug!(%head, error = %e, "an unknown file is away"),
+                Err(e) => tracing::debug!(%head, error = %e, "cannot read the manifest of a cached file"),
             }
         }
         let mut by_use: BTreeMap<(SystemTime, Sha256), (Oid, u64)> = BTreeMap::new();
@@ -199,13 +198,14 @@ impl NodeInner {
             }
             if !v.evict(vec![head], &known)?.is_empty() {
                 freed += bytes;
-                tracing::debug!(volume = %v.name(), %head, bytes, "not cached any more");
+                tracing::debug!(volume = %v.name(), %head, bytes, "evicted from the cache");
             }
         }
         Ok(freed)
     }
 
-    /// What is away and in no container is no cache: nobody could say what is to go first.
+    /// Deletes dropped files without a container right away. Chunks in packs have no access time to
+    /// order eviction by.
     fn free_packs(&self, v: &Arc<Volume>, mut went: Vec<Oid>) -> VolumeResult<()> {
         let chunks = v.chunks()?;
         let mut fault = Ok(());
@@ -222,8 +222,8 @@ impl NodeInner {
         fault
     }
 
-    /// Lets go of copies of files, and of their bytes, when enough others have promised to keep
-    /// theirs; of each that stays, why.
+    /// Drops and deletes local copies once enough peers have promised to retain the files. Returns
+    /// the reason for every file not dropped.
     pub(in crate::node) async fn drop_files(
         &self,
         v: &Arc<Volume>,
@@ -255,7 +255,7 @@ impl NodeInner {
     }
 }
 
-/// Bytes that the disk should have free and has not.
+/// Returns how many bytes the disk is short of the free-space target.
 fn lacks_free(v: &Volume) -> VolumeResult<u64> {
     let s = rustix::fs::statvfs(v.dir()).map_err(std::io::Error::from)?;
     let (least, most) = FREE_BYTES;

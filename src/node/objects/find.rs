@@ -1,13 +1,12 @@
-//! Asking members for bytes by their id, and answering.
+//! Client and server for looking up content by id on members.
 //!
-//! A request is one frame on a stream of its own, `length u32 le | 5 | postcard`; the answer is a
-//! byte, and if that is [`GIVEN`]: of a file the head of its manifest and a pack with all of the
-//! manifest, of a git object a pack of it alone. A file's bytes are asked for by
-//! [`crate::node::transfer`] then, of all who have some.
+//! A request is a single frame on a new stream: `length u32 le | 5 | postcard`. The response starts
+//! with a status byte. After [`GIVEN`] follow, for a file, the manifest head and a pack of the
+//! whole manifest, or, for a git object, a pack of only the object. The transfer service then
+//! fetches a file's chunks from any member.
 //!
-//! Invariant: what a member gives is a whole manifest, or hashes to the id; what it says of a
-//! file, that its pieces are that file, is for the caller to check. A member that says nothing is
-//! given up.
+//! Invariant: an accepted response is a complete manifest or hashes to the requested id. The caller
+//! must verify that the manifest's chunks match the file's SHA-256. A silent member times out.
 
 use std::io::{self, Read, Write};
 use std::sync::Arc;
@@ -34,13 +33,13 @@ use crate::swarm::wire::{ABSENT, GIVEN};
 use crate::volume::Volume;
 use crate::volume::chain::Disk;
 
-/// Kind of a request for bytes by their id.
+/// Request kind for a lookup by content id.
 pub(in crate::node) const KIND_FIND: u8 = 5;
-/// Longest request behind its length.
+/// Maximum request size, excluding the length prefix.
 const REQUEST_BYTES_MAX: usize = 512;
-/// Whether it has something a member says within this time.
+/// Timeout for the status byte of the response.
 const ANSWER: Duration = Duration::from_secs(9);
-/// A member from which nothing comes for this long is given up.
+/// Timeout for a single read.
 const STALLED: Duration = Duration::from_secs(20);
 /// Packs up to this size go to the journal first.
 const SMALL_PACK_BYTES: u64 = LOGGED_COMMIT_BYTES_MAX as u64;
@@ -51,8 +50,7 @@ struct Ask {
     id: Cid,
 }
 
-/// What a member gives, behind the byte that says so. Reading blocks; not for the runtime's
-/// threads.
+/// The body of a response, after the status byte. Reads block, so use a blocking thread.
 pub(super) struct Given {
     from: RecvStream,
     runtime: Handle,
@@ -61,7 +59,7 @@ pub(super) struct Given {
 impl Read for Given {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         let read = timeout(STALLED, self.from.read(buf));
-        let silent = || io::Error::new(io::ErrorKind::TimedOut, "it said no more");
+        let silent = || io::Error::new(io::ErrorKind::TimedOut, "the peer stopped sending");
         self.runtime.block_on(read).map_err(|_| silent())?
     }
 }
@@ -75,8 +73,8 @@ async fn ask(peers: &Peers, peer: NodeId, frame: &[u8]) -> io::Result<Option<Giv
 }
 
 impl NodeInner {
-    /// What `take` makes of what the first member gives that it can take; if none does, what was
-    /// asked of whom. `take` may wait.
+    /// Asks every connected member and returns the first response accepted by `take`. The error
+    /// lists the members' failures. `take` may block.
     pub(super) async fn ask_members<T: Send + 'static>(
         &self,
         volume: &Volume,
@@ -136,7 +134,7 @@ fn said(e: impl std::fmt::Display) -> String {
     e.to_string()
 }
 
-/// Takes the manifest of a file in, durable. Whether its pieces are that file it does not say.
+/// Durably stores a received manifest. Does not verify that the chunks match the SHA-256.
 pub(super) fn take_manifest(
     volume: &Volume,
     sha256: Sha256,
@@ -146,7 +144,7 @@ pub(super) fn take_manifest(
     given.read_exact(&mut bytes).map_err(said)?;
     let head = manifest::head(&bytes).map_err(said)?;
     if head.sha256 != sha256 {
-        return Err("it gave another file".to_owned());
+        return Err("the peer sent the wrong file".to_owned());
     }
     let want = [id_of(ObjectKind::Blob, &bytes), head.top];
     let repo = &**volume.repo();
@@ -170,7 +168,7 @@ pub(super) fn take_manifest(
     Ok(head)
 }
 
-/// A git object that a member gives.
+/// Reads and verifies a git object from a member's response.
 pub(super) fn take_object(id: &Oid, given: impl Read) -> Result<Object, String> {
     let mut bytes = Vec::new();
     let mut given = given.take(FILE_BYTES_MAX);
@@ -179,10 +177,10 @@ pub(super) fn take_object(id: &Oid, given: impl Read) -> Result<Object, String> 
     let found = parsed.into_objects().into_iter().find(|(o, _)| o == id);
     found
         .map(|(_, o)| o)
-        .ok_or_else(|| "it gave another object".to_owned())
+        .ok_or_else(|| "the peer sent the wrong object".to_owned())
 }
 
-/// Answers a member, of whose request the length and the kind were read.
+/// Serves a member's request. The caller has already read the length and the kind.
 pub(in crate::node) async fn serve(
     node: Arc<NodeInner>,
     len: u32,
@@ -191,7 +189,7 @@ pub(in crate::node) async fn serve(
 ) -> io::Result<()> {
     let len = len as usize;
     if !(1..=REQUEST_BYTES_MAX).contains(&len) {
-        return Err(io::Error::other("a request of an impossible length"));
+        return Err(io::Error::other("invalid request length"));
     }
     let mut body = vec![0; len - 1];
     timeout(STALLED, request.read_exact(&mut body)).await??;

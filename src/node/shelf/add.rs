@@ -1,8 +1,8 @@
-//! Files that are put on the shelf by what they are, and looked up by it.
+//! Adds and looks up files by content hash.
 //!
-//! Small ones go into packs of chunks, as two files on the disk for each would be too many; large
-//! ones become containers as they are. Invariants: those of the shelf; and what comes is in
-//! `adding` until it is whole, of which the next opening finds nothing.
+//! Small files go into chunk packs, because a container costs two files on disk. Large files become
+//! containers without copying. In addition to the index's invariants, an incoming file stays in
+//! `adding` until complete, and opening the index empties `adding`.
 
 use std::fs::File;
 use std::io;
@@ -21,7 +21,7 @@ use crate::doors::lfs::Source;
 use crate::node::LARGE_ABOVE;
 use crate::volume::Volume;
 
-/// What of a file is here.
+/// How much of a file is stored locally, in chunks and bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::node) struct Part {
     pub(in crate::node) pieces: u64,
@@ -29,7 +29,7 @@ pub(in crate::node) struct Part {
     pub(in crate::node) bytes_here: u64,
 }
 
-/// Removes what was coming when an earlier run ended.
+/// Removes incomplete files left by an earlier run.
 pub(super) fn sweep(volume: &Volume) -> io::Result<()> {
     let dir = volume.dir().join("adding");
     match std::fs::remove_dir_all(&dir) {
@@ -40,16 +40,16 @@ pub(super) fn sweep(volume: &Volume) -> io::Result<()> {
 }
 
 impl Shelf {
-    /// A file for bytes that are coming.
+    /// Creates a temporary file for incoming content.
     pub(in crate::node) fn begin(&self) -> Result<NamedTempFile, ShelfError> {
         let made = NamedTempFile::new_in(self.volume.dir().join("adding"));
-        made.map_err(failed("keep what comes"))
+        made.map_err(failed("store the incoming file"))
     }
 
-    /// Takes a file over as whatever it is, durable; its name and length.
+    /// Durably stores a file under its hash. Returns the SHA-256 and the length.
     pub(in crate::node) fn add(&self, path: TempPath) -> Result<(Sha256, u64), ShelfError> {
-        let open = || File::open(&path).map_err(failed("read what came"));
-        let survey = survey::survey(open()?).map_err(failed("read what came"))?;
+        let open = || File::open(&path).map_err(failed("read the received file"));
+        let survey = survey::survey(open()?).map_err(failed("read the received file"))?;
         let named = (survey.sha256, survey.len);
         if survey.len > LARGE_ABOVE {
             self.keep(&survey, path)?;
@@ -63,20 +63,20 @@ impl Shelf {
         Ok(named)
     }
 
-    /// Puts a file's pieces into packs, durable.
+    /// Durably writes a file's chunks to packs.
     fn put_pieces(&self, file: &File, survey: &Survey) -> Result<(), ShelfError> {
         let mut at = 0;
         for piece in &survey.pieces {
             let mut bytes = vec![0; piece.len as usize];
             let read = file.read_exact_at(&mut bytes, at);
-            read.map_err(failed("read what came"))?;
+            read.map_err(failed("read the received file"))?;
             self.chunks.put(&piece.id, &bytes)?;
             at += u64::from(piece.len);
         }
         Ok(self.chunks.flush()?)
     }
 
-    /// What the pieces of a file come to that are here.
+    /// Counts the locally stored chunks and bytes of a file.
     pub(in crate::node) fn part(&self, head: &Head) -> Result<Part, ShelfError> {
         let mut part = Part {
             pieces: 0,
@@ -95,7 +95,7 @@ impl Shelf {
         Ok(part)
     }
 
-    /// Brings the first piece of a file that lacks: then somebody has it, who will give the rest.
+    /// Fetches the first missing chunk, to confirm that a peer can serve the file.
     pub(in crate::node) fn begin_to_bring(&self, head: &Head) -> Result<(), ShelfError> {
         let id = id(head);
         match self.volume.lacks(&id, 1)?.first() {
@@ -106,14 +106,14 @@ impl Shelf {
         }
     }
 
-    /// Brings and hashes all of a file, and notes it if it is what its head says, durable. Who gave
-    /// the head is not believed before. It is hashed while what is behind comes.
+    /// Fetches and hashes a whole file, and durably indexes the untrusted `head` if the SHA-256
+    /// matches. Hashing overlaps with the download.
     pub(in crate::node) fn check_in(self: &Arc<Self>, head: &Head) -> Result<(), ShelfError> {
         let mut bytes = Pieces::new(self.clone(), head);
         let (mut hash, mut at) = (Sha256Hasher::default(), 0);
         while at < head.len {
             let some = bytes.read(at, usize::MAX);
-            let some = some.map_err(failed("bring and read all of it"))?;
+            let some = some.map_err(failed("fetch and read the whole file"))?;
             hash.update(&some);
             at += some.len() as u64;
         }

@@ -1,9 +1,8 @@
-//! The bytes of a large file, as somebody reads them from one place to another.
+//! Readers for the content of indexed large files.
 //!
-//! Invariant: what is read in pieces was hashed; a container's file was when it was filled. Whose
-//! bytes nobody hashed as a whole, they are as they are read (`truth.rs`).
-//! Memory: what is asked for, and of a file in pieces the last piece, at most 1 MiB.
-//! Who reads waits for what is not here.
+//! Invariant: chunks are hashed when read, and a container's chunks were hashed when written. A
+//! file whose SHA-256 is unverified is hashed during the read (`verify.rs`). Memory: the requested
+//! range plus the last chunk, at most 1 MiB. Reads block until missing content arrives.
 
 use std::fs::File;
 use std::io;
@@ -19,10 +18,10 @@ use crate::chunk::Sha256;
 use crate::chunk::manifest::{Cursor, Head};
 use crate::doors::lfs::Source;
 
-/// Bytes that are waited for at a time: what is behind them comes meanwhile, and is not waited for.
+/// Bytes fetched per blocking step. Read-ahead fetches the following bytes in the background.
 const STEP_BYTES: u64 = 4 << 20;
 
-/// A large file in one file.
+/// Reads a large file from its container.
 struct Whole {
     file: File,
     len: u64,
@@ -41,8 +40,8 @@ impl Source for Whole {
     }
 }
 
-/// A large file in pieces. The last one that was read is kept: at most 1 MiB. What is not here is
-/// brought.
+/// Reads a large file chunk by chunk, fetching missing chunks. Buffers the last chunk, at most 1
+/// MiB.
 pub(super) struct Pieces {
     shelf: Arc<Shelf>,
     head: Oid,
@@ -64,7 +63,7 @@ impl Pieces {
         }
     }
 
-    /// What is kept, from there on.
+    /// Returns the buffered bytes starting at file offset `at`.
     fn kept(&self, at: u64) -> Option<Bytes> {
         let skip = usize::try_from(at.checked_sub(self.at)?).ok()?;
         (skip < self.piece.len()).then(|| self.piece.slice(skip..))
@@ -94,7 +93,7 @@ impl Source for Pieces {
                 }
             };
             if bytes.len() != place.piece.len as usize {
-                return Err(io::Error::other("a piece has gone"));
+                return Err(io::Error::other("a chunk was removed during the read"));
             }
             (self.at, self.piece) = (place.at, bytes.into());
         }
@@ -105,13 +104,13 @@ impl Source for Pieces {
 }
 
 impl Shelf {
-    /// The bytes of a file that a manifest which is here lists: what lacks is brought.
+    /// Opens the file described by a local manifest. Reads fetch missing chunks.
     pub(in crate::node) fn listed(self: &Arc<Self>, head: &Head) -> Box<dyn Source> {
         let pieces = Box::new(Pieces::new(self.clone(), head));
         Proving::unless_proven(self, head, pieces)
     }
 
-    /// The bytes of a large file, if all of it is here or, for one who may wait, can be brought.
+    /// Opens a large file. An incomplete file is opened only if `may_wait` allows fetching.
     pub(in crate::node) fn source(
         self: &Arc<Self>,
         sha256: &Sha256,

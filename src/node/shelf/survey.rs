@@ -1,10 +1,10 @@
-//! The one thread that surveys what comes.
+//! The dedicated thread that chunks and hashes incoming files.
 //!
-//! A survey takes 28 MiB, which the allocator keeps for the thread that had them. On whichever
-//! thread is free, that would be as much for each of many.
+//! Chunking needs 28 MiB of buffers, and the allocator keeps freed memory per thread. On the
+//! blocking pool, every pool thread would end up holding 28 MiB.
 //!
-//! Invariant: one survey runs at a time; the others wait in the order in which they came, those
-//! who ask for them with them. The thread is started by the first, and stays.
+//! Invariant: jobs run serially in arrival order, and callers block meanwhile. The thread starts
+//! with the first job and never exits.
 
 use std::fs::File;
 use std::io;
@@ -20,16 +20,16 @@ struct Job {
 
 static JOBS: Mutex<Option<SyncSender<Job>>> = Mutex::new(None);
 
-/// What a file is made of. Blocks.
+/// Splits a file into chunks and computes the hashes. Blocking.
 pub(super) fn survey(file: File) -> io::Result<Survey> {
     let (to, done) = sync_channel(1);
     let mut job = Job { file, to };
-    // A thread that died is followed by another one, once.
+    // Restart a dead thread, once.
     for _ in 0..2 {
         let jobs = surveyor()?;
         match jobs.send(job) {
             Ok(()) => {
-                let died = |_| io::Error::other("a survey died");
+                let died = |_| io::Error::other("the chunking thread panicked");
                 return done.recv().map_err(died).flatten();
             }
             Err(unsent) => {
@@ -39,7 +39,7 @@ pub(super) fn survey(file: File) -> io::Result<Survey> {
             }
         }
     }
-    Err(io::Error::other("nobody surveys files"))
+    Err(io::Error::other("the chunking thread is not running"))
 }
 
 fn surveyor() -> io::Result<SyncSender<Job>> {
@@ -53,7 +53,7 @@ fn surveyor() -> io::Result<SyncSender<Job>> {
         for job in todo {
             let done = cut::survey(&job.file);
             drop(job.file);
-            // Who asked may have gone.
+            // The caller may be gone.
             let _ = job.to.send(done);
         }
     })?;

@@ -1,4 +1,4 @@
-//! Large files taken, read, lost and found again.
+//! Tests for storing, reading, losing and recovering indexed files.
 
 mod liars;
 
@@ -57,7 +57,7 @@ fn take(shelf: &Shelf, bytes: &[u8]) -> Sha256 {
     sha256
 }
 
-/// Reads all of a file in steps of so many bytes.
+/// Reads a whole file, `step` bytes at a time.
 fn read(shelf: &Arc<Shelf>, sha256: &Sha256, step: usize) -> Vec<u8> {
     let mut source = shelf.source(sha256, false).unwrap().expect("it is here");
     let mut out = Vec::new();
@@ -74,7 +74,7 @@ fn uploads(shelf: &Shelf) -> usize {
     all.filter(|e| e.file_name() != "heads").count()
 }
 
-/// The process dies, and another one opens what it left.
+/// Simulates a crash by opening a copy of the volume's directory.
 fn crash(shelf: &Shelf, to: &Path) -> Arc<Shelf> {
     let mut cp = Command::new("cp");
     let copied = cp.arg("-a").args([shelf.volume.dir(), to]).status();
@@ -113,7 +113,7 @@ fn what_was_taken_is_read_back_and_its_manifest_says_what_it_is_made_of() {
 fn a_file_without_its_container_is_read_from_pieces_anywhere() {
     let (_dir, shelf) = begin();
     let mut bytes = noise(4_000_000);
-    // A piece of zeros, which is in no pack.
+    // Chunks of zeros are not stored in packs.
     bytes.extend(vec![0; 3 << 20]);
     bytes.extend(noise(100_000));
     let sha256 = take(&shelf, &bytes);
@@ -181,7 +181,7 @@ fn other_bytes_than_were_said_are_not_taken() {
 #[test]
 fn what_was_taken_outlives_the_process_with_its_manifest() {
     let (dir, shelf) = begin();
-    // The manifest of the second is too large for the journal.
+    // The sparse file's manifest is too large for the journal.
     let small = noise(200_000);
     let sparse = {
         let path = tempfile::NamedTempFile::new_in(dir_of(&shelf.volume)).unwrap();
@@ -200,7 +200,7 @@ fn what_was_taken_outlives_the_process_with_its_manifest() {
         shelf.chunks.evict(&sha256, &mut |_| true).unwrap();
         assert_eq!(shelf.find(&sha256).unwrap(), Found::Whole(len));
     }
-    // Nothing names the manifests; they stay all the same.
+    // Garbage collection keeps unreferenced manifests.
     shelf.volume.gc().unwrap();
     let head = shelf.head(&sparse.sha256).unwrap();
     let again = manifest::read(&head, &mut |id, kind| shelf.node(id, kind)).unwrap();
@@ -288,7 +288,7 @@ fn what_is_added_is_kept_once_and_small_files_make_no_files_of_their_own() {
         assert_eq!(part.bytes_here, bytes.len() as u64);
         assert_eq!(part.pieces_here, part.pieces);
     }
-    // Git-lfs has them by the same names.
+    // git-lfs finds added files by the same hashes.
     assert_eq!(shelf.find(&name(&files[2])).unwrap(), Found::Whole(5));
 }
 

@@ -1,10 +1,12 @@
-//! Which list of pieces is that of a file: what members say of it is not believed twice.
+//! Verifies that a manifest matches the SHA-256 claimed by a member.
 //!
-//! A list is proven when its bytes were hashed here, and refuted when they are not the file. While
-//! one alone is known it is used as it is, and hashed as it is read ([`Proving`]): nothing is read
-//! twice for that. If there are several, those that are here are hashed first: once for each start of
-//! the node. Invariant: of a list that is not of its file, the last bytes are not given to who
-//! reads it from the start. Who reads a part has to look himself, as git-lfs does.
+//! Hashing the content locally either verifies or refutes a manifest. A sole manifest is used right
+//! away and hashed during the read ([`VerifyingSource`]), so nothing is read twice. If several
+//! manifests claim a hash, the manifests with complete local content are hashed first, once per run
+//! of the node.
+//!
+//! Invariant: a sequential read of a forged file fails before returning the last bytes. A client
+//! reading ranges must verify the hash itself, as git-lfs does.
 
 use std::io;
 use std::sync::Arc;
@@ -20,11 +22,11 @@ use crate::chunk::store::ChunkError;
 use crate::doors::lfs::Source;
 
 impl Shelf {
-    /// Notes a list whose bytes were hashed, durable.
+    /// Durably indexes a manifest whose content was verified.
     pub(super) fn note_proven(&self, head: Head) -> Result<(), ShelfError> {
         let mut heads = self.heads();
         heads.refuted.remove(&head);
-        heads.add([head]).map_err(failed("note a manifest"))?;
+        heads.add([head]).map_err(failed("index a manifest"))?;
         heads.proven.insert(head.sha256, head);
         Ok(())
     }
@@ -40,15 +42,15 @@ impl Shelf {
             return;
         }
         let (file, list) = (head.sha256, id(head));
-        tracing::warn!(%file, %list, "a list of pieces is not of the file that it is called");
+        tracing::warn!(%file, %list, "manifest does not match its claimed SHA-256");
         heads.refuted.insert(*head);
         if let Some(all) = heads.known.get_mut(&file) {
             all.retain(|h| h != head);
         }
     }
 
-    /// The list of a file: the one that is proven, or the only one. Of several, hashes what is
-    /// here.
+    /// Returns the verified or the only manifest for a SHA-256. With several candidates, hashes the
+    /// candidates whose content is local.
     pub(in crate::node) fn choose(&self, sha256: &Sha256) -> Result<Option<Head>, ShelfError> {
         let mut all = {
             let heads = self.heads();
@@ -57,7 +59,7 @@ impl Shelf {
             }
             heads.known.get(sha256).cloned().unwrap_or_default()
         };
-        // That of a commit that was made just now is not noted yet.
+        // The manifest of a very recent commit may not be indexed yet.
         if let Some(list) = self.chunks.head_of(sha256)
             && !all.iter().any(|h| id(h) == list)
             && let Ok(head) = self.volume.large_head(&list)
@@ -71,9 +73,9 @@ impl Shelf {
                 match self.check(&head) {
                     Ok(true) => return Ok(Some(head)),
                     Ok(false) => {}
-                    // Some of it is not here, or cannot be read.
+                    // Some chunks are missing or unreadable.
                     Err(e) => {
-                        tracing::debug!(file = %sha256, error = %e, "a list is not judged");
+                        tracing::debug!(file = %sha256, error = %e, "cannot verify a manifest");
                         left.push(head);
                     }
                 }
@@ -83,12 +85,12 @@ impl Shelf {
         Ok(all.last().copied())
     }
 
-    /// Reads and hashes all of a file, which has to be here: whether it is what its head says.
+    /// Hashes a file and returns whether the SHA-256 matches `head`. Every chunk must be local.
     pub(super) fn check(&self, head: &Head) -> Result<bool, ShelfError> {
         let mut hash = Sha256Hasher::default();
         let mut get = |id: &Oid, kind| self.node(id, kind);
         if !self.has_pieces(head)? {
-            return Err(failed("read all of it")(io::ErrorKind::NotFound.into()));
+            return Err(failed("read the whole file")(io::ErrorKind::NotFound.into()));
         }
         for place in manifest::pieces(head, &mut get) {
             let piece = place?.piece.id;
@@ -100,8 +102,9 @@ impl Shelf {
         Ok(is_true)
     }
 
-    /// As [`Shelf::find`], for who gives it only if it is not here: what was not hashed is, up to so
-    /// many bytes, and what is not proven then counts as not here.
+    /// Like [`LargeFileIndex::find`], for deciding whether a client may skip an upload. Hashes
+    /// unverified content within the `hash_bytes` budget, and reports a file that stays unverified
+    /// as unknown.
     pub(in crate::node) fn find_proven(
         &self,
         sha256: &Sha256,
@@ -118,14 +121,14 @@ impl Shelf {
                 break;
             }
             *hash_bytes = left;
-            // If it is not the file, it is another list's turn.
+            // If the manifest is refuted, the loop tries the next candidate.
             self.check(&head)?;
         }
         Ok(Found::Nothing)
     }
 }
 
-/// Bytes that are hashed as they are read, and what that says is kept in mind.
+/// Hashes content during a sequential read and records the verdict in the index.
 pub(super) struct Proving {
     shelf: Arc<Shelf>,
     head: Head,
@@ -135,7 +138,7 @@ pub(super) struct Proving {
 }
 
 impl Proving {
-    /// Nothing more is to be done for a list that is proven.
+    /// Wraps `bytes` unless the manifest is already verified.
     pub(super) fn unless_proven(
         shelf: &Arc<Shelf>,
         head: &Head,

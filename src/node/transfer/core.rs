@@ -1,4 +1,4 @@
-//! The task around [`Swarm`]: gives it what happens, does what it decides.
+//! The task driving [`ChunkScheduler`]: feeds in events and executes the outputs.
 
 mod tick;
 
@@ -17,39 +17,41 @@ use crate::swarm::pieces::Pieces;
 use crate::swarm::{FILES_MAX, File, Input, Output, READERS_MAX, Reader, Swarm, Why};
 
 const TICK: Duration = Duration::from_millis(50);
-/// Files that come in the background at a time; the rest of [`FILES_MAX`] is for readers.
+/// Maximum number of concurrent background downloads. The rest of [`FILES_MAX`] is reserved for
+/// readers.
 const KEPT_AT_ONCE: usize = 16;
-/// What came is made durable after this long, or so many bytes: a crash loses no more.
+/// Downloaded chunks are flushed after this time or after `FLUSH_BYTES`, bounding the loss in a
+/// crash.
 const FLUSH_AFTER: Duration = Duration::from_millis(500);
 const FLUSH_BYTES: u64 = 16 << 20;
-/// A file that nobody reads any more is kept in mind for this long.
+/// How long a file without readers stays loaded.
 const LINGER_MS: u64 = 30_000;
-/// A file that did not get on is tried again after this long.
+/// Delay before retrying a stalled file.
 const AGAIN_MS: u64 = 30_000;
-/// A version that came over another is made a container when nothing came over it for so long: of
-/// a file that is written again and again each would be a copy of all of it.
+/// A new version becomes a container only after staying the latest version for this long. Otherwise
+/// every version of a frequently written file would be a full copy.
 const RIPE_MS: u64 = if cfg!(test) { 1_000 } else { 20_000 };
-/// Versions before it that a version is known to have.
+/// Maximum number of superseded versions tracked per file.
 const HEIR_OF_MAX: usize = 4096;
-/// What is read ahead of somebody, and of somebody who went on where he had ended.
+/// Initial read-ahead. Sequential reads double the window up to `AHEAD_BYTES_MAX`.
 const AHEAD_BYTES: u64 = 2 << 20;
 const AHEAD_BYTES_MAX: u64 = 32 << 20;
-/// Messages that are taken before the time is looked at.
+/// Maximum number of messages handled between timer checks.
 const BATCH: usize = 64;
 
-/// A file that the swarm knows.
+/// A file registered with the scheduler.
 struct Open {
     entry: Arc<Entry>,
     keep: bool,
     is_finishing: bool,
     idle_since: Option<u64>,
-    /// Where the last reader ended, and what was read ahead of it ends.
+    /// End offset of the last read. `ahead_to` is the end of the following read-ahead.
     ended: u64,
     ahead_to: u64,
     ahead: u64,
 }
 
-/// Somebody who waits.
+/// A blocked `fetch` call.
 struct Waiting {
     file: File,
     readers: BTreeSet<Reader>,
@@ -63,21 +65,22 @@ struct Core {
     open: BTreeMap<File, Open>,
     files: HashMap<Name, File>,
     next: u64,
-    /// Who waits for a file's list.
+    /// Requests waiting for a manifest to load.
     loading: HashMap<Name, Vec<Fetch>>,
     keep: VecDeque<(u64, Name)>,
-    /// What is in `keep`, being loaded to be kept, or kept; and which version of it was here.
+    /// Files to download completely, whether queued, loading or active, with the previous local
+    /// version.
     kept: HashMap<Name, Option<Oid>>,
-    /// Of versions that come or came over others, and that nothing came over since: those.
+    /// Maps the latest version of a file to the superseded versions.
     heirs: HashMap<Name, Vec<Oid>>,
-    /// When those of them that are all here become containers.
+    /// When complete latest versions are due to become containers.
     ripe: BTreeMap<Name, u64>,
     is_ripening: bool,
     tasks: HashMap<(NodeId, File, u32), AbortHandle>,
     waiting: HashMap<u64, Waiting>,
     readers: HashMap<Reader, u64>,
     up: BTreeSet<NodeId>,
-    /// Bytes that came since the node started, also from peers that are gone.
+    /// Bytes received since the node started, including from disconnected peers.
     came: u64,
     stuck: BTreeMap<File, Why>,
 }
@@ -86,7 +89,7 @@ struct Core {
 pub(super) async fn run(shared: Arc<Shared>, mut messages: mpsc::Receiver<Message>) {
     let mut seed = [0; 8];
     if getrandom::fill(&mut seed).is_err() {
-        tracing::warn!("no randomness; pieces are chosen in a fixed order");
+        tracing::warn!("no randomness; chunks are chosen in a fixed order");
     }
     let mut core = Core {
         shared,
@@ -244,7 +247,7 @@ impl Core {
         }
     }
 
-    /// A question is about one volume.
+    /// Asks a peer for its chunks of the files, with a separate request per volume.
     fn ask_held(&mut self, peer: NodeId, files: &[File]) {
         let mut by_volume: BTreeMap<VolumeName, Vec<(File, Arc<Entry>)>> = BTreeMap::new();
         for file in files {
@@ -261,11 +264,11 @@ impl Core {
 
     fn keep_file(&mut self, name: Name, over: Option<Oid>) {
         let raw = over;
-        // Of a version that is on its way itself, what it replaces is here.
+        // If the previous version is still downloading, use its predecessor as the delta base.
         let before = over.and_then(|o| self.kept.get(&(name.0.clone(), o)).copied().flatten());
         let over = before.or(over);
         if self.kept.len() >= KEEP_MAX {
-            tracing::warn!(volume = %name.0, "too many files wait to be kept");
+            tracing::warn!(volume = %name.0, "the download queue is full");
             return;
         }
         if let Some(o) = raw
@@ -304,7 +307,7 @@ impl Core {
         }
     }
 
-    /// Takes files that are to be kept into work, as many as there is room for.
+    /// Starts queued background downloads, up to the limits.
     fn start_kept(&mut self) {
         let now = self.now();
         for _ in 0..self.keep.len() {
@@ -319,7 +322,8 @@ impl Core {
             if at > now {
                 self.keep.push_back((at, name));
             } else if let Some(file) = self.files.get(&name).copied() {
-                // Its list is read anew, and its container begun with what is here.
+                // The file is open only for readers. Reload the manifest to start a container from
+                // the local chunks.
                 if self.open.get(&file).is_some_and(|o| !o.keep) {
                     self.close(file);
                     self.load(name, None);
@@ -330,7 +334,7 @@ impl Core {
         }
     }
 
-    /// Reads a file's list, for who waits or because it is to be kept.
+    /// Loads a manifest in the background, for a reader or a queued download.
     fn load(&mut self, name: Name, fetch: Option<Fetch>) {
         let is_loading = self.loading.contains_key(&name);
         self.loading.entry(name.clone()).or_default().extend(fetch);
@@ -353,7 +357,7 @@ impl Core {
         let keep = self.kept.contains_key(&name);
         let Some((entry, lacking)) = loaded else {
             for w in waits {
-                refuse(&w, "its list of pieces is not here");
+                refuse(&w, "the file's manifest is missing");
             }
             if keep {
                 self.keep.push_back((self.now() + AGAIN_MS, name));
@@ -370,7 +374,8 @@ impl Core {
             self.start_kept();
             return;
         }
-        // It was asked for while its list was read for somebody else: it is read again, for that.
+        // The file was queued while the manifest was loading for a reader. Queue a reload to start
+        // the container.
         let late = keep && !entry.is_kept;
         let keep = keep && !late;
         if late {
@@ -416,7 +421,7 @@ impl Core {
         }
     }
 
-    /// Closes a file that nobody waits for.
+    /// Closes a file without waiting readers.
     fn make_room(&mut self) {
         let busy: HashSet<File> = self.waiting.values().map(|w| w.file).collect();
         let idle = self.open.iter().filter(|(f, _)| !busy.contains(f));
@@ -438,7 +443,7 @@ impl Core {
         self.files.remove(&o.entry.name);
         self.stuck.remove(&file);
         self.give(Input::Drop(file));
-        // Who waits for it waits on.
+        // Requeue the blocked readers by reloading the file.
         let all = self.waiting.iter().filter(|(_, w)| w.file == file);
         let all: Vec<u64> = all.map(|(n, _)| *n).collect();
         for n in all {
@@ -454,13 +459,14 @@ impl Core {
     fn need(&mut self, file: File, fetch: Fetch) {
         let now = self.now();
         if self.readers.len() >= READERS_MAX {
-            return refuse(&fetch, "too many wait for large files");
+            return refuse(&fetch, "too many reads are waiting for large files");
         }
         let Some(o) = self.open.get_mut(&file) else {
             return;
         };
         o.idle_since = None;
-        // What was read ahead is not asked for: who goes on comes again behind it.
+        // Reads within the read-ahead never reach the driver, so a sequential reader reappears at
+        // the end of the window.
         o.ahead = if (o.ended..=o.ahead_to).contains(&fetch.range.start) {
             (o.ahead * 2).min(AHEAD_BYTES_MAX)
         } else {
@@ -536,7 +542,7 @@ impl Core {
         let name = o.entry.name.clone();
         self.close(file);
         if ok {
-            tracing::info!(volume = %name.0, head = %name.1, "all of a large file is here");
+            tracing::info!(volume = %name.0, head = %name.1, "large file downloaded");
             self.kept.remove(&name);
             self.ripens(name);
         } else if self.kept.contains_key(&name) {
@@ -545,14 +551,14 @@ impl Core {
         self.start_kept();
     }
 
-    /// All of a version is here: it becomes a container if nothing comes over it for a while.
+    /// Schedules a complete version to become a container, unless superseded first.
     fn ripens(&mut self, name: Name) {
         if self.heirs.contains_key(&name) {
             self.ripe.insert(name, self.now() + RIPE_MS);
         }
     }
 
-    /// Makes a container of what is ripe, one at a time.
+    /// Turns the next due version into a container, unless a conversion is running.
     fn ripen(&mut self) {
         let now = self.now();
         let due = self.ripe.iter().find(|(_, at)| **at <= now);
@@ -569,7 +575,7 @@ impl Core {
             let s = shared.clone();
             let work = tokio::task::spawn_blocking(move || take::ripen(&s, &name, &olds));
             if let Err(e) = work.await {
-                tracing::error!(error = %e, "a version is not made a container");
+                tracing::error!(error = %e, "cannot turn a version into a container");
             }
             shared.tell(Message::Ripened).await;
         });
@@ -580,10 +586,10 @@ impl Core {
             return;
         };
         let name = o.entry.name.clone();
-        tracing::info!(volume = %name.0, head = %name.1, ?why, "a large file does not get on");
+        tracing::info!(volume = %name.0, head = %name.1, ?why, "large-file download stalled");
         self.stuck.insert(file, why);
         let is_read = self.waiting.values().any(|w| w.file == file);
-        // Others have their turn first.
+        // Yield the slot to queued files.
         if o.keep && !is_read && why != Why::NoPeer && !self.keep.is_empty() {
             self.close(file);
             self.keep.push_back((self.now() + AGAIN_MS, name));
@@ -598,15 +604,15 @@ fn refuse(fetch: &Fetch, why: &str) {
 
 fn said(why: Option<Why>) -> &'static str {
     match why {
-        None => "they took too long",
+        None => "the download timed out",
         Some(Why::NoPeer) => "no other node is connected",
         Some(Why::NobodyHolds) => "no node that is connected has them",
-        Some(Why::PutAside) => "the nodes that have them do not answer",
-        Some(Why::Disk) => "the disk of this node does not take them",
+        Some(Why::PutAside) => "the nodes that have the content do not answer",
+        Some(Why::Disk) => "cannot write the content to this node's disk",
     }
 }
 
-/// Reads a file's list; if it is to be kept and something lacks, begins its container.
+/// Loads a manifest, and starts a container if a retained or cached file lacks chunks.
 fn load(
     shared: &Shared,
     name: &Name,
@@ -615,26 +621,28 @@ fn load(
 ) -> Option<(Arc<Entry>, Pieces)> {
     let loaded = Entry::load(&*shared.library, name, over);
     let (mut entry, lacking) = loaded
-        .map_err(|e| tracing::info!(volume = %name.0, head = %name.1, error = %e, "not read"))
+        .map_err(|e| tracing::info!(volume = %name.0, head = %name.1, error = %e, "cannot load a manifest"))
         .ok()?;
     if !keep && (lacking.is_empty() || !shared.library.is_cached(&name.0, &name.1)) {
         return Some((Arc::new(entry), lacking));
     }
     let chunks = shared.library.chunks(&name.0)?;
-    // One that was begun is completed, also if all that lacks in it is elsewhere.
+    // Complete a partial container even if the missing chunks are stored elsewhere locally.
     let is_begun = matches!(chunks.container(&entry.sha256), Ok(Some((_, false))))
         && chunks.is_begun(&entry.sha256, &entry.pieces);
     if is_begun || !lacking.is_empty() {
         entry.is_kept = true;
         let lacks: u64 = lacking.iter_from(0).map(|n| entry.len_of(n)).sum();
         if keep && !is_begun && over.is_some() && 2 * lacks <= entry.len() {
+            // At least half of the file is local. Store the changed chunks in packs and defer the
+            // full copy.
             entry.is_late = true;
             return Some((Arc::new(entry), lacking));
         }
         entry.in_container = match chunks.begin(entry.sha256, &entry.pieces) {
             Ok(is_its_own) => is_its_own,
             Err(e) => {
-                tracing::warn!(volume = %name.0, error = %e, "no container for a large file");
+                tracing::warn!(volume = %name.0, error = %e, "cannot create a container for a large file");
                 return None;
             }
         };

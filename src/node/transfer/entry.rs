@@ -1,4 +1,4 @@
-//! A large file as its manifest lists it, and what of it lacks.
+//! A large file's chunk list, loaded from the manifest, and the set of missing chunks.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Range;
@@ -12,35 +12,36 @@ use crate::chunk::{Piece, Sha256};
 use crate::store::objects::{ObjectError, ObjectKind, Objects};
 use crate::swarm::pieces::Pieces;
 
-/// Why a file's list was not read.
+/// An error loading a manifest.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum EntryError {
     #[error("there is no such volume, or it has no chunks")]
     NoVolume,
-    #[error("its list of pieces is not here: {0}")]
+    #[error("the manifest is missing: {0}")]
     Objects(#[from] ObjectError),
-    #[error("its list of pieces is wrong: {0}")]
+    #[error("the manifest is invalid: {0}")]
     Manifest(String),
 }
 
-/// A file that is worked on.
+/// The loaded manifest and storage mode of a file being downloaded.
 #[derive(Debug)]
 pub(super) struct Entry {
     pub(super) name: Name,
     pub(super) sha256: Sha256,
     pub(super) pieces: Vec<Piece>,
-    /// Where each ends.
+    /// End offset per chunk.
     ends: Vec<u64>,
-    /// Of pieces that lack and are in the file more than once, which the first is: it is asked
-    /// for, and the others are it.
+    /// Maps a repeated missing chunk to its first occurrence. Only the first occurrence is
+    /// requested.
     firsts: BTreeMap<u32, u32>,
-    /// All of it is to be here, and is looked after when it has come.
+    /// The file is completed and flushed once every chunk has arrived.
     pub(super) is_kept: bool,
-    /// Pieces go into its container, not into packs. That of another file may have its name.
+    /// Chunks go into the container instead of packs. False if a different file holds the
+    /// container's name.
     pub(super) in_container: bool,
-    /// Most of it is here, with the version before it: it is no container before it is ripe.
+    /// Most chunks are shared with the previous version, so creating the container is deferred.
     pub(super) is_late: bool,
-    /// What the version before it has that is like what lacks.
+    /// Chunks of the previous version that probably resemble the missing chunks.
     pub(super) likes: Likes,
 }
 
@@ -64,17 +65,18 @@ pub(super) fn node(
     Ok(bytes)
 }
 
-/// The head of a manifest.
+/// Reads a manifest head.
 pub(super) fn head_of(objs: &dyn Objects, head: &Oid) -> Result<Head, EntryError> {
     let bytes = objs.get(head, ObjectKind::Blob)?;
     let short = bytes
         .get(..HEAD_BYTES)
         .filter(|_| bytes.len() == HEAD_BYTES);
-    let bytes = short.ok_or_else(|| EntryError::Manifest("it is of another length".to_owned()))?;
+    let bytes = short.ok_or_else(|| EntryError::Manifest("the head has the wrong length".to_owned()))?;
     manifest::head(bytes).map_err(|e| EntryError::Manifest(e.to_string()))
 }
 
-/// Goes through the pieces of a file, some at a time, with the number of the first of them.
+/// Calls `f` with batches of a file's chunks and the index of the batch's first chunk. Returns the
+/// chunk count.
 pub(super) fn each_some(
     objs: &dyn Objects,
     head: &Head,
@@ -98,8 +100,8 @@ pub(super) fn each_some(
 }
 
 impl Entry {
-    /// Reads a file's list of pieces, and looks which lack, and if some do, where the version with
-    /// another head is like them. Blocking.
+    /// Loads a manifest, finds the missing chunks, and selects delta bases from the `previous`
+    /// version. Blocking.
     pub(super) fn load(
         library: &dyn Library,
         name: &Name,
@@ -137,7 +139,7 @@ impl Entry {
         let over = over.filter(|_| !lacking.is_empty());
         let likes = over.map(|o| Likes::find(&*objs, &head_of(&*objs, &o)?, &head));
         let likes = likes.transpose().unwrap_or_else(|e| {
-            tracing::debug!(volume = %volume, error = %e, "nothing is known of the version before");
+            tracing::debug!(volume = %volume, error = %e, "cannot read the previous version's manifest");
             None
         });
         let entry = Self {
@@ -167,19 +169,19 @@ impl Entry {
         self.pieces.iter().map(|p| p.len).collect()
     }
 
-    /// Pieces in memory for it.
+    /// Returns the number of chunk entries held in memory.
     pub(super) fn weight(&self) -> usize {
         self.pieces.len() + self.likes.len()
     }
 
-    /// Where a piece is.
+    /// Returns the byte range of a chunk.
     pub(super) fn place(&self, index: u32) -> Range<u64> {
         let n = index as usize;
         let end = |n: usize| self.ends.get(n).copied().unwrap_or(0);
         n.checked_sub(1).map_or(0, end)..end(n)
     }
 
-    /// The pieces that hold these bytes.
+    /// Returns the indices of the chunks covering a byte range.
     pub(super) fn pieces_of(&self, range: &Range<u64>) -> Range<u32> {
         let at = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
         let first = self.ends.partition_point(|end| *end <= range.start);
@@ -190,7 +192,8 @@ impl Entry {
         at(first)..at((last + 1).min(self.ends.len()))
     }
 
-    /// What is to be waited for instead of pieces of this range that are the same as others.
+    /// Returns the first occurrences, outside `range`, of the repeated chunks in `range`. A reader
+    /// must also wait for the returned chunks.
     pub(super) fn instead(&self, range: &Range<u32>) -> Vec<Range<u32>> {
         if range.is_empty() {
             return Vec::new();

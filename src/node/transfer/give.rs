@@ -1,9 +1,10 @@
-//! Giving members what they ask for.
+//! Serves members' requests for chunks and chunk availability.
 //!
-//! Invariants: pieces are read and sent in the turns of [`Turns`]. On a connection what is urgent
-//! goes first, and of the rest what was asked for first: when it breaks, one piece at most has
-//! come in part. A piece that the asker has something like is told by that if it is here too and
-//! it is worth it; it waits no round trip longer. Nothing is held back from control and gossip, whose streams go before these.
+//! Invariants: [`UploadQueue`] decides when a chunk is read and sent. A connection sends urgent
+//! chunks first and the rest in request order, so a broken connection leaves at most one partial
+//! chunk. If the requester names delta bases that are also stored locally, the chunk is sent as a
+//! delta when worthwhile, without an extra round trip. Control and gossip streams have priority
+//! over chunks.
 
 use std::collections::HashMap;
 use std::io;
@@ -30,18 +31,18 @@ use crate::swarm::wire::{
     put_holding,
 };
 
-/// A peer that takes nothing for this long is given up.
+/// Timeout for a peer that makes no progress.
 const STALLED: Duration = Duration::from_secs(20);
-/// Bytes that are written at once: a peer shows by each that it takes them.
+/// Bytes per write. Every completed write resets the stall timeout.
 const STEP_BYTES: usize = 256 << 10;
-/// Questions for what is held that are worked on at a time.
+/// Maximum number of availability queries served concurrently.
 const QUESTIONS: usize = 2;
-/// Pieces that are looked for at once.
+/// Chunks looked up in the store per batch.
 const LOOK_UPS: usize = 4096;
-/// Streams of one class have priorities in a band of this width.
+/// Width of the range of stream priorities per request class.
 const BAND: u64 = 1 << 28;
 
-/// What is given, and who waits for it.
+/// Limits concurrent uploads and queues the remaining requests.
 #[derive(Debug)]
 pub(super) struct Given {
     line: Mutex<Line>,
@@ -65,7 +66,7 @@ impl Default for Given {
     }
 }
 
-/// A place in the line, given back when it is dropped.
+/// A queued or running upload, released on drop.
 struct Place<'a> {
     given: &'a Given,
     peer: NodeId,
@@ -76,7 +77,7 @@ struct Place<'a> {
 impl Drop for Place<'_> {
     fn drop(&mut self) {
         let mut line = lock(&self.given.line);
-        // Who was called and did not hear it any more was served all the same.
+        // A request cancelled after being woken still holds a running slot.
         let was_called = line.waiting.remove(&self.ticket).is_none();
         if self.is_served || was_called {
             line.turns.leave(self.peer);
@@ -91,7 +92,7 @@ impl Line {
     fn call(&mut self) {
         while let Some(ticket) = self.turns.call() {
             if let Some(waits) = self.waiting.remove(&ticket) {
-                // Who does not wait any more gives its place back by itself.
+                // A cancelled request releases the slot on drop.
                 let _is_heard = waits.send(());
             }
         }
@@ -99,7 +100,7 @@ impl Line {
 }
 
 impl Given {
-    /// Waits for a turn; none if too many wait.
+    /// Waits for an upload slot. Returns `None` if the queue is full.
     async fn turn(&self, peer: NodeId, class: Class) -> Option<Place<'_>> {
         let ticket = self.next.fetch_add(1, Ordering::Relaxed);
         let (tell, called) = oneshot::channel();
@@ -125,23 +126,23 @@ impl Given {
 }
 
 impl Transfers {
-    /// Answers what a member asks.
+    /// Serves a member's request.
     pub async fn serve(&self, peer: NodeId, request: Request, reply: SendStream) {
         let done = match request {
             Request::Held(ask) => held(&self.shared, ask, reply).await,
             Request::Piece(ask) => piece(&self.shared, peer, &ask, reply).await,
         };
         if let Err(e) = done {
-            tracing::debug!(peer = %peer.short(), error = %e, "not given");
+            tracing::debug!(peer = %peer.short(), error = %e, "cannot serve a chunk request");
         }
     }
 }
 
-/// Reads the rest of a request, of which the length and the kind were read.
+/// Reads the body of a request. The caller has already read the length and the kind.
 pub async fn read_request(len: u32, kind: u8, from: &mut RecvStream) -> io::Result<Request> {
     let len = len as usize;
     if len == 0 || len > REQUEST_BYTES_MAX {
-        return Err(io::Error::other("a request of an impossible length"));
+        return Err(io::Error::other("invalid request length"));
     }
     let mut bytes = vec![kind; len];
     let rest = bytes.get_mut(1..).unwrap_or_default();
@@ -166,7 +167,7 @@ async fn held(shared: &Arc<Shared>, ask: AskHeld, mut reply: SendStream) -> io::
     Ok(())
 }
 
-/// What is held here of a file, durable.
+/// Returns the chunks of a file that are durable locally.
 fn holding(shared: &Shared, volume: &VolumeName, head: &Oid) -> Holding {
     let (objs, chunks) = (
         shared.library.objects(volume),
@@ -206,7 +207,7 @@ fn holding(shared: &Shared, volume: &VolumeName, head: &Oid) -> Holding {
     Holding::of(pieces)
 }
 
-/// What is sent before what, of one connection: below all else, by class, in the order of asking.
+/// Returns the stream priority: below non-chunk traffic, then by class, then in request order.
 fn priority(class: Class, ticket: Ticket) -> i32 {
     let band = match class {
         Class::Urgent => 0,
@@ -260,17 +261,17 @@ async fn piece(
     Ok(())
 }
 
-/// A piece, if it is here. Blocking.
+/// Reads a chunk, if stored locally. Blocking.
 fn read(chunks: &Chunks, id: &ChunkId) -> Option<Arc<Vec<u8>>> {
     let read = chunks.read(id).unwrap_or_else(|e| {
-        tracing::warn!(chunk = %id, error = %e, "a chunk that a peer wants was not read");
+        tracing::warn!(chunk = %id, error = %e, "cannot read a chunk requested by a peer");
         None
     });
     read.map(Arc::new)
 }
 
-/// A piece told by what the asker has that is like it and is here too, and which of that it is, if
-/// it is worth it.
+/// Encodes a chunk against the requester's delta bases that are stored locally. Returns a bit mask
+/// of the bases used and the delta, or `None` if a delta saves too little.
 async fn splice(
     shared: &Shared,
     chunks: Arc<Chunks>,
@@ -324,7 +325,7 @@ mod tests {
                 given.turn(peer, Class::Urgent).await.is_none(),
                 "too many wait"
             );
-            // Called, and gone before it heard it.
+            // Wake a waiter, then drop the waiter before the next poll.
             drop(served.pop());
             drop(waits);
             drop(served);

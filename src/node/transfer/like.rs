@@ -1,12 +1,12 @@
-//! Pieces of an older version of a file that are likely to be like those that lack.
+//! Selects delta bases: chunks of the previous version that probably resemble a missing chunk.
 //!
-//! What both versions have of where they differ says by how much bytes moved: a piece that lacks
-//! is probably like what the old one has as far behind what both have before it, and as far before
-//! what both have behind it. Whether it is so is found out by asking; who was told in vain too
-//! often names none any more.
+//! Regions common to the two versions show how far content has shifted. The candidates for a
+//! missing chunk are the old chunks at the same distance after the preceding common region, and at
+//! the same distance before the following common region. Only the serving peer can confirm the
+//! guess. After too many misses, no more bases are offered.
 //!
-//! Memory: the old pieces in leaves that the new list has not, and the stretches that both have
-//! there, [`OLD_MAX`] of each; of versions that differ in more, nothing.
+//! Memory: the old chunks and the common regions within differing manifest leaves, up to
+//! [`OLD_MAX`] of either. Versions with more differences get no delta bases.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -19,32 +19,33 @@ use crate::chunk::splice::{LIKE_BYTES_MAX, LIKES_MAX};
 use crate::chunk::{ChunkId, Piece};
 use crate::store::objects::Objects;
 
-/// Pieces of an old version that are kept in mind.
+/// Maximum number of old chunks kept in memory.
 const OLD_MAX: usize = 1 << 18;
-/// A shorter piece comes whole: what is named for it costs as much.
+/// Shorter chunks are sent whole, since naming bases would cost as much.
 const SHORTEST: u64 = 4096;
-/// Pieces that came whole although others were named, until none are any more.
+/// Number of consecutive unused offers after which no more bases are offered.
 const IN_VAIN_MAX: u32 = 16;
 
-/// Bytes that both versions have: where in the new one, and from where on in the old one.
+/// Content common to the two versions: the range in the new version and the start offset in the old
+/// version.
 #[derive(Debug)]
 struct Both {
     new: Range<u64>,
     old: u64,
 }
 
-/// See the module.
+/// The delta base candidates for a file.
 #[derive(Debug, Default)]
 pub(super) struct Likes {
-    /// In order.
+    /// Old chunks, sorted by offset.
     old: Vec<Place>,
-    /// In the order of the new version; first and last are its ends.
+    /// Sorted by offset in the new version. Empty regions mark the start and the end of the file.
     both: Vec<Both>,
     in_vain: AtomicU32,
 }
 
 impl Likes {
-    /// Reads of two lists where they differ. Blocking.
+    /// Compares the differing parts of two manifests. Blocking.
     pub(super) fn find(objs: &dyn Objects, old: &Head, new: &Head) -> Result<Self, EntryError> {
         let mut get = |id: &Oid, kind| node(objs, id, kind);
         let bad = |e: manifest::ReadError<_>| EntryError::Manifest(e.to_string());
@@ -68,7 +69,7 @@ impl Likes {
                 continue;
             };
             let Some(last) = both.last_mut() else { break };
-            // What a file has often is where the last one goes on, if it is there.
+            // For a repeated chunk, prefer the occurrence that continues the previous region.
             let on = last.old + (place.at - last.new.start);
             let goes_on = at(&olds, on).is_some_and(|p| p.piece.id == place.piece.id);
             if goes_on && last.new.end == place.at {
@@ -91,13 +92,13 @@ impl Likes {
         })
     }
 
-    /// How many pieces are kept in mind.
+    /// Returns the number of old chunks held in memory.
     pub(super) fn len(&self) -> usize {
         self.old.len()
     }
 
-    /// Pieces that are here and likely to be like what the new version has in this range, in the
-    /// order of the old one.
+    /// Returns the local chunks likely to resemble the range `new`, in the order of the old
+    /// version.
     pub(super) fn of(&self, new: &Range<u64>, is_here: impl Fn(&ChunkId) -> bool) -> Vec<Piece> {
         let is_in_vain = self.in_vain.load(Ordering::Relaxed) >= IN_VAIN_MAX;
         if is_in_vain || new.end - new.start < SHORTEST {
@@ -118,7 +119,7 @@ impl Likes {
             ahead(new.start)..ahead(new.end),
             back(new.start)..back(new.end),
         ];
-        // What both have is like itself alone, unless bytes moved about.
+        // Exclude the common regions, unless content was reordered.
         let between = match from <= behind.old {
             true => from..behind.old,
             false => 0..u64::MAX,
@@ -151,7 +152,7 @@ impl Likes {
         found.into_iter().map(|(_, p)| p.piece).collect()
     }
 
-    /// A piece for which others were named came, told by them or not.
+    /// Records whether the peer used the offered bases.
     pub(super) fn told(&self, by_them: bool) {
         if by_them {
             self.in_vain.store(0, Ordering::Relaxed);
@@ -161,7 +162,7 @@ impl Likes {
     }
 }
 
-/// The piece that begins here.
+/// Returns the chunk starting at offset `at`.
 fn at(all: &[Place], at: u64) -> Option<&Place> {
     let n = all.partition_point(|p| p.at < at);
     all.get(n).filter(|p| p.at == at)
@@ -176,7 +177,7 @@ mod tests {
 
     fn piece(n: u32, len: u32) -> Piece {
         let mut id = *blake3::hash(&n.to_le_bytes()).as_bytes();
-        // Each 64th ends a leaf.
+        // Every 64th chunk ends a leaf.
         let ends = n.is_multiple_of(64);
         (id[0], id[1]) = if ends { (0, 48) } else { (0, 1) };
         let id = ChunkId(id);
@@ -202,7 +203,7 @@ mod tests {
         manifest::head(&bytes).unwrap()
     }
 
-    /// For each new piece that the old version has not, the numbers of the old ones.
+    /// Returns the indices of the selected bases for every chunk absent from the old version.
     fn likes(old: &[Piece], new: &[Piece]) -> Vec<Vec<usize>> {
         let objs = Memory::default();
         let (from, to) = (list(&objs, old), list(&objs, new));
@@ -252,7 +253,7 @@ mod tests {
     #[test]
     fn what_was_cut_in_two_or_joined_is_like_all_of_it() {
         let (mut new, old) = (old(), old());
-        // Two become one, one becomes two.
+        // Split a chunk and join two chunks.
         new[200] = piece(1000, old[200].len / 2);
         new.insert(201, piece(1001, old[200].len - old[200].len / 2));
         new.splice(99..101, [piece(1002, old[99].len + old[100].len)]);
@@ -298,7 +299,7 @@ mod tests {
             likes.told(false);
         }
         assert_eq!(count(), 0);
-        // Of two of one list there is nothing to say.
+        // Identical manifests yield no candidates.
         let same = Likes::find(&objs, &from, &from).unwrap();
         assert_eq!(same.len(), 0);
     }

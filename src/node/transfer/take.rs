@@ -1,9 +1,9 @@
-//! Asking members, and putting what comes into the store.
+//! Requests chunks from members and stores the responses.
 //!
-//! Invariant: what came whole is put into the store and told to the core, also when nobody waits
-//! for it any more: it was sent, and is not to be sent again. What came as a splice is put together
-//! first, of pieces that the store hashes when they are read; its name is looked at as that of any
-//! piece. Should what it is made of not be here any more, the piece is asked for whole.
+//! Invariant: a fully received chunk is stored and reported to the driver even if the request was
+//! cancelled, so the chunk is never sent twice. A delta is applied to verified local chunks, and
+//! the result is hashed like any chunk. If a delta base has disappeared, the chunk is requested
+//! again in full.
 
 use std::fs::File as DiskFile;
 use std::io;
@@ -28,19 +28,19 @@ use crate::swarm::wire::{
 };
 use crate::swarm::{Class, Failure, File};
 
-/// An answer about what is held takes no longer.
+/// Timeout for an availability query.
 const ANSWER: Duration = Duration::from_secs(9);
-/// Bytes that are read at once: each shows that the peer is alive.
+/// Bytes per read. Every completed read marks the peer as alive.
 const STEP_BYTES: usize = 128 << 10;
-/// Bytes of a file that are hashed at once.
+/// Buffer size for hashing a file.
 const HASHED_BYTES: usize = 1 << 20;
 
-/// What a request goes by.
+/// The connection used for a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Way {
-    /// The connection to the member.
+    /// The main QUIC connection to the member.
     Link,
-    /// A lane, if there is one.
+    /// A bulk connection, if available.
     Lane { is_urgent: bool },
 }
 
@@ -64,13 +64,13 @@ async fn open(
     Ok(answer)
 }
 
-/// Asks a peer what it holds of files, all of one volume.
+/// Asks a peer for its chunks of the files. The files must belong to the same volume.
 pub(super) async fn ask_held(shared: Arc<Shared>, peer: NodeId, files: Vec<(File, Arc<Entry>)>) {
     let asked = timeout(ANSWER, read_held(&shared, peer, &files)).await;
     let told = match asked {
         Ok(Ok(told)) => Some(told),
         Ok(Err(e)) => {
-            tracing::debug!(peer = %peer.short(), error = %e, "did not say what it holds");
+            tracing::debug!(peer = %peer.short(), error = %e, "availability query failed");
             None
         }
         Err(_) => None,
@@ -104,24 +104,24 @@ async fn read_held(
     told.map_err(io::Error::other)
 }
 
-/// A piece as it came.
+/// A chunk as received from a peer.
 enum Came {
     Whole(Vec<u8>),
-    /// Made of pieces that are here.
+    /// A delta against local chunks.
     Spliced {
         of: Vec<Piece>,
         splice: Vec<u8>,
     },
 }
 
-/// Why a piece that came was not put into the store.
+/// Why a received chunk was not stored.
 enum NotStored {
     Failed(Failure),
-    /// What it is made of is not here any more.
+    /// A delta base is no longer stored locally.
     LikeIsGone,
 }
 
-/// Which piece of which file, asked of whom.
+/// A request to a peer for a chunk of a file.
 #[derive(Clone)]
 struct Asked {
     peer: NodeId,
@@ -132,7 +132,7 @@ struct Asked {
     class: Class,
 }
 
-/// Asks a peer for a piece and puts it into the store.
+/// Downloads a chunk from a peer into the store.
 pub(super) async fn ask_piece(
     shared: Arc<Shared>,
     peer: NodeId,
@@ -154,13 +154,13 @@ pub(super) async fn ask_piece(
         piece,
         class,
     };
-    // It came meanwhile for another file, or another version, that lists it too.
+    // The chunk may have arrived meanwhile for a different file or version.
     if is_here(&asked.piece.id) && is_taken_from_here(&shared, &asked).await {
         let m = Message::Here(peer, file, index);
         return shared.tell(m).await;
     }
     match read_piece(&shared, &asked, &likes).await {
-        // On its own: who cancels this task ends the reading, not what is done with what came.
+        // Store in a separate task, so cancelling the request cannot discard a received chunk.
         Ok(came) => {
             tokio::spawn(take_in(shared, asked, came));
         }
@@ -168,7 +168,8 @@ pub(super) async fn ask_piece(
     }
 }
 
-/// Whether a piece that is here is where it is wanted, too.
+/// Copies a local chunk into the file's container if necessary. Returns whether the chunk is in
+/// place.
 async fn is_taken_from_here(shared: &Arc<Shared>, of: &Asked) -> bool {
     if !of.entry.in_container {
         return true;
@@ -181,7 +182,7 @@ async fn is_taken_from_here(shared: &Arc<Shared>, of: &Asked) -> bool {
         let volume = &of.entry.name.0;
         let chunks = shared.library.chunks(volume)?;
         shared.comes(volume, of.piece.id, of.piece.len);
-        // Should it fail, it comes as any other, and that says why.
+        // On failure the chunk is downloaded normally, and the download reports the error.
         chunks.fill_from_here(&of.entry.sha256, of.index).ok()
     });
     matches!(work.await, Ok(Some(true)))
@@ -204,7 +205,8 @@ async fn read_piece(shared: &Shared, of: &Asked, likes: &[Piece]) -> Result<Came
             Ok(answer) => read_answer(shared, of, likes, answer).await,
             Err(e) => Err(cut(of.peer, &e)),
         };
-        // A lane says nothing of the member: it is asked again over its connection.
+        // A broken bulk connection does not mean the member is down. Retry over the main
+        // connection.
         if !(is_lane && matches!(came, Err(Failure::Cut))) {
             return came;
         }
@@ -218,7 +220,7 @@ async fn read_piece(shared: &Shared, of: &Asked, likes: &[Piece]) -> Result<Came
 }
 
 fn cut(peer: NodeId, e: &io::Error) -> Failure {
-    tracing::debug!(peer = %peer.short(), error = %e, "a piece was cut off");
+    tracing::debug!(peer = %peer.short(), error = %e, "chunk download interrupted");
     Failure::Cut
 }
 
@@ -242,7 +244,7 @@ async fn read_answer(
             let mut head = [0; SplicedHead::BYTES];
             answer.read_exact(&mut head).await.map_err(cut)?;
             let head = SplicedHead::decode(head, likes.len(), len).map_err(|e| {
-                tracing::debug!(peer = %peer.short(), error = %e, "not an answer");
+                tracing::debug!(peer = %peer.short(), error = %e, "invalid chunk response");
                 Failure::Lie
             })?;
             let splice = read_bytes(shared, peer, &mut answer, head.len).await;
@@ -292,7 +294,7 @@ async fn take_in(shared: Arc<Shared>, of: Asked, came: Came) {
     tell(&shared, &of, done).await;
 }
 
-/// Puts what came into the store; how many bytes that was.
+/// Stores a received chunk. Returns the number of bytes transmitted.
 async fn put(shared: &Arc<Shared>, of: &Asked, came: Came) -> Result<u32, NotStored> {
     let place = shared.writers.acquire().await;
     let _place = place.map_err(|_| NotStored::Failed(Failure::Disk))?;
@@ -314,7 +316,7 @@ async fn put(shared: &Arc<Shared>, of: &Asked, came: Came) -> Result<u32, NotSto
     done.unwrap_or(Err(NotStored::Failed(Failure::Disk)))
 }
 
-/// The bytes that a splice makes of pieces that are here. Blocking.
+/// Reconstructs a chunk from a delta and local bases. Blocking.
 fn make(chunks: &Chunks, of: &[Piece], splice: &[u8], len: u32) -> Result<Vec<u8>, NotStored> {
     let mut like = Vec::new();
     for p in of {
@@ -322,18 +324,18 @@ fn make(chunks: &Chunks, of: &[Piece], splice: &[u8], len: u32) -> Result<Vec<u8
             Ok(Some(bytes)) => like.extend_from_slice(&bytes),
             Ok(None) => return Err(NotStored::LikeIsGone),
             Err(e) => {
-                tracing::warn!(chunk = %p.id, error = %e, "a piece is not made of what is here");
+                tracing::warn!(chunk = %p.id, error = %e, "cannot read a delta base");
                 return Err(NotStored::LikeIsGone);
             }
         }
     }
     splice::apply(&like, splice, len).map_err(|e| {
-        tracing::debug!(error = %e, "not a splice");
+        tracing::debug!(error = %e, "invalid delta");
         NotStored::Failed(Failure::Lie)
     })
 }
 
-/// Puts a piece into its container, or into a pack. Blocking.
+/// Writes a chunk to the file's container or to a pack. Blocking.
 fn store(
     shared: &Shared,
     chunks: &Chunks,
@@ -343,14 +345,14 @@ fn store(
 ) -> Result<(), Failure> {
     let volume = &entry.name.0;
     let piece = entry.pieces.get(index as usize).ok_or(Failure::Disk)?;
-    // First, so that nobody is told in between.
+    // Mark before writing, so the chunk is never advertised before being durable.
     shared.comes(volume, piece.id, piece.len);
     let put = || chunks.put(&piece.id, bytes).map(drop);
     let fill = || chunks.fill(&entry.sha256, index, bytes);
     let filled = match entry.in_container {
         false => put(),
         true => match fill() {
-            // Somebody took it away.
+            // The container was evicted meanwhile.
             Err(ChunkError::Absent(..)) => chunks
                 .begin(entry.sha256, &entry.pieces)
                 .and_then(|is_its_own| if is_its_own { fill() } else { put() }),
@@ -358,21 +360,22 @@ fn store(
         },
     };
     let done = match filled {
-        // These are not its bytes, or another file has its name by now.
+        // Either the bytes are wrong, or a different file now holds the container's name. Storing
+        // to a pack tells the cases apart.
         Err(ChunkError::Mismatch(_)) => put(),
         done => done,
     };
     done.map_err(|e| match e {
         ChunkError::Mismatch(_) => Failure::Lie,
         e => {
-            tracing::warn!(%volume, error = %e, "a piece that came was not kept");
+            tracing::warn!(%volume, error = %e, "cannot store a downloaded chunk");
             Failure::Disk
         }
     })
 }
 
-/// Fills in what of a container came otherwise, and makes all of it durable. Says whether all of
-/// it is there; where another file keeps its name, in packs. Blocking.
+/// Copies the remaining local chunks into the container and flushes. Returns whether the file is
+/// complete. If a different file holds the container's name, the chunks stay in packs. Blocking.
 pub(super) fn finish(shared: &Shared, entry: &Entry) -> bool {
     let Some(chunks) = shared.library.chunks(&entry.name.0) else {
         return false;
@@ -382,7 +385,7 @@ pub(super) fn finish(shared: &Shared, entry: &Entry) -> bool {
         false => complete(&chunks, entry),
     };
     if let Err(e) = done {
-        tracing::warn!(volume = %entry.name.0, error = %e, "a file was not completed");
+        tracing::warn!(volume = %entry.name.0, error = %e, "cannot complete a container");
         return false;
     }
     let is_whole = chunks.lacks(&entry.pieces, 1).is_empty() && shared.flush(&entry.name.0);
@@ -405,7 +408,8 @@ fn complete(chunks: &Chunks, entry: &Entry) -> Result<(), ChunkError> {
     Ok(())
 }
 
-/// Makes a container of a version, all of which is here, and of older ones no more. Blocking.
+/// Turns a complete version into a container and releases the containers of superseded versions.
+/// Blocking.
 pub(super) fn ripen(shared: &Shared, name: &Name, olds: &[Oid]) {
     let (volume, head) = name;
     let work = || {
@@ -414,7 +418,7 @@ pub(super) fn ripen(shared: &Shared, name: &Name, olds: &[Oid]) {
         };
         let entry = match Entry::load(&*shared.library, name, None) {
             Ok((entry, lacking)) if lacking.is_empty() => entry,
-            // It is not wanted any more, or comes again.
+            // The version was evicted, or will be downloaded again.
             _ => return Ok(()),
         };
         complete(&chunks, &entry)?;
@@ -422,16 +426,16 @@ pub(super) fn ripen(shared: &Shared, name: &Name, olds: &[Oid]) {
         for old in olds.iter().filter(|o| *o != head) {
             shared.library.replaces(volume, old, head);
         }
-        // What is in the container now need not be in packs.
+        // Reclaim the pack space of chunks now in the container.
         chunks.reclaim().map(drop)
     };
     if let Err(e) = work() {
-        tracing::warn!(%volume, %head, error = %e, "a version is not made a container");
+        tracing::warn!(%volume, %head, error = %e, "cannot turn a version into a container");
     }
 }
 
-/// Makes sure that the container of a file, all of which is here, is for its pieces. One of other
-/// pieces keeps the name unless it is not what it is called and these are.
+/// Claims the container name for a complete file. An existing container with different chunks is
+/// replaced only if the container fails the SHA-256 check and `entry` passes.
 fn claim(chunks: &Chunks, entry: &Entry) -> Result<bool, ChunkError> {
     let sha256 = &entry.sha256;
     if chunks.begin(*sha256, &entry.pieces)? {
@@ -444,7 +448,7 @@ fn claim(chunks: &Chunks, entry: &Entry) -> Result<bool, ChunkError> {
         hash.update(bytes.ok_or(ChunkError::Lacking(p.id))?);
     }
     if *sha256 != Sha256(hash.finish()) {
-        tracing::warn!(%volume, %head, "a large file is not what its list says");
+        tracing::warn!(%volume, %head, "large file does not match the SHA-256 in its manifest");
         return Ok(false);
     }
     if let Some((file, true)) = chunks.container(sha256)?
@@ -452,7 +456,7 @@ fn claim(chunks: &Chunks, entry: &Entry) -> Result<bool, ChunkError> {
     {
         return Ok(false);
     }
-    tracing::warn!(%volume, %head, "another file was called by the name of this one");
+    tracing::warn!(%volume, %head, "replacing a container that does not match its SHA-256");
     match chunks.evict(sha256, &mut |_| true) {
         Ok(_) | Err(ChunkError::Absent(..)) => {}
         Err(e) => return Err(e),
@@ -460,7 +464,7 @@ fn claim(chunks: &Chunks, entry: &Entry) -> Result<bool, ChunkError> {
     chunks.begin(*sha256, &entry.pieces)
 }
 
-/// Whether a file is the one of this name. One that cannot be read is not.
+/// Returns whether a file hashes to `sha256`. An unreadable file does not match.
 fn is_file(file: &DiskFile, sha256: &Sha256) -> bool {
     let mut hash = Sha256Hasher::default();
     let mut step = vec![0; HASHED_BYTES];

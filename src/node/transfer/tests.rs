@@ -1,6 +1,6 @@
-//! Nodes in one process, over real connections on loopback.
+//! Transfer tests with several nodes in a process, connected over loopback.
 //!
-//! Nothing here asserts a time but generous deadlines.
+//! The only timing assertions are generous deadlines.
 
 mod liars;
 mod measure;
@@ -33,7 +33,7 @@ fn volume() -> VolumeName {
     "cell".parse().unwrap()
 }
 
-/// Bytes without repetition.
+/// Returns deterministic pseudo-random bytes.
 fn noise(seed: u64, len: usize) -> Vec<u8> {
     let mut out = vec![0; len];
     let mut hash = blake3::Hasher::new();
@@ -42,7 +42,7 @@ fn noise(seed: u64, len: usize) -> Vec<u8> {
     out
 }
 
-/// A store and objects of one volume.
+/// The chunk store and git objects of a test volume.
 struct Shelf {
     chunks: Arc<Chunks>,
     objects: Arc<Memory>,
@@ -70,26 +70,26 @@ impl Library for Shelf {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Manner {
     Honest,
-    /// Sends other bytes, of the right length.
+    /// Sends wrong bytes of the right length.
     Lies,
-    /// The same, once it has given some pieces.
+    /// Starts sending wrong bytes after some correct chunks.
     Turns,
-    /// Takes requests for pieces and sends nothing.
+    /// Accepts chunk requests and never responds.
     Silent,
-    /// Tells pieces by others, and wrongly.
+    /// Sends corrupt deltas.
     Mixes,
-    /// Gives pieces after half a second.
+    /// Sends chunks after half a second.
     Slow,
 }
 
-/// Pieces that one gives who turns.
+/// Number of correct chunks sent by `LiesLater`.
 const TURNS_AFTER: u64 = 8;
 
 struct Door {
     transfers: Transfers,
     shelf: Arc<Shelf>,
     manner: Manner,
-    /// Pieces that it was asked for.
+    /// Number of chunk requests received.
     asked: Arc<AtomicU64>,
 }
 
@@ -103,7 +103,7 @@ impl Handler for Door {
             return;
         };
         if kind == 0xff {
-            // For measuring: bytes without end.
+            // Send an endless stream, for throughput measurements.
             while reply.write_all(&[7; 256 << 10]).await.is_ok() {}
             return;
         }
@@ -121,7 +121,7 @@ impl Handler for Door {
                     let like = ask.likes().next().unwrap();
                     let like = self.shelf.chunks.read(&like).unwrap().unwrap();
                     let mut splice = splice::make(&like, &piece, piece.len()).unwrap();
-                    // A byte of those between.
+                    // Corrupt a literal byte.
                     splice[12 + 100] ^= 1;
                     let len = u32::try_from(splice.len()).unwrap();
                     let head = SplicedHead { used: 1, len }.encode();
@@ -205,7 +205,7 @@ impl Node {
             .await
             .unwrap();
         tokio::spawn(async move { while events.recv().await.is_some() {} });
-        // Should another program have it, all goes over the links.
+        // If the TCP port is taken, transfers fall back to QUIC.
         let _has_lanes = peers.open_tcp().await;
         let stop = CancellationToken::new();
         let (t, p, s) = (transfers.clone(), peers.clone(), stop.clone());
@@ -223,13 +223,13 @@ impl Node {
         }
     }
 
-    /// Ends as by `kill -9`: nothing is flushed, and the store is read from disk again.
+    /// Restarts without flushing, as after `kill -9`, and reopens the store from disk.
     async fn kill_and_start(self) -> Self {
         self.running.abort();
         self.end_and_start().await
     }
 
-    /// Ends as told to.
+    /// Restarts after a clean shutdown.
     async fn stop_and_start(self) -> Self {
         self.stop.cancel();
         self.end_and_start().await
@@ -247,7 +247,7 @@ impl Node {
         self.peers.node()
     }
 
-    /// Puts the list of a file's pieces among the objects.
+    /// Stores a file's manifest.
     fn knows(&self, survey: &Survey) -> Oid {
         let mut put = |kind, bytes| {
             let kind = match kind {
@@ -259,7 +259,7 @@ impl Node {
         manifest::write(survey, &mut put).unwrap().0
     }
 
-    /// Puts pieces of a file into the store, durable.
+    /// Durably stores the selected chunks of a file.
     fn has(&self, bytes: &[u8], survey: &Survey, which: impl Fn(usize) -> bool) {
         let mut at = 0;
         for (n, p) in survey.pieces.iter().enumerate() {
@@ -276,7 +276,7 @@ impl Node {
         self.shelf.chunks.lacks(&survey.pieces, usize::MAX).len()
     }
 
-    /// Keeps a file; from a thread that may block.
+    /// Requests a background download, from a blocking thread.
     async fn keep(&self, head: Oid) {
         self.keep_over(head, None).await;
     }
@@ -293,7 +293,7 @@ impl Node {
         tokio::task::spawn_blocking(work).await.unwrap()
     }
 
-    /// The file as its container has it, once all of it is there.
+    /// Returns the content of the file's container, if complete.
     fn container(&self, survey: &Survey) -> Option<Vec<u8>> {
         let found = self.shelf.chunks.container(&survey.sha256).unwrap();
         let (file, _) = found.filter(|(_, is_complete)| *is_complete)?;
@@ -335,7 +335,7 @@ async fn a_file_that_is_kept_comes_from_all_who_have_a_part() {
     let survey = survey_of(a.dir.path(), &bytes);
     a.has(&bytes, &survey, |n| n % 2 == 0);
     b.has(&bytes, &survey, |n| n % 2 == 1);
-    // The middle is here, in a pack.
+    // The middle chunk is already in a local pack.
     c.has(&bytes, &survey, |n| n == survey.pieces.len() / 2);
     for n in [&a, &b, &c] {
         n.knows(&survey);
@@ -357,13 +357,13 @@ async fn a_file_that_is_kept_comes_from_all_who_have_a_part() {
     let here: u64 = survey.pieces[survey.pieces.len() / 2].len.into();
     assert_eq!(status.bytes_done, survey.len - here, "each piece came once");
     assert_eq!((status.waiting, status.bytes_left), (0, 0));
-    // Kept again, nothing is asked.
+    // Requesting the file again causes no traffic.
     let asked = || [&a, &b].map(|n| n.asked.load(Ordering::Relaxed));
     let before = asked();
     c.keep(head).await;
     c.fetch(head, 0..survey.len, DEADLINE).await.unwrap();
     assert_eq!(asked(), before);
-    // What came counts also when who sent it has gone.
+    // The byte count includes peers that have disconnected.
     b.peers.shutdown().await;
     until("b has gone", || c.transfers.status().from.len() < 2).await;
     assert_eq!(c.transfers.status().bytes_done, survey.len - here);
@@ -420,7 +420,7 @@ async fn a_reader_waits_for_its_part_alone() {
         "{lacks} of {}",
         survey.pieces.len()
     );
-    // Who reads on finds most of it here already.
+    // A sequential reader benefits from read-ahead.
     let mut at = 0;
     while at < survey.len {
         b.fetch(head, at..at + (256 << 10), DEADLINE).await.unwrap();
@@ -429,7 +429,7 @@ async fn a_reader_waits_for_its_part_alone() {
     assert_eq!(b.lacks(&survey), 0);
     assert_eq!(b.transfers.status().waiting, 0);
     assert!(b.container(&survey).is_none(), "it is not kept");
-    // Ranges beyond the end, and none.
+    // Ranges past the end and empty ranges succeed.
     b.fetch(head, survey.len..survey.len + 10, DEADLINE)
         .await
         .unwrap();
@@ -448,7 +448,7 @@ async fn pieces_that_a_file_has_often_come_once() {
     a.has(&bytes, &survey, |_| true);
     a.knows(&survey);
     let head = b.knows(&survey);
-    // Its end is what its beginning is.
+    // The end of the file repeats earlier content.
     b.fetch(head, survey.len - 10..survey.len, DEADLINE)
         .await
         .unwrap();
@@ -469,7 +469,7 @@ async fn what_nobody_has_is_said_to_be_nowhere_and_comes_when_somebody_has_it() 
     a.is_linked(&b).await;
     let unknown = Oid::from([9; 20]);
     let why = b.fetch(unknown, 0..1, DEADLINE).await.unwrap_err();
-    assert!(why.to_string().contains("list of pieces"), "{why}");
+    assert!(why.to_string().contains("manifest"), "{why}");
     let short = Duration::from_secs(3);
     let why = b.fetch(head, 0..1, short).await.unwrap_err();
     assert!(

@@ -1,9 +1,9 @@
-//! One request and its answer on a lane, as two streams that behave as those of QUIC do.
+//! A request and response on a bulk connection, as two streams with QUIC-like semantics.
 //!
-//! Invariant: whoever reads to the end has read all that was written. A lane goes on to its next
-//! request only if both sides of this one came to their ends; else it is closed, and the other
-//! end sees that what it reads was broken off. What is written waits in one buffer until that is
-//! full, flushed, or ended, so that no record of TLS is small but the last. No tasks.
+//! Invariants: a reader reaching the end has read every written byte. A connection is reused only
+//! if request and response ended cleanly. Otherwise the connection is closed and the peer sees a
+//! truncated stream. Writes are buffered until the buffer is full, flushed or finished, so only the
+//! last TLS record is small. The module runs no tasks.
 
 use std::io;
 use std::pin::Pin;
@@ -18,21 +18,20 @@ use tokio_rustls::TlsStream;
 
 use crate::peers::locks::lock;
 
-/// The connection below TLS, which reads a few kilobytes at a time.
+/// The socket below TLS. Buffered, because TLS reads only a few kilobytes at a time.
 pub(crate) type Wire = BufReader<TcpStream>;
 
-/// Bytes that are read from the socket at once.
+/// Size of the socket read buffer.
 const IN_BYTES: usize = 128 << 10;
-/// Bytes that are encrypted and written at once: a frame with its head.
+/// Size of the write buffer: a frame including the header.
 const OUT_BYTES: usize = 128 << 10;
-/// A silent connection is probed this often, and given up when nothing is acknowledged for so long.
+/// TCP keepalive interval. A connection fails after `UNREACHABLE_MS` without an acknowledgement.
 const PROBED_AFTER: Duration = Duration::from_secs(1);
 const UNREACHABLE_MS: u32 = 4_000;
-/// The length before a frame; none is the end.
+/// Size of a frame's length prefix. A zero length ends the stream.
 const HEAD_BYTES: usize = 4;
 
-/// The socket as TLS reads it. It fails soon after the other end cannot be reached, not when the
-/// system would give it up.
+/// Prepares a socket for TLS, with short timeouts to detect an unreachable peer quickly.
 pub(crate) fn wire(socket: TcpStream) -> io::Result<Wire> {
     socket.set_nodelay(true)?;
     sockopt::set_socket_keepalive(&socket, true)?;
@@ -42,21 +41,21 @@ pub(crate) fn wire(socket: TcpStream) -> io::Result<Wire> {
     Ok(BufReader::with_capacity(IN_BYTES, socket))
 }
 
-/// A connection to a node that has proved its key.
+/// An authenticated TLS connection to a member.
 #[derive(Debug)]
 pub(crate) struct Lane {
     tls: Box<TlsStream<Wire>>,
-    /// A frame that is being filled, or is on its way from `out_at` on.
+    /// The frame being filled, or being sent from offset `out_at`.
     out: Vec<u8>,
     out_at: usize,
     is_sealed: bool,
-    /// Nothing more is written before the next request.
+    /// The local side has finished writing for the current request.
     has_ended: bool,
     head: [u8; HEAD_BYTES],
     head_len: usize,
-    /// What is still to be read of a frame.
+    /// Unread bytes of the current frame.
     left: u32,
-    /// The other end has ended what it writes.
+    /// The peer has finished writing.
     is_over: bool,
     #[cfg(test)]
     pub(crate) sent: Arc<std::sync::atomic::AtomicU64>,
@@ -98,7 +97,7 @@ impl Lane {
             .extend_from_slice(bytes.get(..n).unwrap_or_default());
         if self.out.len() == OUT_BYTES {
             self.seal();
-            // What does not go now goes before the next.
+            // The next write sends any remainder first.
             if let Poll::Ready(Err(e)) = self.poll_send(cx) {
                 return Poll::Ready(Err(e));
             }
@@ -116,7 +115,7 @@ impl Lane {
         Poll::Ready(Ok(()))
     }
 
-    /// Makes a frame of what was written.
+    /// Completes the buffered frame by filling in the length.
     fn seal(&mut self) {
         let len = u32::try_from(self.out.len() - HEAD_BYTES).unwrap_or(0);
         if len == 0 {
@@ -127,8 +126,8 @@ impl Lane {
         self.is_sealed = true;
     }
 
-    /// Ends what is written. It goes as far as it can at once, the rest when the other half is
-    /// read or the lane settles.
+    /// Ends the outgoing stream and sends as much as possible without blocking. A read or
+    /// `complete_exchange` sends the rest.
     fn finish(&mut self) {
         if self.has_ended {
             return;
@@ -138,7 +137,7 @@ impl Lane {
             self.seal();
         }
         self.out.extend_from_slice(&[0; HEAD_BYTES]);
-        // An error comes up again for who reads or settles.
+        // The next read or `complete_exchange` reports any error.
         let _ = self.poll_send(&mut Context::from_waker(Waker::noop()));
     }
 
@@ -161,7 +160,7 @@ impl Lane {
     }
 
     fn poll_read(&mut self, cx: &mut Context<'_>, to: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        // Nobody else drives it any more.
+        // The writer has finished, so the reader must send the remaining output.
         if self.has_ended
             && self.is_sealed
             && let Poll::Ready(Err(e)) = self.poll_send(cx)
@@ -197,7 +196,7 @@ impl Lane {
         Poll::Ready(Ok(()))
     }
 
-    /// Reads some bytes; a connection never ends where more must come.
+    /// Reads at least a byte. End of file is an error.
     fn poll_some(&mut self, cx: &mut Context<'_>, to: &mut ReadBuf<'_>) -> Poll<io::Result<usize>> {
         ready!(Pin::new(&mut *self.tls).poll_read(cx, to))?;
         match to.filled().len() {
@@ -206,27 +205,27 @@ impl Lane {
         }
     }
 
-    /// Waits until the other end begins a request.
+    /// Waits until the peer starts a request.
     pub(crate) async fn begun(&mut self) -> io::Result<()> {
         std::future::poll_fn(|cx| self.poll_head(cx)).await
     }
 
-    /// Whether nothing came since the last request, not even an end of the connection.
+    /// Returns whether the connection is still open and has received nothing since the last
+    /// request.
     pub(crate) fn is_quiet(&mut self) -> bool {
         let polled = self.poll_head(&mut Context::from_waker(Waker::noop()));
         polled.is_pending()
     }
 
-    /// Sends what is left, reads the end of what the other end sent, and is ready for the next
-    /// request.
+    /// Sends the remaining output, reads the peer's end marker, and resets for the next request.
     ///
     /// # Errors
-    /// When one of both does not end here.
+    /// Fails if either stream is unfinished.
     pub(crate) async fn settle(&mut self) -> io::Result<()> {
         std::future::poll_fn(|cx| self.poll_settle(cx)).await
     }
 
-    /// The same, if it need not wait.
+    /// Like `complete_exchange`, but returns false instead of waiting.
     pub(crate) fn is_settled(&mut self) -> bool {
         let polled = self.poll_settle(&mut Context::from_waker(Waker::noop()));
         matches!(polled, Poll::Ready(Ok(())))
@@ -247,7 +246,7 @@ impl Lane {
         Poll::Ready(Ok(()))
     }
 
-    /// Says in as few bytes as possible that the other end may ask: an empty answer.
+    /// Sends an empty response to signal that the client is accepted.
     pub(crate) async fn welcome(&mut self) -> io::Result<()> {
         self.finish();
         std::future::poll_fn(|cx| self.poll_flush(cx)).await?;
@@ -255,22 +254,22 @@ impl Lane {
         Ok(())
     }
 
-    /// Waits for that.
+    /// Waits for the server's acceptance.
     pub(crate) async fn is_welcome(&mut self) -> io::Result<()> {
         self.has_ended = true;
         self.settle().await
     }
 
-    /// Ends the connection at once, whoever waits for it.
+    /// Shuts the socket down immediately, failing pending operations.
     fn hang_up(&self) {
         let _it_may_have_ended = shutdown(self.tls.get_ref().0.get_ref(), Shutdown::Both);
     }
 }
 
-/// What becomes of a lane when both halves are gone.
+/// Receives the connection once the two stream halves are dropped.
 type Home = Box<dyn FnOnce(Lane) + Send>;
 
-/// What both halves share. Each has a moment with the lane at a time, never across an await.
+/// The connection shared by the two stream halves. The lock is never held across an await.
 pub(crate) struct Exchange(Mutex<Option<(Lane, Home)>>);
 
 impl std::fmt::Debug for Exchange {
@@ -289,7 +288,7 @@ impl Drop for Exchange {
 }
 
 impl Exchange {
-    /// Lends a lane to two halves, until both are dropped.
+    /// Lends a connection to two stream halves until the last half is dropped.
     pub(crate) fn begin(lane: Lane, home: impl FnOnce(Lane) + Send + 'static) -> Arc<Self> {
         Arc::new(Self(Mutex::new(Some((lane, Box::new(home))))))
     }
@@ -317,7 +316,7 @@ impl Exchange {
         self.with(|lane| lane.poll_read(cx, to))
     }
 
-    /// Ends what this side writes.
+    /// Ends the outgoing stream.
     pub(crate) fn finish(&self) {
         let _ = self.with(|lane| {
             lane.finish();
@@ -334,7 +333,7 @@ impl Exchange {
     }
 }
 
-/// Ends the connection of an exchange when dropped, whoever still has a half of it.
+/// Closes the exchange's connection on drop, even if a stream half is still alive.
 pub(crate) struct HangsUp(pub(crate) Weak<Exchange>);
 
 impl Drop for HangsUp {

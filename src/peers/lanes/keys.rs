@@ -1,7 +1,7 @@
-//! Who is at the other end of a lane: TLS 1.3 in which both show their node keys (RFC 7250).
+//! Authentication of bulk connections: mutual TLS 1.3 with the node keys as raw public keys (RFC
+//! 7250).
 //!
-//! Invariant: a handshake that is complete has proved the key of the other end, and that key was
-//! judged good in the same handshake: nothing is resumed.
+//! Invariant: every handshake proves and authorizes the peer's key. Session resumption is disabled.
 
 use std::fmt;
 use std::sync::Arc;
@@ -27,18 +27,18 @@ use tokio_rustls::rustls::{
 use crate::base::id::NodeId;
 use crate::peers::key::NodeKey;
 
-/// What a client says that it wants, and a server that it gives.
+/// The ALPN protocol name of bulk connections.
 pub(crate) const ALPN_LANE: &[u8] = b"cellfs/lane/1";
-/// What stands before the 32 bytes of an ed25519 seed in PKCS #8.
+/// The PKCS #8 prefix of a 32-byte ed25519 seed.
 const SEED_HEAD: [u8; 16] = [
     0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20,
 ];
-/// What stands before the 32 bytes of an ed25519 key in a SubjectPublicKeyInfo.
+/// The `SubjectPublicKeyInfo` prefix of a 32-byte ed25519 key.
 const KEY_HEAD: [u8; 12] = [
     0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00,
 ];
 
-/// This node as the ends of lanes see it.
+/// The node's TLS identity for bulk connections.
 #[derive(Debug)]
 pub(crate) struct Badge {
     key: Arc<CertifiedKey>,
@@ -48,7 +48,8 @@ pub(crate) struct Badge {
 impl Badge {
     pub(crate) fn new(key: &NodeKey) -> Result<Self, rustls::Error> {
         let mut provider = ring::default_provider();
-        // The fastest first: a handful of connections carries all bytes of large files.
+        // List the fastest cipher first, since a few connections carry the entire large-file
+        // traffic.
         provider.cipher_suites = vec![
             ring::cipher_suite::TLS13_AES_128_GCM_SHA256,
             ring::cipher_suite::TLS13_CHACHA20_POLY1305_SHA256,
@@ -62,7 +63,7 @@ impl Badge {
         })
     }
 
-    /// For a lane to this node and no other.
+    /// Builds a client configuration accepting only the node `to`.
     pub(crate) fn client(&self, to: NodeId) -> Result<ClientConfig, rustls::Error> {
         let judge = self.judge(move |node| node == to);
         let mut config = ClientConfig::builder_with_provider(self.provider.clone())
@@ -78,7 +79,7 @@ impl Badge {
         Ok(config)
     }
 
-    /// For lanes from nodes that may come.
+    /// Builds a server configuration accepting the nodes approved by `is_allowed`.
     pub(crate) fn server(
         &self,
         may_come: impl Fn(NodeId) -> bool + Send + Sync + 'static,
@@ -103,13 +104,13 @@ impl Badge {
     }
 }
 
-/// The node that showed this key.
+/// Extracts the node id from a raw public key.
 pub(crate) fn node_of(shown: &CertificateDer<'_>) -> Option<NodeId> {
     let key = shown.strip_prefix(&KEY_HEAD)?;
     key.try_into().ok().map(NodeId)
 }
 
-/// Says whose keys are good.
+/// Accepts the raw public keys of allowed nodes.
 struct Judge {
     algorithms: WebPkiSupportedAlgorithms,
     is_good: Box<dyn Fn(NodeId) -> bool + Send + Sync>,
@@ -117,7 +118,7 @@ struct Judge {
 
 impl fmt::Debug for Judge {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Judge").finish_non_exhaustive()
+        f.debug_struct("NodeKeyVerifier").finish_non_exhaustive()
     }
 }
 
@@ -144,7 +145,7 @@ impl Judge {
     }
 }
 
-/// Only TLS 1.3 is spoken.
+/// Returns the error rejecting TLS 1.2.
 fn not_spoken() -> rustls::Error {
     PeerIncompatible::Tls12NotOfferedOrEnabled.into()
 }

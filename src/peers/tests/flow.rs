@@ -1,4 +1,4 @@
-//! Members among themselves: links, announcements, requests, restarts.
+//! Tests for links, announcements, requests and restarts among members.
 
 use super::*;
 
@@ -86,7 +86,7 @@ async fn what_a_says_reaches_c_through_b() {
     })
     .await;
     assert!(!c.has_link(&a) && !a.has_link(&c));
-    // Mended, they connect by the addresses that travelled through b.
+    // Once unblocked, a and c connect using the addresses gossiped through b.
     a.peers.set_cut(c.id(), false);
     c.peers.set_cut(a.id(), false);
     until("full mesh", || a.has_link(&c) && c.has_link(&a)).await;
@@ -113,7 +113,7 @@ async fn a_restarted_node_is_found_again_and_its_new_state_wins() {
         until("announcement", || a.heard(&b, &[round]) == 1).await;
     }
     assert_eq!(a.peers.states().len(), 2, "one entry per node");
-    // Both restart: nobody knows the other's new port but from its own knocking.
+    // b learns a's new port only from a's incoming connection.
     let a = a.restart().await;
     until("link after all", || a.has_link(&b) && b.has_link(&a)).await;
 }
@@ -156,7 +156,7 @@ async fn a_reader_that_is_slow_gets_all() {
     send.shutdown().await.unwrap();
     let mut answer = Vec::new();
     for _ in 0..4 {
-        // By now as much waits here as may.
+        // Let the receive window fill up.
         tokio::time::sleep(Duration::from_millis(500)).await;
         let mut some = vec![0; 4_000_000];
         recv.read_exact(&mut some).await.unwrap();

@@ -1,4 +1,4 @@
-//! Strangers who talk nonsense: no panic, no growth, and members go on undisturbed.
+//! Garbage input must cause no panic, no memory growth and no disruption of members.
 
 use tokio::net::UdpSocket;
 
@@ -7,7 +7,7 @@ use crate::peers::key::{dice, random};
 use crate::peers::transport::{ALPN_JOIN, ALPN_PEER};
 
 const DATAGRAMS: usize = 10_000;
-/// Full TLS handshakes, each with signatures on both ends.
+/// Number of full, mutually authenticated TLS handshakes.
 const CONNECTIONS: usize = 1_000;
 /// Connections in flight; more than are allowed per address.
 const AT_ONCE: usize = 160;
@@ -49,12 +49,12 @@ async fn random_datagrams_and_connections_change_nothing() {
         b.saw(|e| matches!(e, Event::Down { node } if *node == a.id())),
         0
     );
-    // Other tests run in this process: only a leak per stranger would be as large as this.
+    // Concurrent tests share the process, so the limit only catches a leak per connection.
     let grown = resident_kib().saturating_sub(before);
     assert!(grown < 300_000, "{grown} KiB");
 }
 
-/// Connects with good TLS and fresh keys, and talks nonsense.
+/// Connects with valid TLS and unknown keys, and sends garbage.
 async fn connections(to: &Node, prefix: &'static [u8]) {
     let node = to.id();
     let addr = to.peers.local_addr();

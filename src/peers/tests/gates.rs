@@ -1,4 +1,4 @@
-//! Who gets in, and who is kept out with which words.
+//! Tests for admission and for the reasons of refusals.
 
 use super::*;
 use crate::peers::error::Refusal;
@@ -36,12 +36,12 @@ async fn tickets_that_are_wrong_expired_or_used_are_refused_with_the_reason() {
         refusal(Node::try_join(&good.to_string()).await),
         Refusal::TicketUsedUp
     );
-    // The same node may ask again: its use is its own. (As after a crash before storing.)
+    // The same node may redeem again, as after a crash before storing the membership.
     b.peers.shutdown().await;
     std::fs::remove_dir_all(b.dir.path().join("cell")).unwrap();
     let line = good.to_string();
     assert!(Cell::join_with_ticket(&b.config, &line).await.is_ok());
-    // A used ticket is used after a restart of its issuer too. Its address is another now.
+    // The ticket stays used after the issuer restarts on a new address.
     let token = good.token.to_string();
     let a = a.restart().await;
     let door = a.door().await.to_string();
@@ -69,7 +69,7 @@ async fn a_ticket_is_redeemed_by_its_issuer_while_the_issuer_is_reachable() {
     until("link", || a.has_link(&b) && b.has_link(&a)).await;
     let ticket = a.ticket(1).await;
     assert_eq!(ticket.nodes.len(), 2, "it names b too");
-    // At b's door: b passes it to a.
+    // b forwards the request to a.
     let door = b.door().await.to_string();
     let token = ticket.token.to_string();
     let dir = TempDir::new().unwrap();
@@ -97,7 +97,7 @@ async fn a_ticket_is_redeemed_by_its_issuer_while_the_issuer_is_reachable() {
         refusal(Node::try_join(&by_b.to_string()).await),
         Refusal::TicketUsedUp
     );
-    // Two at once for one use.
+    // Two nodes race for a single use.
     let one = a.ticket(1).await.to_string();
     let (x, y) = tokio::join!(Node::try_join(&one), Node::try_join(&one));
     assert!(x.is_ok() != y.is_ok(), "{x:?} {y:?}");
@@ -105,7 +105,7 @@ async fn a_ticket_is_redeemed_by_its_issuer_while_the_issuer_is_reachable() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_wrong_node_learns_nothing_from_a_ticket() {
-    // A ticket that leads to a node of another cell: it cannot prove the token.
+    // A node of a different cell cannot prove the token.
     let (a, x) = (Node::found("a").await, Node::found("x").await);
     let mut ticket = a.ticket(1).await;
     ticket.nodes = vec![NodeAddr {
@@ -116,7 +116,7 @@ async fn a_wrong_node_learns_nothing_from_a_ticket() {
         refusal(Node::try_join(&ticket.to_string()).await),
         Refusal::IssuerUnreachable
     );
-    // Somebody else at the issuer's address: TLS fails.
+    // TLS fails if a different node has the issuer's address.
     ticket.nodes = vec![NodeAddr {
         node: a.id(),
         addrs: vec![x.peers.local_addr()],
@@ -179,7 +179,7 @@ async fn versions_that_differ_are_both_named() {
             ours: 7
         }
     );
-    // A member that was upgraded alone.
+    // Upgrade a single member.
     let mut c = Node::join("c", &a.ticket(1).await).await;
     c.config.protocol = PROTOCOL_VERSION + 1;
     let c = c.restart().await;
@@ -204,7 +204,7 @@ async fn a_forgotten_node_is_out_and_so_is_whom_it_lets_in_afterwards() {
         a.has_link(&b) && b.has_link(&c) && a.has_link(&c)
     })
     .await;
-    // b is cut off while it is forgotten, and goes on letting nodes in.
+    // b is forgotten during a partition and keeps admitting nodes.
     for n in [&a, &c] {
         n.peers.set_cut(b.id(), true);
         b.peers.set_cut(n.id(), true);
@@ -230,7 +230,7 @@ async fn a_forgotten_node_is_out_and_so_is_whom_it_lets_in_afterwards() {
         assert!(n.state_of(c.id()).is_some());
     }
     assert!(a.has_link(&c), "whom b let in before stays");
-    // Its key does not come back, not even with a good ticket.
+    // The revoked key is refused even with a valid ticket.
     let line = a.ticket(1).await.to_string();
     b.peers.shutdown().await;
     std::fs::remove_dir_all(b.dir.path().join("cell")).unwrap();
@@ -281,7 +281,7 @@ async fn a_node_joins_by_a_code_that_both_sides_show() {
     });
     let code = show.await.unwrap();
     assert!(code.len() == 29, "25 letters of 5 bits: {code}");
-    // Any node lists it with the same code, and any node may admit it.
+    // Every member lists the same code and may admit the joiner.
     let listed = |n: &Node| {
         let state = MemberState::Pending {
             code: code.clone(),
@@ -307,7 +307,7 @@ async fn a_node_joins_by_a_code_that_both_sides_show() {
     until("in", || a.has_link(&c) && b.has_link(&c)).await;
     until("no longer listed", || !listed(&a) && !listed(&b)).await;
     assert_eq!(a.state_of(c.id()), Some(MemberState::Alive));
-    // One who does not confirm is not let in.
+    // Joining fails without confirmation.
     let dir = TempDir::new().unwrap();
     let d = config(&dir, "d");
     let no: Confirm = Box::new(|_| Box::pin(async { false }));

@@ -1,4 +1,4 @@
-//! Lanes: who gets one, what is true on them, and what becomes of what breaks.
+//! Tests for bulk connections: authentication, stream semantics and failures.
 
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
@@ -8,7 +8,7 @@ use super::*;
 use crate::peers::key::random;
 use crate::peers::lanes::{Badge, SERVED_MAX};
 
-/// The node, at a port whose number is free for TCP, too.
+/// Restarts the node until its port number is also free for TCP.
 async fn with_tcp(mut node: Node) -> Node {
     while !node.peers.open_tcp().await {
         node = node.restart().await;
@@ -24,7 +24,7 @@ async fn two() -> (Node, Node) {
     (a, b)
 }
 
-/// A request that goes by a lane.
+/// Opens a request on a bulk connection.
 async fn lane(from: &Node, to: &Node) -> (SendStream, RecvStream) {
     let opened = async {
         loop {
@@ -48,7 +48,7 @@ async fn turned(mut lane: (SendStream, RecvStream), bytes: &[u8]) -> std::io::Re
     Ok(answer)
 }
 
-/// Lanes from `of` that `at` serves.
+/// Returns the number of bulk connections from `of` served by `at`.
 fn served(at: &Node, of: &Node) -> usize {
     let link = at.peers.core.link(of.id());
     link.map_or(0, |l| SERVED_MAX - l.lanes.places())
@@ -63,10 +63,10 @@ async fn what_is_asked_on_lanes_is_answered_as_on_the_link() {
             let bytes = &large[..len];
             assert!(turned(lane(from, to).await, bytes).await.unwrap() == bytes);
         }
-        // The member that the key says it is.
+        // The server attributes the connection to the right member.
         assert!(served(to, from) > 0);
     }
-    // More at once than there are lanes: they wait for one another.
+    // Requests beyond the pool size wait for a free connection.
     let all = (0..40_u8).map(|n| {
         let (a, b) = (&a, &b);
         async move {
@@ -77,7 +77,7 @@ async fn what_is_asked_on_lanes_is_answered_as_on_the_link() {
         }
     });
     within(futures::future::join_all(all)).await.expect("all");
-    // What nobody uses is closed, at both ends.
+    // Idle connections close on the client and the server.
     for link in a.peers.core.links() {
         link.lanes.tidy(Duration::ZERO);
     }
@@ -89,18 +89,18 @@ async fn what_is_asked_on_lanes_is_answered_as_on_the_link() {
 async fn what_breaks_off_on_a_lane_is_no_whole_and_others_go_on() {
     let (a, b) = two().await;
     for _ in 0..10 {
-        // The answer: what comes of it is not taken for all of it.
+        // A truncated response is an error.
         let mut part = Vec::new();
         let (mut send, mut recv) = lane(&a, &b).await;
         send.write_all(BREAK_OFF).await.unwrap();
         send.finish();
         assert!(recv.read_to_end(&mut part).await.is_err());
-        // The request: it is not answered.
+        // A truncated request gets no response.
         let (mut send, mut recv) = lane(&a, &b).await;
         send.write_all(&[1; 300_000]).await.unwrap();
         drop(send);
         assert!(recv.read_to_end(&mut Vec::new()).await.is_err());
-        // Its reader goes.
+        // The client drops the response midway.
         let (mut send, mut recv) = lane(&a, &b).await;
         send.write_all(&[2; 3_000_000]).await.unwrap();
         send.finish();
@@ -135,7 +135,7 @@ async fn lanes_end_with_the_link() {
         a.peers.set_cut(b.id(), true);
         let read = within(recv.read_to_end(&mut Vec::new())).await;
         assert!(read.expect("at once").is_err());
-        // No way past the cut.
+        // Bulk connections do not bypass a block.
         until("cut", || !from.has_link(to)).await;
         assert!(from.peers.request_bytes(to.id(), false).await.is_err());
         a.peers.set_cut(b.id(), false);
@@ -146,12 +146,13 @@ async fn lanes_end_with_the_link() {
     a.peers.forget(b.id(), Vec::new()).await.unwrap();
     let read = within(recv.read_to_end(&mut Vec::new())).await;
     assert!(read.expect("at once").is_err());
-    // Its key is good, and no use any more.
+    // A forgotten node's key is refused.
     let late = knock(&a, a.id(), &b.config.key).await;
     assert!(late.is_empty(), "{late:?}");
 }
 
-/// What somebody with this key, who expects that node, gets beyond a handshake.
+/// Connects with `key`, expecting the node `expects`. Returns the bytes received after the
+/// handshake.
 async fn knock(at: &Node, expects: NodeId, key: &NodeKey) -> Vec<u8> {
     let config = Badge::new(key).unwrap().client(expects).unwrap();
     let addr = at.peers.local_addr();
@@ -175,13 +176,13 @@ async fn strangers_get_no_lane_and_leave_nothing() {
     assert!(knock(&a, a.id(), &stranger).await.is_empty());
     // The right client at the wrong node.
     assert!(knock(&a, b.id(), &b.config.key).await.is_empty());
-    // The right one is welcome: an empty answer.
+    // A member receives the empty welcome response.
     assert_eq!(knock(&a, a.id(), &b.config.key).await, [0; 4]);
     for n in 0..300_usize {
         let mut bytes: Vec<u8> = (0..10).flat_map(|_| random::<32>().unwrap()).collect();
         bytes.truncate(n);
         if n % 2 == 0 {
-            // The head of a hello that never comes whole.
+            // Send the start of an incomplete `ClientHello`.
             bytes.splice(0..0, [0x16, 3, 1, 2, 0, 1, 0, 1, 0xfc, 3, 3]);
         }
         let mut socket = TcpStream::connect(a.peers.local_addr()).await.unwrap();
@@ -196,7 +197,7 @@ async fn strangers_get_no_lane_and_leave_nothing() {
 async fn who_has_no_tcp_port_is_asked_over_the_link_at_once() {
     let a = Node::found("a").await;
     let b = Node::join("b", &a.ticket(1).await).await;
-    // One that takes connections and says nothing.
+    // The listener accepts connections and never responds.
     let mute = TcpListener::bind(b.peers.local_addr()).await;
     until("link", || a.has_link(&b) && b.has_link(&a)).await;
     let began = std::time::Instant::now();

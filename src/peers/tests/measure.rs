@@ -1,5 +1,5 @@
-//! Numbers for the curious: `cargo test --release --lib peers::tests::measure -- --ignored
-//! --nocapture`. They assert nothing.
+//! Manual benchmarks without assertions: `cargo test --release --lib peers::tests::measure --
+//! --ignored --nocapture`.
 
 use std::time::Instant;
 
@@ -93,7 +93,7 @@ async fn how_soon_a_silent_peer_is_noticed() {
     let b = b.await.unwrap();
     until("link", || a.has_link(&b)).await;
     tokio::time::sleep(Duration::from_secs(3)).await;
-    // Its tasks end without a word.
+    // Kill b's tasks without closing connections.
     runtime.shutdown_background();
     let start = Instant::now();
     until("down", || !a.has_link(&b)).await;

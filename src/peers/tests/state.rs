@@ -1,4 +1,4 @@
-//! Replicated state: bounds, restarts of gossip, who is heard of.
+//! Tests for gossiped state: limits, gossip restarts and liveness.
 
 use super::*;
 
@@ -12,7 +12,7 @@ async fn state_is_bounded_with_a_typed_error() {
     assert!(too_large(a.peers.set_state(&big, "v")));
     assert!(too_large(a.peers.set_state("", "v")));
     assert!(too_large(a.peers.set_state("peers/addr", "v")));
-    // As much as fits comes over, whole.
+    // A state near the limits is replicated completely.
     for n in 0..STATE_KEYS_MAX - 10 {
         a.peers.set_state(&format!("k{n}"), &big[..40]).unwrap();
     }
@@ -33,7 +33,7 @@ async fn state_is_bounded_with_a_typed_error() {
         refused += usize::from(too_large(a.peers.set_state(&format!("more{n}"), "v")));
     }
     assert!(refused >= 10, "{refused}");
-    // Nobody else's keys show, nor the room's own.
+    // Reserved keys are hidden.
     assert!(
         b.peers
             .states()

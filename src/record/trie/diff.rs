@@ -1,4 +1,4 @@
-//! What differs between tries. Subtrees that are equal in all of them are never opened.
+//! Multi-way trie diff. Subtrees identical in every trie are never loaded.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,27 +8,27 @@ use crate::record::trie::key::Key;
 use crate::record::trie::{Branch, Entry, Leaf, Link, Node, load, load_root};
 use crate::record::{Result, Source};
 
-/// What one of the tries has below the digits walked so far.
+/// The part of a trie below the current key prefix.
 #[derive(Clone)]
 enum Part<T: Entry> {
     Nothing,
     Stored(Link),
-    /// A branch some of whose common digits were walked.
+    /// A branch and the number of prefix digits consumed.
     Within(Arc<Branch>, usize),
-    /// Entries of a leaf that have the digits walked.
+    /// The leaf entries matching the current prefix.
     Some(Arc<Leaf<T>>, Vec<(Key, usize)>),
 }
 
-/// One identity and what each of the tries has for it.
+/// An entry id and the corresponding entry of every trie.
 pub type Row<T> = (<T as Entry>::Id, Vec<Option<T>>);
 
-/// Is shown an identity and what each of the tries has for it.
+/// Receives an entry id and the corresponding entry of every trie.
 type Visitor<'a, T> = dyn FnMut(<T as Entry>::Id, &[Option<&T>]) -> Result<()> + 'a;
 
-/// The entries that are not the same in all of these tries, in order.
+/// Returns the entries differing between the tries, in key order.
 ///
 /// # Errors
-/// When a trie cannot be read.
+/// Fails if a trie cannot be read.
 pub fn differing<T: Entry>(src: Source<'_>, roots: &[Oid]) -> Result<Vec<Row<T>>> {
     let mut out = Vec::new();
     visit_differing(src, roots, &mut |id, row: &[Option<&T>]| {
@@ -38,10 +38,10 @@ pub fn differing<T: Entry>(src: Source<'_>, roots: &[Oid]) -> Result<Vec<Row<T>>
     Ok(out)
 }
 
-/// Shows the entries of [`differing`] one by one: there may be as many as files.
+/// Streaming form of [`differing`], for diffs as large as the volume.
 ///
 /// # Errors
-/// When a trie cannot be read; as `f`.
+/// Fails if a trie cannot be read or `f` fails.
 pub fn visit_differing<T: Entry>(
     src: Source<'_>,
     roots: &[Oid],
@@ -105,7 +105,7 @@ fn same<T: Entry>(a: &Part<T>, b: &Part<T>) -> bool {
     }
 }
 
-/// The part, split by the next digit.
+/// Splits a part by the next key digit.
 fn step<T: Entry>(part: Part<T>, depth: usize) -> [Part<T>; 8] {
     let mut out: [Part<T>; 8] = std::array::from_fn(|_| Part::Nothing);
     match part {
@@ -139,7 +139,7 @@ fn step<T: Entry>(part: Part<T>, depth: usize) -> [Part<T>; 8] {
     out
 }
 
-/// An entry of one of the tries, as it is stored.
+/// An undecoded entry: leaf and index.
 type Cell<'a, T> = Option<(&'a Leaf<T>, usize)>;
 
 fn compare<T: Entry>(parts: &[Part<T>], f: &mut Visitor<'_, T>) -> Result<()> {
@@ -174,10 +174,10 @@ fn compare<T: Entry>(parts: &[Part<T>], f: &mut Visitor<'_, T>) -> Result<()> {
     rows.values().try_for_each(|row| show(row, f))
 }
 
-/// Entries of one part: where they are and their keys, in order.
+/// A leaf with the sorted keys and indexes of the selected entries.
 type Picked<'a, T> = (&'a Leaf<T>, &'a [(Key, usize)]);
 
-/// The entries of all parts, if they are of the same identities: then only bytes differ.
+/// Returns the selections if every part has the same entry ids, allowing comparison by position.
 fn aligned<T: Entry>(parts: &[Part<T>]) -> Option<Vec<Picked<'_, T>>> {
     let mut out: Vec<Picked<'_, T>> = Vec::with_capacity(parts.len());
     for p in parts {
@@ -192,7 +192,7 @@ fn aligned<T: Entry>(parts: &[Part<T>]) -> Option<Vec<Picked<'_, T>>> {
             |(a, b): (&(Key, usize), &(Key, usize))| leaf.ids().get(a.1) == first.ids().get(b.1);
         picked.len() == of_first.len() && picked.iter().zip(of_first).all(ids)
     };
-    // In order, and none twice.
+    // The entries must be strictly ascending.
     let rises = |w: &[(Key, usize)]| match w {
         [a, b] => (a.0, first.ids().get(a.1)) < (b.0, first.ids().get(b.1)),
         _ => true,
@@ -200,7 +200,7 @@ fn aligned<T: Entry>(parts: &[Part<T>]) -> Option<Vec<Picked<'_, T>>> {
     (out.iter().skip(1).all(same) && of_first.windows(2).all(rises)).then_some(out)
 }
 
-/// Shows a row, unless all have the same.
+/// Passes a row to `f` unless the entries are equal.
 fn show<T: Entry>(row: &[Cell<'_, T>], f: &mut Visitor<'_, T>) -> Result<()> {
     let alike = |a: &Cell<'_, T>, b: &Cell<'_, T>| match (a, b) {
         (None, None) => true,
@@ -210,7 +210,7 @@ fn show<T: Entry>(row: &[Cell<'_, T>], f: &mut Visitor<'_, T>) -> Result<()> {
     if row.windows(2).all(|w| matches!(w, [a, b] if alike(a, b))) {
         return Ok(());
     }
-    // Of many heads most have the same.
+    // Most heads share the same entry, so decode distinct encodings only once.
     let (mut known, mut values) = (Vec::<&Cell<'_, T>>::new(), Vec::<T>::new());
     let mut at: Vec<Option<usize>> = Vec::with_capacity(row.len());
     for cell in row {

@@ -1,4 +1,4 @@
-//! Edits: a batch of insertions, replacements and removals that touches affected nodes only.
+//! Applies batches of insertions, replacements and removals, rewriting only the affected nodes.
 
 use crate::base::id::Oid;
 use crate::record::trie::key::{DIGITS, Key};
@@ -8,23 +8,23 @@ use crate::record::trie::{
 };
 use crate::record::{Result, Source};
 
-/// One edit of a trie.
+/// An edit of a trie.
 #[derive(Clone, Debug)]
 pub enum Edit<T: Entry> {
-    /// Puts an entry in, in place of the one with its identity.
+    /// Inserts an entry, replacing any entry with the same id.
     Put(T),
-    /// Takes an entry out, if it is there.
+    /// Removes an entry if present.
     Remove(T::Id),
 }
 
-/// An edit with where it applies.
+/// An edit with a precomputed key.
 struct Keyed<T: Entry> {
     key: Key,
     id: T::Id,
     entry: Option<T>,
 }
 
-/// A subtree while it is being edited: parts that nobody touched stay links.
+/// A subtree under modification. Untouched children remain links.
 enum Work<T: Entry> {
     Leaf(Vec<Item<T>>),
     Branch { skip: Vec<u8>, kids: Kids<T> },
@@ -35,14 +35,13 @@ enum Kid<T: Entry> {
     Fresh(Work<T>),
 }
 
-/// So many edits are in the works at a time: their nodes are taken apart in memory.
+/// Edits per batch. Bounds the number of nodes unpacked in memory.
 const AT_ONCE: usize = 1 << 14;
 
-/// Applies edits to the trie at `root` and returns the new root. The last edit of an identity
-/// holds.
+/// Applies edits to the trie at `root` and returns the new root. The last edit of an id wins.
 ///
 /// # Errors
-/// When the trie cannot be read or written.
+/// Fails if the trie cannot be read or written.
 pub fn edit<T: Entry>(
     src: Source<'_>,
     mut root: Oid,
@@ -62,7 +61,7 @@ pub fn edit<T: Entry>(
             }
         })
         .collect();
-    // A stable sort, so that of several edits of one identity the last is the last.
+    // The sort must be stable so the last edit of an id wins.
     keyed.sort_by(|a, b| (a.key, &a.id).cmp(&(b.key, &b.id)));
     let mut rest = keyed.into_iter();
     loop {
@@ -112,7 +111,7 @@ fn store<T: Entry>(src: Source<'_>, work: Work<T>) -> Result<Link> {
     }
 }
 
-/// The subtree after the edits, or `None` when nothing is left. `depth` digits lead to it.
+/// Applies edits to the subtree at `depth` digits. Returns `None` if the subtree becomes empty.
 fn apply<T: Entry>(
     src: Source<'_>,
     work: Option<Work<T>>,
@@ -125,7 +124,7 @@ fn apply<T: Entry>(
         Some(Work::Branch { skip, kids }) => make_room(skip, kids, depth, edits),
     };
     let at = depth + skip.len();
-    // Now only removals can miss the prefix; there is nothing for them to remove.
+    // Edits outside the prefix can now only be removals of absent entries.
     let edits: Vec<&Keyed<T>> = edits
         .iter()
         .copied()
@@ -155,7 +154,7 @@ fn no_kids<T: Entry>() -> Kids<T> {
     std::array::from_fn(|_| None)
 }
 
-/// How many of the digits `skip` the key has, from `depth` on.
+/// Counts the leading digits of `skip` matching `key` from `depth`.
 fn common(skip: &[u8], key: &Key, depth: usize) -> usize {
     skip.iter()
         .zip(depth..)
@@ -163,7 +162,7 @@ fn common(skip: &[u8], key: &Key, depth: usize) -> usize {
         .count()
 }
 
-/// Shortens the prefix of a branch until all new entries are below it.
+/// Shortens the prefix of a branch to cover every inserted key.
 fn make_room<T: Entry>(
     mut skip: Vec<u8>,
     kids: Kids<T>,
@@ -188,7 +187,7 @@ fn make_room<T: Entry>(
     (skip, above)
 }
 
-/// The entries after the edits; both are sorted by key and identity.
+/// Merges edits into entries. The inputs must be sorted by key and id.
 fn merge<T: Entry>(old: Vec<Item<T>>, edits: &[&Keyed<T>]) -> Vec<(Key, Item<T>)> {
     let mut out: Vec<(Key, Item<T>)> = Vec::with_capacity(old.len() + edits.len());
     let mut old = old.into_iter().map(|e| (e.place(), e)).peekable();
@@ -210,7 +209,7 @@ fn merge<T: Entry>(old: Vec<Item<T>>, edits: &[&Keyed<T>]) -> Vec<(Key, Item<T>)
     out
 }
 
-/// The canonical subtree of these sorted entries.
+/// Builds the canonical subtree for sorted entries.
 fn build<T: Entry>(entries: Vec<(Key, Item<T>)>, depth: usize) -> Option<Work<T>> {
     let (first, last) = (entries.first()?.0, entries.last()?.0);
     let shared = first.common(&last, depth);
@@ -229,7 +228,7 @@ fn build<T: Entry>(entries: Vec<(Key, Item<T>)>, depth: usize) -> Option<Work<T>
     Some(Work::Branch { skip, kids })
 }
 
-/// Restores the canonical form of a branch that may have become too small to be one.
+/// Restores the canonical form of a branch after removals.
 fn shrink<T: Entry>(
     src: Source<'_>,
     mut skip: Vec<u8>,
@@ -240,6 +239,7 @@ fn shrink<T: Entry>(
     let mut live = (0_u8..8).filter(|d| kids.get(usize::from(*d)).is_some_and(Option::is_some));
     let (first, second) = (live.next(), live.next());
     let Some(digit) = first else { return Ok(None) };
+    // A single child replaces the branch.
     if second.is_none() {
         let Some(kid) = kids.get_mut(usize::from(digit)).and_then(Option::take) else {
             return Ok(None);
@@ -260,7 +260,8 @@ fn shrink<T: Entry>(
     if kids.iter().flatten().any(|k| is_branch(k)) {
         return Ok(Some(Work::Branch { skip, kids }));
     }
-    // Leaves only, at most eight: count them, and stop as soon as they are too many for one.
+    // The children (at most eight) are leaves. Collapse the branch if the entries fit in a single
+    // leaf.
     let mut all = Vec::new();
     for slot in &mut kids {
         let Some(kid) = slot.take() else { continue };

@@ -5,22 +5,22 @@ use crate::base::name::EntryName;
 
 /// Digits of a key.
 pub const DIGITS: usize = 64;
-/// Digits that all names of one directory share: a zero bit and the 128 bits of its id.
+/// Number of digits shared by the names in a directory: a zero bit and the 128-bit directory id.
 pub const PARENT_DIGITS: usize = 43;
 
-/// Where an entry is in its trie. Its order is the order of its digits.
+/// The position of an entry in a trie. Sorts by digits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Key([u8; 24]);
 
 impl Key {
-    /// The place of a record: a zero bit, the id, zeros. The last six bits of the id are two
-    /// whole digits, so that an aligned run of 64 ids shares a leaf.
+    /// Returns the key of a record: a zero bit, the id, then zeros. The last six id bits form two
+    /// whole digits, so an aligned run of 64 ids shares a leaf.
     #[must_use]
     pub fn of_id(id: FileId) -> Self {
         Self::with_tail(id, 0)
     }
 
-    /// The place of a name: a zero bit, the id of the directory, 63 bits of the name's hash.
+    /// Returns the key of a name: a zero bit, the directory id, then 63 bits of the name's hash.
     #[must_use]
     pub fn of_name(parent: FileId, name: &EntryName) -> Self {
         let hash = blake3::hash(name.as_bytes());
@@ -50,7 +50,7 @@ impl Key {
         u8::try_from((pair >> (13 - bit % 8)) & 7).unwrap_or(0)
     }
 
-    /// How many digits from `from` on are equal in both keys, up to the end.
+    /// Counts the consecutive equal digits starting at `from`.
     #[must_use]
     pub fn common(&self, other: &Self, from: usize) -> usize {
         (from..DIGITS)

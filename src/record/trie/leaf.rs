@@ -1,9 +1,8 @@
-//! A leaf as it is stored. Merges look at thousands of leaves for a few entries each, so an entry
-//! is decoded when somebody asks for it, compared as bytes, and copied as bytes.
+//! Lazily decoded trie leaves. A merge needs a few entries from thousands of leaves, so entries are
+//! compared and copied as bytes and decoded on demand.
 //!
-//! Invariant: each entry's bytes and identity are found once, when the leaf is read; a leaf that
-//! cannot be taken apart is malformed. Whether an entry says something sensible shows when it is
-//! decoded.
+//! Invariant: parsing finds the id and byte range of every entry or rejects the leaf. Entry
+//! contents are validated only when decoded.
 
 use std::cmp::Ordering;
 use std::sync::Arc;
@@ -13,13 +12,13 @@ use crate::record::trie::key::Key;
 use crate::record::trie::{Entry, LEAF_VERSION};
 use crate::record::{RecordError, Result};
 
-/// See the module.
+/// An encoded leaf with an index of the entries.
 pub struct Leaf<T: Entry> {
     of: Oid,
     data: Arc<Vec<u8>>,
-    /// Identities of the entries, in their order.
+    /// Entry ids in stored order.
     ids: Vec<T::Id>,
-    /// Where the entries begin, and the end of the last.
+    /// Start offsets of the entries, followed by the end offset.
     bounds: Vec<usize>,
 }
 
@@ -32,7 +31,7 @@ impl<T: Entry> std::fmt::Debug for Leaf<T> {
 }
 
 impl<T: Entry> Leaf<T> {
-    /// Takes the object's bytes apart.
+    /// Indexes the entries of a leaf blob.
     pub(crate) fn parse(of: Oid, data: Arc<Vec<u8>>) -> Result<Self> {
         let bad = |why: &str| RecordError::malformed(of, "a trie leaf", why);
         let (version, body) = data.split_first().ok_or_else(|| bad("it is empty"))?;
@@ -41,18 +40,18 @@ impl<T: Entry> Leaf<T> {
         }
         let (count, mut rest): (usize, _) =
             postcard::take_from_bytes(body).map_err(|e| bad(&e.to_string()))?;
-        // A lie about the number must not cost memory.
+        // A forged count must not cause a large allocation.
         let room = count.min(rest.len());
         let (mut ids, mut bounds) = (Vec::with_capacity(room), Vec::with_capacity(room + 1));
         bounds.push(data.len() - rest.len());
         for _ in 0..count {
             let (id, len) = T::take(rest).ok_or_else(|| bad("its entries do not parse"))?;
-            rest = rest.get(len..).ok_or_else(|| bad("an entry is cut off"))?;
+            rest = rest.get(len..).ok_or_else(|| bad("an entry is truncated"))?;
             ids.push(id);
             bounds.push(data.len() - rest.len());
         }
         if !rest.is_empty() {
-            return Err(bad("bytes follow its entries"));
+            return Err(bad("trailing bytes after the last entry"));
         }
         Ok(Self {
             of,
@@ -62,44 +61,44 @@ impl<T: Entry> Leaf<T> {
         })
     }
 
-    /// Identities of the entries, in their order.
+    /// Returns the entry ids in stored order.
     pub(crate) fn ids(&self) -> &[T::Id] {
         &self.ids
     }
 
-    /// Memory that it takes, about.
+    /// Estimates the memory use in bytes.
     pub(crate) fn memory(&self) -> usize {
         let each = size_of::<T::Id>() + size_of::<usize>();
         self.data.len() + self.ids.len() * each + size_of::<Self>() + super::NODE_BYTES
     }
 
-    /// The identity of an entry that was found here.
+    /// Returns the id of entry `i`. The index must be in range.
     fn id(&self, i: usize) -> &T::Id {
         &self.ids[i]
     }
 
-    /// The bytes of an entry.
+    /// Returns the encoding of entry `i`.
     pub(crate) fn bytes(&self, i: usize) -> &[u8] {
         let from = self.bounds.get(i).copied().unwrap_or(usize::MAX);
         let to = self.bounds.get(i + 1).copied().unwrap_or(usize::MAX);
         self.data.get(from..to).unwrap_or_default()
     }
 
-    /// Shows an entry.
+    /// Decodes entry `i` and calls `f` with the result.
     pub(crate) fn show(&self, i: usize, f: &mut dyn FnMut(&T)) -> Result<()> {
         let id = self.ids.get(i);
         id.map_or(Ok(()), |id| T::show(id, self.bytes(i), f))
             .map_err(|e| RecordError::malformed(self.of, "a trie leaf", e.to_string()))
     }
 
-    /// An entry.
+    /// Decodes entry `i`.
     pub(crate) fn entry(&self, i: usize) -> Result<Option<T>> {
         let mut found = None;
         self.show(i, &mut |e| found = Some(e.clone()))?;
         Ok(found)
     }
 
-    /// The entry of that identity.
+    /// Looks up an entry by id.
     pub(crate) fn find(&self, id: &T::Id) -> Result<Option<T>> {
         match self.ids.iter().rposition(|i| i == id) {
             Some(i) => self.entry(i),
@@ -108,17 +107,17 @@ impl<T: Entry> Leaf<T> {
     }
 }
 
-/// An entry of a leaf that is being made.
+/// An entry of a leaf under construction.
 #[derive(Clone)]
 pub(crate) enum Item<T: Entry> {
-    /// As it stands in another leaf.
+    /// An entry copied verbatim from an existing leaf.
     Kept(Arc<Leaf<T>>, usize),
-    /// A new one.
+    /// A new entry.
     New(T),
 }
 
 impl<T: Entry> Item<T> {
-    /// All entries of a leaf.
+    /// Returns the entries of `leaf` as items.
     pub(crate) fn all(leaf: &Arc<Leaf<T>>) -> Vec<Self> {
         let each = (0..leaf.ids.len()).map(|i| Self::Kept(Arc::clone(leaf), i));
         each.collect()
@@ -131,7 +130,7 @@ impl<T: Entry> Item<T> {
         }
     }
 
-    /// How its identity stands to another one.
+    /// Compares the item's id with `id`.
     pub(crate) fn cmp_id(&self, id: &T::Id) -> Ordering {
         match self {
             Self::Kept(leaf, i) => leaf.id(*i).cmp(id),
@@ -140,7 +139,7 @@ impl<T: Entry> Item<T> {
     }
 }
 
-/// The bytes of a leaf of these entries.
+/// Encodes `items` as a leaf.
 pub(crate) fn encode<T: Entry>(items: &[Item<T>]) -> Result<Vec<u8>> {
     let mut data = vec![LEAF_VERSION];
     data = postcard::to_extend(&items.len(), data).map_err(RecordError::Encode)?;

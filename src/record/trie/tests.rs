@@ -1,4 +1,4 @@
-//! The trie is canonical, edits equal rebuilds, and diffs tell the truth.
+//! Tests canonical form, incremental edits and diffs of the trie.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +25,7 @@ fn record(branch: u64, n: u64, mode: u32) -> Record {
     r
 }
 
-/// Ids in runs, apart, and apart in the last bits only.
+/// Generates consecutive ids, distant ids, and ids differing only in the low bits.
 fn ids() -> impl Strategy<Value = (u64, u64)> {
     let branch = prop_oneof![Just(0_u64), Just(7), Just(u64::MAX), any::<u64>()];
     let n = prop_oneof![0_u64..200, Just(u64::MAX), any::<u64>()];
@@ -73,7 +73,7 @@ proptest! {
         }
         let rebuilt = build(src, model.values().rev().cloned().map(Edit::Put).collect());
         assert_eq!(root, rebuilt);
-        // A fresh cache: what was written reads as what was meant.
+        // Use a fresh cache to read from the stored objects.
         let cache = Cache::default();
         let src = Source::new(&objs, &cache);
         assert_eq!(all(src, root), model.values().cloned().collect::<Vec<_>>());
@@ -169,7 +169,7 @@ fn more_edits_than_are_done_at_once_make_the_same_trie() {
         one_by_one = edit(src, one_by_one, puts).expect("memory");
     }
     assert_eq!(all, one_by_one);
-    // Of several edits of one identity the last holds, wherever they are cut.
+    // The last edit of an id wins regardless of batch boundaries.
     let gone = (0..count).flat_map(|n| {
         let id = FileId { branch: n % 7, n };
         [Edit::Put(record(n % 7, n, 2)), Edit::Remove(id)]
@@ -215,7 +215,7 @@ fn foreign_bytes_are_refused_without_a_panic() {
         let mut bytes = tree.to_vec();
         bytes[i] ^= 0x11;
         let id = objs.put(ObjectKind::Tree, bytes).expect("memory");
-        // An error or a hole, but no panic.
+        // An error or a missing entry is acceptable; a panic is not.
         let _seen = get::<Record>(src, id, &FileId { branch: 1, n: 999 });
     }
 }

@@ -1,4 +1,4 @@
-//! Objects by the start of their ids.
+//! Object lookup by abbreviated id.
 
 use std::collections::{BTreeSet, HashSet};
 use std::sync::PoisonError;
@@ -7,14 +7,14 @@ use super::{Repo, store_error};
 use crate::base::id::Oid;
 use crate::store::objects::ObjectError;
 
-/// Fewer digits name too much.
+/// Shorter prefixes match too many objects.
 const PREFIX_DIGITS_MIN: usize = 4;
 
 impl Repo {
-    /// The ids that begin with these hex digits, sorted; none for what is no start of an id.
+    /// Returns the sorted ids starting with `hex`. An invalid or too short prefix matches nothing.
     ///
     /// # Errors
-    /// When the store fails.
+    /// Fails if the store cannot be read.
     pub fn starting_with(&self, hex: &str) -> Result<Vec<Oid>, ObjectError> {
         let hex = hex.to_ascii_lowercase();
         if hex.len() < PREFIX_DIGITS_MIN {

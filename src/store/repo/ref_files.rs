@@ -68,10 +68,10 @@ impl Repo {
         durable::replace(&path, text.as_bytes(), 0o666).map_err(|error| with_path(&path, &error))
     }
 
-    /// All ref files; those that do not hold an id, without one.
+    /// Lists the ref files. The id is `None` for a file without a valid id.
     ///
     /// # Errors
-    /// As the file system.
+    /// Fails on I/O errors.
     pub fn refs(&self) -> io::Result<Vec<(String, Option<Oid>)>> {
         let mut out = Vec::new();
         let mut queue = vec!["refs".to_owned()];

@@ -1,5 +1,5 @@
-//! Random worlds in which all sorts of things go wrong for a while. While one honest holder stays,
-//! all comes.
+//! Simulations with random temporary faults. Every download must complete while an honest holder
+//! remains.
 
 use super::world::Manner;
 use super::*;
@@ -9,7 +9,7 @@ fn set(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
-/// What a seed has in store.
+/// Builds the simulation for a seed.
 fn world_of(seed: u64) -> World {
     let mut c = Chance(seed);
     let latency = [MS / 5, 2 * MS, 15 * MS, 80 * MS][usize::try_from(c.below(4)).unwrap()];
@@ -25,7 +25,7 @@ fn world_of(seed: u64) -> World {
     }
     let files: Vec<u64> = w.files.keys().copied().collect();
     let speed = |c: &mut Chance| [500, 3_000, 25_000][usize::try_from(c.below(3)).unwrap()];
-    // One that has all and stays.
+    // The first node has every file and never crashes.
     let rate = speed(&mut c);
     let n = w.node(rate, rate * 4);
     for f in &files {
@@ -98,7 +98,7 @@ fn plan_faults(w: &mut World, c: &mut Chance) {
         let end = first + 1 + u32::try_from(c.below(pieces - u64::from(first))).unwrap();
         w.need_at(c.below(25 * SECOND), n, f, (first, end), 4);
     }
-    // At last all are there and linked.
+    // Finally, restart and connect every node.
     let end = 26 * SECOND;
     for n in 0..w.nodes.len() {
         w.start_at(end, n);
@@ -111,7 +111,7 @@ fn check(seed: u64) -> [u8; 32] {
     let most: u64 = w.files.keys().map(|f| w.total(*f)).sum();
     let wanters = w.nodes.iter().filter(|n| !n.wants.is_empty()).count() as u64;
     w.begin();
-    // At the pace of the slowest, all of it from one to all; and time for those who rest.
+    // Allow time for the first node to serve every download alone, plus backoffs.
     let pace = w.nodes[0].up;
     let until = 26 * SECOND + most * wanters / pace * MS * 2 + 90 * SECOND;
     let all = w.run(until);
@@ -136,7 +136,7 @@ fn check(seed: u64) -> [u8; 32] {
         };
         let have: u64 = node.store.keys().map(had).sum();
         let again = s.received.saturating_sub(have + s.lost);
-        // Of what was cancelled most had not begun.
+        // Most cancelled requests have not started sending.
         let readers = s.waited.len() as u64;
         let events = 2 * s.cuts + 64 * s.lies + s.disk_faults + 2 * readers + 10;
         assert!(

@@ -1,10 +1,10 @@
-//! How long it takes, and how much is sent for it.
+//! Tests for download time and traffic.
 
 use super::*;
 
-/// What a link of 25 MB/s sends in a millisecond.
+/// 25 MB/s, in bytes per millisecond.
 const RATE: u64 = 25_000;
-/// About a GiB.
+/// Number of chunks in about 1 GiB.
 const GIB: usize = 3_276;
 
 fn takes(holders: usize, latency: u64) -> u64 {
@@ -13,7 +13,7 @@ fn takes(holders: usize, latency: u64) -> u64 {
     assert!(w.run(1000 * SECOND), "it never came");
     let seen = &w.nodes[n].seen;
     assert_eq!((seen.twice, seen.lies, seen.lost), (0, 0, 0));
-    // A cancelled piece may have begun.
+    // A cancelled chunk may be partly sent.
     let wasted = seen.received - w.total(0);
     assert!(
         wasted <= seen.cancels * u64::from(PIECE_MAX),
@@ -45,7 +45,7 @@ fn a_long_fat_link_is_filled() {
         let least = w.total(0) / RATE * MS;
         let share = least * 100 / w.now;
         assert!(share >= 90, "{share} % of the link at {latency} us");
-        // Not more than is of use: what readers wait for has to pass it.
+        // An oversized window would delay urgent chunks.
         let on_the_way = RATE * 2 * latency.max(10 * MS) / MS;
         let window = w.nodes[n].seen.window_max;
         assert!(
@@ -57,7 +57,7 @@ fn a_long_fat_link_is_filled() {
 
 #[test]
 fn a_peer_that_answers_late_is_asked_for_more_at_a_time() {
-    // Half a second from a request to its answer, of which questions know nothing.
+    // Delay chunk responses by half a second. Availability queries stay fast and hide the delay.
     let (mut w, n) = one_who_wants(1, GIB / 4, RATE, MS / 2);
     w.nodes[0].thinks = 500 * MS;
     w.begin();
@@ -96,7 +96,7 @@ fn what_a_reader_waits_for_passes_what_is_kept() {
     let mut waited = w.nodes[n].seen.waited.clone();
     waited.sort_unstable();
     assert_eq!(waited.len(), 40);
-    // A round trip is 40 ms, two pieces take up to 42 ms.
+    // A round trip takes 40 ms, and two chunks take up to 42 ms.
     let (half, most) = (waited[20], waited[39]);
     assert!(
         half <= 3 * 2 * latency,
@@ -120,7 +120,7 @@ fn a_reader_of_all_of_a_file_gets_it_from_all_in_order() {
     let seen = &w.nodes[n].seen;
     assert_eq!(seen.waited.len(), 40);
     assert!(w.has_all(n, 0));
-    // What was read ahead was there when it was wanted.
+    // Read-ahead satisfied most reads immediately.
     let at_once = seen.waited.iter().filter(|t| **t <= MS).count();
     assert!(at_once >= 36, "{at_once} of 40 at once: {:?}", seen.waited);
 }
@@ -163,7 +163,7 @@ fn the_rarest_goes_first() {
     let n = w.node(1_000, 1_000_000);
     w.nodes[n].wants.insert(file);
     w.begin();
-    // A few pieces are asked for before all have said what they hold.
+    // A few chunks are requested before every peer has reported availability.
     w.run(5 * SECOND);
     let here = &w.nodes[n].store[&file];
     assert!(here.count() < 100, "{} are here", here.count());

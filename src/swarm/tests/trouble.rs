@@ -1,4 +1,4 @@
-//! Peers that fail, lie, boast, are silent; disks that fail; bounds.
+//! Tests for faulty peers, disk failures and limits.
 
 use super::world::{Manner, id};
 use super::*;
@@ -14,7 +14,7 @@ fn a_liar_is_found_out_at_once_and_its_pieces_come_from_others() {
     w.begin();
     assert!(w.run(100 * SECOND));
     let seen = &w.nodes[n].seen;
-    // It is asked again after a while, in case it was its memory.
+    // The peer is retried later, since the corruption may be transient.
     assert!((1..=3).contains(&seen.lies), "{} lies", seen.lies);
     assert!(
         w.now < w.total(0) / (2 * RATE) * MS * 3 / 2 + SECOND,
@@ -121,7 +121,7 @@ fn who_can_be_asked_for_nothing_is_told_why_once() {
         w.nodes[n].swarm.progress(0, 90_000).unwrap().stuck,
         Some(Why::NoPeer)
     );
-    // Somebody comes who has it.
+    // A peer with the missing chunk connects.
     w.gives_all(0, 0);
     w.link_at(w.now + 1, n, 0);
     assert!(w.run(120 * SECOND));
@@ -180,7 +180,7 @@ fn what_is_kept_in_mind_and_asked_is_bounded() {
     }
     let most = crate::swarm::UNDER_WAY_BYTES_MAX + crate::swarm::URGENT_BYTES_MAX;
     assert!(s.under_way() <= most && asked > 0);
-    // All of it is forgotten with its files.
+    // Dropping the files clears the requests.
     for file in 0..300 {
         s.handle(Input::Drop(file), 4);
     }
@@ -307,7 +307,7 @@ fn what_came_is_counted_as_it_came_and_what_is_left_as_it_is() {
     assert_eq!((p.total, p.left), (900_000, 600_000));
     assert_eq!(p.from, [(peer, 4120)]);
     assert_eq!(s.paces(2000)[0].bytes, 4120);
-    // Rates and windows are of pieces.
+    // Rates and windows count full chunk lengths.
     assert_eq!(p.rate, 150_000);
     assert!(under_way.is_multiple_of(300_000) && s.under_way().is_multiple_of(300_000));
 }

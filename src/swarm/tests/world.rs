@@ -1,5 +1,5 @@
-//! Several swarms in one thread, in virtual time: links with latency and bandwidth, connections
-//! that break, nodes that crash and lose what was not flushed, peers that lie, are silent or slow.
+//! Simulates several schedulers in virtual time on a single thread. Models latency, bandwidth,
+//! broken connections, crashes losing unflushed chunks, and lying, silent or slow peers.
 
 mod outputs;
 mod uplink;
@@ -16,22 +16,22 @@ use crate::swarm::{Class, Failure, File, Input, READERS_MAX, Reader, Swarm, Why}
 
 const TICK_US: u64 = 50_000;
 const FLUSH_US: u64 = 500_000;
-/// Largest piece.
+/// Maximum chunk length.
 pub(super) const PIECE_MAX: u32 = 1 << 20;
 
 /// How a node serves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Manner {
     Honest,
-    /// One piece in so many is something else.
+    /// Corrupts one in `n` chunks.
     Lies(u64),
-    /// Says it has all, and has it not.
+    /// Advertises every chunk, even absent chunks.
     Boasts,
-    /// Takes requests and sends nothing, nor says what it holds, from a time on.
+    /// Ignores requests and queries from the given time on.
     Silent(u64),
 }
 
-/// What a peer asked for, and how much of it was sent.
+/// A client's queued requests: file, chunk and bytes already sent.
 type Line = BTreeMap<Class, VecDeque<(File, u32, u32)>>;
 
 struct Sending {
@@ -44,18 +44,18 @@ struct Sending {
 
 pub(super) struct Node {
     pub(super) swarm: Swarm,
-    /// Here, and here after a crash.
+    /// The stored chunks. Only `durable` survives a crash.
     pub(super) store: BTreeMap<File, Pieces>,
     durable: BTreeMap<File, Pieces>,
-    /// Files that it wants.
+    /// The files to download.
     pub(super) wants: BTreeSet<File>,
     pub(super) manner: Manner,
-    /// Bytes a millisecond.
+    /// Bandwidth in bytes per millisecond.
     pub(super) up: u64,
     pub(super) down: u64,
-    /// Microseconds until it begins to send what it was asked for.
+    /// Delay before serving a request, in microseconds.
     pub(super) thinks: u64,
-    /// One piece in so many is not taken by its own disk.
+    /// One in `n` chunk writes fails. Zero disables failures.
     pub(super) disk_fails: u64,
     alive: bool,
     life: u32,
@@ -63,26 +63,26 @@ pub(super) struct Node {
     sending: Option<Sending>,
     last_client: usize,
     down_free: u64,
-    /// What it asked for and has not got: of whom.
+    /// The peers with an outstanding request, per chunk.
     asked: BTreeMap<(File, u32), BTreeSet<usize>>,
     readers: BTreeMap<Reader, (u64, File, u32)>,
     pub(super) seen: Seen,
 }
 
-/// What is counted of a node.
+/// Counters for a simulated node.
 #[derive(Debug, Default, Clone)]
 pub(super) struct Seen {
-    /// Bytes that arrived, also of pieces that never did as a whole.
+    /// Bytes received, including partial chunks.
     pub(super) received: u64,
-    /// Bytes that were sent to others.
+    /// Bytes sent.
     pub(super) sent: u64,
-    /// Whole pieces that were there already.
+    /// Bytes of duplicate chunks.
     pub(super) twice: u64,
     pub(super) asks: u64,
     pub(super) cancels: u64,
-    /// Ends of connections, its own crashes too.
+    /// Disconnections, including by the node's own crashes.
     pub(super) cuts: u64,
-    /// Bytes that a crash lost.
+    /// Bytes lost in crashes.
     pub(super) lost: u64,
     pub(super) lies: u64,
     pub(super) disk_faults: u64,
@@ -107,7 +107,7 @@ enum What {
     Bytes(u32),
     Piece(File, u32, bool, u32),
     Refused(File, u32),
-    /// From the plan.
+    /// The remaining variants are scheduled by the test.
     Cut,
     Link,
     Crash,
@@ -121,7 +121,7 @@ struct Event {
     order: u64,
     to: usize,
     from: usize,
-    /// Over which connection, or in which life.
+    /// The connection number or the node's incarnation, for discarding stale events.
     conn: u32,
     what: What,
 }
@@ -129,7 +129,7 @@ struct Event {
 pub(super) struct World {
     pub(super) nodes: Vec<Node>,
     pub(super) files: BTreeMap<File, Arc<[u32]>>,
-    /// Microseconds one way.
+    /// One-way latency in microseconds.
     pub(super) latency: u64,
     pub(super) chance: Chance,
     conns: BTreeMap<(usize, usize), (u32, bool)>,
@@ -168,14 +168,14 @@ impl World {
         }
     }
 
-    /// A file of pieces of these lengths.
+    /// Adds a file with the given chunk lengths.
     pub(super) fn file(&mut self, lens: Vec<u32>) -> File {
         let n = self.files.len() as u64;
         self.files.insert(n, lens.into());
         n
     }
 
-    /// A node with so many bytes a millisecond up and down.
+    /// Adds a node with the given bandwidths, in bytes per millisecond.
     pub(super) fn node(&mut self, up: u64, down: u64) -> usize {
         let n = self.nodes.len();
         let seed = self.chance.below(u64::MAX);
@@ -245,7 +245,7 @@ impl World {
         self.push(at, n, n, 0, What::Start);
     }
 
-    /// A reader waits from then on for pieces, and will want some more after them.
+    /// Schedules a reader for a chunk range, with `ahead` chunks of read-ahead.
     pub(super) fn need_at(
         &mut self,
         at: u64,
@@ -265,7 +265,7 @@ impl World {
         );
     }
 
-    /// Starts all nodes and links them all.
+    /// Starts and connects every node.
     pub(super) fn begin(&mut self) {
         for n in 0..self.nodes.len() {
             self.start(n);
@@ -446,7 +446,7 @@ impl World {
                 }
                 let is_it = |s: &Sending| (s.client, s.file, s.piece) == (from, file, piece);
                 if self.nodes[n].sending.as_ref().is_some_and(is_it) {
-                    // Its quantum still ends, and finds the next.
+                    // The pending `Quantum` event starts the next upload.
                     self.nodes[n].sending = None;
                 }
             }
@@ -554,7 +554,7 @@ impl World {
         );
     }
 
-    /// A node wants of a file what its readers wait for, and no more.
+    /// Opens a file for readers only, without a background download.
     pub(super) fn reads_only(&mut self, n: usize, file: File) {
         let lens = self.files[&file].clone();
         let lacking = Pieces::all(u32::try_from(lens.len()).unwrap());
@@ -571,7 +571,7 @@ impl World {
         );
     }
 
-    /// Whether all nodes that are alive have all that they want.
+    /// Returns whether every running node has its wanted files.
     pub(super) fn is_quiet(&self) -> bool {
         self.nodes.iter().filter(|n| n.alive).all(|n| {
             let has = |f: &File| n.store.get(f).is_some_and(Pieces::is_all);
@@ -579,7 +579,8 @@ impl World {
         })
     }
 
-    /// Lets time pass until all is there, or for so long at most. Says whether it is.
+    /// Runs until the downloads complete or until time `until`. Returns whether the downloads
+    /// completed.
     pub(super) fn run(&mut self, until: u64) -> bool {
         while let Some(Reverse(e)) = self.events.pop() {
             if e.at > until {

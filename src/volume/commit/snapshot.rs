@@ -16,15 +16,15 @@ use crate::volume::Volume;
 use crate::volume::inode::{Data, Ino, Inode};
 use crate::volume::live::{Live, Pending};
 
-/// Which dirty inodes are fit for a commit now.
+/// Returns the dirty inodes that can be committed now.
 fn ready(volume: &Volume, live: &Live, what: Reach) -> BTreeSet<Ino> {
     let (all, len_max) = (what == Reach::All, volume.file_bytes_max());
     let now = clock::now_ms();
     let mut ids = HashSet::new();
     let fit = |ino: &Ino| {
         let i = live.inodes.get(ino)?;
-        // A pending change has bytes of the file: those that programs wrote by themselves meanwhile
-        // go into the commit after it.
+        // A pending change already sets the file's content. Passthrough writes made since go into
+        // the following commit.
         let next = i.is_shared() && live.rewritten.contains(&i.id());
         let is_read = what != Reach::Read || volume.to_be_read(i).is_none();
         if next || i.data.len() > len_max || !is_read {
@@ -35,16 +35,19 @@ fn ready(volume: &Volume, live: &Live, what: Reach) -> BTreeSet<Ino> {
     live.dirty
         .iter()
         .filter_map(fit)
-        // One version of a file in one commit: a dot names one operation on an id.
+        // A commit holds at most one version per file, because a dot identifies a single operation
+        // on an id.
         .filter(|ino| live.inodes.get(ino).is_some_and(|i| ids.insert(i.id())))
         .collect()
 }
 
-/// Splits the pending changes: those of files still being written stay.
+/// Removes and returns the pending changes, except for changes to held files. Also returns the
+/// numbers of the journal entries held back.
 fn split(live: &mut Live, held: &mut BTreeSet<FileId>) -> (Vec<Change>, BTreeSet<u64>) {
     let is_field = |c: &Change| matches!(c, Change::Field { .. });
     let mut entries: BTreeSet<u64> = BTreeSet::new();
-    // What came in one entry stays together, whichever of its files waits, and so on.
+    // A journal entry is atomic: holding back a file holds back every file in the same entry,
+    // transitively.
     let mut known = 0;
     while !held.is_empty() && known != held.len() + entries.len() {
         known = held.len() + entries.len();
@@ -54,7 +57,7 @@ fn split(live: &mut Live, held: &mut BTreeSet<FileId>) -> (Vec<Change>, BTreeSet
             if p.change.id().is_some_and(|id| held.contains(&id)) && !is_field(&p.change) {
                 entries.insert(p.entry);
             }
-            // Another name of a file waits with it.
+            // A new hard link is held back with the target file.
             if let Change::Born { kind, .. } = &p.change
                 && kind.target().is_some_and(|file| held.contains(&file))
             {
@@ -76,7 +79,7 @@ fn split(live: &mut Live, held: &mut BTreeSet<FileId>) -> (Vec<Change>, BTreeSet
     (go.into_iter().map(|p| p.change).collect(), held_entries)
 }
 
-/// The records of a file's other names: what was done to them waits with it.
+/// Returns the ids of a file's hard-link records, whose changes are held back with the file.
 fn links_of(live: &Live, file: FileId) -> Vec<FileId> {
     let ino = live.by_id.get(&file);
     let Some(i) = ino.and_then(|ino| live.inodes.get(ino)) else {
@@ -86,7 +89,7 @@ fn links_of(live: &Live, file: FileId) -> Vec<FileId> {
     i.shown.link.iter().chain(others).map(|l| l.id).collect()
 }
 
-/// Snapshots what is fit for a commit.
+/// Takes a snapshot of the changes that are ready to commit.
 pub(in crate::volume) fn take(volume: &Volume, live: &mut Live, what: Reach) -> Batch {
     let ready = ready(volume, live, what);
     let mut held = files_held_back(live, &ready);
@@ -126,8 +129,8 @@ fn files_held_back(live: &Live, ready: &BTreeSet<Ino>) -> BTreeSet<FileId> {
         .filter_map(|i| live.inodes.get(i).map(Inode::id))
         .collect();
     let waits = live.dirty.iter().filter(|i| !ready.contains(*i));
-    // What programs write by themselves to a file that others have bytes for goes into the commit
-    // after theirs, which does not wait for it.
+    // If the commit already has content for a file, passthrough writes to the file go into the next
+    // commit and do not hold the file back.
     let is_next = |id: FileId| ids.contains(&id) || live.rewritten.contains(&id);
     waits
         .filter_map(|i| live.inodes.get(i))
@@ -147,7 +150,7 @@ fn take_content(
 ) {
     let fresh = live.mint();
     if live.inodes.get(&ino).is_some_and(|i| i.is_shared()) {
-        // What programs wrote since it was read goes into the commit after this one.
+        // Passthrough writes made after the prehash go into the next commit.
         live.observe(ino);
     }
     let Some(i) = live.inodes.get_mut(&ino) else {
@@ -165,15 +168,15 @@ fn take_content(
     let mut look = None;
     if let Data::Spilled(s) = &i.data {
         let is_idle = i.writers == 0 && volume.is_for_container(i.kind, &i.data);
-        // If somebody has it in hand it is read like others.
+        // A file in use cannot be frozen, and is chunked into packs instead.
         if !(is_idle && s.seal()) {
             look = s.take_look();
         }
     }
     let is_copy = !i.born && i.shown.role != Role::Main && i.shown.link.is_empty();
-    // Errors come again when it is written.
+    // An error here recurs, and is reported, when the batch is written.
     let apart = is_copy && intent::goes_apart(sight, &i.shown).unwrap_or(false);
-    // It goes by the copy's name from then on, if it is there still.
+    // If the conflict copy is still shown, the copy's name becomes the file's real name.
     let is_there = || {
         let now = shown::lookup(sight.src, sight.state, &i.shown.parents, &i.shown.name);
         now.is_ok_and(|now| now.is_some_and(|n| n.versions == i.shown.versions))
@@ -234,7 +237,7 @@ fn show_new_version(inode: &mut Inode, dot: Dot, keeps_name: bool, new_id: Optio
 
 /// Marks the inodes whose names or attributes are in the batch as being committed.
 fn take_touched_inodes(live: &mut Live, batch: &Batch) {
-    // Files that wait keep standing for the commit to come.
+    // Held files keep placeholder dots until a later commit.
     let touched: Vec<Ino> = live.touched.iter().copied().collect();
     let (stay, go): (HashSet<Ino>, HashSet<Ino>) = touched.into_iter().partition(|i| {
         live.inodes

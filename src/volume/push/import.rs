@@ -114,7 +114,7 @@ impl BranchUpdate {
         let meant = stock::meant(src, pushed)?;
         for path in meant.refused {
             let path = String::from_utf8_lossy(&path).into_owned();
-            tracing::warn!(path, "a pushed name cannot be shown; git keeps it");
+            tracing::warn!(path, "a pushed path cannot be shown in mounts and exists only in git");
         }
         Ok(retarget(src, &self.base.state, &view.state, meant.changes)?)
     }

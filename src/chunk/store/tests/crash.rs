@@ -1,7 +1,7 @@
-//! Loss of power: at each change of the disk, what is left of those that were not synced.
+//! Simulates a power loss after every disk operation.
 //!
-//! A file keeps its bytes as of its last sync, a directory its names as of its last sync. Of
-//! the rest nothing may be left, all, or any part.
+//! File content and directory entries survive as of the last sync. Any subset of the unsynced
+//! operations may survive.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -96,7 +96,7 @@ impl Power {
         }
     }
 
-    /// Writes out what is left: of names and of bytes as `chance` says.
+    /// Writes a post-crash image to `to`. `chance` selects the surviving unsynced operations.
     fn leave(&self, base: &Path, to: &Path, chance: &mut dyn FnMut(bool) -> bool) {
         for sub in ["packs", "containers", "lost"] {
             fs::create_dir(to.join(sub)).unwrap();
@@ -122,13 +122,13 @@ impl Power {
 
 #[derive(Debug, Default, Clone)]
 struct Promise {
-    /// Chunks that are there whatever happens.
+    /// Chunks guaranteed to survive.
     chunks: BTreeSet<u64>,
-    /// Files that are complete containers.
+    /// Files guaranteed to be complete containers.
     files: BTreeSet<Vec<u64>>,
 }
 
-/// A life, and from which change on what is promised.
+/// Runs a workload. Returns the disk operations and the durability guarantees by operation index.
 fn live(dir: &Path) -> (Vec<Op>, Vec<(usize, Promise)>) {
     let mut log: Vec<(usize, Promise)> = Vec::new();
     let mut p = Promise::default();
@@ -155,7 +155,7 @@ fn live(dir: &Path) -> (Vec<Op>, Vec<(usize, Promise)>) {
     p.chunks.extend((0..14).chain([20, 21]));
     p.files.insert(vec![20, 21, 1]);
     say(&p);
-    // Killed, and opened again, with something that was not flushed.
+    // Crash and reopen with an unflushed chunk.
     c.put(&chunk(14).0, &chunk(14).1).unwrap();
     drop(c);
     c = open(dir);
@@ -187,7 +187,7 @@ fn live(dir: &Path) -> (Vec<Op>, Vec<(usize, Promise)>) {
     c.flush().unwrap();
     p.chunks.insert(3);
     say(&p);
-    // One that is being filled, and comes as a whole: what packs have of it goes there.
+    // Adopt a file over a partial container. The container supersedes the packed copies.
     let (third, _) = file_of(&[10, 24, 25]);
     c.begin(third.sha256, &third.pieces).unwrap();
     c.fill(&third.sha256, 1, &chunk(24).1).unwrap();
@@ -199,7 +199,8 @@ fn live(dir: &Path) -> (Vec<Op>, Vec<(usize, Promise)>) {
     p.files.insert(vec![10, 24, 25]);
     say(&p);
     c.reclaim().unwrap();
-    // Another file of a name, with what packs had, and the file that the name is of.
+    // A container with a false hash absorbs a packed chunk, then the real file replaces the
+    // container.
     let (named, _) = file_of(&[26, 27]);
     let (other, _) = file_of(&[13, 28]);
     c.begin(named.sha256, &other.pieces).unwrap();
@@ -232,7 +233,7 @@ fn check(dir: &Path, p: &Promise, what: &str) {
         vec![26, 27],
     ] {
         let (survey, bytes) = file_of(&ns);
-        // By its name alone it may be the other one.
+        // A lookup by SHA-256 alone could return the false container.
         let head = manifest::name(&survey);
         let got = c.container_of(&survey.sha256, &head).unwrap();
         let is_complete = got.is_some_and(|(file, is_complete)| {
@@ -245,7 +246,7 @@ fn check(dir: &Path, p: &Promise, what: &str) {
         });
         assert!(is_complete || !p.files.contains(&ns), "{what}: {ns:?}");
     }
-    // It takes what comes, whatever it thinks it has.
+    // Every chunk can be stored and read after recovery.
     for n in 0..29 {
         c.put(&chunk(n).0, &chunk(n).1).unwrap();
     }

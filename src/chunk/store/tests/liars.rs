@@ -1,8 +1,8 @@
-//! Containers that are called by one file's SHA-256 and have the pieces of another.
+//! Tests containers stored under the SHA-256 of different content.
 
 use super::*;
 
-/// A container of these chunks, by the name of a file that they are not.
+/// Fills a container with the chunks `ns` under the false hash `name`.
 fn lie(c: &Chunks, name: &Sha256, ns: &[u64]) {
     let (other, _) = file_of(ns);
     c.begin(*name, &other.pieces).unwrap();
@@ -37,7 +37,7 @@ fn what_a_container_of_others_took_from_packs_does_not_go_with_it() {
     check(&open(dir.path()));
 }
 
-/// It was sent, and nobody sends it again.
+/// Silently ignoring the chunk would lose data, because the peer does not resend.
 #[test]
 fn a_piece_is_not_taken_for_another_that_is_in_its_place() {
     let dir = folder();

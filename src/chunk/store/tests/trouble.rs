@@ -1,9 +1,9 @@
-//! What went wrong once: each of these failed before it was mended.
+//! Regression tests for the chunk store.
 
 use super::tape::{self, Op};
 use super::*;
 
-/// Files below a directory that this process has open.
+/// Counts the process's open files below `dir`.
 fn open_files(dir: &Path) -> usize {
     let all = fs::read_dir("/proc/self/fd").unwrap();
     let paths = all.filter_map(|e| fs::read_link(e.ok()?.path()).ok());
@@ -137,7 +137,7 @@ fn zeros_that_are_filled_in_stay_a_hole() {
     let (file, is_complete) = c.container(&sha256).unwrap().unwrap();
     assert!(is_complete);
     assert!(file.metadata().unwrap().blocks() * 512 < 100_000);
-    // Where something else was, too.
+    // Filling zeros also overwrites damaged data.
     let path = container::data_path(dir.path(), &sha256);
     disk::open(&path)
         .unwrap()

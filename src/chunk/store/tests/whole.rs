@@ -1,4 +1,4 @@
-//! Files put together, read in part, taken over or found to be here; and which there are.
+//! Tests file assembly, range reads, adoption and container listing.
 
 use std::time::{Duration, SystemTime};
 
@@ -19,7 +19,7 @@ fn places(s: &Survey) -> Vec<Place> {
     (0u32..).zip(&s.pieces).map(place).collect()
 }
 
-/// A file of chunks that are in packs, in a container, and zeros.
+/// Builds a file from packed chunks, container chunks and zeros.
 fn spread(c: &Chunks) -> (Survey, Vec<u8>) {
     let (mut s, mut bytes) = file_of(&[1, 2, 3, 4]);
     let zeros = vec![0; PIECE_BYTES_MAX as usize];
@@ -54,20 +54,20 @@ fn a_file_is_put_together_from_wherever_its_chunks_are() {
     io::Read::read_to_end(&mut to, &mut got).unwrap();
     assert!(got == bytes);
     assert!(to.metadata().unwrap().blocks() * 512 < 100_000, "a hole");
-    // One is not here.
+    // A missing chunk.
     c.remove(&[chunk(4).0]).unwrap();
     assert_eq!(c.lacks(&s.pieces, 9), [4]);
     assert!(c.lacks(&s.pieces, 0).is_empty());
     let got = c.copy_out(&s.pieces, &to);
     assert!(matches!(got, Err(ChunkError::Lacking(id)) if id == chunk(4).0));
-    // One that is here is said to have another length.
+    // A stored chunk requested with the wrong length.
     let wrong = Piece {
         id: chunk(1).0,
         len: 7,
     };
     let got = c.copy_piece(&wrong, 0, &to);
     assert!(matches!(got, Err(ChunkError::Mismatch(id)) if id == chunk(1).0));
-    // One is damaged.
+    // A damaged chunk.
     let (two, _) = file_of(&[2, 3]);
     flip(&container::data_path(dir.path(), &two.sha256), 5);
     let got = c.copy_piece(&two.pieces[0], 0, &to);
@@ -95,12 +95,12 @@ fn a_part_is_read_from_the_pieces_that_have_it() {
         let at = usize::try_from(from).unwrap();
         let end = (at + len).min(bytes.len());
         assert!(got == bytes[at..end], "{len} from {from}");
-        // Those that are behind are not needed, nor those before.
+        // Chunks outside the range are not needed.
         let first = all.iter().position(|p| p.end() > from);
         let some: Vec<_> = all[first.unwrap_or(all.len())..].to_vec();
         assert!(c.range(&some, from, len).unwrap() == got);
     }
-    // As far as they reach.
+    // The read ends where the given chunks end.
     assert_eq!(c.range(&all[1..2], mb + 5, 9999).unwrap(), chunk(1).1[5..]);
     assert!(c.range(&all[2..], mb + 5, 9999).unwrap().is_empty());
     c.remove(&[chunk(4).0]).unwrap();
@@ -127,7 +127,7 @@ fn a_file_whose_chunks_are_here_is_removed_or_kept_as_the_caller_says() {
     c.put(&chunk(3).0, &chunk(3).1).unwrap();
     assert_eq!(give(false), Adopted::Here);
     assert!(c.container(&survey.sha256).unwrap().is_none());
-    // What it rests on is durable.
+    // The chunks standing in for the deleted file are durable.
     let again = open(dir.path());
     assert_eq!(again.read(&chunk(3).0).unwrap(), Some(chunk(3).1));
     c.remove(&[chunk(3).0]).unwrap();

@@ -4,7 +4,7 @@ use super::{shows, start};
 use crate::merge::project::mode_of;
 use crate::record::model::Kind;
 
-/// A link and a file at one name: W has it, and each stays what it is.
+/// The later entry wins the name, and the entries keep the original types.
 #[test]
 fn a_symbolic_link_and_a_file() {
     for (ta, tb) in [(2, 3), (3, 2)] {
@@ -18,7 +18,7 @@ fn a_symbolic_link_and_a_file() {
     }
 }
 
-/// A link and a file of the same bytes are two versions: the kind is part of what they are.
+/// The file type is part of a version's identity.
 #[test]
 fn a_symbolic_link_and_a_file_of_equal_bytes() {
     let (mut w, o) = start(&["+/o=O"]);
@@ -28,7 +28,7 @@ fn a_symbolic_link_and_a_file_of_equal_bytes() {
     shows(&mut w, &[a, b], &expected);
 }
 
-/// Two links of one name to different targets: as two files. Targets are never merged as text.
+/// Symlink targets are never merged as text.
 #[test]
 fn a_symbolic_link_and_a_symbolic_link() {
     let (mut w, o) = start(&["+/o=O"]);
@@ -40,7 +40,6 @@ fn a_symbolic_link_and_a_symbolic_link() {
     shows(&mut w, &[b, c], &["/o = O", "/x -> b"]);
 }
 
-/// A file is replaced by a link while it is edited: both stay, the link a link.
 #[test]
 fn a_file_edited_and_replaced_by_a_symbolic_link() {
     let (mut w, o) = start(&["+/x=O"]);
@@ -51,7 +50,7 @@ fn a_file_edited_and_replaced_by_a_symbolic_link() {
     shows(&mut w, &[a, b], &expected);
 }
 
-/// Modes never conflict, and an edit here and a `chmod` there are both kept.
+/// Modes never conflict and merge independently of content.
 #[test]
 fn modes() {
     // 644 is the mode that the file has already, so setting it is no change.
@@ -73,7 +72,6 @@ fn modes() {
     }
 }
 
-/// A `chmod` does not keep what somebody deleted.
 #[test]
 fn a_mode_and_a_delete() {
     let (mut w, o) = start(&["+/x=O", "^/d"]);
@@ -87,8 +85,7 @@ fn a_mode_and_a_delete() {
     shows(&mut w, &[a, b], &[]);
 }
 
-/// Each attribute on its own, the later value; one that was taken away stays away. The values
-/// that lost are in history alone.
+/// The later value or removal wins per attribute. Losing values remain only in history.
 #[test]
 fn extended_attributes_and_times() {
     let (mut w, o) = start(&["+/x=O"]);
@@ -115,7 +112,7 @@ fn extended_attributes_and_times() {
     let all: Vec<String> = all.map(|pair| pair.join("=")).collect();
     assert_eq!(all, ["user.a=A", "user.b=B", "user.both=B", "user.kept=1"]);
     assert_eq!((shown.mtime, shown.mode), (5, 0o600));
-    // Taken away and set anew: the later one, either way round.
+    // Concurrent removal and update: the later operation wins.
     let d = w.act(4, &[o], 3, &["!/x:user.gone=2"]);
     let e = w.act(5, &[o], 6, &["!/x:user.gone=3"]);
     let gone = |w: &super::World, heads: &[usize]| {
@@ -126,7 +123,6 @@ fn extended_attributes_and_times() {
     assert_eq!(gone(&w, &[b, e]), Some(b"3".to_vec()));
 }
 
-/// Files that are two versions of one name have their own modes.
 #[test]
 fn a_create_and_a_create_with_modes() {
     let (mut w, o) = start(&["+/o=O"]);

@@ -1,4 +1,4 @@
-//! Bytes: edits, creates and deletes of one file.
+//! Concurrent edits, creates and deletes of a file.
 
 use super::{listing, shows, start};
 use crate::base::id::Oid;
@@ -10,19 +10,18 @@ use crate::store::objects::{Memory, Object, ObjectError, ObjectKind, Objects};
 use std::collections::BTreeSet;
 use std::sync::Mutex;
 
-/// Equal bytes are one version, whoever wrote them.
 #[test]
 fn the_same_edit_and_the_same_file_twice() {
     let (mut w, o) = start(&["+/x=O", "+/y=O"]);
     let a = w.act(1, &[o], 2, &["=/x=v", "+/new=n", "!/y:mode=755"]);
     let b = w.act(2, &[o], 3, &["=/x=v", "+/new=n", "!/y:mode=755"]);
     shows(&mut w, &[a, b], &["/new = n", "/x = v", "/y = O"]);
-    // An edit of the one entry ends both versions of it.
+    // An edit of the entry replaces the two identical versions.
     let c = w.act(3, &[a, b], 4, &["=/x=v2", "=/new=n2"]);
     shows(&mut w, &[c, a, b], &["/new = n2", "/x = v2", "/y = O"]);
 }
 
-/// W has the name. The other is beside it, under a name that follows from its bytes.
+/// The earlier edit becomes a conflict copy with a content-derived name.
 #[test]
 fn an_edit_and_an_edit() {
     for (ta, tb) in [(2, 3), (3, 2), (2, 2)] {
@@ -31,13 +30,12 @@ fn an_edit_and_an_edit() {
         let b = w.act(2, &[o], tb, &["=/x.txt=B"]);
         let later_a = ["/x.conflict-1f7a7b45.txt = B, copy of x.txt", "/x.txt = A"];
         let later_b = ["/x.conflict-f6787c85.txt = A, copy of x.txt", "/x.txt = B"];
-        // Of one time: the larger branch.
+        // On equal times the larger branch id wins.
         let expected = if ta > tb { later_a } else { later_b };
         shows(&mut w, &[a, b], &expected);
     }
 }
 
-/// Each loser has a copy of its own; equal losers have one.
 #[test]
 fn four_edits_of_three_kinds() {
     let (mut w, o) = start(&["+/x=O"]);
@@ -56,14 +54,13 @@ fn four_edits_of_three_kinds() {
     );
 }
 
-/// Edits of different lines are one text.
 #[test]
 fn an_edit_and_an_edit_elsewhere_in_the_file() {
     let (mut w, o) = start(&["+/x=1\n2\n3\n4\n5\n"]);
     let a = w.act(1, &[o], 2, &["=/x=1a\n2\n3\n4\n5\n"]);
     let b = w.act(2, &[o], 3, &["=/x=1\n2\n3\n4\n5b\n"]);
     shows(&mut w, &[a, b], &["/x = 1a\n2\n3\n4\n5b\n"]);
-    // A third one that conflicts with one of them undoes the merge: all are there.
+    // A third, conflicting edit undoes the merge and makes the three versions visible.
     let c = w.act(3, &[o], 4, &["=/x=1c\n2\n3\n4\n5\n"]);
     let three = [
         "/x = 1c\n2\n3\n4\n5\n",
@@ -71,12 +68,11 @@ fn an_edit_and_an_edit_elsewhere_in_the_file() {
         "/x.conflict-e6ba6299 = 1a\n2\n3\n4\n5\n, copy of x",
     ];
     shows(&mut w, &[a, b, c], &three);
-    // A write over the merged text ends both, also for who has only one of them.
+    // Overwriting the merged text replaces the two source versions.
     let d = w.act(1, &[a, b], 5, &["=/x=done\n"]);
     shows(&mut w, &[a, d], &["/x = done\n"]);
 }
 
-/// Two files of one name: as two edits.
 #[test]
 fn a_create_and_a_create() {
     for (ta, tb) in [(2, 3), (3, 2)] {
@@ -89,7 +85,7 @@ fn a_create_and_a_create() {
     }
 }
 
-/// Two new texts have no base, so they are never merged, whatever their lines.
+/// New files have no merge base.
 #[test]
 fn a_create_and_a_create_of_texts_that_would_merge() {
     let (mut w, o) = start(&["+/other=O"]);
@@ -106,7 +102,7 @@ fn a_create_and_a_create_of_texts_that_would_merge() {
     );
 }
 
-/// An edit wins over a delete, however late the delete is.
+/// The edit wins even if the delete is later.
 #[test]
 fn a_delete_and_an_edit() {
     for (ta, tb) in [(2, 3), (3, 2)] {
@@ -114,14 +110,12 @@ fn a_delete_and_an_edit() {
         let a = w.act(1, &[o], ta, &["-/x"]);
         let b = w.act(2, &[o], tb, &["=/x=B"]);
         shows(&mut w, &[a, b], &["/x = B"]);
-        // Whoever saw the edit can delete it.
+        // A delete made after seeing the edit succeeds.
         let c = w.act(1, &[a, b], 4, &["-/x"]);
         shows(&mut w, &[c, b], &[]);
     }
 }
 
-/// A delete ends the version that its author saw: what somebody wrote on top of that one stays,
-/// what he did not touch goes.
 #[test]
 fn a_delete_of_one_edit_and_another_edit() {
     let (mut w, o) = start(&["+/x=O", "+/y=O"]);
@@ -131,22 +125,20 @@ fn a_delete_of_one_edit_and_another_edit() {
     shows(&mut w, &[b, c], &["/x = B"]);
 }
 
-/// Gone.
 #[test]
 fn a_delete_and_a_delete() {
     let (mut w, o) = start(&["+/x=O", "+/y=O"]);
     let a = w.act(1, &[o], 2, &["-/x"]);
     let b = w.act(2, &[o], 3, &["-/x"]);
     shows(&mut w, &[a, b], &["/y = O"]);
-    // Who made it anew made it.
+    // A re-created file survives the concurrent delete.
     let c = w.act(1, &[a], 4, &["+/x=O"]);
     shows(&mut w, &[c, b], &["/x = O", "/y = O"]);
 }
 
-/// Who never heard of a file does not bring it back, in whatever company.
 #[test]
 fn a_delete_and_somebody_who_never_heard_of_the_file() {
-    // The times only make for other ids of the commits, so for other orders of the heads.
+    // Varying the time changes the commit ids and thus the order of the heads.
     for time in 3..15 {
         let (mut w, o) = start(&["+/o=O"]);
         let made = w.act(1, &[o], 2, &["+/x=X"]);
@@ -158,7 +150,7 @@ fn a_delete_and_somebody_who_never_heard_of_the_file() {
     }
 }
 
-/// As two edits of one line: what is at the end is one place. With `merge=union` both.
+/// Appends touch the same position, like two edits of the same line.
 #[test]
 fn an_append_and_an_append() {
     let (mut w, o) = start(&["+/x=1\n"]);
@@ -174,7 +166,7 @@ fn an_append_and_an_append() {
     shows(&mut w, &[a, b, c], &expected);
 }
 
-/// A version is the whole file: nobody gets the head of one and the tail of the other.
+/// A version covers the whole file, so byte ranges of different versions never mix.
 #[test]
 fn a_write_and_a_truncation() {
     for (ta, tb) in [(2, 3), (3, 2)] {
@@ -194,14 +186,14 @@ fn a_write_and_a_truncation() {
         let empty = ["/x = ", "/x.conflict-e6241b38 = 01234, copy of x"];
         shows(&mut w, &[a, c], &empty);
     }
-    // Of a text, the lines at its end are lines like all others.
+    // Truncating a text at a line boundary is an ordinary line edit.
     let (mut w, o) = start(&["+/x=1\n2\n3\n4\n5\n"]);
     let a = w.act(1, &[o], 2, &["=/x=1\n2\n3\n"]);
     let b = w.act(2, &[o], 3, &["=/x=1b\n2\n3\n4\n5\n"]);
     shows(&mut w, &[a, b], &["/x = 1b\n2\n3\n"]);
 }
 
-/// Each of two merged the same two edits in his way: both ways stay, the edits are gone.
+/// Two nodes resolve the same conflict differently. The resolutions replace the original edits.
 #[test]
 fn two_who_settle_the_same_two_edits_apart() {
     let (mut w, o) = start(&["+/x=O"]);
@@ -212,16 +204,15 @@ fn two_who_settle_the_same_two_edits_apart() {
     let d = w.act(4, &[a, b], 5, &["=/x=D", &format!("-{copy}")]);
     let expected = ["/x = D", "/x.conflict-136d02c9 = C, copy of x"];
     shows(&mut w, &[c, d], &expected);
-    // One settled for what the copy had, the other only took the copy away: that is C's choice.
+    // Choosing the copy wins over merely deleting the copy.
     let c = w.act(3, &[a, b], 4, &[&format!("{copy}>/x")]);
     let d = w.act(4, &[a, b], 5, &[&format!("-{copy}")]);
     shows(&mut w, &[c, d], &["/x = A"]);
-    // The same choice twice is one.
+    // Identical resolutions do not conflict.
     let d = w.act(4, &[a, b], 5, &[&format!("{copy}>/x")]);
     shows(&mut w, &[c, d], &["/x = A"]);
 }
 
-/// Texts that were merged and edited apart again: the base is what both merged.
 #[test]
 fn edits_on_both_merges_of_two_edits() {
     let (mut w, o) = start(&["+/x=1\n2\n3\n4\n5\n6\n7\n"]);
@@ -230,15 +221,15 @@ fn edits_on_both_merges_of_two_edits() {
     let c = w.act(3, &[a, b], 4, &["=/x=1a\n2\n3c\n4\n5\n6\n7b\n"]);
     let d = w.act(4, &[b, a], 5, &["=/x=1a\n2\n3\n4\n5d\n6\n7b\n"]);
     shows(&mut w, &[c, d], &["/x = 1a\n2\n3c\n4\n5d\n6\n7b\n"]);
-    // One of them took the first edit back: it stays taken back.
+    // A revert of the first edit is preserved.
     let e = w.act(3, &[a, b], 6, &["=/x=1\n2\n3\n4\n5\n6\n7b\n"]);
     shows(&mut w, &[e, d], &["/x = 1\n2\n3\n4\n5d\n6\n7b\n"]);
-    // Edited at the merge, and on one of the edits alone.
+    // An edit based on the merge, and an edit based on a single side.
     let f = w.act(1, &[a], 7, &["=/x=1a\n2\n3f\n4\n5\n6\n7\n"]);
     shows(&mut w, &[f, d], &["/x = 1a\n2\n3f\n4\n5d\n6\n7b\n"]);
 }
 
-/// Objects without one of them, and with a note of what was asked for.
+/// An object store hiding a chosen object and logging reads.
 struct Without<'a> {
     objs: &'a Memory,
     lacks: Option<Oid>,
@@ -262,8 +253,7 @@ impl Objects for Without<'_> {
     }
 }
 
-/// While anything is missing that the outcome hangs on, there is no new view: never another
-/// one, never the loser in the winner's place, nor a name that cannot be read.
+/// A missing input must fail the merge instead of producing a different or unreadable view.
 #[test]
 fn bytes_that_are_not_here_yet() {
     let attributes = "+/.gitattributes=t merge=union\n";

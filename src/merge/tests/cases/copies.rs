@@ -1,9 +1,9 @@
-//! Conflict copies: what is done with them, and copies of copies.
+//! Operations on conflict copies, and copies of copies.
 
 use super::{id, shows, start};
 use crate::merge::tests::world::World;
 
-/// `/x.txt` with B, and A beside it.
+/// Builds a conflict: `/x.txt` holds B, and a conflict copy holds A.
 fn two() -> (World, [usize; 2], &'static str) {
     let (mut w, o) = start(&["+/x.txt=O"]);
     let a = w.act(1, &[o], 2, &["=/x.txt=A"]);
@@ -11,7 +11,6 @@ fn two() -> (World, [usize; 2], &'static str) {
     (w, [a, b], "/x.conflict-f6787c85.txt")
 }
 
-/// A copy is an ordinary file to whoever touches it, and everybody has that file then.
 #[test]
 fn a_copy_edited_moved_deleted_or_chosen() {
     let (mut w, both, copy) = two();
@@ -23,16 +22,15 @@ fn a_copy_edited_moved_deleted_or_chosen() {
     shows(&mut w, &[moved], &["/kept = A", "/x.txt = B"]);
     let chosen = w.act(3, &both, 4, &[&format!("{copy}>/x.txt")]);
     shows(&mut w, &[chosen], &["/x.txt = A"]);
-    // An edit of the name leaves the copy where it is.
+    // Editing the main entry leaves the copy in place.
     let written = w.act(3, &both, 4, &["=/x.txt=C"]);
     let left = ["/x.conflict-f6787c85.txt = A, copy of x.txt", "/x.txt = C"];
     shows(&mut w, &[written], &left);
-    // A delete of the name does not lift the copy into it.
+    // Deleting the main entry does not promote the copy.
     let cleared = w.act(3, &both, 4, &["-/x.txt"]);
     shows(&mut w, &[cleared], &left[..1]);
 }
 
-/// Settled by one and edited by another: both are heard.
 #[test]
 fn a_copy_settled_and_a_name_edited() {
     let (mut w, both, copy) = two();
@@ -44,7 +42,6 @@ fn a_copy_settled_and_a_name_edited() {
     shows(&mut w, &[chosen, e], &expected);
 }
 
-/// Two who delete the copy agree, and an edit of it wins over a delete of it.
 #[test]
 fn a_copy_deleted_and_deleted_or_edited() {
     let (mut w, both, copy) = two();
@@ -55,8 +52,7 @@ fn a_copy_deleted_and_deleted_or_edited() {
     shows(&mut w, &[a, c], &[&format!("{copy} = C"), "/x.txt = B"]);
 }
 
-/// Two who edit a copy: the later one has its name; the other is a copy of that with one
-/// suffix, of 16 digits.
+/// The later edit keeps the copy's name. The earlier edit gets a single 16-digit suffix.
 #[test]
 fn a_copy_edited_and_edited() {
     let (mut w, both, copy) = two();
@@ -70,7 +66,6 @@ fn a_copy_edited_and_edited() {
     shows(&mut w, &[a, b], &expected);
 }
 
-/// However often conflicts meet conflicts, names do not grow.
 #[test]
 fn copies_of_copies_of_copies() {
     let (mut w, both, copy) = two();
@@ -111,7 +106,7 @@ fn copies_of_copies_of_copies() {
     );
 }
 
-/// Three rounds of edits without anybody settling: a copy each, all of the one name.
+/// Every round of concurrent edits adds a copy of the original name.
 #[test]
 fn conflicts_that_nobody_settles() {
     let (mut w, both, _) = two();
@@ -140,7 +135,6 @@ fn conflicts_that_nobody_settles() {
     );
 }
 
-/// A file that somebody gave the very name keeps it: the copy gets more digits.
 #[test]
 fn a_file_with_the_name_that_a_copy_would_have() {
     let (mut w, [a, b], copy) = two();
@@ -156,7 +150,6 @@ fn a_file_with_the_name_that_a_copy_would_have() {
     );
 }
 
-/// Bytes that the name has are not shown beside it as well.
 #[test]
 fn a_name_that_gets_the_bytes_of_its_copy() {
     let (mut w, both, _) = two();

@@ -1,8 +1,7 @@
-//! Directories: made, moved and removed while others work in them.
+//! Directory creation, moves and removal, concurrent with work inside the directory.
 
 use super::{id, shows, start};
 
-/// Two directories of one name are one, all the way down.
 #[test]
 fn a_mkdir_and_a_mkdir() {
     let (mut w, o) = start(&["+/o=O"]);
@@ -35,7 +34,7 @@ fn a_mkdir_and_a_mkdir() {
         "/o = O",
     ];
     shows(&mut w, &[a, b], &whole);
-    // A move of it is a move of all, and so is an end.
+    // Moves and deletes apply to every unified directory.
     let c = w.act(3, &[a, b], 6, &["/d>/e"]);
     let moved = whole.map(|l| l.replacen("/d/", "/e/", 1));
     shows(&mut w, &[a, b, c], &moved.each_ref().map(String::as_str));
@@ -43,7 +42,6 @@ fn a_mkdir_and_a_mkdir() {
     shows(&mut w, &[a, b, c], &["/o = O"]);
 }
 
-/// The mode of two directories that became one is the one set last.
 #[test]
 fn a_mkdir_and_a_mkdir_with_modes() {
     let (mut w, o) = start(&["+/o=O"]);
@@ -57,7 +55,7 @@ fn a_mkdir_and_a_mkdir_with_modes() {
     assert_eq!(shown.xattrs[b"user.b".as_slice()], b"B");
 }
 
-/// What somebody made or edited stays, and the directories above it; all else goes.
+/// Created and edited entries survive with the ancestors. The rest of the tree is removed.
 #[test]
 fn a_tree_removed_and_worked_in() {
     let (mut w, o) = start(&["^/d"]);
@@ -78,7 +76,7 @@ fn a_tree_removed_and_worked_in() {
     }
 }
 
-/// A directory keeps the name; the file is beside it, and stays there when the directory goes.
+/// The file becomes a conflict copy and remains a copy after the directory is removed.
 #[test]
 fn a_file_and_a_directory() {
     for (ta, tb) in [(2, 3), (3, 2)] {
@@ -90,14 +88,13 @@ fn a_file_and_a_directory() {
         shows(&mut w, &[a, b], &["/n/", copy, "/n/x = X", "/o = O"]);
         let c = w.act(3, &[a, b], 5, &["-/n"]);
         shows(&mut w, &[c, a, b], &[copy, "/o = O"]);
-        // An edit of the file meanwhile is one of the copy.
+        // A concurrent edit of the file shows up in the copy.
         let d = w.act(1, &[a], 6, &["=/n=A2"]);
         let copy = "/n.conflict-544dbe7e = A2, copy of n";
         shows(&mut w, &[b, d], &["/n/", copy, "/n/x = X", "/o = O"]);
     }
 }
 
-/// A file is replaced by a directory while it is edited: both are there.
 #[test]
 fn a_file_edited_and_replaced_by_a_directory() {
     let (mut w, o) = start(&["+/n=O"]);
@@ -106,7 +103,7 @@ fn a_file_edited_and_replaced_by_a_directory() {
     let b = w.act(2, &[o], 4, &["=/n=B"]);
     let copy = "/n.conflict-1f7a7b45 = B, copy of n";
     shows(&mut w, &[a, b], &["/n/", copy]);
-    // And the other way round: a directory that is worked in, replaced by a file.
+    // The reverse case: a file replaces a directory in use.
     let (mut w, o) = start(&["^/n"]);
     let a = w.act(1, &[o], 2, &["-/n"]);
     let a = w.act(1, &[a], 3, &["+/n=A"]);
@@ -115,7 +112,6 @@ fn a_file_edited_and_replaced_by_a_directory() {
     shows(&mut w, &[a, b], &["/n/", copy, "/n/x = X"]);
 }
 
-/// Of two moves that would put each into the other, the later one is undone.
 #[test]
 fn directories_moved_into_each_other() {
     for (ta, tb) in [(3, 4), (4, 3)] {
@@ -126,7 +122,7 @@ fn directories_moved_into_each_other() {
         let b_stays = ["/b/", "/b/a/", "/b/a/x = 1", "/b/y = 2"];
         let a_stays = ["/a/", "/a/b/", "/a/b/y = 2", "/a/x = 1"];
         shows(&mut w, &[a, b], if ta < tb { &b_stays } else { &a_stays });
-        // Whoever goes on from there keeps what he sees.
+        // A later move must not reactivate the undone move.
         let from = if ta < tb { "/b/a" } else { "/a/b" };
         let c = w.act(3, &[a, b], 5, &[&format!("{from}>/c")]);
         let b_stays = ["/b/", "/b/y = 2", "/c/", "/c/x = 1"];
@@ -139,7 +135,6 @@ fn directories_moved_into_each_other() {
     }
 }
 
-/// The same with three: two of the moves stand.
 #[test]
 fn three_directories_moved_round() {
     let (mut w, o) = start(&["^/a", "^/b", "^/c", "+/o=O"]);
@@ -159,7 +154,7 @@ fn three_directories_moved_round() {
     shows(&mut w, &[a, b, c], &expected);
 }
 
-/// Whoever takes the later move away sees the other one stand.
+/// Reverting the earlier move dissolves the cycle, so the later move takes effect.
 #[test]
 fn a_cycle_of_which_one_move_was_taken_back() {
     let (mut w, o) = start(&["^/a", "^/b"]);
@@ -170,7 +165,6 @@ fn a_cycle_of_which_one_move_was_taken_back() {
     shows(&mut w, &[b, c], &["/a/", "/a/b/"]);
 }
 
-/// What is made in a directory, edited or removed there is so wherever the directory went.
 #[test]
 fn a_directory_moved_and_worked_in() {
     for (ta, tb) in [(3, 4), (4, 3)] {
@@ -184,7 +178,7 @@ fn a_directory_moved_and_worked_in() {
     }
 }
 
-/// A directory moved by two is at W's place, with what both did in it.
+/// The directory keeps the files added on either side.
 #[test]
 fn a_directory_moved_and_moved() {
     for (ta, tb, at) in [(3, 4, "/f"), (4, 3, "/e")] {
@@ -199,7 +193,6 @@ fn a_directory_moved_and_moved() {
     }
 }
 
-/// A directory into which another was moved lives on for that, although it was removed.
 #[test]
 fn a_directory_moved_into_one_that_was_removed() {
     for (ta, tb) in [(3, 4), (4, 3)] {
@@ -211,8 +204,7 @@ fn a_directory_moved_into_one_that_was_removed() {
     }
 }
 
-/// A directory that was moved and one that was made there are one; of two that were moved to
-/// one name also.
+/// Covers a move concurrent with a mkdir, and two moves to the same name.
 #[test]
 fn a_directory_moved_to_where_another_is() {
     let (mut w, o) = start(&["^/d", "^/f"]);

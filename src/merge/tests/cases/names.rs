@@ -1,8 +1,7 @@
-//! Names of files: renames, hard links (more of them in `tests::links`), names that look alike.
+//! Renames, similar names and hard links. See also `tests::links`.
 
 use super::{id, shows, start};
 
-/// An edit follows the file to its new name.
 #[test]
 fn a_rename_and_an_edit() {
     for (ta, tb) in [(2, 3), (3, 2)] {
@@ -14,7 +13,7 @@ fn a_rename_and_an_edit() {
     }
 }
 
-/// A rename is work on the file, so it wins over a delete, as an edit does.
+/// Like an edit, a rename counts as work on the file.
 #[test]
 fn a_rename_and_a_delete() {
     for (ta, tb) in [(2, 3), (3, 2)] {
@@ -25,7 +24,6 @@ fn a_rename_and_a_delete() {
     }
 }
 
-/// A delete, a rename and an edit of one file: the edited file, at its new name.
 #[test]
 fn a_rename_an_edit_and_a_delete() {
     let (mut w, o) = start(&["+/x=O"]);
@@ -35,7 +33,6 @@ fn a_rename_an_edit_and_a_delete() {
     shows(&mut w, &[a, b, c], &["/y = B"]);
 }
 
-/// One file has one place: W's. It is not there twice.
 #[test]
 fn a_rename_and_a_rename_of_one_file() {
     for (ta, tb, expected) in [(2, 3, "/b = O"), (3, 2, "/a = O"), (2, 2, "/b = O")] {
@@ -43,13 +40,12 @@ fn a_rename_and_a_rename_of_one_file() {
         let a = w.act(1, &[o], ta, &["/x>/a"]);
         let b = w.act(2, &[o], tb, &["/x>/b"]);
         shows(&mut w, &[a, b], &[expected]);
-        // Who sees it there can move it again; the other place does not come back.
+        // A further rename does not revive the losing location.
         let c = w.act(3, &[a, b], 4, &[&format!("{}>/c", &expected[..2])]);
         shows(&mut w, &[c, a, b], &["/c = O"]);
     }
 }
 
-/// The same rename twice is one.
 #[test]
 fn the_same_rename_twice() {
     let (mut w, o) = start(&["+/x=O"]);
@@ -58,7 +54,7 @@ fn the_same_rename_twice() {
     shows(&mut w, &[a, b], &["/y = O"]);
 }
 
-/// W has the name, the other is a copy beside it: both files go on.
+/// The later rename wins the name, and the earlier file becomes a conflict copy.
 #[test]
 fn renames_of_two_files_to_one_name() {
     for (ta, tb) in [(2, 3), (3, 2)] {
@@ -69,7 +65,7 @@ fn renames_of_two_files_to_one_name() {
         let later_b = ["/x = B", "/x.conflict-f6787c85 = A, copy of x"];
         let expected = if ta > tb { later_a } else { later_b };
         shows(&mut w, &[a, b], &expected);
-        // An edit that somebody made at the old name comes along.
+        // A concurrent edit under the old name follows the file.
         let c = w.act(3, &[o], 1, &["=/a=A2"]);
         let later_a = ["/x = A2", "/x.conflict-1f7a7b45 = B, copy of x"];
         let later_b = ["/x = B", "/x.conflict-544dbe7e = A2, copy of x"];
@@ -78,7 +74,6 @@ fn renames_of_two_files_to_one_name() {
     }
 }
 
-/// Two files change their names with each other, while each is edited: the edits follow.
 #[test]
 fn a_swap_of_names_and_edits() {
     let (mut w, o) = start(&["+/a=A", "+/b=B"]);
@@ -90,8 +85,7 @@ fn a_swap_of_names_and_edits() {
     shows(&mut w, &[s, e], &["/a = B2", "/b = A2"]);
 }
 
-/// A rename over a file ends the version of it that was seen; a later edit of that file and the
-/// renamed one are two versions of the name. W has it, be it the renamed one or the edited one.
+/// The rename replaces only the seen version. The later of rename and edit wins the name.
 #[test]
 fn a_rename_over_an_edited_file() {
     for (ta, tb) in [(2, 3), (3, 2)] {
@@ -105,7 +99,6 @@ fn a_rename_over_an_edited_file() {
     }
 }
 
-/// Of a file that is saved by a rename over it, the save is an edit: it merges as one.
 #[test]
 fn a_save_by_rename_over_an_edited_file() {
     let (mut w, o) = start(&["+/x=1\n2\n3\n"]);
@@ -121,7 +114,6 @@ fn a_save_by_rename_over_an_edited_file() {
     shows(&mut w, &[a, c], &expected);
 }
 
-/// A rename over a file that was renamed away meanwhile, or deleted, has the name to itself.
 #[test]
 fn a_rename_over_a_file_that_went() {
     let (mut w, o) = start(&["+/new=N", "+/x=O"]);
@@ -132,7 +124,7 @@ fn a_rename_over_a_file_that_went() {
     shows(&mut w, &[a, c], &["/x = N"]);
 }
 
-/// Names are bytes: case and the way of composing letters tell names apart.
+/// Names compare as bytes, without case folding or Unicode normalization.
 #[test]
 fn names_that_differ_in_case_or_composition() {
     let (mut w, o) = start(&["+/other=O"]);
@@ -148,14 +140,13 @@ fn names_that_differ_in_case_or_composition() {
         "/readme = 2",
     ];
     shows(&mut w, &[a, b], &expected);
-    // A rename to the twin is a rename, and an edit follows it.
+    // A case-only rename is an ordinary rename, and an edit follows the file.
     let (mut w, o) = start(&["+/README=1"]);
     let a = w.act(1, &[o], 2, &["/README>/readme"]);
     let b = w.act(2, &[o], 3, &["=/README=2"]);
     shows(&mut w, &[a, b], &["/readme = 2"]);
 }
 
-/// A hard link and an edit: all names show the edit.
 #[test]
 fn a_link_and_an_edit() {
     let (mut w, o) = start(&["+/x=O"]);
@@ -165,7 +156,6 @@ fn a_link_and_an_edit() {
     assert_eq!(id(&w, &[a, b], "/x"), id(&w, &[a, b], "/y"));
 }
 
-/// Edits by two names of one file are two edits of that file: the copy is there once.
 #[test]
 fn edits_by_two_names_of_one_file() {
     for (ta, tb) in [(3, 4), (4, 3)] {
@@ -180,7 +170,7 @@ fn edits_by_two_names_of_one_file() {
     }
 }
 
-/// Each name of a file is moved on its own, and a name that two moved is at W's place.
+/// For concurrent renames of the same link, the later rename wins.
 #[test]
 fn renames_of_the_names_of_one_file() {
     let (mut w, o) = start(&["+/x=O"]);

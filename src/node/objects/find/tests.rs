@@ -1,4 +1,4 @@
-//! Requests and answers, right, cut off and false.
+//! Tests with valid, truncated and forged requests and responses.
 
 use super::*;
 use crate::base::limit::VOLUME_NAME_BYTES_MAX;
@@ -22,7 +22,8 @@ fn open(dir: &std::path::Path) -> Arc<Volume> {
     Volume::open(dir, "cell".parse().unwrap(), who, Arc::new(Nobody)).unwrap()
 }
 
-/// What a member gives of a file of so many pieces, and its name.
+/// Returns the SHA-256 of a random file with the given chunk count, and a member's response for the
+/// file.
 fn given(pieces: usize) -> (Sha256, Vec<u8>) {
     let piece = |_| {
         let mut id = [0; 32];
@@ -86,7 +87,7 @@ fn an_object_is_taken_only_if_it_is_the_one() {
 fn a_manifest_is_taken_whole_or_not_at_all() {
     let dir = tempfile::tempdir().unwrap();
     let volume = open(&dir.path().join("v"));
-    // The pack of the last does not go through the journal.
+    // The largest manifest bypasses the journal.
     for pieces in [0, 1, 300, 4_000] {
         let (sha256, bytes) = given(pieces);
         assert_eq!(bytes.len() as u64 > 2 * SMALL_PACK_BYTES, pieces == 4_000);
@@ -110,9 +111,9 @@ fn a_manifest_is_taken_whole_or_not_at_all() {
         };
         let listed = manifest::pieces(&head, &mut get).map(Result::unwrap);
         assert_eq!(listed.count(), pieces);
-        // The rest need not come again.
+        // Once the manifest is stored, the head is enough.
         assert!(take(&bytes[..HEAD_BYTES]).is_ok());
-        // Another file is not this one.
+        // A manifest for a different SHA-256 is rejected.
         let (other, _) = given(1);
         assert!(take_manifest(&volume, other, &bytes[..]).is_err());
     }

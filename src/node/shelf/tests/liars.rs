@@ -1,8 +1,8 @@
-//! Lists of members that say they are of a file and are not.
+//! Tests with manifests that claim the wrong SHA-256.
 
 use super::*;
 
-/// What a member says is this file: its list is noted, and nothing of it was hashed here.
+/// Indexes a member's unverified claim that `bytes` hash to `sha256`.
 fn told(shelf: &Shelf, sha256: Sha256, bytes: &[u8]) -> (Survey, Oid) {
     let file = tempfile::tempfile().unwrap();
     file.write_all_at(bytes, 0).unwrap();
@@ -14,7 +14,7 @@ fn told(shelf: &Shelf, sha256: Sha256, bytes: &[u8]) -> (Survey, Oid) {
     (survey, id)
 }
 
-/// Its bytes come and are in its container, as far as that is its own.
+/// Stores the content as a download would, in a container or in packs.
 fn comes(shelf: &Shelf, survey: &Survey, bytes: &[u8], in_container: bool) {
     if in_container {
         let begun = shelf.chunks.begin(survey.sha256, &survey.pieces);
@@ -34,7 +34,7 @@ fn comes(shelf: &Shelf, survey: &Survey, bytes: &[u8], in_container: bool) {
 
 fn try_read(shelf: &Arc<Shelf>, sha256: &Sha256) -> io::Result<Vec<u8>> {
     let mut source = shelf.source(sha256, false).unwrap().expect("it is here");
-    // As the door asks whether there is anything.
+    // Probe the first byte, as the gateway does.
     source.read(0, 1)?;
     let mut out = Vec::new();
     while (out.len() as u64) < source.len() {
@@ -79,7 +79,7 @@ fn the_end_of_a_false_file_is_not_given_and_it_is_not_known_by_that_name_again()
         assert!(try_read(&shelf, &sha256).is_err(), "{in_container}");
         assert_eq!(shelf.find(&sha256).unwrap(), Found::Nothing);
         assert!(shelf.source(&sha256, false).unwrap().is_none());
-        // It is met again, with the next look at the folder.
+        // The next scan of the folder finds the manifest again.
         shelf.note([id].into_iter()).unwrap();
         assert_eq!(shelf.find(&sha256).unwrap(), Found::Nothing);
         shelf.volume.stop().unwrap();
@@ -95,7 +95,7 @@ fn what_is_uploaded_by_a_name_that_a_false_file_has_is_given_back() {
     comes(&shelf, &survey, &lie, true);
     assert_eq!(take(&shelf, &truth), sha256);
     assert!(try_read(&shelf, &sha256).unwrap() == truth);
-    // And the false list comes again.
+    // The forged manifest arrives again.
     told(&shelf, sha256, &lie);
     assert!(try_read(&shelf, &sha256).unwrap() == truth);
     shelf.chunks.evict(&sha256, &mut |_| true).unwrap();
@@ -105,7 +105,7 @@ fn what_is_uploaded_by_a_name_that_a_false_file_has_is_given_back() {
     shelf.volume.stop().unwrap();
 }
 
-/// A client that is told that it is here sends nothing, and may remove its own.
+/// If the server reports a file as present, the client skips the upload and may delete its copy.
 #[test]
 fn what_nobody_hashed_is_here_for_who_sends_it_only_if_it_is_hashed() {
     let (_dir, shelf) = begin();
@@ -130,7 +130,7 @@ fn what_nobody_hashed_is_here_for_who_sends_it_only_if_it_is_hashed() {
     assert_eq!(proven(3_000_000, &said), (Found::Nothing, 2_000_000));
     assert_eq!(shelf.find(&said).unwrap(), Found::Nothing);
     assert_eq!(proven(3_000_000, &name(&part)), (Found::Nothing, 0));
-    // What was taken here was hashed then.
+    // An upload was already hashed on arrival.
     let mine = take(&shelf, &noise(100_000));
     assert_eq!(proven(0, &mine), (Found::Whole(100_000), 0));
     shelf.volume.stop().unwrap();

@@ -83,7 +83,7 @@ impl Core {
         }
     }
 
-    /// Makes durable what came, now and then.
+    /// Starts a flush for volumes whose unflushed chunks exceed the age or size limit.
     fn flush(&mut self) {
         let mut due = Vec::new();
         for (volume, u) in &mut *lock(&self.shared.unflushed) {
@@ -112,7 +112,7 @@ impl Core {
         if ok {
             return;
         }
-        // What was not made durable may not be here any more: what lacks is looked for anew.
+        // A failed flush may lose chunks. Reload the volume's files to find the missing chunks.
         let of = self.open.iter().filter(|(_, o)| o.entry.name.0 == *volume);
         let of: Vec<_> = of
             .map(|(f, o)| (*f, o.entry.name.clone(), o.keep))

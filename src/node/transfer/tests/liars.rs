@@ -1,8 +1,8 @@
-//! Files that are called by the SHA-256 of others.
+//! Tests with files that claim the SHA-256 of a different file.
 
 use super::*;
 
-/// A list of other pieces, by the name of this file.
+/// Returns a manifest for `bytes` that claims the SHA-256 of `of`.
 fn forged(dir: &Path, of: &Survey, bytes: &[u8]) -> Survey {
     Survey {
         sha256: of.sha256,
@@ -10,7 +10,7 @@ fn forged(dir: &Path, of: &Survey, bytes: &[u8]) -> Survey {
     }
 }
 
-/// What a node has of a false file when the true one comes.
+/// Downloads the genuine file onto a node holding the selected chunks of a forged file.
 async fn comes_after(fill: impl Fn(usize) -> bool) {
     let a = Node::found("a").await;
     let c = Node::join("c", &a, Manner::Honest).await;
@@ -42,7 +42,7 @@ async fn comes_after(fill: impl Fn(usize) -> bool) {
     let status = c.transfers.status();
     assert_eq!(status.bytes_done, survey.len, "each piece came once");
     assert_eq!((status.waiting, status.bytes_left), (0, 0));
-    // What was proven to be the file has its name from then on.
+    // The verified file takes over the container name.
     assert!(c.container(&survey) == Some(bytes));
     assert_eq!(lie.pieces.len() - c.lacks(&lie), had, "what was here is");
     let c = c.kill_and_start().await;
@@ -82,7 +82,7 @@ async fn a_false_file_comes_and_leaves_the_true_one_its_name() {
     assert_eq!(c.lacks(&survey), 0);
 }
 
-/// Its place was taken while pieces were under way.
+/// The container is replaced while chunks are in flight.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_piece_goes_elsewhere_when_another_file_takes_the_name() {
     let a = Node::found("a").await;

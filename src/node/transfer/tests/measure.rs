@@ -1,10 +1,10 @@
-//! How fast it is over loopback: run by hand, for the figures.
+//! Manual benchmarks of transfers over loopback.
 
 use super::*;
 use crate::node::transfer::entry::head_of;
 use crate::node::transfer::like::Likes;
 
-/// Bytes a second, and what is beside it: a copy of the file, and the same bytes over TCP.
+/// Measures throughput against two baselines: a file copy and plain TCP.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "a measurement: cargo test --lib transfer::tests::measure -- --ignored --nocapture"]
 async fn a_large_file_over_loopback() {
@@ -28,7 +28,7 @@ async fn a_large_file_over_loopback() {
     let pieces = survey.pieces.len();
     eprintln!("swarm   {:7.0} MB/s, {pieces} pieces", rate(took));
     eprintln!("        asked {} times", a.asked.load(Ordering::Relaxed));
-    // The same path without the swarm: the file copied, and synced.
+    // Baseline: copy and sync the file.
     let (from, to) = (a.dir.path().join("from"), b.dir.path().join("to"));
     std::fs::write(&from, &bytes).unwrap();
     let began = Instant::now();
@@ -48,7 +48,7 @@ async fn a_large_file_over_loopback() {
     out.sync_all().unwrap();
     gives.join().unwrap();
     eprintln!("tcp     {:7.0} MB/s, synced", rate(began.elapsed()));
-    // One stream of the members' connection: nothing read from disk, hashed or written.
+    // Baseline: a single QUIC stream, without disk access or hashing.
     let began = Instant::now();
     let (mut to, mut from) = b.peers.request(a.id()).await.unwrap();
     to.write_all(b"\x01\0\0\0\xff").await.unwrap();
@@ -64,7 +64,8 @@ async fn a_large_file_over_loopback() {
     );
 }
 
-/// What splices cost of 4 KiB overwritten, put in or taken out anywhere in a file of 16 MiB.
+/// Measures delta sizes for overwriting, inserting or deleting 4 KiB at random offsets of a 16 MiB
+/// file.
 #[test]
 #[ignore = "a measurement: cargo test --lib transfer::tests::measure -- --ignored --nocapture"]
 fn small_changes_anywhere() {

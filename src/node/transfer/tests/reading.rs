@@ -1,8 +1,8 @@
-//! Who reads on, and what is read ahead of him.
+//! Read-ahead tests.
 
 use super::*;
 
-/// Waits until nothing comes any more of what is read ahead.
+/// Waits until the read-ahead has finished.
 async fn rests(n: &Node, survey: &Survey) {
     let mut lacks = usize::MAX;
     loop {
@@ -24,7 +24,7 @@ async fn ever_more_is_read_ahead_of_who_reads_on() {
     a.has(&bytes, &survey, |_| true);
     a.knows(&survey);
     let head = b.knows(&survey);
-    // As a folder does it: what is here is read, and what is not is asked for.
+    // Like a mount, fetch only the missing chunks.
     let (mut stops, mut at) = (0, 0);
     for piece in &survey.pieces {
         let end = at + u64::from(piece.len);
@@ -41,7 +41,7 @@ async fn ever_more_is_read_ahead_of_who_reads_on() {
         at = end;
     }
     assert!(stops <= 8, "{stops} times it waited");
-    // Who looks here and there has little read ahead.
+    // Random reads trigger little read-ahead.
     let other = noise(131, 48 << 20);
     let survey = survey_of(a.dir.path(), &other);
     a.has(&other, &survey, |_| true);

@@ -1,10 +1,10 @@
-//! What a small change of a large file costs.
+//! Tests for the traffic caused by small changes to a large file.
 
 use super::*;
 
 const LEN: usize = 16 << 20;
 
-/// Two nodes: one has what was and what is, the other what was, and knows what is.
+/// Node `a` has the old and the new version. Node `b` has the old version and the new manifest.
 struct Two {
     a: Node,
     b: Node,
@@ -42,7 +42,7 @@ async fn two(manner: Manner, change: impl Fn(&mut Vec<u8>, &Survey)) -> Two {
 }
 
 impl Two {
-    /// Keeps the new version; how many bytes the other sent until it was here.
+    /// Downloads the new version and returns the number of bytes sent by `a`.
     async fn costs(&self) -> u64 {
         let before = self.a.peers.sent(self.b.id());
         self.b.keep_over(self.heads.1, Some(self.heads.0)).await;
@@ -57,7 +57,7 @@ impl Two {
         sent
     }
 
-    /// Bytes of pieces that are in the new version alone.
+    /// Returns the total size of the chunks unique to the new version.
     fn changed(&self) -> u64 {
         let old: BTreeSet<ChunkId> = self.old.pieces.iter().map(|p| p.id).collect();
         let new = self.new.pieces.iter().filter(|p| !old.contains(&p.id));
@@ -65,7 +65,7 @@ impl Two {
     }
 }
 
-/// Where the middle of a piece is.
+/// Returns the offset of the middle of chunk `n`.
 fn middle(survey: &Survey, n: usize) -> usize {
     let before = survey.pieces[..n].iter().map(|p| p.len as usize);
     before.sum::<usize>() + survey.pieces[n].len as usize / 2
@@ -97,7 +97,8 @@ async fn changes_far_apart_and_at_cuts_cost_what_they_bring() {
                 .map(|p| p.len as usize)
                 .sum::<usize>()
         };
-        // Two in one piece, one over a cut, one put in, one taken out, some at the ends.
+        // Two changes within a chunk, a change across a boundary, an insertion, a deletion, and
+        // changes at the ends.
         overwrite(bytes, at(10) + 2000, 1);
         overwrite(bytes, at(11) - 8000, 2);
         overwrite(bytes, at(20) - 2048, 3);
@@ -136,7 +137,7 @@ async fn what_replaces_a_version_that_never_came_is_told_by_the_one_before() {
         overwrite(bytes, middle(old, 9), 1);
     });
     let t = t.await;
-    // In between there was one that nobody has any more.
+    // No node has the intermediate version.
     let mut between = noise(21, LEN);
     overwrite(&mut between, middle(&t.old, 9), 7);
     let between = survey_of(t.a.dir.path(), &between);
@@ -191,7 +192,7 @@ async fn a_piece_that_is_told_wrongly_is_a_lie_and_comes_from_another() {
     let t = t.await;
     t.b.keep_over(t.heads.1, Some(t.heads.0)).await;
     until("a question", || t.a.asked.load(Ordering::Relaxed) == 1).await;
-    // It is put aside, and nothing of it was taken.
+    // The peer is suspended and the corrupt chunk is not stored.
     until("said", || {
         let stuck = t.b.transfers.status().stuck;
         stuck.iter().any(|s| s.contains("do not answer"))

@@ -1,4 +1,4 @@
-//! Sides that are killed, lie or are silent, and bytes that are no request.
+//! Tests with killed, lying and silent nodes, and with malformed requests.
 
 use super::*;
 use crate::swarm::Class;
@@ -22,7 +22,7 @@ async fn whoever_is_killed_it_goes_on_with_what_is_here() {
         chance = chance
             .wrapping_mul(6_364_136_223_846_793_005)
             .wrapping_add(1);
-        // After so much more, wherever it is then.
+        // Kill after a random number of further chunks.
         let lacks = b.lacks(&survey);
         let less = usize::try_from((chance >> 33) % 20).unwrap();
         until("some more", || {
@@ -50,7 +50,7 @@ async fn whoever_is_killed_it_goes_on_with_what_is_here() {
     assert!(b.container(&survey) == Some(bytes));
     until("the end", || b.transfers.status().files == 0).await;
     came += b.transfers.status().bytes_done;
-    // Nothing comes twice but what was not durable when its side was killed, and a piece on the way.
+    // Only unflushed chunks and an in-flight chunk per kill are downloaded twice.
     let again = came.saturating_sub(survey.len);
     let most = (unflushed as u64 + of_a + of_b) << 20;
     assert!(
@@ -79,7 +79,7 @@ async fn a_large_file_comes_whole_whatever_becomes_of_its_lanes() {
     }
     assert!(b.container(&survey) == Some(bytes));
     assert!(on_lanes > 0 && breaks > 1, "{on_lanes}, {breaks}");
-    // What was cut off says nothing of the member: it was asked on at once.
+    // Interrupted requests are retried immediately, without penalizing the member.
     until("the end", || b.transfers.status().files == 0).await;
     assert_eq!(b.transfers.status().bytes_done, survey.len);
     let asked = a.asked.load(Ordering::Relaxed);
@@ -122,7 +122,7 @@ async fn what_a_liar_or_one_who_is_silent_was_asked_for_comes_from_another() {
             n.is_linked(&c).await;
         }
         let head = c.knows(&survey);
-        // What a reader waits for is asked of another soon.
+        // Urgent chunks fail over quickly.
         c.fetch(head, 0..2 << 20, Duration::from_secs(20))
             .await
             .unwrap();
@@ -153,7 +153,7 @@ async fn one_who_begins_to_lie_among_three_who_do_not_is_put_aside() {
     }
     let head = d.knows(&survey);
     d.keep(head).await;
-    // A reader, too, who meets the liar as others do.
+    // Urgent requests can reach the lying peer too.
     d.fetch(head, 40 << 20..44 << 20, DEADLINE).await.unwrap();
     until("all of it", || d.container(&survey).is_some()).await;
     assert!(d.container(&survey) == Some(bytes));
@@ -166,8 +166,7 @@ async fn one_who_begins_to_lie_among_three_who_do_not_is_put_aside() {
             .find(|f| f.0 == n.id())
             .map_or(0, |f| f.1)
     };
-    // It was asked for no more than was under way when its first lie was seen, and nothing of what
-    // it sent then is here.
+    // The peer gets no new requests after the first corrupt chunk, and no corrupt chunk is stored.
     let asked = liar.asked.load(Ordering::Relaxed);
     let all = survey.pieces.len() as u64;
     assert!(
@@ -179,7 +178,7 @@ async fn one_who_begins_to_lie_among_three_who_do_not_is_put_aside() {
     assert!(honest.iter().all(|n| *n > 4 << 20), "{honest:?}");
     let rest: u64 = honest.iter().sum();
     assert_eq!(rest + from(&liar), status.bytes_done);
-    // A piece that a reader waits for may come twice.
+    // An urgent chunk may be downloaded twice.
     assert!((survey.len..survey.len + (8 << 20)).contains(&status.bytes_done));
     assert_eq!(d.lacks(&survey), 0);
 }

@@ -1,10 +1,10 @@
-//! Versions of one file, one after the other.
+//! Tests with successive versions of a file.
 
 use std::os::unix::fs::MetadataExt;
 
 use super::*;
 
-/// What a directory takes on the disk.
+/// Returns the disk usage of a directory.
 fn disk(dir: &Path) -> u64 {
     let all = std::fs::read_dir(dir).unwrap().map(|e| e.unwrap().path());
     let each = all.map(|p| match p.is_dir() {
@@ -14,7 +14,7 @@ fn disk(dir: &Path) -> u64 {
     each.sum()
 }
 
-/// Has one file grow on `a` and come to `b`, version by version; their lists.
+/// Grows a file on `a` and downloads every version to `b`. Returns the manifests.
 async fn grows(a: &Node, b: &Node, bytes: &[u8], from: usize, by: usize) -> Vec<(Survey, Oid)> {
     let mut all: Vec<(Survey, Oid)> = Vec::new();
     for len in (from..=bytes.len()).step_by(by) {
@@ -42,12 +42,13 @@ async fn versions_that_follow_one_another_take_the_room_of_what_changed() {
     let bytes = noise(120, 20 << 20);
     let all = grows(&a, &b, &bytes, 8 << 20, 1 << 20).await;
     let (first, last) = (&all[0].0, &all[all.len() - 1].0);
-    // Of each version all is here; of its end a piece or two of its own.
+    // Every version is complete and adds up to two unique chunks at the end.
     let most = (20 + 2 * all.len() as u64 + 8) << 20;
     let chunks = b.dir.path().join("chunks");
     let is = disk(&chunks);
     assert!(is < most, "{is} bytes for {} versions", all.len());
-    // When nothing more comes the last one is a container, and the first one's bytes are in it.
+    // After the delay, the last version becomes a container and replaces the first version's
+    // container.
     until("it is ripe", || b.container(last).is_some()).await;
     assert!(b.container(last) == Some(bytes));
     until("the first goes", || b.container(first).is_none()).await;
@@ -84,7 +85,7 @@ async fn what_two_versions_lack_that_come_at_once_comes_once() {
     })
     .await;
     let came = b.transfers.status().bytes_done;
-    // Twice comes what was on the way for one when it was asked for for another.
+    // A chunk is downloaded twice only if requested for a second version while in flight.
     let most = (48 + 2 * 9) << 20;
     assert!(came < most, "{came} bytes came");
     until("it is ripe", || b.container(&all[2].0).is_some()).await;

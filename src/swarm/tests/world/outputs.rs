@@ -31,7 +31,7 @@ impl World {
         match output {
             Output::AskHolds { peer, files } => {
                 let (conn, up) = self.conn(n, index(peer));
-                assert!(up, "a question to who is not connected");
+                assert!(up, "query to a disconnected peer");
                 self.push(late, index(peer), n, conn, What::Question(files));
             }
             Output::Ask {
@@ -41,7 +41,7 @@ impl World {
                 class,
             } => {
                 let (conn, up) = self.conn(n, index(peer));
-                assert!(up, "asked of who is not connected");
+                assert!(up, "request to a disconnected peer");
                 let node = &mut self.nodes[n];
                 node.seen.asks += 1;
                 let of = node.asked.entry((file, piece)).or_default();

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use super::{Line, Manner, Sending, What, World};
 use crate::swarm::{Class, File};
 
-/// Bytes that a link sends before it looks who is next.
+/// Bytes sent before the uplink is rescheduled.
 const QUANTUM: u32 = 64 << 10;
 
 fn class_of(n: u8) -> Class {
@@ -17,7 +17,7 @@ fn class_of(n: u8) -> Class {
 }
 
 impl World {
-    /// Sends on, if there is something to send and the line is free.
+    /// Starts the next upload if the uplink is idle.
     pub(super) fn pump(&mut self, n: usize) {
         let node = &mut self.nodes[n];
         if node.sending.is_some() || !node.alive {
@@ -81,7 +81,7 @@ impl World {
             self.pump(n);
         } else {
             self.push(at, client, n, conn, What::Bytes(part));
-            // What is more urgent goes first, also in the middle of a piece.
+            // Urgent requests preempt a chunk in progress.
             let node = &mut self.nodes[n];
             let has_urgent = |l: &Line| l.get(&Class::Urgent).is_some_and(|q| !q.is_empty());
             if node.queue.values().any(has_urgent)
