@@ -8,7 +8,7 @@ use std::process::Command;
 use rustix::fs::{XattrFlags, listxattr, setxattr};
 use rustix::io::Errno;
 
-use crate::harness::{self, Lab, Node, SOON, agree, run, tool, wait_until};
+use crate::harness::{self, RunningNode, SOON, TestCluster, run, tool, wait_converged, wait_until};
 
 /// The uid of the user `nobody`.
 const USER: u32 = 65534;
@@ -16,7 +16,7 @@ const USER: u32 = 65534;
 const OTHER: u32 = 54321;
 
 /// Returns whether a shell command succeeds as `user`, without supplementary groups.
-fn may(user: u32, line: &str) -> bool {
+fn succeeds_as(user: u32, line: &str) -> bool {
     let id = [format!("--reuid={user}"), format!("--regid={user}")];
     let out = Command::new(tool("setpriv"))
         .args(id)
@@ -25,16 +25,16 @@ fn may(user: u32, line: &str) -> bool {
     out.expect("runs").status.success()
 }
 
-fn reads(user: u32, path: &Path) -> bool {
-    may(user, &format!("cat {} > /dev/null", path.display()))
+fn can_read(user: u32, path: &Path) -> bool {
+    succeeds_as(user, &format!("cat {} > /dev/null", path.display()))
 }
 
-fn writes(user: u32, path: &Path) -> bool {
-    may(user, &format!("printf x >> {}", path.display()))
+fn can_write(user: u32, path: &Path) -> bool {
+    succeeds_as(user, &format!("printf x >> {}", path.display()))
 }
 
-fn setfacl(words: &[&str], path: &Path) {
-    run(Command::new(tool("setfacl")).args(words).arg(path));
+fn setfacl(args: &[&str], path: &Path) {
+    run(Command::new(tool("setfacl")).args(args).arg(path));
 }
 
 /// Returns the ACL of a path on a single line, with numeric ids.
@@ -62,13 +62,13 @@ fn chmod(path: &Path, mode: u32) {
 }
 
 /// Creates a test cluster whose directory is accessible to every user.
-fn lab() -> Lab {
-    let lab = Lab::new();
+fn lab() -> TestCluster {
+    let lab = TestCluster::new();
     chmod(&lab.path(""), 0o755);
     lab
 }
 
-fn shows(node: &Node, path: &str, wanted: &str) {
+fn wait_for_acl(node: &RunningNode, path: &str, wanted: &str) {
     let at = node.at(path);
     let same = || at.exists() && acl(&at) == wanted;
     wait_until(SOON, same, || {
@@ -77,7 +77,7 @@ fn shows(node: &Node, path: &str, wanted: &str) {
 }
 
 #[test]
-fn a_list_lets_in_and_keeps_out_on_all_nodes() {
+fn acl_is_enforced_on_all_nodes() {
     if !harness::fuse() {
         return;
     }
@@ -87,27 +87,27 @@ fn a_list_lets_in_and_keeps_out_on_all_nodes() {
     a.write("f", "f");
     a.write("open", "open");
     chmod(&a.at("f"), 0o640);
-    a.settled();
+    a.wait_committed();
     let there = || b.at("f").exists() && b.at("open").exists() && mode(&b.at("f")) == 0o640;
     wait_until(SOON, there, || "b lacks them".into());
     // These reads make the kernel cache the absence of an ACL in both mounts.
     for n in [a, b] {
-        assert!(!reads(USER, &n.at("f")));
-        assert!(reads(USER, &n.at("open")));
+        assert!(!can_read(USER, &n.at("f")));
+        assert!(can_read(USER, &n.at("open")));
     }
     setfacl(&["-m", "u:65534:rw,g::-"], &a.at("f"));
     setfacl(&["-m", "u:65534:-"], &a.at("open"));
     let wanted = "user::rw- user:65534:rw- group::--- mask::rw- other::---";
     for n in [a, b] {
-        shows(n, "f", wanted);
-        shows(
+        wait_for_acl(n, "f", wanted);
+        wait_for_acl(
             n,
             "open",
             "user::rw- user:65534:--- group::r-- mask::r-- other::r--",
         );
-        assert!(reads(USER, &n.at("f")) && writes(USER, &n.at("f")));
-        assert!(!reads(OTHER, &n.at("f")));
-        assert!(!reads(USER, &n.at("open")) && reads(OTHER, &n.at("open")));
+        assert!(can_read(USER, &n.at("f")) && can_write(USER, &n.at("f")));
+        assert!(!can_read(OTHER, &n.at("f")));
+        assert!(!can_read(USER, &n.at("open")) && can_read(OTHER, &n.at("open")));
         // The group bits show the ACL mask.
         assert_eq!(mode(&n.at("f")), 0o660);
     }
@@ -115,24 +115,24 @@ fn a_list_lets_in_and_keeps_out_on_all_nodes() {
     chmod(&b.at("f"), 0o640);
     let wanted = "user::rw- user:65534:rw- group::--- mask::r-- other::---";
     for n in [b, a] {
-        shows(n, "f", wanted);
-        assert!(reads(USER, &n.at("f")) && !writes(USER, &n.at("f")));
+        wait_for_acl(n, "f", wanted);
+        assert!(can_read(USER, &n.at("f")) && !can_write(USER, &n.at("f")));
     }
     chmod(&a.at("f"), 0o600);
-    let shut = || !reads(USER, &b.at("f"));
+    let shut = || !can_read(USER, &b.at("f"));
     wait_until(SOON, shut, || acl(&b.at("f")));
     chmod(&a.at("f"), 0o660);
-    wait_until(SOON, || writes(USER, &b.at("f")), || acl(&b.at("f")));
+    wait_until(SOON, || can_write(USER, &b.at("f")), || acl(&b.at("f")));
     // An ACL equivalent to the mode bits is not stored. Removing an ACL leaves the mode bits.
     setfacl(&["-b", "-m", "u::rwx,g::r,o::-"], &a.at("f"));
     setfacl(&["-x", "u:65534"], &b.at("open"));
     setfacl(&["-b"], &b.at("open"));
     setfacl(&["-k"], &b.at("open"));
     for n in [a, b] {
-        shows(n, "f", "user::rwx group::r-- other::---");
-        shows(n, "open", "user::rw- group::r-- other::r--");
+        wait_for_acl(n, "f", "user::rwx group::r-- other::---");
+        wait_for_acl(n, "open", "user::rw- group::r-- other::r--");
         assert_eq!(mode(&n.at("f")), 0o740);
-        assert!(reads(USER, &n.at("open")) && !reads(USER, &n.at("f")));
+        assert!(can_read(USER, &n.at("open")) && !can_read(USER, &n.at("f")));
         for name in ["f", "open"] {
             let n = listxattr(n.at(name), &mut [0u8; 64][..]).expect("listed");
             assert_eq!(n, 0, "{name}");
@@ -144,14 +144,14 @@ fn a_list_lets_in_and_keeps_out_on_all_nodes() {
 }
 
 #[test]
-fn what_is_made_in_a_directory_inherits_its_default_on_all_nodes() {
+fn new_entries_inherit_the_default_acl() {
     if !harness::fuse() {
         return;
     }
     let lab = lab();
     let mut nodes = lab.cell(2);
     let (a, b) = (nodes.remove(0), nodes.remove(0));
-    let make = |n: &Node, line: &str| {
+    let make = |n: &RunningNode, line: &str| {
         let line = format!("umask 077; cd {}; {line}", n.dir().display());
         run(Command::new("sh").args(["-ec", &line]));
     };
@@ -167,9 +167,9 @@ fn what_is_made_in_a_directory_inherits_its_default_on_all_nodes() {
     let file = "user::rw- user:65534:rwx group::r-x mask::rw- \
                 other::---";
     for n in [&a, &b] {
-        shows(n, "d/e", dir);
+        wait_for_acl(n, "d/e", dir);
         for name in ["d/f", "d/p"] {
-            shows(n, name, file);
+            wait_for_acl(n, name, file);
             assert_eq!(mode(&n.at(name)), 0o660, "{name}");
         }
         // Without a default ACL, the umask applies.
@@ -184,15 +184,18 @@ fn what_is_made_in_a_directory_inherits_its_default_on_all_nodes() {
         &b,
         "mkdir d/e/g; touch d/e/f; cp plain/f d/e/cp; mkdir -m 711 d/e/m",
     );
-    assert!(may(
+    assert!(succeeds_as(
         USER,
         &format!("umask 0; echo 1 > {}", b.at("d/e/g/by").display())
     ));
-    assert!(!may(OTHER, &format!(": > {}", b.at("d/e/g/no").display())));
+    assert!(!succeeds_as(
+        OTHER,
+        &format!(": > {}", b.at("d/e/g/no").display())
+    ));
     for n in [&b, &a] {
-        shows(n, "d/e/g", dir);
-        shows(n, "d/e/f", file);
-        shows(n, "d/e/g/by", file);
+        wait_for_acl(n, "d/e/g", dir);
+        wait_for_acl(n, "d/e/f", file);
+        wait_for_acl(n, "d/e/g/by", file);
         wait_until(SOON, || n.at("d/e/m").exists(), || "not there".into());
         assert_eq!(
             (mode(&n.at("d/e/cp")), mode(&n.at("d/e/m"))),
@@ -202,28 +205,28 @@ fn what_is_made_in_a_directory_inherits_its_default_on_all_nodes() {
     }
     // A recreated file does not get the ACL of the deleted file.
     setfacl(&["-m", "u:54321:rw"], &a.at("d/f"));
-    a.settled();
+    a.wait_committed();
     fs::remove_file(a.at("d/f")).expect("removed");
     make(&a, "touch d/f");
-    shows(&a, "d/f", file);
-    agree(&[&a, &b], "cell", SOON);
-    shows(&b, "d/f", file);
+    wait_for_acl(&a, "d/f", file);
+    wait_converged(&[&a, &b], "cell", SOON);
+    wait_for_acl(&b, "d/f", file);
     let all = acls(a.dir());
     assert_eq!(acls(b.dir()), all);
     b.stop();
     // The journal restores uncommitted ACLs.
     make(&a, "mkdir d/last; touch d/last/f");
     let a = a.kill().start();
-    shows(&a, "d/last", dir);
-    shows(&a, "d/last/f", file);
+    wait_for_acl(&a, "d/last", dir);
+    wait_for_acl(&a, "d/last/f", file);
     let a = a.stop().start();
-    shows(&a, "d/last", dir);
-    shows(&a, "d/last/f", file);
+    wait_for_acl(&a, "d/last", dir);
+    wait_for_acl(&a, "d/last/f", file);
     a.stop();
 }
 
 #[test]
-fn programs_carry_lists() {
+fn copy_tools_preserve_acls() {
     if !harness::fuse() {
         return;
     }
@@ -248,11 +251,11 @@ fn programs_carry_lists() {
         .arg(a.at("rsync")));
     fs::create_dir(a.at("tar")).expect("made");
     let archive = lab.path("a.tar");
-    let tar = |words: &[&str], dir: &Path| {
+    let tar = |args: &[&str], dir: &Path| {
         let mut c = Command::new(tool("tar"));
         run(c
             .arg("--acls")
-            .args(words)
+            .args(args)
             .arg(&archive)
             .arg("-C")
             .arg(dir)
@@ -269,7 +272,7 @@ fn programs_carry_lists() {
     let mut restore = Command::new(tool("setfacl"));
     restore.arg(format!("--restore={}", text.display()));
     run(restore.current_dir(a.at("restored")));
-    agree(&[a, b], "cell", SOON);
+    wait_converged(&[a, b], "cell", SOON);
     for n in [a, b] {
         for copy in ["cp", "rsync", "tar", "restored"] {
             assert_eq!(acls(&n.at(copy)), wanted, "{copy} on {}", n.name());
@@ -291,7 +294,7 @@ fn programs_carry_lists() {
 }
 
 #[test]
-fn what_is_no_list_is_refused() {
+fn malformed_acl_is_rejected() {
     if !harness::fuse() {
         return;
     }
@@ -317,14 +320,14 @@ fn what_is_no_list_is_refused() {
     assert_eq!(default, Err(Errno::ACCESS), "a file has no default");
     // Only the owner may set an ACL.
     let line = format!("setfacl -m u:65534:rwx {}", node.at("f").display());
-    assert!(!may(USER, &line));
+    assert!(!succeeds_as(USER, &line));
     chown(node.at("f"), Some(USER), Some(USER)).expect("we may");
-    assert!(may(USER, &line));
+    assert!(succeeds_as(USER, &line));
     node.stop();
 }
 
 #[test]
-fn the_past_has_the_lists_of_then_and_they_come_back() {
+fn snapshots_and_restore_preserve_acls() {
     if !harness::fuse() {
         return;
     }
@@ -334,31 +337,31 @@ fn the_past_has_the_lists_of_then_and_they_come_back() {
     node.write("d/f", "f");
     setfacl(&["-m", "u:65534:-,g::-,g:7:rw"], &node.at("d/f"));
     setfacl(&["-d", "-m", "u:65534:r"], &node.at("d"));
-    node.settled();
+    node.wait_committed();
     let (list, default) = (acl(&node.at("d/f")), acl(&node.at("d")));
     let first = node.cell().heads[0].id.clone();
     setfacl(&["-b"], &node.at("d/f"));
     setfacl(&["-b"], &node.at("d"));
     fs::rename(node.at("d/f"), node.at("d/g")).expect("moved");
     fs::remove_file(node.at("d/g")).expect("removed");
-    node.settled();
+    node.wait_committed();
     let then = node.at(format!(".cellfs/at/{first}/d"));
     assert_eq!(
         (acl(&then.join("f")), acl(&then)),
         (list.clone(), default.clone())
     );
     // The mode bits apply to users without an ACL entry.
-    assert!(reads(OTHER, &then.join("f")));
-    assert!(!reads(USER, &then.join("f")));
+    assert!(can_read(OTHER, &then.join("f")));
+    assert!(!can_read(USER, &then.join("f")));
     let d = node.at("d").display().to_string();
-    node.ask(&["restore", &d, "--at", &first]);
+    node.cli(&["restore", &d, "--at", &first]);
     wait_until(SOON, || node.at("d/f").exists(), || "not there".into());
     assert_eq!((acl(&node.at("d/f")), acl(&node.at("d"))), (list, default));
     node.stop();
 }
 
 #[test]
-fn a_directory_with_the_bit_gives_its_group_to_what_is_made_in_it() {
+fn setgid_directory_passes_its_group_to_new_entries() {
     if !harness::fuse() {
         return;
     }
@@ -370,13 +373,16 @@ fn a_directory_with_the_bit_gives_its_group_to_what_is_made_in_it() {
     chmod(&a.at("d"), 0o2777);
     a.write("d/f", "f");
     fs::create_dir(a.at("d/e")).expect("made");
-    assert!(!may(USER, &format!("touch {}/e/g", a.at("d").display())));
+    assert!(!succeeds_as(
+        USER,
+        &format!("touch {}/e/g", a.at("d").display())
+    ));
     chmod(&a.at("d/e"), 0o2777);
-    assert!(may(
+    assert!(succeeds_as(
         USER,
         &format!("umask 022; mkdir {}/e/g", a.at("d").display())
     ));
-    agree(&[a, b], "cell", SOON);
+    wait_converged(&[a, b], "cell", SOON);
     for n in [a, b] {
         let found = ["d/f", "d/e", "d/e/g"].map(|p| {
             let m = n.at(p).metadata().expect("there");

@@ -11,14 +11,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::harness::git::{commit_all, fsck, git, try_git};
-use crate::harness::{self, Lab, Node};
+use crate::harness::{self, RunningNode, TestCluster};
 
 const HANG: Duration = Duration::from_secs(120);
 
 /// Clones with git-lfs enabled and checks that the clone is sound and unmodified. Returns the
 /// clone and git's messages.
-fn clone_with_messages(lab: &Lab, node: &Node, name: &str) -> (PathBuf, String) {
-    node.settled();
+fn clone_with_messages(lab: &TestCluster, node: &RunningNode, name: &str) -> (PathBuf, String) {
+    node.wait_committed();
     let (clone, url) = (lab.dir(name), node.url("cell"));
     let filter = "--config=filter.lfs.process=git-lfs filter-process";
     let output = try_git(
@@ -39,7 +39,7 @@ fn clone_with_messages(lab: &Lab, node: &Node, name: &str) -> (PathBuf, String) 
     (clone, messages)
 }
 
-fn clone(lab: &Lab, node: &Node, name: &str) -> PathBuf {
+fn clone(lab: &TestCluster, node: &RunningNode, name: &str) -> PathBuf {
     clone_with_messages(lab, node, name).0
 }
 
@@ -61,14 +61,14 @@ fn push(clone: &Path) -> String {
 }
 
 /// Fast-forwards a clone to the folder's state; returns its paths, separated by spaces.
-fn pull(node: &Node, clone: &Path) -> String {
-    node.settled();
+fn pull(node: &RunningNode, clone: &Path) -> String {
+    node.wait_committed();
     git(clone, &["pull", "-q", "--ff-only"]);
     git(clone, &["ls-files"]).replace('\n', " ")
 }
 
-fn tip(node: &Node) -> String {
-    node.settled();
+fn tip(node: &RunningNode) -> String {
+    node.wait_committed();
     git(
         node.state(),
         &["ls-remote", &node.url("cell"), "refs/heads/main"],
@@ -77,7 +77,7 @@ fn tip(node: &Node) -> String {
 }
 
 /// Sends one request below the volume's URL; returns the response's head and body.
-fn http(node: &Node, method: &str, path: &str, headers: &str, body: &str) -> String {
+fn http(node: &RunningNode, method: &str, path: &str, headers: &str, body: &str) -> String {
     use std::io::Read;
     let mut response = Vec::new();
     let mut stream = send(
@@ -109,7 +109,7 @@ fn send(url: &str, method: &str, path: &str, headers: &str, body: &str) -> std::
     stream
 }
 
-fn agree(nodes: &[Node]) {
-    nodes.iter().for_each(Node::settled);
-    harness::agree(&nodes.iter().collect::<Vec<_>>(), "cell", HANG);
+fn agree(nodes: &[RunningNode]) {
+    nodes.iter().for_each(RunningNode::wait_committed);
+    harness::wait_converged(&nodes.iter().collect::<Vec<_>>(), "cell", HANG);
 }

@@ -11,15 +11,15 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use crate::harness::tree::same_soon;
-use crate::harness::{self, Lab, SOON, agree, git, rounds, wait_until};
+use crate::harness::{self, SOON, TestCluster, git, rounds, wait_converged, wait_until};
 
 /// Acknowledged operations in order: a path and the content, or `None` for a deletion.
-type Promises = Mutex<Vec<(PathBuf, Option<Vec<u8>>)>>;
+type AcknowledgedWrites = Mutex<Vec<(PathBuf, Option<Vec<u8>>)>>;
 
 /// Writes in common patterns until the mount fails. Records every step after fsync returns.
-fn write_until_it_dies(dir: &Path, round: usize, who: usize, promised: &Promises) {
-    let promise = |path: &str, bytes: Option<&[u8]>| {
-        promised
+fn write_until_killed(dir: &Path, round: usize, who: usize, acknowledged: &AcknowledgedWrites) {
+    let acknowledge = |path: &str, bytes: Option<&[u8]>| {
+        acknowledged
             .lock()
             .expect("unpoisoned")
             .push((path.into(), bytes.map(<[u8]>::to_vec)));
@@ -37,7 +37,7 @@ fn write_until_it_dies(dir: &Path, round: usize, who: usize, promised: &Promises
             let size = [10, 4_000, 150_000, 0, 70_000][i % 5];
             let bytes = vec![b'a' + u8::try_from(i % 26).unwrap_or(0); size];
             synced(&path, &bytes)?;
-            promise(&path, Some(&bytes));
+            acknowledge(&path, Some(&bytes));
 
             // Write a temporary file and rename it over the target, like an editor.
             let tmp = format!("{below}/tmp");
@@ -45,7 +45,7 @@ fn write_until_it_dies(dir: &Path, round: usize, who: usize, promised: &Promises
             synced(&tmp, text.as_bytes())?;
             fs::rename(dir.join(&tmp), dir.join(format!("{below}/saved")))?;
             File::open(dir.join(&below))?.sync_all()?;
-            promise(&format!("{below}/saved"), Some(text.as_bytes()));
+            acknowledge(&format!("{below}/saved"), Some(text.as_bytes()));
 
             // Append to a log.
             let mut log = OpenOptions::new()
@@ -55,7 +55,7 @@ fn write_until_it_dies(dir: &Path, round: usize, who: usize, promised: &Promises
             log.write_all(format!("{i:08}\n").as_bytes())?;
             log.sync_data()?;
             let all: String = (0..=i).map(|k| format!("{k:08}\n")).collect();
-            promise(&format!("{below}/log"), Some(all.as_bytes()));
+            acknowledge(&format!("{below}/log"), Some(all.as_bytes()));
 
             // Overwrite in place.
             if i % 5 == 4 {
@@ -66,11 +66,11 @@ fn write_until_it_dies(dir: &Path, round: usize, who: usize, promised: &Promises
                 f.sync_all()?;
                 let mut bytes = vec![b'a' + u8::try_from((i - 2) % 26).unwrap_or(0); 150_000];
                 bytes[100_000..100_007].copy_from_slice(b"CHANGED");
-                promise(&format!("{below}/f{}", i - 2), Some(&bytes));
+                acknowledge(&format!("{below}/f{}", i - 2), Some(&bytes));
                 let gone = format!("{below}/f{}", i - 4);
                 fs::remove_file(dir.join(&gone))?;
                 File::open(dir.join(&below))?.sync_all()?;
-                promise(&gone, None);
+                acknowledge(&gone, None);
             }
         }
         Ok(())
@@ -81,10 +81,10 @@ fn write_until_it_dies(dir: &Path, round: usize, who: usize, promised: &Promises
 
 /// Asserts that the last acknowledged write to every path survived. Later writes may have survived
 /// too, so a log may be longer and a file may be partly updated.
-fn check(dir: &Path, promised: &Promises) {
-    let promised = promised.lock().expect("unpoisoned");
+fn check(dir: &Path, acknowledged: &AcknowledgedWrites) {
+    let acknowledged = acknowledged.lock().expect("unpoisoned");
     let mut last = std::collections::BTreeMap::new();
-    for (path, bytes) in promised.iter() {
+    for (path, bytes) in acknowledged.iter() {
         last.insert(path.clone(), bytes.clone());
     }
     for (path, bytes) in last {
@@ -96,7 +96,7 @@ fn check(dir: &Path, promised: &Promises) {
         match (bytes, is) {
             (None, Err(_)) => {}
             (None, Ok(_)) => panic!("{} is back", path.display()),
-            (Some(_), Err(_)) if name.starts_with('f') && removed_next(&path, &promised) => {}
+            (Some(_), Err(_)) if name.starts_with('f') && removed_next(&path, &acknowledged) => {}
             (Some(_), Err(e)) => panic!("{}: {e}", path.display()),
             (Some(want), Ok(is)) => {
                 let good = is == want
@@ -118,8 +118,8 @@ fn check(dir: &Path, promised: &Promises) {
 }
 
 /// Returns whether the step after the last acknowledged write deletes `path`.
-fn removed_next(path: &Path, promised: &[(PathBuf, Option<Vec<u8>>)]) -> bool {
-    let last = promised
+fn removed_next(path: &Path, acknowledged: &[(PathBuf, Option<Vec<u8>>)]) -> bool {
+    let last = acknowledged
         .iter()
         .rev()
         .find(|(p, _)| p.parent() == path.parent() && p.to_string_lossy().contains("/f"));
@@ -137,20 +137,20 @@ fn killed_while_writing() {
         return;
     }
     let kills = rounds("CELLFS_TEST_KILLS", 5);
-    let lab = Lab::with_patience(Duration::from_secs(120 + 10 * kills as u64));
+    let lab = TestCluster::with_timeout(Duration::from_secs(120 + 10 * kills as u64));
     let mut nodes = lab.cell(2);
     let other = nodes.pop().expect("two");
     let mut node = nodes.pop().expect("one");
-    let promised = Promises::default();
+    let acknowledged = AcknowledgedWrites::default();
     let mut total = 0;
     for round in 0..kills {
         let dir = node.dir().to_owned();
         let setup = std::thread::scope(|s| {
-            for who in 0..2 {
-                let (dir, promised) = (&dir, &promised);
-                s.spawn(move || write_until_it_dies(dir, round, who, promised));
+            for writer in 0..2 {
+                let (dir, acknowledged) = (&dir, &acknowledged);
+                s.spawn(move || write_until_killed(dir, round, writer, acknowledged));
             }
-            let progressed = || promised.lock().expect("unpoisoned").len() >= total + 4;
+            let progressed = || acknowledged.lock().expect("unpoisoned").len() >= total + 4;
             wait_until(SOON, progressed, || "no write was acknowledged".to_owned());
             // Vary the time of the kill.
             std::thread::sleep(Duration::from_millis(50 + (round as u64 * 137) % 700));
@@ -158,11 +158,11 @@ fn killed_while_writing() {
         });
         git::fsck(&setup.state.join("volumes/cell/git"));
         node = setup.start();
-        check(node.dir(), &promised);
-        total = promised.lock().expect("unpoisoned").len();
+        check(node.dir(), &acknowledged);
+        total = acknowledged.lock().expect("unpoisoned").len();
         if round % 5 == 4 || round + 1 == kills {
-            agree(&[&node, &other], "cell", SOON);
-            check(other.dir(), &promised);
+            wait_converged(&[&node, &other], "cell", SOON);
+            check(other.dir(), &acknowledged);
             same_soon(node.dir(), other.dir());
         }
     }
@@ -176,11 +176,11 @@ fn killed_while_writing() {
 }
 
 #[test]
-fn what_was_closed_and_not_synced_survives_a_kill_too() {
+fn closed_files_survive_a_kill_without_fsync() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let mut node = lab.first("n1");
     for round in 0..5 {
         for i in 0..50 {
@@ -199,16 +199,16 @@ fn what_was_closed_and_not_synced_survives_a_kill_too() {
         assert_eq!(node.read(&format!("r{round}-x")), format!("{round} 0"));
         assert!(!node.at(format!("r{round}-0")).exists());
     }
-    node.settled();
+    node.wait_committed();
     git::fsck(&node.repo("cell"));
 }
 
 #[test]
-fn a_receiver_that_is_killed_gets_the_rest_later() {
+fn killed_receiver_catches_up() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let mut nodes = lab.cell(2);
     let mut b = nodes.pop().expect("two");
     let a = nodes.pop().expect("one");
@@ -231,7 +231,7 @@ fn a_receiver_that_is_killed_gets_the_rest_later() {
             || b.at(format!("r{round}-299")).exists(),
             || format!("round {round}: {:?} {:?}", a.cell(), b.cell()),
         );
-        agree(&[&a, &b], "cell", SOON);
+        wait_converged(&[&a, &b], "cell", SOON);
     }
     same_soon(a.dir(), b.dir());
     git::fsck(&b.repo("cell"));

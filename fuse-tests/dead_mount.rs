@@ -9,7 +9,7 @@ use rustix::fs::{Mode, OFlags, open};
 use rustix::mount::{MountFlags, mount};
 
 use crate::harness::cleanup::StopOnDrop;
-use crate::harness::{self, Lab, SOON, wait_until};
+use crate::harness::{self, SOON, TestCluster, wait_until};
 
 /// Creates a dead mount by mounting and then closing the FUSE device.
 fn dead_mount(dir: &Path) {
@@ -22,17 +22,17 @@ fn dead_mount(dir: &Path) {
     mount("cellfs", dir, "fuse.cellfs", flags, data.as_c_str()).expect("we may mount");
 }
 
-fn cellfs(dir: &Path, words: &[&str]) -> Output {
+fn cellfs(dir: &Path, args: &[&str]) -> Output {
     Command::new(harness::program())
-        .args(words)
+        .args(args)
         .env("CELLFS_STATE", dir.join("state"))
         .output()
         .expect("runs")
 }
 
 #[test]
-fn umount_takes_dead_mounts_off() {
-    let lab = Lab::new();
+fn umount_removes_dead_mounts() {
+    let lab = TestCluster::new();
     let home = lab.path("");
     let dir = lab.mount_point("a b");
     dead_mount(&dir);
@@ -50,8 +50,8 @@ fn umount_takes_dead_mounts_off() {
 }
 
 #[test]
-fn mount_takes_the_place_of_dead_mounts() {
-    let lab = Lab::new();
+fn mount_replaces_dead_mounts() {
+    let lab = TestCluster::new();
     let home = lab.path("");
     let dir = lab.mount_point("mnt");
     dead_mount(&dir);
@@ -75,11 +75,11 @@ fn mount_takes_the_place_of_dead_mounts() {
 
 /// A write during a restart either fails or reaches the volume.
 #[test]
-fn nobody_writes_below_a_folder_whose_node_starts_anew() {
+fn restart_never_exposes_the_underlying_directory() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let a = lab.first("n1");
     let dir = a.dir().to_owned();
     let ended = AtomicBool::new(false);

@@ -4,14 +4,14 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-fn top() -> &'static Path {
+fn project_root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
 
 #[test]
 fn the_readme_prints_the_demonstration() {
-    let readme = fs::read_to_string(top().join("README.md")).expect("a README");
-    let script = fs::read_to_string(top().join("packaging/demo.sh")).expect("a script");
+    let readme = fs::read_to_string(project_root().join("README.md")).expect("a README");
+    let script = fs::read_to_string(project_root().join("packaging/demo.sh")).expect("a script");
     let (_, shown) = script.split_once("\n\n").expect("a head and the rest");
     let block = format!("```sh\n{shown}```\n");
     assert!(
@@ -28,7 +28,7 @@ fn the_demonstration_runs() {
     let out = Command::new("timeout")
         .arg("--kill-after=10")
         .arg("300")
-        .arg(top().join("packaging/demo.sh"))
+        .arg(project_root().join("packaging/demo.sh"))
         .env_clear()
         .env(
             "PATH",

@@ -4,10 +4,10 @@ use std::fs;
 use std::io::Write;
 use std::time::Duration;
 
-use crate::harness::{self, Lab, Node, SOON, agree, git, wait_until};
+use crate::harness::{self, RunningNode, SOON, TestCluster, git, wait_converged, wait_until};
 
 /// Asserts that idle nodes create no commits for five seconds.
-fn quiet(nodes: &[&Node]) {
+fn assert_no_new_commits(nodes: &[&RunningNode]) {
     let heads = || -> Vec<_> { nodes.iter().map(|n| n.cell().heads).collect() };
     let before = heads();
     std::thread::sleep(Duration::from_secs(5));
@@ -15,49 +15,49 @@ fn quiet(nodes: &[&Node]) {
 }
 
 /// Waits until every head on `nodes` has an author in `nodes`.
-fn covered(nodes: &[&Node]) {
+fn wait_for_cover_commits(nodes: &[&RunningNode]) {
     let by_others = || {
         let known = |id: &String| nodes.iter().any(|n| n.id == *id);
-        let of = |n: &&Node| n.cell().heads.iter().any(|h| !known(&h.node));
+        let of = |n: &&RunningNode| n.cell().heads.iter().any(|h| !known(&h.node));
         nodes.iter().any(of)
     };
     wait_until(SOON, || !by_others(), || format!("{:?}", nodes[0].cell()));
 }
 
 #[test]
-fn what_a_node_wrote_reaches_who_joins_after_it_left() {
+fn new_member_receives_writes_of_departed_node() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let mut nodes = lab.cell(4);
     let leaver = nodes.pop().expect("four");
     leaver.write("first", "1");
-    let all: Vec<&Node> = nodes.iter().collect();
+    let all: Vec<&RunningNode> = nodes.iter().collect();
     all[0].wait_for("first", "1");
     // The file is still open when the node leaves.
     let mut open = fs::File::create(leaver.at("last")).expect("created");
     open.write_all(b"last words").expect("written");
-    leaver.ask(&["leave"]);
+    leaver.cli(&["leave"]);
     drop(open);
     wait_until(
         SOON,
-        || leaver.try_ask(&["status"]).status.code() == Some(4),
+        || leaver.try_cli(&["status"]).status.code() == Some(4),
         || "it does not end".to_owned(),
     );
     for n in &all {
         n.wait_for("last", "last words");
     }
-    covered(&all);
-    agree(&all, "cell", SOON);
-    quiet(&all);
+    wait_for_cover_commits(&all);
+    wait_converged(&all, "cell", SOON);
+    assert_no_new_commits(&all);
     // The remaining nodes have written nothing since the departure.
     let late = lab.node("late").join(&all[1].invite(1)).start();
     late.wait_for("first", "1");
     late.wait_for("last", "last words");
-    let all: Vec<&Node> = all.into_iter().chain([&late]).collect();
-    agree(&all, "cell", SOON);
-    quiet(&all);
+    let all: Vec<&RunningNode> = all.into_iter().chain([&late]).collect();
+    wait_converged(&all, "cell", SOON);
+    assert_no_new_commits(&all);
     git::fsck(&late.repo("cell"));
     late.write("after", "2");
     for n in &all {
@@ -66,30 +66,30 @@ fn what_a_node_wrote_reaches_who_joins_after_it_left() {
 }
 
 #[test]
-fn what_a_forgotten_node_wrote_before_reaches_who_joins_later() {
+fn new_member_receives_earlier_writes_of_forgotten_node() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let mut nodes = lab.cell(3);
     let gone = nodes.pop().expect("three");
     gone.write("before", "1");
-    let all: Vec<&Node> = nodes.iter().collect();
+    let all: Vec<&RunningNode> = nodes.iter().collect();
     for n in &all {
         n.wait_for("before", "1");
     }
-    agree(&all, "cell", SOON);
-    all[0].ask(&["forget", &gone.id]);
-    covered(&all);
+    wait_converged(&all, "cell", SOON);
+    all[0].cli(&["forget", &gone.id]);
+    wait_for_cover_commits(&all);
     // The forgotten node keeps writing and tries to reconnect with the same key.
     gone.write("since", "2");
-    gone.settled();
-    let back = gone.stop().begin().try_ready();
+    gone.wait_committed();
+    let back = gone.stop().spawn().try_ready();
     let late = lab.node("late").join(&all[1].invite(1)).start();
     late.wait_for("before", "1");
-    let all: Vec<&Node> = all.into_iter().chain([&late]).collect();
-    agree(&all, "cell", SOON);
-    quiet(&all);
+    let all: Vec<&RunningNode> = all.into_iter().chain([&late]).collect();
+    wait_converged(&all, "cell", SOON);
+    assert_no_new_commits(&all);
     for n in &all {
         assert!(!n.at("since").exists(), "{} took what it wrote", n.name());
     }
@@ -97,11 +97,11 @@ fn what_a_forgotten_node_wrote_before_reaches_who_joins_later() {
 }
 
 #[test]
-fn a_head_that_one_offline_node_has_comes_with_it() {
+fn returning_node_delivers_head_of_forgotten_node() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let mut nodes = lab.cell(3);
     let (c, b) = (nodes.pop().expect("three"), nodes.pop().expect("two"));
     let a = nodes.pop().expect("one");
@@ -116,26 +116,26 @@ fn a_head_that_one_offline_node_has_comes_with_it() {
     let id = c.id.clone();
     c.kill();
     let a = a.start();
-    a.ask(&["forget", &id]);
+    a.cli(&["forget", &id]);
     assert!(!a.at("g").exists());
     let b = b.start();
     b.wait_for("g", "2");
     a.wait_for("g", "2");
-    covered(&[&a, &b]);
-    agree(&[&a, &b], "cell", SOON);
+    wait_for_cover_commits(&[&a, &b]);
+    wait_converged(&[&a, &b], "cell", SOON);
 }
 
 #[test]
-fn a_head_whose_notice_was_lost_is_passed_on_all_the_same() {
+fn head_replicates_after_its_announcement_is_lost() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let mut nodes = lab.cell(2);
     let (b, a) = (nodes.pop().expect("two"), nodes.pop().expect("one"));
     a.write("f", "1");
     b.wait_for("f", "1");
-    agree(&[&a, &b], "cell", SOON);
+    wait_converged(&[&a, &b], "cell", SOON);
     // The author is gone for good, and `b` loses the signed announcements, as in a power failure.
     a.kill();
     let notices = b.state().join("volumes/cell/notices");
@@ -144,22 +144,22 @@ fn a_head_whose_notice_was_lost_is_passed_on_all_the_same() {
     let b = b.start();
     let late = lab.node("late").join(&b.invite(1)).start();
     late.wait_for("f", "1");
-    agree(&[&b, &late], "cell", SOON);
+    wait_converged(&[&b, &late], "cell", SOON);
 }
 
 #[test]
-fn a_node_does_not_leave_with_what_nobody_else_has() {
+fn leave_is_refused_with_unreplicated_writes() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let mut nodes = lab.cell(2);
     let (b, a) = (nodes.pop().expect("two"), nodes.pop().expect("one"));
     a.write("f", "1");
     b.wait_for("f", "1");
     let a = a.stop();
     b.write("mine", "2");
-    let out = b.try_ask(&["leave"]);
+    let out = b.try_cli(&["leave"]);
     let said = String::from_utf8_lossy(&out.stderr).into_owned();
     assert_eq!(out.status.code(), Some(1), "{said}");
     assert!(
@@ -170,15 +170,15 @@ fn a_node_does_not_leave_with_what_nobody_else_has() {
     assert_eq!(b.read("mine"), "2");
     let a = a.start();
     a.wait_for("mine", "2");
-    b.ask(&["leave"]);
-    covered(&[&a]);
+    b.cli(&["leave"]);
+    wait_for_cover_commits(&[&a]);
     let late = lab.node("late").join(&a.invite(1)).start();
     late.wait_for("mine", "2");
-    late.ask(&["leave"]);
+    late.cli(&["leave"]);
     wait_until(
         SOON,
-        || a.ask(&["members"]).contains("left"),
-        || a.ask(&["members"]),
+        || a.cli(&["members"]).contains("left"),
+        || a.cli(&["members"]),
     );
-    a.ask(&["leave", "--force"]);
+    a.cli(&["leave", "--force"]);
 }

@@ -17,22 +17,22 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::{FallocateFlags, XattrFlags, setxattr};
 
-use crate::harness::{self, Lab, Node, SOON, git, rounds, wait_until};
-use ledger::{At, Ledger, XATTR};
+use crate::harness::{self, RunningNode, SOON, TestCluster, git, rounds, wait_until};
+use ledger::{FolderModel, ModelEntry, XATTR};
 
 /// The system calls to fail and the error to return.
 #[derive(Clone, Copy, Debug)]
-struct Fault {
+struct DiskFault {
     calls: &'static str,
     error: &'static str,
     /// Whether later calls fail too, until the injector detaches.
-    stays: bool,
+    persistent: bool,
     /// Whether to fail only calls on the volume's files, sparing sockets and the FUSE device.
-    paths: bool,
+    volume_files_only: bool,
 }
 
 /// Returns the journal, overlay and pack paths that a short run may use.
-fn paths(node: &Node) -> Vec<PathBuf> {
+fn paths(node: &RunningNode) -> Vec<PathBuf> {
     let volume = node.state().join("volumes/cell");
     let pid = node.pid();
     let mut out: Vec<PathBuf> = fs::read_dir(volume.join("journal"))
@@ -47,22 +47,22 @@ fn paths(node: &Node) -> Vec<PathBuf> {
 }
 
 /// An `strace` process attached to a running node.
-struct Tracer {
+struct FaultInjector {
     child: Child,
     log: PathBuf,
 }
 
-impl Tracer {
-    fn attach(node: &Node, fault: Fault, k: usize, log: PathBuf) -> Self {
+impl FaultInjector {
+    fn attach(node: &RunningNode, fault: DiskFault, k: usize, log: PathBuf) -> Self {
         let mut c = Command::new("strace");
         c.args(["-f", "-o"]).arg(&log);
-        if fault.paths {
+        if fault.volume_files_only {
             for p in paths(node) {
                 c.arg("-P").arg(p);
             }
         }
         let (calls, error) = (fault.calls, fault.error);
-        let plus = if fault.stays { "+" } else { "" };
+        let plus = if fault.persistent { "+" } else { "" };
         let child = c
             .args(["-e", &format!("trace={calls}"), "-e"])
             .arg(format!("inject={calls}:error={error}:when={k}{plus}"))
@@ -96,7 +96,7 @@ impl Tracer {
     }
 }
 
-impl Drop for Tracer {
+impl Drop for FaultInjector {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
@@ -104,17 +104,17 @@ impl Drop for Tracer {
 }
 
 /// Performs file operations and records the results in the model.
-struct Writer<'a> {
+struct RecordingWriter<'a> {
     dir: &'a Path,
-    ledger: &'a mut Ledger,
+    ledger: &'a mut FolderModel,
     /// The failed operations.
     failed: Vec<(String, io::Error)>,
 }
 
-impl Writer<'_> {
+impl RecordingWriter<'_> {
     /// Records a failed call. Errors such as ENOENT are consequences of an earlier injected fault.
-    fn said<T>(&mut self, what: &str, said: io::Result<T>) -> Option<T> {
-        match said {
+    fn record_result<T>(&mut self, what: &str, result: io::Result<T>) -> Option<T> {
+        match result {
             Ok(t) => Some(t),
             Err(e) => {
                 self.failed.push((what.to_owned(), e));
@@ -125,20 +125,21 @@ impl Writer<'_> {
 
     fn open(&mut self, path: &str, options: &OpenOptions) -> Option<File> {
         let done = options.open(self.dir.join(path));
-        self.said(&format!("open {path}"), done)
+        self.record_result(&format!("open {path}"), done)
     }
 
     fn create(&mut self, path: &str) -> Option<(File, Vec<usize>)> {
-        let file = self.ledger.fresh();
+        let file = self.ledger.new_file();
         let mut options = OpenOptions::new();
         let f = self.open(path, options.write(true).create_new(true));
-        self.ledger.name(path, At::File(file), f.is_some());
+        self.ledger
+            .set_entry(path, ModelEntry::File(file), f.is_some());
         f.map(|f| (f, vec![file]))
     }
 
     fn write(&mut self, f: &File, files: &[usize], at: usize, bytes: &[u8]) {
         let done = f.write_all_at(bytes, at as u64);
-        let done = self.said(&format!("write {at} {}", bytes.len()), done);
+        let done = self.record_result(&format!("write {at} {}", bytes.len()), done);
         self.ledger.change(files, done.is_some(), |v| {
             if v.bytes.len() < at + bytes.len() {
                 v.bytes.resize(at + bytes.len(), 0);
@@ -149,7 +150,7 @@ impl Writer<'_> {
 
     fn sync(&mut self, f: &File) {
         let done = f.sync_all();
-        self.said("fsync", done);
+        self.record_result("fsync", done);
     }
 
     fn put(&mut self, path: &str, bytes: &[u8]) {
@@ -169,7 +170,7 @@ impl Writer<'_> {
         let files = &self.ledger.files(path)[..];
         if let Some(mut f) = self.open(path, OpenOptions::new().append(true)) {
             let done = f.write_all(bytes);
-            let done = self.said("append", done);
+            let done = self.record_result("append", done);
             self.ledger.change(files, done.is_some(), |v| {
                 v.bytes.extend_from_slice(bytes);
             });
@@ -177,21 +178,21 @@ impl Writer<'_> {
         }
     }
 
-    fn cut(&mut self, path: &str, len: usize) {
+    fn truncate(&mut self, path: &str, len: usize) {
         if let Some((f, files)) = &self.edit(path) {
             let done = f.set_len(len as u64);
-            let done = self.said(&format!("cut {len}"), done);
-            let cut = |v: &mut ledger::Version| v.bytes.resize(len, 0);
+            let done = self.record_result(&format!("cut {len}"), done);
+            let cut = |v: &mut ledger::ModelVersion| v.bytes.resize(len, 0);
             self.ledger.change(files, done.is_some(), cut);
             self.sync(f);
         }
     }
 
     /// Opens a file with `O_TRUNC` and writes `bytes`.
-    fn anew(&mut self, path: &str, bytes: &[u8]) {
+    fn rewrite(&mut self, path: &str, bytes: &[u8]) {
         let files = &self.ledger.files(path)[..];
         let f = self.open(path, OpenOptions::new().write(true).truncate(true));
-        let empty = |v: &mut ledger::Version| v.bytes.clear();
+        let empty = |v: &mut ledger::ModelVersion| v.bytes.clear();
         self.ledger.change(files, f.is_some(), empty);
         if let Some(f) = f {
             self.write(&f, files, 0, bytes);
@@ -203,7 +204,7 @@ impl Writer<'_> {
         if let Some((f, files)) = &self.edit(path) {
             let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
             let done = rustix::fs::fallocate(f, flags, at as u64, len as u64);
-            let done = self.said("punch", done.map_err(io::Error::from));
+            let done = self.record_result("punch", done.map_err(io::Error::from));
             self.ledger.change(files, done.is_some(), |v| {
                 let end = v.bytes.len().min(at + len);
                 if at < end {
@@ -214,10 +215,10 @@ impl Writer<'_> {
         }
     }
 
-    fn set(&mut self, path: &str, value: &[u8]) {
+    fn set_xattr(&mut self, path: &str, value: &[u8]) {
         let files = &self.ledger.files(path)[..];
         let done = setxattr(self.dir.join(path), XATTR, value, XattrFlags::empty());
-        let done = self.said("setxattr", done.map_err(io::Error::from));
+        let done = self.record_result("setxattr", done.map_err(io::Error::from));
         self.ledger.change(files, done.is_some(), |v| {
             v.xattr = Some(value.to_vec());
         });
@@ -225,42 +226,48 @@ impl Writer<'_> {
 
     fn mkdir(&mut self, path: &str) {
         let done = fs::create_dir(self.dir.join(path));
-        let done = self.said("mkdir", done);
-        self.ledger.name(path, At::Dir, done.is_some());
+        let done = self.record_result("mkdir", done);
+        self.ledger.set_entry(path, ModelEntry::Dir, done.is_some());
     }
 
     fn rename(&mut self, from: &str, to: &str) {
         let done = fs::rename(self.dir.join(from), self.dir.join(to));
-        let done = self.said(&format!("rename {from} {to}"), done).is_some();
+        let done = self
+            .record_result(&format!("rename {from} {to}"), done)
+            .is_some();
         let mut is = self.ledger.at(from);
-        is.retain(|a| *a != At::Nothing);
-        self.ledger.name_any(to, is, done);
-        self.ledger.name(from, At::Nothing, done);
+        is.retain(|a| *a != ModelEntry::Nothing);
+        self.ledger.set_entry_candidates(to, is, done);
+        self.ledger.set_entry(from, ModelEntry::Nothing, done);
     }
 
     fn rename_dir(&mut self, from: &str, to: &str) {
         let done = fs::rename(self.dir.join(from), self.dir.join(to));
-        let done = self.said(&format!("rename {from} {to}"), done).is_some();
+        let done = self
+            .record_result(&format!("rename {from} {to}"), done)
+            .is_some();
         self.ledger.moved_dir(from, to, done);
     }
 
     fn link(&mut self, from: &str, to: &str) {
         let done = fs::hard_link(self.dir.join(from), self.dir.join(to));
-        let done = self.said("link", done).is_some();
+        let done = self.record_result("link", done).is_some();
         let files = self.ledger.files(from).into_iter();
         self.ledger
-            .name_any(to, files.map(At::File).collect(), done);
+            .set_entry_candidates(to, files.map(ModelEntry::File).collect(), done);
     }
 
     fn unlink(&mut self, path: &str) {
         let done = fs::remove_file(self.dir.join(path));
-        let done = self.said(&format!("unlink {path}"), done).is_some();
-        self.ledger.name(path, At::Nothing, done);
+        let done = self
+            .record_result(&format!("unlink {path}"), done)
+            .is_some();
+        self.ledger.set_entry(path, ModelEntry::Nothing, done);
     }
 
     fn sync_dir(&mut self, path: &str) {
         let done = File::open(self.dir.join(path)).and_then(|d| d.sync_all());
-        self.said("fsync of a directory", done);
+        self.record_result("fsync of a directory", done);
     }
 }
 
@@ -275,7 +282,7 @@ fn noise(seed: usize, len: usize) -> Vec<u8> {
 }
 
 /// Waits briefly for a commit, so that faults also hit the commit thread.
-fn pause(node: &Node) {
+fn pause(node: &RunningNode) {
     let end = Instant::now() + Duration::from_millis(400);
     while Instant::now() < end && node.cell().dirty > 0 {
         std::thread::sleep(Duration::from_millis(10));
@@ -283,8 +290,13 @@ fn pause(node: &Node) {
 }
 
 /// Makes every kind of change in the directory `below` and returns the errors.
-fn work(node: &Node, ledger: &mut Ledger, below: &str, seed: usize) -> Vec<(String, io::Error)> {
-    let mut w = Writer {
+fn run_workload(
+    node: &RunningNode,
+    ledger: &mut FolderModel,
+    below: &str,
+    seed: usize,
+) -> Vec<(String, io::Error)> {
+    let mut w = RecordingWriter {
         dir: node.dir(),
         ledger,
         failed: Vec::new(),
@@ -299,10 +311,10 @@ fn work(node: &Node, ledger: &mut Ledger, below: &str, seed: usize) -> Vec<(Stri
         w.sync(&f);
     }
     pause(node);
-    w.set(&p("small"), b"one");
-    w.cut(&p("large"), 200_000);
+    w.set_xattr(&p("small"), b"one");
+    w.truncate(&p("large"), 200_000);
     w.append(&p("large"), &noise(seed + 3, 10_000));
-    w.cut(&p("small"), 500);
+    w.truncate(&p("small"), 500);
     w.link(&p("small"), &p("link"));
     w.append(&p("link"), b"by its other name");
     w.put(&p("new"), &noise(seed + 4, 1_200));
@@ -315,15 +327,15 @@ fn work(node: &Node, ledger: &mut Ledger, below: &str, seed: usize) -> Vec<(Stri
     w.mkdir(&p("dir"));
     w.put(&p("dir/inner"), &noise(seed + 6, 3_000));
     w.sync_dir(below);
-    w.anew(&p("saved"), &noise(seed + 7, 700));
+    w.rewrite(&p("saved"), &noise(seed + 7, 700));
     w.punch(&p("large"), 10_000, 100_000);
-    w.anew(&p("large"), &noise(seed + 8, 150_000));
+    w.rewrite(&p("large"), &noise(seed + 8, 150_000));
     w.rename_dir(&p("dir"), &p("moved"));
-    w.set(&p("link"), b"two");
+    w.set_xattr(&p("link"), b"two");
     w.unlink(&p("small"));
-    w.cut(&p("large"), 20);
+    w.truncate(&p("large"), 20);
     w.put(&p("again"), &noise(seed + 9, 140_000));
-    w.cut(&p("again"), 400_000);
+    w.truncate(&p("again"), 400_000);
     // A failed background write must be reported by the next call.
     let poisoned = is_poisoned(node);
     w.sync_dir(below);
@@ -335,48 +347,48 @@ fn work(node: &Node, ledger: &mut Ledger, below: &str, seed: usize) -> Vec<(Stri
     w.failed
 }
 
-fn is_poisoned(node: &Node) -> bool {
+fn is_poisoned(node: &RunningNode) -> bool {
     node.cell().journal.starts_with("poisoned")
 }
 
 /// A node subjected to a series of disk faults.
-struct Patient {
-    lab: Lab,
-    node: Option<Node>,
-    ledger: Ledger,
+struct FaultSweep {
+    lab: TestCluster,
+    node: Option<RunningNode>,
+    ledger: FolderModel,
     points: usize,
     poisoned: usize,
 }
 
-impl Patient {
+impl FaultSweep {
     fn new() -> Self {
-        let lab = Lab::with_patience(Duration::from_secs(3_600));
+        let lab = TestCluster::with_timeout(Duration::from_secs(3_600));
         let node = Some(lab.first("n"));
         Self {
             lab,
             node,
-            ledger: Ledger::default(),
+            ledger: FolderModel::default(),
             points: 0,
             poisoned: 0,
         }
     }
 
-    fn holds(&self, node: &Node, below: &str, when: &str) {
-        let wrong = self.ledger.wrong(node.dir(), below);
+    fn assert_matches_model(&self, node: &RunningNode, below: &str, when: &str) {
+        let wrong = self.ledger.mismatches(node.dir(), below);
         assert!(wrong.is_empty(), "{when}:\n{}", wrong.join("\n"));
     }
 
     /// Runs the workload with the `k`-th call failing. Returns whether a fault was injected.
-    fn point(&mut self, fault: Fault, k: usize) -> bool {
+    fn inject_at(&mut self, fault: DiskFault, k: usize) -> bool {
         let node = self.node.take().expect("it runs");
         let below = format!("p{}", self.points);
         let log_before = node.log().len();
         self.points += 1;
-        let tracer = Tracer::attach(&node, fault, k, self.lab.path("trace"));
-        let failed = work(&node, &mut self.ledger, &below, self.points * 100);
+        let tracer = FaultInjector::attach(&node, fault, k, self.lab.path("trace"));
+        let failed = run_workload(&node, &mut self.ledger, &below, self.points * 100);
         let what = format!("{fault:?} from {k} in {below}, errors {failed:?}");
-        let mut wrong = self.ledger.wrong(node.dir(), &below);
-        if fault.stays && fault.calls.contains("open") {
+        let mut wrong = self.ledger.mismatches(node.dir(), &below);
+        if fault.persistent && fault.calls.contains("open") {
             // While `open` fails, reads from a pack that is not yet open return EIO.
             wrong.retain(|w| !w.ends_with("(os error 5)"));
         }
@@ -417,25 +429,25 @@ impl Patient {
                 format!("{what}: {:?} {:?}", node.status().warnings, node.cell())
             });
         }
-        self.holds(&node, &below, &format!("{what}: when it is sound"));
+        self.assert_matches_model(&node, &below, &format!("{what}: when it is sound"));
         let setup = node.kill();
         git::fsck(&setup.state.join("volumes/cell/git"));
         let node = setup.start();
-        self.holds(&node, &below, &format!("{what}: after a kill"));
+        self.assert_matches_model(&node, &below, &format!("{what}: after a kill"));
         try_late().unwrap_or_else(|e| panic!("{what}: after a kill: {e}"));
         self.node = Some(node);
         injected > 0
     }
 
     /// Injects at the `sample` points, or at every point up to `CELLFS_TEST_FAULTS`.
-    fn sweep(&mut self, fault: Fault, sample: &[usize]) {
+    fn sweep(&mut self, fault: DiskFault, sample: &[usize]) {
         let began = Instant::now();
         let most = rounds("CELLFS_TEST_FAULTS", 0);
         let all: Vec<usize> = (1..=most).collect();
         let points = if most > 0 { &all[..] } else { sample };
         let (before, poisoned) = (self.points, self.poisoned);
         for k in points {
-            if !self.point(fault, *k) {
+            if !self.inject_at(fault, *k) {
                 assert!(*k > 1, "{fault:?}: nothing failed");
                 break;
             }
@@ -450,8 +462,8 @@ impl Patient {
 
     fn end(mut self) {
         let node = self.node.take().expect("it runs");
-        self.holds(&node, "", "at the end");
-        node.settled();
+        self.assert_matches_model(&node, "", "at the end");
+        node.wait_committed();
         let repo = node.repo("cell");
         node.stop();
         git::fsck(&repo);
@@ -462,13 +474,13 @@ fn faults(calls: &'static str, paths: bool, sample: &[(&'static str, bool, &[usi
     if !harness::fuse() {
         return;
     }
-    let mut p = Patient::new();
+    let mut p = FaultSweep::new();
     for (error, stays, points) in sample {
-        let fault = Fault {
+        let fault = DiskFault {
             calls,
             error,
-            stays: *stays,
-            paths,
+            persistent: *stays,
+            volume_files_only: paths,
         };
         p.sweep(fault, points);
     }
@@ -476,7 +488,7 @@ fn faults(calls: &'static str, paths: bool, sample: &[(&'static str, bool, &[usi
 }
 
 #[test]
-fn an_fsync_that_fails() {
+fn data_survives_when_fsync_fails() {
     let once: &[usize] = &[1, 2, 4, 7];
     faults(
         "fsync,fdatasync",
@@ -490,7 +502,7 @@ fn an_fsync_that_fails() {
 }
 
 #[test]
-fn a_write_that_fails() {
+fn data_survives_when_write_fails() {
     faults(
         "write,pwrite64,writev",
         true,
@@ -503,7 +515,7 @@ fn a_write_that_fails() {
 }
 
 #[test]
-fn a_name_that_fails() {
+fn data_survives_when_a_directory_operation_fails() {
     faults(
         "rename,renameat,renameat2,unlink,unlinkat,mkdir,openat",
         false,
@@ -512,7 +524,7 @@ fn a_name_that_fails() {
 }
 
 #[test]
-fn a_size_that_fails() {
+fn data_survives_when_resize_fails() {
     faults(
         "ftruncate,fallocate",
         false,
@@ -521,11 +533,11 @@ fn a_size_that_fails() {
 }
 
 /// Writes files for recovery to find: committed, only journaled, and modified by passthrough.
-fn leave(node: &Node) -> Vec<(&'static str, Vec<u8>)> {
+fn write_recovery_fixtures(node: &RunningNode) -> Vec<(&'static str, Vec<u8>)> {
     let mut large = noise(7, 600_000);
     node.write("large", &large);
     node.write("done", "done");
-    node.settled();
+    node.wait_committed();
     let f = File::options()
         .write(true)
         .open(node.at("large"))
@@ -545,16 +557,16 @@ fn leave(node: &Node) -> Vec<(&'static str, Vec<u8>)> {
 }
 
 #[test]
-fn a_start_for_which_there_is_no_room_shows_all_and_goes_on_when_there_is() {
+fn recovery_serves_reads_and_resumes_after_enospc() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::with_patience(Duration::from_secs(3_600));
+    let lab = TestCluster::with_timeout(Duration::from_secs(3_600));
     let (mut waited, mut k) = (0, 0);
     loop {
         k += 1;
         let node = lab.first(&format!("n{k}"));
-        let files = leave(&node);
+        let files = write_recovery_fixtures(&node);
         let setup = node.kill();
         let log = lab.path("trace");
         let _ = fs::remove_file(&log);
@@ -570,7 +582,7 @@ fn a_start_for_which_there_is_no_room_shows_all_and_goes_on_when_there_is() {
             strace.extend(["-P".into(), segment.expect("an entry").path().into()]);
         }
         let node = setup.under(strace).start();
-        let holds = |node: &Node, when: &str| {
+        let holds = |node: &RunningNode, when: &str| {
             for (name, bytes) in &files {
                 let is =
                     fs::read(node.at(name)).unwrap_or_else(|e| panic!("{k}: {name} {when}: {e}"));

@@ -6,18 +6,20 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use cellfs::base::id::{BranchId, NodeId, Oid};
-use cellfs::control::readiness::{Event, Watch};
-use cellfs::peers::{Cell, Config, Handler, NodeKey, Peers, RecvStream, SendStream};
-use cellfs::replicator::HeadNotice;
+use cellfs::control::readiness::{StartupEvent, StartupWatcher};
+use cellfs::peers::{
+    CellMembership, NodeKey, PeerConfig, PeerNetwork, PeerRequestHandler, RecvStream, SendStream,
+};
+use cellfs::replicator::HeadAnnouncement;
 use tokio::io::AsyncReadExt;
 
-use crate::harness::{self, Lab, SOON, agree, wait_until};
+use crate::harness::{self, SOON, TestCluster, wait_converged, wait_until};
 
 /// A member that accepts requests and never responds.
-struct Silent;
+struct SilentPeer;
 
 #[async_trait]
-impl Handler for Silent {
+impl PeerRequestHandler for SilentPeer {
     async fn serve(&self, _: NodeId, mut request: RecvStream, reply: SendStream) {
         let mut bytes = Vec::new();
         let _ = request.read_to_end(&mut bytes).await;
@@ -27,8 +29,8 @@ impl Handler for Silent {
 }
 
 /// Encodes a signed announcement of a head that no other node can serve.
-fn announced(key: &NodeKey, cell: NodeId) -> Vec<u8> {
-    let mut head = HeadNotice {
+fn fake_announcement(key: &NodeKey, cell: NodeId) -> Vec<u8> {
+    let mut head = HeadAnnouncement {
         volume: "cell".parse().expect("a name"),
         node: key.node(),
         branch: BranchId(7),
@@ -42,11 +44,11 @@ fn announced(key: &NodeKey, cell: NodeId) -> Vec<u8> {
 }
 
 #[test]
-fn a_silent_member_holds_nobody_up_for_long() {
+fn silent_member_delays_replication_only_briefly() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let [a, b] = &nodes[..] else { panic!("two") };
     a.write("f", "1");
@@ -56,10 +58,10 @@ fn a_silent_member_holds_nobody_up_for_long() {
     let (key, peers) = runtime.block_on(async {
         let key = NodeKey::load_or_create(&dir.join("node.key")).expect("a key");
         let listen = "127.0.0.1:0".parse().expect("an address");
-        let config = Config::new(key.clone(), dir.clone(), listen, "silent");
-        let cell = Cell::join_with_ticket(&config, &ticket).await;
+        let config = PeerConfig::new(key.clone(), dir.clone(), listen, "silent");
+        let cell = CellMembership::join_with_ticket(&config, &ticket).await;
         let cell = cell.expect("joined");
-        let (peers, mut events) = Peers::start(config, cell, Arc::new(Silent))
+        let (peers, mut events) = PeerNetwork::start(config, cell, Arc::new(SilentPeer))
             .await
             .expect("started");
         tokio::spawn(async move { while events.recv().await.is_some() {} });
@@ -72,7 +74,7 @@ fn a_silent_member_holds_nobody_up_for_long() {
     let announce = || {
         let _entered = runtime.enter();
         peers
-            .announce(announced(&key, peers.cell()))
+            .announce(fake_announcement(&key, peers.cell()))
             .expect("small");
         asked()
     };
@@ -90,17 +92,17 @@ fn a_silent_member_holds_nobody_up_for_long() {
     let abandoned = b.log().matches("given up").count();
     assert!((1..=2).contains(&abandoned), "{}", b.log());
     // Nodes stop waiting for the head of a removed member.
-    a.ask(&["forget", &id]);
-    agree(&[a, b], "cell", SOON);
+    a.cli(&["forget", &id]);
+    wait_converged(&[a, b], "cell", SOON);
     runtime.block_on(peers.shutdown());
 }
 
 #[test]
-fn who_joins_is_told_how_far_the_first_sync_is() {
+fn join_reports_initial_sync_progress() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let a = lab.first("n1");
     // Write enough incompressible data to span several progress reports.
     let files = 400;
@@ -109,9 +111,9 @@ fn who_joins_is_told_how_far_the_first_sync_is() {
         getrandom::fill(&mut noise).expect("randomness");
         a.write(&format!("f{i}"), &noise);
     }
-    a.settled();
+    a.wait_committed();
     // Start the node in the background, as `cellfs mount` does.
-    let (mut line, stdin) = Watch::pair().expect("a line");
+    let (mut line, stdin) = StartupWatcher::pair().expect("a line");
     let state = lab.path("late.state");
     let log = std::fs::File::create(lab.path("late.log")).expect("a log");
     let mut child = Command::new(harness::program())
@@ -123,33 +125,34 @@ fn who_joins_is_told_how_far_the_first_sync_is() {
         .stderr(log)
         .spawn()
         .expect("it starts");
-    let mut said = Vec::new();
+    let mut reports = Vec::new();
     while let Some(event) = line.next_event().expect("a line") {
         match event {
-            Event::Sync(p) if p.objects_total > 0 => said.push(p),
-            Event::Ready(_) => break,
-            Event::Failed(f) => panic!("{f:?}"),
+            StartupEvent::Sync(p) if p.objects_total > 0 => reports.push(p),
+            StartupEvent::Ready(_) => break,
+            StartupEvent::Failed(f) => panic!("{f:?}"),
             _ => {}
         }
     }
     let ended = harness::cellfs(&state, &["umount", "--all"]).status;
     child.wait().expect("a child");
     assert!(ended.success());
-    let last = said.last().expect("no word about the sync");
-    eprintln!("{} lines, the last: {last:?}", said.len());
+    let last = reports.last().expect("no word about the sync");
+    eprintln!("{} lines, the last: {last:?}", reports.len());
     assert!(
-        said.iter()
+        reports
+            .iter()
             .all(|p| p.objects_done <= p.objects_total && p.from == a.id)
     );
-    assert!(said.iter().any(|p| p.objects_done < p.objects_total));
-    assert!(said.iter().any(|p| p.objects_total > files));
+    assert!(reports.iter().any(|p| p.objects_done < p.objects_total));
+    assert!(reports.iter().any(|p| p.objects_total > files));
 }
 
-fn connected(n: &harness::Node, id: &str) -> bool {
+fn connected(n: &harness::RunningNode, id: &str) -> bool {
     let peers = n.status().peers;
     peers.iter().any(|p| p.node == id && p.state == "connected")
 }
 
-fn fetches_from(n: &harness::Node, id: &str) -> bool {
+fn fetches_from(n: &harness::RunningNode, id: &str) -> bool {
     n.cell().sync.is_some_and(|s| s.from == id)
 }

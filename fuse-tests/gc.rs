@@ -9,10 +9,12 @@ use std::time::{Duration, Instant};
 
 use crate::harness::cleanup::StopOnDrop;
 use crate::harness::tree::same_soon;
-use crate::harness::{self, Lab, Node, SOON, agree, cellfs, git, rounds, wait_until};
+use crate::harness::{
+    self, RunningNode, SOON, TestCluster, cellfs, git, rounds, wait_converged, wait_until,
+};
 
 /// Writes a small file and a file large enough to get a separate pack.
-fn write(node: &Node, kept: &mut BTreeMap<String, String>, i: usize) {
+fn write(node: &RunningNode, kept: &mut BTreeMap<String, String>, i: usize) {
     let mut put = |path: String, text: String| {
         node.write(&path, &text);
         kept.insert(path, text);
@@ -22,16 +24,16 @@ fn write(node: &Node, kept: &mut BTreeMap<String, String>, i: usize) {
         format!("{i:06}\n").repeat(12_000),
     );
     put(format!("small{}", i % 7), format!("edit {i}\n"));
-    node.settled();
+    node.wait_committed();
 }
 
-fn check(node: &Node, kept: &BTreeMap<String, String>) {
+fn check(node: &RunningNode, kept: &BTreeMap<String, String>) {
     for (path, text) in kept {
         assert!(node.has(path, text), "{path} on {}", node.name());
     }
 }
 
-fn packs(node: &Node) -> usize {
+fn packs(node: &RunningNode) -> usize {
     let dir = node.repo("cell").join("objects/pack");
     let all = std::fs::read_dir(dir).expect("packs");
     let idx = |p: PathBuf| p.extension().is_some_and(|x| x == "idx");
@@ -40,15 +42,15 @@ fn packs(node: &Node) -> usize {
 }
 
 #[test]
-fn a_peer_that_was_away_gets_all_from_one_that_gathered() {
+fn offline_peer_catches_up_after_gc() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let mut nodes = lab.cell(2);
     let mut kept = BTreeMap::new();
     write(&nodes[0], &mut kept, 0);
-    agree(&[&nodes[0], &nodes[1]], "cell", SOON);
+    wait_converged(&[&nodes[0], &nodes[1]], "cell", SOON);
     let away = nodes.pop().expect("two").stop();
     let node = nodes.pop().expect("one");
     for i in 1..15 {
@@ -65,7 +67,7 @@ fn a_peer_that_was_away_gets_all_from_one_that_gathered() {
     let side = git::commit_all(&clone, "side");
     git::git(&clone, &["push", "-q", "origin", "side"]);
     assert!(packs(&node) > 10);
-    let done: serde_json::Value = serde_json::from_str(&node.ask(&["gc", "--json"])).expect("JSON");
+    let done: serde_json::Value = serde_json::from_str(&node.cli(&["gc", "--json"])).expect("JSON");
     let one = &done["gc"][0];
     assert_eq!(one["volume"], "cell");
     let n = |when: &str, what: &str| one[when][what].as_u64().expect("a number");
@@ -77,28 +79,28 @@ fn a_peer_that_was_away_gets_all_from_one_that_gathered() {
     git::fsck(&node.repo("cell"));
     assert_eq!(git::git(&node.repo("cell"), &["rev-parse", "side"]), side);
     let back = away.start();
-    agree(&[&node, &back], "cell", SOON);
+    wait_converged(&[&node, &back], "cell", SOON);
     same_soon(node.dir(), back.dir());
     check(&back, &kept);
     // Replication continues, and the data survives a restart.
     write(&back, &mut kept, 20);
-    node.ask(&["gc"]);
+    node.cli(&["gc"]);
     let node = node.stop().start();
-    agree(&[&node, &back], "cell", SOON);
+    wait_converged(&[&node, &back], "cell", SOON);
     check(&node, &kept);
     same_soon(node.dir(), back.dir());
     let state = node.state().to_owned();
     node.stop();
-    let said = cellfs(&state, &["gc"]);
-    assert_eq!(said.status.code(), Some(4), "no node, no work");
+    let output = cellfs(&state, &["gc"]);
+    assert_eq!(output.status.code(), Some(4), "no node, no work");
 }
 
 #[test]
-fn edits_go_on_while_packs_are_gathered() {
+fn edits_go_on_while_gc_runs() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let mut kept = BTreeMap::new();
     let stop = AtomicBool::new(false);
@@ -107,14 +109,14 @@ fn edits_go_on_while_packs_are_gathered() {
         let gathering = s.spawn(|| {
             let mut turns = 0;
             while turns < 2 || !stop.load(Ordering::Relaxed) {
-                nodes[turns % 2].ask(&["gc"]);
+                nodes[turns % 2].cli(&["gc"]);
                 turns += 1;
             }
         });
         for i in 0..rounds("CELLFS_TEST_GC_EDITS", 12) {
             write(&nodes[i % 2], &mut kept, i);
             nodes[i % 2].wait_for(&format!("small{}", i % 7), &format!("edit {i}\n"));
-            agree(&[&nodes[0], &nodes[1]], "cell", SOON);
+            wait_converged(&[&nodes[0], &nodes[1]], "cell", SOON);
         }
         drop(stop_gc);
         gathering.join().expect("it gathers");
@@ -127,7 +129,7 @@ fn edits_go_on_while_packs_are_gathered() {
 }
 
 /// Attaches `strace` to kill the node when a thread makes the `when`-th of `calls`.
-fn trap(node: &Node, calls: &str, when: usize) -> Child {
+fn kill_at_syscall(node: &RunningNode, calls: &str, when: usize) -> Child {
     let mut child = Command::new("strace")
         .args(["-f", "-o", "/dev/null", "-e", &format!("trace={calls}")])
         .args(["-e", &format!("inject={calls}:signal=SIGKILL:when={when}")])
@@ -136,14 +138,14 @@ fn trap(node: &Node, calls: &str, when: usize) -> Child {
         .stderr(Stdio::piped())
         .spawn()
         .expect("strace starts");
-    let mut said = BufReader::new(child.stderr.take().expect("its words"));
+    let mut output = BufReader::new(child.stderr.take().expect("its words"));
     let mut line = String::new();
-    said.read_line(&mut line).expect("a line");
+    output.read_line(&mut line).expect("a line");
     assert!(line.contains("attached"), "{line}");
     // Drain stderr, where `strace` keeps reporting new threads.
     std::thread::spawn(move || {
         let mut rest = String::new();
-        while said.read_line(&mut rest).is_ok_and(|n| n > 0) {
+        while output.read_line(&mut rest).is_ok_and(|n| n > 0) {
             rest.clear();
         }
     });
@@ -156,7 +158,7 @@ fn sweep(calls: &str, points: &[usize]) {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::with_patience(Duration::from_secs(600));
+    let lab = TestCluster::with_timeout(Duration::from_secs(600));
     let mut nodes = lab.cell(2);
     let mut kept = BTreeMap::new();
     let other = nodes.pop().expect("two");
@@ -166,14 +168,14 @@ fn sweep(calls: &str, points: &[usize]) {
         for i in 0..4 {
             write(&node, &mut kept, turn * 4 + i);
         }
-        agree(&[&node, &other], "cell", SOON);
+        wait_converged(&[&node, &other], "cell", SOON);
         // Let background work finish.
-        node.ask(&["log", "-n", "1"]);
+        node.cli(&["log", "-n", "1"]);
         std::thread::sleep(Duration::from_millis(300));
-        let mut strace = trap(&node, calls, *k);
-        let said = node.try_ask(&["gc"]);
-        let lives = node.try_ask(&["status"]).status.success();
-        let plain = match (lives, said.status.success()) {
+        let mut strace = kill_at_syscall(&node, calls, *k);
+        let output = node.try_cli(&["gc"]);
+        let lives = node.try_cli(&["status"]).status.success();
+        let plain = match (lives, output.status.success()) {
             (true, ok) => {
                 *(if ok { &mut through } else { &mut failed }) += 1;
                 strace.kill().expect("it is there");
@@ -191,7 +193,7 @@ fn sweep(calls: &str, points: &[usize]) {
         git::fsck(&plain.state.join("volumes/cell/git"));
         node = plain.start();
         check(&node, &kept);
-        agree(&[&node, &other], "cell", SOON);
+        wait_converged(&[&node, &other], "cell", SOON);
         let incoming = node.repo("cell").join("incoming");
         let leftovers = || std::fs::read_dir(&incoming).expect("a folder").count();
         wait_until(
@@ -202,7 +204,7 @@ fn sweep(calls: &str, points: &[usize]) {
     }
     eprintln!("{calls}: the node died {died} times, git {failed} times, {through} got through");
     assert!(died > 0, "nothing was killed");
-    node.ask(&["gc"]);
+    node.cli(&["gc"]);
     assert_eq!(packs(&node), 1);
     git::fsck(&node.repo("cell"));
     check(&node, &kept);
@@ -237,7 +239,7 @@ fn killed_at_any_time_of_a_gc() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::with_patience(Duration::from_secs(600));
+    let lab = TestCluster::with_timeout(Duration::from_secs(600));
     let mut node = lab.first("n1");
     let mut kept = BTreeMap::new();
     for turn in 0..rounds("CELLFS_TEST_KILLS", 6) {
@@ -255,7 +257,7 @@ fn killed_at_any_time_of_a_gc() {
         node = plain.start();
         check(&node, &kept);
     }
-    node.ask(&["gc"]);
+    node.cli(&["gc"]);
     git::fsck(&node.repo("cell"));
     check(&node, &kept);
 }

@@ -8,7 +8,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use crate::harness::git::{command, commit_all, fsck, git, init, rev, try_git};
-use crate::harness::{self, Lab, Node, SOON, agree, wait_until};
+use crate::harness::{self, RunningNode, SOON, TestCluster, wait_converged, wait_until};
 
 /// Creates a repository with `commits` commits on `main`, including periodic merges.
 fn long_history(dir: PathBuf, commits: usize) -> PathBuf {
@@ -65,14 +65,14 @@ fn long_history(dir: PathBuf, commits: usize) -> PathBuf {
 
 /// Asserts that the folder matches the checkout.
 fn assert_checkout(checkout: &Path, folder: &Path) {
-    let said = harness::run(std::process::Command::new("diff").args([
+    let output = harness::run(std::process::Command::new("diff").args([
         "-r".as_ref(),
         "--no-dereference".as_ref(),
         "--exclude=.git".as_ref(),
         checkout.as_os_str(),
         folder.as_os_str(),
     ]));
-    assert_eq!(said, "");
+    assert_eq!(output, "");
 }
 
 /// Pulls by fast-forward only, adds a line to `log`, commits, pushes.
@@ -87,13 +87,13 @@ fn pull_edit_push(clone: &Path, line: &str) {
 }
 
 #[test]
-fn a_long_history_pushed_cloned_and_worked_on() {
+fn long_history_can_be_pushed_cloned_and_extended() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let nodes = lab.cell(3);
-    let all: Vec<&Node> = nodes.iter().collect();
+    let all: Vec<&RunningNode> = nodes.iter().collect();
     let source = long_history(lab.path("source"), 1_200);
     let tip = git(&source, &["rev-parse", "main"]);
     git(&source, &["push", "-q", &nodes[2].url("cell"), "main"]);
@@ -107,7 +107,7 @@ fn a_long_history_pushed_cloned_and_worked_on() {
             )
         },
     );
-    agree(&all, "cell", SOON);
+    wait_converged(&all, "cell", SOON);
     for n in &all {
         assert_checkout(&source, n.dir());
     }
@@ -136,7 +136,7 @@ fn a_long_history_pushed_cloned_and_worked_on() {
             n.wait_for("log", &log);
         }
     }
-    agree(&all, "cell", SOON);
+    wait_converged(&all, "cell", SOON);
     git(&clone, &["pull", "-q", "--ff-only", "origin", "main"]);
     for n in &all {
         assert_checkout(&clone, n.dir());
@@ -151,7 +151,7 @@ fn a_push_makes_a_volume_with_tags_and_branches() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let nodes = lab.cell(3);
     let source = long_history(lab.path("source"), 300);
     let url = nodes[1].url("project");
@@ -190,7 +190,7 @@ fn a_push_makes_a_volume_with_tags_and_branches() {
             || format!("{} has\n{}\nand not\n{names}", n.name(), remote()),
         );
         let folder = lab.mount_point(&format!("{}.project", n.name()));
-        n.ask(&[
+        n.cli(&[
             "mount",
             "--volume",
             "project",
@@ -239,11 +239,11 @@ fn a_push_makes_a_volume_with_tags_and_branches() {
 }
 
 #[test]
-fn writes_never_refuse_a_push() {
+fn mount_writes_never_cause_push_rejection() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let [a, b] = &nodes[..] else { panic!("two") };
     a.write("f", "f\n");
@@ -269,7 +269,7 @@ fn writes_never_refuse_a_push() {
             format!("{i}\n")
         );
     }
-    agree(&[a, b], "cell", SOON);
+    wait_converged(&[a, b], "cell", SOON);
 }
 
 #[test]
@@ -277,7 +277,7 @@ fn a_refused_push_changes_nothing() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let [a, b] = &nodes[..] else { panic!("two") };
     a.write("f", "f\n");
@@ -288,14 +288,14 @@ fn a_refused_push_changes_nothing() {
     fs::write(at("one").join("one"), "1\n").expect("written");
     commit_all(&at("one"), "one");
     git(&at("one"), &["push", "-q", "origin", "main"]);
-    agree(&[a, b], "cell", SOON);
+    wait_converged(&[a, b], "cell", SOON);
     // A node writes its pending refs before it serves a git client.
     for node in [a, b] {
         git(&at(""), &["ls-remote", &node.url("cell")]);
     }
-    agree(&[a, b], "cell", SOON);
+    wait_converged(&[a, b], "cell", SOON);
     let state = || {
-        let refs = |n: &Node| git(&n.repo("cell"), &["for-each-ref"]);
+        let refs = |n: &RunningNode| git(&n.repo("cell"), &["for-each-ref"]);
         (a.cell(), b.cell(), refs(a), refs(b))
     };
     let before = state();
@@ -311,7 +311,7 @@ fn a_refused_push_changes_nothing() {
         "{said}"
     );
     // A read-only token cannot push.
-    let read = a.ask(&["url"]);
+    let read = a.cli(&["url"]);
     let out = try_git(&at("one"), &["push", &read, "main:refs/heads/other"]);
     assert!(!out.status.success(), "{out:?}");
     // An unknown token is rejected.

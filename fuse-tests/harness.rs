@@ -35,20 +35,20 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant};
 
-use cellfs::control::client::Client;
-use cellfs::control::wire::{Status, Volume};
+use cellfs::control::client::ControlClient;
+use cellfs::control::wire::{NodeStatus, VolumeStatus};
 use rustix::mount::UnmountFlags;
 use rustix::process::{Pid, Signal};
 use tempfile::TempDir;
 
 use cleanup::{OrphanGuard, TrackedProcess};
 pub(crate) use machine::{cpu_seconds, free_port, memory_mib};
-pub(crate) use waiting::{agree, wait_until};
+pub(crate) use waiting::{wait_converged, wait_until};
 
 /// Timeout for events that normally take far less than a second.
 pub(crate) const SOON: Duration = Duration::from_secs(90);
 /// Default watchdog timeout.
-const PATIENCE: Duration = Duration::from_secs(420);
+const TEST_TIMEOUT: Duration = Duration::from_secs(420);
 
 /// Returns the binary under test. `CELLFS_TEST_PROGRAM` selects a different build.
 pub(crate) fn program() -> PathBuf {
@@ -106,13 +106,13 @@ pub(crate) fn run(command: &mut Command) -> String {
 
 /// Processes to kill and directories to unmount at the end of a test.
 #[derive(Debug, Default)]
-struct Running {
+struct CleanupList {
     pids: Vec<TrackedProcess>,
     dirs: Vec<PathBuf>,
     guard: Option<OrphanGuard>,
 }
 
-impl Running {
+impl CleanupList {
     fn track(&mut self, pid: u32) {
         if let (Some(process), Some(guard)) = (TrackedProcess::find(pid), &mut self.guard) {
             guard.track(process);
@@ -123,22 +123,22 @@ impl Running {
 
 /// The nodes and the temporary directory of a test.
 #[derive(Debug)]
-pub(crate) struct Lab {
+pub(crate) struct TestCluster {
     home: TempDir,
-    running: Arc<Mutex<Running>>,
+    running: Arc<Mutex<CleanupList>>,
     done: Arc<AtomicBool>,
     logs: Mutex<Vec<PathBuf>>,
 }
 
-impl Lab {
+impl TestCluster {
     pub(crate) fn new() -> Self {
-        Self::with_patience(PATIENCE)
+        Self::with_timeout(TEST_TIMEOUT)
     }
 
-    pub(crate) fn with_patience(patience: Duration) -> Self {
+    pub(crate) fn with_timeout(patience: Duration) -> Self {
         let configured = Duration::from_secs(rounds("CELLFS_TEST_TIMEOUT_S", 0) as u64);
-        let patience = patience.max(PATIENCE).max(configured);
-        let running = Arc::new(Mutex::new(Running::default()));
+        let patience = patience.max(TEST_TIMEOUT).max(configured);
+        let running = Arc::new(Mutex::new(CleanupList::default()));
         let done = Arc::new(AtomicBool::new(false));
         let (r, d) = (running.clone(), done.clone());
         std::thread::spawn(move || {
@@ -178,7 +178,7 @@ impl Lab {
     }
 
     /// Returns a builder for a new node.
-    pub(crate) fn node(&self, name: &str) -> Setup {
+    pub(crate) fn node(&self, name: &str) -> TestNodeBuilder {
         let log = self.path(&format!("{name}.log"));
         self.logs.lock().expect("unpoisoned").push(log.clone());
         let dir = self.dir(&format!("{name}.mnt"));
@@ -187,14 +187,14 @@ impl Lab {
             .expect("unpoisoned")
             .dirs
             .push(dir.clone());
-        Setup {
+        TestNodeBuilder {
             name: name.to_owned(),
             state: self.path(&format!("{name}.state")),
             dir,
             log,
             program: program(),
             wrap: Vec::new(),
-            words: Vec::new(),
+            args: Vec::new(),
             listen: format!("127.0.0.1:{}", free_port()),
             join: None,
             mount: true,
@@ -203,19 +203,19 @@ impl Lab {
     }
 
     /// Starts a node with a mount, founding a new cell.
-    pub(crate) fn first(&self, name: &str) -> Node {
+    pub(crate) fn first(&self, name: &str) -> RunningNode {
         self.node(name).start()
     }
 
     /// Starts a cell of `n` nodes.
-    pub(crate) fn cell(&self, n: usize) -> Vec<Node> {
+    pub(crate) fn cell(&self, n: usize) -> Vec<RunningNode> {
         let first = self.first("n1");
         let ticket = first.invite(n);
         let mut nodes = vec![first];
         let waiting: Vec<_> = (2..=n)
-            .map(|i| self.node(&format!("n{i}")).join(&ticket).begin())
+            .map(|i| self.node(&format!("n{i}")).join(&ticket).spawn())
             .collect();
-        nodes.extend(waiting.into_iter().map(Starting::ready));
+        nodes.extend(waiting.into_iter().map(StartingNode::ready));
         nodes
     }
 
@@ -247,7 +247,7 @@ impl Lab {
     }
 }
 
-impl Drop for Lab {
+impl Drop for TestCluster {
     fn drop(&mut self) {
         self.done.store(true, Ordering::Relaxed);
         end_all(&self.running);
@@ -269,7 +269,7 @@ impl Drop for Lab {
     }
 }
 
-fn end_all(running: &Mutex<Running>) {
+fn end_all(running: &Mutex<CleanupList>) {
     let Ok(running) = running.lock() else { return };
     for process in running.pids.iter().filter(|p| p.exists()) {
         kill_9(process.pid);
@@ -292,21 +292,21 @@ fn send(pid: u32, signal: Signal) {
 
 /// How to start a node.
 #[derive(Clone, Debug)]
-pub(crate) struct Setup {
+pub(crate) struct TestNodeBuilder {
     pub(crate) name: String,
     pub(crate) state: PathBuf,
     pub(crate) dir: PathBuf,
     log: PathBuf,
     program: PathBuf,
     wrap: Vec<OsString>,
-    words: Vec<OsString>,
+    args: Vec<OsString>,
     listen: String,
     join: Option<String>,
     mount: bool,
-    running: Arc<Mutex<Running>>,
+    running: Arc<Mutex<CleanupList>>,
 }
 
-impl Setup {
+impl TestNodeBuilder {
     /// Joins a cell.
     pub(crate) fn join(mut self, ticket: &str) -> Self {
         self.join = Some(ticket.to_owned());
@@ -326,8 +326,8 @@ impl Setup {
     }
 
     /// Appends command-line arguments.
-    pub(crate) fn words<S: Into<OsString>>(mut self, words: impl IntoIterator<Item = S>) -> Self {
-        self.words.extend(words.into_iter().map(Into::into));
+    pub(crate) fn args<S: Into<OsString>>(mut self, args: impl IntoIterator<Item = S>) -> Self {
+        self.args.extend(args.into_iter().map(Into::into));
         self
     }
 
@@ -344,12 +344,12 @@ impl Setup {
     }
 
     /// Starts the node and waits until ready.
-    pub(crate) fn start(self) -> Node {
-        self.begin().ready()
+    pub(crate) fn start(self) -> RunningNode {
+        self.spawn().ready()
     }
 
     /// Starts the node and does not wait.
-    pub(crate) fn begin(self) -> Starting {
+    pub(crate) fn spawn(self) -> StartingNode {
         let mut line = self.wrap.clone();
         line.push(self.program.clone().into());
         line.push(if self.mount { "mount" } else { "serve" }.into());
@@ -359,7 +359,7 @@ impl Setup {
         if let Some(ticket) = &self.join {
             line.extend(["--join".into(), ticket.into()]);
         }
-        line.extend(self.words.iter().cloned());
+        line.extend(self.args.iter().cloned());
         if self.mount {
             line.push(self.dir.clone().into());
         }
@@ -379,16 +379,16 @@ impl Setup {
             .expect("it starts");
         self.running.lock().expect("unpoisoned").track(child.id());
         let out = BufReader::new(child.stdout.take().expect("piped"));
-        let (told, lines) = mpsc::channel();
+        let (sender, lines) = mpsc::channel();
         std::thread::spawn(move || {
             for line in out.lines() {
                 let Ok(line) = line else { return };
-                if told.send(line).is_err() {
+                if sender.send(line).is_err() {
                     return;
                 }
             }
         });
-        Starting {
+        StartingNode {
             setup: self,
             child,
             lines,
@@ -398,30 +398,30 @@ impl Setup {
 
 /// A spawned node that may not be ready yet.
 #[derive(Debug)]
-pub(crate) struct Starting {
-    setup: Setup,
+pub(crate) struct StartingNode {
+    setup: TestNodeBuilder,
     child: Child,
     lines: mpsc::Receiver<String>,
 }
 
-impl Starting {
+impl StartingNode {
     /// Waits for the node's startup output, which ends with the git URL.
-    pub(crate) fn ready(self) -> Node {
+    pub(crate) fn ready(self) -> RunningNode {
         let name = self.setup.name.clone();
         self.try_ready()
             .unwrap_or_else(|e| panic!("node {name} did not start: {e}"))
     }
 
     /// Like [`Self::ready`], but returns an error if the node exits or times out.
-    pub(crate) fn try_ready(mut self) -> Result<Node, String> {
+    pub(crate) fn try_ready(mut self) -> Result<RunningNode, String> {
         let end = Instant::now() + 2 * SOON;
-        let mut said = Vec::new();
+        let mut startup_lines = Vec::new();
         loop {
             let left = end.saturating_duration_since(Instant::now());
             match self.lines.recv_timeout(left) {
                 Ok(line) => {
                     let last = line.starts_with("git ");
-                    said.push(line);
+                    startup_lines.push(line);
                     if last {
                         break;
                     }
@@ -451,22 +451,22 @@ impl Starting {
         let mut running = setup.running.lock().expect("unpoisoned");
         running.track(pid);
         drop(running);
-        let id = said
+        let id = startup_lines
             .iter()
             .find_map(|l| l.strip_prefix("node "))
             .unwrap_or_default()
             .to_owned();
-        Ok(Node {
+        Ok(RunningNode {
             setup,
             child: self.child,
             pid,
             id,
-            said,
+            startup_lines,
         })
     }
 
     /// Waits for the node to exit and returns the exit code.
-    pub(crate) fn end(mut self) -> Option<i32> {
+    pub(crate) fn wait_for_exit(mut self) -> Option<i32> {
         self.child.wait().expect("a child").code()
     }
 
@@ -477,19 +477,19 @@ impl Starting {
 }
 
 /// Reads the status from the control socket, because starting a process for each poll is costly.
-pub(crate) fn ask_status(state: &Path) -> Result<Status, String> {
-    let status = Client::connect(state).and_then(|mut client| client.status());
+pub(crate) fn ask_status(state: &Path) -> Result<NodeStatus, String> {
+    let status = ControlClient::connect(state).and_then(|mut client| client.status());
     status.map_err(|e| format!("{e:?}"))
 }
 
-fn status(state: &Path) -> Status {
+fn status(state: &Path) -> NodeStatus {
     ask_status(state).unwrap_or_else(|e| panic!("{e}"))
 }
 
 /// Runs a command of `cellfs` on a state directory.
-pub(crate) fn cellfs(state: &Path, words: &[&str]) -> Output {
+pub(crate) fn cellfs(state: &Path, args: &[&str]) -> Output {
     Command::new(program())
-        .args(words)
+        .args(args)
         .env("CELLFS_STATE", state)
         .stdin(Stdio::null())
         .output()
@@ -498,17 +498,17 @@ pub(crate) fn cellfs(state: &Path, words: &[&str]) -> Output {
 
 /// A running node.
 #[derive(Debug)]
-pub(crate) struct Node {
-    setup: Setup,
+pub(crate) struct RunningNode {
+    setup: TestNodeBuilder,
     child: Child,
     pid: u32,
     /// The node id.
     pub(crate) id: String,
     /// The lines printed at startup.
-    pub(crate) said: Vec<String>,
+    pub(crate) startup_lines: Vec<String>,
 }
 
-impl Node {
+impl RunningNode {
     /// Returns a path in the node's mount.
     pub(crate) fn at(&self, path: impl AsRef<Path>) -> PathBuf {
         self.setup.dir.join(path)
@@ -545,13 +545,13 @@ impl Node {
     }
 
     /// Runs a `cellfs` command against the node, without checking the exit status.
-    pub(crate) fn try_ask(&self, words: &[&str]) -> Output {
-        cellfs(&self.setup.state, words)
+    pub(crate) fn try_cli(&self, args: &[&str]) -> Output {
+        cellfs(&self.setup.state, args)
     }
 
     /// Runs a `cellfs` command against the node, asserts success, and returns the output.
-    pub(crate) fn ask(&self, words: &[&str]) -> String {
-        let out = self.try_ask(words);
+    pub(crate) fn cli(&self, words: &[&str]) -> String {
+        let out = self.try_cli(words);
         assert!(
             out.status.success(),
             "cellfs {words:?} on {}: {out:?}",
@@ -565,24 +565,24 @@ impl Node {
 
     /// Returns a ticket valid for `uses` joins.
     pub(crate) fn invite(&self, uses: usize) -> String {
-        self.ask(&["invite", "--uses", &uses.max(1).to_string()])
+        self.cli(&["invite", "--uses", &uses.max(1).to_string()])
     }
 
     /// Returns a git URL with push access.
     pub(crate) fn url(&self, volume: &str) -> String {
-        self.ask(&["url", "--write", "--volume", volume])
+        self.cli(&["url", "--write", "--volume", volume])
     }
 
-    pub(crate) fn status(&self) -> Status {
+    pub(crate) fn status(&self) -> NodeStatus {
         status(&self.setup.state)
     }
 
     /// Returns the status of the volume `cell`.
-    pub(crate) fn cell(&self) -> Volume {
+    pub(crate) fn cell(&self) -> VolumeStatus {
         self.volume("cell")
     }
 
-    pub(crate) fn volume(&self, name: &str) -> Volume {
+    pub(crate) fn volume(&self, name: &str) -> VolumeStatus {
         let all = self.status().volumes;
         all.into_iter().find(|v| v.name == name).unwrap_or_default()
     }
@@ -625,7 +625,7 @@ impl Node {
     }
 
     /// Waits until every write is committed.
-    pub(crate) fn settled(&self) {
+    pub(crate) fn wait_committed(&self) {
         wait_until(
             SOON,
             || self.status().volumes.iter().all(|v| v.dirty == 0),
@@ -634,7 +634,7 @@ impl Node {
     }
 
     /// Kills the node with SIGKILL, leaving a dead mount.
-    pub(crate) fn kill(mut self) -> Setup {
+    pub(crate) fn kill(mut self) -> TestNodeBuilder {
         kill_9(self.pid);
         self.child.wait().expect("a child");
         self.forget();
@@ -642,7 +642,7 @@ impl Node {
     }
 
     /// Sends SIGTERM to a possibly dead node. Returns whether the exit was clean.
-    pub(crate) fn end(mut self) -> bool {
+    pub(crate) fn terminate(mut self) -> bool {
         send(self.pid, Signal::TERM);
         let status = self.child.wait().expect("a child");
         self.forget();
@@ -650,7 +650,7 @@ impl Node {
     }
 
     /// Stops the node and asserts a clean exit.
-    pub(crate) fn stop(mut self) -> Setup {
+    pub(crate) fn stop(mut self) -> TestNodeBuilder {
         send(self.pid, Signal::TERM);
         let status = self.child.wait().expect("a child");
         self.forget();

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
-use crate::harness::{self, Lab, Node, SOON, agree, wait_until};
+use crate::harness::{self, RunningNode, SOON, TestCluster, wait_converged, wait_until};
 
 const LINES: usize = 40;
 
@@ -20,12 +20,15 @@ fn text(first: &str, last: &str) -> String {
 
 /// Opens `f` on `b` and edits the last line, then runs `change` on `a` and waits until the change
 /// reaches `b`.
-fn held(lab: &Lab, change: impl FnOnce(&Node)) -> (Vec<Node>, File) {
+fn hold_open_during(
+    lab: &TestCluster,
+    change: impl FnOnce(&RunningNode),
+) -> (Vec<RunningNode>, File) {
     let nodes = lab.cell(2);
     let (a, b) = (&nodes[0], &nodes[1]);
     a.write("f", text("line 0000", "line 0039"));
     a.write("marker", "0");
-    agree(&[a, b], "cell", SOON);
+    wait_converged(&[a, b], "cell", SOON);
     let held = OpenOptions::new()
         .read(true)
         .write(true)
@@ -41,13 +44,13 @@ fn held(lab: &Lab, change: impl FnOnce(&Node)) -> (Vec<Node>, File) {
 }
 
 #[test]
-fn edits_of_different_lines_are_both_there() {
+fn edits_of_different_lines_merge() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let there = text("THERE 0000", "line 0039");
-    let (nodes, held) = held(&lab, |a| a.write("f", &there));
+    let (nodes, held) = hold_open_during(&lab, |a| a.write("f", &there));
     let mut seen = vec![0; 10_000];
     let n = held.read_at(&mut seen, 0).expect("read");
     let seen = String::from_utf8_lossy(&seen[..n]).into_owned();
@@ -61,19 +64,19 @@ fn edits_of_different_lines_are_both_there() {
     for n in &nodes {
         n.wait_for("f", &both);
     }
-    agree(&[&nodes[0], &nodes[1]], "cell", SOON);
+    wait_converged(&[&nodes[0], &nodes[1]], "cell", SOON);
     let names = fs::read_dir(nodes[0].dir()).expect("listed").count();
     assert_eq!(names, 2, "no conflict copy");
 }
 
 #[test]
-fn edits_of_the_same_line_are_both_there() {
+fn edits_of_the_same_line_create_a_conflict_copy() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let there = text("line 0000", "THERE 0039");
-    let (nodes, held) = held(&lab, |a| a.write("f", &there));
+    let (nodes, held) = hold_open_during(&lab, |a| a.write("f", &there));
     drop(held);
     let here = text("line 0000", "HERE 0039");
     wait_until(
@@ -90,19 +93,19 @@ fn edits_of_the_same_line_are_both_there() {
         },
         || format!("{here:?} and {there:?}"),
     );
-    agree(&[&nodes[0], &nodes[1]], "cell", SOON);
-    let conflicts = nodes[0].ask(&["conflicts", "--json"]);
+    wait_converged(&[&nodes[0], &nodes[1]], "cell", SOON);
+    let conflicts = nodes[0].cli(&["conflicts", "--json"]);
     assert!(conflicts.contains("\"f\""), "listed: {conflicts}");
 }
 
 #[test]
-fn more_writes_after_the_remote_edit() {
+fn writes_after_a_remote_edit_merge_without_conflict() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let there = text("THERE 0000", "line 0039");
-    let (nodes, held) = held(&lab, |a| a.write("f", &there));
+    let (nodes, held) = hold_open_during(&lab, |a| a.write("f", &there));
     held.sync_all().expect("synced");
     let at = text("line 0000", "").len() as u64 - 1;
     held.write_all_at(b"MORE 0039", at).expect("written");
@@ -113,7 +116,7 @@ fn more_writes_after_the_remote_edit() {
     for n in &nodes {
         n.wait_for("f", &both);
     }
-    agree(&[&nodes[0], &nodes[1]], "cell", SOON);
+    wait_converged(&[&nodes[0], &nodes[1]], "cell", SOON);
     let names = fs::read_dir(nodes[1].dir()).expect("listed").count();
     assert_eq!(names, 2, "no copy after copy");
 }
@@ -123,8 +126,8 @@ fn a_remote_delete_loses_against_an_edit() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
-    let (nodes, held) = held(&lab, |a| fs::remove_file(a.at("f")).expect("removed"));
+    let lab = TestCluster::new();
+    let (nodes, held) = hold_open_during(&lab, |a| fs::remove_file(a.at("f")).expect("removed"));
     drop(held);
     let here = text("line 0000", "HERE 0039");
     for n in &nodes {
@@ -138,7 +141,7 @@ fn a_remote_delete_loses_against_an_edit() {
             || format!("the edit is nowhere on {}", n.name()),
         );
     }
-    agree(&[&nodes[0], &nodes[1]], "cell", SOON);
+    wait_converged(&[&nodes[0], &nodes[1]], "cell", SOON);
 }
 
 #[test]
@@ -146,7 +149,7 @@ fn a_reader_keeps_the_version_that_it_opened() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let (a, b) = (&nodes[0], &nodes[1]);
     let old = "o".repeat(300_000);
@@ -169,27 +172,27 @@ fn a_reader_keeps_the_version_that_it_opened() {
 }
 
 #[test]
-fn who_has_opened_a_small_file_need_not_ask_for_its_bytes() {
+fn opening_a_small_file_prefills_the_page_cache() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let a = lab.first("n1");
     let bytes = text("first", "last").repeat(30);
     a.write("f", &bytes);
-    a.settled();
+    a.wait_committed();
     // Restart to get a cold kernel cache.
     let a = a.stop().start();
     let file = File::open(a.at("f")).expect("opened");
     a.signal(Signal::STOP);
-    let (tell, told) = channel();
+    let (sender, receiver) = channel();
     let mut read = vec![0; bytes.len()];
     let reader = std::thread::spawn(move || {
         let done = file.read_exact_at(&mut read, 0);
-        tell.send(()).expect("awaited");
+        sender.send(()).expect("awaited");
         (done, read)
     });
-    let came = told.recv_timeout(Duration::from_secs(60));
+    let came = receiver.recv_timeout(Duration::from_secs(60));
     a.signal(Signal::CONT);
     let (done, read) = reader.join().expect("no panic");
     done.expect("read");

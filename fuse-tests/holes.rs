@@ -8,7 +8,7 @@ use std::process::Command;
 use rustix::fs::{FallocateFlags, copy_file_range};
 use rustix::io::Errno;
 
-use crate::harness::{self, Lab, SOON, agree, run, wait_until};
+use crate::harness::{self, SOON, TestCluster, run, wait_converged, wait_until};
 
 const MIB: u64 = 1 << 20;
 
@@ -28,11 +28,11 @@ fn extents(f: &File) -> Vec<(u64, u64)> {
 }
 
 #[test]
-fn no_program_takes_bytes_for_a_hole() {
+fn data_is_never_reported_as_a_hole() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let node = lab.first("n1");
     let path = node.at("sparse");
     let mut f = File::options()
@@ -83,7 +83,7 @@ fn no_program_takes_bytes_for_a_hole() {
     // Check the closed file too, before and after the commit.
     for settled in [false, true] {
         if settled {
-            node.settled();
+            node.wait_committed();
         }
         let f = File::open(&path).expect("opened");
         let found = extents(&f);
@@ -106,16 +106,16 @@ fn no_program_takes_bytes_for_a_hole() {
 
 /// A reopened large file uses passthrough if the kernel supports it.
 #[test]
-fn what_is_written_past_the_node_is_found_and_copied() {
+fn seek_and_copy_see_passthrough_writes() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let (a, b) = (&nodes[0], &nodes[1]);
     let old: Vec<u8> = (0..8 * MIB).map(|n| n.to_le_bytes()[1] | 1).collect();
     a.write("large", &old);
-    a.settled();
+    a.wait_committed();
     let mut wanted = old;
     let open = |name: &str| {
         let mut how = File::options();
@@ -161,7 +161,7 @@ fn what_is_written_past_the_node_is_found_and_copied() {
     run(Command::new("cp").arg(a.at("large")).arg(&again));
     assert!(fs::read(&again).expect("read") == wanted);
     drop((f, to));
-    agree(&[a, b], "cell", SOON);
+    wait_converged(&[a, b], "cell", SOON);
     for (name, wanted) in [("large", &wanted), ("copy", &copied)] {
         let same = || fs::read(b.at(name)).is_ok_and(|all| &all == wanted);
         wait_until(SOON, same, || format!("b has another {name}"));

@@ -7,15 +7,15 @@ use std::time::Duration;
 use rustix::process::Signal;
 
 use crate::harness::copies::{
-    LONG, all, copy, keepers, noise, say, told, wait_for_copy, wait_for_drop, wait_for_file,
-    wait_for_same,
+    LONG, copy_on_node, keepers, noise, run_pin_command, wait_for_copy, wait_for_drop,
+    wait_for_file, wait_for_same, where_file, where_report,
 };
 use crate::harness::seeds::fill_seeded;
-use crate::harness::{self, Lab, Node, SOON, rounds, wait_until};
+use crate::harness::{self, RunningNode, SOON, TestCluster, rounds, wait_until};
 
 const MIB: usize = 1 << 20;
 
-fn part(node: &Node, path: &str, at: usize, len: usize) -> Vec<u8> {
+fn read_range(node: &RunningNode, path: &str, at: usize, len: usize) -> Vec<u8> {
     let mut bytes = vec![0; len];
     let file = File::open(node.at(path)).expect("opened");
     file.read_exact_at(&mut bytes, at as u64).expect("read");
@@ -23,14 +23,14 @@ fn part(node: &Node, path: &str, at: usize, len: usize) -> Vec<u8> {
 }
 
 #[test]
-fn what_is_not_kept_is_fetched_when_it_is_read_and_comes_when_it_is_pinned() {
+fn unpinned_file_is_fetched_on_read_and_retained_on_pin() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let a = lab.first("a");
     let b = lab.node("b").join(&a.invite(1));
-    let b = b.words(["--keep", "pinned"]).start();
+    let b = b.args(["--keep", "pinned"]).start();
     let bytes = noise(40 * MIB);
     let len = bytes.len() as u64;
     a.write("large", &bytes);
@@ -38,71 +38,74 @@ fn what_is_not_kept_is_fetched_when_it_is_read_and_comes_when_it_is_pinned() {
     wait_for_copy(&b, "large", &a, true);
     // Leave time for an unwanted download to show up.
     std::thread::sleep(Duration::from_secs(2));
-    let file = told(&b, "large");
+    let file = where_file(&b, "large");
     assert_eq!(
-        (copy(&file, &a), copy(&file, &b)),
+        (copy_on_node(&file, &a), copy_on_node(&file, &b)),
         ((true, len), (false, 0))
     );
     assert!(!file.kept && file.coming.is_some(), "{file:?}");
-    assert!(part(&b, "large", 20 * MIB, 4096) == bytes[20 * MIB..][..4096]);
-    let (keeps, here) = copy(&told(&b, "large"), &b);
+    assert!(read_range(&b, "large", 20 * MIB, 4096) == bytes[20 * MIB..][..4096]);
+    let (keeps, here) = copy_on_node(&where_file(&b, "large"), &b);
     assert!(
         !keeps && here > 0 && here < len / 2,
         "{here} of {len} for 4 KiB"
     );
     // A fully read file is only cached and does not count as a copy.
     assert!(fs::read(b.at("large")).expect("read") == bytes);
-    assert_eq!(copy(&told(&b, "large"), &b), (false, len));
-    let pinned = say(&b, "pin", "large").expect("pinned");
+    assert_eq!(copy_on_node(&where_file(&b, "large"), &b), (false, len));
+    let pinned = run_pin_command(&b, "pin", "large").expect("pinned");
     assert_eq!((pinned.files, pinned.bytes), (1, len));
-    assert!(b.ask(&["status", "--follow"]).contains("all is here"));
+    assert!(b.cli(&["status", "--follow"]).contains("all is here"));
     wait_for_copy(&a, "large", &b, true);
     // The pin survives a restart, so `a` may drop the file.
     let b = b.kill().start();
     wait_for_copy(&b, "large", &b, true);
-    let why = b.ask(&["why", b.at("large").to_str().expect("UTF-8")]);
+    let why = b.cli(&["why", b.at("large").to_str().expect("UTF-8")]);
     assert!(
         why.contains("is to be kept here: a pin or drop rule covers large"),
         "{why}"
     );
     let dropped = wait_for_drop(&a, "large");
     assert_eq!(dropped.bytes_here, 0, "{dropped:?}");
-    assert_eq!(copy(&told(&b, "large"), &a), (false, 0));
+    assert_eq!(copy_on_node(&where_file(&b, "large"), &a), (false, 0));
     assert!(
         fs::read(a.at("large")).expect("read") == bytes,
         "from there"
     );
     // After the unpin, `b` drops the file as soon as `a` retains a copy.
-    say(&b, "unpin", "large").expect("unpinned");
-    say(&a, "pin", "").expect("pinned");
+    run_pin_command(&b, "unpin", "large").expect("unpinned");
+    run_pin_command(&a, "pin", "").expect("pinned");
     wait_for_copy(&b, "large", &a, true);
     wait_for_copy(&a, "large", &b, false);
 }
 
 #[test]
-fn what_is_written_where_it_is_not_kept_goes_when_another_has_it() {
+fn unpinned_local_file_is_dropped_once_replicated() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let b = lab
         .node("b")
-        .words(["--keep", "pinned", "--cache-size", "9M"]);
+        .args(["--keep", "pinned", "--cache-size", "9M"]);
     let b = b.start();
     let files: Vec<Vec<u8>> = (0..4).map(|_| noise(6 * MIB)).collect();
     for (n, bytes) in files.iter().enumerate() {
         b.write(&format!("f{n}"), bytes);
     }
-    b.settled();
+    b.wait_committed();
     // `b` has the only copies.
-    let refused = say(&b, "drop", "f0").expect_err("the only copy");
+    let refused = run_pin_command(&b, "drop", "f0").expect_err("the only copy");
     assert!(
         refused.contains("0 other nodes have promised to keep a copy; 1 must"),
         "{refused}"
     );
-    let out = b.try_ask(&["drop", b.at("f0").to_str().expect("UTF-8")]);
+    let out = b.try_cli(&["drop", b.at("f0").to_str().expect("UTF-8")]);
     assert_eq!(out.status.code(), Some(1));
-    assert_eq!(copy(&told(&b, "f0"), &b), (true, 6 * MIB as u64));
+    assert_eq!(
+        copy_on_node(&where_file(&b, "f0"), &b),
+        (true, 6 * MIB as u64)
+    );
     let a = lab.node("a").join(&b.invite(1)).start();
     for (n, bytes) in files.iter().enumerate() {
         let name = format!("f{n}");
@@ -112,8 +115,8 @@ fn what_is_written_where_it_is_not_kept_goes_when_another_has_it() {
     }
     // Two files exceed the cache size, and no file is open.
     let here = || -> u64 {
-        let all = all(&b, "").files;
-        all.iter().map(|f| copy(f, &b).1).sum()
+        let all = where_report(&b, "").files;
+        all.iter().map(|f| copy_on_node(f, &b).1).sum()
     };
     wait_until(
         LONG,
@@ -124,15 +127,18 @@ fn what_is_written_where_it_is_not_kept_goes_when_another_has_it() {
         assert!(fs::read(b.at(format!("f{n}"))).expect("read") == *bytes);
     }
     // The node with the only retained copy cannot leave.
-    let refused = a.try_ask(&["leave"]);
+    let refused = a.try_cli(&["leave"]);
     let why = String::from_utf8_lossy(&refused.stderr).into_owned();
     assert!(!refused.status.success() && why.contains("f0"), "{why}");
     // Content written again is retained again, because no peer has promised a copy.
     a.stop();
     fs::remove_file(b.at("f1")).expect("removed");
     b.write("again", &files[1]);
-    b.settled();
-    assert_eq!(copy(&told(&b, "again"), &b), (true, 6 * MIB as u64));
+    b.wait_committed();
+    assert_eq!(
+        copy_on_node(&where_file(&b, "again"), &b),
+        (true, 6 * MIB as u64)
+    );
 }
 
 #[test]
@@ -140,15 +146,15 @@ fn files_are_kept_by_the_nodes_with_their_tag() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let a = lab.first("a");
     let ticket = a.invite(2);
     let begin = |name| {
         let node = lab.node(name).join(&ticket);
-        node.words(["--keep", "tagged"]).start()
+        node.args(["--keep", "tagged"]).start()
     };
     let (b, c) = (begin("b"), begin("c"));
-    b.ask(&["tags", "--set", "ssd,berlin"]);
+    b.cli(&["tags", "--set", "ssd,berlin"]);
     a.write(
         ".gitattributes",
         "*.bin keep=archive,ssd\n*.iso keep=archive\n",
@@ -161,30 +167,34 @@ fn files_are_kept_by_the_nodes_with_their_tag() {
         wait_for_file(n, "x.iso", iso.len());
     }
     wait_for_copy(&a, "x.bin", &b, true);
-    let [on_bin, on_iso] = ["x.bin", "x.iso"].map(|f| told(&a, f));
-    assert!(!copy(&on_iso, &b).0 && !copy(&on_bin, &c).0 && !copy(&on_iso, &c).0);
+    let [on_bin, on_iso] = ["x.bin", "x.iso"].map(|f| where_file(&a, f));
+    assert!(
+        !copy_on_node(&on_iso, &b).0
+            && !copy_on_node(&on_bin, &c).0
+            && !copy_on_node(&on_iso, &c).0
+    );
     for n in [&b, &c] {
         assert!(fs::read(n.at("x.bin")).expect("read") == bin);
         assert!(fs::read(n.at("x.iso")).expect("read") == iso);
     }
     // Tags are visible to peers.
-    let tags = || a.ask(&["tags"]);
+    let tags = || a.cli(&["tags"]);
     wait_until(SOON, || tags().contains("berlin, ssd"), tags);
-    assert!(b.try_ask(&["tags", "--set", "a b"]).status.code() == Some(2));
+    assert!(b.try_cli(&["tags", "--set", "a b"]).status.code() == Some(2));
     // Placement follows changes to attributes and tags.
     a.write(".gitattributes", "*.iso keep=ssd\n");
     wait_for_copy(&a, "x.iso", &b, true);
     wait_for_copy(&a, "x.bin", &b, false);
-    b.ask(&["tags", "--clear"]);
+    b.cli(&["tags", "--clear"]);
     wait_for_copy(&a, "x.iso", &b, false);
 }
 
 #[test]
-fn what_the_disk_damaged_comes_again_from_another_node() {
+fn scrub_repairs_damaged_chunks_from_a_peer() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let [a, b] = nodes.as_slice() else {
         unreachable!("two")
@@ -206,7 +216,7 @@ fn what_the_disk_damaged_comes_again_from_another_node() {
         file.read_exact_at(&mut byte, at).expect("read");
         file.write_all_at(&[byte[0] ^ 1], at).expect("damaged");
     }
-    let told = b.ask(&["scrub"]);
+    let told = b.cli(&["scrub"]);
     assert!(told.contains("2 pieces, which come again"), "{told}");
     wait_for_copy(b, "large", b, true);
     let mut same = vec![0; bytes.len()];
@@ -215,18 +225,18 @@ fn what_the_disk_damaged_comes_again_from_another_node() {
         same == bytes
     };
     wait_until(LONG, is_same, || "it stays damaged".to_owned());
-    assert!(b.ask(&["scrub"]).contains("nothing"));
+    assert!(b.cli(&["scrub"]).contains("nothing"));
     assert!(fs::read(b.at("large")).expect("read") == bytes);
 }
 
 /// Two nodes drop the same file concurrently, while a random node may be paused or killed.
 #[test]
-fn two_that_drop_at_once_leave_one_copy() {
+fn concurrent_drops_leave_one_copy() {
     if !harness::fuse() {
         return;
     }
     let rounds = rounds("CELLFS_TEST_DROPS", 3);
-    let lab = Lab::with_patience(Duration::from_secs(300 + 60 * rounds as u64));
+    let lab = TestCluster::with_timeout(Duration::from_secs(300 + 60 * rounds as u64));
     let a = lab.first("a");
     let b = lab.node("b").join(&a.invite(1)).start();
     let mut nodes = [a, b];
@@ -246,7 +256,7 @@ fn two_that_drop_at_once_leave_one_copy() {
         let trouble = round % 3;
         let [which, pause, skew] = random.map(usize::from);
         let which = which % 2;
-        let went: Vec<bool> = std::thread::scope(|s| {
+        let dropped: Vec<bool> = std::thread::scope(|s| {
             let drops = nodes.each_ref().map(|node| {
                 let name = name.as_str();
                 let late = node.id == nodes[1].id;
@@ -254,7 +264,7 @@ fn two_that_drop_at_once_leave_one_copy() {
                     if late {
                         std::thread::sleep(Duration::from_millis(skew as u64 * 2));
                     }
-                    say(node, "drop", name).is_ok()
+                    run_pin_command(node, "drop", name).is_ok()
                 })
             });
             std::thread::sleep(Duration::from_millis(pause as u64 * 2));
@@ -276,11 +286,11 @@ fn two_that_drop_at_once_leave_one_copy() {
                 _ => [a, b.kill().start()],
             };
         }
-        assert!(went.iter().filter(|w| **w).count() < 2, "both went");
-        outcomes[went.iter().filter(|w| **w).count()] += 1;
+        assert!(dropped.iter().filter(|w| **w).count() < 2, "both went");
+        outcomes[dropped.iter().filter(|w| **w).count()] += 1;
         // A complete copy remains, and every node can read the file.
         let keepers = || keepers(&nodes, &name, bytes.len());
-        assert!(keepers() >= 1, "{:?}", told(&nodes[0], &name));
+        assert!(keepers() >= 1, "{:?}", where_file(&nodes[0], &name));
         wait_for_same(&nodes, &name, &bytes);
         assert!(keepers() >= 1, "later");
     }

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use crate::harness::seeds::fill_seeded;
-use crate::harness::{self, Lab, Node, SOON, agree, rounds, wait_until};
+use crate::harness::{self, RunningNode, SOON, TestCluster, rounds, wait_converged, wait_until};
 
 pub(crate) const MIB: usize = 1 << 20;
 /// Timeout for transferring about 64 MiB while other tests run.
@@ -19,12 +19,12 @@ pub(crate) fn noise(len: usize) -> Vec<u8> {
 }
 
 /// Returns the bytes of large files downloaded since the node started.
-pub(crate) fn came(node: &Node) -> u64 {
+pub(crate) fn downloaded_bytes(node: &RunningNode) -> u64 {
     node.status().transfer.map_or(0, |t| t.bytes_done)
 }
 
 /// Returns the disk usage of a directory in bytes.
-fn disk(dir: &Path) -> u64 {
+fn disk_usage(dir: &Path) -> u64 {
     let out = harness::run(std::process::Command::new("du").arg("-sk").arg(dir));
     let kib = out
         .split_whitespace()
@@ -33,24 +33,29 @@ fn disk(dir: &Path) -> u64 {
     kib.expect("a number") * 1024
 }
 
-pub(crate) fn chunks(node: &Node) -> u64 {
-    disk(&node.state().join("volumes/cell/chunks"))
+pub(crate) fn chunk_store_bytes(node: &RunningNode) -> u64 {
+    disk_usage(&node.state().join("volumes/cell/chunks"))
 }
 
 /// Waits until the node has no active or queued downloads.
-pub(crate) fn wait_for_all(node: &Node) {
-    let rests = || {
+pub(crate) fn wait_for_downloads(node: &RunningNode) {
+    let is_idle = || {
         node.status()
             .transfer
             .is_none_or(|t| t.files + t.waiting == 0)
     };
-    wait_until(LONG, rests, || format!("{:?}", node.status().transfer));
+    wait_until(LONG, is_idle, || format!("{:?}", node.status().transfer));
 }
 
 /// Waits until the chunk stores stop changing size. A new version of a file goes into packs first
 /// and becomes a container after a quiet period, so the wait must outlast that period.
-fn wait_for_rest(nodes: &[&Node]) {
-    let sizes = || nodes.iter().map(|n| chunks(n)).collect::<Vec<u64>>();
+fn wait_for_stable_disk_usage(nodes: &[&RunningNode]) {
+    let sizes = || {
+        nodes
+            .iter()
+            .map(|n| chunk_store_bytes(n))
+            .collect::<Vec<u64>>()
+    };
     let (mut last, mut since) = (sizes(), Instant::now());
     let is_still = || {
         std::thread::sleep(Duration::from_millis(500));
@@ -63,7 +68,7 @@ fn wait_for_rest(nodes: &[&Node]) {
     wait_until(LONG, is_still, || "a disk".to_owned());
 }
 
-fn wait_for_bytes(node: &Node, path: &str, bytes: &[u8]) {
+fn wait_for_bytes(node: &RunningNode, path: &str, bytes: &[u8]) {
     let is_it = || {
         let meta = fs::metadata(node.at(path));
         meta.is_ok_and(|m| m.len() == bytes.len() as u64)
@@ -73,11 +78,11 @@ fn wait_for_bytes(node: &Node, path: &str, bytes: &[u8]) {
 }
 
 #[test]
-fn what_is_the_same_in_a_large_file_is_kept_and_sent_once() {
+fn duplicate_chunks_are_stored_and_sent_once() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let [a, b] = nodes.as_slice() else {
         unreachable!("two")
@@ -86,8 +91,8 @@ fn what_is_the_same_in_a_large_file_is_kept_and_sent_once() {
     let len = bytes.len() as u64;
     a.write("large", &bytes);
     wait_for_bytes(b, "large", &bytes);
-    wait_for_all(b);
-    let once = came(b);
+    wait_for_downloads(b);
+    let once = downloaded_bytes(b);
     assert!((len..len + len / 100).contains(&once), "{once} of {len}");
     // A change in the middle.
     bytes[20 * MIB..][..4096].copy_from_slice(&noise(4096));
@@ -99,30 +104,44 @@ fn what_is_the_same_in_a_large_file_is_kept_and_sent_once() {
         .expect("written");
     drop(file);
     // Do not read yet: a read would fetch whole chunks without waiting for delta bases.
-    wait_until(LONG, || came(b) > once, || "a change".to_owned());
-    wait_for_all(b);
+    wait_until(
+        LONG,
+        || downloaded_bytes(b) > once,
+        || "a change".to_owned(),
+    );
+    wait_for_downloads(b);
     wait_for_bytes(b, "large", &bytes);
-    let changed = came(b) - once;
+    let changed = downloaded_bytes(b) - once;
     assert!(changed < 64 << 10, "{changed} bytes for 4 KiB");
     // Prepend a byte, shifting the whole content.
     bytes.insert(0, 7);
     a.write("large.new", &bytes);
     fs::rename(a.at("large.new"), a.at("large")).expect("renamed");
     wait_for_bytes(b, "large", &bytes);
-    let moved = came(b) - once - changed;
+    let moved = downloaded_bytes(b) - once - changed;
     assert!(moved < 4 * MIB as u64, "{moved} bytes for one");
     eprintln!("{len} bytes: {changed} came for 4 KiB in the middle, {moved} for one byte in front");
     // Write duplicates of the file on both nodes.
-    wait_for_all(b);
-    wait_for_rest(&[a, b]);
-    let before = (chunks(a), chunks(b), came(a), came(b));
+    wait_for_downloads(b);
+    wait_for_stable_disk_usage(&[a, b]);
+    let before = (
+        chunk_store_bytes(a),
+        chunk_store_bytes(b),
+        downloaded_bytes(a),
+        downloaded_bytes(b),
+    );
     a.write("again", &bytes);
     wait_for_bytes(b, "again", &bytes);
     b.write("from there", &bytes);
     wait_for_bytes(a, "from there", &bytes);
-    agree(&[a, b], "cell", SOON);
-    wait_for_rest(&[a, b]);
-    let after = (chunks(a), chunks(b), came(a), came(b));
+    wait_converged(&[a, b], "cell", SOON);
+    wait_for_stable_disk_usage(&[a, b]);
+    let after = (
+        chunk_store_bytes(a),
+        chunk_store_bytes(b),
+        downloaded_bytes(a),
+        downloaded_bytes(b),
+    );
     assert_eq!((after.2, after.3), (before.2, before.3), "sent again");
     for (after, before) in [(after.0, before.0), (after.1, before.1)] {
         assert!(after <= before + before / 100, "{before} became {after}");
@@ -130,11 +149,11 @@ fn what_is_the_same_in_a_large_file_is_kept_and_sent_once() {
 }
 
 #[test]
-fn a_sparse_file_of_more_than_2_gib_is_had_by_all() {
+fn sparse_file_over_2_gib_replicates() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let [a, b] = nodes.as_slice() else {
         unreachable!("two")
@@ -158,11 +177,15 @@ fn a_sparse_file_of_more_than_2_gib_is_had_by_all() {
     assert_eq!(&begin, b"begins\0\0\0\0");
     file.read_exact_at(&mut begin, 1 << 30).expect("read");
     assert_eq!(begin, [0; 10]);
-    wait_for_all(b);
-    assert!(came(b) < 8 * MIB as u64, "zeros were sent: {}", came(b));
+    wait_for_downloads(b);
+    assert!(
+        downloaded_bytes(b) < 8 * MIB as u64,
+        "zeros were sent: {}",
+        downloaded_bytes(b)
+    );
     for n in [a, b] {
         assert!(
-            chunks(n) < 16 * MIB as u64,
+            chunk_store_bytes(n) < 16 * MIB as u64,
             "zeros take room on {}",
             n.name()
         );
@@ -171,12 +194,12 @@ fn a_sparse_file_of_more_than_2_gib_is_had_by_all() {
 }
 
 #[test]
-fn whoever_is_killed_while_large_files_come_they_come_whole() {
+fn transfer_survives_kill_of_either_node() {
     if !harness::fuse() {
         return;
     }
     let rounds = rounds("CELLFS_TEST_LARGE_KILLS", 2);
-    let lab = Lab::with_patience(Duration::from_secs(600 + 20 * rounds as u64));
+    let lab = TestCluster::with_timeout(Duration::from_secs(600 + 20 * rounds as u64));
     let mut nodes = lab.cell(2);
     let mut b = nodes.pop().expect("two");
     let mut a = nodes.pop().expect("one");
@@ -186,7 +209,7 @@ fn whoever_is_killed_while_large_files_come_they_come_whole() {
         let name = format!("large{}", round % 3);
         a.write(&name, &bytes);
         // Commit first: a file that is only in the journal is not transferred.
-        a.settled();
+        a.wait_committed();
         let mut random = [0; 2];
         fill_seeded(&mut random);
         let pause = u64::from(u16::from_le_bytes(random)) % 300;
@@ -199,7 +222,7 @@ fn whoever_is_killed_while_large_files_come_they_come_whole() {
         wait_for_bytes(&b, &name, &bytes);
         assert!(fs::read(a.at(&name)).expect("read") == bytes, "{name}");
     }
-    wait_for_all(&b);
+    wait_for_downloads(&b);
     eprintln!("{rounds} kills in {:.0?}", begin.elapsed());
     for n in [&a, &b] {
         assert!(!n.log().contains("panicked"), "{}", n.log());
@@ -207,15 +230,15 @@ fn whoever_is_killed_while_large_files_come_they_come_whole() {
 }
 
 #[test]
-fn bytes_that_nobody_has_are_an_error_and_all_else_goes_on() {
+fn unavailable_content_fails_without_blocking_other_files() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let a = lab.first("a");
     let bytes = noise(6 * MIB);
     a.write("large", &bytes);
-    a.settled();
+    a.wait_committed();
     // Simulate the loss of the chunk store.
     let setup = a.stop();
     fs::remove_dir_all(setup.state.join("volumes/cell/chunks")).expect("removed");

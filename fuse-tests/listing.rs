@@ -18,12 +18,14 @@ use rustix::fs::{AtFlags, CWD, Mode, OFlags, RawDir, StatxFlags};
 use rustix::io::Errno;
 
 use crate::harness::cleanup::StopOnDrop;
-use crate::harness::{self, Lab, Node, SOON, agree, git, rounds, run, wait_until};
+use crate::harness::{
+    self, RunningNode, SOON, TestCluster, git, rounds, run, wait_converged, wait_until,
+};
 
 /// Lists a directory with a small buffer. Returns the cookies of every occurrence of a name.
-fn listed(dir: &File) -> BTreeMap<Vec<u8>, Vec<u64>> {
-    let mut room = [MaybeUninit::uninit(); 2_000];
-    let mut entries = RawDir::new(dir, &mut room);
+fn list_with_cookies(dir: &File) -> BTreeMap<Vec<u8>, Vec<u64>> {
+    let mut buffer = [MaybeUninit::uninit(); 2_000];
+    let mut entries = RawDir::new(dir, &mut buffer);
     let mut out: BTreeMap<Vec<u8>, Vec<u64>> = BTreeMap::new();
     while let Some(e) = entries.next() {
         let e = e.expect("an entry");
@@ -34,12 +36,12 @@ fn listed(dir: &File) -> BTreeMap<Vec<u8>, Vec<u64>> {
 }
 
 #[test]
-fn names_that_stay_are_listed_once_while_others_come_and_go() {
+fn stable_entries_are_listed_once_during_changes() {
     if !harness::fuse() {
         return;
     }
     let entries = rounds("CELLFS_TEST_ENTRIES", 1_500);
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let (a, b) = (&nodes[0], &nodes[1]);
     fs::create_dir(a.at("d")).expect("made");
@@ -48,7 +50,7 @@ fn names_that_stay_are_listed_once_while_others_come_and_go() {
     }
     wait_until(SOON, || b.at("d").exists(), || "b has no d".into());
     let done = AtomicBool::new(false);
-    let churn = |n: &Node, who: &str| {
+    let churn = |n: &RunningNode, who: &str| {
         for i in 0.. {
             let at = |i: usize| n.at(format!("d/{who}-{i}"));
             fs::write(at(i), "x").expect("written");
@@ -69,7 +71,7 @@ fn names_that_stay_are_listed_once_while_others_come_and_go() {
         let stop_writers = StopOnDrop(&done);
         let others = [s.spawn(|| churn(a, "here")), s.spawn(|| churn(b, "there"))];
         for round in 0..5 {
-            let all = listed(&File::open(a.at("d")).expect("opened"));
+            let all = list_with_cookies(&File::open(a.at("d")).expect("opened"));
             let stays = all.iter().filter(|(n, _)| n.starts_with(b"stays-"));
             let wrong: Vec<_> = stays.clone().filter(|(_, c)| c.len() != 1).collect();
             assert!(wrong.is_empty(), "round {round}: {} twice", wrong.len());
@@ -86,7 +88,7 @@ fn names_that_stay_are_listed_once_while_others_come_and_go() {
             cookies.retain(|(c, _)| *c > middle);
             let mut dir = File::open(a.at("d")).expect("opened");
             dir.seek(SeekFrom::Start(middle)).expect("sought");
-            let rest = listed(&dir);
+            let rest = list_with_cookies(&dir);
             let rest = rest.iter().filter(|(n, _)| n.starts_with(b"stays-"));
             let mut rest: Vec<(u64, &[u8])> = rest.map(|(n, c)| (c[0], n.as_slice())).collect();
             rest.sort_unstable();
@@ -110,12 +112,12 @@ fn names_that_stay_are_listed_once_while_others_come_and_go() {
 
 /// Half of the entries are replaced in the middle of a listing.
 #[test]
-fn a_listing_that_changes_half_way_shows_once_what_stays() {
+fn stable_entries_are_listed_once_after_bulk_change() {
     if !harness::fuse() {
         return;
     }
     let names = rounds("CELLFS_TEST_LISTED", 600);
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let node = lab.first("n1");
     let dir = node.at("d");
     fs::create_dir(&dir).expect("made");
@@ -125,11 +127,11 @@ fn a_listing_that_changes_half_way_shows_once_what_stays() {
     }
     for settled in [false, true] {
         if settled {
-            node.settled();
+            node.wait_committed();
         }
         let open = File::open(&dir).expect("opened");
-        let mut room = [MaybeUninit::uninit(); 1_000];
-        let mut entries = RawDir::new(&open, &mut room);
+        let mut buffer = [MaybeUninit::uninit(); 1_000];
+        let mut entries = RawDir::new(&open, &mut buffer);
         let mut seen: BTreeMap<String, Vec<u64>> = BTreeMap::new();
         let mut middle = 0;
         for n in 0.. {
@@ -162,14 +164,14 @@ fn a_listing_that_changes_half_way_shows_once_what_stays() {
         // A new descriptor resumes from the cookie and sees the current entries.
         let mut again = File::open(&dir).expect("opened");
         again.seek(SeekFrom::Start(middle)).expect("sought");
-        let rest = listed(&again);
+        let rest = list_with_cookies(&again);
         for name in &stay {
             let after = seen[name][0] > middle;
             assert_eq!(rest.contains_key(name.as_bytes()), after, "{name}");
         }
         assert!(!rest.contains_key(old(0).as_bytes()));
         again.rewind().expect("from the start");
-        let now = listed(&again);
+        let now = list_with_cookies(&again);
         assert_eq!(now.len(), names + 2);
         assert!(now.values().all(|c| c.len() == 1));
         // Restore the names for the next round.
@@ -181,11 +183,11 @@ fn a_listing_that_changes_half_way_shows_once_what_stays() {
 }
 
 #[test]
-fn names_of_any_bytes_are_names_on_all_nodes() {
+fn names_with_arbitrary_bytes_replicate() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let mut nodes = lab.cell(2);
     let (a, b) = (nodes.remove(0), nodes.remove(0));
     let long = [0xc3; 255];
@@ -222,7 +224,7 @@ fn names_of_any_bytes_are_names_on_all_nodes() {
         Some(libc::ENAMETOOLONG)
     );
     assert!(!a.at(&longer).exists());
-    agree(&[&a, &b], "cell", SOON);
+    wait_converged(&[&a, &b], "cell", SOON);
     all.sort_unstable();
     let whole = |dir: &Path| {
         let names = fs::read_dir(dir).expect("listed");
@@ -253,9 +255,9 @@ fn names_of_any_bytes_are_names_on_all_nodes() {
 }
 
 /// Returns the pending inotify events as (name, flags).
-fn told(watch: &std::os::fd::OwnedFd) -> Vec<(String, ReadFlags)> {
-    let mut room = [MaybeUninit::uninit(); 4096];
-    let mut reader = inotify::Reader::new(watch, &mut room);
+fn read_events(watch: &std::os::fd::OwnedFd) -> Vec<(String, ReadFlags)> {
+    let mut buffer = [MaybeUninit::uninit(); 4096];
+    let mut reader = inotify::Reader::new(watch, &mut buffer);
     let mut out = Vec::new();
     while let Ok(e) = reader.next() {
         let name = e.file_name().map(|n| n.to_string_lossy().into_owned());
@@ -265,18 +267,18 @@ fn told(watch: &std::os::fd::OwnedFd) -> Vec<(String, ReadFlags)> {
 }
 
 #[test]
-fn inotify_tells_what_is_done_in_this_folder() {
+fn inotify_reports_local_changes() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let node = lab.first("n1");
     fs::create_dir(node.at("d")).expect("made");
     let watch = inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC).expect("a watch");
     let dir = node.at("d");
     inotify::add_watch(&watch, &dir, WatchFlags::ALL_EVENTS).expect("watched");
     let expect = |what: &[(&str, ReadFlags)]| {
-        let all = told(&watch);
+        let all = read_events(&watch);
         let quiet = ReadFlags::OPEN | ReadFlags::ACCESS | ReadFlags::CLOSE_NOWRITE;
         let all: Vec<_> = all.iter().filter(|(_, e)| !quiet.intersects(*e)).collect();
         let all: Vec<(&str, ReadFlags)> = all.iter().map(|(n, e)| (n.as_str(), *e)).collect();
@@ -288,7 +290,7 @@ fn inotify_tells_what_is_done_in_this_folder() {
     drop(f);
     expect(&[("f", ReadFlags::MODIFY), ("f", ReadFlags::CLOSE_WRITE)]);
     // Background work such as a commit raises no events.
-    node.settled();
+    node.wait_committed();
     fs::read(dir.join("f")).expect("read");
     expect(&[]);
     fs::rename(dir.join("f"), dir.join("g")).expect("moved");
@@ -300,7 +302,7 @@ fn inotify_tells_what_is_done_in_this_folder() {
     expect(&[("e", ReadFlags::CREATE | ReadFlags::ISDIR)]);
     fs::hard_link(dir.join("g"), dir.join("h")).expect("linked");
     symlink("g", dir.join("l")).expect("linked");
-    let names: Vec<_> = told(&watch)
+    let names: Vec<_> = read_events(&watch)
         .into_iter()
         .filter(|(_, e)| *e == ReadFlags::CREATE)
         .collect();
@@ -315,11 +317,11 @@ fn inotify_tells_what_is_done_in_this_folder() {
 }
 
 #[test]
-fn find_newer_finds_what_changed_here_and_there() {
+fn find_newer_sees_local_and_remote_changes() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let (a, b) = (&nodes[0], &nodes[1]);
     fs::create_dir(a.at("d")).expect("made");
@@ -327,7 +329,7 @@ fn find_newer_finds_what_changed_here_and_there() {
         std::thread::sleep(Duration::from_millis(10));
         a.write(name, name);
     }
-    agree(&[a, b], "cell", SOON);
+    wait_converged(&[a, b], "cell", SOON);
     std::thread::sleep(Duration::from_millis(10));
     a.write("d/changed", "more");
     b.write("d/there", "more");
@@ -335,9 +337,9 @@ fn find_newer_finds_what_changed_here_and_there() {
         .write(true)
         .open(b.at("d/old"))
         .expect("opened, and no more");
-    a.settled();
-    b.settled();
-    agree(&[a, b], "cell", SOON);
+    a.wait_committed();
+    b.wait_committed();
+    wait_converged(&[a, b], "cell", SOON);
     for n in [a, b] {
         let line = "find d -type f -newer mark | sort | tr '\\n' ' '";
         let found = run(Command::new("sh").args(["-c", line]).current_dir(n.dir()));
@@ -351,11 +353,11 @@ fn find_newer_finds_what_changed_here_and_there() {
 }
 
 #[test]
-fn what_a_folder_has_not_programs_do_without() {
+fn tmpfile_and_birth_time_are_reported_as_unsupported() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let node = lab.first("n1");
     let flags = OFlags::TMPFILE | OFlags::RDWR;
     let none = rustix::fs::openat(CWD, node.dir(), flags, Mode::from_raw_mode(0o600));

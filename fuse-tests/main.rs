@@ -5,6 +5,7 @@
 
 mod acl;
 mod clones;
+mod conflicts;
 mod crash;
 mod dead_mount;
 mod demo;
@@ -15,17 +16,16 @@ mod gc;
 mod git;
 mod harness;
 mod held_open;
+mod history;
 mod holes;
 mod keep;
 mod large;
 mod links;
 mod listing;
-mod living;
 mod mounts;
 mod operations;
 mod ordinary_user;
 mod passthrough;
-mod past;
 mod posix;
 mod programs;
 mod pushes;

@@ -5,9 +5,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
 
-use crate::harness::{self, Lab, SOON, cellfs, wait_until};
+use crate::harness::{self, SOON, TestCluster, cellfs, wait_until};
 
-fn mounted(dir: &Path) -> bool {
+fn is_mounted(dir: &Path) -> bool {
     let table = fs::read_to_string("/proc/self/mountinfo").expect("Linux");
     let dir = format!(" {} ", dir.display());
     table
@@ -20,18 +20,18 @@ fn mount_returns_when_the_folder_answers() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let dir = lab.mount_point("mnt");
     let state = lab.path("state");
     let folder = dir.display().to_string();
     let listen = format!("127.0.0.1:{}", harness::free_port());
     let out = cellfs(&state, &["mount", &folder, "--listen", &listen]);
     assert!(out.status.success(), "{out:?}");
-    assert!(mounted(&dir));
+    assert!(is_mounted(&dir));
     fs::write(dir.join("x"), "x").expect("written at once");
     let said = String::from_utf8(out.stdout).expect("UTF-8");
-    let words: Vec<&str> = said.lines().filter_map(|l| l.split(' ').next()).collect();
-    assert_eq!(words, ["node", "join", "git"], "{said}");
+    let args: Vec<&str> = said.lines().filter_map(|l| l.split(' ').next()).collect();
+    assert_eq!(args, ["node", "join", "git"], "{said}");
     let again = cellfs(&state, &["mount", &folder]);
     assert_eq!(again.status.code(), Some(1), "{again:?}");
     // A second node cannot mount over the folder either.
@@ -42,7 +42,7 @@ fn mount_returns_when_the_folder_answers() {
     assert!(said.contains("is mounted already"), "{said}");
     let out = cellfs(&state, &["umount", "--all"]);
     assert!(out.status.success(), "{out:?}");
-    assert!(!mounted(&dir));
+    assert!(!is_mounted(&dir));
     let out = cellfs(&state, &["status"]);
     assert_eq!(out.status.code(), Some(4), "the node has ended: {out:?}");
     // The data is present after a remount.
@@ -58,21 +58,21 @@ fn the_join_line_stays_the_same_until_it_is_used() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
-    let ticket = |said: &str| {
-        let line = said.lines().find(|l| l.starts_with("join "));
+    let lab = TestCluster::new();
+    let ticket = |output: &str| {
+        let line = output.lines().find(|l| l.starts_with("join "));
         let last = line.and_then(|l| l.split(' ').next_back());
         last.expect("a ticket").to_owned()
     };
     let node = lab.first("n1");
-    let first = ticket(&node.said.join("\n"));
-    let mounted_again = |node: &harness::Node, name: &str| {
+    let first = ticket(&node.startup_lines.join("\n"));
+    let mounted_again = |node: &harness::RunningNode, name: &str| {
         let dir = lab.mount_point(name).display().to_string();
-        ticket(&node.ask(&["mount", &dir]))
+        ticket(&node.cli(&["mount", &dir]))
     };
     assert_eq!(mounted_again(&node, "second"), first);
     let node = node.stop().start();
-    assert_eq!(ticket(&node.said.join("\n")), first);
+    assert_eq!(ticket(&node.startup_lines.join("\n")), first);
     assert_ne!(node.invite(1), first, "who asks for a ticket gets his own");
     let other = lab.node("n2").join(&first).start();
     let next = mounted_again(&node, "third");
@@ -81,7 +81,7 @@ fn the_join_line_stays_the_same_until_it_is_used() {
         lab.node("n3")
             .join(&first)
             .serve()
-            .begin()
+            .spawn()
             .try_ready()
             .is_err()
     );
@@ -90,15 +90,15 @@ fn the_join_line_stays_the_same_until_it_is_used() {
 }
 
 #[test]
-fn two_folders_of_one_node_show_the_same() {
+fn two_mounts_of_one_volume_stay_coherent() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let node = lab.first("n1");
     let other = lab.mount_point("other");
     node.write("before", "1");
-    node.ask(&["mount", &other.display().to_string()]);
+    node.cli(&["mount", &other.display().to_string()]);
     assert_eq!(fs::read(other.join("before")).expect("read"), b"1");
     // The kernel caches are warm, so every change must invalidate the other mount.
     for i in 0..50 {
@@ -119,25 +119,25 @@ fn two_folders_of_one_node_show_the_same() {
     fs::remove_file(other.join("e/f")).expect("removed");
     wait_until(SOON, || !node.at("e/f").exists(), || "e/f".into());
     let folder = other.display().to_string();
-    node.ask(&["umount", &folder]);
-    assert!(!mounted(&other) && mounted(node.dir()));
+    node.cli(&["umount", &folder]);
+    assert!(!is_mounted(&other) && is_mounted(node.dir()));
     assert!(fs::read_dir(&other).expect("listed").next().is_none());
     node.write("after", "1");
-    let again = node.try_ask(&["umount", &folder]);
+    let again = node.try_cli(&["umount", &folder]);
     assert_eq!(again.status.code(), Some(1), "{again:?}");
     node.stop();
 }
 
 #[test]
-fn read_only() {
+fn read_only_mount_rejects_writes() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let node = lab.first("n1");
     node.write("f", "f");
     let ro = lab.mount_point("ro");
-    node.ask(&["mount", "--read-only", &ro.display().to_string()]);
+    node.cli(&["mount", "--read-only", &ro.display().to_string()]);
     let denied = |r: std::io::Result<()>| {
         let e = r.expect_err("refused");
         assert_eq!(e.raw_os_error(), Some(libc::EROFS), "{e}");
@@ -153,7 +153,7 @@ fn read_only() {
     let seen = || fs::read(ro.join("f")).is_ok_and(|b| b == b"changed");
     wait_until(SOON, seen, || "a change through the other folder".into());
     node.stop();
-    let node = lab.node("n2").words(["--read-only"]).start();
+    let node = lab.node("n2").args(["--read-only"]).start();
     denied(fs::write(node.at("f"), "g"));
     node.stop();
 }
@@ -167,11 +167,11 @@ fn options(dir: &Path) -> String {
 }
 
 #[test]
-fn options_of_a_mount_are_those_that_were_asked_for() {
+fn mount_options_are_applied() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let node = lab.first("n1");
     node.write("run", "#!/bin/sh\ntrue\n");
     let run = node.at("run");
@@ -179,9 +179,9 @@ fn options_of_a_mount_are_those_that_were_asked_for() {
     let may_run = |p: &Path| Command::new(p).status().map(|s| s.success());
     assert!(may_run(&run).expect("runs"));
     let one = lab.mount_point("one");
-    let words = ["mount", "-o", "noexec,noatime", "-o", "_netdev,nofail"];
+    let args = ["mount", "-o", "noexec,noatime", "-o", "_netdev,nofail"];
     let one_text = one.display().to_string();
-    node.ask(&[&words[..], &[one_text.as_str()]].concat());
+    node.cli(&[&args[..], &[one_text.as_str()]].concat());
     let said = options(&one);
     for word in ["rw", "nosuid", "nodev", "noexec", "noatime"] {
         assert!(said.split(',').any(|o| o == word), "{word} of {said}");
@@ -191,7 +191,7 @@ fn options_of_a_mount_are_those_that_were_asked_for() {
     fs::write(one.join("run"), "written").expect("written");
     let two = lab.mount_point("two").display().to_string();
     for (word, wants) in [("noexce", "no option noexce"), ("suid", "nosuid")] {
-        let bad = node.try_ask(&["mount", "-o", word, &two]);
+        let bad = node.try_cli(&["mount", "-o", word, &two]);
         assert_eq!(bad.status.code(), Some(2), "{bad:?}");
         let said = String::from_utf8_lossy(&bad.stderr);
         assert!(said.contains(wants) && said.contains("Hint:"), "{said}");
@@ -200,11 +200,11 @@ fn options_of_a_mount_are_those_that_were_asked_for() {
 }
 
 #[test]
-fn mount_and_fstab_find_us_by_the_name_of_their_helper() {
+fn binary_works_as_mount_helper() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let helper = lab.path("mount.cellfs");
     std::os::unix::fs::symlink(harness::program(), &helper).expect("linked");
     let (dir, state) = (lab.mount_point("mnt"), lab.path("state"));
@@ -220,7 +220,7 @@ fn mount_and_fstab_find_us_by_the_name_of_their_helper() {
     };
     let rehearsed = mount("photos", &["-f"]);
     assert!(
-        rehearsed.status.success() && !mounted(&dir),
+        rehearsed.status.success() && !is_mounted(&dir),
         "{rehearsed:?}"
     );
     let out = mount("photos", &["-n"]);
@@ -239,38 +239,38 @@ fn mount_and_fstab_find_us_by_the_name_of_their_helper() {
 }
 
 #[test]
-fn a_folder_of_another_volume() {
+fn mounts_of_different_volumes_are_independent() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let node = lab.first("n1");
     node.write("here", "cell");
     let other = lab.mount_point("other");
     let folder = other.display().to_string();
-    node.ask(&["mount", "--volume", "photos", &folder]);
+    node.cli(&["mount", "--volume", "photos", &folder]);
     fs::write(other.join("there"), "photos").expect("written");
     assert!(!node.at("there").exists() && !other.join("here").exists());
     let mut names: Vec<_> = node.status().volumes.into_iter().map(|v| v.name).collect();
     names.sort();
     assert_eq!(names, ["cell", "photos"]);
-    node.settled();
+    node.wait_committed();
     let setup = node.stop();
-    assert!(!mounted(&other) && !mounted(&setup.dir));
+    assert!(!is_mounted(&other) && !is_mounted(&setup.dir));
     let node = setup.start();
-    node.ask(&["mount", "--volume", "photos", &folder]);
+    node.cli(&["mount", "--volume", "photos", &folder]);
     assert_eq!(fs::read(other.join("there")).expect("read"), b"photos");
-    let bad = node.try_ask(&["mount", "--volume", "no/such", &folder]);
+    let bad = node.try_cli(&["mount", "--volume", "no/such", &folder]);
     assert_eq!(bad.status.code(), Some(2), "{bad:?}");
     node.stop();
 }
 
 #[test]
-fn after_a_kill_mount_takes_the_dead_mount_off() {
+fn mount_replaces_the_dead_mount_after_a_kill() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let node = lab.first("n1");
     node.write("f", "f");
     fs::File::open(node.at("f"))
@@ -284,39 +284,39 @@ fn after_a_kill_mount_takes_the_dead_mount_off() {
     let node = setup.start();
     assert_eq!(node.read("f"), "f");
     let folder = node.dir().display().to_string();
-    node.ask(&["umount", &folder]);
-    assert!(!mounted(node.dir()));
-    node.ask(&["mount", &folder]);
+    node.cli(&["umount", &folder]);
+    assert!(!is_mounted(node.dir()));
+    node.cli(&["mount", &folder]);
     assert_eq!(node.read("f"), "f");
     node.stop();
 }
 
 #[test]
-fn somebody_elses_umount() {
+fn remount_works_after_external_umount() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let node = lab.first("n1");
     node.write("f", "f");
     harness::run(Command::new("umount").arg(node.dir()));
     let folder = node.dir().display().to_string();
-    node.ask(&["mount", &folder]);
+    node.cli(&["mount", &folder]);
     assert_eq!(node.read("f"), "f");
     // A busy mount is detached at once. Open files stay usable until closed.
     let held = fs::File::open(node.at("f")).expect("opened");
-    node.ask(&["umount", &folder]);
-    assert!(!mounted(node.dir()));
+    node.cli(&["umount", &folder]);
+    assert!(!is_mounted(node.dir()));
     drop(held);
     node.stop();
 }
 
 #[test]
-fn a_state_has_one_node() {
+fn state_directory_and_port_are_exclusive() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let node = lab.first("n1");
     let state = node.state().display().to_string();
     let out = cellfs(node.state(), &["serve", "-f", "--state", &state]);
@@ -331,7 +331,7 @@ fn a_state_has_one_node() {
         said.contains(listen.rsplit(':').next().expect("a port")),
         "{said}"
     );
-    let nowhere = node.try_ask(&["mount", "/no/such/folder"]);
+    let nowhere = node.try_cli(&["mount", "/no/such/folder"]);
     assert_ne!(nowhere.status.code(), Some(0));
     node.stop();
 }

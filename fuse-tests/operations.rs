@@ -9,18 +9,18 @@ use std::time::{Duration, Instant, SystemTime};
 use rustix::fs::{AtFlags, CWD, RenameFlags, Timespec, Timestamps};
 
 use crate::harness::tree::{assert_same, manifest};
-use crate::harness::{self, Lab, Node, git, rounds};
+use crate::harness::{self, RunningNode, TestCluster, git, rounds};
 
 /// Files above this size are git-lfs pointers in git.
 const LARGE_ABOVE: u64 = 4 << 20;
 
 /// Runs a test body on a mounted node. Then checks the folder after a restart, `git fsck`, and the
 /// content of a clone.
-fn on_a_node(what: impl FnOnce(&Node)) {
+fn with_node(what: impl FnOnce(&RunningNode)) {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let node = lab.first("n1");
     what(&node);
     let before = manifest(node.dir());
@@ -69,7 +69,7 @@ fn errno(r: std::io::Result<impl Sized>) -> Option<i32> {
 
 #[test]
 fn create_write_read() {
-    on_a_node(|n| {
+    with_node(|n| {
         fs::write(n.at("small"), "hello").expect("written");
         assert_eq!(n.read("small"), "hello");
         fs::write(n.at("empty"), "").expect("written");
@@ -112,7 +112,7 @@ fn create_write_read() {
 
 #[test]
 fn read_and_write_at_random() {
-    on_a_node(|n| {
+    with_node(|n| {
         // Exceed the in-memory limit, to cover in-memory content and overlay files.
         let mut model = vec![0u8; 300_000];
         let mut f = OpenOptions::new()
@@ -168,7 +168,7 @@ fn read_and_write_at_random() {
 
 #[test]
 fn truncate() {
-    on_a_node(|n| {
+    with_node(|n| {
         fs::write(n.at("f"), "0123456789").expect("written");
         let f = OpenOptions::new()
             .write(true)
@@ -192,7 +192,7 @@ fn truncate() {
 
 #[test]
 fn rename_files_and_directories() {
-    on_a_node(|n| {
+    with_node(|n| {
         fs::write(n.at("a"), "a").expect("written");
         let ino = n.at("a").metadata().expect("there").ino();
         fs::rename(n.at("a"), n.at("b")).expect("renamed");
@@ -248,7 +248,7 @@ fn rename_files_and_directories() {
 
 #[test]
 fn rename_with_flags() {
-    on_a_node(|n| {
+    with_node(|n| {
         fs::write(n.at("a"), "a").expect("written");
         fs::write(n.at("b"), "b").expect("written");
         let (a, b) = (n.at("a"), n.at("b"));
@@ -277,7 +277,7 @@ fn rename_with_flags() {
         ] {
             assert_eq!(exchange(one, other), Err(error), "{one} and {other}");
         }
-        n.settled();
+        n.wait_committed();
         exchange("a/e", "b").expect("exchanged");
         assert_eq!((n.read("a/e"), n.read("b/f")), ("b".into(), "a".into()));
         let whiteout = rustix::fs::renameat_with(CWD, &a, CWD, &b, RenameFlags::WHITEOUT);
@@ -287,9 +287,9 @@ fn rename_with_flags() {
 
 /// Every `fallocate` mode gives the same content as on the local file system.
 #[test]
-fn room_and_holes() {
+fn fallocate_matches_local_file_system() {
     use rustix::fs::FallocateFlags as F;
-    on_a_node(|n| {
+    with_node(|n| {
         let beside = tempfile::tempdir().expect("a directory");
         for len in [10u64, 5_000, 140_000, 3_000_000] {
             let bytes: Vec<u8> = (0..len).map(|b| b.to_le_bytes()[0] | 1).collect();
@@ -299,7 +299,7 @@ fn room_and_holes() {
                 fs::write(p, &bytes).expect("written");
             }
             if len == 5_000 {
-                n.settled();
+                n.wait_committed();
             }
             let files = paths.each_ref().map(|p| {
                 let f = OpenOptions::new().read(true).write(true).open(p);
@@ -333,7 +333,7 @@ fn room_and_holes() {
 
 #[test]
 fn unlink_while_open() {
-    on_a_node(|n| {
+    with_node(|n| {
         let mut f = OpenOptions::new()
             .read(true)
             .write(true)
@@ -360,7 +360,7 @@ fn unlink_while_open() {
 
 #[test]
 fn directories() {
-    on_a_node(|n| {
+    with_node(|n| {
         fs::create_dir(n.at("d")).expect("made");
         assert_eq!(errno(fs::create_dir(n.at("d"))), Some(libc::EEXIST));
         assert_eq!(errno(fs::create_dir(n.at("no/d"))), Some(libc::ENOENT));
@@ -386,7 +386,7 @@ fn directories() {
 
 #[test]
 fn symlinks() {
-    on_a_node(|n| {
+    with_node(|n| {
         fs::write(n.at("target"), "t").expect("written");
         symlink("target", n.at("link")).expect("linked");
         assert_eq!(
@@ -413,7 +413,7 @@ fn symlinks() {
 
 #[test]
 fn modes() {
-    on_a_node(|n| {
+    with_node(|n| {
         OpenOptions::new()
             .write(true)
             .create(true)
@@ -434,14 +434,14 @@ fn modes() {
         }
         fs::write(n.at("x"), "#!/bin/sh\necho ran\n").expect("written");
         fs::set_permissions(n.at("x"), Permissions::from_mode(0o755)).expect("set");
-        let said = harness::run(&mut std::process::Command::new(n.at("x")));
-        assert_eq!(said, "ran\n");
+        let output = harness::run(&mut std::process::Command::new(n.at("x")));
+        assert_eq!(output, "ran\n");
     });
 }
 
 #[test]
 fn times() {
-    on_a_node(|n| {
+    with_node(|n| {
         fs::write(n.at("f"), "").expect("written");
         fs::create_dir(n.at("d")).expect("made");
         symlink("f", n.at("l")).expect("linked");
@@ -494,7 +494,7 @@ fn times() {
 #[test]
 fn many_entries() {
     let entries = rounds("CELLFS_TEST_ENTRIES", 1_500);
-    on_a_node(|n| {
+    with_node(|n| {
         fs::create_dir(n.at("d")).expect("made");
         let begin = Instant::now();
         for i in 0..entries {
@@ -538,7 +538,7 @@ fn many_entries() {
 
 #[test]
 fn mapped_memory() {
-    on_a_node(|n| {
+    with_node(|n| {
         let script = r"
 import mmap, sys
 p = sys.argv[1]
@@ -575,7 +575,7 @@ m[0:4] = b'last'; m.flush(); m.close()
 /// Stores to a private mapping never reach the file, with or without passthrough.
 #[test]
 fn a_private_mapping_changes_no_file() {
-    on_a_node(|n| {
+    with_node(|n| {
         let script = r"
 import mmap, os, sys
 p, size = sys.argv[1], int(sys.argv[2])
@@ -598,7 +598,7 @@ assert open(p, 'rb').read() == b'a' * size
                 let mut python = std::process::Command::new("python3");
                 python.args(["-c", script]).arg(&path);
                 harness::run(python.arg(size.to_string()));
-                n.settled();
+                n.wait_committed();
             }
         }
     });
@@ -606,7 +606,7 @@ assert open(p, 'rb').read() == b'a' * size
 
 #[test]
 fn statfs_and_fsync() {
-    on_a_node(|n| {
+    with_node(|n| {
         let s = rustix::fs::statvfs(n.dir()).expect("answers");
         assert!(s.f_blocks > 0 && s.f_bavail > 0 && s.f_bsize > 0);
         assert_eq!(s.f_namemax, 255);
@@ -630,8 +630,8 @@ fn statfs_and_fsync() {
 }
 
 #[test]
-fn what_is_not_there_says_so() {
-    on_a_node(|n| {
+fn hard_link_works_or_reports_unsupported() {
+    with_node(|n| {
         fs::write(n.at("f"), "x").expect("written");
         // The call must succeed or fail with a standard errno.
         match fs::hard_link(n.at("f"), n.at("g")) {
@@ -648,7 +648,7 @@ fn what_is_not_there_says_so() {
 
 #[test]
 fn ordinary_programs() {
-    on_a_node(|n| {
+    with_node(|n| {
         let script = r#"
 set -e
 cd "$1"
@@ -676,7 +676,7 @@ python3 -c 'import sqlite3; c=sqlite3.connect("db"); c.execute("create table t(x
 
 #[test]
 fn a_folder_and_its_copy_are_the_same() {
-    on_a_node(|n| {
+    with_node(|n| {
         let tmp = tempfile::tempdir().expect("tempdir");
         let from = tmp.path().join("from");
         fs::create_dir_all(from.join("a/b")).expect("made");

@@ -9,16 +9,16 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
-use crate::harness::{self, Lab, free_port};
+use crate::harness::{self, TestCluster, free_port};
 
 /// The uid of `nobody`, a user that exists everywhere and owns no files.
 pub(crate) const USER: u32 = 65534;
 
 /// Makes `/dev/fuse` world-accessible and restores the mode on drop. Holds a file lock, so that a
 /// concurrent test cannot restore the mode too early.
-pub(crate) struct Device(Option<u32>, File);
+pub(crate) struct FuseDeviceGuard(Option<u32>, File);
 
-impl Device {
+impl FuseDeviceGuard {
     const PATH: &str = "/dev/fuse";
 
     pub(crate) fn open_to_all() -> Self {
@@ -33,7 +33,7 @@ impl Device {
     }
 }
 
-impl Drop for Device {
+impl Drop for FuseDeviceGuard {
     fn drop(&mut self) {
         if let Some(mode) = self.0 {
             let _ = self.1.set_permissions(Permissions::from_mode(mode));
@@ -42,14 +42,14 @@ impl Drop for Device {
 }
 
 /// An unprivileged user with a home directory and a copy of the binary.
-pub(crate) struct User {
+pub(crate) struct UnprivilegedUser {
     home: PathBuf,
     program: PathBuf,
     pub(crate) state: PathBuf,
 }
 
-impl User {
-    pub(crate) fn new(lab: &Lab) -> Self {
+impl UnprivilegedUser {
+    pub(crate) fn new(lab: &TestCluster) -> Self {
         let top = lab.path("");
         fs::set_permissions(&top, Permissions::from_mode(0o755)).expect("we may");
         let home = lab.dir("home");
@@ -64,9 +64,9 @@ impl User {
         }
     }
 
-    fn run(&self, program: impl AsRef<Path>, words: &[&str]) -> Output {
+    fn run(&self, program: impl AsRef<Path>, args: &[&str]) -> Output {
         Command::new(program.as_ref())
-            .args(words)
+            .args(args)
             .env("CELLFS_STATE", &self.state)
             .env("HOME", &self.home)
             .current_dir(&self.home)
@@ -119,9 +119,9 @@ fn mounts_writes_reads_and_unmounts() {
         helper.is_ok_and(|o| o.status.success()),
         "fusermount3 is not installed (fuse3); CELLFS_NO_FUSE=1 skips"
     );
-    let _device = Device::open_to_all();
-    let lab = Lab::new();
-    let user = User::new(&lab);
+    let _device = FuseDeviceGuard::open_to_all();
+    let lab = TestCluster::new();
+    let user = UnprivilegedUser::new(&lab);
     let dir = lab.mount_point("mnt");
     chown(&dir, Some(USER), Some(USER)).expect("we may");
     let folder = dir.display().to_string();

@@ -17,17 +17,17 @@ use std::path::Path;
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::time::Duration;
 
-use cellfs::control::wire::Status;
+use cellfs::control::wire::NodeStatus;
 
-use crate::harness::{self, Lab, Node, SOON, agree, git, tool, wait_until};
-use crate::ordinary_user::{Device, USER, User};
+use crate::harness::{self, RunningNode, SOON, TestCluster, git, tool, wait_converged, wait_until};
+use crate::ordinary_user::{FuseDeviceGuard, USER, UnprivilegedUser};
 
 const LINE: usize = 50;
 /// Line counts that make a file large enough for passthrough: for writers, and for readers too.
-const MANY: usize = 4_000;
-const MORE: usize = 25_000;
+const WRITE_THRESHOLD_LINES: usize = 4_000;
+const READ_THRESHOLD_LINES: usize = 25_000;
 /// Time for the node to unbind an unused passthrough file, with a margin.
-const LET_GO: Duration = Duration::from_millis(800);
+const UNBIND_WAIT: Duration = Duration::from_millis(800);
 
 /// Returns numbered lines without NUL bytes.
 fn lines(many: usize) -> Vec<u8> {
@@ -36,9 +36,9 @@ fn lines(many: usize) -> Vec<u8> {
 }
 
 /// A child process that performs file operations on command.
-struct Program(Child, ChildStdin, BufReader<ChildStdout>);
+struct FileProcess(Child, ChildStdin, BufReader<ChildStdout>);
 
-impl Program {
+impl FileProcess {
     fn new() -> Self {
         let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuse-tests/programs/passed.py");
         let mut c = Command::new(tool("python3"));
@@ -59,15 +59,15 @@ impl Program {
     }
 
     fn open(&mut self, name: &str, path: &Path, way: &str) {
-        self.tell(&format!("open {name} {} {way}", path.display()));
+        self.run(&format!("open {name} {} {way}", path.display()));
     }
 
-    fn begin(&mut self, line: &str) {
+    fn send(&mut self, line: &str) {
         writeln!(self.1, "{line}").expect("told");
     }
 
     /// Reads the result of a command: the output or the errno name.
-    fn end(&mut self) -> Result<String, String> {
+    fn receive(&mut self) -> Result<String, String> {
         let mut answer = String::new();
         self.2.read_line(&mut answer).expect("answered");
         match answer.trim_end().split_once(' ') {
@@ -78,17 +78,17 @@ impl Program {
         }
     }
 
-    fn ask(&mut self, line: &str) -> Result<String, String> {
-        self.begin(line);
-        self.end()
+    fn try_run(&mut self, line: &str) -> Result<String, String> {
+        self.send(line);
+        self.receive()
     }
 
-    fn tell(&mut self, line: &str) -> String {
-        self.ask(line).unwrap_or_else(|e| panic!("{line}: {e}"))
+    fn run(&mut self, line: &str) -> String {
+        self.try_run(line).unwrap_or_else(|e| panic!("{line}: {e}"))
     }
 }
 
-impl Drop for Program {
+impl Drop for FileProcess {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -103,19 +103,19 @@ fn requests(pid: u32) -> u64 {
 }
 
 /// Writes a file and waits for the commit.
-fn made(node: &Node, name: &str, many: usize) -> Vec<u8> {
+fn write_committed(node: &RunningNode, name: &str, many: usize) -> Vec<u8> {
     let bytes = lines(many);
     node.write(name, &bytes);
-    node.settled();
+    node.wait_committed();
     bytes
 }
 
-fn has(node: &Node, name: &str, bytes: &[u8]) -> bool {
+fn has(node: &RunningNode, name: &str, bytes: &[u8]) -> bool {
     fs::read(node.at(name)).is_ok_and(|is| is == bytes)
 }
 
 /// Waits until the file has the given content on every node.
-fn shown(nodes: &[&Node], name: &str, bytes: &[u8]) {
+fn wait_for_content(nodes: &[&RunningNode], name: &str, bytes: &[u8]) {
     for node in nodes {
         let is = || fs::read(node.at(name)).map(|b| b.len());
         wait_until(
@@ -126,9 +126,9 @@ fn shown(nodes: &[&Node], name: &str, bytes: &[u8]) {
     }
 }
 
-fn ends_well(nodes: Vec<Node>) {
-    let all: Vec<&Node> = nodes.iter().collect();
-    agree(&all, "cell", 2 * SOON);
+fn converge_and_fsck(nodes: Vec<RunningNode>) {
+    let all: Vec<&RunningNode> = nodes.iter().collect();
+    wait_converged(&all, "cell", 2 * SOON);
     let repo = nodes[0].repo("cell");
     nodes.into_iter().for_each(|n| drop(n.stop()));
     git::fsck(&repo);
@@ -138,92 +138,92 @@ const BURST: u64 = 4_000;
 const PAGES: u64 = 300;
 
 /// Returns the numbers of FUSE requests caused by writes and by uncached reads.
-fn raised(pid: u32, write: &Path, read: &Path, as_user: bool) -> (u64, u64) {
-    let (mut p, mut q) = (Program::new(), Program::new());
+fn count_requests(pid: u32, write: &Path, read: &Path, as_user: bool) -> (u64, u64) {
+    let (mut p, mut q) = (FileProcess::new(), FileProcess::new());
     if as_user {
-        p.tell(&format!("user {USER}"));
-        q.tell(&format!("user {USER}"));
+        p.run(&format!("user {USER}"));
+        q.run(&format!("user {USER}"));
     }
     p.open("f", write, "both");
     q.open("f", write, "both");
     let before = requests(pid);
-    p.tell(&format!("burst f {BURST} written-past-the-node"));
+    p.run(&format!("burst f {BURST} written-past-the-node"));
     let writes = requests(pid) - before;
-    assert_eq!(q.tell("pread f 0 21"), "written-past-the-node");
+    assert_eq!(q.run("pread f 0 21"), "written-past-the-node");
     drop((p, q));
-    let mut p = Program::new();
+    let mut p = FileProcess::new();
     if as_user {
-        p.tell(&format!("user {USER}"));
+        p.run(&format!("user {USER}"));
     }
     p.open("f", read, "direct");
     let before = requests(pid);
-    p.tell(&format!("uncached f {PAGES}"));
+    p.run(&format!("uncached f {PAGES}"));
     (writes, requests(pid) - before)
 }
 
 #[test]
-fn large_files_are_written_and_read_past_the_node_and_small_ones_are_not() {
+fn only_large_files_use_passthrough() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let node = lab.first("n1");
-    made(&node, "written", MANY);
-    made(&node, "read", MORE);
-    made(&node, "small", 2_000);
-    let (writes, reads) = raised(node.pid(), &node.at("written"), &node.at("read"), false);
+    write_committed(&node, "written", WRITE_THRESHOLD_LINES);
+    write_committed(&node, "read", READ_THRESHOLD_LINES);
+    write_committed(&node, "small", 2_000);
+    let (writes, reads) = count_requests(node.pid(), &node.at("written"), &node.at("read"), false);
     assert!(writes < BURST / 4, "{writes} requests for {BURST} writes");
     assert!(reads < PAGES / 2, "{reads} requests for {PAGES} reads");
     let small = node.at("small");
-    let (writes, reads) = raised(node.pid(), &small, &small, false);
+    let (writes, reads) = count_requests(node.pid(), &small, &small, false);
     assert!(writes >= BURST, "{writes} requests for {BURST} writes");
     assert!(reads >= 20, "{reads} requests for all of a small file");
     let written = fs::read(node.at("written")).expect("read");
     assert!(written.starts_with(b"written-past-the-nodewritten-past-the-node"));
-    node.settled();
+    node.wait_committed();
     node.stop();
 }
 
 #[test]
-fn an_ordinary_user_has_the_same_through_the_node() {
+fn unprivileged_mount_works_without_passthrough() {
     if !harness::fuse() {
         return;
     }
-    let _device = Device::open_to_all();
-    let lab = Lab::new();
-    let user = User::new(&lab);
+    let _device = FuseDeviceGuard::open_to_all();
+    let lab = TestCluster::new();
+    let user = UnprivilegedUser::new(&lab);
     let dir = lab.mount_point("mnt");
     chown(&dir, Some(USER), Some(USER)).expect("we may");
     user.mount(&dir);
     let node = lab.adopt(&user.state);
-    let mut p = Program::new();
-    p.tell(&format!("user {USER}"));
+    let mut p = FileProcess::new();
+    p.run(&format!("user {USER}"));
     let folder = dir.display();
     user.sh(&format!(
         "cd {folder}; yes no zeros in here | head -c 2000000 > f; cp f g"
     ));
     let clean = || {
-        let said = user.cellfs(&["status", "--json"]);
-        let status: Status = serde_json::from_str(&said).expect("JSON");
+        let output = user.cellfs(&["status", "--json"]);
+        let status: NodeStatus = serde_json::from_str(&output).expect("JSON");
         status.volumes.iter().all(|v| v.dirty == 0)
     };
     wait_until(SOON, clean, || "it is dirty".to_owned());
-    let (writes, reads) = raised(node, &dir.join("g"), &dir.join("f"), true);
+    let (writes, reads) = count_requests(node, &dir.join("g"), &dir.join("f"), true);
     assert!(writes >= BURST, "{writes} requests for {BURST} writes");
     assert!(reads > 0, "{reads} requests for {PAGES} reads");
     p.open("f", &dir.join("f"), "both");
-    p.tell("map m f");
-    p.tell("close f");
-    p.tell("store m 1000000 STORED");
-    p.tell("msync m");
-    assert_eq!(p.tell("load m 1000000 6"), "STORED");
+    p.run("map m f");
+    p.run("close f");
+    p.run("store m 1000000 STORED");
+    p.run("msync m");
+    assert_eq!(p.run("load m 1000000 6"), "STORED");
     assert_eq!(
         user.sh(&format!(
             "dd if={folder}/f bs=1 skip=1000000 count=6 2>/dev/null"
         )),
         "STORED"
     );
-    p.tell("munmap m");
+    p.run("munmap m");
     lab.kill(node);
     user.mount(&dir);
     lab.adopt(&user.state);
@@ -237,26 +237,26 @@ fn an_ordinary_user_has_the_same_through_the_node() {
 }
 
 #[test]
-fn a_folder_that_is_mounted_twice_has_one_file() {
+fn two_mounts_share_a_backing_file() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let (a, b) = (&nodes[0], &nodes[1]);
-    let mut bytes = made(a, "f", MORE);
-    agree(&[a, b], "cell", SOON);
+    let mut bytes = write_committed(a, "f", READ_THRESHOLD_LINES);
+    wait_converged(&[a, b], "cell", SOON);
     let second = lab.mount_point("second");
-    a.ask(&["mount", &second.display().to_string()]);
-    let mut p = Program::with(&a.at("f"), "both");
-    let mut q = Program::with(&second.join("f"), "both");
+    a.cli(&["mount", &second.display().to_string()]);
+    let mut p = FileProcess::with(&a.at("f"), "both");
+    let mut q = FileProcess::with(&second.join("f"), "both");
     let before = requests(a.pid());
-    p.tell("burst f 2000 through-the-first");
-    q.tell("burst f 1000 through-the-other");
+    p.run("burst f 2000 through-the-first");
+    q.run("burst f 1000 through-the-other");
     let raised = requests(a.pid()) - before;
     assert!(raised < 1_000, "{raised} requests for 3000 writes");
-    assert_eq!(p.tell("pread f 0 17"), "through-the-other");
-    assert_eq!(q.tell("pread f 17000 17"), "through-the-first");
+    assert_eq!(p.run("pread f 0 17"), "through-the-other");
+    assert_eq!(q.run("pread f 17000 17"), "through-the-first");
     let word = |b: &mut [u8], n: usize, w: &str| {
         for i in 0..n {
             b[i * w.len()..(i + 1) * w.len()].copy_from_slice(w.as_bytes());
@@ -266,9 +266,9 @@ fn a_folder_that_is_mounted_twice_has_one_file() {
     word(&mut bytes, 1_000, "through-the-other");
     assert!(has(a, "f", &bytes));
     // The second mount sees the new size within a polling interval.
-    p.tell(&format!("pwrite f {} LONGER", bytes.len()));
+    p.run(&format!("pwrite f {} LONGER", bytes.len()));
     let long = bytes.len() as u64 + 6;
-    assert_eq!(q.tell(&format!("pread f {} 10", bytes.len())), "LONGER");
+    assert_eq!(q.run(&format!("pread f {} 10", bytes.len())), "LONGER");
     let took = wait_until(
         SOON,
         || fs::metadata(second.join("f")).is_ok_and(|m| m.len() == long),
@@ -277,19 +277,19 @@ fn a_folder_that_is_mounted_twice_has_one_file() {
     eprintln!("the new size is in the other mount after {took:?}");
     bytes.extend_from_slice(b"LONGER");
     // Map the file through the second mount and write through the first.
-    q.tell("map m f");
-    q.tell("close f");
-    q.tell("store m 100 MAPPED");
-    assert_eq!(p.tell("pread f 100 6"), "MAPPED");
-    p.tell("pwrite f 200 PWRITTEN");
-    assert_eq!(q.tell("load m 200 8"), "PWRITTEN");
+    q.run("map m f");
+    q.run("close f");
+    q.run("store m 100 MAPPED");
+    assert_eq!(p.run("pread f 100 6"), "MAPPED");
+    p.run("pwrite f 200 PWRITTEN");
+    assert_eq!(q.run("load m 200 8"), "PWRITTEN");
     bytes[100..106].copy_from_slice(b"MAPPED");
     bytes[200..208].copy_from_slice(b"PWRITTEN");
     drop((p, q));
-    shown(&[a, b], "f", &bytes);
+    wait_for_content(&[a, b], "f", &bytes);
     assert!(fs::read(second.join("f")).expect("read") == bytes);
-    a.ask(&["umount", &second.display().to_string()]);
-    ends_well(nodes);
+    a.cli(&["umount", &second.display().to_string()]);
+    converge_and_fsck(nodes);
 }
 
 /// Returns a node's descriptor counts: the total without cache files, and overlay files alone.
@@ -303,7 +303,7 @@ fn descriptors(pid: u32) -> (usize, usize) {
 
 /// Waits until no overlay file is open and the descriptor count is near `before`. The margin allows
 /// for connections.
-fn none_left(node: &Node, before: usize) {
+fn wait_for_descriptors_closed(node: &RunningNode, before: usize) {
     let good = || {
         let (all, overlay) = descriptors(node.pid());
         overlay == 0 && all <= before + 5
@@ -313,7 +313,7 @@ fn none_left(node: &Node, before: usize) {
 }
 
 /// Returns the bytes used by deleted but open files. `top` must be a dedicated file system.
-fn held(top: &Path) -> u64 {
+fn deleted_open_bytes(top: &Path) -> u64 {
     let v = rustix::fs::statvfs(top).expect("mounted");
     let used = (v.f_blocks - v.f_bfree) * v.f_frsize;
     let named = harness::run(Command::new("du").args(["-s", "-B1", "--"]).arg(top));
@@ -322,11 +322,11 @@ fn held(top: &Path) -> u64 {
 }
 
 #[test]
-fn thousands_of_opens_leave_no_descriptors_and_no_files_in_the_kernel() {
+fn repeated_opens_leak_no_descriptors_or_backing_files() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let disk = lab.mount_point("n1.state");
     harness::run(
         Command::new("mount")
@@ -335,28 +335,34 @@ fn thousands_of_opens_leave_no_descriptors_and_no_files_in_the_kernel() {
     );
     // Check that the measurement detects a deleted open file.
     let scratch = disk.join("scratch");
-    fs::write(&scratch, lines(MORE)).expect("written");
+    fs::write(&scratch, lines(READ_THRESHOLD_LINES)).expect("written");
     let file = fs::File::open(&scratch).expect("opened");
     fs::remove_file(&scratch).expect("removed");
-    assert!(held(&disk) > 1 << 20, "{}", held(&disk));
+    assert!(
+        deleted_open_bytes(&disk) > 1 << 20,
+        "{}",
+        deleted_open_bytes(&disk)
+    );
     drop(file);
     let node = lab.first("n1");
     let names: Vec<String> = (0..30).map(|n| format!("f{n}")).collect();
     for name in &names {
-        node.write(name, lines(MORE));
+        node.write(name, lines(READ_THRESHOLD_LINES));
     }
-    node.settled();
+    node.wait_committed();
     // Open every file once before taking the baseline, to exclude first-open costs.
     let opens = |many: usize| {
-        let mut all: Vec<Program> = (0..6).map(|_| Program::new()).collect();
+        let mut all: Vec<FileProcess> = (0..6).map(|_| FileProcess::new()).collect();
         for (n, name) in names.iter().enumerate() {
             for (k, p) in all.iter_mut().enumerate() {
                 let way = ["read", "both", "append"][(n + k) % 3];
-                p.begin(&format!("opens {} {way} {many}", node.at(name).display()));
+                p.send(&format!("opens {} {way} {many}", node.at(name).display()));
             }
         }
         for p in &mut all {
-            names.iter().for_each(|_| drop(p.end().expect("opened")));
+            names
+                .iter()
+                .for_each(|_| drop(p.receive().expect("opened")));
         }
     };
     opens(1);
@@ -367,11 +373,11 @@ fn thousands_of_opens_leave_no_descriptors_and_no_files_in_the_kernel() {
     );
     let (before, _) = descriptors(node.pid());
     opens(17);
-    none_left(&node, before);
-    let mut p = Program::new();
+    wait_for_descriptors_closed(&node, before);
+    let mut p = FileProcess::new();
     for (n, name) in names.iter().enumerate() {
         p.open(&format!("f{n}"), &node.at(name), "both");
-        p.tell(&format!("pwrite f{n} 0 CHANGED"));
+        p.run(&format!("pwrite f{n} 0 CHANGED"));
     }
     for name in &names {
         fs::remove_file(node.at(name)).expect("removed");
@@ -379,9 +385,9 @@ fn thousands_of_opens_leave_no_descriptors_and_no_files_in_the_kernel() {
     drop(p);
     wait_until(
         SOON,
-        || held(&disk) < 1 << 20,
-        || format!("{} bytes are held", held(&disk)),
+        || deleted_open_bytes(&disk) < 1 << 20,
+        || format!("{} bytes are held", deleted_open_bytes(&disk)),
     );
-    none_left(&node, before);
+    wait_for_descriptors_closed(&node, before);
     node.stop();
 }

@@ -7,7 +7,7 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use crate::harness::{self, Lab, SOON, agree, git, tool};
+use crate::harness::{self, SOON, TestCluster, git, tool, wait_converged};
 
 const CONFIG: &str = r#"
 [features]
@@ -23,7 +23,7 @@ entries = [["nobody", "nogroup"], ["daemon", "daemon"]]
 "#;
 
 /// Expected failures, as (case, reason).
-const FAILS: [(&str, &str); 0] = [];
+const EXPECTED_FAILURES: [(&str, &str); 0] = [];
 
 /// The minimum number of passing cases. Fewer means that the suite did not run fully.
 const CASES_MIN: usize = 375;
@@ -34,7 +34,7 @@ fn pjdfstest_finds_nothing_while_another_node_writes() {
         return;
     }
     let program = tool("pjdfstest");
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let (a, b) = (&nodes[0], &nodes[1]);
     let config = lab.path("pjdfstest.toml");
@@ -42,8 +42,8 @@ fn pjdfstest_finds_nothing_while_another_node_writes() {
     fs::create_dir(a.at("tests")).expect("made");
     fs::create_dir(a.at("elsewhere")).expect("made");
     fs::set_permissions(a.at("tests"), Permissions::from_mode(0o777)).expect("set");
-    a.settled();
-    agree(&[a, b], "cell", SOON);
+    a.wait_committed();
+    wait_converged(&[a, b], "cell", SOON);
     let rate = u32::try_from(harness::rounds("CELLFS_TEST_BESIDE", 10)).expect("a small rate");
     let done = AtomicBool::new(false);
     let (out, edits) = std::thread::scope(|s| {
@@ -67,25 +67,25 @@ fn pjdfstest_finds_nothing_while_another_node_writes() {
         let lines = text.lines().filter(|l| l.trim_end().ends_with(how));
         lines.filter_map(|l| l.split_whitespace().next()).collect()
     };
-    let wanted: BTreeSet<&str> = FAILS.iter().map(|f| f.0).collect();
+    let wanted: BTreeSet<&str> = EXPECTED_FAILURES.iter().map(|f| f.0).collect();
     let errors = String::from_utf8_lossy(&out.stderr);
     assert_eq!(ended("FAILED"), wanted, "{text}{errors}");
     assert!(ended("ok").len() >= CASES_MIN, "{text}{errors}");
     eprintln!("{edits} edits elsewhere");
-    b.settled();
-    a.settled();
-    agree(&[a, b], "cell", SOON);
+    b.wait_committed();
+    a.wait_committed();
+    wait_converged(&[a, b], "cell", SOON);
     let repo = a.repo("cell");
-    assert_eq!(nodes.into_iter().map(harness::Node::stop).count(), 2);
+    assert_eq!(nodes.into_iter().map(harness::RunningNode::stop).count(), 2);
     git::fsck(&repo);
 }
 
 #[test]
-fn a_program_that_runs_is_not_truncated() {
+fn running_executable_cannot_be_truncated() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let a = lab.first("n1");
     let program = a.at("sleep");
     fs::copy("/bin/sleep", &program).expect("copied");

@@ -10,7 +10,9 @@ use std::time::{Duration, Instant};
 
 use crate::harness::cleanup::StopOnDrop;
 use crate::harness::seeds::read_seed;
-use crate::harness::{self, Lab, Node, SOON, agree, git, rounds, run, tool, wait_until};
+use crate::harness::{
+    self, RunningNode, SOON, TestCluster, git, rounds, run, tool, wait_converged, wait_until,
+};
 
 /// Returns whether `text` is empty or a complete background write: the same number twice.
 fn is_whole(text: &str) -> bool {
@@ -22,7 +24,7 @@ fn is_whole(text: &str) -> bool {
 
 /// Runs `work` while `other` writes files and a thread reads the files in `here`. The reader must
 /// never see a partial write, and no error except from a missing file or a killed node.
-fn beside<T>(here: &Path, other: &Node, work: impl FnOnce() -> T) -> T {
+fn with_remote_writes<T>(here: &Path, other: &RunningNode, work: impl FnOnce() -> T) -> T {
     const FILES: u64 = 50;
     let rate = rounds("CELLFS_TEST_BESIDE", 10) as u64;
     let done = AtomicBool::new(false);
@@ -79,14 +81,14 @@ fn beside<T>(here: &Path, other: &Node, work: impl FnOnce() -> T) -> T {
 }
 
 /// Creates a test cluster, with a longer timeout if an environment variable scales the tests up.
-fn patient() -> Lab {
+fn long_running_cluster() -> TestCluster {
     let larger = std::env::vars_os().any(|(k, _)| {
         let key = k.to_string_lossy();
         ["FSX", "SQLITE", "STRESS_S", "MAPPED", "BESIDE"]
             .iter()
             .any(|v| key == format!("CELLFS_TEST_{v}"))
     });
-    Lab::with_patience(Duration::from_secs(if larger { 24 * 3600 } else { 240 }))
+    TestCluster::with_timeout(Duration::from_secs(if larger { 24 * 3600 } else { 240 }))
 }
 
 fn script(name: &str) -> PathBuf {
@@ -101,11 +103,11 @@ fn python(name: &str) -> Command {
 }
 
 /// Waits for convergence, stops the nodes and runs `git fsck` on the first repository.
-fn ends_well(nodes: Vec<Node>) {
-    let all: Vec<&Node> = nodes.iter().collect();
-    agree(&all, "cell", 2 * SOON);
+fn converge_and_fsck(nodes: Vec<RunningNode>) {
+    let all: Vec<&RunningNode> = nodes.iter().collect();
+    wait_converged(&all, "cell", 2 * SOON);
     let repo = nodes[0].repo("cell");
-    assert_eq!(nodes.into_iter().map(Node::stop).count(), 2);
+    assert_eq!(nodes.into_iter().map(RunningNode::stop).count(), 2);
     git::fsck(&repo);
 }
 
@@ -133,13 +135,13 @@ max = 65536
 const FSX_STEPS_MAX: usize = 20_000;
 
 /// `fsx` processes on three files: below the in-memory limit, crossing the limit, and far above.
-pub(crate) struct Fsx {
+pub(crate) struct FsxRun {
     running: Vec<Child>,
     seed: String,
 }
 
-impl Fsx {
-    pub(crate) fn start(lab: &Lab, node: &Node, steps: usize) -> Self {
+impl FsxRun {
+    pub(crate) fn start(lab: &TestCluster, node: &RunningNode, steps: usize) -> Self {
         static RUNS: AtomicU64 = AtomicU64::new(0);
         let run_number = RUNS.fetch_add(1, Ordering::Relaxed);
         let seed = (read_seed("CELLFS_TEST_FSX_SEED") + run_number).to_string();
@@ -159,13 +161,13 @@ impl Fsx {
         Self { running, seed }
     }
 
-    pub(crate) fn goes_on(&mut self) -> bool {
+    pub(crate) fn is_running(&mut self) -> bool {
         let runs = |c: &mut Child| c.try_wait().expect("asked").is_none();
         self.running.iter_mut().any(runs)
     }
 
     /// Waits for the processes and asserts success.
-    pub(crate) fn end(self) {
+    pub(crate) fn assert_success(self) {
         for child in self.running {
             let out = child.wait_with_output().expect("it ends");
             let said = String::from_utf8_lossy(&out.stdout);
@@ -182,21 +184,21 @@ fn fsx_finds_nothing() {
         return;
     }
     let steps = rounds("CELLFS_TEST_FSX", 1_000);
-    let lab = patient();
+    let lab = long_running_cluster();
     let nodes = lab.cell(2);
     let (a, b) = (&nodes[0], &nodes[1]);
-    beside(a.dir(), b, || {
+    with_remote_writes(a.dir(), b, || {
         for done in (0..steps).step_by(FSX_STEPS_MAX) {
-            Fsx::start(&lab, a, FSX_STEPS_MAX.min(steps - done)).end();
+            FsxRun::start(&lab, a, FSX_STEPS_MAX.min(steps - done)).assert_success();
         }
     });
-    ends_well(nodes);
+    converge_and_fsck(nodes);
 }
 
 /// Kills a child process on drop.
-struct Killed(Child);
+struct KillOnDrop(Child);
 
-impl Drop for Killed {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -209,7 +211,7 @@ fn sqlite_loses_no_transaction() {
         return;
     }
     const MODES: [&str; 4] = ["wal", "delete", "truncate", "persist"];
-    let lab = patient();
+    let lab = long_running_cluster();
     let mut nodes = lab.cell(2);
     let b = nodes.pop().expect("two");
     let mut a = nodes.pop().expect("two");
@@ -220,13 +222,13 @@ fn sqlite_loses_no_transaction() {
     };
     for n in 0..2 * rounds("CELLFS_TEST_SQLITE", 1) {
         let dir = a.dir().to_owned();
-        a = beside(&dir, &b, || {
+        a = with_remote_writes(&dir, &b, || {
             let began = MODES.map(|mode| {
                 let write = |who| {
                     let mut c = python("sqlite.py");
                     c.arg("write").arg(a.at(mode)).args([mode, who]);
                     c.arg(acks(mode)).stderr(Stdio::null());
-                    Killed(c.spawn().expect("it starts"))
+                    KillOnDrop(c.spawn().expect("it starts"))
                 };
                 (mode, count(mode), ["one", "two"].map(write))
             });
@@ -250,7 +252,7 @@ fn sqlite_loses_no_transaction() {
                 .arg(acks(mode)));
         }
     }
-    ends_well(vec![a, b]);
+    converge_and_fsck(vec![a, b]);
 }
 
 /// Archives a tree with full metadata.
@@ -266,13 +268,13 @@ fn archive(dir: &Path, to: &Path) {
 }
 
 /// Asserts that `rsync` and `tar` find no difference between two trees.
-fn assert_alike(lab: &Lab, a: &Path, b: &Path) {
+fn assert_alike(lab: &TestCluster, a: &Path, b: &Path) {
     let slash = |p: &Path| format!("{}/", p.display());
-    let said = run(Command::new(tool("rsync"))
+    let output = run(Command::new(tool("rsync"))
         .args(["-naHXic", "--delete"])
         .args([slash(a), slash(b)]));
     let (x, y) = (a.display(), b.display());
-    assert_eq!(said, "", "rsync would change {y} to be {x}");
+    assert_eq!(output, "", "rsync would change {y} to be {x}");
     let tars = ["x.tar", "y.tar"].map(|n| lab.path(n));
     archive(a, &tars[0]);
     archive(b, &tars[1]);
@@ -285,14 +287,14 @@ fn rsync_and_tar_keep_everything() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let (a, b) = (&nodes[0], &nodes[1]);
     let tree = lab.path("tree");
     run(python("tree.py").arg(&tree));
     let packed = lab.path("packed.tar");
     archive(&tree, &packed);
-    beside(a.dir(), b, || {
+    with_remote_writes(a.dir(), b, || {
         run(Command::new(tool("rsync"))
             .arg("-aHX")
             .arg(format!("{}/", tree.display()))
@@ -312,13 +314,13 @@ fn rsync_and_tar_keep_everything() {
             .args([&tree, &a.at("copy")]));
         assert_alike(&lab, &a.at("copy"), &a.at("unpacked"));
     });
-    agree(&[a, b], "cell", 2 * SOON);
+    wait_converged(&[a, b], "cell", 2 * SOON);
     for part in ["copy", "unpacked"] {
         // Attributes larger than a page may reach the kernel with a short delay.
         harness::tree::same_soon(&a.at(part), &b.at(part));
         assert_alike(&lab, &a.at(part), &b.at(part));
     }
-    ends_well(nodes);
+    converge_and_fsck(nodes);
 }
 
 #[test]
@@ -326,7 +328,7 @@ fn git_works_in_a_folder() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let (a, b) = (&nodes[0], &nodes[1]);
     let origin = git::init(lab.path("origin"));
@@ -350,11 +352,11 @@ fn git_works_in_a_folder() {
     fill("added");
     let new = git::commit_all(&origin, "two");
     let folder = a.at("clone");
-    beside(a.dir(), b, || {
+    with_remote_writes(a.dir(), b, || {
         run(Command::new("git")
             .args(["clone", "-q", "--no-hardlinks"])
             .args([&origin, &folder]));
-        let git = |words: &[&str]| git::git(&folder, words);
+        let git = |args: &[&str]| git::git(&folder, args);
         let is_clean = || assert_eq!(git(&["status", "--porcelain"]), "");
         is_clean();
         for commit in [&old, &new] {
@@ -370,10 +372,10 @@ fn git_works_in_a_folder() {
         is_clean();
         git::fsck(&folder);
     });
-    agree(&[a, b], "cell", 2 * SOON);
+    wait_converged(&[a, b], "cell", 2 * SOON);
     harness::tree::same_soon(&folder, &b.at("clone"));
     git::fsck(&b.at("clone"));
-    ends_well(nodes);
+    converge_and_fsck(nodes);
 }
 
 #[test]
@@ -381,7 +383,7 @@ fn programs_are_built_in_a_folder() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let (a, b) = (&nodes[0], &nodes[1]);
     let dir = a.at("project");
@@ -407,7 +409,7 @@ fn programs_are_built_in_a_folder() {
     let rule = "all: all.o libunits.a\n\t$(CC) -o $@ $^\n";
     let text = format!("{rule}libunits.a: {}\n\tar rcs $@ $^\n", objects.join(" "));
     a.write("project/Makefile", text);
-    beside(a.dir(), b, || {
+    with_remote_writes(a.dir(), b, || {
         let cargo = |word: &str| {
             let out = Command::new(tool("cargo"))
                 .args([word, "--offline"])
@@ -431,7 +433,7 @@ fn programs_are_built_in_a_folder() {
         let again = make();
         assert!(again.contains("up to date"), "{again}");
     });
-    agree(&[a, b], "cell", 2 * SOON);
+    wait_converged(&[a, b], "cell", 2 * SOON);
     let built = b.at("project/target/debug/told");
     let says = || {
         Command::new(&built)
@@ -439,7 +441,7 @@ fn programs_are_built_in_a_folder() {
             .is_ok_and(|o| o.stdout == b"two\n")
     };
     wait_until(SOON, says, || format!("{} does not run", built.display()));
-    ends_well(nodes);
+    converge_and_fsck(nodes);
 }
 
 /// The `stress-ng` stressors that verify file operations and finish quickly. Excludes `link` and
@@ -454,12 +456,12 @@ fn stress_ng_finds_nothing() {
         return;
     }
     let program = tool("stress-ng");
-    let lab = patient();
+    let lab = long_running_cluster();
     let nodes = lab.cell(2);
     let (a, b) = (&nodes[0], &nodes[1]);
     let seconds = rounds("CELLFS_TEST_STRESS_S", 1).to_string();
     fs::create_dir(a.at("stress")).expect("made");
-    beside(a.dir(), b, || {
+    with_remote_writes(a.dir(), b, || {
         // Run four stressors at a time, to give each some CPU time without overloading the machine.
         let names: Vec<&str> = STRESSORS.split_whitespace().collect();
         for some in names.chunks(4) {
@@ -478,13 +480,13 @@ fn stress_ng_finds_nothing() {
         let left: Vec<_> = fs::read_dir(a.at("stress")).expect("read").collect();
         assert!(left.is_empty(), "{left:?}");
     });
-    ends_well(nodes);
+    converge_and_fsck(nodes);
 }
 
 /// A process that maps a file and closes the descriptor.
-struct Mapper(Child, ChildStdin, BufReader<ChildStdout>);
+struct MappingProcess(Child, ChildStdin, BufReader<ChildStdout>);
 
-impl Mapper {
+impl MappingProcess {
     fn new(path: &Path) -> Self {
         let mut c = python("mapped.py");
         c.stdin(Stdio::piped()).stdout(Stdio::piped());
@@ -492,11 +494,11 @@ impl Mapper {
         let (to, from) = (c.stdin.take(), c.stdout.take());
         let from = BufReader::new(from.expect("piped"));
         let mut mapper = Self(c, to.expect("piped"), from);
-        mapper.tell(&format!("map {}", path.display()));
+        mapper.run(&format!("map {}", path.display()));
         mapper
     }
 
-    fn tell(&mut self, line: &str) {
+    fn run(&mut self, line: &str) {
         writeln!(self.1, "{line}").expect("told");
         let mut answer = String::new();
         self.2.read_line(&mut answer).expect("answered");
@@ -504,7 +506,7 @@ impl Mapper {
     }
 }
 
-impl Drop for Mapper {
+impl Drop for MappingProcess {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -512,24 +514,27 @@ impl Drop for Mapper {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Event {
+enum MappedFileEvent {
     Synced,
-    EditedThere,
+    RemoteEdit,
     Evicted,
     Killed,
 }
 
-fn orders(of: &[Event]) -> Vec<Vec<Event>> {
+fn permutations(of: &[MappedFileEvent]) -> Vec<Vec<MappedFileEvent>> {
     if of.is_empty() {
         return vec![Vec::new()];
     }
-    let with = |first: &Event| {
-        let rest: Vec<Event> = of.iter().filter(|e| *e != first).copied().collect();
-        let begin = move |mut o: Vec<Event>| {
+    let with = |first: &MappedFileEvent| {
+        let rest: Vec<MappedFileEvent> = of.iter().filter(|e| *e != first).copied().collect();
+        let begin = move |mut o: Vec<MappedFileEvent>| {
             o.insert(0, *first);
             o
         };
-        orders(&rest).into_iter().map(begin).collect::<Vec<_>>()
+        permutations(&rest)
+            .into_iter()
+            .map(begin)
+            .collect::<Vec<_>>()
     };
     of.iter().flat_map(with).collect()
 }
@@ -544,16 +549,16 @@ fn lines(many: usize) -> Vec<u8> {
 /// Maps a file, closes the descriptor and stores to the mapping. Then applies the events in
 /// different orders.
 #[test]
-fn a_mapped_file_keeps_what_was_synced() {
+fn a_mapped_file_keeps_synced_stores() {
     if !harness::fuse() {
         return;
     }
-    use Event::{EditedThere, Evicted, Killed, Synced};
-    let lab = patient();
+    use MappedFileEvent::{Evicted, Killed, RemoteEdit, Synced};
+    let lab = long_running_cluster();
     let mut nodes = lab.cell(2);
     let b = nodes.pop().expect("two");
     let mut a = nodes.pop().expect("two");
-    let all = orders(&[Synced, EditedThere, Evicted, Killed]);
+    let all = permutations(&[Synced, RemoteEdit, Evicted, Killed]);
     let step = all.len() / rounds("CELLFS_TEST_MAPPED", 4).clamp(1, all.len());
     let first = rounds("CELLFS_TEST_SEED", 1) % step;
     for (n, order) in all.into_iter().enumerate().skip(first).step_by(step) {
@@ -564,14 +569,14 @@ fn a_mapped_file_keeps_what_was_synced() {
             a.write(&name, &old);
             (name, old)
         });
-        agree(&[&a, &b], "cell", SOON);
+        wait_converged(&[&a, &b], "cell", SOON);
         let mut mappers = Vec::new();
         for (name, old) in &made {
-            let mut mapper = Mapper::new(&a.at(name));
+            let mut mapper = MappingProcess::new(&a.at(name));
             let mut new = old.clone();
             let at = old.len() - LINE * 2;
             new[at..at + 5].copy_from_slice(b"STORE");
-            mapper.tell(&format!("store {at} STORE"));
+            mapper.run(&format!("store {at} STORE"));
             mappers.push((mapper, new));
         }
         let mut is_synced = false;
@@ -579,10 +584,10 @@ fn a_mapped_file_keeps_what_was_synced() {
             match event {
                 Synced => {
                     is_synced |= !mappers.is_empty();
-                    mappers.iter_mut().for_each(|(m, _)| m.tell("msync"));
+                    mappers.iter_mut().for_each(|(m, _)| m.run("msync"));
                 }
-                Evicted => mappers.iter_mut().for_each(|(m, _)| m.tell("evict")),
-                EditedThere => edit_there(&a, &b, &made),
+                Evicted => mappers.iter_mut().for_each(|(m, _)| m.run("evict")),
+                RemoteEdit => edit_remotely(&a, &b, &made),
                 Killed => {
                     mappers.clear();
                     a = a.kill().start();
@@ -590,27 +595,27 @@ fn a_mapped_file_keeps_what_was_synced() {
             }
             for (mapper, new) in &mut mappers {
                 let copy = lab.path("mapping");
-                mapper.tell(&format!("read {}", copy.display()));
+                mapper.run(&format!("read {}", copy.display()));
                 let same = fs::read(copy).expect("read") == *new;
                 assert!(same, "{order:?}: the mapping is another after {event:?}");
             }
         }
         drop(mappers);
-        a.settled();
-        agree(&[&a, &b], "cell", 2 * SOON);
+        a.wait_committed();
+        wait_converged(&[&a, &b], "cell", 2 * SOON);
         for (name, old) in &made {
             for node in [&a, &b] {
-                let found = |what: &[u8]| versions(node, name, old.len(), what);
+                let found = |what: &[u8]| any_version_contains(node, name, old.len(), what);
                 let good = || (!is_synced || found(b"STORE")) && found(b"THERE");
                 wait_until(SOON, good, || format!("{order:?}: {name} lacks some"));
             }
         }
     }
-    ends_well(vec![a, b]);
+    converge_and_fsck(vec![a, b]);
 }
 
 /// Edits a line untouched by the mapping in every file on `b`, and waits for the edit on `a`.
-fn edit_there(a: &Node, b: &Node, made: &[(String, Vec<u8>)]) {
+fn edit_remotely(a: &RunningNode, b: &RunningNode, made: &[(String, Vec<u8>)]) {
     for (name, _) in made {
         let path = b.at(name);
         let file = fs::OpenOptions::new().write(true).open(path);
@@ -629,7 +634,7 @@ fn edit_there(a: &Node, b: &Node, made: &[(String, Vec<u8>)]) {
 
 /// Returns whether the file or a conflict copy contains the given bytes. Asserts that every version
 /// has length `len` and no NUL bytes.
-fn versions(node: &Node, name: &str, len: usize, what: &[u8]) -> bool {
+fn any_version_contains(node: &RunningNode, name: &str, len: usize, what: &[u8]) -> bool {
     let entries = fs::read_dir(node.dir()).expect("read");
     let names = entries.map(|e| e.expect("read").file_name());
     let of_it = names.filter(|n| {

@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use crate::harness::git::{commit_all, fsck, git, init, try_git};
-use crate::harness::{self, Lab, wait_until};
+use crate::harness::{self, TestCluster, wait_until};
 
 fn commit_file(clone: &Path, name: &str) -> String {
     fs::write(clone.join(name), name).expect("written");
@@ -25,7 +25,7 @@ fn the_first_branch_is_the_default_until_a_command_changes_it() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let (work, url) = (init(lab.path("work")), nodes[0].url("cell"));
     commit_file(&work, "a");
@@ -41,7 +41,7 @@ fn the_first_branch_is_the_default_until_a_command_changes_it() {
         ],
     );
     nodes[1].wait_for("b", "b");
-    assert!(nodes[1].ask(&["volume", "list"]).contains("master"));
+    assert!(nodes[1].cli(&["volume", "list"]).contains("master"));
     assert_refused(
         &work,
         &["push", &url, ":master"],
@@ -63,18 +63,18 @@ fn the_first_branch_is_the_default_until_a_command_changes_it() {
     );
     assert_eq!(
         nodes[1]
-            .try_ask(&["volume", "default", "none"])
+            .try_cli(&["volume", "default", "none"])
             .status
             .code(),
         Some(1)
     );
 
     nodes[1].write("local", "local");
-    nodes[1].ask(&["volume", "default", "alpha"]);
+    nodes[1].cli(&["volume", "default", "alpha"]);
     nodes[0].wait_gone("b");
     assert!(git(&work, &["ls-remote", "--symref", &url]).contains("ref: refs/heads/alpha\tHEAD"));
     nodes[1].wait_gone("local");
-    nodes[0].ask(&["volume", "default", "master"]);
+    nodes[0].cli(&["volume", "default", "master"]);
     nodes[1].wait_for("local", "local");
     fsck(&nodes[1].repo("cell"));
 }
@@ -84,7 +84,7 @@ fn only_another_push_causes_a_refusal() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let node = lab.first("a");
     let (work, url) = (init(lab.path("work")), node.url("cell"));
     git(&work, &["remote", "add", "origin", &url]);
@@ -93,7 +93,7 @@ fn only_another_push_causes_a_refusal() {
 
     // The lease names a commit of the folder. The write after the pull survives.
     node.write("secret", "key");
-    node.settled();
+    node.wait_committed();
     git(&work, &["pull", "--ff-only"]);
     let leaked = git(&work, &["rev-parse", "HEAD"]);
     node.write("later", "later");
@@ -119,7 +119,7 @@ fn volumes_that_the_first_release_broke_recover() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let archive =
         Path::new(env!("CARGO_MANIFEST_DIR")).join("fuse-tests/pushes/broken-volumes.tar.gz");
     let unpack = |name: &str| {
@@ -142,7 +142,7 @@ fn volumes_that_the_first_release_broke_recover() {
         warnings.len() == 1 && warnings[0].contains("volume damaged"),
         "{warnings:?}"
     );
-    one.ask(&["volume", "default", "master", "--volume", "master"]);
+    one.cli(&["volume", "default", "master", "--volume", "master"]);
     for (volume, expected) in [
         ("nested", "refs/heads/f-x.conflict-"),
         ("long", "xxx.conflict-"),
@@ -159,14 +159,14 @@ fn volumes_that_the_first_release_broke_recover() {
         );
         assert_eq!(refs(one.url(volume)), refs(two.url(volume)));
         let folder = lab.mount_point(volume);
-        two.ask(&["mount", "--volume", volume, &folder.display().to_string()]);
+        two.cli(&["mount", "--volume", volume, &folder.display().to_string()]);
         assert_eq!(
             fs::read_to_string(folder.join("a")).expect("readable"),
             "a\n"
         );
     }
     assert!(
-        two.ask(&["conflicts", "--volume", "tags"])
+        two.cli(&["conflicts", "--volume", "tags"])
             .contains("refs/tags/v1.conflict-")
     );
 

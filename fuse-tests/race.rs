@@ -16,11 +16,15 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 
-use crate::harness::account::{Losses, failures, forgotten, history, line, none, shown};
-use crate::harness::edits::{ALL, How, LINE, Ledger, Token, Writer, files};
+use crate::harness::account::{
+    LossDetector, assert_none, failures, format_counts, history, missing_from_history, scan_mount,
+};
+use crate::harness::edits::{ALL, EditLedger, LINE, LedgerWriter, LineToken, SaveStyle, files};
 use crate::harness::seeds::read_seed;
 use crate::harness::tree::same_soon;
-use crate::harness::{self, Lab, Node, SOON, agree, git, rounds, wait_until};
+use crate::harness::{
+    self, RunningNode, SOON, TestCluster, git, rounds, wait_converged, wait_until,
+};
 
 /// The number of rounds between checks.
 const STEP: usize = 10;
@@ -30,47 +34,47 @@ fn all_rounds(default: usize) -> usize {
 }
 
 /// Two nodes and the ledger of acknowledged writes.
-struct Race<'a> {
-    nodes: &'a [Node],
-    ledger: &'a Ledger,
+struct EditRace<'a> {
+    nodes: &'a [RunningNode],
+    ledger: &'a EditLedger,
     most_copies: usize,
-    told: Duration,
-    losses: Losses,
+    max_invalidation_delay: Duration,
+    losses: LossDetector,
 }
 
-impl<'a> Race<'a> {
-    fn new(nodes: &'a [Node], ledger: &'a Ledger) -> Self {
+impl<'a> EditRace<'a> {
+    fn new(nodes: &'a [RunningNode], ledger: &'a EditLedger) -> Self {
         Self {
             nodes,
             ledger,
             most_copies: 0,
-            told: Duration::ZERO,
-            losses: Losses::default(),
+            max_invalidation_delay: Duration::ZERO,
+            losses: LossDetector::default(),
         }
     }
 
-    fn writer(&self, id: u16) -> Writer<'a> {
-        let mut w = Writer::new(self.ledger, id, 0, read_seed("CELLFS_TEST_RACE_SEED"));
-        w.dawdles = true;
+    fn writer(&self, id: u16) -> LedgerWriter<'a> {
+        let mut w = LedgerWriter::new(self.ledger, id, 0, read_seed("CELLFS_TEST_RACE_SEED"));
+        w.pauses = true;
         w
     }
 
     /// Checks the invariants while the writers are paused. Returns the conflict copies.
-    fn look(&mut self, about: &str) -> Vec<PathBuf> {
+    fn check(&mut self, about: &str) -> Vec<PathBuf> {
         let both = [&self.nodes[0], &self.nodes[1]];
-        agree(&both, "cell", SOON);
-        let told = same_soon(both[0].dir(), both[1].dir());
-        self.told = self.told.max(told);
-        let shown = shown(both[0].dir());
-        none(&format!("lines that nobody wrote, {about}"), &shown.wrong);
-        let book = self.ledger.book();
+        wait_converged(&both, "cell", SOON);
+        let delay = same_soon(both[0].dir(), both[1].dir());
+        self.max_invalidation_delay = self.max_invalidation_delay.max(delay);
+        let shown = scan_mount(both[0].dir());
+        assert_none(&format!("lines that nobody wrote, {about}"), &shown.wrong);
+        let book = self.ledger.contents();
         let repo = both[0].repo("cell");
-        let lost = self.losses.look(&book, &shown.tokens, &repo);
-        none(&format!("lines are lost, {about}"), &lost);
-        none("programs met errors", &failures(&book));
+        let lost = self.losses.check(&book, &shown.tokens, &repo);
+        assert_none(&format!("lines are lost, {about}"), &lost);
+        assert_none("programs met errors", &failures(&book));
         let all = files(both[0].dir()).into_iter();
         let copies: Vec<PathBuf> = all.filter(|p| is_copy(p)).collect();
-        let listed = both[1].ask(&["conflicts", "--json"]);
+        let listed = both[1].cli(&["conflicts", "--json"]);
         for c in &copies {
             let name = c.file_name().unwrap_or_default().to_string_lossy();
             assert!(listed.contains(&*name), "{name} is not in {listed}");
@@ -81,21 +85,21 @@ impl<'a> Race<'a> {
 }
 
 /// Stops the nodes and asserts that both histories contain every acknowledged line.
-fn end(nodes: Vec<Node>, ledger: &Ledger, most_copies: usize) {
-    let book = ledger.book();
+fn check_histories(nodes: Vec<RunningNode>, ledger: &EditLedger, most_copies: usize) {
+    let book = ledger.contents();
     eprintln!(
         "{}; {} lines, {} taken away, at most {most_copies} copies at once",
-        line(&book.counts),
-        book.made.len(),
-        book.gone.len(),
+        format_counts(&book.counts),
+        book.written.len(),
+        book.removed.len(),
     );
     for n in nodes {
         let repo = n.repo("cell");
         n.stop();
         git::fsck(&repo);
         // The third writer uses the first node.
-        let forgotten = forgotten(&book, &history(&repo), |who| who % 2);
-        none("lines are in no commit", &forgotten);
+        let forgotten = missing_from_history(&book, &history(&repo), |who| who % 2);
+        assert_none("lines are in no commit", &forgotten);
     }
 }
 
@@ -104,7 +108,7 @@ fn is_copy(path: &Path) -> bool {
 }
 
 /// Runs `STEP` rounds, starting the two actions simultaneously in every round.
-fn rounds_of<A: Send, B: Send>(
+fn run_rounds<A: Send, B: Send>(
     (a, b): (&mut A, &mut B),
     here: impl Fn(&mut A) + Send,
     there: impl Fn(&mut B) + Send,
@@ -127,79 +131,79 @@ fn rounds_of<A: Send, B: Send>(
     });
 }
 
-fn lab(count: usize) -> Lab {
-    Lab::with_patience(Duration::from_secs(240 + count as u64))
+fn lab(count: usize) -> TestCluster {
+    TestCluster::with_timeout(Duration::from_secs(240 + count as u64))
 }
 
 #[test]
-fn two_editors_of_one_file() {
+fn concurrent_editors_lose_no_lines() {
     if !harness::fuse() {
         return;
     }
     let count = all_rounds(ALL.len() * ALL.len() * STEP);
     let lab = lab(count);
     let nodes = lab.cell(2);
-    let ledger = Ledger::default();
-    let mut race = Race::new(&nodes, &ledger);
+    let ledger = EditLedger::default();
+    let mut race = EditRace::new(&nodes, &ledger);
     let (mut a, mut b) = (race.writer(1), race.writer(2));
     let (at_a, at_b) = (nodes[0].at("f"), nodes[1].at("f"));
     a.fill(&at_a, 30, false).expect("written");
-    race.look("at first");
+    race.check("at first");
     for step in 0..count.div_ceil(STEP) {
         let (ha, hb) = (ALL[step % 4], ALL[step / 4 % 4]);
-        rounds_of(
+        run_rounds(
             (&mut a, &mut b),
             |w| w.edit(&at_a, ha).expect("saved"),
             |w| w.edit(&at_b, hb).expect("saved"),
         );
-        for copy in race.look(&format!("{ha:?} against {hb:?}")) {
+        for copy in race.check(&format!("{ha:?} against {hb:?}")) {
             a.remove(&copy).expect("removed");
         }
     }
     let most = race.most_copies;
-    end(nodes, &ledger, most);
+    check_histories(nodes, &ledger, most);
 }
 
 /// Appends to an open log while the peer, and optionally a local writer, edits the log. Returns the
 /// peak number of conflict copies and the number of edits that replaced unread lines.
-fn log_against(how: &[How], tail: usize, also_here: bool) -> (usize, usize) {
+fn race_log_with_edits(how: &[SaveStyle], tail: usize, also_here: bool) -> (usize, usize) {
     let count = all_rounds(ALL.len() * STEP);
     let lab = lab(count);
     let nodes = lab.cell(2);
-    let ledger = Ledger::default();
-    let mut race = Race::new(&nodes, &ledger);
+    let ledger = EditLedger::default();
+    let mut race = EditRace::new(&nodes, &ledger);
     let [mut a, mut b, mut c] = [1, 2, 3].map(|id| race.writer(id));
     for w in [&mut b, &mut c] {
-        (w.tail, w.most, w.greed) = (tail, usize::MAX, 10);
+        (w.tail, w.lines_max, w.replace_percent) = (tail, usize::MAX, 10);
     }
     // The local editor only replaces lines, so that the append offset does not move.
-    c.greed = 100;
+    c.replace_percent = 100;
     let (at_a, at_b) = (nodes[0].at("log"), nodes[1].at("log"));
     a.fill(&at_a, 100, false).expect("written");
-    race.look("at first");
+    race.check("at first");
     let held = OpenOptions::new().append(true).open(&at_a).expect("opened");
     for step in 0..count.div_ceil(STEP) {
         let how = how[step % how.len()];
-        let log = |a: &mut Writer<'_>| {
+        let log = |a: &mut LedgerWriter<'_>| {
             a.log(&at_a, &held).expect("logged");
         };
         if also_here {
             std::thread::scope(|s| {
                 s.spawn(|| {
                     for _ in 0..STEP {
-                        c.edit(&at_a, How::InPlace).expect("saved");
+                        c.edit(&at_a, SaveStyle::InPlace).expect("saved");
                     }
                 });
-                rounds_of((&mut a, &mut b), log, |w| {
+                run_rounds((&mut a, &mut b), log, |w| {
                     w.edit(&at_b, how).expect("saved");
                 });
             });
         } else {
-            rounds_of((&mut a, &mut b), log, |w| {
+            run_rounds((&mut a, &mut b), log, |w| {
                 w.edit(&at_b, how).expect("saved");
             });
         }
-        race.look(&format!("a log against {how:?}"));
+        race.check(&format!("a log against {how:?}"));
     }
     // Writes through the descriptor must reach the main file, not a conflict copy.
     let last = a.log(&at_a, &held).expect("logged");
@@ -214,14 +218,14 @@ fn log_against(how: &[How], tail: usize, also_here: bool) -> (usize, usize) {
             );
         }
     }
-    race.look("at last");
+    race.check("at last");
     let most = race.most_copies;
     drop(held);
-    end(nodes, &ledger, most);
-    (most, ledger.book().blind.len())
+    check_histories(nodes, &ledger, most);
+    (most, ledger.contents().blind.len())
 }
 
-fn has(text: &[u8], token: Token) -> bool {
+fn has(text: &[u8], token: LineToken) -> bool {
     let line = token.line();
     text.split(|b| *b == b'\n').any(|l| *l == line[..LINE - 1])
 }
@@ -230,50 +234,50 @@ fn has(text: &[u8], token: Token) -> bool {
 const COPIES_MAX: usize = 3;
 
 #[test]
-fn a_log_held_open_goes_into_the_file_that_others_edit() {
+fn open_log_merges_with_remote_edits() {
     if !harness::fuse() {
         return;
     }
-    let edits = [How::InPlace, How::Renamed, How::Truncated];
-    let (most, blind) = log_against(&edits, 30, false);
+    let edits = [SaveStyle::InPlace, SaveStyle::Renamed, SaveStyle::Truncated];
+    let (most, blind) = race_log_with_edits(&edits, 30, false);
     // An edit that replaces unread lines while the log grows may add a conflict copy.
     let allowed = COPIES_MAX + blind;
     assert!(most <= allowed, "{most} copies, {blind} blind edits");
 }
 
 #[test]
-fn a_log_held_open_while_others_append() {
+fn open_log_survives_remote_appends() {
     if !harness::fuse() {
         return;
     }
-    log_against(&ALL, 0, false);
+    race_log_with_edits(&ALL, 0, false);
 }
 
 #[test]
-fn a_log_held_open_while_others_edit_here_and_there() {
+fn open_log_survives_local_and_remote_edits() {
     if !harness::fuse() {
         return;
     }
-    let edits = [How::InPlace, How::Renamed, How::Truncated];
-    log_against(&edits, 30, true);
+    let edits = [SaveStyle::InPlace, SaveStyle::Renamed, SaveStyle::Truncated];
+    race_log_with_edits(&edits, 30, true);
 }
 
 const RECORDS: usize = 64;
 
 #[test]
-fn a_file_of_records_held_open_on_both_sides() {
+fn open_record_file_never_mixes_versions() {
     if !harness::fuse() {
         return;
     }
     let count = all_rounds(ALL.len() * STEP);
     let lab = lab(count);
     let nodes = lab.cell(2);
-    let ledger = Ledger::default();
-    let mut race = Race::new(&nodes, &ledger);
+    let ledger = EditLedger::default();
+    let mut race = EditRace::new(&nodes, &ledger);
     let (mut a, mut b) = (race.writer(1), race.writer(2));
     let paths = [nodes[0].at("db"), nodes[1].at("db")];
     a.fill(&paths[0], RECORDS, true).expect("written");
-    race.look("at first");
+    race.check("at first");
     let open = |p: &PathBuf| {
         let f = OpenOptions::new().read(true).write(true).open(p);
         f.expect("opened")
@@ -283,7 +287,7 @@ fn a_file_of_records_held_open_on_both_sides() {
     held.read_exact_at(&mut mine, 0).expect("read");
     for step in 0..count.div_ceil(STEP) {
         let mut here = (&mut a, &mut mine);
-        rounds_of(
+        run_rounds(
             (&mut here, &mut b),
             |(a, mine)| {
                 let at = 1 + a.rng.below(RECORDS);
@@ -300,10 +304,10 @@ fn a_file_of_records_held_open_on_both_sides() {
                 b.record(&paths[1], &f, at).expect("written");
             },
         );
-        race.look(&format!("records, step {step}"));
+        race.check(&format!("records, step {step}"));
     }
-    race.look("at last");
+    race.check("at last");
     let most = race.most_copies;
     drop(held);
-    end(nodes, &ledger, most);
+    check_histories(nodes, &ledger, most);
 }

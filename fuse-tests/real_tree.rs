@@ -3,14 +3,14 @@
 use std::time::Instant;
 
 use crate::harness::tree::{assert_rsync_same, copy, real_tree};
-use crate::harness::{self, Lab, SOON, agree, git, rounds};
+use crate::harness::{self, SOON, TestCluster, git, rounds, wait_converged};
 
 #[test]
 fn a_copied_tree_is_the_same_on_three_nodes() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let from = lab.path("tree");
     let files = real_tree(&from, rounds("CELLFS_TEST_FILES", 400));
     let nodes = lab.cell(3);
@@ -18,9 +18,9 @@ fn a_copied_tree_is_the_same_on_three_nodes() {
     copy(&from, &nodes[0].at("tree"));
     let copied = begin.elapsed();
     let all: Vec<_> = nodes.iter().collect();
-    agree(&all, "cell", 2 * SOON);
+    wait_converged(&all, "cell", 2 * SOON);
     let there = begin.elapsed();
-    let cpu: Vec<_> = nodes.iter().map(harness::Node::cpu).collect();
+    let cpu: Vec<_> = nodes.iter().map(harness::RunningNode::cpu).collect();
     let memory: Vec<_> = nodes.iter().map(|n| n.memory_mib().1).collect();
     eprintln!(
         "{files} files: cp {copied:.1?}, all there {there:.1?}, CPU s {cpu:.1?}, peak MiB {memory:?}"
@@ -40,23 +40,23 @@ fn a_copied_tree_is_the_same_on_three_nodes() {
 }
 
 #[test]
-fn a_tree_goes_as_it_came() {
+fn tree_rename_and_deletion_replicate() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let from = lab.path("tree");
     real_tree(&from, rounds("CELLFS_TEST_FILES", 150));
     let nodes = lab.cell(2);
     let [a, b] = &nodes[..] else { panic!("two") };
     copy(&from, &a.at("tree"));
-    agree(&[a, b], "cell", SOON);
+    wait_converged(&[a, b], "cell", SOON);
     std::fs::rename(b.at("tree"), b.at("moved")).expect("renamed");
     a.wait_gone("tree");
-    agree(&[a, b], "cell", SOON);
+    wait_converged(&[a, b], "cell", SOON);
     assert_rsync_same(&from, &a.at("moved"));
     std::fs::remove_dir_all(a.at("moved")).expect("removed");
     b.wait_gone("moved");
-    agree(&[a, b], "cell", SOON);
+    wait_converged(&[a, b], "cell", SOON);
     assert_eq!(std::fs::read_dir(b.dir()).expect("listed").count(), 0);
 }

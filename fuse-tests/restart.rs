@@ -4,13 +4,15 @@ use std::io::Write;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use cellfs::control::client::Client;
+use cellfs::control::client::ControlClient;
 
-use crate::harness::{self, Lab, Node, SOON, agree, git, rounds, tool, wait_until};
-use crate::programs::Fsx;
+use crate::harness::{
+    self, RunningNode, SOON, TestCluster, git, rounds, tool, wait_converged, wait_until,
+};
+use crate::programs::FsxRun;
 
 /// Starts a process that works in the mount with several kinds of files open.
-fn works_in(node: &Node) -> Child {
+fn spawn_workload(node: &RunningNode) -> Child {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/fuse-tests/programs/held.py");
     let mut c = Command::new(tool("python3"));
     c.arg(script).arg(node.dir());
@@ -19,7 +21,7 @@ fn works_in(node: &Node) -> Child {
 }
 
 /// Creates more entries than one `getdents` call returns, so that a listing spans restarts.
-fn create_wide_directory(node: &Node) {
+fn create_wide_directory(node: &RunningNode) {
     let many = node.at("many");
     std::fs::create_dir(&many).expect("made");
     for n in 0..1200 {
@@ -27,17 +29,17 @@ fn create_wide_directory(node: &Node) {
     }
 }
 
-fn prepare(node: &Node) {
+fn prepare(node: &RunningNode) {
     // `large` uses passthrough. `behind` goes through the node and starts in memory.
     node.write("large", vec![b'.'; 6_000_000]);
     node.write("behind", vec![b'.'; 100_000]);
-    node.settled();
+    node.wait_committed();
 }
 
 /// Asserts that both nodes have the workload's writes.
-fn check(a: &Node, b: &Node, times: usize) {
-    a.settled();
-    agree(&[a, b], "cell", 2 * SOON);
+fn check(a: &RunningNode, b: &RunningNode, times: usize) {
+    a.wait_committed();
+    wait_converged(&[a, b], "cell", 2 * SOON);
     for node in [a, b] {
         let log = node.read("log");
         assert_eq!(log.lines().count(), times);
@@ -62,23 +64,23 @@ fn check(a: &Node, b: &Node, times: usize) {
 }
 
 #[test]
-fn programs_keep_what_they_have_open_while_their_node_starts_anew() {
+fn open_files_survive_restart() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::with_patience(Duration::from_secs(600));
+    let lab = TestCluster::with_timeout(Duration::from_secs(600));
     let mut nodes = lab.cell(2);
     let (b, a) = (nodes.pop().expect("two"), nodes.pop().expect("two"));
     create_wide_directory(&a);
     prepare(&a);
     let pid = a.pid();
-    let mut works = works_in(&a);
+    let mut works = spawn_workload(&a);
     let has_started = || a.at("log").metadata().is_ok_and(|m| m.len() > 0);
     wait_until(SOON, has_started, || "the program wrote nothing".to_owned());
     for n in 0..rounds("CELLFS_TEST_RESTARTS", 4) {
         std::thread::sleep(Duration::from_millis(300 + 170 * (n as u64 % 5)));
         assert_eq!(works.try_wait().expect("asked"), None, "it goes on");
-        let said = a.ask(&["restart"]);
+        let said = a.cli(&["restart"]);
         assert!(said.ends_with("serves 1 folder"), "{said}");
         assert_eq!(a.status().pid, pid, "the same process, another program");
         b.write("elsewhere", n.to_string());
@@ -102,21 +104,21 @@ fn fsx_notices_no_restart() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::with_patience(Duration::from_secs(1200));
+    let lab = TestCluster::with_timeout(Duration::from_secs(1200));
     let nodes = lab.cell(2);
     let most = rounds("CELLFS_TEST_RESTARTS", 4);
     let mut times = 0;
     // On a fast machine one run of fsx ends before the last restart.
     while times < most {
-        let mut fsx = Fsx::start(&lab, &nodes[0], 200 * most);
-        while fsx.goes_on() && times < most {
+        let mut fsx = FsxRun::start(&lab, &nodes[0], 200 * most);
+        while fsx.is_running() && times < most {
             std::thread::sleep(Duration::from_millis(250));
-            nodes[0].ask(&["restart"]);
+            nodes[0].cli(&["restart"]);
             times += 1;
         }
-        fsx.end();
+        fsx.assert_success();
     }
-    agree(&[&nodes[0], &nodes[1]], "cell", 2 * SOON);
+    wait_converged(&[&nodes[0], &nodes[1]], "cell", 2 * SOON);
     nodes.into_iter().for_each(|n| drop(n.stop()));
 }
 
@@ -125,7 +127,7 @@ fn a_kill_after_a_restart_loses_nothing() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let mut nodes = lab.cell(2);
     let (b, a) = (nodes.pop().expect("two"), nodes.pop().expect("two"));
     prepare(&a);
@@ -135,10 +137,10 @@ fn a_kill_after_a_restart_loses_nothing() {
     let large = std::fs::OpenOptions::new().write(true).open(a.at("large"));
     let large = large.expect("opened");
     writeln!(log, "before").expect("written");
-    a.ask(&["restart"]);
+    a.cli(&["restart"]);
     writeln!(log, "between").expect("written");
     std::os::unix::fs::FileExt::write_all_at(&large, b"between", 77).expect("written");
-    a.ask(&["restart"]);
+    a.cli(&["restart"]);
     writeln!(log, "after").expect("written");
     std::os::unix::fs::FileExt::write_all_at(&large, b"after", 99).expect("written");
     let a = a.kill().start();
@@ -155,18 +157,18 @@ fn a_kill_after_a_restart_loses_nothing() {
 }
 
 #[test]
-fn a_program_that_cannot_take_over_does_not() {
+fn restart_rejects_an_unusable_binary() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let a = lab.first("n1");
     a.write("f", "text");
     for (other, why) in [
         ("/bin/true", "it is not a cellfs binary"),
         ("/nowhere", "No such file"),
     ] {
-        let client = Client::connect(a.state()).expect("it answers");
+        let client = ControlClient::connect(a.state()).expect("it answers");
         let e = client.restart(other.into()).expect_err("it cannot");
         assert!(e.what.contains(why), "{e:?}");
         assert!(e.hint.is_some_and(|h| h.contains("cellfs umount --all")));

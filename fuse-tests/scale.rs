@@ -8,10 +8,12 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use crate::harness::{self, Lab, Node, Setup, agree, git, rounds};
+use crate::harness::{
+    self, RunningNode, TestCluster, TestNodeBuilder, git, rounds, wait_converged,
+};
 
 /// Files per directory in [`wide_repository`].
-const FILES_A_DIRECTORY: usize = 20;
+const FILES_PER_DIRECTORY: usize = 20;
 
 /// Creates a bare repository with at least `files` files on `main`, in small directories.
 fn wide_repository(at: PathBuf, files: usize) -> PathBuf {
@@ -26,8 +28,8 @@ fn wide_repository(at: PathBuf, files: usize) -> PathBuf {
         "commit refs/heads/main\ncommitter {who}\ndata 4\nmany\n"
     )
     .expect("git reads");
-    for d in 0..files.div_ceil(FILES_A_DIRECTORY) {
-        for f in 0..FILES_A_DIRECTORY {
+    for d in 0..files.div_ceil(FILES_PER_DIRECTORY) {
+        for f in 0..FILES_PER_DIRECTORY {
             let text = format!("file {f} of directory {d}\n");
             let path = format!("{}/f{f}", wide_directory(d));
             let len = text.len();
@@ -44,20 +46,20 @@ fn wide_directory(d: usize) -> String {
 }
 
 /// Starts a node and measures the time until the mount responds.
-fn timed_start(setup: Setup) -> (Node, Duration) {
+fn timed_start(setup: TestNodeBuilder) -> (RunningNode, Duration) {
     let begin = Instant::now();
     let node = setup.start();
     (node, begin.elapsed())
 }
 
 #[test]
-fn a_large_volume_is_there_at_once() {
+fn a_large_volume_mounts_quickly() {
     if !harness::fuse() {
         return;
     }
     let files = rounds("CELLFS_TEST_VOLUME_FILES", 2_000);
-    let patience = Duration::from_secs(240) + Duration::from_millis(files as u64);
-    let lab = Lab::with_patience(patience);
+    let timeout = Duration::from_secs(240) + Duration::from_millis(files as u64);
+    let lab = TestCluster::with_timeout(timeout);
     let from = wide_repository(lab.path("from"), files);
     let node = lab.first("n1");
     let begin = Instant::now();
@@ -65,7 +67,7 @@ fn a_large_volume_is_there_at_once() {
     let (pushed, push_memory) = (begin.elapsed(), node.memory_mib());
     let begin = Instant::now();
     let other = lab.node("n2").join(&node.invite(1)).start();
-    agree(&[&node, &other], "cell", patience);
+    wait_converged(&[&node, &other], "cell", timeout);
     let (joined, join_memory) = (begin.elapsed(), other.memory_mib());
     let text = |d: usize| format!("file 7 of directory {d}\n");
     let path = |d: usize| format!("{}/f7", wide_directory(d));
@@ -89,7 +91,7 @@ fn a_large_volume_is_there_at_once() {
     let begin = Instant::now();
     let names = fs::read_dir(node.dir()).expect("listed").count();
     let listed = begin.elapsed();
-    assert_eq!(names, files.div_ceil(FILES_A_DIRECTORY).min(50));
+    assert_eq!(names, files.div_ceil(FILES_PER_DIRECTORY).min(50));
     assert_eq!(node.read(&path(1)), text(1));
     let before = head(&node);
     let begin = Instant::now();
@@ -100,7 +102,7 @@ fn a_large_volume_is_there_at_once() {
         || "no commit".to_owned(),
     );
     let committed = begin.elapsed();
-    node.settled();
+    node.wait_committed();
     let (edited, peak) = node.memory_mib();
     eprintln!(
         "mounted in {best:.1?} with {mounted} MiB, listed in {listed:.1?}, an edit committed in \
@@ -111,7 +113,7 @@ fn a_large_volume_is_there_at_once() {
 }
 
 /// Returns the only head of a volume with a single writer.
-fn head(n: &Node) -> String {
+fn head(n: &RunningNode) -> String {
     let heads = n.cell().heads;
     assert_eq!(heads.len(), 1, "{heads:?}");
     heads[0].id.clone()
@@ -123,14 +125,14 @@ fn packs(repo: &Path) -> BTreeMap<PathBuf, Vec<String>> {
     let all = all.map(|e| e.expect("an entry").path());
     all.filter(|p| p.extension().is_some_and(|e| e == "idx"))
         .map(|p| {
-            let said = git::git(repo, &["verify-pack", "-v", &p.display().to_string()]);
+            let output = git::git(repo, &["verify-pack", "-v", &p.display().to_string()]);
             let id = |l: &str| {
                 let (id, rest) = l.split_once(' ')?;
                 let kind = rest.split(' ').next()?;
                 let is_object = ["commit", "tree", "blob", "tag"].contains(&kind);
                 (is_object && id.len() == 40).then(|| id.to_owned())
             };
-            (p, said.lines().filter_map(id).collect())
+            (p, output.lines().filter_map(id).collect())
         })
         .collect()
 }
@@ -141,12 +143,12 @@ fn exactly_the_new_objects_are_sent() {
         return;
     }
     let files = rounds("CELLFS_TEST_SENT_FILES", 1_000);
-    let lab = Lab::with_patience(Duration::from_secs(600));
+    let lab = TestCluster::with_timeout(Duration::from_secs(600));
     let from = wide_repository(lab.path("from"), files);
     let nodes = lab.cell(2);
     let [a, b] = &nodes[..] else { panic!("two") };
     git::git(&from, &["push", "-q", &a.url("cell"), "main"]);
-    agree(&[a, b], "cell", Duration::from_secs(300));
+    wait_converged(&[a, b], "cell", Duration::from_secs(300));
     let path = |d: usize| format!("{}/f3", wide_directory(d));
     let edit: [(&str, &dyn Fn()); 3] = [
         ("one file changed", &|| a.write(&path(4), "new\n")),
@@ -161,7 +163,7 @@ fn exactly_the_new_objects_are_sent() {
         let (old, before) = (head(a), packs(&b.repo("cell")));
         edit();
         harness::wait_until(harness::SOON, || head(a) != old, || "no commit".to_owned());
-        agree(&[a, b], "cell", harness::SOON);
+        wait_converged(&[a, b], "cell", harness::SOON);
         let new = head(a);
         // Small commits start in the journal, which git cannot read.
         for n in [a, b] {
@@ -170,19 +172,19 @@ fn exactly_the_new_objects_are_sent() {
             harness::wait_until(harness::SOON, packed, || "not in a pack".to_owned());
         }
         let range = ["rev-list", "--objects", "--no-object-names", &new, "--not"];
-        let said = git::git(&a.repo("cell"), &[&range[..], &[&old]].concat());
-        let want: BTreeSet<&str> = said.lines().collect();
+        let output = git::git(&a.repo("cell"), &[&range[..], &[&old]].concat());
+        let want: BTreeSet<&str> = output.lines().collect();
         let after = packs(&b.repo("cell"));
-        let came = after.iter().filter(|(p, _)| !before.contains_key(*p));
-        let came: Vec<&str> = came.flat_map(|(_, o)| o).map(String::as_str).collect();
-        let set: BTreeSet<&str> = came.iter().copied().collect();
+        let received = after.iter().filter(|(p, _)| !before.contains_key(*p));
+        let received: Vec<&str> = received.flat_map(|(_, o)| o).map(String::as_str).collect();
+        let set: BTreeSet<&str> = received.iter().copied().collect();
         let differ: Vec<_> = want.symmetric_difference(&set).collect();
-        eprintln!("{what} of {files} files: {} objects came", came.len());
+        eprintln!("{what} of {files} files: {} objects came", received.len());
         assert!(
             differ.is_empty(),
             "{what}: {differ:?} are not on both sides"
         );
-        assert_eq!(set.len(), came.len(), "{what}: none came twice");
+        assert_eq!(set.len(), received.len(), "{what}: none came twice");
     }
 }
 
@@ -220,13 +222,13 @@ fn requests(log: &Path) -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn a_quiet_folder_asks_nothing() {
+fn a_quiet_folder_serves_stat_from_the_kernel_cache() {
     if !harness::fuse() {
         return;
     }
     let seconds = rounds("CELLFS_TEST_STATS_S", 2) as u64;
     let (files, rounds) = (50, 20);
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let log = lab.path("trace");
     let mut strace: Vec<OsString> = vec!["strace".into(), "-f".into(), "-y".into()];
     strace.extend(["-xx", "-s", "128", "-e", "trace=read,readv", "-o"].map(Into::into));
@@ -236,7 +238,7 @@ fn a_quiet_folder_asks_nothing() {
     for i in 0..files {
         a.write(&format!("f{i}"), "x");
     }
-    agree(&[&a, &b], "cell", harness::SOON);
+    wait_converged(&[&a, &b], "cell", harness::SOON);
     let stat_all = || {
         for i in 0..files {
             a.at(format!("f{i}")).metadata().expect("there");
@@ -252,7 +254,7 @@ fn a_quiet_folder_asks_nothing() {
         std::thread::sleep(Duration::from_millis(seconds * 1000 / rounds));
     }
     mark("mark-2");
-    a.end();
+    a.terminate();
     drop(b);
     let all = requests(&log);
     let at = |mark: &str| {

@@ -11,8 +11,8 @@ use rustix::fs::SeekFrom;
 use sha2::Digest;
 
 use crate::harness::cleanup::StopOnDrop;
-use crate::harness::{self, Lab, Node, rounds, wait_until};
-use crate::large::{MIB, came, chunks, noise, wait_for_all};
+use crate::harness::{self, RunningNode, TestCluster, rounds, wait_until};
+use crate::large::{MIB, chunk_store_bytes, downloaded_bytes, noise, wait_for_downloads};
 
 /// The memory limit of a node, regardless of file size.
 const MEMORY_MIB: u64 = 300;
@@ -20,7 +20,7 @@ const MEMORY_MIB: u64 = 300;
 const PART: usize = 64 << 10;
 
 /// Returns the timeout for transferring `mib` MiB on a busy machine.
-fn patience(mib: usize) -> Duration {
+fn transfer_timeout(mib: usize) -> Duration {
     Duration::from_secs(240 + mib as u64 / 4)
 }
 
@@ -32,19 +32,19 @@ fn loopback() -> u64 {
     bytes.unwrap_or(0)
 }
 
-fn wait_for_len(node: &Node, path: &str, len: u64, within: Duration) {
+fn wait_for_len(node: &RunningNode, path: &str, len: u64, within: Duration) {
     let is_there = || fs::metadata(node.at(path)).is_ok_and(|m| m.len() == len);
     wait_until(within, is_there, || format!("{path} on {}", node.name()));
 }
 
 /// Waits until the file has length `len` and downloads have finished.
-fn wait_for_file(node: &Node, path: &str, len: u64, within: Duration) {
+fn wait_for_file(node: &RunningNode, path: &str, len: u64, within: Duration) {
     wait_for_len(node, path, len, within);
-    let rests = || {
+    let is_idle = || {
         let t = node.status().transfer;
         t.is_some_and(|t| t.files + t.waiting == 0)
     };
-    wait_until(within, rests, || format!("{:?}", node.status().transfer));
+    wait_until(within, is_idle, || format!("{:?}", node.status().transfer));
 }
 
 fn sha256(path: &Path) -> String {
@@ -59,7 +59,7 @@ fn sha256(path: &Path) -> String {
     }
 }
 
-fn assert_little_memory(nodes: &[&Node]) {
+fn assert_little_memory(nodes: &[&RunningNode]) {
     for n in nodes {
         let (now, peak) = n.memory_mib();
         eprintln!("{}: {now} MiB of memory, {peak} at most", n.name());
@@ -68,12 +68,12 @@ fn assert_little_memory(nodes: &[&Node]) {
 }
 
 #[test]
-fn a_file_of_any_size_comes_whole_and_takes_no_memory() {
+fn a_file_of_any_size_transfers_in_bounded_memory() {
     if !harness::fuse() {
         return;
     }
     let mib = rounds("CELLFS_TEST_LARGE_MIB", 192);
-    let lab = Lab::with_patience(4 * patience(mib));
+    let lab = TestCluster::with_timeout(4 * transfer_timeout(mib));
     let nodes = lab.cell(2);
     let [a, b] = nodes.as_slice() else {
         unreachable!("two")
@@ -89,29 +89,29 @@ fn a_file_of_any_size_comes_whole_and_takes_no_memory() {
     drop(file);
     let copied = begin.elapsed();
     let len = (mib * MIB) as u64;
-    wait_for_file(b, "large", len, patience(mib));
+    wait_for_file(b, "large", len, transfer_timeout(mib));
     let (all, wire) = (begin.elapsed(), loopback() - wire);
     let name = data_encoding::HEXLOWER.encode(&hash.finalize());
     assert_eq!(sha256(&b.at("large")), name);
-    let sent = came(b);
+    let sent = downloaded_bytes(b);
     eprintln!(
         "{mib} MiB: written {copied:.1?}, all there {all:.1?}, read and hashed {:.1?}; \
          {sent} bytes of pieces came, {wire} on the wire with all headers; {} and {} on the disks",
         begin.elapsed() - all,
-        chunks(a),
-        chunks(b),
+        chunk_store_bytes(a),
+        chunk_store_bytes(b),
     );
     assert!((len..len + len / 100).contains(&sent), "{sent} of {len}");
     assert_little_memory(&[a, b]);
 }
 
 #[test]
-fn a_sparse_file_written_all_over_comes_as_what_was_written() {
+fn a_sparse_file_written_at_random_transfers_only_data() {
     if !harness::fuse() {
         return;
     }
     let mib = rounds("CELLFS_TEST_SPARSE_MIB", 384);
-    let lab = Lab::with_patience(4 * patience(mib));
+    let lab = TestCluster::with_timeout(4 * transfer_timeout(mib));
     let nodes = lab.cell(2);
     let [a, b] = nodes.as_slice() else {
         unreachable!("two")
@@ -120,25 +120,25 @@ fn a_sparse_file_written_all_over_comes_as_what_was_written() {
     let count = (mib / 100).max(8);
     // Write a random extent per stride, so that extents never overlap.
     let stride = len / count as u64;
-    let places = (0..count as u64).map(|n| {
-        let chance = u64::from_le_bytes(noise(8).try_into().expect("8 bytes"));
-        let at = n * stride + chance % (stride - PART as u64);
+    let extents = (0..count as u64).map(|n| {
+        let random = u64::from_le_bytes(noise(8).try_into().expect("8 bytes"));
+        let at = n * stride + random % (stride - PART as u64);
         (at, noise(PART))
     });
-    let places: Vec<(u64, Vec<u8>)> = places.collect();
+    let extents: Vec<(u64, Vec<u8>)> = extents.collect();
     let (begin, wire) = (Instant::now(), loopback());
     let file = File::create(a.at("sparse")).expect("made");
-    for (at, bytes) in &places {
+    for (at, bytes) in &extents {
         file.write_all_at(bytes, *at).expect("written");
     }
     file.set_len(len).expect("its length");
     drop(file);
     let copied = begin.elapsed();
-    wait_for_file(b, "sparse", len, patience(mib));
+    wait_for_file(b, "sparse", len, transfer_timeout(mib));
     let (all, wire) = (begin.elapsed(), loopback() - wire);
     let file = File::open(b.at("sparse")).expect("opened");
     let mut part = vec![0; PART];
-    for (at, bytes) in &places {
+    for (at, bytes) in &extents {
         file.read_exact_at(&mut part, *at).expect("read");
         assert!(part == *bytes, "at {at}");
         // The bytes around the extent must be zero.
@@ -166,35 +166,43 @@ fn a_sparse_file_written_all_over_comes_as_what_was_written() {
          both read and hashed {:.1?}; {} bytes of pieces came, {wire} on the wire with all headers; \
          {} and {} on the disks; {data} bytes of it are told to be data",
         begin.elapsed() - looked,
-        came(b),
-        chunks(a),
-        chunks(b),
+        downloaded_bytes(b),
+        chunk_store_bytes(a),
+        chunk_store_bytes(b),
     );
     assert!(same);
     // An extent touches at most two chunks of at most 1 MiB.
     let most = (count as u64 * 2 + 2) << 20;
-    assert!(came(b) < most, "zeros were sent: {}", came(b));
+    assert!(
+        downloaded_bytes(b) < most,
+        "zeros were sent: {}",
+        downloaded_bytes(b)
+    );
     for n in [a, b] {
-        assert!(chunks(n) < 2 * most, "zeros take room on {}", n.name());
+        assert!(
+            chunk_store_bytes(n) < 2 * most,
+            "zeros take room on {}",
+            n.name()
+        );
     }
     assert_little_memory(&[a, b]);
 }
 
 #[test]
-fn a_file_that_grows_is_seen_as_what_was_written_so_far() {
+fn a_file_that_grows_is_read_as_a_valid_prefix() {
     if !harness::fuse() {
         return;
     }
     let seconds = rounds("CELLFS_TEST_GROW_S", 6);
-    let lab = Lab::with_patience(Duration::from_secs(300 + 2 * seconds as u64));
+    let lab = TestCluster::with_timeout(Duration::from_secs(300 + 2 * seconds as u64));
     let nodes = lab.cell(2);
     let [a, b] = nodes.as_slice() else {
         unreachable!("two")
     };
     // Keep the reference copy on disk, because the data may not fit in memory.
-    let mut beside = File::options();
-    let beside = beside.read(true).write(true).create_new(true);
-    let beside = &beside.open(lab.path("written")).expect("made");
+    let mut reference = File::options();
+    let reference = reference.read(true).write(true).create_new(true);
+    let reference = &reference.open(lab.path("written")).expect("made");
     let (written, is_done) = (AtomicU64::new(0), AtomicBool::new(false));
     let saw_growth = AtomicBool::new(false);
     let wire = loopback();
@@ -211,7 +219,7 @@ fn a_file_that_grows_is_seen_as_what_was_written_so_far() {
             while written.load(Ordering::SeqCst) < target || reader_lags() {
                 let part = noise(PART);
                 let at = written.load(Ordering::SeqCst);
-                beside.write_all_at(&part, at).expect("written");
+                reference.write_all_at(&part, at).expect("written");
                 written.store(at + PART as u64, Ordering::SeqCst);
                 file.write_all(&part).expect("appended");
                 next += Duration::from_millis(50);
@@ -230,17 +238,17 @@ fn a_file_that_grows_is_seen_as_what_was_written_so_far() {
             let before = lens.last().copied().unwrap_or(0);
             assert!(len >= before, "{before} became {len}");
             // Check the start, a random range and the end.
-            let chance = u64::from_le_bytes(noise(8).try_into().expect("8 bytes"));
+            let random = u64::from_le_bytes(noise(8).try_into().expect("8 bytes"));
             let parts = [
                 (0, 4 << 20),
-                (chance % len.max(1), 1 << 20),
+                (random % len.max(1), 1 << 20),
                 (len.saturating_sub(4 << 20), 4 << 20),
             ];
             for (from, count) in parts {
                 let count = usize::try_from((len - from).min(count)).expect("small");
                 let (mut is, mut was) = (vec![0; count], vec![1; count]);
                 file.read_exact_at(&mut is, from).expect("read");
-                beside.read_exact_at(&mut was, from).expect("read");
+                reference.read_exact_at(&mut was, from).expect("read");
                 assert!(is == was, "{count} bytes at {from} of {len}");
             }
             waited = waited.max(begin.elapsed());
@@ -251,21 +259,21 @@ fn a_file_that_grows_is_seen_as_what_was_written_so_far() {
         }
     });
     let len = written.load(Ordering::SeqCst);
-    wait_for_file(b, "grows", len, patience(1024));
-    wait_for_all(b);
+    wait_for_file(b, "grows", len, transfer_timeout(1024));
+    wait_for_downloads(b);
     let wire = loopback() - wire;
     assert_eq!(sha256(&b.at("grows")), sha256(&lab.path("written")));
     eprintln!(
         "{len} bytes in {seconds} s: {looks} looks at {} lengths, the longest {waited:.1?}; {} bytes of \
          pieces came, {wire} on the wire with all headers; {} and {} on the disks",
         lens.len(),
-        came(b),
-        chunks(a),
-        chunks(b),
+        downloaded_bytes(b),
+        chunk_store_bytes(a),
+        chunk_store_bytes(b),
     );
     // The store must not hold a full copy per version.
     for n in [a, b] {
-        let (is, most) = (chunks(n), 3 * len + (8 << 20));
+        let (is, most) = (chunk_store_bytes(n), 3 * len + (8 << 20));
         assert!(is < most, "{is} bytes on {} for {len}", n.name());
     }
     assert!(lens.len() > 2, "nothing was seen of it: {lens:?}");

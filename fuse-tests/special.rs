@@ -8,7 +8,7 @@ use std::path::Path;
 
 use rustix::fs::{CWD, FileType, Mode, makedev, mknodat};
 
-use crate::harness::{self, Lab, SOON, agree, wait_until};
+use crate::harness::{self, SOON, TestCluster, wait_converged, wait_until};
 
 fn make(at: &Path, kind: FileType, mode: u32, device: (u32, u32)) {
     let device = makedev(device.0, device.1);
@@ -16,17 +16,17 @@ fn make(at: &Path, kind: FileType, mode: u32, device: (u32, u32)) {
 }
 
 /// Returns the mode, including the file type, and the device number.
-fn found(at: &Path) -> Option<(u32, u64)> {
+fn mode_and_rdev(at: &Path) -> Option<(u32, u64)> {
     let m = fs::symlink_metadata(at).ok()?;
     Some((m.mode(), m.rdev()))
 }
 
 #[test]
-fn pipes_and_sockets_work_and_devices_have_their_numbers_on_all_nodes() {
+fn special_files_work_and_replicate() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let mut nodes = lab.cell(2);
     let a = nodes.remove(0);
     make(&a.at("pipe"), FileType::Fifo, 0o640, (0, 0));
@@ -52,14 +52,14 @@ fn pipes_and_sockets_work_and_devices_have_their_numbers_on_all_nodes() {
     assert_eq!(text, "hello");
 
     let names = ["pipe", "null", "disk", "socket"];
-    let before = names.map(|n| found(&a.at(n)));
+    let before = names.map(|n| mode_and_rdev(&a.at(n)));
     assert_eq!(before[0], Some((libc::S_IFIFO | 0o640, 0)));
     assert_eq!(before[1], Some((libc::S_IFCHR | 0o600, makedev(1, 3))));
     assert_eq!(
         before[2],
         Some((libc::S_IFBLK | 0o640, makedev(259, 70_000)))
     );
-    let same = |dir: &Path| names.map(|n| found(&dir.join(n))) == before;
+    let same = |dir: &Path| names.map(|n| mode_and_rdev(&dir.join(n))) == before;
     let b = &nodes[0];
     wait_until(
         SOON,
@@ -78,30 +78,30 @@ fn pipes_and_sockets_work_and_devices_have_their_numbers_on_all_nodes() {
             .file_type()
             .is_fifo()
     );
-    assert_eq!(found(&a.at("zero")), before[1]);
-    assert_eq!(found(&a.at("socket")), None);
+    assert_eq!(mode_and_rdev(&a.at("zero")), before[1]);
+    assert_eq!(mode_and_rdev(&a.at("socket")), None);
     // A rename replaces the target regardless of the file types.
     a.write("file", "text");
     fs::rename(a.at("file"), a.at("late")).expect("renamed");
     fs::rename(a.at("pipe"), a.at("zero")).expect("renamed");
-    agree(&[&a, b], "cell", SOON);
+    wait_converged(&[&a, b], "cell", SOON);
     b.wait_for("late", "text");
     wait_until(
         SOON,
-        || found(&b.at("zero")) == before[0],
+        || mode_and_rdev(&b.at("zero")) == before[0],
         || "a pipe over a device".into(),
     );
-    assert_eq!(found(&b.at("pipe")), None);
+    assert_eq!(mode_and_rdev(&b.at("pipe")), None);
     let error = fs::File::open(a.at("disk")).expect_err("no devices here");
     assert_eq!(error.raw_os_error(), Some(libc::EACCES));
 }
 
 #[test]
-fn whatever_is_given_to_somebody_loses_the_bits_that_it_loses_on_a_disk() {
+fn chown_clears_set_id_bits_like_local_file_system() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let a = lab.first("a");
     let kinds = [
         FileType::RegularFile,
@@ -121,9 +121,13 @@ fn whatever_is_given_to_somebody_loses_the_bits_that_it_loses_on_a_disk() {
                     _ => make(&at, kind, 0o600, (1, 3)),
                 }
                 fs::set_permissions(&at, fs::Permissions::from_mode(bits)).expect("set");
-                assert_eq!(found(&at).map(|f| f.0 & 0o7777), Some(bits), "{kind:?}");
+                assert_eq!(
+                    mode_and_rdev(&at).map(|f| f.0 & 0o7777),
+                    Some(bits),
+                    "{kind:?}"
+                );
                 std::os::unix::fs::chown(&at, Some(7), Some(8)).expect("given");
-                found(&at).map(|f| f.0)
+                mode_and_rdev(&at).map(|f| f.0)
             });
             assert_eq!(after[0], after[1], "{kind:?} {bits:o}");
         }

@@ -15,18 +15,18 @@ use std::time::{Duration, SystemTime};
 
 use sha2::Digest;
 
-use crate::harness::{self, Lab, git};
-use trace::{Call, Trace};
+use crate::harness::{self, TestCluster, git};
+use trace::{SyscallTrace, TracedCall};
 
 /// The delay added to every fsync.
-const FSYNC: Duration = Duration::from_millis(150);
+const FSYNC_DELAY: Duration = Duration::from_millis(150);
 
 fn strace(to: &Path) -> Vec<OsString> {
     let mut line: Vec<OsString> = vec!["strace".into(), "-f".into(), "-y".into(), "-xx".into()];
     line.extend(["-ttt", "-T", "-s", "16777216", "-e"].map(Into::into));
     line.push(format!("trace={},sendto,sendmsg", trace::CALLS).into());
     line.push("-e".into());
-    let us = FSYNC.as_micros();
+    let us = FSYNC_DELAY.as_micros();
     line.push(format!("inject=fsync,fdatasync:delay_enter={us}").into());
     line.extend(["-o".into(), to.into()]);
     line
@@ -37,25 +37,25 @@ fn now() -> f64 {
     t.expect("after 1970").as_secs_f64()
 }
 
-fn path(c: &Call) -> PathBuf {
+fn path(c: &TracedCall) -> PathBuf {
     let a = c.args.first();
     a.and_then(|a| a.path.clone()).unwrap_or_default()
 }
 
-fn is_sync(c: &Call) -> bool {
+fn is_sync(c: &TracedCall) -> bool {
     matches!(c.name.as_str(), "fsync" | "fdatasync") && c.ret == 0
 }
 
 /// Returns the index of the first matching call at or after `from`. Calls are in completion order.
-fn find(t: &Trace, from: usize, what: &str, is: impl Fn(&Call) -> bool) -> usize {
+fn find(t: &SyscallTrace, from: usize, what: &str, is: impl Fn(&TracedCall) -> bool) -> usize {
     let found = t.calls.iter().skip(from).position(is);
     from + found.unwrap_or_else(|| panic!("no {what} after call {from} of {}", t.calls.len()))
 }
 
 /// Finds the sequence of calls that makes a large commit durable. Returns the last call's index.
-fn large_commit(t: &Trace, from: usize) -> usize {
-    let ends = |c: &Call, e: &str| path(c).to_string_lossy().ends_with(e);
-    let within = |c: &Call, d: &str| path(c).to_string_lossy().contains(d);
+fn large_commit(t: &SyscallTrace, from: usize) -> usize {
+    let ends = |c: &TracedCall, e: &str| path(c).to_string_lossy().ends_with(e);
+    let within = |c: &TracedCall, d: &str| path(c).to_string_lossy().contains(d);
     let synced = |ext: &str| {
         find(t, from, ext, |c| {
             is_sync(c) && within(c, "/git/incoming/") && ends(c, ext)
@@ -78,8 +78,8 @@ fn large_commit(t: &Trace, from: usize) -> usize {
 }
 
 /// Like `large_commit`, for a small commit whose objects go to the journal.
-fn small_commit(t: &Trace, from: usize) -> usize {
-    let journal = |c: &Call| path(c).to_string_lossy().contains("/journal/");
+fn small_commit(t: &SyscallTrace, from: usize) -> usize {
+    let journal = |c: &TracedCall| path(c).to_string_lossy().contains("/journal/");
     let objects = find(t, from, "entry with objects", |c| {
         let holds = |b: &[u8]| b.windows(8).any(|w| w == b"PACK\0\0\0\x02");
         c.name == "write" && journal(c) && c.args.iter().any(|a| holds(&a.bytes))
@@ -94,11 +94,15 @@ fn small_commit(t: &Trace, from: usize) -> usize {
 
 /// Writes `edit` on a traced node and asserts that the peer sees the edit only after the call found
 /// by `durable`. `fsyncs` is the expected number of sequential fsyncs.
-fn order_of_an_edit(edit: &str, fsyncs: f64, durable: fn(&Trace, usize) -> usize) {
+fn assert_durable_before_visible(
+    edit: &str,
+    fsyncs: f64,
+    durable: fn(&SyscallTrace, usize) -> usize,
+) {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let log = lab.path("trace");
     let a = lab.node("a").under(strace(&log)).start();
     let b = lab.node("b").join(&a.invite(1)).start();
@@ -108,7 +112,7 @@ fn order_of_an_edit(edit: &str, fsyncs: f64, durable: fn(&Trace, usize) -> usize
     a.write("edit", edit);
     b.wait_for("edit", edit);
     let seen = now();
-    assert!(a.end(), "it ended in order");
+    assert!(a.terminate(), "it ended in order");
     drop(b);
     let t = trace::read(&log);
     let from = find(&t, 0, "call after the edit", |c| c.time >= began);
@@ -119,20 +123,20 @@ fn order_of_an_edit(edit: &str, fsyncs: f64, durable: fn(&Trace, usize) -> usize
         durable - seen
     );
     assert!(
-        durable - began > FSYNC.as_secs_f64() * fsyncs,
+        durable - began > FSYNC_DELAY.as_secs_f64() * fsyncs,
         "fsyncs were not slowed"
     );
 }
 
 #[test]
 fn no_announcement_before_a_small_commit_is_durable() {
-    order_of_an_edit("the edit that is looked for", 1.0, small_commit);
+    assert_durable_before_visible("the edit that is looked for", 1.0, small_commit);
 }
 
 #[test]
 fn no_announcement_before_a_large_commit_is_durable() {
     let line = "an edit that is too large for the journal\n";
-    order_of_an_edit(&line.repeat((70 << 10) / line.len() + 1), 3.0, large_commit);
+    assert_durable_before_visible(&line.repeat((70 << 10) / line.len() + 1), 3.0, large_commit);
 }
 
 #[test]
@@ -140,7 +144,7 @@ fn no_ok_to_a_push_before_its_objects_are_durable() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let log = lab.path("trace");
     let a = lab.node("a").under(strace(&log)).start();
     let client = git::init(lab.path("client"));
@@ -151,7 +155,7 @@ fn no_ok_to_a_push_before_its_objects_are_durable() {
     git::git(&client, &["push", "-q", &a.url("cell"), "main"]);
     let answered = now();
     assert_eq!(a.read("pushed"), "pushed\n");
-    assert!(a.end(), "it ended in order");
+    assert!(a.terminate(), "it ended in order");
     let t = trace::read(&log);
     let from = find(&t, 0, "call after the push", |c| c.time >= began);
     let ok = find(&t, from, "ok", |c| {
@@ -160,8 +164,8 @@ fn no_ok_to_a_push_before_its_objects_are_durable() {
             && c.args.iter().any(|a| says(&a.bytes))
     });
     // Find the pushed pack by git's last step: moving the index into the pack directory.
-    let is_pack = |c: &Call| {
-        let to = |a: &trace::Arg| {
+    let is_pack = |c: &TracedCall| {
+        let to = |a: &trace::SyscallArg| {
             let to = String::from_utf8_lossy(&a.bytes).into_owned();
             to.contains("objects/pack/pack-") && to.ends_with(".idx")
         };
@@ -178,8 +182,8 @@ fn no_ok_to_a_push_before_its_objects_are_durable() {
 }
 
 #[test]
-fn no_answer_to_an_upload_by_git_lfs_before_it_is_durable() {
-    let lab = Lab::new();
+fn lfs_upload_is_durable_before_the_response() {
+    let lab = TestCluster::new();
     let log = lab.path("trace");
     let a = lab.node("a").serve().under(strace(&log)).start();
     let url = a.url("cell");
@@ -201,7 +205,7 @@ fn no_answer_to_an_upload_by_git_lfs_before_it_is_durable() {
     let mut said = String::new();
     stream.read_to_string(&mut said).expect("an answer");
     assert!(said.starts_with("HTTP/1.1 200"), "{said}");
-    assert!(a.end(), "it ended in order");
+    assert!(a.terminate(), "it ended in order");
     let t = trace::read(&log);
     let from = find(&t, 0, "call after the upload", |c| c.time >= began);
     let ok = find(&t, from, "ok", |c| {
@@ -226,8 +230,8 @@ fn no_answer_to_an_upload_by_git_lfs_before_it_is_durable() {
 }
 
 #[test]
-fn no_id_of_added_bytes_before_they_are_durable() {
-    let lab = Lab::new();
+fn added_file_is_durable_before_its_id_is_returned() {
+    let lab = TestCluster::new();
     let log = lab.path("trace");
     let a = lab.node("a").serve().under(strace(&log)).start();
     let (small, large) = (lab.path("small"), lab.path("large"));
@@ -235,14 +239,14 @@ fn no_id_of_added_bytes_before_they_are_durable() {
     std::fs::write(&large, b"large".repeat(1_000_000)).expect("written");
     let add = |path: &Path| {
         let began = now();
-        (began, a.ask(&["add", path.to_str().expect("UTF-8")]))
+        (began, a.cli(&["add", path.to_str().expect("UTF-8")]))
     };
     let (began, small) = add(&small);
     let (then, large) = add(&large);
-    assert!(a.end(), "it ended in order");
+    assert!(a.terminate(), "it ended in order");
     let t = trace::read(&log);
     let after = |time: f64| find(&t, 0, "call after it", |c| c.time >= time);
-    let told = |from: usize, id: &str| {
+    let find_response = |from: usize, id: &str| {
         find(&t, from, "answer", |c| {
             let says = |b: &[u8]| String::from_utf8_lossy(b).contains(id);
             matches!(c.name.as_str(), "write" | "writev" | "sendto" | "sendmsg")
@@ -258,11 +262,11 @@ fn no_id_of_added_bytes_before_they_are_durable() {
     let known = |from: usize| synced(synced(from, "/journal/", ""), "/lfs/heads", "");
     let packed = synced(known(after(began)), "/chunks/packs/", ".pack");
     let listed = synced(packed, "/chunks/packs/", ".index");
-    let ok = told(after(began), &small);
+    let ok = find_response(after(began), &small);
     assert!(listed < ok, "its id was told in call {ok}, before {listed}");
     let whole = synced(known(after(then)), "/adding/", "");
     let durable = synced(whole, "/chunks/containers", "");
-    let ok = told(after(then), &large);
+    let ok = find_response(after(then), &large);
     assert!(
         durable < ok,
         "its id was told in call {ok}, before {durable}"

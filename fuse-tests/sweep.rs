@@ -7,7 +7,9 @@ use std::io::Write;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::harness::{self, Lab, Node, SOON, Setup, agree, git, rounds};
+use crate::harness::{
+    self, RunningNode, SOON, TestCluster, TestNodeBuilder, git, rounds, wait_converged,
+};
 
 fn strace() -> bool {
     let there = std::process::Command::new("strace")
@@ -19,8 +21,8 @@ fn strace() -> bool {
 }
 
 /// Configures the node to be killed at the `when`-th of `calls`.
-fn killed_at(setup: Setup, calls: &str, when: usize, out: &Path) -> Setup {
-    let words: Vec<OsString> = vec![
+fn killed_at(setup: TestNodeBuilder, calls: &str, when: usize, out: &Path) -> TestNodeBuilder {
+    let args: Vec<OsString> = vec![
         "strace".into(),
         "-f".into(),
         "-qq".into(),
@@ -31,11 +33,11 @@ fn killed_at(setup: Setup, calls: &str, when: usize, out: &Path) -> Setup {
         "-e".into(),
         format!("inject={calls}:signal=SIGKILL:when={when}").into(),
     ];
-    setup.under(words)
+    setup.under(args)
 }
 
 /// Returns whether the node is running and has uncommitted changes.
-fn dirty(node: &Node) -> bool {
+fn dirty(node: &RunningNode) -> bool {
     let status = harness::ask_status(node.state());
     status.is_ok_and(|s| s.volumes.iter().any(|v| v.dirty > 0))
 }
@@ -44,7 +46,7 @@ fn dirty(node: &Node) -> bool {
 const GONE: &str = ", gone";
 
 /// Writes files until done or killed. Returns the acknowledged writes in order.
-fn work(node: &Node, k: usize) -> Vec<(String, String)> {
+fn run_workload(node: &RunningNode, k: usize) -> Vec<(String, String)> {
     let mut kept = Vec::new();
     let mut go = || -> std::io::Result<()> {
         let synced = |path: &str, text: &str| -> std::io::Result<()> {
@@ -86,7 +88,7 @@ fn work(node: &Node, k: usize) -> Vec<(String, String)> {
     kept
 }
 
-fn check(node: &Node, kept: &[(String, String)]) {
+fn check(node: &RunningNode, kept: &[(String, String)]) {
     let mut last = std::collections::BTreeMap::new();
     for (path, text) in kept {
         last.insert(path, text);
@@ -117,10 +119,10 @@ fn sweep(calls: &str, step: usize, most: usize) {
     if !harness::fuse() || !strace() {
         return;
     }
-    let lab = Lab::with_patience(Duration::from_secs(600));
+    let lab = TestCluster::with_timeout(Duration::from_secs(600));
     let mut nodes = lab.cell(2);
     nodes[0].write("first", "first");
-    agree(&[&nodes[0], &nodes[1]], "cell", SOON);
+    wait_converged(&[&nodes[0], &nodes[1]], "cell", SOON);
     let other = nodes.pop().expect("two");
     let mut setup = nodes.pop().expect("one").stop();
     let trace = lab.path("trace");
@@ -128,20 +130,20 @@ fn sweep(calls: &str, step: usize, most: usize) {
     let mut kept = Vec::new();
     while !clean && k <= most {
         let plain = setup.clone();
-        let starting = killed_at(setup, calls, k, &trace).begin();
+        let starting = killed_at(setup, calls, k, &trace).spawn();
         match starting.try_ready() {
             // The node was killed during startup.
             Err(_) => killed += 1,
             Ok(node) => {
-                kept.extend(work(&node, k));
-                clean = node.end();
+                kept.extend(run_workload(&node, k));
+                clean = node.terminate();
                 killed += usize::from(!clean);
             }
         }
         git::fsck(&plain.state.join("volumes/cell/git"));
         let node = plain.start();
         check(&node, &kept);
-        agree(&[&node, &other], "cell", SOON);
+        wait_converged(&[&node, &other], "cell", SOON);
         check(&other, &kept);
         setup = node.stop();
         k += step;
@@ -152,7 +154,7 @@ fn sweep(calls: &str, step: usize, most: usize) {
     );
     assert!(killed > 0, "nothing was killed");
     let node = setup.start();
-    agree(&[&node, &other], "cell", SOON);
+    wait_converged(&[&node, &other], "cell", SOON);
     git::fsck(&node.repo("cell"));
 }
 

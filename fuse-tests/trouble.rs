@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use rustix::mount::{MountFlags, mount, mount_remount};
 
-use crate::harness::{self, Lab, Node, SOON, Setup, agree, git, run, wait_until};
+use crate::harness::{
+    self, RunningNode, SOON, TestCluster, TestNodeBuilder, git, run, wait_converged, wait_until,
+};
 
 fn noise(bytes: usize) -> Vec<u8> {
     let mut b = vec![0; bytes];
@@ -23,11 +25,11 @@ fn write_durably(path: &Path, bytes: &[u8]) -> io::Result<()> {
 }
 
 #[test]
-fn a_full_disk_loses_nothing_and_mends_when_there_is_room() {
+fn full_disk_loses_no_data_and_recovers() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let disk = lab.mount_point("a.state");
     let flags = MountFlags::empty();
     mount("none", &disk, "tmpfs", flags, c"size=24m").expect("a small disk");
@@ -50,16 +52,16 @@ fn a_full_disk_loses_nothing_and_mends_when_there_is_room() {
     for (name, bytes) in &kept {
         assert_eq!(fs::read(a.at(name)).expect("read"), *bytes, "{name}");
     }
-    let warned = || a.ask(&["status"]).contains("No space left on device");
-    wait_until(SOON, warned, || a.ask(&["status"]));
+    let warned = || a.cli(&["status"]).contains("No space left on device");
+    wait_until(SOON, warned, || a.cli(&["status"]));
     mount_remount(&disk, flags, c"size=200m").expect("more room");
     a.write("late", "late");
     b.wait_for("late", "late");
-    agree(&[&a, &b], "cell", SOON);
+    wait_converged(&[&a, &b], "cell", SOON);
     for (name, bytes) in &kept {
         assert_eq!(fs::read(b.at(name)).expect("read"), *bytes, "{name}");
     }
-    wait_until(SOON, || !warned(), || a.ask(&["status"]));
+    wait_until(SOON, || !warned(), || a.cli(&["status"]));
     let a = a.kill().start();
     for (name, bytes) in &kept {
         assert_eq!(fs::read(a.at(name)).expect("read"), *bytes, "{name}");
@@ -69,7 +71,7 @@ fn a_full_disk_loses_nothing_and_mends_when_there_is_room() {
 }
 
 /// Mounts an ext4 file system of `mib` MiB without reserved blocks.
-fn small_ext4(lab: &Lab, mib: u64) -> PathBuf {
+fn small_ext4(lab: &TestCluster, mib: u64) -> PathBuf {
     let image = lab.path("image");
     let file = fs::File::create(&image).expect("an image");
     file.set_len(mib << 20).expect("long");
@@ -85,7 +87,7 @@ fn small_ext4(lab: &Lab, mib: u64) -> PathBuf {
 }
 
 /// Writes ever smaller files until the disk stays full. Adds the acknowledged files to `kept`.
-fn fill(a: &Node, kept: &mut Vec<(String, Vec<u8>)>) {
+fn fill(a: &RunningNode, kept: &mut Vec<(String, Vec<u8>)>) {
     let mut refused = 0;
     for size in [700_000, 150_000, 20_000, 900, 5] {
         while refused < 3 {
@@ -111,24 +113,24 @@ fn fill(a: &Node, kept: &mut Vec<(String, Vec<u8>)>) {
     }
 }
 
-fn holds(a: &Node, kept: &[(String, Vec<u8>)], when: &str) {
+fn assert_contents(a: &RunningNode, kept: &[(String, Vec<u8>)], when: &str) {
     for (name, bytes) in kept {
         let is = fs::read(a.at(name)).unwrap_or_else(|e| panic!("{when}: {name}: {e}"));
         assert!(is == *bytes, "{when}: {name} has {} bytes", is.len());
     }
 }
 
-fn room(path: &Path) -> (u64, u64) {
+fn free_and_total_bytes(path: &Path) -> (u64, u64) {
     let s = rustix::fs::statvfs(path).expect("told");
     (s.f_bavail * s.f_frsize, s.f_blocks * s.f_frsize)
 }
 
 #[test]
-fn a_disk_that_is_full_at_the_start_is_shown_and_written_when_there_is_room() {
+fn start_on_full_disk_is_read_only_until_space_is_freed() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let disk = small_ext4(&lab, 56);
     let others = disk.join("of-others");
     fs::write(&others, noise(28 << 20)).expect("room");
@@ -139,29 +141,29 @@ fn a_disk_that_is_full_at_the_start_is_shown_and_written_when_there_is_room() {
     let mut kept = Vec::new();
     fill(&a, &mut kept);
     assert!(kept.len() > 20, "only {} files fit", kept.len());
-    holds(&a, &kept, "full");
+    assert_contents(&a, &kept, "full");
     // Retried commits change the free space between the two calls.
     wait_until(
         SOON,
-        || room(a.dir()) == room(&disk),
+        || free_and_total_bytes(a.dir()) == free_and_total_bytes(&disk),
         || "the folder tells of another disk".to_owned(),
     );
-    let warned = |a: &Node, what: &str| a.ask(&["status"]).contains(what);
+    let warned = |a: &RunningNode, what: &str| a.cli(&["status"]).contains(what);
     // Deleting a file frees no space, because the history keeps the content.
     let (gone, _) = kept.remove(0);
-    let (before, _) = room(&disk);
+    let (before, _) = free_and_total_bytes(&disk);
     if fs::remove_file(a.at(&gone)).is_ok() {
         assert!(!a.at(&gone).exists());
     }
-    assert!(room(&disk).0 <= before);
+    assert!(free_and_total_bytes(&disk).0 <= before);
     for round in 0..2 {
         a = a.kill().start();
         let when = format!("full, after kill {round}");
-        holds(&a, &kept, &when);
+        assert_contents(&a, &kept, &when);
         assert!(
             warned(&a, "nothing is written until there is room"),
             "{}",
-            a.ask(&["status"])
+            a.cli(&["status"])
         );
         let refused = write_durably(&a.at("refused"), b"x").expect_err("there is no room");
         assert_eq!(refused.kind(), io::ErrorKind::StorageFull, "{refused}");
@@ -170,15 +172,15 @@ fn a_disk_that_is_full_at_the_start_is_shown_and_written_when_there_is_room() {
     }
     fs::remove_file(&others).expect("removed");
     let written = || write_durably(&a.at("late"), b"late").is_ok();
-    wait_until(SOON, written, || a.ask(&["status"]));
+    wait_until(SOON, written, || a.cli(&["status"]));
     kept.push(("late".to_owned(), b"late".to_vec()));
-    holds(&a, &kept, "with room");
-    a.settled();
+    assert_contents(&a, &kept, "with room");
+    a.wait_committed();
     let calm = || !warned(&a, "warning");
-    wait_until(SOON, calm, || a.ask(&["status"]));
+    wait_until(SOON, calm, || a.cli(&["status"]));
     assert!(!a.log().contains("panicked"), "{}", a.log());
     let a = a.kill().start();
-    holds(&a, &kept, "with room, after a kill");
+    assert_contents(&a, &kept, "with room, after a kill");
     let names = fs::read_dir(a.dir()).expect("read").flatten();
     let copies = names.filter(|e| e.file_name().to_string_lossy().contains("conflict"));
     assert_eq!(copies.count(), 0);
@@ -188,8 +190,10 @@ fn a_disk_that_is_full_at_the_start_is_shown_and_written_when_there_is_room() {
 
 /// Holds a file open while `end` stops the node. Returns the errnos of calls on the old descriptor
 /// after the next start, and the errno of a lookup while the node is down.
-fn held_over_a_restart(end: impl Fn(Node) -> Setup) -> (Vec<Option<i32>>, Option<i32>) {
-    let lab = Lab::new();
+fn held_over_a_restart(
+    end: impl Fn(RunningNode) -> TestNodeBuilder,
+) -> (Vec<Option<i32>>, Option<i32>) {
+    let lab = TestCluster::new();
     let a = lab.first("a");
     a.write("held", "before");
     let path = a.at("held");
@@ -215,26 +219,26 @@ fn held_over_a_restart(end: impl Fn(Node) -> Setup) -> (Vec<Option<i32>>, Option
 }
 
 #[test]
-fn who_holds_a_file_over_a_restart_has_to_open_it_again() {
+fn files_must_be_reopened_after_stop_or_kill() {
     if !harness::fuse() {
         return;
     }
     let not_connected = Some(libc::ENOTCONN);
-    let (held, by_path) = held_over_a_restart(Node::stop);
+    let (held, by_path) = held_over_a_restart(RunningNode::stop);
     assert_eq!(held, vec![not_connected; 3], "after an end in order");
     // A clean stop unmounts the folder and exposes the underlying directory.
     assert_eq!(by_path, Some(libc::ENOENT));
-    let (held, by_path) = held_over_a_restart(Node::kill);
+    let (held, by_path) = held_over_a_restart(RunningNode::kill);
     assert_eq!(held, vec![not_connected; 3], "after a kill");
     assert_eq!(by_path, not_connected);
 }
 
 #[test]
-fn a_clock_an_hour_off_refuses_no_write_and_is_told() {
+fn clock_skew_is_reported_and_does_not_block_writes() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let a = lab.first("a");
     let ahead = ["faketime", "-m", "-f", "+1h"];
     let b = lab.node("b").under(ahead).join(&a.invite(1)).start();
@@ -243,10 +247,10 @@ fn a_clock_an_hour_off_refuses_no_write_and_is_told() {
     // Causal order wins over the wall clock.
     a.write("x", "then by a");
     b.wait_for("x", "then by a");
-    agree(&[&a, &b], "cell", SOON);
+    wait_converged(&[&a, &b], "cell", SOON);
     assert_eq!(a.read("x"), "then by a");
     for n in [&a, &b] {
-        let told = || n.ask(&["status"]).contains("clock");
-        wait_until(SOON, told, || n.ask(&["status"]));
+        let is_reported = || n.cli(&["status"]).contains("clock");
+        wait_until(SOON, is_reported, || n.cli(&["status"]));
     }
 }

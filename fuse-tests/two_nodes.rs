@@ -5,14 +5,14 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::time::Duration;
 
 use crate::harness::tree::same_soon;
-use crate::harness::{self, Lab, SOON, agree, git, wait_until};
+use crate::harness::{self, SOON, TestCluster, git, wait_converged, wait_until};
 
 #[test]
 fn create_edit_rename_delete() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let [a, b] = &nodes[..] else { panic!("two") };
     a.write("f", "one");
@@ -57,7 +57,7 @@ fn create_edit_rename_delete() {
     );
     a.write("last", "last");
     b.wait_for("last", "last");
-    agree(&[a, b], "cell", SOON);
+    wait_converged(&[a, b], "cell", SOON);
     same_soon(a.dir(), b.dir());
     for n in nodes {
         let repo = n.repo("cell");
@@ -67,11 +67,11 @@ fn create_edit_rename_delete() {
 }
 
 #[test]
-fn both_write_at_once() {
+fn concurrent_writes_converge() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let [a, b] = &nodes[..] else { panic!("two") };
     a.write("both", "base\n");
@@ -88,7 +88,7 @@ fn both_write_at_once() {
             });
         }
     });
-    agree(&[a, b], "cell", SOON);
+    wait_converged(&[a, b], "cell", SOON);
     for i in 0..100 {
         assert!(a.has(&format!("n2-{i}"), &format!("{i}")));
         assert!(b.has(&format!("n1-{i}"), &format!("{i}")));
@@ -97,11 +97,11 @@ fn both_write_at_once() {
 }
 
 #[test]
-fn a_node_that_was_away_catches_up() {
+fn offline_node_catches_up() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let mut nodes = lab.cell(3);
     let c = nodes.pop().expect("three");
     nodes[0].write("before", "1");
@@ -115,15 +115,18 @@ fn a_node_that_was_away_catches_up() {
     c.wait_for("while-away", "2");
     c.wait_for("before", "3");
     // An isolated node still reads and writes, and syncs when the peers return.
-    let away: Vec<_> = nodes.into_iter().map(harness::Node::stop).collect();
+    let away: Vec<_> = nodes.into_iter().map(harness::RunningNode::stop).collect();
     c.write("alone", "4");
     assert_eq!(c.read("before"), "3");
-    let back: Vec<_> = away.into_iter().map(harness::Setup::start).collect();
+    let back: Vec<_> = away
+        .into_iter()
+        .map(harness::TestNodeBuilder::start)
+        .collect();
     for n in &back {
         n.wait_for("alone", "4");
     }
     let all: Vec<_> = back.iter().chain([&c]).collect();
-    agree(&all, "cell", SOON);
+    wait_converged(&all, "cell", SOON);
 }
 
 #[test]
@@ -131,7 +134,7 @@ fn successive_edits_reach_the_second_node() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let [a, b] = &nodes[..] else { panic!("two") };
     a.write("f", "start");
@@ -148,7 +151,7 @@ fn nothing_is_committed_when_nothing_is_written() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let nodes = lab.cell(3);
     for n in &nodes {
         for i in 0..20 {
@@ -157,7 +160,7 @@ fn nothing_is_committed_when_nothing_is_written() {
         n.write("same", n.name());
     }
     let all: Vec<_> = nodes.iter().collect();
-    agree(&all, "cell", SOON);
+    wait_converged(&all, "cell", SOON);
     // Leave time for follow-up work such as a checkpoint commit.
     std::thread::sleep(Duration::from_secs(3));
     let heads = || -> Vec<_> { nodes.iter().map(|n| n.cell().heads).collect() };

@@ -11,13 +11,13 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags as Mask, WatchFlags};
 
-use crate::harness::{self, Lab, Node, agree, wait_until};
+use crate::harness::{self, RunningNode, TestCluster, wait_converged, wait_until};
 
 const PATIENCE: Duration = Duration::from_secs(90);
 
-fn with_two_nodes(test: impl FnOnce(&Lab, Node, Node)) {
+fn with_two_nodes(test: impl FnOnce(&TestCluster, RunningNode, RunningNode)) {
     if harness::fuse() {
-        let lab = Lab::new();
+        let lab = TestCluster::new();
         let mut nodes = lab.cell(2);
         test(&lab, nodes.remove(0), nodes.remove(0));
     }
@@ -96,7 +96,7 @@ fn an_open_reader_follows_remote_appends_at_every_size() {
         ] {
             let (name, start) = (format!("output-{len}"), log_of(len));
             a.write(&name, &start);
-            agree(&[&a, &b], "cell", PATIENCE);
+            wait_converged(&[&a, &b], "cell", PATIENCE);
             b.wait_for(&name, &start);
             let mut reader = File::open(b.at(&name)).expect("opened");
             read_next(&mut reader, &start);
@@ -175,9 +175,9 @@ fn change_and_expect_events(written: &Path, watched: &Path) {
 fn a_watched_directory_reports_remote_changes_and_commits_nothing() {
     with_two_nodes(|_, a, b| {
         change_and_expect_events(a.dir(), b.dir());
-        agree(&[&a, &b], "cell", PATIENCE);
+        wait_converged(&[&a, &b], "cell", PATIENCE);
         let log: serde_json::Value =
-            serde_json::from_str(&b.ask(&["log", "--json"])).expect("JSON");
+            serde_json::from_str(&b.cli(&["log", "--json"])).expect("JSON");
         let commits = log["log"].as_array().expect("commits");
         assert!(
             commits.iter().all(|c| c["author"] == commits[0]["author"]),
@@ -190,7 +190,7 @@ fn a_watched_directory_reports_remote_changes_and_commits_nothing() {
 fn a_watched_directory_reports_changes_through_another_folder_of_the_node() {
     with_two_nodes(|lab, a, _b| {
         let second = lab.mount_point("second");
-        a.ask(&["mount", second.to_str().expect("UTF-8")]);
+        a.cli(&["mount", second.to_str().expect("UTF-8")]);
         change_and_expect_events(a.dir(), &second);
     });
 }
@@ -225,10 +225,10 @@ fn a_node_can_be_restarted_and_killed_while_it_raises_events() {
             watch.expect(Mask::CREATE, &format!("{round}-000"));
         };
         burst("before");
-        b.ask(&["restart"]);
+        b.cli(&["restart"]);
         burst("after");
         let b = b.kill().start();
-        agree(&[&a, &b], "cell", PATIENCE);
+        wait_converged(&[&a, &b], "cell", PATIENCE);
         harness::tree::assert_same(a.dir(), b.dir());
         assert_eq!(fs::read_dir(a.dir()).expect("listed").count(), 300);
     });

@@ -10,27 +10,27 @@ use std::process::Command;
 use rustix::fs::{XattrFlags, getxattr, lgetxattr, listxattr, lsetxattr, removexattr, setxattr};
 use rustix::io::Errno;
 
-use crate::harness::{self, Lab, Node, SOON, agree, run, wait_until};
+use crate::harness::{self, RunningNode, SOON, TestCluster, run, wait_converged, wait_until};
 
 fn set(path: &Path, name: &str, value: &[u8]) -> Result<(), Errno> {
     setxattr(path, name, value, XattrFlags::empty())
 }
 
 fn get(path: &Path, name: &str) -> Result<Vec<u8>, Errno> {
-    let mut room = vec![0; 64 << 10];
-    let n = getxattr(path, name, room.as_mut_slice())?;
-    room.truncate(n);
-    Ok(room)
+    let mut buffer = vec![0; 64 << 10];
+    let n = getxattr(path, name, buffer.as_mut_slice())?;
+    buffer.truncate(n);
+    Ok(buffer)
 }
 
-fn all(path: &Path) -> BTreeMap<String, Vec<u8>> {
-    let mut room = vec![0; 64 << 10];
-    let n = match listxattr(path, room.as_mut_slice()) {
+fn read_xattrs(path: &Path) -> BTreeMap<String, Vec<u8>> {
+    let mut buffer = vec![0; 64 << 10];
+    let n = match listxattr(path, buffer.as_mut_slice()) {
         // The file has not replicated yet.
         Err(Errno::NOENT) => return BTreeMap::new(),
         n => n.expect("listed"),
     };
-    let names = room[..n].split(|b| *b == 0).filter(|n| !n.is_empty());
+    let names = buffer[..n].split(|b| *b == 0).filter(|n| !n.is_empty());
     let names = names.map(|n| String::from_utf8_lossy(n).into_owned());
     let each = names.filter_map(|n| match get(path, &n) {
         // A peer removed the attribute after the listing.
@@ -45,7 +45,7 @@ fn attributes_are_kept_merged_and_replicated() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let (a, b) = (&nodes[0], &nodes[1]);
     a.write("f", "f");
@@ -66,18 +66,20 @@ fn attributes_are_kept_merged_and_replicated() {
     assert_eq!(set(&f, "user.more", &long), Err(Errno::NOSPC));
     set(&a.at("d"), "user.dir", b"dir").expect("set");
     set(&a.at(""), "user.top", b"top").expect("set");
-    let wanted = all(&f);
+    let wanted = read_xattrs(&f);
     assert_eq!(wanted.len(), 4, "{:?}", wanted.keys());
-    a.settled();
-    let same = || all(&b.at("f")) == wanted && get(&b.at(""), "user.top").is_ok();
-    wait_until(SOON, same, || format!("{:?}", all(&b.at("f")).keys()));
+    a.wait_committed();
+    let same = || read_xattrs(&b.at("f")) == wanted && get(&b.at(""), "user.top").is_ok();
+    wait_until(SOON, same, || {
+        format!("{:?}", read_xattrs(&b.at("f")).keys())
+    });
     assert_eq!(get(&b.at("d"), "user.dir").expect("there"), b"dir");
     // Attributes merge independently by name.
     set(&f, "user.here", b"a").expect("set");
     set(&b.at("f"), "user.there", b"b").expect("set");
     removexattr(b.at("f"), "user.long").expect("removed");
-    a.settled();
-    b.settled();
+    a.wait_committed();
+    b.wait_committed();
     let names = [
         "trusted.x",
         "user.empty",
@@ -86,11 +88,11 @@ fn attributes_are_kept_merged_and_replicated() {
         "user.x",
     ];
     let both = || {
-        let found = [a, b].map(|n| all(&n.at("f")));
+        let found = [a, b].map(|n| read_xattrs(&n.at("f")));
         found[0] == found[1] && found[0].keys().eq(names.iter())
     };
-    wait_until(SOON, both, || format!("{:?}", all(&f).keys()));
-    agree(&[a, b], "cell", SOON);
+    wait_until(SOON, both, || format!("{:?}", read_xattrs(&f).keys()));
+    wait_converged(&[a, b], "cell", SOON);
     // Symbolic links and devices cannot have `user.` attributes.
     symlink("f", a.at("l")).expect("made");
     let refused = lsetxattr(a.at("l"), "user.x", b"1", XattrFlags::empty());
@@ -103,19 +105,19 @@ fn attributes_are_kept_merged_and_replicated() {
 }
 
 #[test]
-fn attributes_survive_a_kill_and_go_with_the_file_that_is_saved() {
+fn attributes_survive_a_kill_and_follow_renames() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let node = lab.first("n1");
     for name in ["f", "g", "new"] {
         node.write(name, name);
     }
-    node.settled();
+    node.wait_committed();
     set(&node.at("f"), "user.old", b"old").expect("set");
     set(&node.at("g"), "user.kept", b"kept").expect("set");
-    node.settled();
+    node.wait_committed();
     set(&node.at("new"), "user.new", b"new").expect("set");
     // After an editor-style save, the path has the attributes of the new file.
     fs::rename(node.at("new"), node.at("f")).expect("renamed");
@@ -125,30 +127,30 @@ fn attributes_survive_a_kill_and_go_with_the_file_that_is_saved() {
         node.write(name, name);
         set(&node.at(name), "user.kept", b"kept").expect("set");
     }
-    node.settled();
+    node.wait_committed();
     fs::remove_file(node.at("made")).expect("removed");
     node.write("made", "again");
     fs::rename(node.at("aside"), node.at("aside~")).expect("renamed");
     node.write("aside", "again");
-    let again = |node: &Node| {
+    let again = |node: &RunningNode| {
         for name in ["made", "aside"] {
-            assert_eq!(all(&node.at(name)).len(), 0, "{name}");
+            assert_eq!(read_xattrs(&node.at(name)).len(), 0, "{name}");
         }
-        assert_eq!(all(&node.at("aside~")).len(), 1);
+        assert_eq!(read_xattrs(&node.at("aside~")).len(), 1);
     };
     again(&node);
     let setup = node.kill();
     let node = setup.start();
     again(&node);
     let one = |k: &str| BTreeMap::from([(format!("user.{k}"), k.as_bytes().to_vec())]);
-    assert_eq!(all(&node.at("f")), one("new"));
-    assert_eq!(all(&node.at("h")), one("kept"));
-    node.settled();
+    assert_eq!(read_xattrs(&node.at("f")), one("new"));
+    assert_eq!(read_xattrs(&node.at("h")), one("kept"));
+    node.wait_committed();
     let setup = node.stop();
     let node = setup.start();
     again(&node);
-    assert_eq!(all(&node.at("f")), one("new"));
-    assert_eq!(all(&node.at("h")), one("kept"));
+    assert_eq!(read_xattrs(&node.at("f")), one("new"));
+    assert_eq!(read_xattrs(&node.at("h")), one("kept"));
     node.stop();
 }
 
@@ -157,7 +159,7 @@ fn cp_and_rsync_carry_attributes() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let node = lab.first("n1");
     let from = lab.path("from");
     fs::create_dir_all(from.join("d")).expect("made");
@@ -205,21 +207,21 @@ fn as_nobody(line: &str) -> io::Result<bool> {
 }
 
 #[test]
-fn who_writes_to_a_file_takes_its_privileges_away() {
+fn write_clears_file_privileges() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let node = lab.first("n1");
     // A reopened large file uses passthrough.
     for (name, len) in [("f", 10), ("large", 3_000_000)] {
         node.write(name, vec![b'x'; len]);
-        privileges_end(&node, name);
+        assert_privileges_cleared(&node, name);
     }
     node.stop();
 }
 
-fn privileges_end(node: &Node, name: &str) {
+fn assert_privileges_cleared(node: &RunningNode, name: &str) {
     let f = node.at(name);
     let path = f.display().to_string();
     let mode = || fs::metadata(&f).expect("there").mode() & 0o7777;
@@ -227,7 +229,7 @@ fn privileges_end(node: &Node, name: &str) {
     let mut none = vec![0u8; 20];
     none[3] = 2;
     let arm = || {
-        node.settled();
+        node.wait_committed();
         fs::set_permissions(&f, Permissions::from_mode(0o6777)).expect("set");
         set(&f, "security.capability", &none).expect("root may");
     };

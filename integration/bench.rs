@@ -9,12 +9,14 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use crate::harness::tree::{assert_rsync_same, copy, manifest, real_tree};
-use crate::harness::{self, Lab, Node, agree, cpu_seconds, free_port, memory_mib, rounds, run};
+use crate::harness::{
+    self, RunningNode, TestCluster, cpu_seconds, free_port, memory_mib, rounds, run, wait_converged,
+};
 
 /// The measurements for a tool.
 #[derive(Debug)]
-struct Figures {
-    who: String,
+struct TreeBenchResult {
+    tool: String,
     copy: Duration,
     all: Duration,
     cpu: f64,
@@ -25,7 +27,7 @@ struct Figures {
 #[test]
 #[ignore = "takes minutes: packaging/bench.sh"]
 fn beside_rsync_and_syncthing() {
-    let lab = Lab::with_patience(Duration::from_secs(900));
+    let lab = TestCluster::with_timeout(Duration::from_secs(900));
     let tree = lab.path("tree");
     let files = real_tree(&tree, rounds("CELLFS_TEST_FILES", 5_000));
     let bytes: u64 = manifest(&tree)
@@ -39,12 +41,12 @@ fn beside_rsync_and_syncthing() {
     print!("{}", table(&all));
 }
 
-fn at(sorted: &[Duration], percent: usize) -> f64 {
+fn percentile_ms(sorted: &[Duration], percent: usize) -> f64 {
     let n = (sorted.len() * percent / 100).min(sorted.len().saturating_sub(1));
     sorted.get(n).map_or(f64::NAN, |d| d.as_secs_f64() * 1e3)
 }
 
-fn table(all: &[Figures]) -> String {
+fn table(all: &[TreeBenchResult]) -> String {
     let mut out = format!(
         "{:<22}{:>8}{:>10}{:>8}{:>9}{:>8}{:>12}{:>10}\n",
         "", "cp s", "all s", "CPU s", "RSS MiB", "edits", "median ms", "p99 ms"
@@ -55,14 +57,14 @@ fn table(all: &[Figures]) -> String {
         let _ = writeln!(
             out,
             "{:<22}{:>8.2}{:>10.2}{:>8.2}{:>9}{:>8}{:>12.1}{:>10.1}",
-            f.who,
+            f.tool,
             f.copy.as_secs_f64(),
             f.all.as_secs_f64(),
             f.cpu,
             f.memory,
             e.len(),
-            at(&e, 50),
-            at(&e, 99),
+            percentile_ms(&e, 50),
+            percentile_ms(&e, 99),
         );
     }
     let Some((ours, rivals)) = all.split_first() else {
@@ -76,17 +78,17 @@ fn table(all: &[Figures]) -> String {
         let _ = writeln!(
             out,
             "{} / cellfs: all there {:.2}, CPU {:.2}, median edit {:.1}",
-            f.who,
+            f.tool,
             f.all.as_secs_f64() / ours.all.as_secs_f64(),
             f.cpu / ours.cpu,
-            at(&e, 50) / at(&mine, 50)
+            percentile_ms(&e, 50) / percentile_ms(&mine, 50)
         );
     }
     out
 }
 
 /// Polls at short intervals until `path` contains `text`.
-fn seen(path: &Path, text: &str) {
+fn wait_for_text(path: &Path, text: &str) {
     let end = Instant::now() + Duration::from_secs(60);
     while std::fs::read(path).map_or(true, |b| b != text.as_bytes()) {
         assert!(Instant::now() < end, "{text} did not come");
@@ -94,28 +96,28 @@ fn seen(path: &Path, text: &str) {
     }
 }
 
-fn cellfs(lab: &Lab, tree: &Path) -> Figures {
+fn cellfs(lab: &TestCluster, tree: &Path) -> TreeBenchResult {
     let nodes = lab.cell(2);
-    let pair: Vec<&Node> = nodes.iter().collect();
-    let cpu_before: f64 = nodes.iter().map(Node::cpu).sum();
+    let pair: Vec<&RunningNode> = nodes.iter().collect();
+    let cpu_before: f64 = nodes.iter().map(RunningNode::cpu).sum();
     let begin = Instant::now();
     copy(tree, &nodes[0].at("tree"));
     let copied = begin.elapsed();
-    agree(&pair, "cell", Duration::from_secs(300));
+    wait_converged(&pair, "cell", Duration::from_secs(300));
     let all = begin.elapsed();
-    let cpu: f64 = nodes.iter().map(Node::cpu).sum::<f64>() - cpu_before;
+    let cpu: f64 = nodes.iter().map(RunningNode::cpu).sum::<f64>() - cpu_before;
     assert_rsync_same(tree, &nodes[1].at("tree"));
     let edits = (0..200)
         .map(|i| {
             let text = format!("edit {i}");
             let begin = Instant::now();
             nodes[0].write("tree/edited", &text);
-            seen(&nodes[1].at("tree/edited"), &text);
+            wait_for_text(&nodes[1].at("tree/edited"), &text);
             begin.elapsed()
         })
         .collect();
-    Figures {
-        who: "cellfs".to_owned(),
+    TreeBenchResult {
+        tool: "cellfs".to_owned(),
         copy: copied,
         all,
         cpu,
@@ -125,16 +127,16 @@ fn cellfs(lab: &Lab, tree: &Path) -> Figures {
 }
 
 /// Kills the process of a compared tool on drop.
-struct Rival(Child);
+struct ToolProcess(Child);
 
-impl Drop for Rival {
+impl Drop for ToolProcess {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-fn there(program: &str) -> bool {
+fn is_installed(program: &str) -> bool {
     let out = Command::new(program).arg("--version").output();
     let there = out.is_ok_and(|o| o.status.success());
     if !there {
@@ -158,16 +160,16 @@ fn children_cpu() -> f64 {
 }
 
 /// An rsync daemon with source and destination directories.
-struct Daemon {
-    child: Rival,
+struct RsyncDaemon {
+    child: ToolProcess,
     port: u16,
     from: PathBuf,
     to: PathBuf,
 }
 
-impl Daemon {
-    fn start(lab: &Lab) -> Option<Self> {
-        if !there("rsync") {
+impl RsyncDaemon {
+    fn start(lab: &TestCluster) -> Option<Self> {
+        if !is_installed("rsync") {
             return None;
         }
         let (from, to) = (lab.dir("rsync.a"), lab.dir("rsync.b"));
@@ -187,7 +189,7 @@ impl Daemon {
             .stdin(Stdio::null())
             .spawn()
             .ok()?;
-        let child = Rival(child);
+        let child = ToolProcess(child);
         std::thread::sleep(Duration::from_millis(500));
         let me = Self {
             child,
@@ -207,8 +209,8 @@ impl Daemon {
     }
 }
 
-fn rsync(lab: &Lab, tree: &Path) -> Option<Figures> {
-    let daemon = Daemon::start(lab)?;
+fn rsync(lab: &TestCluster, tree: &Path) -> Option<TreeBenchResult> {
+    let daemon = RsyncDaemon::start(lab)?;
     let (a, b) = (&daemon.from, &daemon.to);
     let begin = Instant::now();
     copy(tree, &a.join("tree"));
@@ -225,12 +227,12 @@ fn rsync(lab: &Lab, tree: &Path) -> Option<Figures> {
             let begin = Instant::now();
             std::fs::write(a.join("tree/edited"), &text).expect("written");
             daemon.sync();
-            seen(&b.join("tree/edited"), &text);
+            wait_for_text(&b.join("tree/edited"), &text);
             begin.elapsed()
         })
         .collect();
-    Some(Figures {
-        who: "rsync daemon".to_owned(),
+    Some(TreeBenchResult {
+        tool: "rsync daemon".to_owned(),
         copy: copied,
         all,
         cpu,
@@ -242,7 +244,7 @@ fn rsync(lab: &Lab, tree: &Path) -> Option<Figures> {
 const KEY: &str = "benchmark";
 
 struct Syncthing {
-    child: Rival,
+    child: ToolProcess,
     gui: u16,
     listen: u16,
     folder: PathBuf,
@@ -277,7 +279,7 @@ impl Syncthing {
         std::fs::write(path, [before, &options, after].concat()).expect("written");
     }
 
-    fn start(program: &str, lab: &Lab, name: &str) -> Self {
+    fn start(program: &str, lab: &TestCluster, name: &str) -> Self {
         let home = lab.dir(&format!("{name}.home"));
         let (gui, listen) = (free_port(), free_port());
         Self::write_config(program, &home, listen);
@@ -296,7 +298,7 @@ impl Syncthing {
             .spawn()
             .expect("it starts");
         let mut s = Self {
-            child: Rival(child),
+            child: ToolProcess(child),
             gui,
             listen,
             folder: lab.dir(&format!("{name}.folder")),
@@ -375,10 +377,10 @@ impl Syncthing {
 
     /// Starts two instances that share a folder. Returns `None` if Syncthing or curl is not
     /// installed.
-    fn two(lab: &Lab) -> Option<(Self, Self)> {
+    fn start_pair(lab: &TestCluster) -> Option<(Self, Self)> {
         let program =
             std::env::var("CELLFS_BENCH_SYNCTHING").unwrap_or_else(|_| "syncthing".to_owned());
-        if !there(&program) || !there("curl") {
+        if !is_installed(&program) || !is_installed("curl") {
             return None;
         }
         let a = Self::start(&program, lab, "st.a");
@@ -387,7 +389,7 @@ impl Syncthing {
         b.pair(&a);
         let first = a.folder.join("first");
         std::fs::write(&first, "first").expect("written");
-        seen_within(&b.folder.join("first"), "first", Duration::from_secs(90));
+        wait_for_text_within(&b.folder.join("first"), "first", Duration::from_secs(90));
         Some((a, b))
     }
 
@@ -414,8 +416,8 @@ impl Drop for Syncthing {
     }
 }
 
-fn syncthing(lab: &Lab, tree: &Path) -> Option<Figures> {
-    let (a, b) = Syncthing::two(lab)?;
+fn syncthing(lab: &TestCluster, tree: &Path) -> Option<TreeBenchResult> {
+    let (a, b) = Syncthing::start_pair(lab)?;
     let want = manifest(tree);
     let count = want.values().filter(|e| !e.content.is_empty()).count() as u64 + 1;
     let before = a.cpu() + b.cpu();
@@ -439,12 +441,12 @@ fn syncthing(lab: &Lab, tree: &Path) -> Option<Figures> {
             let text = format!("edit {i}");
             let begin = Instant::now();
             std::fs::write(a.folder.join("tree/edited"), &text).expect("written");
-            seen(&b.folder.join("tree/edited"), &text);
+            wait_for_text(&b.folder.join("tree/edited"), &text);
             begin.elapsed()
         })
         .collect();
-    Some(Figures {
-        who: format!("Syncthing {}", a.version()),
+    Some(TreeBenchResult {
+        tool: format!("Syncthing {}", a.version()),
         copy: copied,
         all,
         cpu,
@@ -453,7 +455,7 @@ fn syncthing(lab: &Lab, tree: &Path) -> Option<Figures> {
     })
 }
 
-fn seen_within(path: &Path, text: &str, within: Duration) {
+fn wait_for_text_within(path: &Path, text: &str, within: Duration) {
     harness::wait_until(
         within,
         || std::fs::read(path).is_ok_and(|b| b == text.as_bytes()),

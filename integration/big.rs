@@ -6,18 +6,18 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::harness::{self, Lab, Node, rounds};
+use crate::harness::{self, RunningNode, TestCluster, rounds};
 
 /// Files per directory in the large tree.
-const FILES_A_DIRECTORY: usize = 20;
+const FILES_PER_DIRECTORY: usize = 20;
 /// The number of threads creating files.
-const MAKERS: usize = 2;
+const WRITER_THREADS: usize = 2;
 
-struct Pair {
-    nodes: Vec<Node>,
+struct NodePair {
+    nodes: Vec<RunningNode>,
 }
 
-impl Pair {
+impl NodePair {
     /// Runs `act`, then prints the duration and the current and peak memory per node in MiB.
     fn timed<T>(&self, what: &str, act: impl FnOnce(&Self) -> T) -> T {
         let begin = Instant::now();
@@ -62,14 +62,14 @@ impl Pair {
 }
 
 fn make(dir: &Path, files: usize) {
-    let dirs = files.div_ceil(FILES_A_DIRECTORY);
+    let dirs = files.div_ceil(FILES_PER_DIRECTORY);
     std::thread::scope(|s| {
-        for maker in 0..MAKERS {
+        for maker in 0..WRITER_THREADS {
             s.spawn(move || {
-                for d in (0..dirs).filter(|d| d % MAKERS == maker) {
+                for d in (0..dirs).filter(|d| d % WRITER_THREADS == maker) {
                     let at = dir.join(directory(d));
                     fs::create_dir_all(&at).expect("made");
-                    for f in 0..FILES_A_DIRECTORY {
+                    for f in 0..FILES_PER_DIRECTORY {
                         let text = format!("file {f} of directory {d}\n");
                         fs::write(at.join(format!("f{f}")), text).expect("written");
                     }
@@ -97,11 +97,11 @@ fn a_volume_of_a_million_files() {
     }
     let files = rounds("CELLFS_BENCH_BIG_FILES", 1_000_000);
     let wide = rounds("CELLFS_BENCH_WIDE_FILES", 200_000);
-    let lab = Lab::with_patience(Duration::from_secs(6 * 3_600));
-    let pair = Pair { nodes: lab.cell(2) };
+    let lab = TestCluster::with_timeout(Duration::from_secs(6 * 3_600));
+    let pair = NodePair { nodes: lab.cell(2) };
     println!("{:<52}{:>15}{:>28}", "", "", "MiB now (at most)");
-    let whole = |p: &Pair| {
-        harness::agree(
+    let whole = |p: &NodePair| {
+        harness::wait_converged(
             &[&p.nodes[0], &p.nodes[1]],
             "cell",
             Duration::from_secs(3_600),
@@ -123,21 +123,24 @@ fn a_volume_of_a_million_files() {
     });
     pair.timed("until both nodes have all", whole);
     let begin = Instant::now();
-    let stopped: Vec<_> = pair.nodes.into_iter().map(Node::stop).collect();
+    let stopped: Vec<_> = pair.nodes.into_iter().map(RunningNode::stop).collect();
     println!(
         "{:<52}{:>12.0} ms",
         "both nodes stopped",
         begin.elapsed().as_secs_f64() * 1e3
     );
     let begin = Instant::now();
-    let nodes: Vec<Node> = stopped.into_iter().map(harness::Setup::start).collect();
-    let pair = Pair { nodes };
+    let nodes: Vec<RunningNode> = stopped
+        .into_iter()
+        .map(harness::TestNodeBuilder::start)
+        .collect();
+    let pair = NodePair { nodes };
     println!(
         "{:<52}{:>12.0} ms",
         "and mounted again",
         begin.elapsed().as_secs_f64() * 1e3
     );
-    let one = directory(files / FILES_A_DIRECTORY / 2);
+    let one = directory(files / FILES_PER_DIRECTORY / 2);
     pair.timed("first ls of the top", |p| shell(&["ls"], p.here()));
     pair.timed("first ls of a small directory", |p| {
         shell(&["ls"], &p.here().join(&one));

@@ -6,8 +6,8 @@ use std::process::{Command, Output, Stdio};
 
 use serde_json::Value;
 
-use crate::harness::{Lab, Node, SOON, program, run, wait_until};
-use crate::lfs_door::client::{noise, sha256};
+use crate::harness::{RunningNode, SOON, TestCluster, program, run, wait_until};
+use crate::lfs_gateway::client::{noise, sha256};
 
 /// CIDs computed independently in Python: `hello world` with a newline, the empty file, and the git
 /// blob of the first.
@@ -19,21 +19,21 @@ fn text(path: &Path) -> &str {
     path.to_str().expect("UTF-8")
 }
 
-fn file(lab: &Lab, name: &str, bytes: &[u8]) -> PathBuf {
+fn file(lab: &TestCluster, name: &str, bytes: &[u8]) -> PathBuf {
     let path = lab.path(name);
     fs::write(&path, bytes).expect("written");
     path
 }
 
-fn add(node: &Node, path: &Path) -> String {
-    node.ask(&["add", text(path)])
+fn add(node: &RunningNode, path: &Path) -> String {
+    node.cli(&["add", text(path)])
 }
 
 /// Asserts that `cellfs get` returns `bytes` for `id`.
-fn is_got(lab: &Lab, node: &Node, id: &str, bytes: &[u8]) {
+fn assert_get(lab: &TestCluster, node: &RunningNode, id: &str, bytes: &[u8]) {
     let dir = lab.dir("got");
     let out = dir.join("out");
-    node.ask(&["get", id, text(&out)]);
+    node.cli(&["get", id, text(&out)]);
     let got = fs::read(&out).expect("there");
     assert!(got == bytes, "{id}: {} bytes", got.len());
     fs::remove_file(out).expect("removed");
@@ -45,24 +45,24 @@ fn count(dir: &Path) -> usize {
 }
 
 /// Runs a command that must fail. Returns stderr and the exit code.
-fn refused(node: &Node, words: &[&str]) -> (String, i32) {
-    said(&node.try_ask(words))
+fn expect_failure(node: &RunningNode, args: &[&str]) -> (String, i32) {
+    stderr_and_code(&node.try_cli(args))
 }
 
-fn said(out: &Output) -> (String, i32) {
+fn stderr_and_code(out: &Output) -> (String, i32) {
     let text = String::from_utf8_lossy(&out.stderr).into_owned();
     let code = out.status.code().expect("an exit code");
     assert_ne!(code, 0, "{out:?}");
     (text, code)
 }
 
-fn stat(node: &Node, id: &str) -> Value {
-    let json = node.ask(&["object", "stat", id, "--json"]);
+fn stat(node: &RunningNode, id: &str) -> Value {
+    let json = node.cli(&["object", "stat", id, "--json"]);
     serde_json::from_str(&json).expect("JSON")
 }
 
 /// Starts two connected nodes.
-fn two(lab: &Lab) -> (Node, Node) {
+fn start_pair(lab: &TestCluster) -> (RunningNode, RunningNode) {
     let a = lab.node("a").serve().start();
     let b = lab.node("b").serve().join(&a.invite(1)).start();
     let both = || [&a, &b].iter().all(|n| is_connected(n));
@@ -70,14 +70,14 @@ fn two(lab: &Lab) -> (Node, Node) {
     (a, b)
 }
 
-fn is_connected(n: &Node) -> bool {
+fn is_connected(n: &RunningNode) -> bool {
     n.status().peers.iter().any(|p| p.state == "connected")
 }
 
 #[test]
-fn what_is_added_on_one_node_is_got_on_another_and_outlives_the_first() {
-    let lab = Lab::new();
-    let (a, b) = two(&lab);
+fn added_file_is_fetched_by_a_peer_and_outlives_its_source() {
+    let lab = TestCluster::new();
+    let (a, b) = start_pair(&lab);
     let large = noise(20 << 20);
     let middle = noise(3 << 20);
     let hello = file(&lab, "hello", b"hello world\n");
@@ -100,31 +100,31 @@ fn what_is_added_on_one_node_is_got_on_another_and_outlives_the_first() {
         (&0.into(), &0.into())
     );
     assert!(there["pieces"].as_u64().expect("a number") > 20);
-    is_got(&lab, &b, &large_id, &large);
+    assert_get(&lab, &b, &large_id, &large);
     let here = stat(&b, &large_id);
     assert_eq!(
         (&here["pieces_here"], &here["length_here"]),
         (&there["pieces"], &there["length"])
     );
-    let told = b.ask(&["object", "stat", &large_id]);
+    let told = b.cli(&["object", "stat", &large_id]);
     assert!(
         told.contains("20971520 bytes") && told.contains("all"),
         "{told}"
     );
 
-    is_got(&lab, &b, &sha256(&middle), &middle);
-    is_got(&lab, &b, HELLO, b"hello world\n");
-    is_got(&lab, &b, NOTHING, b"");
-    assert_eq!(b.try_ask(&["get", HELLO, "-"]).stdout, b"hello world\n");
+    assert_get(&lab, &b, &sha256(&middle), &middle);
+    assert_get(&lab, &b, HELLO, b"hello world\n");
+    assert_get(&lab, &b, NOTHING, b"");
+    assert_eq!(b.try_cli(&["get", HELLO, "-"]).stdout, b"hello world\n");
     a.stop();
     // The local copies survive a kill and work without the source.
     let b = b.kill().start();
-    is_got(&lab, &b, &large_id, &large);
-    is_got(&lab, &b, &middle_id, &middle);
-    is_got(&lab, &b, HELLO, b"hello world\n");
-    is_got(&lab, &b, NOTHING, b"");
+    assert_get(&lab, &b, &large_id, &large);
+    assert_get(&lab, &b, &middle_id, &middle);
+    assert_get(&lab, &b, HELLO, b"hello world\n");
+    assert_get(&lab, &b, NOTHING, b"");
     let out = lab.dir("empty").join("out");
-    let (why, code) = refused(&b, &["get", &left, text(&out)]);
+    let (why, code) = expect_failure(&b, &["get", &left, text(&out)]);
     assert!(
         why.contains(&left) && why.contains("no other node"),
         "{why}"
@@ -135,8 +135,8 @@ fn what_is_added_on_one_node_is_got_on_another_and_outlives_the_first() {
 }
 
 #[test]
-fn what_is_added_survives_a_kill_right_after_and_what_is_not_whole_leaves_nothing() {
-    let lab = Lab::new();
+fn add_is_durable_and_atomic() {
+    let lab = TestCluster::new();
     let mut node = lab.node("a").serve().start();
     for round in 0..3 {
         let files = [noise(5 << 20), noise(2 << 20), noise(round), noise(70_000)];
@@ -147,12 +147,12 @@ fn what_is_added_survives_a_kill_right_after_and_what_is_not_whole_leaves_nothin
             node = node.kill().start();
         }
         for (id, bytes) in ids.iter().zip(&files) {
-            is_got(&lab, &node, id, bytes);
+            assert_get(&lab, &node, id, bytes);
         }
     }
     // Interrupt an upload by killing the client, then by killing the node.
     let adding = node.state().join("volumes/cell/adding");
-    let begin = |node: &Node| {
+    let begin = |node: &RunningNode| {
         Command::new(program())
             .args(["add", "-"])
             .env("CELLFS_STATE", node.state())
@@ -184,16 +184,16 @@ fn what_is_added_survives_a_kill_right_after_and_what_is_not_whole_leaves_nothin
     assert_eq!(count(&adding), 0);
     // `gc` keeps added files.
     let id = add(&node, &file(&lab, "g", &noise(1 << 20)));
-    node.ask(&["gc"]);
+    node.cli(&["gc"]);
     let g = fs::read(lab.path("g")).expect("there");
-    is_got(&lab, &node, &id, &g);
+    assert_get(&lab, &node, &id, &g);
     node.stop();
 }
 
 #[test]
-fn a_get_that_breaks_off_leaves_no_file_and_goes_on_when_its_source_is_back() {
-    let lab = Lab::new();
-    let (a, b) = two(&lab);
+fn interrupted_get_leaves_no_file_and_resumes() {
+    let lab = TestCluster::new();
+    let (a, b) = start_pair(&lab);
     let large = noise(100 << 20);
     let id = add(&a, &file(&lab, "large", &large));
     let dir = lab.dir("dir");
@@ -233,15 +233,15 @@ fn a_get_that_breaks_off_leaves_no_file_and_goes_on_when_its_source_is_back() {
 }
 
 #[test]
-fn what_is_wrong_is_said_and_files_that_are_there_stay() {
-    let lab = Lab::new();
+fn errors_are_reported_and_existing_files_are_preserved() {
+    let lab = TestCluster::new();
     let node = lab.node("a").serve().start();
     let hello = file(&lab, "hello", b"hello world\n");
     assert_eq!(add(&node, &hello), HELLO);
     let dir = lab.dir("dir");
     let out = file(&lab, "dir/out", b"mine");
     let fails = |words: &[&str], code: i32, what: &str| {
-        let (why, is) = refused(&node, words);
+        let (why, is) = expect_failure(&node, words);
         assert!(is == code && why.contains(what), "{words:?}: {is}: {why}");
     };
     fails(&["get", HELLO, text(&out)], 1, "--force");
@@ -260,7 +260,11 @@ fn what_is_wrong_is_said_and_files_that_are_there_stay() {
         2,
         "an id is a CID that begins with bafkrei",
     );
-    fails(&["get", HELLO, text(&dir), "--force"], 1, "is not a regular file");
+    fails(
+        &["get", HELLO, text(&dir), "--force"],
+        1,
+        "is not a regular file",
+    );
     fails(&["get", HELLO, "/nowhere/out"], 1, "/nowhere/out");
     fails(
         &["get", HELLO, "-", "--volume", "other"],
@@ -276,7 +280,7 @@ fn what_is_wrong_is_said_and_files_that_are_there_stay() {
     fails(&["add", text(&dir)], 2, "cellfs import");
     fails(&["import", text(&hello)], 2, "cellfs add");
     assert_eq!(count(&dir), 1);
-    node.ask(&["get", HELLO, text(&out), "--force"]);
+    node.cli(&["get", HELLO, text(&out), "--force"]);
     assert_eq!(fs::read(&out).expect("there"), b"hello world\n");
     // Corruption is detected before the output file appears.
     let large = noise(6 << 20);
@@ -289,27 +293,27 @@ fn what_is_wrong_is_said_and_files_that_are_there_stay() {
     assert_eq!(count(&dir), 1);
     let setup = node.stop();
     let out = crate::harness::cellfs(&setup.state, &["add", text(&hello)]);
-    assert_eq!(said(&out).1, 4);
+    assert_eq!(stderr_and_code(&out).1, 4);
 }
 
 #[test]
-fn git_objects_are_got_by_their_ids_too() {
-    let lab = Lab::new();
-    let (a, b) = two(&lab);
+fn get_returns_git_objects_by_id() {
+    let lab = TestCluster::new();
+    let (a, b) = start_pair(&lab);
     let hello = file(&lab, "hello", b"hello world\n");
     let mut git = Command::new("git");
-    let words = ["hash-object", "-w", "--no-filters", text(&hello)];
-    let hex = run(git.arg("-C").arg(a.repo("cell")).args(words));
+    let args = ["hash-object", "-w", "--no-filters", text(&hello)];
+    let hex = run(git.arg("-C").arg(a.repo("cell")).args(args));
     for node in [&a, &b] {
         for id in [HELLO_BLOB, hex.trim()] {
-            is_got(&lab, node, id, b"hello world\n");
+            assert_get(&lab, node, id, b"hello world\n");
         }
-        let told = stat(node, HELLO_BLOB);
+        let report = stat(node, HELLO_BLOB);
         assert_eq!(
-            (&told["kind"], &told["length"]),
+            (&report["kind"], &report["length"]),
             (&"blob".into(), &12.into())
         );
-        assert_eq!(told["pieces"], Value::Null);
+        assert_eq!(report["pieces"], Value::Null);
     }
     // A fetched git object is not stored, because a tree or commit would reference missing objects.
     assert_eq!(stat(&b, HELLO_BLOB)["length_here"], 0);
@@ -319,8 +323,8 @@ fn git_objects_are_got_by_their_ids_too() {
 }
 
 #[test]
-fn a_full_disk_is_said_and_leaves_room() {
-    let lab = Lab::new();
+fn add_reports_a_full_disk_and_cleans_up() {
+    let lab = TestCluster::new();
     let disk = lab.mount_point("disk");
     run(Command::new("mount")
         .args(["-t", "tmpfs", "-o", "size=48m", "none"])
@@ -329,7 +333,7 @@ fn a_full_disk_is_said_and_leaves_room() {
     setup.state = disk.join("state");
     let node = setup.start();
     let large = file(&lab, "large", &noise(60 << 20));
-    let (why, code) = refused(&node, &["add", text(&large)]);
+    let (why, code) = expect_failure(&node, &["add", text(&large)]);
     assert!(
         code == 1 && why.contains("disk of the node is full"),
         "{why}"
@@ -337,12 +341,12 @@ fn a_full_disk_is_said_and_leaves_room() {
     assert_eq!(count(&node.state().join("volumes/cell/adding")), 0);
     let some = noise(5 << 20);
     let id = add(&node, &file(&lab, "some", &some));
-    is_got(&lab, &node, &id, &some);
+    assert_get(&lab, &node, &id, &some);
     node.stop();
 }
 
 /// Creates a directory tree. Returns the root and the file paths.
-fn tree(lab: &Lab, files: usize) -> (PathBuf, Vec<PathBuf>) {
+fn tree(lab: &TestCluster, files: usize) -> (PathBuf, Vec<PathBuf>) {
     let top = lab.dir("tree");
     let mut all = Vec::new();
     for n in 0..files {
@@ -361,19 +365,19 @@ fn lines(record: &Path) -> Vec<String> {
 }
 
 /// Returns the total size of a node's chunk packs in bytes.
-fn size(node: &Node) -> u64 {
+fn size(node: &RunningNode) -> u64 {
     let packs = node.state().join("volumes/cell/chunks/packs");
     let all = fs::read_dir(packs).expect("there").flatten();
     all.map(|e| e.metadata().expect("there").len()).sum()
 }
 
 #[test]
-fn an_import_that_was_killed_goes_on_and_adds_nothing_twice() {
-    let lab = Lab::new();
+fn killed_import_resumes_without_duplicates() {
+    let lab = TestCluster::new();
     let node = lab.node("a").serve().start();
     let (top, files) = tree(&lab, 300);
     let record = lab.path("record");
-    let words = [
+    let args = [
         "import",
         text(&top),
         "--parallel",
@@ -382,7 +386,7 @@ fn an_import_that_was_killed_goes_on_and_adds_nothing_twice() {
         text(&record),
     ];
     let mut child = Command::new(program())
-        .args(words)
+        .args(args)
         .env("CELLFS_STATE", node.state())
         .stdout(Stdio::null())
         .spawn()
@@ -397,7 +401,7 @@ fn an_import_that_was_killed_goes_on_and_adds_nothing_twice() {
         "it was not killed in the middle"
     );
     let import = || {
-        let out = node.try_ask(&words);
+        let out = node.try_cli(&args);
         assert!(out.status.success(), "{out:?}");
         let told = String::from_utf8(out.stderr).expect("text");
         (
@@ -422,7 +426,7 @@ fn an_import_that_was_killed_goes_on_and_adds_nothing_twice() {
         );
         let path = PathBuf::from(path.replace("\\t", "\t"));
         assert!(files.contains(&path), "{line}");
-        is_got(&lab, &node, id, &fs::read(path).expect("there"));
+        assert_get(&lab, &node, id, &fs::read(path).expect("there"));
     }
     let (added, told) = import();
     assert_eq!(
@@ -433,7 +437,7 @@ fn an_import_that_was_killed_goes_on_and_adds_nothing_twice() {
     let link = lab.path("link");
     std::os::unix::fs::symlink(&top, &link).expect("made");
     let kept = size(&node);
-    let listed = node.ask(&["import", text(&link)]);
+    let listed = node.cli(&["import", text(&link)]);
     assert_eq!((listed.lines().count(), size(&node)), (files.len(), kept));
     // Only changed and new files are added.
     fs::write(&files[5], b"changed").expect("written");
@@ -443,6 +447,6 @@ fn an_import_that_was_killed_goes_on_and_adds_nothing_twice() {
     // Without a running node, the import exits with code 4.
     fs::write(&files[5], b"changed again").expect("written");
     let setup = node.stop();
-    let out = crate::harness::cellfs(&setup.state, &words);
-    assert_eq!(said(&out).1, 4);
+    let out = crate::harness::cellfs(&setup.state, &args);
+    assert_eq!(stderr_and_code(&out).1, 4);
 }

@@ -14,16 +14,19 @@ use cellfs::control::lock::StateLock;
 
 use fake::cellfs;
 
-struct Said {
+struct CommandOutput {
     code: i32,
     out: String,
     err: String,
 }
 
-impl From<Output> for Said {
+impl From<Output> for CommandOutput {
     fn from(o: Output) -> Self {
         let out = String::from_utf8(o.stdout).expect("text");
-        let out = out.strip_prefix(fake::NOISE).unwrap_or(&out).to_owned();
+        let out = out
+            .strip_prefix(fake::HARNESS_PREFIX)
+            .unwrap_or(&out)
+            .to_owned();
         Self {
             code: o.status.code().unwrap_or(-1),
             out,
@@ -33,12 +36,12 @@ impl From<Output> for Said {
 }
 
 /// A state directory and a mount point. Stops the node on drop.
-struct Home {
+struct CliFixture {
     dir: tempfile::TempDir,
     state: PathBuf,
 }
 
-impl Home {
+impl CliFixture {
     fn new() -> Self {
         let dir = tempfile::tempdir().expect("tempdir");
         std::fs::create_dir(dir.path().join("mnt")).expect("made");
@@ -51,29 +54,29 @@ impl Home {
         mnt.display().to_string()
     }
 
-    fn command(&self, words: &[&str]) -> Command {
-        let mut c = cellfs(words);
+    fn command(&self, args: &[&str]) -> Command {
+        let mut c = cellfs(args);
         c.env("CELLFS_STATE", &self.state);
         c
     }
 
-    fn run(&self, words: &[&str]) -> Said {
-        self.command(words).output().expect("runs").into()
+    fn run(&self, args: &[&str]) -> CommandOutput {
+        self.command(args).output().expect("runs").into()
     }
 
-    fn run_as(&self, fake: &str, words: &[&str]) -> Said {
-        let mut c = self.command(words);
+    fn run_as(&self, fake: &str, args: &[&str]) -> CommandOutput {
+        let mut c = self.command(args);
         c.env(fake::ENV_KIND, fake).output().expect("runs").into()
     }
 
     fn ok(&self, words: &[&str]) -> String {
-        let said = self.run(words);
-        assert_eq!(said.code, 0, "{words:?}: {}", said.err);
-        said.out
+        let output = self.run(words);
+        assert_eq!(output.code, 0, "{words:?}: {}", output.err);
+        output.out
     }
 
-    fn json(&self, words: &[&str]) -> serde_json::Value {
-        serde_json::from_str(&self.ok(words)).expect("JSON")
+    fn json(&self, args: &[&str]) -> serde_json::Value {
+        serde_json::from_str(&self.ok(args)).expect("JSON")
     }
 
     fn pid(&self) -> Option<u32> {
@@ -81,7 +84,7 @@ impl Home {
     }
 }
 
-impl Drop for Home {
+impl Drop for CliFixture {
     fn drop(&mut self) {
         if let Some(pid) = self.pid() {
             kill(pid, "TERM");
@@ -108,8 +111,8 @@ fn eventually(what: &str, mut is: impl FnMut() -> bool) {
 }
 
 #[test]
-fn mount_goes_to_the_background_and_prints_what_one_needs() {
-    let home = Home::new();
+fn mount_daemonizes_and_prints_connection_details() {
+    let home = CliFixture::new();
     let mnt = home.mnt();
     let out = home.ok(&["mount", &mnt, "--name", "n1", "--listen", "127.0.0.1:9"]);
     let lines: Vec<&str> = out.lines().collect();
@@ -138,7 +141,7 @@ fn mount_goes_to_the_background_and_prints_what_one_needs() {
 
 #[test]
 fn a_second_mount_is_attached_and_umount_detaches() {
-    let home = Home::new();
+    let home = CliFixture::new();
     home.ok(&["serve"]);
     let pid = home.pid().expect("runs");
     let out = home.ok(&["mount", &home.mnt(), "--volume", "other", "--read-only"]);
@@ -166,8 +169,8 @@ fn a_second_mount_is_attached_and_umount_detaches() {
 }
 
 #[test]
-fn invite_and_url_print_one_thing_only() {
-    let home = Home::new();
+fn invite_and_url_print_a_single_value() {
+    let home = CliFixture::new();
     home.ok(&["serve", "--listen", "127.0.0.1:9"]);
     let ticket = home.ok(&["invite", "--uses", "3", "--expires", "10m"]);
     assert_eq!(ticket, "TICKET-3-600\n");
@@ -182,8 +185,8 @@ fn invite_and_url_print_one_thing_only() {
 }
 
 #[test]
-fn people_and_scripts_see_members_log_and_conflicts() {
-    let home = Home::new();
+fn members_log_and_conflicts_print_text_and_json() {
+    let home = CliFixture::new();
     home.ok(&["mount", &home.mnt()]);
     let members = home.ok(&["members"]);
     assert!(
@@ -213,14 +216,18 @@ fn people_and_scripts_see_members_log_and_conflicts() {
     assert_eq!(both["conflicts"].as_array().map(Vec::len), Some(2));
     assert!(home.ok(&["conflicts"]).contains("WRITTEN"));
     // With `--volume`, a path is relative to the volume's root.
-    let said = home.run(&["resolve", "d/f", "--take", "node:n2", "--volume", "v"]);
-    assert_eq!(said.code, 1);
+    let output = home.run(&["resolve", "d/f", "--take", "node:n2", "--volume", "v"]);
+    assert_eq!(output.code, 1);
     assert!(
-        said.err.contains("Node(\"n2\")") && said.err.contains("\"d/f\""),
+        output.err.contains("Node(\"n2\")") && output.err.contains("\"d/f\""),
         "{}",
-        said.err
+        output.err
     );
-    assert!(said.err.contains("Hint: cellfs conflicts"), "{}", said.err);
+    assert!(
+        output.err.contains("Hint: cellfs conflicts"),
+        "{}",
+        output.err
+    );
     assert_eq!(home.run(&["resolve", "f"]).code, 2);
     assert_eq!(home.run(&["restore", "f"]).code, 2);
     let done = home.json(&["restore", &path, "--at", "1h", "--json"]);
@@ -234,55 +241,58 @@ fn people_and_scripts_see_members_log_and_conflicts() {
     );
     assert_eq!(home.json(&["gc", "--json"])["gc"][0]["after"]["packs"], 1);
     assert!(home.ok(&["gc"]).contains("3 -> 1"));
-    let said = home.run(&["diff", "1h", "main", &path]);
-    assert_eq!((said.code, said.err.as_str()), (1, "Error: 1h main a b\n"));
+    let output = home.run(&["diff", "1h", "main", &path]);
+    assert_eq!(
+        (output.code, output.err.as_str()),
+        (1, "Error: 1h main a b\n")
+    );
 }
 
 #[test]
-fn a_node_that_cannot_start_says_why_with_its_own_code() {
-    let home = Home::new();
-    let said = home.run_as("refuse", &["mount", &home.mnt()]);
-    assert_eq!(said.code, 5);
+fn startup_failure_reports_reason_and_exit_code() {
+    let home = CliFixture::new();
+    let output = home.run_as("refuse", &["mount", &home.mnt()]);
+    assert_eq!(output.code, 5);
     assert_eq!(
-        said.err,
+        output.err,
         "Error: the ticket has expired\nHint: ask for another: cellfs invite\n"
     );
     assert_eq!(home.pid(), None);
-    let said = home.run_as("die", &["mount", &home.mnt()]);
-    assert_eq!(said.code, 70);
+    let output = home.run_as("die", &["mount", &home.mnt()]);
+    assert_eq!(output.code, 70);
     assert!(
-        said.err.contains("ended before it was ready"),
+        output.err.contains("ended before it was ready"),
         "{}",
-        said.err
+        output.err
     );
-    let said = home.run_as("panic", &["mount", &home.mnt()]);
-    assert_eq!(said.code, 70, "{}", said.err);
+    let output = home.run_as("panic", &["mount", &home.mnt()]);
+    assert_eq!(output.code, 70, "{}", output.err);
     let what = "Error: a bug in cellfs: as told\n";
-    assert!(said.err.starts_with(what), "{}", said.err);
-    let said = home.run_as("quit", &["serve"]);
-    assert_eq!(said.code, 1, "{}", said.err);
-    let said = home.run_as("refuse", &["serve", "-f"]);
-    assert_eq!(said.code, 5);
-    assert!(said.err.contains("Hint: ask for another"));
+    assert!(output.err.starts_with(what), "{}", output.err);
+    let output = home.run_as("quit", &["serve"]);
+    assert_eq!(output.code, 1, "{}", output.err);
+    let output = home.run_as("refuse", &["serve", "-f"]);
+    assert_eq!(output.code, 5);
+    assert!(output.err.contains("Hint: ask for another"));
 }
 
 #[test]
-fn codes_are_compared_by_yes_or_by_a_person() {
-    let home = Home::new();
-    let said = home.run_as("pair", &["mount", &home.mnt()]);
-    assert_eq!(said.code, 5);
-    let shown = said.err.matches("pairing code QX-77").count();
-    assert_eq!(shown, 1, "{}", said.err);
-    assert!(said.err.contains("--yes QX-77"), "{}", said.err);
-    let said = home.run_as("pair", &["mount", &home.mnt(), "--yes", "QX-78"]);
-    assert_eq!(said.code, 5);
-    let said = home.run_as("pair", &["mount", &home.mnt(), "--yes", "qx77"]);
-    assert_eq!(said.code, 0, "{}", said.err);
+fn pairing_code_must_be_confirmed() {
+    let home = CliFixture::new();
+    let output = home.run_as("pair", &["mount", &home.mnt()]);
+    assert_eq!(output.code, 5);
+    let shown = output.err.matches("pairing code QX-77").count();
+    assert_eq!(shown, 1, "{}", output.err);
+    assert!(output.err.contains("--yes QX-77"), "{}", output.err);
+    let output = home.run_as("pair", &["mount", &home.mnt(), "--yes", "QX-78"]);
+    assert_eq!(output.code, 5);
+    let output = home.run_as("pair", &["mount", &home.mnt(), "--yes", "qx77"]);
+    assert_eq!(output.code, 0, "{}", output.err);
 }
 
 #[test]
-fn one_node_for_one_state() {
-    let home = Home::new();
+fn state_directory_is_exclusive() {
+    let home = CliFixture::new();
     home.ok(&["serve"]);
     let pid = home.pid().expect("runs");
     for words in [
@@ -290,14 +300,14 @@ fn one_node_for_one_state() {
         &["serve", "-f"],
         &["mount", "-f", &home.mnt()],
     ] {
-        let said = home.run(words);
-        assert_eq!(said.code, 1, "{words:?}");
+        let output = home.run(words);
+        assert_eq!(output.code, 1, "{words:?}");
         let state = home.state.clone();
         let what = format!(
             "Error: state {} is in use by process {pid}\n",
             state.display()
         );
-        assert!(said.err.starts_with(&what), "{}", said.err);
+        assert!(output.err.starts_with(&what), "{}", output.err);
     }
     // A killed node leaves a stale socket, which the next node replaces.
     kill(pid, "KILL");
@@ -309,8 +319,8 @@ fn one_node_for_one_state() {
 }
 
 #[test]
-fn in_front_it_ends_by_sigterm_with_success() {
-    let home = Home::new();
+fn foreground_node_exits_cleanly_on_sigterm() {
+    let home = CliFixture::new();
     let mut child = home
         .command(&["mount", "-f", &home.mnt()])
         .stdout(Stdio::piped())
@@ -327,8 +337,8 @@ fn in_front_it_ends_by_sigterm_with_success() {
 }
 
 #[test]
-fn a_starter_that_goes_takes_the_node_with_it() {
-    let home = Home::new();
+fn node_exits_if_its_parent_dies_during_startup() {
+    let home = CliFixture::new();
     let mut child = home
         .command(&["mount", &home.mnt()])
         .env(fake::ENV_KIND, "slow")
@@ -343,20 +353,20 @@ fn a_starter_that_goes_takes_the_node_with_it() {
 
 #[test]
 fn wrong_usage_and_configuration_exit_with_2() {
-    let home = Home::new();
+    let home = CliFixture::new();
     let file = home.dir.path().join("c.toml");
     let config = |text: &str| {
         std::fs::write(&file, text).expect("written");
         let file = file.display().to_string();
         home.run(&["mount", &home.mnt(), "--config", &file])
     };
-    let said = config("lisen = '1.2.3.4'\n");
-    assert_eq!(said.code, 2);
-    assert!(said.err.contains("unknown key `lisen`"), "{}", said.err);
+    let output = config("lisen = '1.2.3.4'\n");
+    assert_eq!(output.code, 2);
+    assert!(output.err.contains("unknown key `lisen`"), "{}", output.err);
     assert!(
-        said.err.ends_with("Hint: did you mean `listen`?\n"),
+        output.err.ends_with("Hint: did you mean `listen`?\n"),
         "{}",
-        said.err
+        output.err
     );
     assert_eq!(config("listen = 5\n").code, 2);
     assert_eq!(config("listen = 'x'\n").code, 2);
@@ -368,8 +378,8 @@ fn wrong_usage_and_configuration_exit_with_2() {
         &["hook", "x"],
         &[],
     ] {
-        let said = home.run(words);
-        assert_eq!(said.code, 2, "{words:?}: {}{}", said.out, said.err);
+        let output = home.run(words);
+        assert_eq!(output.code, 2, "{words:?}: {}{}", output.out, output.err);
     }
     assert!(
         home.run(&["mout"])
@@ -387,15 +397,15 @@ fn wrong_usage_and_configuration_exit_with_2() {
 }
 
 #[test]
-fn environment_stands_between_flag_and_file() {
-    let home = Home::new();
+fn flag_overrides_environment_overrides_file() {
+    let home = CliFixture::new();
     let file = home.dir.path().join("c.toml");
     std::fs::write(
         &file,
         "name = 'file'\nlisten = '127.0.0.1:7'\nvolume = 'fv'\n",
     )
     .expect("written");
-    let said: Said = home
+    let output: CommandOutput = home
         .command(&["mount", &home.mnt(), "--volume", "flag"])
         .env("CELLFS_CONFIG", &file)
         .env("CELLFS_NAME", "env")
@@ -403,7 +413,7 @@ fn environment_stands_between_flag_and_file() {
         .output()
         .expect("runs")
         .into();
-    assert_eq!(said.code, 0, "{}", said.err);
+    assert_eq!(output.code, 0, "{}", output.err);
     let status = home.json(&["status", "--json"]);
     assert_eq!(status["name"], "env");
     assert_eq!(status["listen"], "127.0.0.1:7");
@@ -411,8 +421,8 @@ fn environment_stands_between_flag_and_file() {
 }
 
 #[test]
-fn help_version_and_readers_who_go() {
-    let home = Home::new();
+fn help_version_and_closed_stdout_work() {
+    let home = CliFixture::new();
     let help = home.ok(&["--help"]);
     assert!(
         help.contains("4   no node runs on this state directory"),
@@ -457,7 +467,7 @@ fn the_shipped_program_runs_hooks_only_for_git() {
     }
 }
 
-fn ask(state: &Path, bytes: &[u8]) -> String {
+fn send_raw_request(state: &Path, bytes: &[u8]) -> String {
     let mut stream = UnixStream::connect(state.join("control.sock")).expect("connected");
     // The node may close the connection before reading an invalid request fully.
     let _ = stream.write_all(bytes);
@@ -468,9 +478,9 @@ fn ask(state: &Path, bytes: &[u8]) -> String {
 }
 
 #[test]
-fn the_control_socket_bears_garbage() {
+fn control_socket_survives_malformed_requests() {
     use std::os::unix::fs::PermissionsExt;
-    let home = Home::new();
+    let home = CliFixture::new();
     home.ok(&["serve"]);
     let state = home.state.clone();
     let mode = |p: &str| {
@@ -481,22 +491,24 @@ fn the_control_socket_bears_garbage() {
         (mode(""), mode("control.sock"), mode("log")),
         (0o700, 0o600, 0o600)
     );
-    assert!(ask(&state, b"{\"v\":1,\"op\":\"status\"}\n").contains("\"ok\":"));
-    assert!(ask(&state, b"{\"v\":2,\"op\":\"future\"}\n").contains("control protocol 2"));
-    assert!(ask(&state, b"{\"v\":1,\"op\":\"nonsense\"}\n").contains("\"error\""));
-    assert!(ask(&state, &vec![b'a'; 3 << 20]).contains("at most 1048576 bytes"));
+    assert!(send_raw_request(&state, b"{\"v\":1,\"op\":\"status\"}\n").contains("\"ok\":"));
+    assert!(
+        send_raw_request(&state, b"{\"v\":2,\"op\":\"future\"}\n").contains("control protocol 2")
+    );
+    assert!(send_raw_request(&state, b"{\"v\":1,\"op\":\"nonsense\"}\n").contains("\"error\""));
+    assert!(send_raw_request(&state, &vec![b'a'; 3 << 20]).contains("at most 1048576 bytes"));
     for n in 0..300_usize {
         let mut bytes = vec![0; n];
         getrandom::fill(&mut bytes).expect("chance");
         bytes.push(b'\n');
-        ask(&state, &bytes);
+        send_raw_request(&state, &bytes);
     }
     home.ok(&["status"]);
 }
 
 #[test]
 fn a_state_with_a_long_path_works() {
-    let mut home = Home::new();
+    let mut home = CliFixture::new();
     home.state = home.dir.path().join("x".repeat(120)).join("state");
     home.ok(&["mount", &home.mnt()]);
     home.ok(&["status"]);

@@ -2,13 +2,13 @@
 //!
 //! The tests need root, `ip` and `nft`, and fail otherwise. `CELLFS_NO_NETNS=1` skips the tests.
 
+mod bulk_connections;
 mod converge;
 mod drops;
-mod film;
 mod hour;
-mod lanes;
 mod net;
-mod people;
 mod refusals;
+mod streaming;
 mod switch;
+mod users;
 mod wan;

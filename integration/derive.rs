@@ -14,45 +14,45 @@ use std::time::{Duration, Instant};
 use cellfs::base::id::{BranchId, FileId, NodeId, Oid};
 use cellfs::base::name::EntryName;
 use cellfs::base::stamp::{Dot, Hlc, Stamp};
-use cellfs::journal::Entry;
+use cellfs::journal::JournalEntry;
 use cellfs::merge::diff::diff;
-use cellfs::record::Source;
-use cellfs::record::cache::Cache;
-use cellfs::record::change::{Change, SetField};
-use cellfs::record::model::Kind;
-use cellfs::record::state::State;
-use cellfs::store::objects::{Memory, Object, ObjectKind, Objects};
-use cellfs::store::repo::Repo;
-use cellfs::volume::chain::{self, Deed, Desk, Disk, Reach};
+use cellfs::record::RecordStore;
+use cellfs::record::cache::TrieCache;
+use cellfs::record::change::{MetadataUpdate, RecordChange};
+use cellfs::record::model::FileKind;
+use cellfs::record::state::RecordState;
+use cellfs::store::objects::{GitObject, MemoryStore, ObjectKind, ObjectStore};
+use cellfs::store::repo::BareRepo;
+use cellfs::volume::chain::{self, CommitContext, CommitRequest, CommitStorage, JournalCoverage};
 use cellfs::volume::derive;
 use cellfs::volume::view::{HeadInfo, View};
-use cellfs::volume::{Identity, VolumeResult};
+use cellfs::volume::{AuthorIdentity, VolumeResult};
 
-use crate::harness::{Lab, git, rounds, run};
+use crate::harness::{TestCluster, git, rounds, run};
 
 /// The number of top-level directories, and of subdirectories in each.
-const TOPS: u64 = 50;
-const BELOW: u64 = 99;
-const DIRS: u64 = TOPS * (BELOW + 1);
+const TOP_DIRS: u64 = 50;
+const SUBDIRS: u64 = 99;
+const DIRS: u64 = TOP_DIRS * (SUBDIRS + 1);
 
 /// A repository with a no-op journal. Objects are packed before any measurement.
-pub(super) struct Bench {
-    pub(super) repo: Arc<Repo>,
-    cache: Cache,
+pub(super) struct BenchRepo {
+    pub(super) repo: Arc<BareRepo>,
+    cache: TrieCache,
     entries: AtomicU64,
 }
 
-impl Disk for Bench {
-    fn hold(&self, _: Vec<u8>, objects: Vec<(Oid, Object)>) -> VolumeResult<()> {
+impl CommitStorage for BenchRepo {
+    fn hold(&self, _: Vec<u8>, objects: Vec<(Oid, GitObject)>) -> VolumeResult<()> {
         let n = self.entries.fetch_add(1, Ordering::Relaxed);
         self.repo.hold(objects, || VolumeResult::Ok(n))
     }
 
-    fn flush(&self, objects: Vec<(Oid, Object)>) -> VolumeResult<()> {
+    fn flush(&self, objects: Vec<(Oid, GitObject)>) -> VolumeResult<()> {
         Ok(self.repo.flush(objects)?)
     }
 
-    fn append(&self, _: &Entry) -> VolumeResult<u64> {
+    fn append(&self, _: &JournalEntry) -> VolumeResult<u64> {
         Ok(self.entries.fetch_add(1, Ordering::Relaxed))
     }
 
@@ -91,16 +91,16 @@ pub(super) fn file(n: u64) -> FileId {
     id(FIRST + n)
 }
 
-impl Bench {
+impl BenchRepo {
     pub(super) fn open(path: &std::path::Path) -> Self {
         Self {
-            repo: Arc::new(Repo::create(path).expect("a repository")),
-            cache: Cache::default(),
+            repo: Arc::new(BareRepo::create(path).expect("a repository")),
+            cache: TrieCache::default(),
             entries: AtomicU64::new(1),
         }
     }
 
-    fn objects(&self) -> Arc<dyn Objects> {
+    fn objects(&self) -> Arc<dyn ObjectStore> {
         self.repo.clone()
     }
 
@@ -108,83 +108,85 @@ impl Bench {
         &self,
         base: &View,
         at: Stamp,
-        stage: &Memory,
-        changes: &[Change],
+        stage: &MemoryStore,
+        changes: &[RecordChange],
     ) -> View {
-        let who = Identity {
+        let author = AuthorIdentity {
             node: NodeId([7; 32]),
             name: "bench".to_owned(),
         };
-        let desk = Desk {
+        let context = CommitContext {
             objects: self.objects(),
             cache: &self.cache,
-            who: &who,
+            author: &author,
             disk: self,
         };
-        let deed = Deed {
+        let request = CommitRequest {
             stamp: at,
             births: 0,
             changes,
             message: "bench\n",
         };
-        let sealed = chain::change(&desk, base, stage, &deed).expect("applies");
-        let fixed = chain::fix(&desk, base, stage, sealed, Reach::default()).expect("lasts");
-        fixed.view
+        let prepared = chain::prepare_commit(&context, base, stage, &request).expect("applies");
+        let durable =
+            chain::make_durable(&context, base, stage, prepared, JournalCoverage::default())
+                .expect("lasts");
+        durable.view
     }
 
     /// Creates the whole tree in a single commit.
     pub(super) fn tree(&self, files: u64) -> View {
-        let empty = derive::derive(self.objects(), &self.cache, Vec::new()).expect("nothing");
-        let stage = Memory::over(empty.stage.clone());
+        let empty = derive::derive_view(self.objects(), &self.cache, Vec::new()).expect("nothing");
+        let stage = MemoryStore::over(empty.stage.clone());
         let null = Oid::null(gix::hash::Kind::Sha1);
         let mut changes = Vec::new();
         let mut born = |n: u64, parent, name: String, kind, blob| {
             let name = EntryName::new(name).expect("a name");
             let id = id(n);
-            changes.push(Change::Born {
+            changes.push(RecordChange::Create {
                 id,
                 parent,
                 name,
                 kind,
                 blob,
             });
-            let field = SetField::SetMtime(1_700_000_000_000_000_000);
-            changes.push(Change::Field { id, field });
+            let field = MetadataUpdate::SetMtime(1_700_000_000_000_000_000);
+            changes.push(RecordChange::Field { id, field });
         };
         for d in 0..DIRS {
-            let (top, sub) = (d / (BELOW + 1), d % (BELOW + 1));
+            let (top, sub) = (d / (SUBDIRS + 1), d % (SUBDIRS + 1));
             let parent = if sub == 0 {
                 FileId::ROOT
             } else {
-                id(top * (BELOW + 1) + 1)
+                id(top * (SUBDIRS + 1) + 1)
             };
-            born(d + 1, parent, format!("dir{d}"), Kind::Dir, null);
+            born(d + 1, parent, format!("dir{d}"), FileKind::Dir, null);
         }
         for f in 0..files {
             let text = format!("file {f}\nof some\nlines\n").into_bytes();
             let blob = stage.put(ObjectKind::Blob, text).expect("memory");
             let dir = id(f * DIRS / files + 1);
-            born(FIRST + f, dir, format!("file{f}.txt"), Kind::File, blob);
+            born(FIRST + f, dir, format!("file{f}.txt"), FileKind::File, blob);
         }
         self.commit(&empty, stamp(1, 1), &stage, &changes)
     }
 
     /// Edits `files` in a single commit.
     fn edit(&self, base: &View, branch: u64, files: impl Iterator<Item = u64>) -> HeadInfo {
-        let stage = Memory::over(base.stage.clone());
+        let stage = MemoryStore::over(base.stage.clone());
         let mut changes = Vec::new();
         for f in files {
             let text = format!("file {f}\nof some\nlines\nby {branch}\n").into_bytes();
             let blob = stage.put(ObjectKind::Blob, text).expect("memory");
             let id = file(f);
-            changes.push(Change::Write {
+            changes.push(RecordChange::Write {
                 id,
                 base: vec![BASE],
-                kind: Kind::File,
+                kind: FileKind::File,
                 blob,
             });
-            let field = SetField::SetMtime(1_700_000_001_000_000_000);
-            changes.push(Change::Field { id, field });
+            let field = MetadataUpdate::SetMtime(1_700_000_001_000_000_000);
+            changes.push(RecordChange::Field { id, field });
         }
         let view = self.commit(base, stamp(branch, 1), &stage, &changes);
         view.heads.first().expect("its head").clone()
@@ -192,47 +194,47 @@ impl Bench {
 
     fn head(&self, id: Oid) -> HeadInfo {
         let objects = self.objects();
-        derive::read_head(Source::new(&*objects, &self.cache), id).expect("a head")
+        derive::read_head(RecordStore::new(&*objects, &self.cache), id).expect("a head")
     }
 
     /// Merges the remote heads into the view of the first, local head. Returns the timings and the
     /// merged view.
-    fn derive(&self, base: &State, heads: &[Oid]) -> (Took, View) {
+    fn derive(&self, base: &RecordState, heads: &[Oid]) -> (DeriveTimings, View) {
         let (own, others) = heads.split_first().expect("a head");
         let own = vec![self.head(*own)];
-        let from = derive::derive(self.objects(), &self.cache, own).expect("a view");
+        let from = derive::derive_view(self.objects(), &self.cache, own).expect("a view");
         // Warm the cache with the local changes, as on the node that wrote them.
-        let src = Source::new(&*from.stage, &self.cache);
+        let src = RecordStore::new(&*from.stage, &self.cache);
         diff(src, base, &from.state, &|_| true).expect("reads");
-        let (begin, cpu) = (Instant::now(), own_cpu());
-        let to = derive::grow(self.objects(), &self.cache, &from, others);
+        let (begin, cpu) = (Instant::now(), thread_cpu_time());
+        let to = derive::extend_view(self.objects(), &self.cache, &from, others);
         let to = to.expect("derives").expect("news");
-        let (wall, cpu) = (begin.elapsed(), own_cpu().saturating_sub(cpu));
+        let (wall, cpu) = (begin.elapsed(), thread_cpu_time().saturating_sub(cpu));
         let begin = Instant::now();
-        let src = Source::new(&*to.stage, &self.cache);
+        let src = RecordStore::new(&*to.stage, &self.cache);
         let changed = diff(src, &from.state, &to.state, &|_| true).expect("reads");
         assert!(!changed.names.is_empty());
         let names = begin.elapsed();
-        (Took { wall, cpu, names }, to)
+        (DeriveTimings { wall, cpu, names }, to)
     }
 }
 
 #[derive(Clone, Copy)]
-struct Took {
+struct DeriveTimings {
     wall: Duration,
     cpu: Duration,
     names: Duration,
 }
 
 /// Returns the CPU time of the current thread.
-fn own_cpu() -> Duration {
+fn thread_cpu_time() -> Duration {
     let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
     let ns = text.split(' ').next().and_then(|n| n.parse().ok());
     Duration::from_nanos(ns.unwrap_or_default())
 }
 
 /// The heads to merge in every round. The first head is local.
-struct Case {
+struct MergeBenchCase {
     name: &'static str,
     rounds: Vec<Vec<HeadInfo>>,
 }
@@ -243,7 +245,7 @@ fn spread(files: u64, count: u64, turn: u64) -> impl Iterator<Item = u64> {
     (0..count).map(move |i| i * step + turn % step)
 }
 
-fn cases(b: &Bench, base: &View, files: u64) -> Vec<Case> {
+fn cases(b: &BenchRepo, base: &View, files: u64) -> Vec<MergeBenchCase> {
     let mut branch = 1;
     let mut edit = |count: u64, turn: u64| {
         branch += 1;
@@ -256,7 +258,7 @@ fn cases(b: &Bench, base: &View, files: u64) -> Vec<Case> {
                 vec![edit(count, at), edit(count, at + files / count / 2)]
             })
             .collect();
-        Case { name, rounds }
+        MergeBenchCase { name, rounds }
     };
     let mut all = vec![
         pairs("1 change on each side", 21, 1),
@@ -270,7 +272,7 @@ fn cases(b: &Bench, base: &View, files: u64) -> Vec<Case> {
             .collect()
     };
     let rounds = (0..7).map(many).collect();
-    all.push(Case {
+    all.push(MergeBenchCase {
         name: "64 heads of 1 change",
         rounds,
     });
@@ -288,7 +290,7 @@ fn ms(d: Duration) -> String {
 }
 
 /// Merges the heads pairwise with git. Returns the duration and the resulting tree.
-fn by_git(repo: &std::path::Path, heads: &[HeadInfo]) -> (Duration, String) {
+fn merge_with_git(repo: &std::path::Path, heads: &[HeadInfo]) -> (Duration, String) {
     let contents: Vec<String> = heads
         .iter()
         .map(|h| h.content.expect("content").to_string())
@@ -301,8 +303,8 @@ fn by_git(repo: &std::path::Path, heads: &[HeadInfo]) -> (Duration, String) {
         tree.truncate(tree.trim_end().len());
         if n + 1 < rest.len() {
             let parents = ["-p", tip.as_str(), "-p", other.as_str()];
-            let words = ["commit-tree", "-m", "m", &tree];
-            tip = git::git(repo, &[&words[..], &parents[..]].concat());
+            let args = ["commit-tree", "-m", "m", &tree];
+            tip = git::git(repo, &[&args[..], &parents[..]].concat());
             tip.truncate(tip.trim_end().len());
         }
     }
@@ -312,21 +314,21 @@ fn by_git(repo: &std::path::Path, heads: &[HeadInfo]) -> (Duration, String) {
 #[test]
 #[ignore = "takes minutes: packaging/bench.sh"]
 fn beside_git_merge_tree() {
-    let lab = Lab::with_patience(Duration::from_secs(900));
+    let lab = TestCluster::with_timeout(Duration::from_secs(900));
     let files = rounds("CELLFS_BENCH_FILES", 100_000) as u64;
     let path = lab.path("repo");
     let begin = Instant::now();
-    let writer = Bench::open(&path);
+    let writer = BenchRepo::open(&path);
     let base = writer.tree(files);
     println!(
         "{files} files in {DIRS} directories, committed in {:.1} s",
         begin.elapsed().as_secs_f64()
     );
     let cases = cases(&writer, &base, files);
-    writer.repo.settle().expect("a pack");
+    writer.repo.flush_held().expect("a pack");
     drop(writer);
     // Give git only the content commits, in a single pack.
-    let rival = lab.path("rival.git");
+    let git_repo = lab.path("rival.git");
     for (n, h) in cases
         .iter()
         .flat_map(|c| c.rounds.iter().flatten())
@@ -338,22 +340,22 @@ fn beside_git_merge_tree() {
     run(std::process::Command::new("git")
         .args(["clone", "-q", "--bare", "--no-local"])
         .arg(&path)
-        .arg(&rival));
-    git::git(&rival, &["repack", "-adq"]);
-    git::git(&rival, &["commit-graph", "write", "--reachable"]);
+        .arg(&git_repo));
+    git::git(&git_repo, &["repack", "-adq"]);
+    git::git(&git_repo, &["commit-graph", "write", "--reachable"]);
     println!(
         "{:<28}{:>9}{:>10}{:>9}{:>10}{:>9}{:>10}{:>12}",
         "median ms", "cold", "warm", "cpu", "slowest", "names", "git", "git / warm"
     );
-    let cold = |case: &Case| {
+    let cold = |case: &MergeBenchCase| {
         let each = case.rounds.iter().take(5).map(|heads| {
             let ids: Vec<Oid> = heads.iter().map(|h| h.id).collect();
-            let fresh = Bench::open(&path);
+            let fresh = BenchRepo::open(&path);
             let begin = Instant::now();
-            let view = derive::grow(
+            let view = derive::extend_view(
                 fresh.objects(),
                 &fresh.cache,
-                &derive::derive(fresh.objects(), &fresh.cache, Vec::new()).expect("nothing"),
+                &derive::derive_view(fresh.objects(), &fresh.cache, Vec::new()).expect("nothing"),
                 &ids,
             );
             assert!(view.expect("derives").is_some());
@@ -363,12 +365,12 @@ fn beside_git_merge_tree() {
     };
     for case in &cases {
         let cold = cold(case);
-        let reader = Bench::open(&path);
+        let reader = BenchRepo::open(&path);
         let (mut took, mut gits) = (Vec::new(), Vec::new());
         for (n, heads) in case.rounds.iter().enumerate() {
             let ids: Vec<Oid> = heads.iter().map(|h| h.id).collect();
             let (t, view) = reader.derive(&base.state, &ids);
-            let (by, tree) = by_git(&rival, heads);
+            let (by, tree) = merge_with_git(&git_repo, heads);
             assert_eq!(tree, view.tree.to_string(), "git merges to the same tree");
             // The first round is a warm-up.
             if n > 0 {
@@ -376,7 +378,7 @@ fn beside_git_merge_tree() {
                 gits.push(by);
             }
         }
-        let of = |f: fn(&Took) -> Duration| took.iter().map(f).collect::<Vec<_>>();
+        let of = |f: fn(&DeriveTimings) -> Duration| took.iter().map(f).collect::<Vec<_>>();
         let (warm, git) = (median(&of(|t| t.wall)), median(&gits));
         println!(
             "{:<28}{:>9}{:>10}{:>9}{:>10}{:>9}{:>10}{:>12.1}",

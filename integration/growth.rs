@@ -5,14 +5,14 @@ use std::collections::HashMap;
 use std::time::Instant;
 
 use cellfs::base::stamp::Dot;
-use cellfs::record::change::{Change, SetField};
-use cellfs::record::model::Kind;
+use cellfs::record::change::{MetadataUpdate, RecordChange};
+use cellfs::record::model::FileKind;
 use cellfs::store::gc::{gc, size};
-use cellfs::store::objects::{Memory, ObjectKind, Objects};
-use cellfs::store::repack::{PACKS_WANTED_MAX, packs, repack};
+use cellfs::store::objects::{MemoryStore, ObjectKind, ObjectStore};
+use cellfs::store::repack::{REPACK_THRESHOLD, count_packs, repack};
 
-use crate::derive::{BASE, Bench, file, stamp};
-use crate::harness::{Lab, rounds};
+use crate::derive::{BASE, BenchRepo, file, stamp};
+use crate::harness::{TestCluster, rounds};
 
 /// The numbers of files in the tree, of edited files, and of lines per edited file.
 const FILES: u64 = 10_000;
@@ -22,12 +22,12 @@ const LINES: u64 = 100;
 #[test]
 #[ignore = "takes minutes: packaging/bench.sh"]
 fn small_edits() {
-    let lab = Lab::with_patience(std::time::Duration::from_secs(1800));
+    let lab = TestCluster::with_timeout(std::time::Duration::from_secs(1800));
     let edits = rounds("CELLFS_BENCH_EDITS", 10_000) as u64;
     let path = lab.path("repo");
-    let b = Bench::open(&path);
+    let b = BenchRepo::open(&path);
     let mut view = b.tree(FILES);
-    b.repo.settle().expect("a pack");
+    b.repo.flush_held().expect("a pack");
     gc(&b.repo).expect("small");
     let empty = size(&path).expect("a size");
     let mut seed = 1u64;
@@ -44,27 +44,28 @@ fn small_edits() {
             .zip(lines.iter())
             .map(|(i, l)| format!("line {i} of file {f}: {l:x}\n"))
             .collect();
-        let stage = Memory::over(view.stage.clone());
+        let stage = MemoryStore::over(view.stage.clone());
         let blob = stage
             .put(ObjectKind::Blob, text.into_bytes())
             .expect("memory");
         let at = stamp(2, n);
         let base = last.insert(f, at.dot()).unwrap_or(BASE);
-        let field = SetField::SetMtime(1_700_000_000_000_000_000 + i64::try_from(n).unwrap_or(0));
+        let field =
+            MetadataUpdate::SetMtime(1_700_000_000_000_000_000 + i64::try_from(n).unwrap_or(0));
         let id = file(f);
         let changes = [
-            Change::Write {
+            RecordChange::Write {
                 id,
                 base: vec![base],
-                kind: Kind::File,
+                kind: FileKind::File,
                 blob,
             },
-            Change::Field { id, field },
+            RecordChange::Field { id, field },
         ];
         view = b.commit(&view, at, &stage, &changes);
         // Write a pack per commit, as a node does when edits are infrequent.
-        b.repo.settle().expect("a pack");
-        if n % 64 == 0 && packs(&path).expect("packs") > PACKS_WANTED_MAX {
+        b.repo.flush_held().expect("a pack");
+        if n % 64 == 0 && count_packs(&path).expect("packs") > REPACK_THRESHOLD {
             repack(&b.repo).expect("fewer");
         }
     }

@@ -6,8 +6,8 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::process::Command;
 
-use crate::harness::{Lab, Node, SOON, git, run, wait_until};
-use crate::lfs_door::client::{Client, noise, sha256};
+use crate::harness::{RunningNode, SOON, TestCluster, git, run, wait_until};
+use crate::lfs_gateway::client::{LfsClient, noise, sha256};
 
 const SKIP: [&str; 4] = [
     "-c",
@@ -17,9 +17,9 @@ const SKIP: [&str; 4] = [
 ];
 
 /// Starts a node without a mount and pushes a repository with `files`.
-fn pushed(lab: &Lab, files: &[(&str, &[u8])]) -> (Node, Client) {
+fn start_with_files(lab: &TestCluster, files: &[(&str, &[u8])]) -> (RunningNode, LfsClient) {
     let node = lab.node("a").serve().start();
-    let client = Client::new();
+    let client = LfsClient::new();
     let first = client.repo("first");
     for (name, bytes) in files {
         fs::write(first.join(name), bytes).expect("written");
@@ -30,19 +30,19 @@ fn pushed(lab: &Lab, files: &[(&str, &[u8])]) -> (Node, Client) {
     (node, client)
 }
 
-fn clone(client: &Client, node: &Node, name: &str) {
-    let url = node.ask(&["url", "--volume", "cell"]);
+fn clone(client: &LfsClient, node: &RunningNode, name: &str) {
+    let url = node.cli(&["url", "--volume", "cell"]);
     client.ok(&client.home(), &["clone", "-q", &url, name]);
 }
 
 /// Clones without replacing git-lfs pointers by content.
-fn clone_pointers(client: &Client, node: &Node, name: &str) {
+fn clone_pointers(client: &LfsClient, node: &RunningNode, name: &str) {
     let url = node.url("cell");
-    let words = [&SKIP[..], &["clone", "-q", &url, name]].concat();
-    client.ok(&client.home(), &words);
+    let args = [&SKIP[..], &["clone", "-q", &url, name]].concat();
+    client.ok(&client.home(), &args);
 }
 
-fn is(path: &Path, bytes: &[u8]) {
+fn assert_content(path: &Path, bytes: &[u8]) {
     let is = fs::read(path).expect("there");
     assert!(is == bytes, "{}: {} bytes", path.display(), is.len());
 }
@@ -52,47 +52,47 @@ fn count(dir: &Path) -> usize {
 }
 
 #[test]
-fn large_files_go_round_through_a_node_and_outlive_it() {
-    let lab = Lab::new();
+fn pushed_files_survive_kill_and_gc() {
+    let lab = TestCluster::new();
     let large = noise(9 << 20);
     let files: [(&str, &[u8]); 3] = [("a.bin", b"a"), ("b.bin", &large), ("c.bin", b"")];
-    let (node, client) = pushed(&lab, &files);
+    let (node, client) = start_with_files(&lab, &files);
     clone(&client, &node, "one");
     for (name, bytes) in files {
-        is(&client.path("one").join(name), bytes);
+        assert_content(&client.path("one").join(name), bytes);
     }
     client.ok(&client.path("one"), &["lfs", "fsck"]);
     let chunks = node.state().join("volumes/cell/chunks/containers");
-    is(&chunks.join(format!("{}.data", sha256(&large))), &large);
+    assert_content(&chunks.join(format!("{}.data", sha256(&large))), &large);
     assert_eq!(count(&node.state().join("volumes/cell/lfs/incoming")), 0);
     client.ok(&client.path("first"), &["lfs", "lock", "b.bin"]);
     let node = node.kill().start();
     clone(&client, &node, "two");
-    is(&client.path("two/b.bin"), &large);
+    assert_content(&client.path("two/b.bin"), &large);
     let first = client.path("first");
     client.ok(&first, &["remote", "set-url", "origin", &node.url("cell")]);
     let said = client.ok(&first, &["lfs", "locks"]);
     assert!(said.contains("b.bin"), "{said}");
     client.ok(&first, &["lfs", "unlock", "b.bin"]);
     git::fsck(&node.repo("cell"));
-    assert!(node.ask(&["gc"]).contains("cell"));
+    assert!(node.cli(&["gc"]).contains("cell"));
     clone(&client, &node, "three");
-    is(&client.path("three/b.bin"), &large);
+    assert_content(&client.path("three/b.bin"), &large);
     assert!(!node.log().contains("panicked"), "{}", node.log());
     node.stop();
 }
 
 /// Returns the `ls-remote` line for a node's `main`.
-fn main_of(client: &Client, node: &Node) -> String {
-    let words = ["ls-remote", &node.url("cell"), "refs/heads/main"];
-    client.ok(&client.home(), &words)
+fn main_of(client: &LfsClient, node: &RunningNode) -> String {
+    let args = ["ls-remote", &node.url("cell"), "refs/heads/main"];
+    client.ok(&client.home(), &args)
 }
 
 #[test]
-fn what_is_pushed_to_one_node_is_had_from_another() {
-    let lab = Lab::new();
+fn pushed_files_are_available_from_a_peer() {
+    let lab = TestCluster::new();
     let (small, large) = (noise(3000), noise(9 << 20));
-    let (node, client) = pushed(&lab, &[("a.bin", &small), ("b.bin", &large)]);
+    let (node, client) = start_with_files(&lab, &[("a.bin", &small), ("b.bin", &large)]);
     let other = lab.node("b").join(&node.invite(1)).start();
     let there = other.dir().to_owned();
     // The client can push again without pulling.
@@ -104,40 +104,40 @@ fn what_is_pushed_to_one_node_is_had_from_another() {
     wait_until(SOON, || came() == main_of(&client, &node), came);
     let (dir, is_there) = (there.join("text"), || there.join("text").exists());
     wait_until(SOON, is_there, || dir.display().to_string());
-    is(&there.join("a.bin"), &small);
-    is(&there.join("b.bin"), &large);
+    assert_content(&there.join("a.bin"), &small);
+    assert_content(&there.join("b.bin"), &large);
     // The peer serves the files after the first node stops.
     node.stop();
     clone(&client, &other, "cloned");
     let cloned = client.path("cloned");
-    is(&cloned.join("a.bin"), &small);
-    is(&cloned.join("b.bin"), &large);
+    assert_content(&cloned.join("a.bin"), &small);
+    assert_content(&cloned.join("b.bin"), &large);
     client.ok(&cloned, &["lfs", "fsck"]);
     assert_eq!(client.ok(&cloned, &["status", "--porcelain"]), "");
     other.stop();
 }
 
 #[test]
-fn a_large_file_of_a_folder_is_one_of_git_lfs() {
-    let lab = Lab::new();
+fn mounted_large_files_are_lfs_objects() {
+    let lab = TestCluster::new();
     let node = lab.first("a");
     let (first, second) = (noise(5 << 20), noise(6 << 20));
     node.write(
         ".gitattributes",
         "*.bin filter=lfs diff=lfs merge=lfs -text\n",
     );
-    node.settled();
+    node.wait_committed();
     node.write("a.bin", &first);
     node.write("small.bin", b"small");
     node.write("plain", &first);
-    node.settled();
-    let client = Client::new();
+    node.wait_committed();
+    let client = LfsClient::new();
     client.ok(&client.home(), &["clone", "-q", &node.url("cell"), "clone"]);
     let clone = client.path("clone");
-    is(&clone.join("a.bin"), &first);
-    is(&clone.join("small.bin"), b"small");
+    assert_content(&clone.join("a.bin"), &first);
+    assert_content(&clone.join("small.bin"), b"small");
     client.ok(&clone, &["lfs", "fsck"]);
-    is(&clone.join("plain"), &first);
+    assert_content(&clone.join("plain"), &first);
     assert_eq!(client.ok(&clone, &["status", "--porcelain"]), "");
     // Changes flow from the clone to the mount and back.
     fs::write(clone.join("a.bin"), &second).expect("written");
@@ -149,10 +149,10 @@ fn a_large_file_of_a_folder_is_one_of_git_lfs() {
     wait_until(SOON, came, || "both come to the folder".to_owned());
     node.write("a.bin", &first);
     node.write("small.bin", b"smaller");
-    node.settled();
+    node.wait_committed();
     client.ok(&clone, &["pull", "-q"]);
-    is(&clone.join("a.bin"), &first);
-    is(&clone.join("small.bin"), b"smaller");
+    assert_content(&clone.join("a.bin"), &first);
+    assert_content(&clone.join("small.bin"), b"smaller");
     assert_eq!(client.ok(&clone, &["status", "--porcelain"]), "");
     client.ok(&clone, &["lfs", "fsck"]);
     git::fsck(&node.repo("cell"));
@@ -160,10 +160,10 @@ fn a_large_file_of_a_folder_is_one_of_git_lfs() {
 }
 
 #[test]
-fn what_is_not_on_a_node_is_said_and_can_be_pushed_again() {
-    let lab = Lab::new();
+fn lost_object_is_reported_and_can_be_pushed_again() {
+    let lab = TestCluster::new();
     let large = noise(5 << 20);
-    let (node, client) = pushed(&lab, &[("a.bin", b"a"), ("b.bin", &large)]);
+    let (node, client) = start_with_files(&lab, &[("a.bin", b"a"), ("b.bin", &large)]);
     // Delete the content but keep the index entry, as after disk damage.
     let mut setup = node.kill();
     let chunks = setup.state.join("volumes/cell/chunks/containers");
@@ -175,20 +175,20 @@ fn what_is_not_on_a_node_is_said_and_can_be_pushed_again() {
     let here = client.path("here");
     let said = client.fails(&here, &["lfs", "pull"]);
     assert!(said.contains(&sha256(&large)), "{said}");
-    is(&here.join("a.bin"), b"a");
+    assert_content(&here.join("a.bin"), b"a");
     let first = client.path("first");
     client.ok(&first, &["remote", "set-url", "origin", &node.url("cell")]);
     client.ok(&first, &["lfs", "push", "--all", "origin"]);
     client.ok(&here, &["remote", "set-url", "origin", &node.url("cell")]);
     client.ok(&here, &["lfs", "pull"]);
-    is(&here.join("b.bin"), &large);
-    is(&data, &large);
+    assert_content(&here.join("b.bin"), &large);
+    assert_content(&data, &large);
     node.stop();
 }
 
 #[test]
-fn an_upload_to_a_node_that_dies_or_has_no_room_leaves_nothing() {
-    let lab = Lab::new();
+fn upload_is_cleaned_up_after_kill_or_full_disk() {
+    let lab = TestCluster::new();
     let disk = lab.mount_point("disk");
     run(Command::new("mount")
         .args(["-t", "tmpfs", "-o", "size=48m", "none"])
@@ -196,7 +196,7 @@ fn an_upload_to_a_node_that_dies_or_has_no_room_leaves_nothing() {
     let mut setup = lab.node("a").serve();
     setup.state = disk.join("state");
     let node = setup.start();
-    let client = Client::new();
+    let client = LfsClient::new();
     let first = client.repo("first");
     fs::write(first.join("a.bin"), noise(60 << 20)).expect("written");
     client.commit(&first, "too large");
@@ -232,7 +232,7 @@ fn an_upload_to_a_node_that_dies_or_has_no_room_leaves_nothing() {
     let node = node.kill().start();
     assert_eq!(count(&incoming), 1);
     clone(&client, &node, "clone");
-    is(&client.path("clone/a.bin"), &kept);
+    assert_content(&client.path("clone/a.bin"), &kept);
     client.ok(&first, &["remote", "set-url", "origin", &node.url("cell")]);
     fs::write(first.join("b.bin"), b"b").expect("written");
     client.commit(&first, "b");

@@ -6,12 +6,12 @@ mod by_id;
 mod cli;
 mod cluster;
 mod derive;
-mod git_door;
+mod git_gateway;
 mod growth;
 #[path = "../fuse-tests/harness.rs"]
 mod harness;
-mod http_door;
-mod lfs_door;
+mod http_gateway;
+mod lfs_gateway;
 mod lfs_node;
 mod members;
 mod mount;

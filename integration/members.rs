@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::{Command, Output};
 
-use crate::harness::{self, Lab, Node, SOON, free_port, wait_until};
+use crate::harness::{self, RunningNode, SOON, TestCluster, free_port, wait_until};
 
 fn new_address() -> String {
     format!("127.0.0.1:{}", free_port())
@@ -17,16 +17,16 @@ fn assert_fails(output: &Output, code: i32, cause: &str) {
     );
 }
 
-fn wait_for_output(node: &Node, command: &str, text: &str) {
+fn wait_for_output(node: &RunningNode, command: &str, text: &str) {
     wait_until(
         SOON,
-        || node.ask(&[command]).contains(text),
-        || node.ask(&[command]),
+        || node.cli(&[command]).contains(text),
+        || node.cli(&[command]),
     );
 }
 
 /// Starts two nodes that both have the file `shared`.
-fn pair(lab: &Lab) -> (Node, Node) {
+fn pair(lab: &TestCluster) -> (RunningNode, RunningNode) {
     let a = lab.first("a");
     a.write("shared", "1");
     let b = lab.node("b").join(&a.invite(1)).start();
@@ -39,7 +39,7 @@ fn join_reconnects_members_after_all_addresses_changed() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let (a, b) = pair(&lab);
     // At the start, with the address of a member that comes up later.
     let (a, b, address) = (a.stop(), b.stop(), new_address());
@@ -50,7 +50,7 @@ fn join_reconnects_members_after_all_addresses_changed() {
     // On a running node whose folder is mounted, with a ticket that stays unused.
     let [a, b] = [a.stop(), b.stop()].map(|node| node.listen(&new_address()).start());
     let ticket = a.invite(1);
-    b.ask(&["mount", b.dir().to_str().expect("UTF-8"), "--join", &ticket]);
+    b.cli(&["mount", b.dir().to_str().expect("UTF-8"), "--join", &ticket]);
     a.write("shared", "3");
     b.wait_for("shared", "3");
     lab.node("c").join(&ticket).start().wait_for("shared", "3");
@@ -61,22 +61,22 @@ fn a_new_node_waits_for_a_member_and_tries_every_address() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let a = lab.first("a");
     a.write("shared", "1");
-    let token = a.ask(&["invite", "--token"]);
+    let token = a.cli(&["invite", "--token"]);
     let hosts = format!("{}, {}", new_address(), a.status().listen);
     let a = a.stop();
-    let b = lab.node("b").join(&hosts).words(["--token", &token]);
+    let b = lab.node("b").join(&hosts).args(["--token", &token]);
     assert_eq!(
         b.clone()
-            .words(["--join-timeout", "1 second"])
-            .begin()
-            .end(),
+            .args(["--join-timeout", "1 second"])
+            .spawn()
+            .wait_for_exit(),
         Some(1)
     );
     fs::remove_file(lab.path("b.log")).expect("the log of the first attempt");
-    let b = b.begin();
+    let b = b.spawn();
     let log = || fs::read_to_string(b.log_path()).unwrap_or_default();
     wait_until(SOON, || log().contains("waiting for a member"), log);
     let _a = a.start();
@@ -88,23 +88,23 @@ fn a_forgotten_node_is_told_how_to_come_back_with_its_files() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let (a, b) = pair(&lab);
-    a.ask(&["forget", "b"]);
+    a.cli(&["forget", "b"]);
     wait_for_output(&b, "status", "was forgotten");
     b.write("own", "2");
     let ticket = a.invite(1);
-    assert_fails(&b.try_ask(&["serve", "--join", &ticket]), 5, "node.key");
+    assert_fails(&b.try_cli(&["serve", "--join", &ticket]), 5, "node.key");
     let b = b.stop().join(&ticket);
     assert_eq!(
-        b.clone().begin().try_ready().err().as_deref(),
+        b.clone().spawn().try_ready().err().as_deref(),
         Some("exit status: 5")
     );
     fs::remove_file(b.state.join("node.key")).expect("a key");
     fs::remove_dir_all(b.state.join("cell")).expect("a membership");
     let b = b.start();
     a.wait_for("own", "2");
-    assert!(a.ask(&["forget", "b"]).contains(&b.id));
+    assert!(a.cli(&["forget", "b"]).contains(&b.id));
 }
 
 #[test]
@@ -112,13 +112,13 @@ fn the_last_member_must_confirm_and_can_start_a_new_cell() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let setup = lab.node("a");
     let a = setup.clone().start();
-    assert_fails(&a.try_ask(&["leave"]), 1, "--force");
+    assert_fails(&a.try_cli(&["leave"]), 1, "--force");
     a.write("kept", "1");
-    a.ask(&["leave", "--force"]);
-    a.end();
+    a.cli(&["leave", "--force"]);
+    a.terminate();
     assert_fails(
         &harness::cellfs(&setup.state, &["serve", "--listen", "127.0.0.1:0"]),
         5,
@@ -133,13 +133,13 @@ fn status_shows_how_far_a_peer_is_behind() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let (a, b) = pair(&lab);
     let wait_for_lag = |expected: fn(u64) -> bool| {
         wait_until(
             SOON,
             || a.status().peers[0].behind.is_some_and(expected),
-            || a.ask(&["status"]),
+            || a.cli(&["status"]),
         );
     };
     wait_for_lag(|commits| commits == 0);
@@ -155,7 +155,7 @@ fn pasted_tickets_long_names_and_home_paths_work() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let a = lab.first("a");
     a.write("shared", "1");
     let (ticket, name, config) = (a.invite(1), "n".repeat(256), lab.path("config.toml"));
@@ -195,7 +195,7 @@ fn mistakes_in_gitattributes_are_reported_until_they_are_fixed() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let a = lab.first("a");
     fs::create_dir_all(a.at("x/y")).expect("created");
     a.write(
@@ -204,12 +204,12 @@ fn mistakes_in_gitattributes_are_reported_until_they_are_fixed() {
     );
     let place = "x/y/.gitattributes: line 2";
     wait_for_output(&a, "status", place);
-    assert!(a.ask(&["conflicts", "--json"]).contains(place));
-    assert!(String::from_utf8_lossy(&a.try_ask(&["conflicts"]).stderr).contains(place));
+    assert!(a.cli(&["conflicts", "--json"]).contains(place));
+    assert!(String::from_utf8_lossy(&a.try_cli(&["conflicts"]).stderr).contains(place));
     a.write("x/y/.gitattributes", "*.json merge=json\n");
     wait_until(
         SOON,
         || a.status().warnings.is_empty(),
-        || a.ask(&["status"]),
+        || a.cli(&["status"]),
     );
 }

@@ -12,11 +12,11 @@ use std::time::{Duration, Instant};
 
 use rustix::mount::UnmountFlags;
 
-use crate::harness::{self, Lab, Node, Setup, rounds, run};
+use crate::harness::{self, RunningNode, TestCluster, TestNodeBuilder, rounds, run};
 
-mod work;
+mod workloads;
 
-use work::{Work, World};
+use workloads::{BenchInputs, BenchWorkload};
 
 /// The minimum free memory in MiB for an in-memory disk image.
 const MEMORY_MIN_MIB: u64 = 6 << 10;
@@ -27,21 +27,24 @@ fn beside_ext4_and_bindfs() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::with_patience(Duration::from_secs(2 * 3600));
-    let disk = Disk::new(&lab);
-    let world = World::new(&disk.dir);
-    println!("{}; {world}", disk.what);
-    let mut systems = vec![System::native(&disk), System::cellfs(&lab, &disk, None)];
+    let lab = TestCluster::with_timeout(Duration::from_secs(2 * 3600));
+    let disk = BenchDisk::new(&lab);
+    let world = BenchInputs::new(&disk.dir);
+    println!("{}; {world}", disk.description);
+    let mut systems = vec![
+        BenchFileSystem::native(&disk),
+        BenchFileSystem::cellfs(&lab, &disk, None),
+    ];
     if let Some(other) = std::env::var_os("CELLFS_BENCH_BESIDE") {
-        systems.push(System::cellfs(&lab, &disk, Some(other.into())));
+        systems.push(BenchFileSystem::cellfs(&lab, &disk, Some(other.into())));
     }
-    systems.extend(System::bindfs(&lab, &disk));
+    systems.extend(BenchFileSystem::bindfs(&lab, &disk));
     let only = std::env::var("CELLFS_BENCH_ONLY").unwrap_or_default();
     let only: Vec<&str> = only.split(',').filter(|o| !o.is_empty()).collect();
     let rounds = rounds("CELLFS_BENCH_ROUNDS", 5);
     println!("{}", heading(&systems));
     let mut below = Vec::new();
-    for work in work::ALL {
+    for work in workloads::ALL {
         if !only.is_empty() && !only.iter().any(|o| work.name.starts_with(o)) {
             continue;
         }
@@ -59,43 +62,46 @@ fn beside_ext4_and_bindfs() {
 
 /// Returns the durations of a workload, by file system and round.
 fn measure(
-    work: &Work,
-    world: &World,
-    systems: &mut [System],
+    work: &BenchWorkload,
+    inputs: &BenchInputs,
+    systems: &mut [BenchFileSystem],
     rounds: usize,
 ) -> Vec<Vec<Duration>> {
     let mut taken = vec![Vec::new(); systems.len()];
     for s in systems.iter_mut() {
-        s.used.clear();
+        s.cpu_seconds.clear();
     }
     for round in 0..rounds {
         for (s, times) in systems.iter_mut().zip(&mut taken) {
-            (work.prepare)(world, s.root(), round);
-            s.quiet();
-            if work.fresh {
-                s.fresh();
+            (work.prepare)(inputs, s.root(), round);
+            s.wait_idle();
+            if work.remount {
+                s.remount();
             }
-            (work.warm)(world, s.root());
+            (work.warm)(inputs, s.root());
             let before = s.cpu();
-            times.push((work.run)(world, s.root(), round));
-            s.quiet();
-            s.used.push(s.cpu() - before);
+            times.push((work.run)(inputs, s.root(), round));
+            s.wait_idle();
+            s.cpu_seconds.push(s.cpu() - before);
         }
     }
     taken
 }
 
-fn heading(systems: &[System]) -> String {
+fn heading(systems: &[BenchFileSystem]) -> String {
     let mut out = format!("{:<34}{:>14}", "", "ext4");
     for s in systems.iter().skip(1) {
-        let _ = write!(out, "{:>18}", s.who);
+        let _ = write!(out, "{:>18}", s.label);
     }
     let _ = write!(out, "{:>8}", "goal");
-    for s in systems.iter().filter(|s| matches!(s.what, What::Cellfs(_))) {
+    for s in systems
+        .iter()
+        .filter(|s| matches!(s.backend, BenchBackend::Cellfs(_)))
+    {
         let _ = write!(
             out,
             "{:>9}",
-            s.who.replace("cellfs", "CPU s").replace("CPU s, ", "")
+            s.label.replace("cellfs", "CPU s").replace("CPU s, ", "")
         );
     }
     out
@@ -114,8 +120,13 @@ fn median(times: &[Duration]) -> f64 {
 
 /// Formats a table row: the best ext4 rate, the relative speeds by best and by median, and the
 /// minimum CPU time per node. Also returns whether cellfs misses the goal by both measures.
-fn row(work: &Work, world: &World, taken: &[Vec<Duration>], systems: &[System]) -> (String, bool) {
-    let (amount, unit) = (work.amount)(world);
+fn row(
+    work: &BenchWorkload,
+    inputs: &BenchInputs,
+    taken: &[Vec<Duration>],
+    systems: &[BenchFileSystem],
+) -> (String, bool) {
+    let (amount, unit) = (work.amount)(inputs);
     let native = taken.first().map_or(&[][..], Vec::as_slice);
     let rate = amount / best(native);
     let rate = if rate >= 10_000.0 {
@@ -134,8 +145,11 @@ fn row(work: &Work, world: &World, taken: &[Vec<Duration>], systems: &[System]) 
     }
     let goal = work.goal.map_or(String::new(), |g| format!("{g}"));
     let _ = write!(line, "{goal:>8}");
-    for s in systems.iter().filter(|s| matches!(s.what, What::Cellfs(_))) {
-        let least = s.used.iter().copied().fold(f64::INFINITY, f64::min);
+    for s in systems
+        .iter()
+        .filter(|s| matches!(s.backend, BenchBackend::Cellfs(_)))
+    {
+        let least = s.cpu_seconds.iter().copied().fold(f64::INFINITY, f64::min);
         let _ = write!(line, "{least:>9.2}");
     }
     (line, is_below)
@@ -143,23 +157,23 @@ fn row(work: &Work, world: &World, taken: &[Vec<Duration>], systems: &[System]) 
 
 /// The disk shared by the compared file systems.
 #[derive(Debug)]
-struct Disk {
+struct BenchDisk {
     dir: PathBuf,
-    what: String,
+    description: String,
     /// The image file, deleted on drop.
     _image: Option<tempfile::NamedTempFile>,
 }
 
-impl Disk {
+impl BenchDisk {
     /// Mounts an in-memory image, or falls back to a plain directory.
-    fn new(lab: &Lab) -> Self {
+    fn new(lab: &TestCluster) -> Self {
         let dir = lab.mount_point("disk");
         let image = match Self::image(&dir) {
             Ok(image) => {
                 let what = "an ext4 image in memory".to_owned();
                 return Self {
                     dir,
-                    what,
+                    description: what,
                     _image: Some(image),
                 };
             }
@@ -172,7 +186,7 @@ impl Disk {
         );
         Self {
             dir,
-            what,
+            description: what,
             _image: None,
         }
     }
@@ -180,8 +194,8 @@ impl Disk {
     fn image(dir: &Path) -> Result<tempfile::NamedTempFile, String> {
         let memory = PathBuf::from("/dev/shm");
         let at = std::env::var_os("CELLFS_BENCH_MEMORY").map_or(memory, PathBuf::from);
-        let room = rustix::fs::statvfs(&at).map_err(|e| format!("{}: {e}", at.display()))?;
-        let mib = (room.f_bavail * room.f_frsize) >> 20;
+        let stats = rustix::fs::statvfs(&at).map_err(|e| format!("{}: {e}", at.display()))?;
+        let mib = (stats.f_bavail * stats.f_frsize) >> 20;
         if mib < MEMORY_MIN_MIB {
             return Err(format!("{mib} MiB in {}", at.display()));
         }
@@ -218,59 +232,64 @@ impl Disk {
 
 /// A file system under measurement.
 #[derive(Debug)]
-struct System {
-    who: String,
+struct BenchFileSystem {
+    label: String,
     root: PathBuf,
     disk: File,
-    what: What,
+    backend: BenchBackend,
     /// The node's CPU seconds per round of the last workload, including commits.
-    used: Vec<f64>,
+    cpu_seconds: Vec<f64>,
 }
 
 #[derive(Debug)]
-enum What {
+enum BenchBackend {
     Native,
     /// `None` during a restart.
-    Cellfs(Option<Box<Node>>),
+    Cellfs(Option<Box<RunningNode>>),
     Bindfs(PathBuf, Option<Child>),
 }
 
-impl System {
-    fn new(who: &str, root: PathBuf, disk: &Disk, what: What) -> Self {
+impl BenchFileSystem {
+    fn new(label: &str, root: PathBuf, disk: &BenchDisk, what: BenchBackend) -> Self {
         Self {
-            who: who.to_owned(),
+            label: label.to_owned(),
             root,
             disk: File::open(&disk.dir).expect("opened"),
-            what,
-            used: Vec::new(),
+            backend: what,
+            cpu_seconds: Vec::new(),
         }
     }
 
-    fn native(disk: &Disk) -> Self {
-        Self::new("ext4", disk.sub("native"), disk, What::Native)
+    fn native(disk: &BenchDisk) -> Self {
+        Self::new("ext4", disk.sub("native"), disk, BenchBackend::Native)
     }
 
-    fn cellfs(lab: &Lab, disk: &Disk, other: Option<PathBuf>) -> Self {
-        let who = other.as_ref().map_or("cellfs", |_| "cellfs, other");
-        let mut setup: Setup = lab.node(&who.replace(", ", "-"));
+    fn cellfs(lab: &TestCluster, disk: &BenchDisk, other: Option<PathBuf>) -> Self {
+        let label = other.as_ref().map_or("cellfs", |_| "cellfs, other");
+        let mut setup: TestNodeBuilder = lab.node(&label.replace(", ", "-"));
         setup.state = disk.sub("states").join(setup.name.clone());
         if let Some(program) = other {
             setup = setup.program(program);
         }
         let node = setup.start();
         let root = node.dir().to_owned();
-        Self::new(who, root, disk, What::Cellfs(Some(Box::new(node))))
+        Self::new(
+            label,
+            root,
+            disk,
+            BenchBackend::Cellfs(Some(Box::new(node))),
+        )
     }
 
-    fn bindfs(lab: &Lab, disk: &Disk) -> Option<Self> {
+    fn bindfs(lab: &TestCluster, disk: &BenchDisk) -> Option<Self> {
         let there = Command::new("bindfs").arg("--version").output();
         if !there.is_ok_and(|o| o.status.success()) {
             println!("bindfs: not installed, left out");
             return None;
         }
         let (from, root) = (disk.sub("bound"), lab.mount_point("bindfs"));
-        let mut s = Self::new("bindfs", root, disk, What::Bindfs(from, None));
-        s.fresh();
+        let mut s = Self::new("bindfs", root, disk, BenchBackend::Bindfs(from, None));
+        s.remount();
         Some(s)
     }
 
@@ -279,16 +298,16 @@ impl System {
     }
 
     fn cpu(&self) -> f64 {
-        match &self.what {
-            What::Cellfs(Some(node)) => node.cpu(),
+        match &self.backend {
+            BenchBackend::Cellfs(Some(node)) => node.cpu(),
             _ => 0.0,
         }
     }
 
     /// Waits until earlier writes are committed and synced.
-    fn quiet(&self) {
-        if let What::Cellfs(Some(node)) = &self.what {
-            node.settled();
+    fn wait_idle(&self) {
+        if let BenchBackend::Cellfs(Some(node)) = &self.backend {
+            node.wait_committed();
             // The node writes packs and refs after a short idle period.
             std::thread::sleep(Duration::from_millis(150));
         }
@@ -296,16 +315,16 @@ impl System {
     }
 
     /// Restarts the process and the mount to clear their caches. The underlying disk stays warm.
-    fn fresh(&mut self) {
+    fn remount(&mut self) {
         let root = self.root.clone();
-        match &mut self.what {
-            What::Native => {}
-            What::Cellfs(node) => {
+        match &mut self.backend {
+            BenchBackend::Native => {}
+            BenchBackend::Cellfs(node) => {
                 let setup = node.take().expect("it runs").stop();
                 *node = Some(Box::new(setup.start()));
             }
-            What::Bindfs(from, child) => {
-                end(&root, child.take());
+            BenchBackend::Bindfs(from, child) => {
+                unmount_and_wait(&root, child.take());
                 let new = Command::new("bindfs")
                     .arg("-f")
                     .arg(from)
@@ -326,7 +345,7 @@ impl System {
 }
 
 /// Unmounts and waits for the file system process to exit.
-fn end(root: &Path, child: Option<Child>) {
+fn unmount_and_wait(root: &Path, child: Option<Child>) {
     let Some(mut child) = child else { return };
     let _ = rustix::mount::unmount(root, UnmountFlags::DETACH);
     let since = Instant::now();
@@ -338,10 +357,10 @@ fn end(root: &Path, child: Option<Child>) {
     }
 }
 
-impl Drop for System {
+impl Drop for BenchFileSystem {
     fn drop(&mut self) {
-        if let What::Bindfs(_, child) = &mut self.what {
-            end(&self.root, child.take());
+        if let BenchBackend::Bindfs(_, child) = &mut self.backend {
+            unmount_and_wait(&self.root, child.take());
         }
     }
 }

@@ -13,26 +13,26 @@ use std::sync::Arc;
 
 use cellfs::base::id::{BranchId, NodeId, Oid};
 use cellfs::base::stamp::{Dot, Hlc, Stamp};
-use cellfs::merge::ahead::Ahead;
-use cellfs::merge::join::{Head, join};
+use cellfs::merge::git_import::{PushedCommit, import_commit};
+use cellfs::merge::join::{MergeHead, join};
 use cellfs::merge::project::project;
-use cellfs::merge::stock::{Stock, meant};
-use cellfs::record::cache::Cache;
+use cellfs::merge::unrecorded::UnrecordedCommits;
+use cellfs::record::cache::TrieCache;
 use cellfs::record::change::apply;
-use cellfs::record::commit::{self, NewCommit, join_seen};
-use cellfs::record::draft::Dots;
+use cellfs::record::commit::{self, NewRecordCommit, join_seen};
+use cellfs::record::draft::DotResolver;
 use cellfs::record::git_tree;
-use cellfs::record::state::State;
-use cellfs::record::{Result, Source};
-use cellfs::store::objects::{Memory, Object, ObjectError, ObjectKind, Objects};
+use cellfs::record::state::RecordState;
+use cellfs::record::{RecordResult, RecordStore};
+use cellfs::store::objects::{GitObject, MemoryStore, ObjectError, ObjectKind, ObjectStore};
 
-use crate::harness::{Lab, rounds};
+use crate::harness::{TestCluster, rounds};
 
 /// Read-only access to the objects of a repository.
-struct Repository(gix::ThreadSafeRepository);
+struct ReadOnlyRepo(gix::ThreadSafeRepository);
 
-impl Objects for Repository {
-    fn find(&self, id: &Oid) -> std::result::Result<Option<Object>, ObjectError> {
+impl ObjectStore for ReadOnlyRepo {
+    fn find(&self, id: &Oid) -> std::result::Result<Option<GitObject>, ObjectError> {
         let repo = self.0.to_thread_local();
         let Ok(Some(o)) = repo.try_find_object(*id) else {
             return Ok(None);
@@ -44,7 +44,7 @@ impl Objects for Repository {
             gix::object::Kind::Tag => ObjectKind::Tag,
         };
         let data = Arc::new(o.detach().data);
-        Ok(Some(Object { kind, data }))
+        Ok(Some(GitObject { kind, data }))
     }
 
     fn put(&self, _: ObjectKind, _: Vec<u8>) -> std::result::Result<Oid, ObjectError> {
@@ -54,10 +54,10 @@ impl Objects for Repository {
 
 /// The record commits of a merge, by dot.
 #[derive(Default)]
-struct Known(BTreeMap<Dot, Oid>);
+struct OracleDots(BTreeMap<Dot, Oid>);
 
-impl Dots for Known {
-    fn record_commit(&self, dot: Dot) -> Result<Option<Oid>> {
+impl DotResolver for OracleDots {
+    fn record_commit(&self, dot: Dot) -> RecordResult<Option<Oid>> {
         Ok(self.0.get(&dot).copied())
     }
 }
@@ -78,35 +78,35 @@ fn oid(hex: &str) -> Oid {
     Oid::from_hex(hex.as_bytes()).expect("an id")
 }
 
-struct Merger {
-    objs: Memory,
-    cache: Cache,
-    known: Known,
+struct OracleMerger {
+    objs: MemoryStore,
+    cache: TrieCache,
+    known: OracleDots,
     /// The number of commits created so far.
-    made: u64,
+    commit_count: u64,
 }
 
-impl Merger {
-    fn new(objects: &Arc<Repository>) -> Self {
+impl OracleMerger {
+    fn new(objects: &Arc<ReadOnlyRepo>) -> Self {
         Self {
-            objs: Memory::over(objects.clone()),
-            cache: Cache::default(),
-            known: Known::default(),
-            made: 0,
+            objs: MemoryStore::over(objects.clone()),
+            cache: TrieCache::default(),
+            known: OracleDots::default(),
+            commit_count: 0,
         }
     }
 
-    fn src(&self) -> Source<'_> {
-        Source::new(&self.objs, &self.cache)
+    fn src(&self) -> RecordStore<'_> {
+        RecordStore::new(&self.objs, &self.cache)
     }
 
     /// Imports `tree` as a git commit on top of the heads `on`. Returns the new head.
-    fn commit(&mut self, on: &[Head], tree: Oid) -> Head {
-        self.made += 1;
-        let branch = self.made;
+    fn commit(&mut self, on: &[MergeHead], tree: Oid) -> MergeHead {
+        self.commit_count += 1;
+        let branch = self.commit_count;
         let src = self.src();
         let base = match on {
-            [] => State::empty(src).expect("memory"),
+            [] => RecordState::empty(src).expect("memory"),
             _ => join(src, &self.known, on).expect("joins"),
         };
         let stamp = Stamp {
@@ -114,26 +114,26 @@ impl Merger {
             branch: BranchId(branch),
             seq: 1,
         };
-        let stock = Stock {
+        let pushed = PushedCommit {
             base: &base,
             base_tree: project(src, None, &base).expect("projects"),
             commit: tree,
             tree,
-            now: &base,
-            ahead: &Ahead::default(),
+            current: &base,
+            unrecorded: &UnrecordedCommits::default(),
         };
-        let meant = meant(src, stock).expect("reads");
-        let state = apply(src, &self.known, &base, stamp, &meant.changes).expect("applies");
+        let imported = import_commit(src, pushed).expect("reads");
+        let state = apply(src, &self.known, &base, stamp, &imported.changes).expect("applies");
         let own = [(stamp.branch, stamp.seq)];
         let before = on.iter().map(|h| h.seen.as_slice());
-        let new = NewCommit {
-            head: commit::Head {
+        let new = NewRecordCommit {
+            head: commit::RecordHeader {
                 stamp,
                 node: NodeId([0; 32]),
                 content: None,
-                births: 0,
+                files_created: 0,
                 seen: join_seen(before.chain([&own[..]])),
-                carried: Vec::new(),
+                unrecorded: Vec::new(),
                 frontier: 0,
             },
             state,
@@ -142,12 +142,12 @@ impl Merger {
         };
         let id = commit::encode(&self.objs, new).expect("encodes");
         self.known.0.insert(stamp.dot(), id);
-        Head::from(&commit::decode(&self.objs, &id).expect("decodes"))
+        MergeHead::from(&commit::decode(&self.objs, &id).expect("decodes"))
     }
 }
 
 /// Returns the paths that differ between two trees, with the entries of both sides.
-fn differences(objs: &dyn Objects, a: Oid, b: Oid) -> Vec<String> {
+fn differences(objs: &dyn ObjectStore, a: Oid, b: Oid) -> Vec<String> {
     let mut out = Vec::new();
     let mut todo = vec![(String::new(), Some(a), Some(b))];
     while let Some((path, a, b)) = todo.pop() {
@@ -182,38 +182,38 @@ fn differences(objs: &dyn Objects, a: Oid, b: Oid) -> Vec<String> {
 
 /// The results of the compared merges.
 #[derive(Debug, Default)]
-struct Tally {
+struct MergeTally {
     /// Clean git merges that match the cellfs result.
     equal: usize,
     /// Merges skipped because git reports a conflict.
-    asked: usize,
+    conflicted: usize,
     /// Matching merges with several merge bases.
-    equal_of_several: usize,
+    equal_multi_base: usize,
     /// Clean git merges that differ from the cellfs result.
     differ: Vec<String>,
     /// Differing merges with several merge bases. Two causes are expected. If the bases conflict,
     /// git uses a virtual base with conflict markers, while cellfs uses no base and keeps both
     /// sides. Also, the test imports only the bases and a common ancestor, so a change reverted
     /// between those commits and redone on one side looks reverted on the opposite side.
-    differ_of_several: Vec<String>,
+    differ_multi_base: Vec<String>,
 }
 
-fn compare(repo: &Path, merges: &[[String; 3]]) -> Tally {
+fn compare(repo: &Path, merges: &[[String; 3]]) -> MergeTally {
     let open = gix::open::Options::isolated();
-    let objects = Arc::new(Repository(
+    let objects = Arc::new(ReadOnlyRepo(
         gix::ThreadSafeRepository::open_opts(repo, open).expect("a repository"),
     ));
-    let mut tally = Tally::default();
+    let mut tally = MergeTally::default();
     for [merge, one, two] in merges {
         let (bases, _) = git(repo, &["merge-base", "--all", one, two]);
         let bases: Vec<&str> = bases.lines().collect();
         let (theirs, clean) = git(repo, &["merge-tree", "--write-tree", one, two]);
         if !clean {
-            tally.asked += 1;
+            tally.conflicted += 1;
             continue;
         }
         let tree = |c: &str| oid(&git(repo, &["rev-parse", &format!("{c}^{{tree}}")]).0);
-        let mut merger = Merger::new(&objects);
+        let mut merger = OracleMerger::new(&objects);
         let several = bases.len() > 1;
         let mut below = Vec::new();
         if several {
@@ -221,7 +221,7 @@ fn compare(repo: &Path, merges: &[[String; 3]]) -> Tally {
             let (root, found) = git(repo, &args);
             below.extend(found.then(|| merger.commit(&[], tree(&root))));
         }
-        let bases: Vec<Head> = bases
+        let bases: Vec<MergeHead> = bases
             .iter()
             .map(|b| merger.commit(&below, tree(b)))
             .collect();
@@ -232,12 +232,12 @@ fn compare(repo: &Path, merges: &[[String; 3]]) -> Tally {
         let theirs = oid(theirs.lines().next().expect("a tree"));
         if ours == theirs {
             tally.equal += usize::from(!several);
-            tally.equal_of_several += usize::from(several);
+            tally.equal_multi_base += usize::from(several);
             continue;
         }
         let all = differences(&merger.objs, ours, theirs).join("\n  ");
         let list = match several {
-            true => &mut tally.differ_of_several,
+            true => &mut tally.differ_multi_base,
             false => &mut tally.differ,
         };
         list.push(format!("{merge} of {one} and {two}:\n  {all}"));
@@ -263,7 +263,7 @@ fn last_merges(repo: &Path, count: usize) -> Vec<[String; 3]> {
 }
 
 #[test]
-fn clean_merges_are_those_of_git() {
+fn clean_merges_match_git() {
     if let Some(repo) = std::env::var_os("CELLFS_TEST_ORACLE") {
         let count = rounds("CELLFS_TEST_ORACLE_MERGES", 500);
         let merges = last_merges(&PathBuf::from(&repo), count);
@@ -272,9 +272,9 @@ fn clean_merges_are_those_of_git() {
         assert!(tally.equal > 0 && tally.differ.is_empty(), "see above");
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let repo = lab.path("repo");
-    let merges = made_up(&repo, 40);
+    let merges = generate_merges(&repo, 40);
     let changes_mode = |[_, one, two]: &[String; 3]| {
         git(&repo, &["diff", "--summary", one, two])
             .0
@@ -283,18 +283,18 @@ fn clean_merges_are_those_of_git() {
     assert!(merges.iter().any(changes_mode));
     let tally = compare(&repo, &merges);
     assert!(
-        tally.differ.is_empty() && tally.differ_of_several.is_empty(),
+        tally.differ.is_empty() && tally.differ_multi_base.is_empty(),
         "{tally:#?}"
     );
     assert!(
-        tally.equal >= 20 && tally.equal_of_several >= 15,
+        tally.equal >= 20 && tally.equal_multi_base >= 15,
         "{tally:?}"
     );
 }
 
 /// Generates merges of branches that edit, add, remove and rename files, and criss-cross merges of
 /// the same branches.
-fn made_up(repo: &Path, count: u64) -> Vec<[String; 3]> {
+fn generate_merges(repo: &Path, count: u64) -> Vec<[String; 3]> {
     std::fs::create_dir_all(repo).expect("a directory");
     assert!(git(repo, &["init", "-q"]).1);
     let mut seed = 7_u64;

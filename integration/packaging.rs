@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use cellfs::config::{KEYS, Source};
+use cellfs::config::{ConfigLayer, KEYS};
 
 fn packaging(name: &str) -> String {
     let path = Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -36,17 +36,17 @@ fn the_sample_configuration_has_every_key_and_is_valid() {
     assert_eq!(named, known);
     let f = tempfile::NamedTempFile::new().expect("a file");
     fs::write(f.path(), keys.join("\n")).expect("written");
-    let source = Source::read(f.path()).expect("all keys together are valid");
+    let source = ConfigLayer::read(f.path()).expect("all keys together are valid");
     source.options(None).expect("and so are their values");
     fs::write(f.path(), &sample).expect("written");
     assert_eq!(
-        Source::read(f.path()).expect("as delivered"),
-        Source::default()
+        ConfigLayer::read(f.path()).expect("as delivered"),
+        ConfigLayer::default()
     );
 }
 
 #[test]
-fn systemd_has_nothing_to_say_against_the_unit() {
+fn unit_passes_systemd_verify() {
     let unit = packaging("cellfs.service");
     let here = unit.replace("/usr/local/bin/cellfs", env!("CARGO_BIN_EXE_cellfs"));
     assert_ne!(unit, here);

@@ -14,8 +14,8 @@ use std::process::Command;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use check::{Promises, Recoveries, judge};
-use disk::{Disk, Image, Variant};
+use check::{RecoveryCache, WorkloadLog, find_violations};
+use disk::{CrashImage, CrashVariant, DiskModel};
 use trace::{Call, Step, Trace};
 
 const ENV_BASE: &str = "CELLFS_POWER_BASE";
@@ -37,7 +37,7 @@ fn program() {
         std::process::exit(0);
     }
     for n in 0..workload::PHASES.len() {
-        let done = again()
+        let done = workload_command()
             .env(ENV_PHASE, n.to_string())
             .status()
             .expect("runs");
@@ -45,7 +45,7 @@ fn program() {
     }
 }
 
-fn again() -> Command {
+fn workload_command() -> Command {
     let mut c = Command::new(std::env::current_exe().expect("a test program"));
     c.args([
         "--exact",
@@ -73,7 +73,7 @@ fn record() -> (tempfile::TempDir, PathBuf, Trace) {
 
 fn record_in(base: &Path) -> Trace {
     std::fs::create_dir(base.join("states")).expect("made");
-    let program = again();
+    let program = workload_command();
     let done = Command::new("strace")
         .args(["-f", "-y", "-xx", "--seccomp-bpf", "-s", "16777216", "-e"])
         .arg(format!("trace={}", trace::CALLS))
@@ -93,15 +93,15 @@ fn record_in(base: &Path) -> Trace {
     trace::read(&base.join("trace"))
 }
 
-struct Job {
+struct ImageCheck {
     at: usize,
-    variant: Variant,
-    image: Image,
-    promises: std::sync::Arc<Promises>,
+    variant: CrashVariant,
+    image: CrashImage,
+    promises: std::sync::Arc<WorkloadLog>,
 }
 
 #[derive(Default)]
-struct Found {
+struct ReplayFindings {
     prefixes: usize,
     disks: usize,
     recoveries: usize,
@@ -116,13 +116,13 @@ struct Found {
 fn replay(
     base: &Path,
     t: &Trace,
-    struck: &dyn Fn(&Call) -> bool,
+    omit: &dyn Fn(&Call) -> bool,
     every: usize,
     control: bool,
-) -> (Found, Disk) {
-    let mut disk = Disk::new(base);
-    let mut promises = std::sync::Arc::new(Promises::default());
-    let recoveries = Recoveries::default();
+) -> (ReplayFindings, DiskModel) {
+    let mut disk = DiskModel::new(base);
+    let mut promises = std::sync::Arc::new(WorkloadLog::default());
+    let recoveries = RecoveryCache::default();
     let (disks, wrong) = (AtomicUsize::new(0), Mutex::new(BTreeMap::new()));
     let mut prefixes = 0;
     let stride = crate::harness::rounds("CELLFS_TEST_POWER_STRIDE", 7).max(1);
@@ -145,7 +145,7 @@ fn replay(
         });
         paths.any(|p| is(&p))
     };
-    let (send, receive) = std::sync::mpsc::sync_channel::<Job>(8);
+    let (send, receive) = std::sync::mpsc::sync_channel::<ImageCheck>(8);
     let receive = Mutex::new(receive);
     std::thread::scope(|s| {
         for _ in 0..2 {
@@ -156,7 +156,7 @@ fn replay(
                     let cell = recoveries.of(&job.image);
                     let got = cell.get().expect("recovered");
                     disks.fetch_add(1, Ordering::Relaxed);
-                    let mut found = judge(&job.promises, job.variant, got);
+                    let mut found = find_violations(&job.promises, job.variant, got);
                     for f in &mut found {
                         *f = format!("{:?}: {f}", job.variant);
                     }
@@ -172,24 +172,24 @@ fn replay(
         for step in &t.steps {
             let (Step::Began(n) | Step::Ended(n)) = *step;
             let c = &t.calls[n];
-            if struck(c) {
+            if omit(c) {
                 continue;
             }
             if *step == Step::Began(n) {
                 disk.began(n, c);
                 continue;
             }
-            let mut look = false;
+            let mut should_check = false;
             if c.name == "write" && c.args[0].path.as_deref() == Some(events.as_path()) {
                 let p = std::sync::Arc::make_mut(&mut promises);
                 for line in String::from_utf8_lossy(&c.args[1].bytes).lines() {
-                    p.line(line, &base.join("states"));
-                    look |= line.starts_with('A');
+                    p.apply_line(line, &base.join("states"));
+                    should_check |= line.starts_with('A');
                 }
             } else if ours(c) && disk.ended(n, c) {
-                look = true;
+                should_check = true;
             }
-            if !look {
+            if !should_check {
                 continue;
             }
             changes += 1;
@@ -201,23 +201,23 @@ fn replay(
             }
             prefixes += 1;
             let others = [
-                Variant::LeastZeros,
-                Variant::Names,
-                Variant::NamesZeros,
-                Variant::Some(n as u64),
-                Variant::All,
+                CrashVariant::LeastZeros,
+                CrashVariant::Names,
+                CrashVariant::NamesZeros,
+                CrashVariant::Some(n as u64),
+                CrashVariant::All,
             ];
             let more = !control && (changes % every == 0 || is_sync(c, "/overlay"));
-            let others: &[Variant] = match (more, all_variants) {
+            let others: &[CrashVariant] = match (more, all_variants) {
                 (false, _) => &[],
                 (true, true) => &others,
                 (true, false) => std::slice::from_ref(&others[changes % others.len()]),
             };
-            let least = (control || changes % stride == 0).then_some(Variant::Least);
+            let least = (control || changes % stride == 0).then_some(CrashVariant::Least);
             for variant in least.into_iter().chain(others.iter().copied()) {
                 let image = disk.image(variant);
                 let promises = promises.clone();
-                send.send(Job {
+                send.send(ImageCheck {
                     at: n,
                     variant,
                     image,
@@ -228,7 +228,7 @@ fn replay(
         }
         drop(send);
     });
-    let found = Found {
+    let found = ReplayFindings {
         prefixes,
         disks: disks.into_inner(),
         recoveries: recoveries.count(),
@@ -246,7 +246,7 @@ fn replay(
 }
 
 /// Asserts that the model's final state equals the real disk.
-fn compare(base: &Path, disk: &Disk) {
+fn compare(base: &Path, disk: &DiskModel) {
     let model = disk.now();
     let mut real = BTreeMap::new();
     let mut queue = vec![base.join("volumes")];
@@ -283,7 +283,7 @@ fn compare(base: &Path, disk: &Disk) {
     }
 }
 
-fn describe(t: &Trace, found: &Found) -> String {
+fn describe(t: &Trace, found: &ReplayFindings) -> String {
     let mut out = String::new();
     for (at, wrong) in found.wrong.iter().take(12) {
         let c = &t.calls[*at];

@@ -8,7 +8,7 @@
 //! healed, and all that was promised must hold (`sim/check.rs`).
 //!
 //! A failure prints the line that replays it. A bug that was found is mended in the product,
-//! and its seed joins [`FOUND`].
+//! and its seed joins [`REGRESSION_SEEDS`].
 //!
 //! `docs/dev/testing.md` lists the variables that set sizes and seeds.
 
@@ -20,19 +20,19 @@ use std::time::Instant;
 mod author;
 mod check;
 mod disk;
-mod fate;
+mod faults;
 mod liar;
 mod net;
 mod node;
 mod plan;
 mod world;
 
-use plan::Plan;
-use world::{Report, World};
+use plan::SimPlan;
+use world::{SimReport, SimWorld};
 
 const FIXED: u64 = 24;
 /// Seeds that once failed, with the cause.
-const FOUND: &[(u64, &str)] = &[
+const REGRESSION_SEEDS: &[(u64, &str)] = &[
     (
         117_654_968_664_075,
         "a member's lie about its own branch hid its real head from some",
@@ -83,23 +83,23 @@ const FOUND: &[(u64, &str)] = &[
 const THREADS: u64 = 2;
 const FAILURES_MAX: usize = 4;
 
-fn simulate(plan: Plan, watched: Option<usize>) -> Result<Report, String> {
-    let mut w = World::new(plan);
+fn simulate(plan: SimPlan, watched: Option<usize>) -> Result<SimReport, String> {
+    let mut w = SimWorld::new(plan);
     w.watched = watched;
-    let done = catch_unwind(AssertUnwindSafe(|| to_the_end(&mut w)));
+    let done = catch_unwind(AssertUnwindSafe(|| run_to_convergence(&mut w)));
     let done = done.unwrap_or_else(|e| {
         let text = e.downcast_ref::<String>().cloned();
         let text = text.or_else(|| e.downcast_ref::<&str>().map(|s| (*s).to_owned()));
         Err(format!("a panic: {}", text.unwrap_or_default()))
     });
-    done.map_err(|e| format!("{e}\nat {} ms\n{}", w.now, check::story(&w)))
+    done.map_err(|e| format!("{e}\nat {} ms\n{}", w.now, check::describe_run(&w)))
 }
 
 /// Runs until the nodes converge and stay quiet.
-fn to_the_end(w: &mut World) -> Result<Report, String> {
+fn run_to_convergence(w: &mut SimWorld) -> Result<SimReport, String> {
     let busy = w.plan.busy;
     w.run_until(busy + 200)?;
-    let last = busy + w.plan.settle;
+    let last = busy + w.plan.converge_within;
     loop {
         w.run_until(w.now + 250)?;
         let agreed = check::agree(w);
@@ -110,7 +110,7 @@ fn to_the_end(w: &mut World) -> Result<Report, String> {
             let before = check::commits(w);
             w.run_until(w.now + w.plan.quiet)?;
             if check::agree(w).is_ok() && before == check::commits(w) {
-                check::all(w)?;
+                check::final_invariants(w)?;
                 let mut report = w.report;
                 report.commits = before;
                 report.agreed_after = at - busy;
@@ -124,19 +124,19 @@ fn to_the_end(w: &mut World) -> Result<Report, String> {
     }
 }
 
-fn line(seed: u64) -> String {
+fn replay_command(seed: u64) -> String {
     format!("CELLFS_TEST_SIM_SEED={seed} cargo test --test integration sim::fixed -- --nocapture")
 }
 
-fn set(name: &str) -> Option<u64> {
+fn env_number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
 /// Runs the seeds and sums the reports. Stops after a few failures.
-fn run_all(seeds: std::ops::Range<u64>) -> (u64, Report) {
+fn run_all(seeds: std::ops::Range<u64>) -> (u64, SimReport) {
     let next = AtomicU64::new(seeds.start);
     let failed: Mutex<Vec<String>> = Mutex::default();
-    let sum = Mutex::new((0, Report::default()));
+    let sum = Mutex::new((0, SimReport::default()));
     std::thread::scope(|s| {
         for _ in 0..THREADS {
             s.spawn(|| {
@@ -145,7 +145,7 @@ fn run_all(seeds: std::ops::Range<u64>) -> (u64, Report) {
                     if seed >= seeds.end || failed.lock().expect("alive").len() >= FAILURES_MAX {
                         return;
                     }
-                    match simulate(Plan::of(seed), None) {
+                    match simulate(SimPlan::of(seed), None) {
                         Ok(r) => {
                             let mut sum = sum.lock().expect("alive");
                             sum.0 += 1;
@@ -155,7 +155,7 @@ fn run_all(seeds: std::ops::Range<u64>) -> (u64, Report) {
                             sum.1.agreed_after = sum.1.agreed_after.max(r.agreed_after);
                         }
                         Err(e) => {
-                            let text = format!("{}\n{e}", line(seed));
+                            let text = format!("{}\n{e}", replay_command(seed));
                             failed.lock().expect("alive").push(text);
                         }
                     }
@@ -172,14 +172,14 @@ fn run_all(seeds: std::ops::Range<u64>) -> (u64, Report) {
 
 #[test]
 fn fixed_seeds_keep_all_promises() {
-    if let Some(seed) = set("CELLFS_TEST_SIM_SEED") {
-        let watched = set("CELLFS_TEST_SIM_WATCH").and_then(|m| usize::try_from(m).ok());
-        match simulate(Plan::of(seed), watched) {
+    if let Some(seed) = env_number("CELLFS_TEST_SIM_SEED") {
+        let watched = env_number("CELLFS_TEST_SIM_WATCH").and_then(|m| usize::try_from(m).ok());
+        match simulate(SimPlan::of(seed), watched) {
             Ok(r) => return println!("{r:?}"),
-            Err(e) => panic!("{}\n{e}", line(seed)),
+            Err(e) => panic!("{}\n{e}", replay_command(seed)),
         }
     }
-    let count = set("CELLFS_TEST_SIM_FIXED").unwrap_or(FIXED);
+    let count = env_number("CELLFS_TEST_SIM_FIXED").unwrap_or(FIXED);
     let (runs, r) = run_all(0..count);
     println!("{runs} runs, {} steps, {} commits", r.steps, r.commits);
     assert_eq!(runs, count);
@@ -188,16 +188,21 @@ fn fixed_seeds_keep_all_promises() {
 
 #[test]
 fn seeds_that_once_failed_keep_all_promises() {
-    for (seed, why) in FOUND {
-        let done = simulate(Plan::of(*seed), None);
-        assert!(done.is_ok(), "{}\n{why}\n{:?}", line(*seed), done.err());
+    for (seed, why) in REGRESSION_SEEDS {
+        let done = simulate(SimPlan::of(*seed), None);
+        assert!(
+            done.is_ok(),
+            "{}\n{why}\n{:?}",
+            replay_command(*seed),
+            done.err()
+        );
     }
 }
 
 #[test]
 fn fresh_seeds_keep_all_promises() {
-    let first = set("CELLFS_TEST_SIM_FIRST").unwrap_or(1 << 16);
-    let seeds = set("CELLFS_TEST_SIM_SEEDS").unwrap_or(4);
+    let first = env_number("CELLFS_TEST_SIM_FIRST").unwrap_or(1 << 16);
+    let seeds = env_number("CELLFS_TEST_SIM_SEEDS").unwrap_or(4);
     println!("fresh seeds from {first}");
     let (runs, r) = run_all(first..first + seeds);
     println!(
@@ -208,22 +213,22 @@ fn fresh_seeds_keep_all_promises() {
 }
 
 #[test]
-fn a_seed_tells_the_same_story_twice() {
+fn same_seed_gives_the_same_trace() {
     for seed in [1, 5, 9] {
-        let runs = [(); 2].map(|()| simulate(Plan::of(seed), None).map(|r| (r.trace, r.steps)));
-        assert_eq!(runs[0], runs[1], "{}", line(seed));
+        let runs = [(); 2].map(|()| simulate(SimPlan::of(seed), None).map(|r| (r.trace, r.steps)));
+        assert_eq!(runs[0], runs[1], "{}", replay_command(seed));
     }
 }
 
 #[test]
 fn nodes_that_come_and_go_agree_in_the_end() {
-    let (nodes, busy) = match set("CELLFS_TEST_SIM_NODES") {
+    let (nodes, busy) = match env_number("CELLFS_TEST_SIM_NODES") {
         Some(n) => (n, 600_000),
         None => (30, 60_000),
     };
     let nodes = usize::try_from(nodes).expect("a number of nodes");
     let began = Instant::now();
-    let r = simulate(Plan::large(1, nodes, 200, busy), None).unwrap_or_else(|e| panic!("{e}"));
+    let r = simulate(SimPlan::large(1, nodes, 200, busy), None).unwrap_or_else(|e| panic!("{e}"));
     println!("{nodes} nodes in {:.1?}: {r:?}", began.elapsed());
     assert!(r.crashes > 0, "nothing went wrong");
 }

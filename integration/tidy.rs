@@ -26,7 +26,7 @@ const ROOMS: &[Room] = &[
     room("config", 1, &["base"]),
     room("driver", 1, &[]),
     room("record", 2, &["base", "store::objects", "driver"]),
-    room("doors", 2, &["base", "control"]),
+    room("gateways", 2, &["base", "control"]),
     room("swarm", 2, &["base", "chunk"]),
     room("copies", 2, &["base"]),
     room("merge", 3, &["base", "store::objects", "chunk", "record"]),
@@ -61,7 +61,7 @@ const ROOMS: &[Room] = &[
             "control",
             "config",
             "record",
-            "doors",
+            "gateways",
             "swarm",
             "copies",
             "replicator",
@@ -71,7 +71,7 @@ const ROOMS: &[Room] = &[
             "fuse",
         ],
     ),
-    room("cli", 8, &["base", "control", "config", "doors::git"]),
+    room("cli", 8, &["base", "control", "config", "gateways::git"]),
 ];
 
 /// Longest file, in lines.

@@ -30,5 +30,6 @@ pub mod ref_update;
 pub mod sha256;
 pub mod size;
 pub mod stamp;
+pub mod sync;
 pub mod sys;
 pub mod text_file;

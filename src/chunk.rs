@@ -20,15 +20,15 @@ pub mod store;
 use std::fmt;
 use std::str::FromStr;
 
-use crate::base::id::BadId;
+use crate::base::id::InvalidId;
 
 /// Minimum chunk size, except for the last chunk of a file.
-pub const PIECE_BYTES_MIN: u32 = 64 << 10;
+pub const CHUNK_BYTES_MIN: u32 = 64 << 10;
 /// Target chunk size: beyond this size a boundary becomes more likely. Chunks of random data
 /// average 317 KiB.
-pub const PIECE_BYTES_USUAL: u32 = 256 << 10;
+pub const CHUNK_BYTES_TARGET: u32 = 256 << 10;
 /// Maximum chunk size.
-pub const PIECE_BYTES_MAX: u32 = 1 << 20;
+pub const CHUNK_BYTES_MAX: u32 = 1 << 20;
 /// Maximum size of a chunked file.
 pub const FILE_BYTES_MAX: u64 = 1 << 40;
 
@@ -51,12 +51,12 @@ macro_rules! hash_name {
         }
 
         impl FromStr for $name {
-            type Err = BadId;
+            type Err = InvalidId;
 
-            fn from_str(s: &str) -> Result<Self, BadId> {
+            fn from_str(s: &str) -> Result<Self, InvalidId> {
                 let bytes = data_encoding::HEXLOWER.decode(s.as_bytes());
                 let bytes = bytes.ok().and_then(|b| <[u8; 32]>::try_from(b).ok());
-                bytes.map(Self).ok_or_else(|| BadId($what, s.to_owned()))
+                bytes.map(Self).ok_or_else(|| InvalidId($what, s.to_owned()))
             }
         }
     };
@@ -83,7 +83,7 @@ impl ChunkId {
 
 /// The id and length of a chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct Piece {
+pub struct ChunkRef {
     /// Hash of the chunk content.
     pub id: ChunkId,
     /// Length in bytes. Never 0.
@@ -92,11 +92,11 @@ pub struct Piece {
 
 /// The result of chunking and hashing a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Survey {
+pub struct ChunkedFile {
     /// File size in bytes, equal to the sum of the chunk lengths.
     pub len: u64,
     /// Hash of the whole file.
     pub sha256: Sha256,
     /// The chunks in file order.
-    pub pieces: Vec<Piece>,
+    pub chunks: Vec<ChunkRef>,
 }

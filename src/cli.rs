@@ -6,19 +6,19 @@
 //! to standard error.
 
 mod args;
-mod beside;
+mod atomic_file;
 mod folder;
 mod follow;
-mod helper;
+mod history;
 mod hook;
 mod import;
 mod keep;
 mod logging;
 mod membership;
+mod mount_helper;
 mod mount_point;
 mod objects;
 mod output;
-mod past;
 mod paths;
 mod screen;
 mod show;
@@ -32,46 +32,46 @@ use std::process::{Command, ExitCode};
 use clap::Parser;
 
 use crate::base::{duration, pasted};
-use crate::config::Options;
-use crate::control::client::Client;
-use crate::control::failure::{Answer, Code, Failure};
-use crate::control::readiness::Readiness;
-use crate::control::wire::Invite;
-use args::{Args, Verb};
-use output::Out;
+use crate::config::NodeOptions;
+use crate::control::client::ControlClient;
+use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
+use crate::control::readiness::ReadinessReporter;
+use crate::control::wire::InviteRequest;
+use args::{CliArgs, CliCommand};
+use output::CommandOutput;
 
 /// Runs a node with validated options.
 ///
 /// Blocks until the node has shut down, after SIGTERM, SIGINT or a request. Calls
 /// [`ReadinessReporter::ready`] once the folder responds. The caller reports earlier errors to the
 /// starter.
-pub trait Daemon: Sync {
+pub trait NodeRunner: Sync {
     /// Runs the node.
     ///
     /// # Errors
     /// Fails if the node cannot start or stops abnormally.
-    fn run(&self, options: Options, readiness: Readiness) -> Answer<()>;
+    fn run(&self, options: NodeOptions, readiness: ReadinessReporter) -> CommandResult<()>;
 }
 
-impl<F: Fn(Options, Readiness) -> Answer<()> + Sync> Daemon for F {
-    fn run(&self, options: Options, readiness: Readiness) -> Answer<()> {
+impl<F: Fn(NodeOptions, ReadinessReporter) -> CommandResult<()> + Sync> NodeRunner for F {
+    fn run(&self, options: NodeOptions, readiness: ReadinessReporter) -> CommandResult<()> {
         self(options, readiness)
     }
 }
 
 /// Builds the command that starts a background node with the given arguments.
-pub type Respawn<'a> = &'a dyn Fn(&[OsString]) -> std::io::Result<Command>;
+pub type RespawnFn<'a> = &'a dyn Fn(&[OsString]) -> std::io::Result<Command>;
 
 /// The process-level inputs available to commands.
 #[derive(Clone, Copy)]
-struct Process<'a> {
+struct ProcessContext<'a> {
     args: &'a [OsString],
-    daemon: &'a dyn Daemon,
-    respawn: Respawn<'a>,
+    daemon: &'a dyn NodeRunner,
+    respawn: RespawnFn<'a>,
 }
 
 /// Runs the command line, whose first word is the program's name.
-pub fn main(args: impl IntoIterator<Item = OsString>, daemon: &dyn Daemon) -> ExitCode {
+pub fn main(args: impl IntoIterator<Item = OsString>, daemon: &dyn NodeRunner) -> ExitCode {
     let code = main_with(args, daemon, &|args| {
         let mut command = Command::new(std::env::current_exe()?);
         command.args(args);
@@ -83,55 +83,55 @@ pub fn main(args: impl IntoIterator<Item = OsString>, daemon: &dyn Daemon) -> Ex
 /// Like [`main`], with a custom way to spawn a background node.
 pub fn main_with(
     args: impl IntoIterator<Item = OsString>,
-    daemon: &dyn Daemon,
-    respawn: Respawn<'_>,
-) -> Code {
+    daemon: &dyn NodeRunner,
+    respawn: RespawnFn<'_>,
+) -> CommandExitCode {
     let mut words: Vec<OsString> = args.into_iter().collect();
-    if helper::is_called(&words) {
-        words = match helper::words(&words) {
+    if mount_helper::is_mount_helper(&words) {
+        words = match mount_helper::translate_args(&words) {
             Ok(Some(words)) => words,
-            Ok(None) => return Code::Ok,
+            Ok(None) => return CommandExitCode::Ok,
             Err(failure) => {
                 let failure = membership::redact(failure);
-                complain(&failure);
+                print_error(&failure);
                 return failure.code;
             }
         };
     }
-    let parsed = match Args::try_parse_from(&words) {
+    let parsed = match CliArgs::try_parse_from(&words) {
         Ok(parsed) => parsed,
-        Err(e) => return explain(&e),
+        Err(e) => return print_clap_message(&e),
     };
-    let process = Process {
+    let process = ProcessContext {
         args: words.get(1..).unwrap_or_default(),
         daemon,
         respawn,
     };
-    match caught(|| run(parsed, process)) {
-        Ok(()) => Code::Ok,
+    match catch_panic(|| run(parsed, process)) {
+        Ok(()) => CommandExitCode::Ok,
         Err(failure) => {
-            complain(&failure);
+            print_error(&failure);
             failure.code
         }
     }
 }
 
 /// Converts a panic into an error with the exit code for bugs.
-fn caught(run: impl FnOnce() -> Answer<()>) -> Answer<()> {
+fn catch_panic(run: impl FnOnce() -> CommandResult<()>) -> CommandResult<()> {
     std::panic::catch_unwind(std::panic::AssertUnwindSafe(run)).unwrap_or_else(|panic| {
         let said = panic
             .downcast_ref::<String>()
             .map(String::as_str)
             .or_else(|| panic.downcast_ref::<&str>().copied())
             .unwrap_or("no message");
-        Err(Failure::bug(format!("a bug in cellfs: {said}"))
+        Err(CommandError::bug(format!("a bug in cellfs: {said}"))
             .hint("please report it, with the log or the output above"))
     })
 }
 
 /// Prints an error and the hint to standard error. A broken pipe prints nothing.
-fn complain(failure: &Failure) {
-    if failure.code == Code::BrokenPipe {
+fn print_error(failure: &CommandError) {
+    if failure.code == CommandExitCode::BrokenPipe {
         return;
     }
     let mut err = std::io::stderr().lock();
@@ -142,7 +142,7 @@ fn complain(failure: &Failure) {
 }
 
 /// Prints help and version to standard output, and usage errors to standard error.
-fn explain(e: &clap::Error) -> Code {
+fn print_clap_message(e: &clap::Error) -> CommandExitCode {
     let text = e.render().to_string();
     if e.use_stderr() {
         // A ticket that was pasted with a space arrives as an unexpected argument.
@@ -156,70 +156,72 @@ fn explain(e: &clap::Error) -> Code {
             .strip_prefix("error: ")
             .map_or_else(|| text.clone(), |t| format!("Error: {t}"));
         let _ = write!(std::io::stderr(), "{text}");
-        Code::Usage
+        CommandExitCode::Usage
     } else {
         let _ = write!(std::io::stdout(), "{text}");
-        Code::Ok
+        CommandExitCode::Ok
     }
 }
 
-fn run(args: Args, process: Process<'_>) -> Answer<()> {
+fn run(args: CliArgs, process: ProcessContext<'_>) -> CommandResult<()> {
     match args.verb {
-        Verb::Mount(a) => {
+        CliCommand::Mount(a) => {
             start::start(&a.node, Some(a.dir), &a.options, process).map_err(membership::redact)
         }
-        Verb::Serve(a) => start::start(&a.node, None, &[], process).map_err(membership::redact),
-        Verb::Umount(a) => folder::umount(&a),
-        Verb::Status(a) if a.follow => follow::follow(&a.show.state.dir()),
-        Verb::Status(a) => show::status(&a.show.state.dir(), a.show.json),
-        Verb::Members(a) => show::members(&a.state.dir(), a.json),
-        Verb::Log(a) => past::log(&a),
-        Verb::Diff(a) => past::diff(&a),
-        Verb::Restore(a) => past::restore(&a),
-        Verb::Conflicts(a) => past::conflicts(&a),
-        Verb::Resolve(a) => past::resolve(&a),
-        Verb::Merges(a) => past::merges(&a),
-        Verb::Add(a) => objects::add(&a),
-        Verb::Get(a) => objects::get(&a),
-        Verb::Object(args::objects::Object::Stat(a)) => objects::stat(&a),
-        Verb::Import(a) => import::import(&a),
-        Verb::Where(a) => keep::whereabouts(&a),
-        Verb::Why(a) => keep::why(&a),
-        Verb::Pin(a) => keep::pin(&a),
-        Verb::Unpin(a) => keep::unpin(&a),
-        Verb::Drop(a) => keep::drop(&a),
-        Verb::Tags(a) => keep::tags(&a),
-        Verb::Volume(command) => volumes::run(command),
-        Verb::Gc(a) => show::gc(&a.state.dir(), a.json),
-        Verb::Scrub(a) => show::scrub(&a.state.dir(), a.json),
-        Verb::Restart(a) => show::restart(&a.state.dir(), a.json),
-        Verb::Version(a) => show::version(a.json),
-        Verb::Invite(a) => {
+        CliCommand::Serve(a) => {
+            start::start(&a.node, None, &[], process).map_err(membership::redact)
+        }
+        CliCommand::Umount(a) => folder::umount(&a),
+        CliCommand::Status(a) if a.follow => follow::follow(&a.show.state.dir()),
+        CliCommand::Status(a) => show::status(&a.show.state.dir(), a.show.json),
+        CliCommand::Members(a) => show::members(&a.state.dir(), a.json),
+        CliCommand::Log(a) => history::log(&a),
+        CliCommand::Diff(a) => history::diff(&a),
+        CliCommand::Restore(a) => history::restore(&a),
+        CliCommand::Conflicts(a) => history::conflicts(&a),
+        CliCommand::Resolve(a) => history::resolve(&a),
+        CliCommand::Merges(a) => history::merges(&a),
+        CliCommand::Add(a) => objects::add(&a),
+        CliCommand::Get(a) => objects::get(&a),
+        CliCommand::Object(args::objects::ObjectCommand::Stat(a)) => objects::stat(&a),
+        CliCommand::Import(a) => import::import(&a),
+        CliCommand::Where(a) => keep::whereabouts(&a),
+        CliCommand::Why(a) => keep::why(&a),
+        CliCommand::Pin(a) => keep::pin(&a),
+        CliCommand::Unpin(a) => keep::unpin(&a),
+        CliCommand::Drop(a) => keep::drop(&a),
+        CliCommand::Tags(a) => keep::tags(&a),
+        CliCommand::Volume(command) => volumes::run(command),
+        CliCommand::Gc(a) => show::gc(&a.state.dir(), a.json),
+        CliCommand::Scrub(a) => show::scrub(&a.state.dir(), a.json),
+        CliCommand::Restart(a) => show::restart(&a.state.dir(), a.json),
+        CliCommand::Version(a) => show::version(a.json),
+        CliCommand::Invite(a) => {
             let expires_s = duration::parse(&a.expires).map_err(|why| {
-                Failure::usage(format!("--expires {}: {why}", a.expires))
+                CommandError::usage(format!("--expires {}: {why}", a.expires))
                     .hint("for example: --expires 30m, --expires 24h, --expires 7d")
             })?;
-            let what = Invite {
+            let request = InviteRequest {
                 uses: a.uses,
                 expires_s,
                 only_token: a.token,
             };
-            let text = Client::connect(&a.state.dir())?.invite(what)?;
-            Out::new().line(text)
+            let text = ControlClient::connect(&a.state.dir())?.invite(request)?;
+            CommandOutput::new().line(text)
         }
-        Verb::Url(a) => {
-            let url = Client::connect(&a.state.dir())?.url(a.what()?)?;
-            Out::new().line(url)
+        CliCommand::Url(a) => {
+            let url = ControlClient::connect(&a.state.dir())?.url(a.to_request()?)?;
+            CommandOutput::new().line(url)
         }
-        Verb::Admit(a) => {
-            let member = Client::connect(&a.state.dir())?.admit(a.code)?;
-            Out::new().line(format_args!("admitted {} ({})", member.node, member.name))
+        CliCommand::Admit(a) => {
+            let member = ControlClient::connect(&a.state.dir())?.admit(a.code)?;
+            CommandOutput::new().line(format_args!("admitted {} ({})", member.node, member.name))
         }
-        Verb::Forget(a) => {
-            let member = Client::connect(&a.state.dir())?.forget(a.node)?;
-            Out::new().line(format_args!("forgot {} ({})", member.node, member.name))
+        CliCommand::Forget(a) => {
+            let member = ControlClient::connect(&a.state.dir())?.forget(a.node)?;
+            CommandOutput::new().line(format_args!("forgot {} ({})", member.node, member.name))
         }
-        Verb::Leave(a) => membership::leave(&a.state.dir(), a.force),
-        Verb::Hook(a) => hook::run(&a),
+        CliCommand::Leave(a) => membership::leave(&a.state.dir(), a.force),
+        CliCommand::Hook(a) => hook::run(&a),
     }
 }

@@ -48,7 +48,7 @@ pub enum LogFormat {
 /// Selects the large files retained locally. The remaining files are fetched on demand.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Keep {
+pub enum KeepPolicy {
     /// Every file.
     #[default]
     All,
@@ -58,7 +58,7 @@ pub enum Keep {
     Tagged,
 }
 
-impl std::fmt::Display for Keep {
+impl std::fmt::Display for KeepPolicy {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
             Self::All => "all",
@@ -80,7 +80,7 @@ pub struct TlsFiles {
 /// The settings from a single source: flags, environment or file. Unset values are `None`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
-pub struct Source {
+pub struct ConfigLayer {
     /// Nodes or tickets to join through.
     pub join: Option<OneOrMany>,
     /// How long a new node waits for a member to answer.
@@ -106,7 +106,7 @@ pub struct Source {
     /// Options of the mount, as `mount -o` spells them.
     pub options: Option<OneOrMany>,
     /// The retention policy for large files.
-    pub keep: Option<Keep>,
+    pub keep: Option<KeepPolicy>,
     /// The size limit of the large-file cache.
     pub cache_size: Option<String>,
     /// Number of peers required to retain a file before a local drop.
@@ -138,7 +138,7 @@ impl From<OneOrMany> for Vec<String> {
 
 /// The validated options of a node. Paths are absolute, and TLS files come in pairs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Options {
+pub struct NodeOptions {
     /// The folder to mount; none for `serve`.
     pub dir: Option<PathBuf>,
     /// Nodes (`host[:port]`) or tickets to join through, in order.
@@ -164,7 +164,7 @@ pub struct Options {
     /// Options of the mount.
     pub mount: MountOptions,
     /// The retention policy for large files.
-    pub keep: Keep,
+    pub keep: KeepPolicy,
     /// The size limit of the large-file cache. With `None`, only free disk space limits the cache.
     pub cache_bytes: Option<u64>,
     /// Number of promises from peers required before dropping a local copy.
@@ -256,7 +256,7 @@ impl ConfigError {
     }
 }
 
-impl Source {
+impl ConfigLayer {
     /// Reads a configuration file.
     ///
     /// # Errors
@@ -293,7 +293,7 @@ impl Source {
     ///
     /// # Errors
     /// Fails if a value is invalid.
-    pub fn options(self, dir: Option<PathBuf>) -> Result<Options, ConfigError> {
+    pub fn options(self, dir: Option<PathBuf>) -> Result<NodeOptions, ConfigError> {
         let volume = self.volume.unwrap_or_else(|| VOLUME.to_owned());
         let tls = match (self.tls_cert, self.tls_key) {
             (Some(cert), Some(key)) => Some(TlsFiles {
@@ -304,7 +304,7 @@ impl Source {
             (Some(_), None) => return Err(ConfigError::HalfTls("tls-cert", "tls-key")),
             (None, Some(_)) => return Err(ConfigError::HalfTls("tls-key", "tls-cert")),
         };
-        Ok(Options {
+        Ok(NodeOptions {
             dir: dir.map(|dir| resolve_path("folder", dir)).transpose()?,
             join: self.join.map(Vec::from).unwrap_or_default(),
             join_timeout: join_timeout(self.join_timeout)?,
@@ -315,7 +315,7 @@ impl Source {
                 why: "a volume's name has letters, digits, '.', '_' and '-', at most 100".into(),
             })?,
             state: resolve_path("--state", self.state.unwrap_or_else(paths::default_state))?,
-            listen: listen(self.listen.as_deref().unwrap_or("").trim())?,
+            listen: parse_listen(self.listen.as_deref().unwrap_or("").trim())?,
             tls,
             plain_http: self.plain_http.unwrap_or(false),
             name: node_name(self.name)?,
@@ -331,8 +331,8 @@ impl Source {
     }
 }
 
-fn mount_options(said: Option<OneOrMany>) -> Result<MountOptions, ConfigError> {
-    let lists = said.map(Vec::from).unwrap_or_default();
+fn mount_options(configured: Option<OneOrMany>) -> Result<MountOptions, ConfigError> {
+    let lists = configured.map(Vec::from).unwrap_or_default();
     let mut out = MountOptions::default();
     for word in lists.iter().flat_map(|l| l.split(',')).map(str::trim) {
         let why = match out.set(word) {
@@ -350,7 +350,7 @@ fn mount_options(said: Option<OneOrMany>) -> Result<MountOptions, ConfigError> {
     Ok(out)
 }
 
-fn cache_bytes(said: Option<String>) -> Result<Option<u64>, ConfigError> {
+fn cache_bytes(configured: Option<String>) -> Result<Option<u64>, ConfigError> {
     let parse = |value: String| {
         size::parse(&value).map_err(|why| ConfigError::Value {
             key: "--cache-size",
@@ -358,11 +358,11 @@ fn cache_bytes(said: Option<String>) -> Result<Option<u64>, ConfigError> {
             value,
         })
     };
-    said.map(parse).transpose()
+    configured.map(parse).transpose()
 }
 
-fn copies(said: Option<u32>) -> Result<u32, ConfigError> {
-    match said.unwrap_or(COPIES) {
+fn copies(configured: Option<u32>) -> Result<u32, ConfigError> {
+    match configured.unwrap_or(COPIES) {
         n @ 1..=COPIES_MAX => Ok(n),
         n => Err(ConfigError::Value {
             key: "--copies",
@@ -401,7 +401,7 @@ fn absolute(path: PathBuf) -> PathBuf {
 }
 
 /// Parses `ADDR:PORT`, `ADDR`, `[V6]:PORT`, `:PORT` or an empty string.
-fn listen(text: &str) -> Result<SocketAddr, ConfigError> {
+fn parse_listen(text: &str) -> Result<SocketAddr, ConfigError> {
     let any = std::net::IpAddr::from([0, 0, 0, 0]);
     if text.is_empty() {
         return Ok(SocketAddr::new(any, PORT));
@@ -447,14 +447,14 @@ mod tests {
     }
 
     #[test]
-    fn flags_stand_over_the_file_and_the_file_over_defaults() {
+    fn flags_override_the_file_and_the_file_overrides_defaults() {
         let f =
             write("volume = 'a'\nname = 'n'\nplain-http = true\njoin = 'x'\nlog-format = 'json'\n");
-        let file = Source::read(f.path()).expect("good");
-        let flags = Source {
+        let file = ConfigLayer::read(f.path()).expect("good");
+        let flags = ConfigLayer {
             volume: Some("b".to_owned()),
             plain_http: Some(false),
-            ..Source::default()
+            ..ConfigLayer::default()
         };
         let o = flags.over(file).options(None).expect("good");
         assert_eq!(
@@ -468,7 +468,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_key_names_its_neighbour() {
+    fn unknown_key_suggests_the_nearest_key() {
         for (text, nearest) in [
             ("volumne = 'a'", Some("volume")),
             ("plain_http = true", Some("plain-http")),
@@ -476,7 +476,7 @@ mod tests {
             ("gargantuan = 1", None),
         ] {
             let f = write(text);
-            match Source::read(f.path()) {
+            match ConfigLayer::read(f.path()) {
                 Err(ConfigError::UnknownKey { nearest: n, .. }) => assert_eq!(n, nearest),
                 other => panic!("{text}: {other:?}"),
             }
@@ -487,30 +487,30 @@ mod tests {
     fn wrong_types_and_open_secrets_are_errors() {
         let f = write("plain-http = 'yes'");
         assert!(matches!(
-            Source::read(f.path()),
+            ConfigLayer::read(f.path()),
             Err(ConfigError::Syntax { .. })
         ));
         for secret in ["token = 'secret'", "join = ['host', 'cellfs1abc']"] {
             let f = write(secret);
-            assert!(Source::read(f.path()).is_ok());
+            assert!(ConfigLayer::read(f.path()).is_ok());
             let mut open = std::fs::metadata(f.path()).expect("there").permissions();
             std::os::unix::fs::PermissionsExt::set_mode(&mut open, 0o644);
             std::fs::set_permissions(f.path(), open).expect("ours");
-            let e = Source::read(f.path()).expect_err("open");
+            let e = ConfigLayer::read(f.path()).expect_err("open");
             assert!(e.hint().is_some_and(|h| h.starts_with("chmod 600 ")));
         }
     }
 
     #[test]
-    fn listen_takes_what_people_type() {
+    fn values_are_validated_and_listen_forms_parse() {
         let wrong = [
-            Source {
+            ConfigLayer {
                 copies: Some(0),
-                ..Source::default()
+                ..ConfigLayer::default()
             },
-            Source {
+            ConfigLayer {
                 cache_size: Some("12 apples".to_owned()),
-                ..Source::default()
+                ..ConfigLayer::default()
             },
         ];
         for source in wrong {
@@ -526,8 +526,8 @@ mod tests {
             ("[::1]:5", "[::1]:5"),
             ("::1", "[::1]:3838"),
         ] {
-            assert_eq!(listen(text).expect(text).to_string(), addr);
+            assert_eq!(parse_listen(text).expect(text).to_string(), addr);
         }
-        assert!(listen("here:1").is_err());
+        assert!(parse_listen("here:1").is_err());
     }
 }

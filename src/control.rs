@@ -9,9 +9,9 @@
 //! Invariants: line length and connection count are bounded, and malformed input yields an error
 //! response, never a panic. The server runs on the caller's tokio runtime. The client blocks.
 
+pub mod byte_stream;
 pub mod client;
 pub mod failure;
-pub mod flow;
 pub mod lock;
 pub mod node;
 pub mod readiness;

@@ -48,7 +48,7 @@ use std::collections::BTreeMap;
 use crate::base::id::NodeId;
 
 /// The local node's promises, as file to peer to attempt number. Persisted by the caller.
-pub type Promises<F> = BTreeMap<F, BTreeMap<NodeId, u64>>;
+pub type PromiseTable<F> = BTreeMap<F, BTreeMap<NodeId, u64>>;
 
 /// Maximum number of active local attempts. An attempt contacts every peer and blocks the peers
 /// from dropping the file.
@@ -69,9 +69,9 @@ const INQUIRE_SOON_MS: u64 = 1000;
 
 /// An event for the state machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Input<F> {
+pub enum CopyInput<F> {
     /// Starts an attempt to drop the local copy of a file.
-    LetGo {
+    StartDrop {
         /// The file.
         file: F,
         /// A number never used before by the node, even before a restart.
@@ -103,7 +103,7 @@ pub enum Input<F> {
         /// Whether the local copy is complete, intact, durable and retained.
         sound: bool,
     },
-    /// A peer's answer to [`CopyOutput::Ask`].
+    /// A peer's answer to [`CopyOutput::Request`].
     Answered {
         /// The sender.
         peer: NodeId,
@@ -140,7 +140,7 @@ pub enum Input<F> {
         attempt: u64,
     },
     /// A peer's answer to [`CopyOutput::Inquire`].
-    IsOn {
+    AttemptStatus {
         /// The sender.
         peer: NodeId,
         /// The file.
@@ -158,7 +158,7 @@ pub enum Input<F> {
 
 /// An action for the caller to execute.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Output<F> {
+pub enum CopyOutput<F> {
     /// Ask a peer for a promise.
     Ask {
         /// The recipient.
@@ -179,7 +179,7 @@ pub enum Output<F> {
     },
     /// Make the promises durable before executing the following outputs. No output depends on a
     /// removal: an inquiry clears a promise resurrected by a crash.
-    Note,
+    Persist,
     /// Answer a peer's promise request. Also answers duplicates received during the check.
     Answer {
         /// The recipient.
@@ -192,7 +192,7 @@ pub enum Output<F> {
         promised: bool,
     },
     /// Enough peers have promised, so the copy may be dropped.
-    Go {
+    Proceed {
         /// The file.
         file: F,
         /// The local attempt number.
@@ -217,7 +217,7 @@ pub enum Output<F> {
         attempt: u64,
     },
     /// Tell a peer whether a local attempt is active.
-    On {
+    ReportAttempt {
         /// The recipient.
         peer: NodeId,
         /// The file.
@@ -234,17 +234,17 @@ pub enum Output<F> {
         /// The local attempt number.
         attempt: u64,
         /// The reason.
-        why: Why,
+        why: DropRefusal,
     },
 }
 
 /// Why a copy cannot be dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Why {
+pub enum DropRefusal {
     /// The copy is promised to a peer.
     Promised(NodeId),
     /// The number of promises received, and the number required.
-    Under(u32, u32),
+    TooFewPromises(u32, u32),
     /// The file already has an active attempt.
     Busy,
     /// Too many attempts are active.
@@ -253,8 +253,8 @@ pub enum Why {
 
 /// A peer's reply to an attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Said {
-    Nothing,
+enum PromiseReply {
+    Pending,
     Yes,
     /// A refusal is final for the attempt.
     No,
@@ -262,41 +262,41 @@ enum Said {
 
 /// A local attempt to drop a copy.
 #[derive(Debug)]
-struct Attempt {
+struct DropAttempt {
     number: u64,
     wanted: u32,
     until: u64,
-    asked: BTreeMap<NodeId, Said>,
+    replies: BTreeMap<NodeId, PromiseReply>,
     /// `Proceed` was emitted.
-    is_going: bool,
+    is_approved: bool,
 }
 
-impl Attempt {
-    fn count(&self, said: Said) -> u32 {
-        let count = self.asked.values().filter(|s| **s == said).count();
+impl DropAttempt {
+    fn count(&self, reply: PromiseReply) -> u32 {
+        let count = self.replies.values().filter(|s| **s == reply).count();
         u32::try_from(count).unwrap_or(u32::MAX)
     }
 }
 
 /// The state machine for promises and drop attempts.
 #[derive(Debug)]
-pub struct Copies<F> {
-    promises: Promises<F>,
+pub struct PromiseMachine<F> {
+    promises: PromiseTable<F>,
     promises_len: usize,
     /// The time of a promise's creation or last inquiry. Promises loaded at startup have no entry.
-    since: Promises<F>,
-    attempts: BTreeMap<F, Attempt>,
+    since: PromiseTable<F>,
+    attempts: BTreeMap<F, DropAttempt>,
     /// Running checks, and whether the result is still valid. An invalidated check stays until
     /// answered, so the result cannot be mistaken for a later check's result.
     checks: BTreeMap<(F, NodeId, u64), bool>,
     start: Option<u64>,
 }
 
-impl<F: Ord + Clone> Copies<F> {
+impl<F: Ord + Clone> PromiseMachine<F> {
     /// Creates the state machine from the persisted promises.
     #[must_use]
-    pub fn new(promises: Promises<F>) -> Self {
-        let promises: Promises<F> = promises
+    pub fn new(promises: PromiseTable<F>) -> Self {
+        let promises: PromiseTable<F> = promises
             .into_iter()
             .filter(|(_, to)| !to.is_empty())
             .collect();
@@ -312,13 +312,13 @@ impl<F: Ord + Clone> Copies<F> {
 
     /// Returns the local node's promises.
     #[must_use]
-    pub fn promises(&self) -> &Promises<F> {
+    pub fn promises(&self) -> &PromiseTable<F> {
         &self.promises
     }
 
     /// Returns whether the file has an active local attempt.
     #[must_use]
-    pub fn is_on(&self, file: &F) -> bool {
+    pub fn has_attempt(&self, file: &F) -> bool {
         self.attempts.contains_key(file)
     }
 
@@ -330,57 +330,60 @@ impl<F: Ord + Clone> Copies<F> {
     }
 
     /// Handles an input at time `now`, in milliseconds, and returns the actions to execute.
-    pub fn handle(&mut self, input: Input<F>, now: u64) -> Vec<Output<F>> {
+    pub fn handle(&mut self, input: CopyInput<F>, now: u64) -> Vec<CopyOutput<F>> {
         self.start.get_or_insert(now);
         let mut out = Vec::new();
         match input {
-            Input::LetGo {
+            CopyInput::StartDrop {
                 file,
                 attempt,
                 wanted,
                 peers,
                 until,
             } => {
-                let wants = Attempt {
+                let new_attempt = DropAttempt {
                     number: attempt,
                     wanted: wanted.max(1),
                     until,
-                    asked: peers.into_iter().map(|p| (p, Said::Nothing)).collect(),
-                    is_going: false,
+                    replies: peers
+                        .into_iter()
+                        .map(|p| (p, PromiseReply::Pending))
+                        .collect(),
+                    is_approved: false,
                 };
-                self.let_go(file, wants, now, &mut out);
+                self.start_attempt(file, new_attempt, now, &mut out);
             }
-            Input::Asked {
+            CopyInput::Asked {
                 peer,
                 file,
                 attempt,
-            } => self.asked(peer, file, attempt, now, &mut out),
-            Input::Checked {
+            } => self.on_request(peer, file, attempt, now, &mut out),
+            CopyInput::Checked {
                 peer,
                 file,
                 attempt,
                 sound,
-            } => self.checked(peer, file, attempt, sound, now, &mut out),
-            Input::Answered {
+            } => self.on_checked(peer, file, attempt, sound, now, &mut out),
+            CopyInput::Answered {
                 peer,
                 file,
                 attempt,
                 promised,
-            } => self.answered(peer, file, attempt, promised, now, &mut out),
-            Input::Done { file, attempt } => self.done(&file, attempt, &mut out),
-            Input::Released {
+            } => self.on_answer(peer, file, attempt, promised, now, &mut out),
+            CopyInput::Done { file, attempt } => self.on_done(&file, attempt, &mut out),
+            CopyInput::Released {
                 peer,
                 file,
                 attempt,
             }
-            | Input::IsOn {
+            | CopyInput::AttemptStatus {
                 peer,
                 file,
                 attempt,
                 on: false,
-            } => self.is_over(peer, &file, attempt, &mut out),
-            Input::IsOn { on: true, .. } => {}
-            Input::Inquired {
+            } => self.on_released(peer, &file, attempt, &mut out),
+            CopyInput::AttemptStatus { on: true, .. } => {}
+            CopyInput::Inquired {
                 peer,
                 file,
                 attempt,
@@ -389,66 +392,81 @@ impl<F: Ord + Clone> Copies<F> {
                     .attempts
                     .get(&file)
                     .is_some_and(|a| a.number == attempt);
-                out.push(Output::On {
+                out.push(CopyOutput::ReportAttempt {
                     peer,
                     file,
                     attempt,
                     on,
                 });
             }
-            Input::Gone(peer) => self.gone(peer, now, &mut out),
-            Input::Tick => self.tick(now, &mut out),
+            CopyInput::Gone(peer) => self.on_member_removed(peer, now, &mut out),
+            CopyInput::Tick => self.tick(now, &mut out),
         }
         out
     }
 
-    /// Whether [`Input::Tick`] would do nothing.
+    /// Whether [`CopyInput::Tick`] would do nothing.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.attempts.is_empty() && self.promises.is_empty()
     }
 
-    fn let_go(&mut self, file: F, wants: Attempt, now: u64, out: &mut Vec<Output<F>>) {
-        let attempt = wants.number;
+    fn start_attempt(
+        &mut self,
+        file: F,
+        new_attempt: DropAttempt,
+        now: u64,
+        out: &mut Vec<CopyOutput<F>>,
+    ) {
+        let attempt = new_attempt.number;
         let promised = self.promises.get(&file).and_then(|to| to.keys().next());
-        let why = if self.is_on(&file) {
-            Some(Why::Busy)
+        let why = if self.has_attempt(&file) {
+            Some(DropRefusal::Busy)
         } else if let Some(peer) = promised {
-            Some(Why::Promised(*peer))
+            Some(DropRefusal::Promised(*peer))
         } else if self.attempts.len() >= ATTEMPTS_MAX {
-            Some(Why::TooMany)
-        } else if now > wants.until || wants.count(Said::Nothing) < wants.wanted {
-            Some(Why::Under(0, wants.wanted))
+            Some(DropRefusal::TooMany)
+        } else if now > new_attempt.until
+            || new_attempt.count(PromiseReply::Pending) < new_attempt.wanted
+        {
+            Some(DropRefusal::TooFewPromises(0, new_attempt.wanted))
         } else {
             None
         };
         if let Some(why) = why {
-            out.push(Output::Kept { file, attempt, why });
+            out.push(CopyOutput::Kept { file, attempt, why });
             return;
         }
         // Invalidate running checks: the copy may be gone before a check completes.
-        for ((of, ..), counts) in &mut self.checks {
-            *counts &= *of != file;
+        for ((of, ..), is_valid) in &mut self.checks {
+            *is_valid &= *of != file;
         }
-        out.extend(wants.asked.keys().map(|peer| Output::Ask {
+        out.extend(new_attempt.replies.keys().map(|peer| CopyOutput::Ask {
             peer: *peer,
             file: file.clone(),
             attempt,
         }));
-        self.attempts.insert(file, wants);
+        self.attempts.insert(file, new_attempt);
     }
 
-    fn asked(&mut self, peer: NodeId, file: F, attempt: u64, now: u64, out: &mut Vec<Output<F>>) {
+    fn on_request(
+        &mut self,
+        peer: NodeId,
+        file: F,
+        attempt: u64,
+        now: u64,
+        out: &mut Vec<CopyOutput<F>>,
+    ) {
         let key = (file.clone(), peer, attempt);
-        let under_way = self.checks.get(&key);
-        if under_way == Some(&true) {
+        let running_check = self.checks.get(&key);
+        if running_check == Some(&true) {
             return;
         }
-        let standing = self.standing(&file, peer);
-        let is_room = self.checks.len() < CHECKS_MAX
-            && (self.promises_len < PROMISES_MAX || standing.is_some());
-        if self.is_on(&file) || under_way.is_some() || !is_room {
-            out.push(Output::Answer {
+        let existing = self.promised_attempt(&file, peer);
+        let has_capacity = self.checks.len() < CHECKS_MAX
+            && (self.promises_len < PROMISES_MAX || existing.is_some());
+        if self.has_attempt(&file) || running_check.is_some() || !has_capacity {
+            out.push(CopyOutput::Answer {
                 peer,
                 file,
                 attempt,
@@ -457,38 +475,41 @@ impl<F: Ord + Clone> Copies<F> {
             return;
         }
         // The old attempt has probably ended, and the release was lost.
-        if let Some(old) = standing.filter(|old| *old != attempt)
-            && self.last_look(&file, peer).saturating_add(INQUIRE_SOON_MS) <= now
+        if let Some(old) = existing.filter(|old| *old != attempt)
+            && self
+                .last_inquiry(&file, peer)
+                .saturating_add(INQUIRE_SOON_MS)
+                <= now
         {
             self.inquire(peer, file.clone(), old, now, out);
         }
         self.checks.insert(key, true);
-        out.push(Output::Check {
+        out.push(CopyOutput::Check {
             peer,
             file,
             attempt,
         });
     }
 
-    fn checked(
+    fn on_checked(
         &mut self,
         peer: NodeId,
         file: F,
         attempt: u64,
         sound: bool,
         now: u64,
-        out: &mut Vec<Output<F>>,
+        out: &mut Vec<CopyOutput<F>>,
     ) {
-        let counts = self.checks.remove(&(file.clone(), peer, attempt)) == Some(true);
-        let is_free = match self.standing(&file, peer) {
+        let is_valid = self.checks.remove(&(file.clone(), peer, attempt)) == Some(true);
+        let is_free = match self.promised_attempt(&file, peer) {
             // Only the peer can declare the earlier attempt over.
-            Some(standing) => standing == attempt,
+            Some(existing) => existing == attempt,
             None => self.promises_len < PROMISES_MAX,
         };
-        let promised = counts && sound && is_free;
+        let promised = is_valid && sound && is_free;
         if promised {
             debug_assert!(
-                !self.is_on(&file),
+                !self.has_attempt(&file),
                 "an attempt voids the checks of its file"
             );
             let to = self.promises.entry(file.clone()).or_default();
@@ -497,9 +518,9 @@ impl<F: Ord + Clone> Copies<F> {
             }
             let since = self.since.entry(file.clone()).or_default();
             since.insert(peer, now);
-            out.push(Output::Note);
+            out.push(CopyOutput::Persist);
         }
-        out.push(Output::Answer {
+        out.push(CopyOutput::Answer {
             peer,
             file,
             attempt,
@@ -507,25 +528,25 @@ impl<F: Ord + Clone> Copies<F> {
         });
     }
 
-    fn answered(
+    fn on_answer(
         &mut self,
         peer: NodeId,
         file: F,
         attempt: u64,
         promised: bool,
         now: u64,
-        out: &mut Vec<Output<F>>,
+        out: &mut Vec<CopyOutput<F>>,
     ) {
         let on = self.attempts.get_mut(&file);
         let on = on.filter(|a| a.number == attempt);
-        if let Some(said) = on.and_then(|a| a.asked.get_mut(&peer)) {
-            *said = match said {
-                Said::Nothing | Said::Yes if promised => Said::Yes,
-                _ => Said::No,
+        if let Some(reply) = on.and_then(|a| a.replies.get_mut(&peer)) {
+            *reply = match reply {
+                PromiseReply::Pending | PromiseReply::Yes if promised => PromiseReply::Yes,
+                _ => PromiseReply::No,
             };
             self.decide(&file, now, out);
         } else if promised {
-            out.push(Output::Release {
+            out.push(CopyOutput::Release {
                 peer,
                 file,
                 attempt,
@@ -534,38 +555,38 @@ impl<F: Ord + Clone> Copies<F> {
     }
 
     /// Approves or fails an attempt once the outcome is certain.
-    fn decide(&mut self, file: &F, now: u64, out: &mut Vec<Output<F>>) {
-        let Some(a) = self.attempts.get_mut(file).filter(|a| !a.is_going) else {
+    fn decide(&mut self, file: &F, now: u64, out: &mut Vec<CopyOutput<F>>) {
+        let Some(a) = self.attempts.get_mut(file).filter(|a| !a.is_approved) else {
             return;
         };
-        let (attempt, promised) = (a.number, a.count(Said::Yes));
-        if now > a.until || promised.saturating_add(a.count(Said::Nothing)) < a.wanted {
-            out.push(Output::Kept {
+        let (attempt, promised) = (a.number, a.count(PromiseReply::Yes));
+        if now > a.until || promised.saturating_add(a.count(PromiseReply::Pending)) < a.wanted {
+            out.push(CopyOutput::Kept {
                 file: file.clone(),
                 attempt,
-                why: Why::Under(promised, a.wanted),
+                why: DropRefusal::TooFewPromises(promised, a.wanted),
             });
-            self.end(file, out);
+            self.end_attempt(file, out);
         } else if promised >= a.wanted {
-            a.is_going = true;
-            out.push(Output::Go {
+            a.is_approved = true;
+            out.push(CopyOutput::Proceed {
                 file: file.clone(),
                 attempt,
             });
         }
     }
 
-    fn done(&mut self, file: &F, attempt: u64, out: &mut Vec<Output<F>>) {
+    fn on_done(&mut self, file: &F, attempt: u64, out: &mut Vec<CopyOutput<F>>) {
         let on = self.attempts.get(file);
-        if on.is_some_and(|a| a.number == attempt && a.is_going) {
-            self.end(file, out);
+        if on.is_some_and(|a| a.number == attempt && a.is_approved) {
+            self.end_attempt(file, out);
         }
     }
 
     /// Ends an attempt and releases every peer, since a silent peer may also have promised.
-    fn end(&mut self, file: &F, out: &mut Vec<Output<F>>) {
+    fn end_attempt(&mut self, file: &F, out: &mut Vec<CopyOutput<F>>) {
         if let Some(a) = self.attempts.remove(file) {
-            out.extend(a.asked.keys().map(|peer| Output::Release {
+            out.extend(a.replies.keys().map(|peer| CopyOutput::Release {
                 peer: *peer,
                 file: file.clone(),
                 attempt: a.number,
@@ -574,23 +595,23 @@ impl<F: Ord + Clone> Copies<F> {
     }
 
     /// Handles the end of a peer's attempt.
-    fn is_over(&mut self, peer: NodeId, file: &F, attempt: u64, out: &mut Vec<Output<F>>) {
-        if let Some(counts) = self.checks.get_mut(&(file.clone(), peer, attempt)) {
-            *counts = false;
+    fn on_released(&mut self, peer: NodeId, file: &F, attempt: u64, out: &mut Vec<CopyOutput<F>>) {
+        if let Some(is_valid) = self.checks.get_mut(&(file.clone(), peer, attempt)) {
+            *is_valid = false;
         }
-        if self.standing(file, peer) == Some(attempt) {
-            self.forget(peer, file);
-            out.push(Output::Note);
+        if self.promised_attempt(file, peer) == Some(attempt) {
+            self.remove_promise(peer, file);
+            out.push(CopyOutput::Persist);
         }
     }
 
-    fn gone(&mut self, peer: NodeId, now: u64, out: &mut Vec<Output<F>>) {
-        for ((_, of, _), counts) in &mut self.checks {
-            *counts &= *of != peer;
+    fn on_member_removed(&mut self, peer: NodeId, now: u64, out: &mut Vec<CopyOutput<F>>) {
+        for ((_, of, _), is_valid) in &mut self.checks {
+            *is_valid &= *of != peer;
         }
         let mut asked = Vec::new();
         for (file, a) in &mut self.attempts {
-            if a.asked.remove(&peer).is_some() {
+            if a.replies.remove(&peer).is_some() {
                 asked.push(file.clone());
             }
         }
@@ -603,14 +624,14 @@ impl<F: Ord + Clone> Copies<F> {
             .filter(|(_, to)| to.contains_key(&peer));
         let promised: Vec<F> = promised.map(|(file, _)| file.clone()).collect();
         for file in &promised {
-            self.forget(peer, file);
+            self.remove_promise(peer, file);
         }
         if !promised.is_empty() {
-            out.push(Output::Note);
+            out.push(CopyOutput::Persist);
         }
     }
 
-    fn tick(&mut self, now: u64, out: &mut Vec<Output<F>>) {
+    fn tick(&mut self, now: u64, out: &mut Vec<CopyOutput<F>>) {
         let on: Vec<F> = self.attempts.keys().cloned().collect();
         for file in on {
             self.decide(&file, now, out);
@@ -618,7 +639,9 @@ impl<F: Ord + Clone> Copies<F> {
         let all = self.promises.iter();
         let all = all.flat_map(|(file, to)| to.iter().map(move |(peer, n)| (file, *peer, *n)));
         let due = all
-            .filter(|(file, peer, _)| self.last_look(file, *peer).saturating_add(INQUIRE_MS) <= now)
+            .filter(|(file, peer, _)| {
+                self.last_inquiry(file, *peer).saturating_add(INQUIRE_MS) <= now
+            })
             .take(INQUIRIES_MAX);
         let due: Vec<(F, NodeId, u64)> = due.map(|(f, p, n)| (f.clone(), p, n)).collect();
         for (file, peer, attempt) in due {
@@ -626,10 +649,17 @@ impl<F: Ord + Clone> Copies<F> {
         }
     }
 
-    fn inquire(&mut self, peer: NodeId, file: F, attempt: u64, now: u64, out: &mut Vec<Output<F>>) {
+    fn inquire(
+        &mut self,
+        peer: NodeId,
+        file: F,
+        attempt: u64,
+        now: u64,
+        out: &mut Vec<CopyOutput<F>>,
+    ) {
         let since = self.since.entry(file.clone()).or_default();
         since.insert(peer, now);
-        out.push(Output::Inquire {
+        out.push(CopyOutput::Inquire {
             peer,
             file,
             attempt,
@@ -637,26 +667,26 @@ impl<F: Ord + Clone> Copies<F> {
     }
 
     /// Returns the attempt number of the promise to `peer`, if any.
-    fn standing(&self, file: &F, peer: NodeId) -> Option<u64> {
+    fn promised_attempt(&self, file: &F, peer: NodeId) -> Option<u64> {
         self.promises.get(file)?.get(&peer).copied()
     }
 
     /// Returns the time of a promise's creation or last inquiry.
-    fn last_look(&self, file: &F, peer: NodeId) -> u64 {
+    fn last_inquiry(&self, file: &F, peer: NodeId) -> u64 {
         let since = self.since.get(file).and_then(|s| s.get(&peer));
         since.copied().or(self.start).unwrap_or(0)
     }
 
-    fn forget(&mut self, peer: NodeId, file: &F) {
-        let mut went = false;
+    fn remove_promise(&mut self, peer: NodeId, file: &F) {
+        let mut removed = false;
         for map in [&mut self.promises, &mut self.since] {
             if let Some(to) = map.get_mut(file) {
-                went |= to.remove(&peer).is_some();
+                removed |= to.remove(&peer).is_some();
                 if to.is_empty() {
                     map.remove(file);
                 }
             }
         }
-        self.promises_len -= usize::from(went);
+        self.promises_len -= usize::from(removed);
     }
 }

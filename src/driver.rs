@@ -25,7 +25,7 @@ const SNIFF_BYTES: usize = 8000;
 
 /// A strategy for merging concurrent versions of a file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub enum Driver {
+pub enum MergeDriver {
     /// Merges by line. If changes overlap, the latest version keeps the name and the rest become
     /// conflict copies.
     #[default]
@@ -49,10 +49,10 @@ pub enum Driver {
 /// Valid values of the `merge` attribute.
 pub const NAMES: [&str; 7] = ["text", "union", "lww", "binary", "json", "toml", "yaml"];
 
-impl Driver {
+impl MergeDriver {
     /// Returns the driver called `name`.
     #[must_use]
-    pub fn named(name: &str) -> Self {
+    pub fn from_name(name: &str) -> Self {
         match name {
             "text" => Self::Text,
             "union" => Self::Union,
@@ -82,10 +82,10 @@ impl Driver {
                 .or_else(|| json::merge(a, base, b)),
             Self::Toml => lines::merge(a, base, b)
                 .filter(|m| toml::is_valid(m))
-                .or_else(|| entries::merge::<toml::Toml>(a, base, b)),
+                .or_else(|| entries::merge::<toml::TomlFormat>(a, base, b)),
             Self::Yaml => lines::merge(a, base, b)
                 .filter(|m| yaml::is_valid(m))
-                .or_else(|| entries::merge::<yaml::Yaml>(a, base, b)),
+                .or_else(|| entries::merge::<yaml::YamlFormat>(a, base, b)),
             Self::Lww | Self::Binary | Self::Unknown(_) => None,
         }));
         merged.ok().flatten()

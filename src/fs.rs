@@ -9,51 +9,51 @@ use std::sync::Arc;
 
 use crate::base::clock;
 use crate::base::name::EntryName;
-use crate::merge::shown::Role;
-use crate::record::change::SetField as Field;
-use crate::record::model::Kind;
+use crate::merge::visible::EntryRole;
+use crate::record::change::MetadataUpdate as Field;
+use crate::record::model::FileKind;
 use crate::volume::error::VolumeError;
-use crate::volume::inode::{Attr, Ino, Inode, Subdirs};
-use crate::volume::live::{Live, Stale};
+use crate::volume::inode::{InodeAttr, InodeNumber, SubdirCount, VolumeInode};
+use crate::volume::inode_table::{CacheInvalidation, InodeTable};
 use crate::volume::{MountId, Volume};
 
 mod access_time;
 mod acl;
+mod allocate;
 mod copy;
+mod create;
 mod data;
 mod dir;
 mod errno;
 mod exchange;
 mod holes;
 mod link;
-mod make;
 mod names;
 mod open;
-mod own;
 mod rename;
 mod router;
 mod save;
-mod space;
+mod snapshot_dir;
 #[cfg(test)]
 mod tests;
 mod watching;
 mod xattr;
 
-pub use dir::{DirEntry, FIRST_COOKIE};
+pub use allocate::AllocateMode;
+pub use dir::{FIRST_COOKIE, ReaddirEntry};
 pub use errno::errno;
-pub use holes::Seek;
+pub use holes::SeekTarget;
 pub use names::RenameMode;
-pub use open::{Access, Opened};
-pub use own::now_of;
-pub use space::Allocate;
-pub use xattr::SetXattr;
+pub use open::{OpenAccess, OpenMode};
+pub use snapshot_dir::history_tip;
+pub use xattr::SetXattrMode;
 
 /// Result of an operation.
-pub type Result<T> = std::result::Result<T, VolumeError>;
+pub type FsResult<T> = std::result::Result<T, VolumeError>;
 
 /// Credentials of the calling process, which determine the owner and mode of new files.
 #[derive(Debug, Clone, Copy)]
-pub struct Caller {
+pub struct CallerCredentials {
     /// User id.
     pub uid: u32,
     /// Group id.
@@ -64,13 +64,13 @@ pub struct Caller {
 
 /// An inode's attributes as reported to the kernel.
 #[derive(Debug, Clone, Copy)]
-pub struct Stat {
+pub struct InodeStat {
     /// Inode number.
-    pub ino: Ino,
+    pub ino: InodeNumber,
     /// Type.
-    pub kind: Kind,
+    pub kind: FileKind,
     /// Times and permissions.
-    pub attr: Attr,
+    pub attr: InodeAttr,
     /// Size in bytes.
     pub size: u64,
     /// Allocated space, in 512-byte blocks.
@@ -102,21 +102,26 @@ pub struct SetAttr {
 
 /// The file system behind a single mount of a volume.
 #[derive(Debug, Clone)]
-pub struct Fs {
+pub struct VolumeFs {
     volume: Arc<Volume>,
     mount: MountId,
     read_only: bool,
-    owner: Caller,
-    own: Arc<own::Own>,
+    owner: CallerCredentials,
+    snapshot_dir: Arc<snapshot_dir::SnapshotDir>,
 }
 
-impl Fs {
+impl VolumeFs {
     /// A mount of `volume`, whose files without a recorded owner belong to `owner`.
     #[must_use]
-    pub fn new(volume: Arc<Volume>, mount: MountId, read_only: bool, owner: Caller) -> Self {
-        let own = Arc::new(own::Own::new(volume.clone(), owner));
+    pub fn new(
+        volume: Arc<Volume>,
+        mount: MountId,
+        read_only: bool,
+        owner: CallerCredentials,
+    ) -> Self {
+        let snapshots = Arc::new(snapshot_dir::SnapshotDir::new(volume.clone(), owner));
         Self {
-            own,
+            snapshot_dir: snapshots,
             volume,
             mount,
             read_only,
@@ -130,25 +135,25 @@ impl Fs {
         &self.volume
     }
 
-    fn may_write(&self) -> Result<()> {
+    fn check_writable(&self) -> FsResult<()> {
         if self.read_only {
             return Err(VolumeError::ReadOnly);
         }
         // Overlay writes bypass the journal, so check explicitly that the journal still works.
-        Ok(self.volume.may_write()?)
+        Ok(self.volume.check_writable()?)
     }
 
-    fn stat_of(&self, i: &Inode) -> Stat {
+    fn stat_of(&self, i: &VolumeInode) -> InodeStat {
         let nlink = match (i.removed, i.kind) {
             (true, _) => 0,
             // Counting subdirectories requires a listing. By convention, 1 means unknown.
-            (false, Kind::Dir) => match i.subdirs {
-                Subdirs::Count(n) => n.saturating_add(2),
-                Subdirs::Unknown => 1,
+            (false, FileKind::Dir) => match i.subdirs {
+                SubdirCount::Count(n) => n.saturating_add(2),
+                SubdirCount::Unknown => 1,
             },
-            (false, _) => i.names.max(1),
+            (false, _) => i.link_count.max(1),
         };
-        Stat {
+        InodeStat {
             ino: i.ino,
             kind: i.kind,
             attr: i.attr,
@@ -163,33 +168,33 @@ impl Fs {
         }
     }
 
-    /// Implements [`Fs::getattr`] for the inode table.
-    fn table_getattr(&self, ino: Ino) -> Result<Stat> {
-        let mut live = self.volume.lock();
-        self.refresh_root(&mut live, ino)?;
-        live.observe(ino);
-        Ok(self.stat_of(live.inode(ino)?))
+    /// Implements [`VolumeFs::getattr`] for the inode table.
+    fn table_getattr(&self, ino: InodeNumber) -> FsResult<InodeStat> {
+        let mut table = self.volume.lock();
+        self.refresh_root(&mut table, ino)?;
+        table.detect_writes(ino);
+        Ok(self.stat_of(table.inode(ino)?))
     }
 
     /// Reloads the attributes from the root record if `ino` is the root.
-    fn refresh_root(&self, live: &mut Live, ino: Ino) -> Result<()> {
+    fn refresh_root(&self, table: &mut InodeTable, ino: InodeNumber) -> FsResult<()> {
         if ino == crate::volume::inode::ROOT_INO {
-            self.volume.load_root(live)?;
+            self.volume.load_root(table)?;
         }
         Ok(())
     }
 
-    /// Implements [`Fs::lookup`] for the inode table.
-    fn table_lookup(&self, dir: Ino, name: &[u8]) -> Result<Option<Stat>> {
+    /// Implements [`VolumeFs::lookup`] for the inode table.
+    fn table_lookup(&self, dir: InodeNumber, name: &[u8]) -> FsResult<Option<InodeStat>> {
         let name = EntryName::new(name)?;
-        let mut live = self.volume.lock();
-        let Some(ino) = live.child(self.volume.cx(), dir, &name)? else {
+        let mut table = self.volume.lock();
+        let Some(ino) = table.child(self.volume.cx(), dir, &name)? else {
             return Ok(None);
         };
-        live.observe(ino);
-        let i = live.inode_mut(ino)?;
+        table.detect_writes(ino);
+        let i = table.inode_mut(ino)?;
         i.lookups += 1;
-        Ok(Some(self.stat_of(live.inode(ino)?)))
+        Ok(Some(self.stat_of(table.inode(ino)?)))
     }
 
     /// Changes an inode's attributes.
@@ -197,16 +202,16 @@ impl Fs {
     /// # Errors
     /// Fails with `ReadOnly`, `IsDir` for the size of a directory, a stale inode, or a journal
     /// error.
-    pub fn setattr(&self, ino: Ino, set: SetAttr) -> Result<Stat> {
-        self.may_change(ino)?;
-        let (mut live, moved) = match set.size {
-            Some(len) if len > 0 => self.lock_for(ino, len)?,
-            Some(_) => self.lock_to_cut(ino)?,
-            None => (self.volume.lock(), data::Moved::default()),
+    pub fn setattr(&self, ino: InodeNumber, set: SetAttr) -> FsResult<InodeStat> {
+        self.check_inode_writable(ino)?;
+        let (mut table, prepared) = match set.size {
+            Some(len) if len > 0 => self.lock_for_write(ino, len)?,
+            Some(_) => self.lock_for_truncate(ino)?,
+            None => (self.volume.lock(), data::PreparedWrite::default()),
         };
-        live.observe(ino);
+        table.detect_writes(ino);
         if let Some(len) = set.size {
-            self.resize(&mut live, ino, len, moved)?;
+            self.resize(&mut table, ino, len, prepared)?;
         }
         let mut fields = Vec::new();
         if let Some(m) = set.mode {
@@ -215,9 +220,9 @@ impl Fs {
         fields.extend(set.uid.map(Field::SetUid));
         fields.extend(set.gid.map(Field::SetGid));
         fields.extend(set.mtime.map(Field::SetMtime));
-        self.log_fields(&mut live, ino, &fields)?;
+        self.log_fields(&mut table, ino, &fields)?;
         let now = clock::now_ns();
-        let i = live.inode_mut(ino)?;
+        let i = table.inode_mut(ino)?;
         let a = &mut i.attr;
         if let Some(m) = set.mode {
             a.mode = m & 0o7777;
@@ -227,16 +232,16 @@ impl Fs {
         a.mtime = set.mtime.unwrap_or(a.mtime);
         a.atime = set.atime.unwrap_or(a.atime);
         a.ctime = now;
-        let stat = self.stat_of(live.inode(ino)?);
-        drop(live);
+        let stat = self.stat_of(table.inode(ino)?);
+        drop(table);
         self.volume.wake();
-        self.tell_others(vec![Stale::Content { ino }]);
+        self.invalidate_other_mounts(vec![CacheInvalidation::Content { ino }]);
         Ok(stat)
     }
 
     /// The ids whose records hold an inode's attributes.
-    fn field_ids(&self, i: &Inode) -> Vec<crate::base::id::FileId> {
-        if i.kind == Kind::Dir {
+    fn field_ids(&self, i: &VolumeInode) -> Vec<crate::base::id::FileId> {
+        if i.kind == FileKind::Dir {
             return i.shown.dirs.clone();
         }
         let mut ids: Vec<_> = i.shown.versions.iter().map(|v| v.id).collect();
@@ -245,30 +250,30 @@ impl Fs {
     }
 
     /// Invalidates cache entries in the volume's other local mounts.
-    fn tell_others(&self, mut stale: Vec<Stale>) {
+    fn invalidate_other_mounts(&self, mut stale: Vec<CacheInvalidation>) {
         if self.volume.has_several_mounts() {
             self.add_write_notices(&mut stale);
         }
-        self.volume.tell(Some(self.mount), stale);
+        self.volume.invalidate_mounts(Some(self.mount), stale);
     }
 
     /// Returns the statistics of the file system that stores the volume.
     ///
     /// # Errors
     /// Fails if `statvfs` fails.
-    pub fn statfs(&self) -> Result<rustix::fs::StatVfs> {
+    pub fn statfs(&self) -> FsResult<rustix::fs::StatVfs> {
         Ok(rustix::fs::statvfs(self.volume.dir()).map_err(std::io::Error::from)?)
     }
 
-    /// Implements [`Fs::readlink`] for the inode table.
-    fn table_readlink(&self, ino: Ino) -> Result<Vec<u8>> {
-        let live = self.volume.lock();
-        let i = live.inode(ino)?;
-        if i.kind != Kind::Symlink {
+    /// Implements [`VolumeFs::readlink`] for the inode table.
+    fn table_readlink(&self, ino: InodeNumber) -> FsResult<Vec<u8>> {
+        let table = self.volume.lock();
+        let i = table.inode(ino)?;
+        if i.kind != FileKind::Symlink {
             return Err(VolumeError::Invalid("not a symbolic link"));
         }
         let data = i.data.clone();
-        drop(live);
+        drop(table);
         self.volume.read(&data, 0, u32::MAX)
     }
 
@@ -276,8 +281,8 @@ impl Fs {
     ///
     /// # Errors
     /// Fails with `ESTALE` if the inode does not exist.
-    pub fn is_copy(&self, ino: Ino) -> Result<bool> {
-        let live = self.volume.lock();
-        Ok(live.inode(ino)?.shown.role != Role::Main)
+    pub fn is_conflict_copy(&self, ino: InodeNumber) -> FsResult<bool> {
+        let table = self.volume.lock();
+        Ok(table.inode(ino)?.shown.role != EntryRole::Main)
     }
 }

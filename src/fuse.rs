@@ -13,7 +13,7 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use fuser::{
@@ -24,15 +24,16 @@ use fuser::{
 };
 
 use crate::base::event_helper::RECOGNIZED;
-use crate::fs::{DirEntry, Fs, RenameMode, Seek, SetAttr, SetXattr};
-use crate::record::model::Kind;
+use crate::base::sync::lock;
+use crate::fs::{ReaddirEntry, RenameMode, SeekTarget, SetAttr, SetXattrMode, VolumeFs};
+use crate::record::model::FileKind;
 use crate::volume::error::VolumeError;
 
 mod backing;
+mod busy_poll;
 mod capabilities;
 mod events;
 mod gate;
-mod linger;
 mod listing;
 mod mount;
 mod mount_state;
@@ -45,36 +46,36 @@ mod wait;
 mod write;
 
 use events::script::{self, HELPER_HANDLE};
-use open::{Opener, writes};
+use open::{FuseFileOpener, writes};
 use reply::{GENERATION, attr, caller, fail, ns, reply_empty, reply_entry, reply_xattr};
 use requester::RequestingThread;
 
-pub use mount::{HandedMount, Mount, MountError, detach};
+pub use mount::{FuseMount, MountError, MountHandover, detach};
 pub use resume::devices;
 
 /// Cache lifetime of entries that are invalidated explicitly.
 const FOREVER: Duration = Duration::from_secs(365 * 24 * 3600);
 /// Cache lifetime of relative snapshot names such as `10min`.
-const A_WHILE: Duration = Duration::from_secs(1);
+const SNAPSHOT_NAME_TTL: Duration = Duration::from_secs(1);
 
 /// Implements the FUSE operations for a mount. See the module documentation.
 #[derive(Debug)]
-struct Adapter {
-    fs: Fs,
-    listings: Mutex<HashMap<u64, Arc<Vec<DirEntry>>>>,
-    shared: Arc<Shared>,
+struct FuseAdapter {
+    fs: VolumeFs,
+    listings: Mutex<HashMap<u64, Arc<Vec<ReaddirEntry>>>>,
+    shared: Arc<SharedMountState>,
 }
 
 /// State shared between the adapter and the mount handle, and carried over in a handover.
 #[derive(Debug, Default)]
-struct Shared {
+struct SharedMountState {
     events: Arc<events::WatchEvents>,
-    gate: gate::Gate,
-    door: linger::Door,
-    backings: backing::Backings,
-    waiters: wait::Waiters,
+    gate: gate::RequestGate,
+    device: busy_poll::DeviceFd,
+    backings: backing::BackingRegistry,
+    waiters: wait::DeferredRequestPool,
     /// Serves uncached appends, which wait for the kernel but never for the network.
-    appenders: wait::Waiters,
+    appenders: wait::DeferredRequestPool,
     mount: mount_state::MountState,
     /// Notifier for prefilling the page cache.
     pages: OnceLock<fuser::Notifier>,
@@ -86,23 +87,23 @@ struct Shared {
 
 /// Guard held while a request is being served.
 #[derive(Debug)]
-struct Serving<'a> {
+struct FuseRequestGuard<'a> {
     // Drop order matters: leave the gate before busy-polling for the next request.
-    _inside: gate::Inside<'a>,
-    _linger: linger::Linger<'a>,
+    _gate: gate::RequestGateGuard<'a>,
+    _busy_poll: busy_poll::BusyPollGuard<'a>,
 }
 
-impl Shared {
-    fn serve(&self) -> Serving<'_> {
-        Serving {
-            _inside: self.gate.enter(),
-            _linger: linger::Linger(&self.door, &self.gate),
+impl SharedMountState {
+    fn begin_request(&self) -> FuseRequestGuard<'_> {
+        FuseRequestGuard {
+            _gate: self.gate.enter(),
+            _busy_poll: busy_poll::BusyPollGuard(&self.device, &self.gate),
         }
     }
 }
 
-impl Adapter {
-    fn new(fs: Fs, shared: Arc<Shared>) -> Self {
+impl FuseAdapter {
+    fn new(fs: VolumeFs, shared: Arc<SharedMountState>) -> Self {
         Self {
             fs,
             listings: Mutex::default(),
@@ -115,30 +116,30 @@ impl Adapter {
         self.shared.events.script.is_helper(req)
     }
 
-    fn opener(&self) -> Opener {
-        Opener {
+    fn opener(&self) -> FuseFileOpener {
+        FuseFileOpener {
             fs: self.fs.clone(),
             shared: self.shared.clone(),
         }
     }
 }
 
-impl Filesystem for Adapter {
+impl Filesystem for FuseAdapter {
     fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> std::io::Result<()> {
         self.negotiate_capabilities(config);
         Ok(())
     }
 
     fn lookup(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        let _inside = self.shared.serve();
+        let _guard = self.shared.begin_request();
         let script = &self.shared.events.script;
         let Some(reply) = script.lookup(&self.fs, req, (parent.0, name), reply) else {
             return;
         };
-        let valid = if self.fs.may_keep(parent.0) {
+        let valid = if self.fs.may_cache_entries(parent.0) {
             FOREVER
         } else {
-            A_WHILE
+            SNAPSHOT_NAME_TTL
         };
         match self.fs.lookup(parent.0, name.as_bytes()) {
             Ok(Some(s)) => reply.entry(&valid, &attr(&s), GENERATION),
@@ -155,7 +156,7 @@ impl Filesystem for Adapter {
     }
 
     fn getattr(&self, req: &Request, ino: INodeNo, _fh: Option<FileHandle>, reply: ReplyAttr) {
-        let _inside = self.shared.serve();
+        let _guard = self.shared.begin_request();
         if self.is_event_helper(req) {
             return script::reply_unchanged(&self.fs, ino.0, reply);
         }
@@ -183,7 +184,7 @@ impl Filesystem for Adapter {
         _flags: Option<BsdFileFlags>,
         reply: ReplyAttr,
     ) {
-        let _inside = self.shared.serve();
+        let _guard = self.shared.begin_request();
         if self.is_event_helper(req) {
             return script::reply_unchanged(&self.fs, ino.0, reply);
         }
@@ -201,7 +202,7 @@ impl Filesystem for Adapter {
         let given = (uid.is_some() || gid.is_some()) && mode.is_none();
         // The kernel announces a passthrough write to a set-id file by a request that sets nothing.
         let is_empty = mode.is_none() && atime.is_none() && mtime.is_none();
-        let ended = match (given, size) {
+        let cleared = match (given, size) {
             (true, _) => self.end_privileges(ino.0, true),
             (false, Some(_)) => self.end_privileges(ino.0, req.uid() != 0),
             (false, None) if is_empty && self.fs.has_passthrough_writer(ino.0) => {
@@ -210,8 +211,8 @@ impl Filesystem for Adapter {
             (false, None) => Ok(()),
         };
         let (ino, thread) = (ino.0, RequestingThread::interruptible(req.pid()));
-        let answer = move |fs: &Fs, may: crate::fs::Result<()>| match ended
-            .and(may)
+        let answer = move |fs: &VolumeFs, admitted: crate::fs::FsResult<()>| match cleared
+            .and(admitted)
             .and_then(|()| fs.setattr(ino, set))
         {
             Ok(s) => reply.attr(&FOREVER, &attr(&s)),
@@ -219,13 +220,13 @@ impl Filesystem for Adapter {
         };
         // Only truncating to a non-zero size needs the content.
         match size {
-            Some(len) if len > 0 => self.in_turn(thread, ino, answer),
+            Some(len) if len > 0 => self.run_or_defer(thread, ino, answer),
             _ => answer(&self.fs, Ok(())),
         }
     }
 
     fn readlink(&self, _req: &Request, ino: INodeNo, reply: ReplyData) {
-        let _inside = self.shared.serve();
+        let _guard = self.shared.begin_request();
         if self
             .shared
             .is_access_due(&self.fs, ino.0, OpenFlags(0), false)
@@ -248,22 +249,22 @@ impl Filesystem for Adapter {
         rdev: u32,
         reply: ReplyEntry,
     ) {
-        let _inside = self.shared.serve();
+        let _guard = self.shared.begin_request();
         if self.is_event_helper(req) {
-            return script::reply_placeholder(&self.fs, Kind::File, reply);
+            return script::reply_placeholder(&self.fs, FileKind::File, reply);
         }
         let kind = match mode & libc::S_IFMT {
-            libc::S_IFREG | 0 => Some(Kind::File),
-            libc::S_IFIFO => Some(Kind::Fifo),
-            libc::S_IFSOCK => Some(Kind::Socket),
-            libc::S_IFCHR => Some(Kind::CharDevice(rdev)),
-            libc::S_IFBLK => Some(Kind::BlockDevice(rdev)),
+            libc::S_IFREG | 0 => Some(FileKind::File),
+            libc::S_IFIFO => Some(FileKind::Fifo),
+            libc::S_IFSOCK => Some(FileKind::Socket),
+            libc::S_IFCHR => Some(FileKind::CharDevice(rdev)),
+            libc::S_IFBLK => Some(FileKind::BlockDevice(rdev)),
             _ => None,
         };
-        let (name, who) = (name.as_bytes(), caller(req, umask));
+        let (name, credentials) = (name.as_bytes(), caller(req, umask));
         let r = match kind {
-            Some(Kind::File) => self.fs.create(parent.0, name, mode, who, false),
-            Some(kind) => self.fs.mknod(parent.0, name, kind, mode, who),
+            Some(FileKind::File) => self.fs.create(parent.0, name, mode, credentials, false),
+            Some(kind) => self.fs.mknod(parent.0, name, kind, mode, credentials),
             None => Err(VolumeError::Invalid("unknown file type for mknod")),
         };
         reply_entry("mknod", parent.0, r, reply);
@@ -278,7 +279,7 @@ impl Filesystem for Adapter {
         umask: u32,
         reply: ReplyEntry,
     ) {
-        let _inside = self.shared.serve();
+        let _guard = self.shared.begin_request();
         if self.is_event_helper(req) {
             return script::reply_directory(&self.fs, parent.0, name, reply);
         }
@@ -289,7 +290,7 @@ impl Filesystem for Adapter {
     }
 
     fn unlink(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let _inside = self.shared.serve();
+        let _guard = self.shared.begin_request();
         if self.is_event_helper(req) {
             return reply.ok();
         }
@@ -302,7 +303,7 @@ impl Filesystem for Adapter {
     }
 
     fn rmdir(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let _inside = self.shared.serve();
+        let _guard = self.shared.begin_request();
         if self.is_event_helper(req) {
             return reply.ok();
         }
@@ -322,7 +323,7 @@ impl Filesystem for Adapter {
         target: &Path,
         reply: ReplyEntry,
     ) {
-        let _inside = self.shared.serve();
+        let _guard = self.shared.begin_request();
         let target = target.as_os_str().as_bytes();
         let r = self
             .fs
@@ -338,7 +339,7 @@ impl Filesystem for Adapter {
         newname: &OsStr,
         reply: ReplyEntry,
     ) {
-        let _inside = self.shared.serve();
+        let _guard = self.shared.begin_request();
         let r = self.fs.link(ino.0, newparent.0, newname.as_bytes());
         reply_entry("link", ino.0, r, reply);
     }
@@ -353,7 +354,7 @@ impl Filesystem for Adapter {
         flags: RenameFlags,
         reply: ReplyEmpty,
     ) {
-        let _inside = self.shared.serve();
+        let _guard = self.shared.begin_request();
         if self.is_event_helper(req) {
             return reply.ok();
         }
@@ -371,7 +372,7 @@ impl Filesystem for Adapter {
     }
 
     fn open(&self, req: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
-        let _inside = self.shared.serve();
+        let _guard = self.shared.begin_request();
         if self.is_event_helper(req) {
             return reply.opened(FileHandle(HELPER_HANDLE), script::OPEN_FLAGS);
         }
@@ -388,7 +389,7 @@ impl Filesystem for Adapter {
         flags: i32,
         reply: ReplyCreate,
     ) {
-        let _inside = self.shared.serve();
+        let _guard = self.shared.begin_request();
         let r = self
             .fs
             .create(parent.0, name.as_bytes(), mode, caller(req, umask), true);
@@ -417,15 +418,16 @@ impl Filesystem for Adapter {
         _lock_owner: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        let _inside = self.shared.serve();
+        let _guard = self.shared.begin_request();
         let (ino, fh) = (ino.0, fh.0);
         if self.shared.is_access_due(&self.fs, ino, flags, false) {
             self.fs.record_access(ino);
         }
-        self.in_turn(
+        self.run_or_defer(
             RequestingThread::killable(req.pid()),
             ino,
-            move |fs, may| match may.and_then(|()| fs.read_by(ino, fh, offset, size)) {
+            move |fs, admitted| match admitted.and_then(|()| fs.read_handle(ino, fh, offset, size))
+            {
                 Ok(bytes) => reply.data(&bytes),
                 Err(e) => reply.error(fail("read", ino, &e)),
             },
@@ -444,7 +446,7 @@ impl Filesystem for Adapter {
         _lock_owner: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        let _inside = self.shared.serve();
+        let _guard = self.shared.begin_request();
         let request = write::WriteRequest {
             thread: req.pid(),
             ino: ino.0,
@@ -466,12 +468,12 @@ impl Filesystem for Adapter {
         mode: i32,
         reply: ReplyEmpty,
     ) {
-        let _inside = self.shared.serve();
+        let _guard = self.shared.begin_request();
         let what = reply::allocation_of(mode);
         let (ino, thread) = (ino.0, RequestingThread::interruptible(req.pid()));
         let what = what.and_then(|what| self.end_privileges(ino, req.uid() != 0).map(|()| what));
-        self.in_turn(thread, ino, move |fs, may| {
-            let done = may
+        self.run_or_defer(thread, ino, move |fs, admitted| {
+            let done = admitted
                 .and(what)
                 .and_then(|what| fs.allocate(ino, what, offset, length));
             reply_empty("fallocate", ino, done, reply);
@@ -486,7 +488,7 @@ impl Filesystem for Adapter {
         _lock_owner: LockOwner,
         reply: ReplyEmpty,
     ) {
-        let _inside = self.shared.serve();
+        let _guard = self.shared.begin_request();
         // ENOSYS stops further flush requests. Only the final release matters.
         reply.error(Errno::ENOSYS);
     }
@@ -501,7 +503,7 @@ impl Filesystem for Adapter {
         _flush: bool,
         reply: ReplyEmpty,
     ) {
-        let _inside = self.shared.serve();
+        let _guard = self.shared.begin_request();
         if fh.0 == HELPER_HANDLE {
             return reply.ok();
         }
@@ -510,10 +512,10 @@ impl Filesystem for Adapter {
         if fh.0 == open::PREFILLED_HANDLE {
             self.shared.invalidate_attributes(ino.0);
         }
-        if fh.0 == backing::HANDLE {
+        if fh.0 == backing::PASSTHROUGH_HANDLE {
             self.shared.backings.release(ino.0);
         }
-        self.fs.release_by(ino.0, fh.0, write);
+        self.fs.release_handle(ino.0, fh.0, write);
         reply.ok();
     }
 
@@ -525,7 +527,7 @@ impl Filesystem for Adapter {
         _datasync: bool,
         reply: ReplyEmpty,
     ) {
-        let _inside = self.shared.serve();
+        let _guard = self.shared.begin_request();
         reply_empty("fsync", ino.0, self.fs.fsync(ino.0), reply);
     }
 
@@ -537,12 +539,12 @@ impl Filesystem for Adapter {
         _datasync: bool,
         reply: ReplyEmpty,
     ) {
-        let _inside = self.shared.serve();
+        let _guard = self.shared.begin_request();
         reply_empty("fsyncdir", ino.0, self.fs.fsync_dir(), reply);
     }
 
     fn opendir(&self, _req: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
-        let _inside = self.shared.serve();
+        let _guard = self.shared.begin_request();
         let fh = 1 + self.shared.handles.fetch_add(1, Ordering::Relaxed);
         if self.shared.is_access_due(&self.fs, ino.0, flags, true) {
             // Without its cached listing the kernel has to ask, which shows the read to the node.
@@ -561,8 +563,8 @@ impl Filesystem for Adapter {
         _flags: OpenFlags,
         reply: ReplyEmpty,
     ) {
-        let _inside = self.shared.serve();
-        let mut l = self.listings.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.shared.begin_request();
+        let mut l = lock(&self.listings);
         l.remove(&fh.0);
         drop(l);
         reply.ok();
@@ -576,7 +578,7 @@ impl Filesystem for Adapter {
         offset: u64,
         reply: ReplyDirectory,
     ) {
-        let _inside = self.shared.serve();
+        let _guard = self.shared.begin_request();
         self.serve_readdir(ino, fh, offset, reply);
     }
 
@@ -588,12 +590,12 @@ impl Filesystem for Adapter {
         offset: u64,
         reply: ReplyDirectoryPlus,
     ) {
-        let _inside = self.shared.serve();
+        let _guard = self.shared.begin_request();
         self.serve_readdirplus(ino, fh, offset, reply);
     }
 
     fn getxattr(&self, _req: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
-        let _inside = self.shared.serve();
+        let _guard = self.shared.begin_request();
         match self.fs.xattr(ino.0, name.as_bytes()) {
             Ok(value) => reply_xattr(&value, size, reply),
             Err(e) => reply.error(fail("getxattr", ino.0, &e)),
@@ -601,7 +603,7 @@ impl Filesystem for Adapter {
     }
 
     fn listxattr(&self, req: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
-        let _inside = self.shared.serve();
+        let _guard = self.shared.begin_request();
         match self.fs.xattrs(ino.0, req.uid() == 0) {
             Ok(names) => reply_xattr(&names, size, reply),
             Err(e) => reply.error(fail("listxattr", ino.0, &e)),
@@ -618,18 +620,18 @@ impl Filesystem for Adapter {
         _position: u32,
         reply: ReplyEmpty,
     ) {
-        let _inside = self.shared.serve();
+        let _guard = self.shared.begin_request();
         let how = match flags {
-            libc::XATTR_CREATE => SetXattr::Create,
-            libc::XATTR_REPLACE => SetXattr::Replace,
-            _ => SetXattr::Any,
+            libc::XATTR_CREATE => SetXattrMode::Create,
+            libc::XATTR_REPLACE => SetXattrMode::Replace,
+            _ => SetXattrMode::Any,
         };
         let done = self.fs.set_xattr(ino.0, name.as_bytes(), value, how);
         reply_empty("setxattr", ino.0, done, reply);
     }
 
     fn removexattr(&self, _req: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let _inside = self.shared.serve();
+        let _guard = self.shared.begin_request();
         let done = self.fs.remove_xattr(ino.0, name.as_bytes());
         reply_empty("removexattr", ino.0, done, reply);
     }
@@ -643,10 +645,10 @@ impl Filesystem for Adapter {
         whence: i32,
         reply: ReplyLseek,
     ) {
-        let _inside = self.shared.serve();
+        let _guard = self.shared.begin_request();
         let what = match whence {
-            libc::SEEK_DATA => Ok(Seek::Data),
-            libc::SEEK_HOLE => Ok(Seek::Hole),
+            libc::SEEK_DATA => Ok(SeekTarget::Data),
+            libc::SEEK_HOLE => Ok(SeekTarget::Hole),
             _ => Err(VolumeError::Invalid("unknown whence value for lseek")),
         };
         let at = u64::try_from(offset).map_err(|_| VolumeError::PastEnd);
@@ -671,16 +673,18 @@ impl Filesystem for Adapter {
         _flags: fuser::CopyFileRangeFlags,
         reply: ReplyWrite,
     ) {
-        let _inside = self.shared.serve();
+        let _guard = self.shared.begin_request();
         let from = (ino_in.0, fh_in.0, offset_in);
         let to = (ino_out.0, offset_out);
-        let ended = self.end_privileges(ino_out.0, req.uid() != 0);
+        let cleared = self.end_privileges(ino_out.0, req.uid() != 0);
         let waits = [ino_out.0, ino_in.0]
             .into_iter()
-            .find(|i| self.fs.may_wait(*i));
+            .find(|i| self.fs.may_need_fetch(*i));
         let thread = RequestingThread::interruptible(req.pid());
-        self.in_turn(thread, waits.unwrap_or(ino_out.0), move |fs, may| {
-            let done = ended.and(may).and_then(|()| fs.copy_range(from, to, len));
+        self.run_or_defer(thread, waits.unwrap_or(ino_out.0), move |fs, admitted| {
+            let done = cleared
+                .and(admitted)
+                .and_then(|()| fs.copy_range(from, to, len));
             match done {
                 Ok(n) => reply.written(n),
                 Err(e) => reply.error(fail("copy_file_range", to.0, &e)),
@@ -699,12 +703,12 @@ impl Filesystem for Adapter {
         _out_size: u32,
         reply: fuser::ReplyIoctl,
     ) {
-        let _inside = self.shared.serve();
+        let _guard = self.shared.begin_request();
         reply.error(Errno::ENOTTY);
     }
 
     fn statfs(&self, req: &Request, _ino: INodeNo, reply: ReplyStatfs) {
-        let _inside = self.shared.serve();
+        let _guard = self.shared.begin_request();
         if self.is_event_helper(req) {
             return reply.error(Errno::from_i32(RECOGNIZED.raw_os_error()));
         }

@@ -15,40 +15,40 @@ use lru::LruCache;
 use crate::base::id::{NodeId, Oid};
 use crate::base::stamp::Stamp;
 use crate::chunk::manifest;
-use crate::record::cache::Cache;
+use crate::record::cache::TrieCache;
 use crate::record::commit::{self, RecordCommit};
-use crate::record::state::State;
-use crate::record::{RecordError, Source};
-use crate::store::objects::{Memory, ObjectError, ObjectKind, Objects};
-use crate::store::repo::Repo;
+use crate::record::state::RecordState;
+use crate::record::{RecordError, RecordStore};
+use crate::store::objects::{MemoryStore, ObjectError, ObjectKind, ObjectStore};
+use crate::store::repo::BareRepo;
 
 pub mod conflicts;
 pub mod error;
 pub mod file;
 pub mod merges;
-pub mod past;
 pub mod resolve;
 pub mod restore;
+pub mod snapshot;
 mod spec;
 mod timeline;
 
 pub use error::HistoryError;
-pub use timeline::Origin;
+pub use timeline::CommitOrigin;
 
 /// Result of a history query.
-pub type Result<T> = std::result::Result<T, HistoryError>;
+pub type HistoryResult<T> = std::result::Result<T, HistoryError>;
 
 /// Callback that stages a blob for the next commit.
-pub type Keep<'a> = dyn FnMut(&Oid, Arc<Vec<u8>>) -> Result<()> + 'a;
+pub type StageBlobFn<'a> = dyn FnMut(&Oid, Arc<Vec<u8>>) -> HistoryResult<()> + 'a;
 
 /// Capacity of the commit cache, at 250 bytes per commit.
-const STEPS_MAX: usize = 32_768;
+const CACHED_COMMITS_MAX: usize = 32_768;
 /// Cache size for trie nodes, per trie.
 const NODES_BYTES_MAX: usize = 4 << 20;
 
 /// The parts of a record commit needed for history walks.
 #[derive(Debug)]
-pub struct Step {
+pub struct HistoryCommit {
     /// The record commit's id.
     pub id: Oid,
     /// The commit's dot and time.
@@ -58,14 +58,14 @@ pub struct Step {
     /// The corresponding content commit.
     pub content: Option<Oid>,
     /// The state after the commit.
-    pub state: State,
+    pub state: RecordState,
     /// Number of file ids allocated on the branch.
     pub births: u64,
     /// The parent record commits.
     pub frontier: Vec<Oid>,
 }
 
-impl From<RecordCommit> for Step {
+impl From<RecordCommit> for HistoryCommit {
     fn from(c: RecordCommit) -> Self {
         Self {
             id: c.id,
@@ -73,7 +73,7 @@ impl From<RecordCommit> for Step {
             node: c.head.node,
             content: c.head.content,
             state: c.state,
-            births: c.head.births,
+            births: c.head.files_created,
             frontier: c.frontier,
         }
     }
@@ -81,48 +81,48 @@ impl From<RecordCommit> for Step {
 
 /// A volume's current view, as the starting point of history queries.
 #[derive(Debug, Clone)]
-pub struct Now {
+pub struct HistoryTip {
     /// The frontier.
     pub heads: Vec<Oid>,
     /// The merged state.
-    pub state: State,
+    pub state: RecordState,
     /// The view's content commit.
     pub commit: Option<Oid>,
     /// Derived objects that are not on disk, layered over the repository.
-    pub stage: Arc<Memory>,
+    pub stage: Arc<MemoryStore>,
 }
 
-struct Caches {
-    steps: Mutex<LruCache<Oid, Arc<Step>>>,
-    records: Cache,
+struct HistoryCaches {
+    commits: Mutex<LruCache<Oid, Arc<HistoryCommit>>>,
+    records: TrieCache,
     /// The conflicts of the most recently queried state.
-    conflicts: Mutex<Option<(State, Arc<Vec<conflicts::Conflict>>)>>,
-    listings: Mutex<past::Listings>,
+    conflicts: Mutex<Option<(RecordState, Arc<Vec<conflicts::PathConflict>>)>>,
+    listings: Mutex<snapshot::ListingCache>,
 }
 
 /// The history of a volume. Clones share the caches.
 #[derive(Clone)]
-pub struct History {
-    repo: Arc<Repo>,
-    caches: Arc<Caches>,
+pub struct VolumeHistory {
+    repo: Arc<BareRepo>,
+    caches: Arc<HistoryCaches>,
 }
 
-impl std::fmt::Debug for History {
+impl std::fmt::Debug for VolumeHistory {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("VolumeHistory").finish_non_exhaustive()
     }
 }
 
-impl History {
+impl VolumeHistory {
     /// Creates a history reader for a repository.
     #[must_use]
-    pub fn new(repo: Arc<Repo>) -> Self {
+    pub fn new(repo: Arc<BareRepo>) -> Self {
         let n = |n| NonZeroUsize::new(n).unwrap_or(NonZeroUsize::MIN);
         Self {
             repo,
-            caches: Arc::new(Caches {
-                steps: Mutex::new(LruCache::new(n(STEPS_MAX))),
-                records: Cache::new(NODES_BYTES_MAX),
+            caches: Arc::new(HistoryCaches {
+                commits: Mutex::new(LruCache::new(n(CACHED_COMMITS_MAX))),
+                records: TrieCache::new(NODES_BYTES_MAX),
                 conflicts: Mutex::default(),
                 listings: Mutex::default(),
             }),
@@ -130,31 +130,31 @@ impl History {
     }
 
     /// Returns a record source over `objs` that uses the history's cache.
-    pub(crate) fn source<'a>(&'a self, objs: &'a dyn Objects) -> Source<'a> {
-        Source::new(objs, &self.caches.records)
+    pub(crate) fn source<'a>(&'a self, objs: &'a dyn ObjectStore) -> RecordStore<'a> {
+        RecordStore::new(objs, &self.caches.records)
     }
 
-    fn listings(&self) -> MutexGuard<'_, past::Listings> {
+    fn listings(&self) -> MutexGuard<'_, snapshot::ListingCache> {
         let l = self.caches.listings.lock();
         l.unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns an empty stage for derived objects.
-    fn stage(&self) -> Arc<Memory> {
-        let below: Arc<dyn Objects> = self.repo.clone();
-        Arc::new(Memory::over(below))
+    fn stage(&self) -> Arc<MemoryStore> {
+        let below: Arc<dyn ObjectStore> = self.repo.clone();
+        Arc::new(MemoryStore::over(below))
     }
 
     /// Loads a record commit through the cache.
-    fn step(&self, id: &Oid) -> Result<Arc<Step>> {
+    fn load_commit(&self, id: &Oid) -> HistoryResult<Arc<HistoryCommit>> {
         let lock = || {
-            let steps = self.caches.steps.lock();
+            let steps = self.caches.commits.lock();
             steps.unwrap_or_else(PoisonError::into_inner)
         };
         if let Some(s) = lock().get(id) {
             return Ok(s.clone());
         }
-        let step = Arc::new(Step::from(commit::decode(&*self.repo, id)?));
+        let step = Arc::new(HistoryCommit::from(commit::decode(&*self.repo, id)?));
         lock().put(*id, step.clone());
         Ok(step)
     }
@@ -163,7 +163,7 @@ impl History {
     ///
     /// # Errors
     /// Fails if the object is missing.
-    pub fn size(&self, stage: &Memory, id: &Oid) -> Result<u64> {
+    pub fn size(&self, stage: &MemoryStore, id: &Oid) -> HistoryResult<u64> {
         if let Some(o) = stage.staged(id) {
             return Ok(o.data.len() as u64);
         }
@@ -174,9 +174,9 @@ impl History {
     ///
     /// # Errors
     /// Fails if the object is missing.
-    pub fn large_size(&self, stage: &Memory, head: &Oid) -> Result<u64> {
+    pub fn large_size(&self, stage: &MemoryStore, head: &Oid) -> HistoryResult<u64> {
         let head = stage.get(head, ObjectKind::Blob)?;
-        Ok(manifest::head(&head).map_or(0, |h| h.len))
+        Ok(manifest::parse_head(&head).map_or(0, |h| h.len))
     }
 }
 

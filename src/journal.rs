@@ -17,5 +17,5 @@ mod segment;
 #[cfg(test)]
 mod tests;
 
-pub use entry::{Committed, Entry, Patch};
-pub use log::{Damage, Journal, JournalError, Recovered};
+pub use entry::{HeadRecord, JournalEntry, JournalPatch};
+pub use log::{Journal, JournalDamage, JournalError, RecoveredJournal};

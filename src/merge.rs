@@ -9,9 +9,9 @@
 //! ([`diff`]), content commits ([`view`]) and imports of pushed commits ([`git_import`]). Uses no
 //! threads, disk or clock.
 
-pub mod ahead;
 pub mod diff;
 pub mod escape;
+pub mod git_import;
 pub mod intent;
 pub mod join;
 pub mod project;
@@ -19,10 +19,10 @@ pub mod pushed_tree;
 pub mod ref_table;
 pub mod retarget;
 pub mod separate;
-pub mod shown;
 pub mod similarity;
-pub mod stock;
+pub mod unrecorded;
 pub mod view;
+pub mod visible;
 
 #[cfg(test)]
 mod tests;

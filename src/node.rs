@@ -9,36 +9,40 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock};
 
 use tokio::sync::mpsc;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::base::id::{NodeId, VolumeName};
-use crate::config::Options;
-use crate::control::failure::{Answer, Failure};
-use crate::doors::git::repo;
-use crate::fuse::Mount;
-use crate::history::History;
-use crate::peers::{NodeKey, Peers};
-use crate::replicator::HeadNotice;
+use crate::base::sync::{lock, read_lock, write_lock};
+use crate::config::NodeOptions;
+use crate::control::failure::{CommandError, CommandResult};
+use crate::fuse::FuseMount;
+use crate::gateways::git::repo;
+use crate::history::VolumeHistory;
+use crate::peers::{NodeKey, PeerNetwork};
+use crate::replicator::HeadAnnouncement;
+use crate::transfer;
 use crate::volume::attribute_scan::AttributeScanner;
 use crate::volume::view::HeadInfo;
-use crate::volume::{Identity, Outlet, Volume};
+use crate::volume::{AuthorIdentity, CommitListener, Volume};
 
 mod address;
-mod answers;
 mod attribute_warnings;
 mod copies;
 mod fetch;
 mod fetching;
 mod git_host;
+mod handlers;
 mod history;
 mod join;
 mod join_target;
 mod keep;
+mod large_file_index;
 mod leave;
 mod lfs_host;
+mod locate;
 mod mounts;
 mod objects;
 mod peer_lag;
@@ -47,12 +51,9 @@ mod replicate;
 mod request_wire;
 mod restart;
 mod serve;
-mod shelf;
 mod start;
 mod tokens;
-pub mod transfer;
 mod volumes;
-mod whereabouts;
 
 pub use start::run;
 
@@ -60,50 +61,50 @@ pub use start::run;
 const VOLUMES_MAX: usize = 1024;
 
 /// Files above this size in bytes are split into chunks, and the chunks are transferred separately.
-const LARGE_ABOVE: u64 = 4 << 20;
+const LARGE_FILE_THRESHOLD: u64 = 4 << 20;
 
 /// The running node.
 pub(crate) struct NodeInner {
-    options: Options,
+    options: NodeOptions,
     key: NodeKey,
-    peers: OnceLock<Arc<Peers>>,
+    peers: OnceLock<Arc<PeerNetwork>>,
     volumes: RwLock<BTreeMap<VolumeName, Arc<Volume>>>,
     /// Held while opening a volume, to avoid opening a volume twice.
     opening: Mutex<()>,
     /// Why volumes on disk could not be opened.
     open_failures: Mutex<BTreeMap<VolumeName, String>>,
-    mounts: Mutex<Vec<Mount>>,
+    mounts: Mutex<Vec<FuseMount>>,
     next_mount: AtomicU64,
-    core: mpsc::Sender<replicate::Message>,
-    tokens: tokens::Tokens,
+    replicator: mpsc::Sender<replicate::ReplicatorMessage>,
+    tokens: tokens::AccessTokens,
     behind: Mutex<BTreeMap<VolumeName, usize>>,
     /// The running fetch of git objects, per volume.
-    fetches: Mutex<BTreeMap<VolumeName, Arc<fetching::Fetching>>>,
+    fetches: Mutex<BTreeMap<VolumeName, Arc<fetching::FetchHandle>>>,
     /// Uploads and downloads of large-file content.
-    transfers: transfer::Transfers,
+    transfers: transfer::TransferService,
     /// Volumes waiting for a scan of large files.
-    looks: keep::Looks,
+    scans: keep::ScanQueue,
     /// The large files to retain locally, per volume.
-    desks: keep::desk::Desks,
+    retention: keep::state::RetentionStates,
     /// The node's tags, used by `--keep tagged`.
-    tags: keep::tags::Tags,
+    tags: keep::tags::NodeTags,
     /// Wakes the eviction task when a file is no longer wanted.
-    tidying: tokio::sync::Notify,
+    eviction_needed: tokio::sync::Notify,
     /// Promises made to peers, and local attempts to drop a copy.
-    copies: copies::Promises,
-    skews: Mutex<BTreeMap<NodeId, i64>>,
+    copies: copies::PromiseService,
+    clock_skews: Mutex<BTreeMap<NodeId, i64>>,
     /// Large-file indexes per volume, opened on first use.
-    shelves: Mutex<BTreeMap<VolumeName, Arc<shelf::Shelf>>>,
+    large_file_indexes: Mutex<BTreeMap<VolumeName, Arc<large_file_index::LargeFileIndex>>>,
     /// History caches per volume.
-    histories: Mutex<BTreeMap<VolumeName, History>>,
+    histories: Mutex<BTreeMap<VolumeName, VolumeHistory>>,
     /// Cached checks of each volume's `.gitattributes` files.
     attribute_scanners: Mutex<BTreeMap<VolumeName, AttributeScanner>>,
     /// Stops the task that retries the addresses of `--join` when it is replaced.
     reconnecting: Mutex<Option<DropGuard>>,
     /// State inherited from the previous process after a restart.
-    before: restart::Before,
+    inherited: restart::InheritedState,
     /// The prepared restart, if any.
-    next: Mutex<Option<restart::Next>>,
+    pending_restart: Mutex<Option<restart::PendingRestart>>,
     /// Set while the node leaves the cell. New writes are refused.
     leaving: AtomicBool,
     stop: CancellationToken,
@@ -117,21 +118,21 @@ impl std::fmt::Debug for NodeInner {
 }
 
 /// Forwards a volume's commits to the replicator.
-struct ToCore {
-    core: mpsc::Sender<replicate::Message>,
+struct CommitForwarder {
+    replicator: mpsc::Sender<replicate::ReplicatorMessage>,
 }
 
-impl Outlet for ToCore {
+impl CommitListener for CommitForwarder {
     fn committed(&self, volume: &VolumeName, head: &HeadInfo, pack: Option<Vec<u8>>) {
-        let m = replicate::Message::Committed(volume.clone(), head.clone(), pack);
-        if self.core.blocking_send(m).is_err() {
+        let m = replicate::ReplicatorMessage::Committed(volume.clone(), head.clone(), pack);
+        if self.replicator.blocking_send(m).is_err() {
             tracing::debug!("commit not announced: the replicator has stopped");
         }
     }
 }
 
 impl NodeInner {
-    fn state(&self) -> &Path {
+    fn state_dir(&self) -> &Path {
         &self.options.state
     }
 
@@ -143,106 +144,109 @@ impl NodeInner {
         self.key.node()
     }
 
-    fn peers(&self) -> Option<&Arc<Peers>> {
+    fn peers(&self) -> Option<&Arc<PeerNetwork>> {
         self.peers.get()
     }
 
     /// Returns the open volume with the given name.
     fn volume(&self, name: &VolumeName) -> Option<Arc<Volume>> {
-        let v = self.volumes.read().unwrap_or_else(PoisonError::into_inner);
+        let v = read_lock(&self.volumes);
         v.get(name).cloned()
     }
 
     fn all_volumes(&self) -> Vec<Arc<Volume>> {
-        let v = self.volumes.read().unwrap_or_else(PoisonError::into_inner);
+        let v = read_lock(&self.volumes);
         v.values().cloned().collect()
     }
 
     /// Locks the table of running fetches.
-    fn fetches(&self) -> MutexGuard<'_, BTreeMap<VolumeName, Arc<fetching::Fetching>>> {
-        self.fetches.lock().unwrap_or_else(PoisonError::into_inner)
+    fn fetches(&self) -> MutexGuard<'_, BTreeMap<VolumeName, Arc<fetching::FetchHandle>>> {
+        lock(&self.fetches)
     }
 
     /// Opens a volume, creating the volume if necessary. Blocking.
-    fn try_open_volume(&self, name: &VolumeName) -> Answer<Arc<Volume>> {
-        let _one = self.opening.lock().unwrap_or_else(PoisonError::into_inner);
+    fn try_open_volume(&self, name: &VolumeName) -> CommandResult<Arc<Volume>> {
+        let _guard = lock(&self.opening);
         if let Some(v) = self.volume(name) {
             return Ok(v);
         }
         if self.all_volumes().len() >= VOLUMES_MAX {
-            return Err(Failure::failed(format!(
+            return Err(CommandError::failed(format!(
                 "this node has reached the limit of {VOLUMES_MAX} volumes"
             )));
         }
-        let who = Identity {
+        let identity = AuthorIdentity {
             node: self.id(),
             name: self.options.name.clone(),
         };
-        let outlet = Arc::new(ToCore {
-            core: self.core.clone(),
+        let outlet = Arc::new(CommitForwarder {
+            replicator: self.replicator.clone(),
         });
         let dir = self.volumes_dir().join(name.as_str());
-        repo::sweep(&dir.join("git")).map_err(Failure::failed)?;
-        let open = match self.before.has(name) {
-            true => Volume::open_handed,
-            false => Volume::open_with,
+        repo::sweep(&dir.join("git")).map_err(CommandError::failed)?;
+        let open = match self.inherited.take_volume(name) {
+            true => Volume::open_after_handover,
+            false => Volume::open_with_threshold,
         };
-        let v = open(&dir, name.clone(), who, outlet, LARGE_ABOVE)
-            .map_err(|e| Failure::failed(format!("volume {name} cannot be opened: {e}")))?;
-        v.set_supply(Arc::new(keep::FromPeers {
+        let v = open(&dir, name.clone(), identity, outlet, LARGE_FILE_THRESHOLD)
+            .map_err(|e| CommandError::failed(format!("volume {name} cannot be opened: {e}")))?;
+        v.set_fetcher(Arc::new(keep::PeerContentFetcher {
             node: self.me.clone(),
             volume: name.clone(),
             transfers: self.transfers.clone(),
         }));
-        let exe = std::env::current_exe().map_err(Failure::failed)?;
+        let exe = std::env::current_exe().map_err(CommandError::failed)?;
         if let Err(e) = repo::configure(v.repo().path(), &exe) {
             // A later attempt must not find this thread still writing the journal.
-            v.stop().map_err(Failure::failed)?;
-            return Err(Failure::failed(format!(
+            v.stop().map_err(CommandError::failed)?;
+            return Err(CommandError::failed(format!(
                 "volume {name} cannot be opened: {e}"
             )));
         }
-        let mut all = self.volumes.write().unwrap_or_else(PoisonError::into_inner);
+        let mut all = write_lock(&self.volumes);
         all.insert(name.clone(), v.clone());
         drop(all);
-        self.looks.ask(name);
-        let notices = self.load_notices(name);
-        let m = replicate::Message::Opened(name.clone(), notices);
-        if self.core.blocking_send(m).is_err() {
+        self.scans.request(name);
+        let notices = self.load_announcements(name);
+        let m = replicate::ReplicatorMessage::Opened(name.clone(), notices);
+        if self.replicator.blocking_send(m).is_err() {
             tracing::debug!("volume not registered: the replicator has stopped");
         }
         Ok(v)
     }
 
     /// Returns a volume's large-file index, opening the index on first use. Blocking.
-    fn shelf(&self, volume: &Arc<Volume>) -> Result<Arc<shelf::Shelf>, shelf::ShelfError> {
-        let mut all = self.shelves.lock().unwrap_or_else(PoisonError::into_inner);
+    fn large_file_index(
+        &self,
+        volume: &Arc<Volume>,
+    ) -> Result<Arc<large_file_index::LargeFileIndex>, large_file_index::LargeFileIndexError> {
+        let mut all = lock(&self.large_file_indexes);
         if let Some(s) = all.get(volume.name()) {
             return Ok(s.clone());
         }
-        let s = Arc::new(shelf::Shelf::open(volume.clone())?);
+        let s = Arc::new(large_file_index::LargeFileIndex::open(volume.clone())?);
         all.insert(volume.name().clone(), s.clone());
         Ok(s)
     }
 
-    fn notices_path(&self, name: &VolumeName) -> PathBuf {
+    fn announcements_path(&self, name: &VolumeName) -> PathBuf {
         self.volumes_dir().join(name.as_str()).join("notices")
     }
 
     /// Loads the head announcements saved by the last run. The node relays them while the authors
     /// are offline.
-    fn load_notices(&self, name: &VolumeName) -> Vec<HeadNotice> {
-        let bytes = std::fs::read(self.notices_path(name)).unwrap_or_default();
+    fn load_announcements(&self, name: &VolumeName) -> Vec<HeadAnnouncement> {
+        let bytes = std::fs::read(self.announcements_path(name)).unwrap_or_default();
         postcard::from_bytes(&bytes).unwrap_or_default()
     }
 
     /// Saves head announcements without fsync. A lost announcement is received again, or a cover
     /// commit replaces the head (`replicator::cover`).
-    fn save_notices(&self, name: &VolumeName, heads: &Vec<HeadNotice>) {
+    fn save_announcements(&self, name: &VolumeName, heads: &Vec<HeadAnnouncement>) {
         let saved = postcard::to_stdvec(heads)
             .map_err(std::io::Error::other)
             .and_then(|b| {
-                let path = self.notices_path(name);
+                let path = self.announcements_path(name);
                 let tmp = path.with_extension("new");
                 std::fs::write(&tmp, b)?;
                 std::fs::rename(tmp, path)
@@ -255,18 +259,18 @@ impl NodeInner {
     /// Runs blocking work off the async threads.
     async fn blocking<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&Self) -> Answer<T> + Send + 'static,
-    ) -> Answer<T> {
+        work: impl FnOnce(&Self) -> CommandResult<T> + Send + 'static,
+    ) -> CommandResult<T> {
         let me = self
             .me
             .upgrade()
-            .ok_or_else(|| Failure::failed("the node is shutting down"))?;
+            .ok_or_else(|| CommandError::failed("the node is shutting down"))?;
         tokio::task::spawn_blocking(move || work(&me))
             .await
-            .map_err(|e| Failure::bug(format!("a task died: {e}")))?
+            .map_err(|e| CommandError::bug(format!("a task died: {e}")))?
     }
 
-    fn mount_number(&self) -> u64 {
+    fn next_mount_number(&self) -> u64 {
         self.next_mount.fetch_add(1, Ordering::Relaxed)
     }
 }

@@ -1,6 +1,6 @@
 //! The other nodes: who is a member, how to reach them, and what they say.
 //!
-//! What it does: lets nodes into the cell and keeps all others out ([`Cell`], tickets, codes,
+//! What it does: lets nodes into the cell and keeps all others out ([`CellMembership`], tickets, codes,
 //! the replicated membership log), keeps one encrypted connection to every member that can be
 //! reached, floods signed announcements, replicates small state, and carries requests. What
 //! travels in them is the owner's business: payloads are opaque here.
@@ -12,9 +12,10 @@
 //!
 //! Tasks, all on the caller's tokio runtime: acceptor, one dialler per member, five per live
 //! connection, chitchat and its observer, housekeeping, and the writer of the log. They end at
-//! [`Peers::shutdown`] or when [`Peers`] is dropped.
+//! [`PeerNetwork::shutdown`] or when [`PeerNetwork`] is dropped.
 
 mod admit;
+mod bulk_connections;
 mod cell;
 mod config;
 mod core;
@@ -34,14 +35,13 @@ mod join;
 mod key;
 mod lane_dial;
 mod lane_serve;
-mod lanes;
 mod link;
 mod locks;
 mod members;
+mod membership_log;
 mod nodeinfo;
 mod pending;
 mod proxy;
-mod roll;
 mod session;
 mod statement;
 #[cfg(test)]
@@ -62,66 +62,69 @@ use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio_rustls::server::StartHandshake;
 
-use self::core::Core;
-use self::events::Events;
-use self::lanes::Lanes;
-use self::link::Ask;
-use self::statement::{Body, CHAIN_MAX, Forget, HEADS_BYTES_MAX, KEEP_MAX, Leave, Statement};
+use self::bulk_connections::BulkPool;
+use self::core::PeerContext;
+use self::events::PeerEventSender;
+use self::link::LinkRequestKind;
+use self::statement::{
+    CHAIN_MAX, ForgetStatement, HEADS_BYTES_MAX, KEEP_MAX, LeaveStatement, SignedStatement,
+    StatementBody,
+};
 use self::ticket::TICKET_NODES_MAX;
-use self::transport::Transport;
+use self::transport::QuicTransport;
 use crate::base::clock;
 use crate::base::id::NodeId;
 
-pub use self::cell::Cell;
-pub use self::config::Config;
-pub use self::error::{PeersError, Refusal};
-pub use self::events::{EVENTS_MAX, Event};
+pub use self::cell::CellMembership;
+pub use self::config::PeerConfig;
+pub use self::error::{PeerRefusal, PeersError};
+pub use self::events::{EVENTS_MAX, PeerEvent};
 pub use self::flood::ANNOUNCE_BYTES_MAX;
 pub use self::gossip::{STATE_KEY_BYTES_MAX, STATE_KEYS_MAX, STATE_VALUE_BYTES_MAX};
-pub use self::handler::Handler;
+pub use self::handler::PeerRequestHandler;
 pub use self::hello::PROTOCOL_VERSION;
-pub use self::join::Confirm;
+pub use self::join::ConfirmPairing;
 pub use self::key::{NodeKey, verify};
-pub use self::members::{Member, MemberState};
-pub use self::nodeinfo::{Found, NodeInfo, fetch_node_info};
-pub use self::ticket::{NodeAddr, Ticket, Token};
+pub use self::members::{MemberInfo, MemberState};
+pub use self::nodeinfo::{DiscoveredNode, NodeInfo, fetch_node_info};
+pub use self::ticket::{InviteTicket, InviteToken, NodeAddr};
 pub use self::transport::{RecvStream, SendStream};
 
 /// How long a leaving node waits for peers to process the departure.
 const LEAVE_LINGER: Duration = Duration::from_secs(2);
 
 /// Handle to the running peer network.
-pub struct Peers {
-    core: Arc<Core>,
+pub struct PeerNetwork {
+    core: Arc<PeerContext>,
 }
 
-impl fmt::Debug for Peers {
+impl fmt::Debug for PeerNetwork {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Peers({:?} of {:?})", self.core.me, self.core.cell)
     }
 }
 
-impl Drop for Peers {
+impl Drop for PeerNetwork {
     fn drop(&mut self) {
         self.core.cancel();
     }
 }
 
-impl Peers {
+impl PeerNetwork {
     /// Binds the port and starts the tasks on the current tokio runtime.
     ///
     /// # Errors
     /// Fails if the port is taken, or if the state directory cannot be read or written.
     pub async fn start(
-        config: Config,
-        cell: Cell,
-        handler: Arc<dyn Handler>,
-    ) -> Result<(Arc<Self>, mpsc::Receiver<Event>), PeersError> {
-        let transport = Transport::bind(&config.key, config.listen).await?;
-        let (events, from) = Events::new();
-        let core = Arc::new(Core::new(config, cell, transport, handler, events)?);
-        core.gossip.know(
-            core.with_roll(|r| r.standings().keys().copied().collect::<Vec<_>>())
+        config: PeerConfig,
+        cell: CellMembership,
+        handler: Arc<dyn PeerRequestHandler>,
+    ) -> Result<(Arc<Self>, mpsc::Receiver<PeerEvent>), PeersError> {
+        let transport = QuicTransport::bind(&config.key, config.listen).await?;
+        let (events, from) = PeerEventSender::new();
+        let core = Arc::new(PeerContext::new(config, cell, transport, handler, events)?);
+        core.gossip.set_known_nodes(
+            core.with_log(|r| r.statuses().keys().copied().collect::<Vec<_>>())
                 .into_iter(),
         );
         // Tickets that the first release issued have no verifier yet.
@@ -132,12 +135,12 @@ impl Peers {
             .unused_terms(core.me, clock::now_ms() / 1000);
         verifier_sync::add_own(&core, unused).await;
         members::publish(&core);
-        core.spawn(Arc::clone(&core).keep());
+        core.spawn(Arc::clone(&core).save_on_change());
         core.spawn(dial::accept(Arc::clone(&core)));
         core.spawn(dial::keep_dialling(Arc::clone(&core)));
         core.spawn(gossip_tasks::supervise(Arc::clone(&core)));
         core.spawn(gossip_tasks::observe(Arc::clone(&core)));
-        core.spawn(members::keep_house(Arc::clone(&core)));
+        core.spawn(members::run_housekeeping(Arc::clone(&core)));
         Ok((Arc::new(Self { core }), from))
     }
 
@@ -203,7 +206,7 @@ impl Peers {
     /// Fails if the member is not connected or the connection breaks.
     pub async fn request(&self, peer: NodeId) -> Result<(SendStream, RecvStream), PeersError> {
         let link = self.core.link(peer).ok_or(PeersError::NotConnected(peer))?;
-        link.ask(Ask::Owner)
+        link.open_request(LinkRequestKind::Application)
             .await
             .map_err(|_| PeersError::NotConnected(peer))
     }
@@ -213,15 +216,15 @@ impl Peers {
     ///
     /// # Errors
     /// See [`Self::request`].
-    pub async fn request_bytes(
+    pub async fn request_bulk(
         &self,
         peer: NodeId,
         is_urgent: bool,
     ) -> Result<(SendStream, RecvStream), PeersError> {
         if let Some(link) = self.core.link(peer)
-            && let Some(lane) = Lanes::take(&self.core, &link, is_urgent).await
+            && let Some(bulk) = BulkPool::acquire(&self.core, &link, is_urgent).await
         {
-            return Ok((SendStream::lane(lane.clone()), RecvStream::lane(lane)));
+            return Ok((SendStream::bulk(bulk.clone()), RecvStream::bulk(bulk)));
         }
         self.request(peer).await
     }
@@ -229,17 +232,17 @@ impl Peers {
     /// Sends bulk requests to `peer` over QUIC until a new TCP connection succeeds.
     pub fn suspend_bulk_connections(&self, peer: NodeId) {
         if let Some(link) = self.core.link(peer) {
-            link.lanes.suspend();
+            link.bulk.suspend();
         }
     }
 
     /// The ALPN name selecting a bulk connection on the TCP port. See [`Self::accept_bulk`].
-    pub const LANE: &'static [u8] = lanes::ALPN_LANE;
+    pub const BULK_ALPN: &'static [u8] = bulk_connections::ALPN_BULK;
 
     /// Accepts a bulk connection on the node's TCP port and returns after the TLS handshake. The
     /// handshake fails unless the client is a connected member.
-    pub async fn answer_lane(&self, begun: StartHandshake<TcpStream>) {
-        lane_serve::answer(&self.core, begun).await;
+    pub async fn accept_bulk(&self, begun: StartHandshake<TcpStream>) {
+        lane_serve::accept(&self.core, begun).await;
     }
 
     /// Returns the connected members with round-trip times, nearest first.
@@ -258,7 +261,7 @@ impl Peers {
     /// Returns the total bytes sent to a member, over QUIC and bulk connections.
     #[cfg(test)]
     pub(crate) fn sent(&self, to: NodeId) -> u64 {
-        let on_lanes = |l: &link::Link| l.lanes.sent.load(std::sync::atomic::Ordering::Relaxed);
+        let on_lanes = |l: &link::PeerLink| l.bulk.sent.load(std::sync::atomic::Ordering::Relaxed);
         let link = self.core.link(to);
         link.map_or(0, |l| l.conn.sent() + on_lanes(&l))
     }
@@ -287,7 +290,7 @@ impl Peers {
 
     /// Lists the members, including departed, forgotten and pending nodes.
     #[must_use]
-    pub fn members(&self) -> Vec<Member> {
+    pub fn members(&self) -> Vec<MemberInfo> {
         members::list(&self.core)
     }
 
@@ -300,7 +303,7 @@ impl Peers {
     /// The opaque heads given to [`Self::forget`] for a forgotten node, one per statement.
     #[must_use]
     pub fn forgotten_heads(&self, node: NodeId) -> Vec<Vec<u8>> {
-        self.core.with_roll(|r| r.forgotten_heads(node))
+        self.core.with_log(|r| r.forgotten_heads(node))
     }
 
     /// Issues a ticket for `uses` nodes. Non-empty `addrs` replace the node's addresses in the
@@ -313,9 +316,9 @@ impl Peers {
         uses: u32,
         expires: Duration,
         addrs: &[SocketAddr],
-    ) -> Result<Ticket, PeersError> {
+    ) -> Result<InviteTicket, PeersError> {
         self.may_invite()?;
-        let token = Token::draw(self.core.me)?;
+        let token = InviteToken::generate(self.core.me)?;
         let now_s = clock::now_ms() / 1000;
         let expires_s = now_s.saturating_add(expires.as_secs());
         let mut invites = self.core.invites.lock().await;
@@ -333,29 +336,29 @@ impl Peers {
     ///
     /// # Errors
     /// Fails if the invite ledger cannot be written.
-    pub async fn shown_invite(
+    pub async fn default_invite(
         &self,
         expires: Duration,
         at_least: Duration,
-    ) -> Result<Ticket, PeersError> {
+    ) -> Result<InviteTicket, PeersError> {
         self.may_invite()?;
         let now_s = clock::now_ms() / 1000;
         let mut invites = self.core.invites.lock().await;
-        let is_unused = |(token, _): &(Token, u64)| {
+        let is_unused = |(token, _): &(InviteToken, u64)| {
             let terms = invites.terms(&token.public(), self.core.me);
             terms.is_some_and(|t| {
                 self.core
-                    .with_roll(|r| r.ticket_users(t.serial()).is_empty())
+                    .with_log(|r| r.ticket_users(t.serial()).is_empty())
             })
         };
-        let shown = invites.shown(now_s.saturating_add(at_least.as_secs()));
+        let shown = invites.default_ticket(now_s.saturating_add(at_least.as_secs()));
         let (token, expires_s) = match shown.filter(is_unused) {
             Some(shown) => shown,
             None => {
-                let token = Token::draw(self.core.me)?;
+                let token = InviteToken::generate(self.core.me)?;
                 let expires_s = now_s.saturating_add(expires.as_secs());
                 invites.issue(token, 1, expires_s, now_s).await?;
-                invites.show(token).await?;
+                invites.set_default_ticket(token).await?;
                 let terms = invites.terms(&token.public(), self.core.me);
                 verifier_sync::add_own(&self.core, terms).await;
                 self.core
@@ -369,13 +372,13 @@ impl Peers {
 
     fn may_invite(&self) -> Result<(), PeersError> {
         let core = &self.core;
-        if core.with_roll(|r| r.depth(core.me).is_none_or(|d| d >= CHAIN_MAX)) {
-            return Err(Refusal::ChainTooLong.into());
+        if core.with_log(|r| r.depth(core.me).is_none_or(|d| d >= CHAIN_MAX)) {
+            return Err(PeerRefusal::ChainTooLong.into());
         }
         Ok(())
     }
 
-    fn ticket(&self, token: Token, expires_s: u64, addrs: &[SocketAddr]) -> Ticket {
+    fn ticket(&self, token: InviteToken, expires_s: u64, addrs: &[SocketAddr]) -> InviteTicket {
         let core = &self.core;
         let own = if addrs.is_empty() {
             core.own_addrs()
@@ -391,7 +394,7 @@ impl Peers {
         ];
         // Members that are down now may be up when the ticket is used.
         let mut others: Vec<NodeId> = self.connected().into_iter().map(|(n, _)| n).collect();
-        core.with_roll(|r| others.extend(r.standings().keys().filter(|n| r.is_member(**n))));
+        core.with_log(|r| others.extend(r.statuses().keys().filter(|n| r.is_member(**n))));
         for node in others {
             let addrs = core.addrs_of(node);
             let is_new = nodes.iter().all(|n| n.node != node);
@@ -399,7 +402,7 @@ impl Peers {
                 nodes.push(NodeAddr { node, addrs });
             }
         }
-        Ticket {
+        InviteTicket {
             cell: core.cell,
             issuer: core.me,
             nodes,
@@ -418,7 +421,7 @@ impl Peers {
 
     /// The members that refuse this node, with their reasons.
     #[must_use]
-    pub fn refusals(&self) -> BTreeMap<NodeId, Refusal> {
+    pub fn refusals(&self) -> BTreeMap<NodeId, PeerRefusal> {
         let mut refusals = locks::lock(&self.core.refusals).clone();
         refusals.retain(|node, _| self.is_member(*node));
         refusals
@@ -450,9 +453,9 @@ impl Peers {
                 max: HEADS_BYTES_MAX,
             });
         }
-        let keep = core.with_roll(|r| r.standing(node).map(|_| r.signed_by(node)));
+        let keep = core.with_log(|r| r.status(node).map(|_| r.signed_by(node)));
         let keep = self.bounded_keep(keep.ok_or(PeersError::NoSuchMember(node))?);
-        let body = Body::Forget(Forget {
+        let body = StatementBody::Forget(ForgetStatement {
             cell: core.cell,
             subject: node,
             by: core.me,
@@ -460,7 +463,7 @@ impl Peers {
             heads,
             keep,
         });
-        core.learn(vec![Statement::sign(core.key(), &body)], None);
+        core.add_statements(vec![SignedStatement::sign(core.key(), &body)], None);
         core.save().await
     }
 
@@ -470,9 +473,9 @@ impl Peers {
     /// Fails if the log cannot be written.
     pub async fn leave(&self) -> Result<(), PeersError> {
         let core = &self.core;
-        let (ends, keep) = core.with_roll(|r| (r.certificates_of(core.me), r.signed_by(core.me)));
+        let (ends, keep) = core.with_log(|r| (r.certificates_of(core.me), r.signed_by(core.me)));
         let (ends, keep) = (self.bounded_keep(ends), self.bounded_keep(keep));
-        let body = Body::Leave(Leave {
+        let body = StatementBody::Leave(LeaveStatement {
             cell: core.cell,
             subject: core.me,
             time_ms: clock::now_ms(),
@@ -481,7 +484,7 @@ impl Peers {
         });
         core.gossip
             .set_own(gossip::KEY_LEAVING, Some("1".to_owned()));
-        core.learn(vec![Statement::sign(core.key(), &body)], None);
+        core.add_statements(vec![SignedStatement::sign(core.key(), &body)], None);
         core.save().await?;
         // A member closes the link after reading the statement.
         let _ = tokio::time::timeout(LEAVE_LINGER, async {
@@ -489,18 +492,18 @@ impl Peers {
             while !core.links().is_empty() && changes.changed().await.is_ok() {}
         })
         .await;
-        core.shut().await;
+        core.shutdown().await;
         Ok(())
     }
 
     /// Shuts down and notifies the peers. The node remains a member.
     pub async fn shutdown(&self) {
-        self.core.shut().await;
+        self.core.shutdown().await;
     }
 
     /// Blocks or unblocks connections to a node, to simulate a partition.
-    pub fn set_cut(&self, node: NodeId, on: bool) {
-        self.core.set_cut(node, on);
+    pub fn set_blocked(&self, node: NodeId, on: bool) {
+        self.core.set_blocked(node, on);
     }
 
     /// Truncates a statement list to the limit, preferring certificates of connected nodes. Omitted
@@ -515,7 +518,7 @@ impl Peers {
             let connected: HashSet<_> = self
                 .connected()
                 .into_iter()
-                .flat_map(|(n, _)| self.core.with_roll(|r| r.certificates_of(n)))
+                .flat_map(|(n, _)| self.core.with_log(|r| r.certificates_of(n)))
                 .collect();
             keep.sort_by_key(|id| !connected.contains(id));
             keep.truncate(KEEP_MAX);

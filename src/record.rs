@@ -7,8 +7,8 @@
 //! every node. Starts no threads and accesses storage only through
 //! [`crate::store::objects::ObjectStore`].
 
+mod applier;
 pub mod attributes;
-mod author;
 pub mod cache;
 pub mod change;
 pub mod commit;
@@ -29,7 +29,7 @@ mod text;
 pub mod trie;
 
 use crate::base::id::Oid;
-use crate::store::objects::{ObjectError, Objects};
+use crate::store::objects::{ObjectError, ObjectStore};
 
 /// Why records could not be read or written.
 #[derive(Debug, thiserror::Error)]
@@ -70,26 +70,26 @@ impl RecordError {
 }
 
 /// Result of record operations.
-pub type Result<T> = std::result::Result<T, RecordError>;
+pub type RecordResult<T> = std::result::Result<T, RecordError>;
 
 /// An object store paired with a cache of decoded trie nodes.
 #[derive(Clone, Copy)]
-pub struct Source<'a> {
+pub struct RecordStore<'a> {
     /// The underlying object store.
-    pub objs: &'a dyn Objects,
+    pub objs: &'a dyn ObjectStore,
     /// Decoded nodes of the tries.
-    pub cache: &'a cache::Cache,
+    pub cache: &'a cache::TrieCache,
 }
 
-impl<'a> Source<'a> {
+impl<'a> RecordStore<'a> {
     /// Pairs `objs` with `cache`.
     #[must_use]
-    pub fn new(objs: &'a dyn Objects, cache: &'a cache::Cache) -> Self {
+    pub fn new(objs: &'a dyn ObjectStore, cache: &'a cache::TrieCache) -> Self {
         Self { objs, cache }
     }
 }
 
-impl std::fmt::Debug for Source<'_> {
+impl std::fmt::Debug for RecordStore<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("RecordStore").finish_non_exhaustive()
     }

@@ -18,7 +18,7 @@ use crate::record::model::oid_bytes;
 
 /// Announces a head to peers. Signed by the author over [`HeadAnnouncement::signed_bytes`].
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct HeadNotice {
+pub struct HeadAnnouncement {
     /// The head's volume.
     pub volume: VolumeName,
     /// The author.
@@ -34,7 +34,7 @@ pub struct HeadNotice {
     pub signature: Vec<u8>,
 }
 
-impl HeadNotice {
+impl HeadAnnouncement {
     /// Returns the bytes covered by the signature.
     #[must_use]
     pub fn signed_bytes(&self, cell: &NodeId) -> Vec<u8> {

@@ -17,25 +17,26 @@ use std::thread::JoinHandle;
 use crate::base::durable;
 use crate::base::id::{NodeId, Oid, VolumeName};
 use crate::base::name::EntryName;
-use crate::journal::{Entry, Journal, Patch};
-use crate::record::Source;
-use crate::record::cache::Cache;
-use crate::record::change::Change;
-use crate::store::objects::{Object, Objects};
+use crate::base::sync::{lock, read_lock, write_lock};
+use crate::journal::{Journal, JournalEntry, JournalPatch};
+use crate::record::RecordStore;
+use crate::record::cache::TrieCache;
+use crate::record::change::RecordChange;
+use crate::store::objects::{GitObject, ObjectStore};
 use crate::store::pack;
-use crate::store::repo::Repo;
+use crate::store::repo::BareRepo;
 
-mod amend;
+mod apply_changes;
 mod attribute_lint;
 pub mod attribute_scan;
-mod away;
 pub mod blobs;
 pub mod chain;
 mod commit;
 mod compare;
-mod contain;
+mod containers;
+mod copy_state;
 pub mod derive;
-mod direct;
+mod disk_full;
 mod dots;
 pub mod error;
 pub mod evict;
@@ -45,24 +46,24 @@ mod git;
 mod growth;
 mod growth_checks;
 mod hand_out;
-pub mod handed;
+pub mod handover;
 pub mod inode;
+pub mod inode_table;
 pub mod large;
-pub mod live;
-mod look;
 pub mod name_change;
 mod names;
 pub mod numbers;
-pub mod place;
+pub mod overlay_file;
+mod passthrough;
+pub mod paths;
+mod prehash;
 mod push;
 mod reconcile;
 pub mod recover;
 mod ref_files;
-mod room;
 mod root;
 mod separation;
 pub mod size_holds;
-pub mod spill;
 mod startup;
 mod submodule;
 mod threshold;
@@ -71,14 +72,14 @@ mod warnings;
 mod worker;
 mod write_detector;
 
-use chain::{Desk, Disk};
+use chain::{CommitContext, CommitStorage};
 use error::VolumeError;
-use live::{Context, Live, Stale};
-use numbers::Numbers;
+use inode_table::{CacheInvalidation, InodeTable, LookupContext};
+use numbers::BranchCounters;
 use view::{HeadInfo, View};
 
-pub use crate::base::ref_update::RefUpdate;
-pub use amend::Amendment;
+pub use crate::base::ref_update::RequestedRefUpdate;
+pub use apply_changes::ChangeRequest;
 pub use push::RefVerdict;
 
 /// Result of an operation on a volume.
@@ -93,17 +94,17 @@ const WORK_QUEUE: usize = 256;
 
 /// Invalidates names and attributes that the kernel caches for a mount. The calling thread holds no
 /// lock.
-pub trait Invalidate: Send + Sync {
+pub trait CacheInvalidator: Send + Sync {
     /// Asks the kernel to drop the given cache entries.
-    fn invalidate(&self, stale: &[Stale]);
+    fn invalidate(&self, stale: &[CacheInvalidation]);
 
     /// Waits until the kernel has processed earlier invalidations, with a short timeout. Must not
     /// be called while serving a kernel request or holding a lock.
-    fn settled(&self) {}
+    fn wait_until_applied(&self) {}
 }
 
 /// Callback through which a volume reports new local commits to the node.
-pub trait Outlet: Send + Sync {
+pub trait CommitListener: Send + Sync {
     /// Called when a local commit is durable and can be announced. For a small commit, `pack` holds
     /// the new objects.
     fn committed(&self, volume: &VolumeName, head: &HeadInfo, pack: Option<Vec<u8>>);
@@ -111,14 +112,14 @@ pub trait Outlet: Send + Sync {
 
 /// The local node as an author of commits.
 #[derive(Debug, Clone)]
-pub struct Identity {
+pub struct AuthorIdentity {
     /// The node's key.
     pub node: NodeId,
     /// The node's name, used as the git author name.
     pub name: String,
 }
 
-impl Identity {
+impl AuthorIdentity {
     /// Returns the git author's email address.
     #[must_use]
     pub fn email(&self) -> String {
@@ -126,17 +127,17 @@ impl Identity {
     }
 }
 
-enum Work {
+enum WorkerRequest {
     Wake,
-    Heads(Vec<Oid>, SyncSender<VolumeResult<()>>),
+    AdmitHeads(Vec<Oid>, SyncSender<VolumeResult<()>>),
     Cover(Vec<Oid>, SyncSender<VolumeResult<()>>),
-    HandOut(SyncSender<VolumeResult<Option<Oid>>>),
+    PublishMain(SyncSender<VolumeResult<Option<Oid>>>),
     Push(
-        Vec<RefUpdate>,
+        Vec<RequestedRefUpdate>,
         bool,
         SyncSender<VolumeResult<Vec<RefVerdict>>>,
     ),
-    Run(amend::Job),
+    Run(apply_changes::WorkerJob),
     Flush(SyncSender<VolumeResult<()>>),
     Stop(SyncSender<VolumeResult<()>>),
 }
@@ -145,37 +146,37 @@ enum Work {
 pub struct Volume {
     name: VolumeName,
     dir: PathBuf,
-    who: Identity,
-    repo: Arc<Repo>,
-    cache: Cache,
+    author: AuthorIdentity,
+    repo: Arc<BareRepo>,
+    cache: TrieCache,
     journal: Journal,
-    live: Mutex<Live>,
-    work: SyncSender<Work>,
+    table: Mutex<InodeTable>,
+    work: SyncSender<WorkerRequest>,
     /// Set while a wake-up is in the worker's queue.
     woken: AtomicBool,
     /// Makes the worker ignore wake-ups.
     #[cfg(test)]
-    still: AtomicBool,
-    notices: RwLock<BTreeMap<MountId, Arc<dyn Invalidate>>>,
+    paused: AtomicBool,
+    invalidators: RwLock<BTreeMap<MountId, Arc<dyn CacheInvalidator>>>,
     size_holds: size_holds::SizeHolds,
-    outlet: Arc<dyn Outlet>,
-    blobs: blobs::Blobs,
-    large: large::Large,
-    away: away::Away,
+    listener: Arc<dyn CommitListener>,
+    blobs: blobs::BlobCache,
+    large: large::LargeFileState,
+    copy_states: copy_state::CopyStateLog,
     /// Write-locked during eviction of large-file content. Read-locked while storing content that
     /// no commit references yet.
-    letting: RwLock<()>,
+    eviction_lock: RwLock<()>,
     refs: ref_files::RefCache,
     published: hand_out::PublishState,
     warnings: warnings::WarningTable,
-    spills: AtomicU64,
+    overlay_counter: AtomicU64,
     export: export::ExportState,
     worker: Mutex<Option<JoinHandle<()>>>,
-    trouble: Mutex<Option<String>>,
-    damage: OnceLock<String>,
+    commit_error: Mutex<Option<String>>,
+    journal_damage: OnceLock<String>,
     /// Recovery work postponed until disk space is available; see [`disk_full`].
-    left: Mutex<Option<room::Waits>>,
-    waits: AtomicBool,
+    deferred_recovery: Mutex<Option<disk_full::DeferredRecovery>>,
+    recovery_deferred: AtomicBool,
 }
 
 impl std::fmt::Debug for Volume {
@@ -194,93 +195,93 @@ impl Volume {
     pub fn open(
         dir: &Path,
         name: VolumeName,
-        who: Identity,
-        outlet: Arc<dyn Outlet>,
+        author: AuthorIdentity,
+        listener: Arc<dyn CommitListener>,
     ) -> VolumeResult<Arc<Self>> {
-        Self::open_with(dir, name, who, outlet, large::NEVER)
+        Self::open_with_threshold(dir, name, author, listener, large::NEVER)
     }
 
     /// Like [`Volume::open`], but splits files of more than `large_above` bytes into chunks.
     ///
     /// # Errors
     /// See [`Volume::open`].
-    pub fn open_with(
+    pub fn open_with_threshold(
         dir: &Path,
         name: VolumeName,
-        who: Identity,
-        outlet: Arc<dyn Outlet>,
+        author: AuthorIdentity,
+        listener: Arc<dyn CommitListener>,
         large_above: u64,
     ) -> VolumeResult<Arc<Self>> {
-        Self::open_as(dir, name, who, outlet, large_above, false)
+        Self::open_inner(dir, name, author, listener, large_above, false)
     }
 
     /// Opens a volume handed over by the previous process; see [`handover`].
     ///
     /// # Errors
     /// See [`Volume::open`].
-    pub fn open_handed(
+    pub fn open_after_handover(
         dir: &Path,
         name: VolumeName,
-        who: Identity,
-        outlet: Arc<dyn Outlet>,
+        author: AuthorIdentity,
+        listener: Arc<dyn CommitListener>,
         large_above: u64,
     ) -> VolumeResult<Arc<Self>> {
-        Self::open_as(dir, name, who, outlet, large_above, true)
+        Self::open_inner(dir, name, author, listener, large_above, true)
     }
 
-    fn open_as(
+    fn open_inner(
         dir: &Path,
         name: VolumeName,
-        who: Identity,
-        outlet: Arc<dyn Outlet>,
+        author: AuthorIdentity,
+        listener: Arc<dyn CommitListener>,
         large_above: u64,
-        is_handed: bool,
+        is_handover: bool,
     ) -> VolumeResult<Arc<Self>> {
-        durable::dirs(dir)?;
-        durable::dirs(&dir.join("overlay"))?;
-        let repo = Arc::new(Repo::create(&dir.join("git"))?);
+        durable::create_dirs(dir)?;
+        durable::create_dirs(&dir.join("overlay"))?;
+        let repo = Arc::new(BareRepo::create(&dir.join("git"))?);
         let (journal, found) = Journal::open(&dir.join("journal"))?;
         let (work, inbox) = sync_channel(WORK_QUEUE);
         let mut random = [0; 8];
         getrandom::fill(&mut random).map_err(|e| std::io::Error::other(e.to_string()))?;
-        let numbers = Numbers::begin(u64::from_le_bytes(random));
-        let below: Arc<dyn Objects> = repo.clone();
-        let cache = Cache::default();
-        let view = derive::derive(below, &cache, Vec::new())?;
+        let numbers = BranchCounters::begin(u64::from_le_bytes(random));
+        let below: Arc<dyn ObjectStore> = repo.clone();
+        let cache = TrieCache::default();
+        let view = derive::derive_view(below, &cache, Vec::new())?;
         let volume = Arc::new(Self {
             name,
-            blobs: blobs::Blobs::new(&dir.join("cache"))?,
-            large: large::Large::new(large_above),
-            away: away::Away::open(dir.join("away"))?,
-            letting: RwLock::default(),
+            blobs: blobs::BlobCache::new(&dir.join("cache"))?,
+            large: large::LargeFileState::new(large_above),
+            copy_states: copy_state::CopyStateLog::open(dir.join("away"))?,
+            eviction_lock: RwLock::default(),
             dir: dir.to_owned(),
-            who,
+            author,
             repo,
             cache,
             journal,
-            live: Mutex::new(Live::new(view, numbers, live::FIRST_FRESH)),
+            table: Mutex::new(InodeTable::new(view, numbers, inode_table::FIRST_FRESH)),
             work,
             woken: AtomicBool::new(false),
             #[cfg(test)]
-            still: AtomicBool::new(false),
-            notices: RwLock::default(),
+            paused: AtomicBool::new(false),
+            invalidators: RwLock::default(),
             size_holds: size_holds::SizeHolds::default(),
-            outlet,
+            listener,
             refs: ref_files::RefCache::default(),
             published: hand_out::PublishState::default(),
             warnings: Mutex::default(),
-            spills: AtomicU64::new(1),
+            overlay_counter: AtomicU64::new(1),
             export: export::ExportState::default(),
             worker: Mutex::default(),
-            trouble: Mutex::default(),
-            damage: OnceLock::new(),
-            left: Mutex::default(),
-            waits: AtomicBool::new(false),
+            commit_error: Mutex::default(),
+            journal_damage: OnceLock::new(),
+            deferred_recovery: Mutex::default(),
+            recovery_deferred: AtomicBool::new(false),
         });
-        match is_handed {
+        match is_handover {
             true => volume.take_over(&found)?,
             false => {
-                volume.forget_handed();
+                volume.remove_handover_file();
                 startup::recover(&volume, found)?;
             }
         }
@@ -288,12 +289,12 @@ impl Volume {
         Ok(volume)
     }
 
-    fn start(self: &Arc<Self>, inbox: Receiver<Work>) -> VolumeResult<()> {
+    fn start(self: &Arc<Self>, inbox: Receiver<WorkerRequest>) -> VolumeResult<()> {
         let me = Arc::clone(self);
         let handle = std::thread::Builder::new()
             .name(format!("vol-{}", self.name))
             .spawn(move || worker::run(&me, &inbox))?;
-        *self.worker.lock().unwrap_or_else(PoisonError::into_inner) = Some(handle);
+        *lock(&self.worker) = Some(handle);
         Ok(())
     }
 
@@ -311,13 +312,13 @@ impl Volume {
 
     /// Returns the git repository.
     #[must_use]
-    pub fn repo(&self) -> &Arc<Repo> {
+    pub fn repo(&self) -> &Arc<BareRepo> {
         &self.repo
     }
 
     /// Returns the cache of decoded records.
     #[must_use]
-    pub fn cache(&self) -> &Cache {
+    pub fn cache(&self) -> &TrieCache {
         &self.cache
     }
 
@@ -330,69 +331,77 @@ impl Volume {
     /// Returns the id of the local node.
     #[must_use]
     pub fn node(&self) -> NodeId {
-        self.who.node
+        self.author.node
     }
 
-    pub(crate) fn who(&self) -> &Identity {
-        &self.who
+    pub(crate) fn author(&self) -> &AuthorIdentity {
+        &self.author
     }
 
     /// Returns the context for creating commits in the volume.
-    pub(crate) fn desk(&self) -> Desk<'_> {
-        Desk {
+    pub(crate) fn commit_context(&self) -> CommitContext<'_> {
+        CommitContext {
             objects: self.repo.clone(),
             cache: &self.cache,
-            who: &self.who,
+            author: &self.author,
             disk: self,
         }
     }
 
     /// Locks the inode table. Poisoning is ignored: a panic under the lock leaves at worst a stale
     /// name.
-    pub(crate) fn lock(&self) -> MutexGuard<'_, Live> {
-        self.live.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(crate) fn lock(&self) -> MutexGuard<'_, InodeTable> {
+        lock(&self.table)
     }
 
-    pub(crate) fn cx(&self) -> Context<'_> {
-        Context {
+    pub(crate) fn cx(&self) -> LookupContext<'_> {
+        LookupContext {
             repo: &self.repo,
             cache: &self.cache,
         }
     }
 
-    pub(crate) fn source<'a>(&'a self, view: &'a View) -> Source<'a> {
-        Source::new(&*view.stage, &self.cache)
+    pub(crate) fn source<'a>(&'a self, view: &'a View) -> RecordStore<'a> {
+        RecordStore::new(&*view.stage, &self.cache)
     }
 
-    pub(crate) fn source_of<'a>(&'a self, objs: &'a dyn Objects) -> Source<'a> {
-        Source::new(objs, &self.cache)
+    pub(crate) fn source_of<'a>(&'a self, objs: &'a dyn ObjectStore) -> RecordStore<'a> {
+        RecordStore::new(objs, &self.cache)
     }
 
     /// Appends a journal entry and queues the entry's metadata changes for the next commit.
-    pub(crate) fn log(&self, live: &mut Live, mut patches: Vec<Patch>) -> VolumeResult<u64> {
-        let submodules = live.add_submodule_changes(self.source(&live.view), &mut patches)?;
+    pub(crate) fn log(
+        &self,
+        table: &mut InodeTable,
+        mut patches: Vec<JournalPatch>,
+    ) -> VolumeResult<u64> {
+        let submodules = table.add_submodule_changes(self.source(&table.view), &mut patches)?;
         let changes: Vec<_> = patches
             .iter()
             .filter_map(|p| match p {
-                Patch::Meta(c) => Some(c.clone()),
+                JournalPatch::Meta(c) => Some(c.clone()),
                 _ => None,
             })
             .collect();
-        self.hold_named(live, &changes)?;
-        patches.extend(Self::unbind_ended(live, &changes));
-        let n = self.journal.append(&Entry::Op(patches))?;
-        live.mark_recorded(&submodules);
-        live.note(n, changes);
+        self.journal_derived_blobs(table, &changes)?;
+        patches.extend(Self::unbind_deleted(table, &changes));
+        let n = self.journal.append(&JournalEntry::Op(patches))?;
+        table.mark_recorded(&submodules);
+        table.queue_changes(n, changes);
         Ok(n)
     }
 
     /// Journals the blobs that `changes` reference and that exist only in the view's stage (merge
     /// results). The changes may be committed on a later view, which need not derive the same
     /// blobs.
-    fn hold_named(&self, live: &Live, changes: &[Change]) -> VolumeResult<()> {
+    fn journal_derived_blobs(
+        &self,
+        table: &InodeTable,
+        changes: &[RecordChange],
+    ) -> VolumeResult<()> {
         let mut objects = Vec::new();
-        for blob in changes.iter().filter_map(Change::blob) {
-            if let Some(o) = live.view.stage.staged(&blob)
+        for blob in changes.iter().filter_map(RecordChange::blob) {
+            if let Some(o) = table.view.stage.staged(&blob)
                 && !self.repo.has(&blob)?
             {
                 objects.push((blob, o));
@@ -402,7 +411,7 @@ impl Volume {
             return Ok(());
         }
         let pack = pack::encode(&objects)?;
-        Disk::hold(self, pack, objects)
+        CommitStorage::hold(self, pack, objects)
     }
 
     /// Wakes the worker because there is work to commit.
@@ -410,7 +419,7 @@ impl Volume {
         if self.woken.swap(true, Ordering::AcqRel) {
             return;
         }
-        if let Err(e) = self.work.try_send(Work::Wake) {
+        if let Err(e) = self.work.try_send(WorkerRequest::Wake) {
             self.woken.store(false, Ordering::Release);
             if matches!(e, TrySendError::Disconnected(_)) {
                 tracing::debug!("ignoring a wake-up: the volume's worker has stopped");
@@ -418,7 +427,10 @@ impl Volume {
         }
     }
 
-    fn ask<T>(&self, make: impl FnOnce(SyncSender<VolumeResult<T>>) -> Work) -> VolumeResult<T> {
+    fn call_worker<T>(
+        &self,
+        make: impl FnOnce(SyncSender<VolumeResult<T>>) -> WorkerRequest,
+    ) -> VolumeResult<T> {
         let (tx, rx) = sync_channel(1);
         self.work.send(make(tx)).map_err(|_| VolumeError::Stopped)?;
         rx.recv().map_err(|_| VolumeError::Stopped)?
@@ -429,7 +441,7 @@ impl Volume {
     /// # Errors
     /// Fails on an object store error, leaving the view unchanged.
     pub fn admit(&self, heads: Vec<Oid>) -> VolumeResult<()> {
-        self.ask(|tx| Work::Heads(heads, tx))
+        self.call_worker(|tx| WorkerRequest::AdmitHeads(heads, tx))
     }
 
     /// Creates a cover commit (an empty local commit on top of the view) if any of `heads` is in
@@ -438,16 +450,16 @@ impl Volume {
     /// # Errors
     /// Fails on an object store or journal error.
     pub fn cover(&self, heads: Vec<Oid>) -> VolumeResult<()> {
-        self.ask(|tx| Work::Cover(heads, tx))
+        self.call_worker(|tx| WorkerRequest::Cover(heads, tx))
     }
 
     /// Fixes the view as a commit for git clients and points the default branch at it.
     ///
     /// # Errors
     /// As the store.
-    pub fn hand_out(&self) -> VolumeResult<Option<Oid>> {
+    pub fn publish_main(&self) -> VolumeResult<Option<Oid>> {
         self.export_heads()?;
-        self.ask(Work::HandOut)
+        self.call_worker(WorkerRequest::PublishMain)
     }
 
     /// Applies the ref updates of a git push. The pushed objects must be durable in the repository.
@@ -455,13 +467,17 @@ impl Volume {
     ///
     /// # Errors
     /// Fails on an object store error. A rejected ref is reported as a verdict, not as an error.
-    pub fn push(&self, updates: Vec<RefUpdate>, atomic: bool) -> VolumeResult<Vec<RefVerdict>> {
+    pub fn push(
+        &self,
+        updates: Vec<RequestedRefUpdate>,
+        atomic: bool,
+    ) -> VolumeResult<Vec<RefVerdict>> {
         self.repo.refresh();
         self.export_heads()?;
         self.check_replicable(&updates)?;
-        let verdicts = self.ask(|tx| Work::Push(updates, atomic, tx))?;
+        let verdicts = self.call_worker(|tx| WorkerRequest::Push(updates, atomic, tx))?;
         // The pusher may look at the folder as soon as git returns.
-        self.shown();
+        self.wait_for_invalidations();
         Ok(verdicts)
     }
 
@@ -470,7 +486,7 @@ impl Volume {
     /// # Errors
     /// Fails on an object store or journal error.
     pub fn flush_all(&self) -> VolumeResult<()> {
-        self.ask(Work::Flush)
+        self.call_worker(WorkerRequest::Flush)
     }
 
     /// Commits the remaining changes and stops the worker.
@@ -478,12 +494,8 @@ impl Volume {
     /// # Errors
     /// See [`Volume::flush_all`]. Uncommitted changes remain in the journal.
     pub fn stop(&self) -> VolumeResult<()> {
-        let done = self.ask(Work::Stop);
-        let handle = self
-            .worker
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take();
+        let done = self.call_worker(WorkerRequest::Stop);
+        let handle = lock(&self.worker).take();
         if let Some(h) = handle
             && h.join().is_err()
         {
@@ -507,34 +519,34 @@ impl Volume {
     /// Returns the reason why commits currently fail, if any. Uncommitted writes remain in the
     /// journal.
     #[must_use]
-    pub fn trouble(&self) -> Option<String> {
-        let t = self.trouble.lock();
+    pub fn commit_error(&self) -> Option<String> {
+        let t = self.commit_error.lock();
         t.unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Describes the journal corruption found at startup, if any.
     #[must_use]
-    pub fn damage(&self) -> Option<&str> {
-        self.damage.get().map(String::as_str)
+    pub fn journal_damage(&self) -> Option<&str> {
+        self.journal_damage.get().map(String::as_str)
     }
 
-    fn set_damage(&self, what: String) {
-        self.damage.get_or_init(|| what);
+    fn set_journal_damage(&self, what: String) {
+        self.journal_damage.get_or_init(|| what);
     }
 
-    fn set_trouble(&self, why: Option<String>) {
-        *self.trouble.lock().unwrap_or_else(PoisonError::into_inner) = why;
+    fn set_commit_error(&self, why: Option<String>) {
+        *lock(&self.commit_error) = why;
     }
 
     /// Registers a mount for cache invalidations.
-    pub fn watch(&self, mount: MountId, to: Arc<dyn Invalidate>) {
-        let mut n = self.notices.write().unwrap_or_else(PoisonError::into_inner);
+    pub fn watch(&self, mount: MountId, to: Arc<dyn CacheInvalidator>) {
+        let mut n = write_lock(&self.invalidators);
         n.insert(mount, to);
     }
 
     /// Unregisters a mount.
     pub fn unwatch(&self, mount: MountId) {
-        let mut n = self.notices.write().unwrap_or_else(PoisonError::into_inner);
+        let mut n = write_lock(&self.invalidators);
         n.remove(&mount);
     }
 
@@ -546,15 +558,17 @@ impl Volume {
 
     /// Whether this node shows the volume in more than one folder.
     pub(crate) fn has_several_mounts(&self) -> bool {
-        self.notices.read().is_ok_and(|mounts| mounts.len() > 1)
+        self.invalidators
+            .read()
+            .is_ok_and(|mounts| mounts.len() > 1)
     }
 
     /// Sends invalidations to every mount apart from `except`.
-    pub(crate) fn tell(&self, but: Option<MountId>, stale: Vec<Stale>) {
-        let to: Vec<Arc<dyn Invalidate>> = {
-            let n = self.notices.read().unwrap_or_else(PoisonError::into_inner);
+    pub(crate) fn invalidate_mounts(&self, except: Option<MountId>, stale: Vec<CacheInvalidation>) {
+        let to: Vec<Arc<dyn CacheInvalidator>> = {
+            let n = read_lock(&self.invalidators);
             n.iter()
-                .filter(|(id, _)| Some(**id) != but)
+                .filter(|(id, _)| Some(**id) != except)
                 .map(|(_, t)| t.clone())
                 .collect()
         };
@@ -565,13 +579,13 @@ impl Volume {
 
     /// Waits until every mount shows the current view; see
     /// [`CacheInvalidator::wait_until_applied`].
-    fn shown(&self) {
-        let to: Vec<Arc<dyn Invalidate>> = {
-            let n = self.notices.read().unwrap_or_else(PoisonError::into_inner);
+    fn wait_for_invalidations(&self) {
+        let to: Vec<Arc<dyn CacheInvalidator>> = {
+            let n = read_lock(&self.invalidators);
             n.values().cloned().collect()
         };
         for t in to {
-            t.settled();
+            t.wait_until_applied();
         }
     }
 
@@ -579,16 +593,16 @@ impl Volume {
         self.dir.join("overlay")
     }
 
-    fn next_spill(&self) -> u64 {
-        self.spills.fetch_add(1, Ordering::Relaxed)
+    fn next_overlay_number(&self) -> u64 {
+        self.overlay_counter.fetch_add(1, Ordering::Relaxed)
     }
 
     /// Returns an inode's path from the root, for messages. The path of an unlinked inode is empty.
     #[must_use]
-    pub fn path_of(live: &Live, ino: inode::Ino) -> Vec<EntryName> {
+    pub fn path_of(table: &InodeTable, ino: inode::InodeNumber) -> Vec<EntryName> {
         let mut out = Vec::new();
         let mut at = ino;
-        while let Some((dir, name)) = live.inodes.get(&at).and_then(|i| i.place.clone()) {
+        while let Some((dir, name)) = table.inodes.get(&at).and_then(|i| i.place.clone()) {
             out.push(name);
             at = dir;
             if out.len() > 4096 {
@@ -600,18 +614,18 @@ impl Volume {
     }
 }
 
-impl Disk for Volume {
-    fn hold(&self, pack: Vec<u8>, objects: Vec<(Oid, Object)>) -> VolumeResult<()> {
-        let log = || self.journal.append(&Entry::Objects(pack));
+impl CommitStorage for Volume {
+    fn hold(&self, pack: Vec<u8>, objects: Vec<(Oid, GitObject)>) -> VolumeResult<()> {
+        let log = || self.journal.append(&JournalEntry::Objects(pack));
         self.repo.hold(objects, log)?;
         Ok(())
     }
 
-    fn flush(&self, objects: Vec<(Oid, Object)>) -> VolumeResult<()> {
+    fn flush(&self, objects: Vec<(Oid, GitObject)>) -> VolumeResult<()> {
         Ok(self.repo.flush(objects)?)
     }
 
-    fn append(&self, entry: &Entry) -> VolumeResult<u64> {
+    fn append(&self, entry: &JournalEntry) -> VolumeResult<u64> {
         Ok(self.journal.append(entry)?)
     }
 

@@ -2,11 +2,11 @@
 
 use std::fs;
 
-use cellfs::doors::git::CHILDREN_MAX;
+use cellfs::gateways::git::CHILDREN_MAX;
 
 use super::{clone, http, push, send, tip, write};
 use crate::harness::git::{commit_all, git, init};
-use crate::harness::{self, Lab};
+use crate::harness::{self, TestCluster};
 
 const FETCH: &str = "Content-Type: application/x-git-upload-pack-request\r\n";
 
@@ -15,7 +15,7 @@ fn stalled_fetches_delay_neither_listings_nor_pushes() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let node = lab.first("a");
     node.write("a", "a\n");
     let (work, url) = (clone(&lab, &node, "work"), node.url("cell"));
@@ -38,7 +38,7 @@ fn pushes_work_after_the_program_file_is_gone() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let program = lab.dir("bin").join("cellfs");
     // A file that this process writes can still be open in a child of another test's thread.
     harness::run(
@@ -63,7 +63,7 @@ fn refusals_name_the_alternative() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let node = lab.first("a");
     let refs = "info/refs?service=git-upload-pack";
     assert!(http(&node, "HEAD", refs, "", "").starts_with("HTTP/1.1 200"));

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use super::{agree, clone, http, pull, push, tip, write};
 use crate::harness::git::{fsck, git, try_git};
-use crate::harness::{self, Lab, Node};
+use crate::harness::{self, RunningNode, TestCluster};
 
 const SECRETS: [&str; 4] = [
     ".env",
@@ -15,10 +15,10 @@ const SECRETS: [&str; 4] = [
 ];
 const VISIBLE: &str = ".gitignore app/.gitignore app/keep.log app/main";
 
-fn fill(node: &Node) {
+fn fill(node: &RunningNode) {
     write(node.dir(), ".gitignore", ".env\n*.log\n");
     write(node.dir(), "app/.gitignore", "/build/\n!keep.log\n");
-    node.settled();
+    node.wait_committed();
     for path in SECRETS {
         write(node.dir(), path, "SECRET\n");
     }
@@ -39,7 +39,7 @@ fn all_nodes_export_the_same_history_without_ignored_files() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let mut nodes = lab.cell(2);
     fill(&nodes[0]);
     let work = clone(&lab, &nodes[0], "work");
@@ -79,7 +79,7 @@ fn ignored_files_cannot_be_fetched_by_id() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let node = lab.first("a");
     fill(&node);
     let work = clone(&lab, &node, "work");
@@ -139,7 +139,7 @@ fn a_push_neither_deletes_nor_reveals_ignored_files() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let node = lab.first("a");
     fill(&node);
     let work = clone(&lab, &node, "work");
@@ -167,13 +167,13 @@ fn clones_follow_changes_of_the_rules() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let node = lab.first("a");
     fill(&node);
     let work = clone(&lab, &node, "work");
     // An editor's save can leave a commit without the file.
     fs::remove_file(node.at(".gitignore")).expect("removed");
-    node.settled();
+    node.wait_committed();
     node.write(".gitignore", ".env\n*.log\nmain\n");
     assert_eq!(pull(&node, &work), ".gitignore app/.gitignore app/keep.log");
     assert_no_secret(&work);
@@ -201,7 +201,7 @@ fn a_commit_that_an_earlier_release_served_stays_an_ancestor() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let node = lab.first("a");
     fill(&node);
     let exported = tip(&node);

@@ -4,7 +4,7 @@ use sha2::Digest;
 
 use super::{agree, clone, clone_with_messages, http, pull, push, read, tip, write};
 use crate::harness::git::{commit_all, git};
-use crate::harness::{self, Lab};
+use crate::harness::{self, TestCluster};
 
 /// Lowers the threshold so that the tests need little data. It has no final line break.
 const ATTRIBUTES: &str = "* large=1K";
@@ -25,7 +25,7 @@ fn generated_attributes_reach_clones_but_not_the_folder() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let node = lab.first("a");
     node.write("early.bin", "written before the attribute\n");
     node.write(".gitattributes", ATTRIBUTES);
@@ -79,7 +79,7 @@ fn every_node_serves_old_versions_and_side_branches_but_no_ignored_file() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let nodes = lab.cell(2);
     nodes[0].write(".gitattributes", "*.bin filter=lfs -text\n");
     nodes[0].write(".gitignore", "secret.bin\n");

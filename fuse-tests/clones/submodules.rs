@@ -4,14 +4,14 @@ use std::fs;
 
 use super::{agree, clone, pull, tip};
 use crate::harness::git::git;
-use crate::harness::{self, Lab};
+use crate::harness::{self, TestCluster};
 
 #[test]
 fn the_link_follows_its_directory() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let node = &nodes[0];
     node.write("a", "a\n");
@@ -43,7 +43,7 @@ fn the_link_follows_its_directory() {
     fs::remove_file(node.at("e/lib/x")).expect("removed");
     assert_eq!(pull(node, &work), "a e/lib top");
     assert_eq!(git(&work, &["rev-parse", "HEAD:e/lib"]), "1".repeat(40));
-    assert!(!node.ask(&["conflicts"]).contains("lib"));
+    assert!(!node.cli(&["conflicts"]).contains("lib"));
 
     push_link("e/lib", "2");
     fs::rename(node.at("e/lib"), node.at("e/vendor")).expect("renamed");

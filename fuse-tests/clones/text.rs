@@ -2,7 +2,7 @@
 
 use super::{clone, push, read, tip, write};
 use crate::harness::git::git;
-use crate::harness::{self, Lab};
+use crate::harness::{self, TestCluster};
 
 /// Name, attributes, bytes in the folder, text in git.
 const CASES: [(&str, &str, &[u8], &str); 10] = [
@@ -43,12 +43,12 @@ fn a_fresh_clone_is_unmodified_and_the_folder_keeps_its_bytes() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let node = lab.first("a");
     for (name, _, bytes, _) in CASES {
         write(&node.at("d"), name, bytes);
     }
-    node.settled();
+    node.wait_committed();
     node.write(
         ".gitattributes",
         CASES
@@ -75,7 +75,7 @@ fn a_fresh_clone_is_unmodified_and_the_folder_keeps_its_bytes() {
 
     // The restored bytes are in no tree once they are merged, and must still be replicated.
     node.write("d/text", "A\r\nb\r\nc\r\n");
-    node.settled();
+    node.wait_committed();
     write(&work, "d/text", "a\nb\nC\n");
     push(&work);
     node.wait_for("d/text", "A\r\nb\r\nC\r\n");

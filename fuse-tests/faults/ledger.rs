@@ -12,7 +12,7 @@ pub(crate) const XATTR: &str = "user.fault";
 
 /// The entry at a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum At {
+pub(crate) enum ModelEntry {
     Nothing,
     Dir,
     /// A file, by index in the model. Hard links share an index.
@@ -21,16 +21,16 @@ pub(crate) enum At {
 
 /// The content and extended attribute of a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Version {
+pub(crate) struct ModelVersion {
     pub(crate) bytes: Vec<u8>,
     pub(crate) xattr: Option<Vec<u8>>,
 }
 
 /// The possible states of every path and file.
 #[derive(Debug, Default)]
-pub(crate) struct Ledger {
-    names: BTreeMap<String, Vec<At>>,
-    files: Vec<Vec<Version>>,
+pub(crate) struct FolderModel {
+    names: BTreeMap<String, Vec<ModelEntry>>,
+    files: Vec<Vec<ModelVersion>>,
 }
 
 fn add<T: PartialEq>(to: &mut Vec<T>, one: T) {
@@ -39,40 +39,45 @@ fn add<T: PartialEq>(to: &mut Vec<T>, one: T) {
     }
 }
 
-impl Ledger {
+impl FolderModel {
     /// Returns the possible entries at `path`.
-    pub(crate) fn at(&self, path: &str) -> Vec<At> {
+    pub(crate) fn at(&self, path: &str) -> Vec<ModelEntry> {
         let known = self.names.get(path).cloned();
-        known.unwrap_or_else(|| vec![At::Nothing])
+        known.unwrap_or_else(|| vec![ModelEntry::Nothing])
     }
 
     /// Returns the possible files at `path`.
     pub(crate) fn files(&self, path: &str) -> Vec<usize> {
-        let file = |a: &At| match a {
-            At::File(n) => Some(*n),
+        let file = |a: &ModelEntry| match a {
+            ModelEntry::File(n) => Some(*n),
             _ => None,
         };
         self.at(path).iter().filter_map(file).collect()
     }
 
     /// Adds an empty file without a name and returns the index.
-    pub(crate) fn fresh(&mut self) -> usize {
+    pub(crate) fn new_file(&mut self) -> usize {
         let bytes = Vec::new();
         let xattr = None;
-        self.files.push(vec![Version { bytes, xattr }]);
+        self.files.push(vec![ModelVersion { bytes, xattr }]);
         self.files.len() - 1
     }
 
     /// Records an attempt to set the entry at `path`.
-    pub(crate) fn name(&mut self, path: &str, is: At, done: bool) {
-        self.name_any(path, vec![is], done);
+    pub(crate) fn set_entry(&mut self, path: &str, is: ModelEntry, succeeded: bool) {
+        self.set_entry_candidates(path, vec![is], succeeded);
     }
 
     /// Like [`Self::set_entry`], with several candidates for the new entry.
-    pub(crate) fn name_any(&mut self, path: &str, is: Vec<At>, done: bool) {
+    pub(crate) fn set_entry_candidates(
+        &mut self,
+        path: &str,
+        is: Vec<ModelEntry>,
+        succeeded: bool,
+    ) {
         let known = self.names.entry(path.to_owned());
-        let known = known.or_insert_with(|| vec![At::Nothing]);
-        if done {
+        let known = known.or_insert_with(|| vec![ModelEntry::Nothing]);
+        if succeeded {
             known.clear();
         }
         for at in is {
@@ -81,33 +86,38 @@ impl Ledger {
     }
 
     /// Records an attempt to rename a directory tree.
-    pub(crate) fn moved_dir(&mut self, from: &str, to: &str, done: bool) {
-        let below: Vec<(String, Vec<At>)> = (self.names.iter())
+    pub(crate) fn moved_dir(&mut self, from: &str, to: &str, succeeded: bool) {
+        let below: Vec<(String, Vec<ModelEntry>)> = (self.names.iter())
             .filter(|(n, _)| n.starts_with(&format!("{from}/")) || *n == from)
             .map(|(n, at)| (n.clone(), at.clone()))
             .collect();
         for (name, at) in below {
-            self.name_any(&name.replacen(from, to, 1), at, done);
-            self.name(&name, At::Nothing, done);
+            self.set_entry_candidates(&name.replacen(from, to, 1), at, succeeded);
+            self.set_entry(&name, ModelEntry::Nothing, succeeded);
         }
     }
 
     /// Records an attempt to modify a file. `files` lists the candidates for the file.
-    pub(crate) fn change(&mut self, files: &[usize], done: bool, how: impl Fn(&mut Version)) {
+    pub(crate) fn change(
+        &mut self,
+        files: &[usize],
+        succeeded: bool,
+        how: impl Fn(&mut ModelVersion),
+    ) {
         for file in files {
-            self.change_one(*file, done && files.len() == 1, &how);
+            self.change_one(*file, succeeded && files.len() == 1, &how);
         }
     }
 
-    fn change_one(&mut self, file: usize, done: bool, how: &impl Fn(&mut Version)) {
+    fn change_one(&mut self, file: usize, succeeded: bool, how: &impl Fn(&mut ModelVersion)) {
         let before = self.files[file].clone();
-        let mut after: Vec<Version> = Vec::new();
+        let mut after: Vec<ModelVersion> = Vec::new();
         for v in &before {
             let mut v = v.clone();
             how(&mut v);
             add(&mut after, v);
         }
-        if !done {
+        if !succeeded {
             for v in before {
                 add(&mut after, v);
             }
@@ -117,7 +127,7 @@ impl Ledger {
 
     /// Returns the differences between `dir` and the model, for paths starting with `below`.
     /// Unexpected entries are reported only if `below` is not empty.
-    pub(crate) fn wrong(&self, dir: &Path, below: &str) -> Vec<String> {
+    pub(crate) fn mismatches(&self, dir: &Path, below: &str) -> Vec<String> {
         let mut wrong = Vec::new();
         let mut known: Vec<&str> = Vec::new();
         for (name, may) in self.names.iter().filter(|(n, _)| n.starts_with(below)) {
@@ -126,7 +136,7 @@ impl Ledger {
             let meta = match fs::symlink_metadata(&path) {
                 Ok(m) => m,
                 Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
-                    if !may.contains(&At::Nothing) {
+                    if !may.contains(&ModelEntry::Nothing) {
                         wrong.push(format!("{name} is gone; it may be {may:?}"));
                     }
                     continue;
@@ -137,7 +147,7 @@ impl Ledger {
                 }
             };
             if meta.is_dir() {
-                if !may.contains(&At::Dir) {
+                if !may.contains(&ModelEntry::Dir) {
                     wrong.push(format!("{name} is a directory; it may be {may:?}"));
                 }
                 continue;
@@ -149,24 +159,25 @@ impl Ledger {
                     continue;
                 }
             };
-            let mut room = [0; 100];
-            let xattr = getxattr(&path, XATTR, room.as_mut_slice()).ok();
-            let xattr = xattr.map(|n| room[..n].to_vec());
+            let mut buffer = [0; 100];
+            let xattr = getxattr(&path, XATTR, buffer.as_mut_slice()).ok();
+            let xattr = xattr.map(|n| buffer[..n].to_vec());
             let fits = may.iter().any(|a| match a {
-                At::File(n) => is_one_of(&bytes, xattr.as_ref(), &self.files[*n]),
+                ModelEntry::File(n) => is_one_of(&bytes, xattr.as_ref(), &self.files[*n]),
                 _ => false,
             });
             if !fits {
                 let files = may.iter().filter_map(|a| match a {
-                    At::File(n) => Some(&self.files[*n]),
+                    ModelEntry::File(n) => Some(&self.files[*n]),
                     _ => None,
                 });
-                let say = |v: &Version| (v.bytes.len(), v.xattr.clone(), print(&v.bytes));
+                let say =
+                    |v: &ModelVersion| (v.bytes.len(), v.xattr.clone(), fingerprint(&v.bytes));
                 let could: Vec<_> = files.flatten().map(say).collect();
                 wrong.push(format!(
                     "{name} has {} bytes {:?} {xattr:?}; it may be one of {} things: {could:?}",
                     bytes.len(),
-                    print(&bytes),
+                    fingerprint(&bytes),
                     may.len(),
                 ));
             }
@@ -178,7 +189,7 @@ impl Ledger {
                 let name = format!("{at}/{}", e.file_name().to_string_lossy());
                 if !known.contains(&name.as_str()) {
                     let bytes = fs::read(dir.join(&name)).unwrap_or_default();
-                    let about = (bytes.len(), print(&bytes));
+                    let about = (bytes.len(), fingerprint(&bytes));
                     wrong.push(format!("{name}: nobody made that, {about:?}"));
                 }
                 if e.file_type().is_ok_and(|t| t.is_dir()) {
@@ -190,11 +201,11 @@ impl Ledger {
     }
 }
 
-fn print(b: &[u8]) -> String {
-    format!("{:08x}", crc(b))
+fn fingerprint(b: &[u8]) -> String {
+    format!("{:08x}", fnv1a(b))
 }
 
-fn crc(b: &[u8]) -> u32 {
+fn fnv1a(b: &[u8]) -> u32 {
     b.iter().fold(0x811c_9dc5, |h, b| {
         (h ^ u32::from(*b)).wrapping_mul(0x0100_0193)
     })
@@ -202,20 +213,22 @@ fn crc(b: &[u8]) -> u32 {
 
 /// Returns whether the content matches a candidate. A failed write may be partial, so a bytewise
 /// mix of candidates also matches.
-fn is_one_of(bytes: &[u8], xattr: Option<&Vec<u8>>, may: &[Version]) -> bool {
-    let may: Vec<&Version> = (may.iter()).filter(|v| v.xattr.as_ref() == xattr).collect();
-    if may.iter().any(|v| v.bytes == bytes) {
+fn is_one_of(bytes: &[u8], xattr: Option<&Vec<u8>>, candidates: &[ModelVersion]) -> bool {
+    let candidates: Vec<&ModelVersion> = (candidates.iter())
+        .filter(|v| v.xattr.as_ref() == xattr)
+        .collect();
+    if candidates.iter().any(|v| v.bytes == bytes) {
         return true;
     }
-    let shortest = may.iter().map(|v| v.bytes.len()).min();
-    let longest = may.iter().map(|v| v.bytes.len()).max();
+    let shortest = candidates.iter().map(|v| v.bytes.len()).min();
+    let longest = candidates.iter().map(|v| v.bytes.len()).max();
     let (Some(shortest), Some(longest)) = (shortest, longest) else {
         return false;
     };
     let from_some = |(n, b): (usize, &u8)| {
-        may.iter().any(|v| v.bytes.get(n) == Some(b)) || (n >= shortest && *b == 0)
+        candidates.iter().any(|v| v.bytes.get(n) == Some(b)) || (n >= shortest && *b == 0)
     };
-    may.len() > 1
+    candidates.len() > 1
         && (shortest..=longest).contains(&bytes.len())
         && bytes.iter().enumerate().all(from_some)
 }

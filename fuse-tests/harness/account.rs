@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use super::edits::{Book, LINE, Token, files, tokens};
+use super::edits::{LINE, LedgerContents, LineToken, files, tokens};
 use super::git;
 
 /// Timeout for new heads to appear in git refs.
@@ -15,8 +15,8 @@ const SHOWN_WITHIN: Duration = Duration::from_secs(90);
 
 /// The lines and files found in a mount.
 #[derive(Debug, Default)]
-pub(crate) struct Shown {
-    pub(crate) tokens: BTreeSet<Token>,
+pub(crate) struct MountScan {
+    pub(crate) tokens: BTreeSet<LineToken>,
     pub(crate) files: usize,
     pub(crate) copies: usize,
     /// Corrupt lines and conflict markers.
@@ -24,8 +24,8 @@ pub(crate) struct Shown {
 }
 
 /// Reads every file in a mount.
-pub(crate) fn shown(dir: &Path) -> Shown {
-    let mut all = Shown::default();
+pub(crate) fn scan_mount(dir: &Path) -> MountScan {
+    let mut all = MountScan::default();
     for path in files(dir) {
         let bytes = std::fs::read(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
         let (found, torn) = tokens(&bytes);
@@ -39,26 +39,26 @@ pub(crate) fn shown(dir: &Path) -> Shown {
 }
 
 /// Returns the acknowledged lines that are absent and were not deliberately removed.
-pub(crate) fn missing(book: &Book, shown: &BTreeSet<Token>) -> Vec<Token> {
-    let absent = |t: &&Token| !shown.contains(t) && !book.gone.contains_key(t);
-    book.made.keys().filter(absent).copied().collect()
+pub(crate) fn missing(book: &LedgerContents, shown: &BTreeSet<LineToken>) -> Vec<LineToken> {
+    let absent = |t: &&LineToken| !shown.contains(t) && !book.removed.contains_key(t);
+    book.written.keys().filter(absent).copied().collect()
 }
 
 /// Detects lost lines across successive checks.
 #[derive(Debug, Default)]
-pub(crate) struct Losses {
+pub(crate) struct LossDetector {
     /// Lines overwritten by blind edits.
-    pub(crate) excused: BTreeSet<Token>,
+    pub(crate) excused: BTreeSet<LineToken>,
     blind: usize,
 }
 
-impl Losses {
+impl LossDetector {
     /// Returns the lost lines. A missing line is excused if a blind edit since the last check hit a
     /// file name that has held the line.
-    pub(crate) fn look(
+    pub(crate) fn check(
         &mut self,
-        book: &Book,
-        shown: &BTreeSet<Token>,
+        book: &LedgerContents,
+        shown: &BTreeSet<LineToken>,
         repo: &Path,
     ) -> Vec<String> {
         let name = |p: &PathBuf| p.file_name().map(ToOwned::to_owned);
@@ -76,7 +76,7 @@ impl Losses {
                 names_of(repo, t)
             };
             if names.is_disjoint(&blind) {
-                lost.push(format!("{t:?}: {}; it was in {names:?}", book.made[&t]));
+                lost.push(format!("{t:?}: {}; it was in {names:?}", book.written[&t]));
             } else {
                 self.excused.insert(t);
             }
@@ -87,7 +87,7 @@ impl Losses {
 
 /// Returns the names of the files that ever held a line. Retries, because git refs lag behind the
 /// latest commits.
-fn names_of(repo: &Path, token: Token) -> BTreeSet<OsString> {
+fn names_of(repo: &Path, token: LineToken) -> BTreeSet<OsString> {
     let line = token.line();
     let text = String::from_utf8_lossy(line.get(..LINE - 1).unwrap_or_default()).into_owned();
     let find = format!("-S{text}");
@@ -107,16 +107,16 @@ fn names_of(repo: &Path, token: Token) -> BTreeSet<OsString> {
 
 /// Returns the acknowledged lines missing from history. Lines overwritten on the same node are
 /// exempt, since no commit may have come between.
-pub(crate) fn forgotten(
-    book: &Book,
-    history: &HashSet<Token>,
+pub(crate) fn missing_from_history(
+    book: &LedgerContents,
+    history: &HashSet<LineToken>,
     node: impl Fn(u16) -> u16,
 ) -> Vec<String> {
-    let by_itself = |t: &Token| {
-        let taken = book.gone.get(t);
+    let by_itself = |t: &LineToken| {
+        let taken = book.removed.get(t);
         taken.is_some_and(|(who, _)| node(*who) == node(t.writer))
     };
-    book.made
+    book.written
         .iter()
         .filter(|(t, _)| !history.contains(t) && !by_itself(t))
         .map(|(t, about)| format!("{t:?}: {about}"))
@@ -124,13 +124,13 @@ pub(crate) fn forgotten(
 }
 
 /// Returns the unexpected errors seen by writers.
-pub(crate) fn failures(book: &Book) -> Vec<String> {
+pub(crate) fn failures(book: &LedgerContents) -> Vec<String> {
     let bad = |k: &&String| k.contains("uncategorized");
     book.counts.keys().filter(bad).cloned().collect()
 }
 
 /// Returns the lines of every blob reachable from a repository's refs.
-pub(crate) fn history(repo: &Path) -> HashSet<Token> {
+pub(crate) fn history(repo: &Path) -> HashSet<LineToken> {
     let mut list = git::command(
         repo,
         &["rev-list", "--objects", "--no-object-names", "--all"],
@@ -158,7 +158,7 @@ pub(crate) fn history(repo: &Path) -> HashSet<Token> {
         let mut bytes = vec![0; size + 1];
         out.read_exact(&mut bytes).expect("an object");
         if is_blob {
-            found.extend(bytes.split(|b| *b == b'\n').filter_map(Token::of));
+            found.extend(bytes.split(|b| *b == b'\n').filter_map(LineToken::of));
         }
     }
     assert!(list.wait().expect("git").success(), "rev-list fails");
@@ -167,13 +167,13 @@ pub(crate) fn history(repo: &Path) -> HashSet<Token> {
 }
 
 /// Asserts that `wrong` is empty, printing the first 20 items otherwise.
-pub(crate) fn none(what: &str, wrong: &[String]) {
+pub(crate) fn assert_none(what: &str, wrong: &[String]) {
     let some: Vec<&String> = wrong.iter().take(20).collect();
     assert!(wrong.is_empty(), "{} {what}:\n{some:#?}", wrong.len());
 }
 
 /// Formats counters as a single line.
-pub(crate) fn line(counts: &BTreeMap<String, usize>) -> String {
+pub(crate) fn format_counts(counts: &BTreeMap<String, usize>) -> String {
     let parts: Vec<String> = counts.iter().map(|(k, n)| format!("{k} {n}")).collect();
     parts.join(", ")
 }

@@ -26,12 +26,12 @@ pub(crate) const BINARY: &[u8; LINE] = b"\0 a file of records, not a text\n";
 
 /// Identifies a line by writer and sequence number.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub(crate) struct Token {
+pub(crate) struct LineToken {
     pub(crate) writer: u16,
     pub(crate) number: u32,
 }
 
-impl Token {
+impl LineToken {
     pub(crate) fn line(self) -> [u8; LINE] {
         let named = format!("+{:04x}-{:08x}-", self.writer, self.number);
         let hash = blake3::hash(named.as_bytes()).to_hex();
@@ -51,13 +51,13 @@ impl Token {
 }
 
 /// Returns a file's valid tokens and corrupt lines.
-pub(crate) fn tokens(bytes: &[u8]) -> (Vec<Token>, Vec<String>) {
+pub(crate) fn tokens(bytes: &[u8]) -> (Vec<LineToken>, Vec<String>) {
     let mut torn = Vec::new();
     let found = bytes
         .split(|b| *b == b'\n')
         .filter(|l| !l.is_empty() && *l != &BINARY[..LINE - 1])
         .filter_map(|l| {
-            let token = Token::of(l);
+            let token = LineToken::of(l);
             if token.is_none() {
                 torn.push(String::from_utf8_lossy(l).into_owned());
             }
@@ -67,15 +67,15 @@ pub(crate) fn tokens(bytes: &[u8]) -> (Vec<Token>, Vec<String>) {
     (found, torn)
 }
 
-fn text(of: &[Token]) -> Vec<u8> {
+fn text(of: &[LineToken]) -> Vec<u8> {
     of.iter().flat_map(|t| t.line()).collect()
 }
 
 /// A seeded random number generator (splitmix64).
 #[derive(Debug, Clone)]
-pub(crate) struct Rng(pub(crate) u64);
+pub(crate) struct EditRng(pub(crate) u64);
 
-impl Rng {
+impl EditRng {
     pub(crate) fn below(&mut self, n: usize) -> usize {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mut z = self.0;
@@ -91,15 +91,15 @@ impl Rng {
 
 /// Thread-safe record of the lines written and removed by the writers.
 #[derive(Debug, Default)]
-pub(crate) struct Ledger(Mutex<Book>);
+pub(crate) struct EditLedger(Mutex<LedgerContents>);
 
 /// The contents of an [`EditLedger`].
 #[derive(Debug, Default, Clone)]
-pub(crate) struct Book {
+pub(crate) struct LedgerContents {
     /// Acknowledged lines, with a description of the edit.
-    pub(crate) made: BTreeMap<Token, String>,
+    pub(crate) written: BTreeMap<LineToken, String>,
     /// Lines possibly removed after being read, with the writer and the edit.
-    pub(crate) gone: BTreeMap<Token, (u16, String)>,
+    pub(crate) removed: BTreeMap<LineToken, (u16, String)>,
     /// Paths of blind edits.
     pub(crate) blind: Vec<PathBuf>,
     /// Number of edits by operation and outcome.
@@ -108,19 +108,26 @@ pub(crate) struct Book {
 
 /// The lines that an edit read, added and kept.
 #[derive(Debug, Default, Clone)]
-pub(crate) struct Edit {
-    seen: Vec<Token>,
-    made: Vec<Token>,
-    left: BTreeSet<Token>,
+pub(crate) struct LineEdit {
+    seen: Vec<LineToken>,
+    made: Vec<LineToken>,
+    left: BTreeSet<LineToken>,
 }
 
-impl Ledger {
-    pub(crate) fn book(&self) -> Book {
+impl EditLedger {
+    pub(crate) fn contents(&self) -> LedgerContents {
         self.0.lock().expect("unpoisoned").clone()
     }
 
     /// Records an edit. `Ok(false)` marks a blind edit.
-    fn enter(&self, who: u16, what: &str, path: &Path, edit: &Edit, done: &io::Result<bool>) {
+    fn record_edit(
+        &self,
+        writer: u16,
+        what: &str,
+        path: &Path,
+        edit: &LineEdit,
+        done: &io::Result<bool>,
+    ) {
         let mut book = self.0.lock().expect("unpoisoned");
         let end = match done {
             Ok(true) => "done".to_owned(),
@@ -131,7 +138,7 @@ impl Ledger {
         let about = format!("{what} {} ({end})", path.display());
         if done.is_ok() {
             let made = edit.made.iter().map(|t| (*t, about.clone()));
-            book.made.extend(made);
+            book.written.extend(made);
         }
         if matches!(done, Ok(false)) {
             book.blind.push(path.to_owned());
@@ -140,65 +147,70 @@ impl Ledger {
             // A failed edit may have removed every line.
             done.is_err() || !edit.left.contains(t)
         });
-        let taken: Vec<_> = taken.map(|t| (*t, (who, about.clone()))).collect();
-        book.gone.extend(taken);
+        let taken: Vec<_> = taken.map(|t| (*t, (writer, about.clone()))).collect();
+        book.removed.extend(taken);
     }
 }
 
 /// How an editor saves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum How {
+pub(crate) enum SaveStyle {
     InPlace,
     Renamed,
     Truncated,
     Append,
 }
 
-pub(crate) const ALL: [How; 4] = [How::InPlace, How::Renamed, How::Truncated, How::Append];
+pub(crate) const ALL: [SaveStyle; 4] = [
+    SaveStyle::InPlace,
+    SaveStyle::Renamed,
+    SaveStyle::Truncated,
+    SaveStyle::Append,
+];
 
 /// Makes random edits and records the edits in a ledger.
 #[derive(Debug)]
-pub(crate) struct Writer<'a> {
-    ledger: &'a Ledger,
-    pub(crate) rng: Rng,
+pub(crate) struct LedgerWriter<'a> {
+    ledger: &'a EditLedger,
+    pub(crate) rng: EditRng,
     id: u16,
     next: u32,
     /// Percentage of edits that replace a line instead of inserting.
-    pub(crate) greed: usize,
+    pub(crate) replace_percent: usize,
     /// A file with more lines is shortened.
-    pub(crate) most: usize,
+    pub(crate) lines_max: usize,
     /// Number of trailing lines left unedited.
     pub(crate) tail: usize,
     /// Whether to pause randomly during edits.
-    pub(crate) dawdles: bool,
+    pub(crate) pauses: bool,
 }
 
-impl<'a> Writer<'a> {
-    pub(crate) fn new(ledger: &'a Ledger, id: u16, first: u32, seed: u64) -> Self {
-        let rng = Rng(seed ^ (u64::from(id) << 32));
+impl<'a> LedgerWriter<'a> {
+    pub(crate) fn new(ledger: &'a EditLedger, id: u16, first: u32, seed: u64) -> Self {
+        let rng = EditRng(seed ^ (u64::from(id) << 32));
         Self {
             ledger,
             rng,
             id,
             next: first,
-            greed: 30,
-            most: LINES_MAX,
+            replace_percent: 30,
+            lines_max: LINES_MAX,
             tail: 0,
-            dawdles: false,
+            pauses: false,
         }
     }
 
-    pub(crate) fn token(&mut self) -> Token {
+    pub(crate) fn token(&mut self) -> LineToken {
         self.next += 1;
-        Token {
+        LineToken {
             writer: self.id,
             number: self.next,
         }
     }
 
     /// Sleeps at random, occasionally long enough for an open file to be committed.
-    fn dawdle(&mut self) {
-        if self.dawdles {
+    fn maybe_pause(&mut self) {
+        if self.pauses {
             let us = match self.rng.below(200) {
                 0 => 1_300_000,
                 1..60 => self.rng.below(4_000),
@@ -209,15 +221,15 @@ impl<'a> Writer<'a> {
     }
 
     /// Returns a random edit of `seen` and the resulting lines.
-    fn change(&mut self, seen: &[Token]) -> (Edit, Vec<Token>) {
+    fn change(&mut self, seen: &[LineToken]) -> (LineEdit, Vec<LineToken>) {
         let mut lines = seen.to_vec();
         let token = self.token();
-        if lines.len() > self.most {
+        if lines.len() > self.lines_max {
             let from = self.rng.below(lines.len() / 2);
             lines.drain(from..from + lines.len() / 2);
         }
         let room = lines.len().saturating_sub(self.tail);
-        if room > 0 && self.rng.percent(self.greed) {
+        if room > 0 && self.rng.percent(self.replace_percent) {
             lines[self.rng.below(room)] = token;
         } else {
             lines.insert(self.rng.below(room + 1), token);
@@ -227,25 +239,25 @@ impl<'a> Writer<'a> {
 
     /// Creates a new file. Fails if the file exists.
     pub(crate) fn create(&mut self, path: &Path) -> io::Result<()> {
-        let lines: Vec<Token> = (0..=self.rng.below(8)).map(|_| self.token()).collect();
+        let lines: Vec<LineToken> = (0..=self.rng.below(8)).map(|_| self.token()).collect();
         let done = File::create_new(path).and_then(|mut f| f.write_all(&text(&lines)));
         let entry = edit(&[], &lines, &lines);
-        self.enter("create", path, &entry, done.map(|()| true))
+        self.record_edit("create", path, &entry, done.map(|()| true))
     }
 
     /// Edits a file once.
-    pub(crate) fn edit(&mut self, path: &Path, how: How) -> io::Result<()> {
-        let mut entry = Edit::default();
+    pub(crate) fn edit(&mut self, path: &Path, how: SaveStyle) -> io::Result<()> {
+        let mut entry = LineEdit::default();
         let done = match how {
-            How::InPlace => self.in_place(path, &mut entry),
-            How::Renamed => self.renamed(path, &mut entry),
-            How::Truncated => self.truncated(path, &mut entry),
-            How::Append => self.append(path, &mut entry),
+            SaveStyle::InPlace => self.in_place(path, &mut entry),
+            SaveStyle::Renamed => self.renamed(path, &mut entry),
+            SaveStyle::Truncated => self.truncated(path, &mut entry),
+            SaveStyle::Append => self.append(path, &mut entry),
         };
-        self.enter(&format!("{how:?}"), path, &entry, done)
+        self.record_edit(&format!("{how:?}"), path, &entry, done)
     }
 
-    fn in_place(&mut self, path: &Path, entry: &mut Edit) -> io::Result<bool> {
+    fn in_place(&mut self, path: &Path, entry: &mut LineEdit) -> io::Result<bool> {
         let f = OpenOptions::new().read(true).write(true).open(path)?;
         let seen = read(&f)?;
         let (e, lines) = self.change(&seen);
@@ -256,7 +268,7 @@ impl<'a> Writer<'a> {
         } else {
             lines.len()
         };
-        self.dawdle();
+        self.maybe_pause();
         f.write_all_at(&text(&lines[same..end]), (same * LINE) as u64)?;
         if lines.len() < seen.len() {
             f.set_len((lines.len() * LINE) as u64)?;
@@ -265,7 +277,7 @@ impl<'a> Writer<'a> {
         Ok(true)
     }
 
-    fn renamed(&mut self, path: &Path, entry: &mut Edit) -> io::Result<bool> {
+    fn renamed(&mut self, path: &Path, entry: &mut LineEdit) -> io::Result<bool> {
         let old = File::open(path)?;
         let (e, lines) = self.change(&read(&old)?);
         *entry = e;
@@ -274,64 +286,69 @@ impl<'a> Writer<'a> {
         f.write_all(&text(&lines))?;
         self.sync(&f)?;
         drop(f);
-        self.dawdle();
+        self.maybe_pause();
         fs::rename(&tmp, path)?;
-        Ok(is_nameless(&old)? && !has_grown(&old)?)
+        Ok(is_unlinked(&old)? && !has_grown(&old)?)
     }
 
-    fn truncated(&mut self, path: &Path, entry: &mut Edit) -> io::Result<bool> {
+    fn truncated(&mut self, path: &Path, entry: &mut LineEdit) -> io::Result<bool> {
         let old = File::open(path)?;
         let (e, lines) = self.change(&read(&old)?);
         *entry = e;
         let mut f = OpenOptions::new().write(true).open(path)?;
         let grew = has_grown(&old)?;
         f.set_len(0)?;
-        self.dawdle();
+        self.maybe_pause();
         f.write_all(&text(&lines))?;
         self.sync(&f)?;
         Ok(!grew && old.metadata()?.ino() == f.metadata()?.ino())
     }
 
-    fn append(&mut self, path: &Path, entry: &mut Edit) -> io::Result<bool> {
+    fn append(&mut self, path: &Path, entry: &mut LineEdit) -> io::Result<bool> {
         let mut f = OpenOptions::new().append(true).open(path)?;
         let token = self.token();
         *entry = edit(&[], &[token], &[token]);
-        self.dawdle();
+        self.maybe_pause();
         f.write_all(&token.line())?;
         self.sync(&f)?;
         Ok(true)
     }
 
     /// Appends a line through a long-lived descriptor, as for a log file.
-    pub(crate) fn log(&mut self, path: &Path, mut f: &File) -> io::Result<Token> {
+    pub(crate) fn log(&mut self, path: &Path, mut f: &File) -> io::Result<LineToken> {
         let token = self.token();
         let done = f.write_all(&token.line()).and_then(|()| self.sync(f));
         let entry = edit(&[], &[token], &[token]);
-        self.enter("log", path, &entry, done.map(|()| true))?;
+        self.record_edit("log", path, &entry, done.map(|()| true))?;
         Ok(token)
     }
 
     /// Overwrites a fixed-size record through an open descriptor. Returns the old and the new
     /// token.
-    pub(crate) fn record(&mut self, path: &Path, f: &File, at: usize) -> io::Result<[Token; 2]> {
+    pub(crate) fn record(
+        &mut self,
+        path: &Path,
+        f: &File,
+        at: usize,
+    ) -> io::Result<[LineToken; 2]> {
         let mut old = [0; LINE];
         f.read_exact_at(&mut old, (at * LINE) as u64)?;
-        let old = Token::of(&old[..LINE - 1]).ok_or(io::ErrorKind::InvalidData)?;
+        let old = LineToken::of(&old[..LINE - 1]).ok_or(io::ErrorKind::InvalidData)?;
         let new = self.token();
-        self.dawdle();
+        self.maybe_pause();
         let done = f.write_all_at(&new.line(), (at * LINE) as u64);
         let done = done.and_then(|()| self.sync(f)).map(|()| true);
-        self.enter("record", path, &edit(&[old], &[new], &[new]), done)?;
+        self.record_edit("record", path, &edit(&[old], &[new], &[new]), done)?;
         Ok([old, new])
     }
 
     /// Writes a new file with the given number of lines or records.
     pub(crate) fn fill(&mut self, path: &Path, lines: usize, binary: bool) -> io::Result<()> {
-        let made: Vec<Token> = (0..lines).map(|_| self.token()).collect();
+        let made: Vec<LineToken> = (0..lines).map(|_| self.token()).collect();
         let head: &[u8] = if binary { BINARY } else { &[] };
         let done = fs::write(path, [head, &text(&made)].concat());
         let entry = edit(&[], &made, &made);
-        self.enter("create", path, &entry, done.map(|()| true))
+        self.record_edit("create", path, &entry, done.map(|()| true))
     }
 
     fn sync(&mut self, f: &File) -> io::Result<()> {
@@ -343,19 +360,19 @@ impl<'a> Writer<'a> {
 
     /// Removes a file.
     pub(crate) fn remove(&mut self, path: &Path) -> io::Result<()> {
-        let mut entry = Edit::default();
+        let mut entry = LineEdit::default();
         let done = (|| {
             let old = File::open(path)?;
             entry = edit(&read(&old)?, &[], &[]);
             fs::remove_file(path)?;
-            is_nameless(&old)
+            is_unlinked(&old)
         })();
-        self.enter("remove", path, &entry, done)
+        self.record_edit("remove", path, &entry, done)
     }
 
     /// Moves a file or directory, possibly over another file.
     pub(crate) fn rename(&mut self, from: &Path, to: &Path) -> io::Result<()> {
-        let mut entry = Edit::default();
+        let mut entry = LineEdit::default();
         let done = (|| {
             let old = File::open(to).ok().filter(|_| to.is_file());
             if let Some(old) = &old {
@@ -363,51 +380,51 @@ impl<'a> Writer<'a> {
             }
             fs::rename(from, to)?;
             match &old {
-                Some(old) => is_nameless(old),
+                Some(old) => is_unlinked(old),
                 None => Ok(true),
             }
         })();
-        self.enter("rename", to, &entry, done)
+        self.record_edit("rename", to, &entry, done)
     }
 
     /// Edits a file outside the mount, as in a git working tree. Returns the edit, to record after
     /// the push.
-    pub(crate) fn edit_outside(&mut self, path: &Path) -> io::Result<Edit> {
+    pub(crate) fn edit_outside(&mut self, path: &Path) -> io::Result<LineEdit> {
         let seen = tokens(&fs::read(path)?).0;
         let (entry, lines) = self.change(&seen);
         fs::write(path, text(&lines))?;
         Ok(entry)
     }
 
-    pub(crate) fn create_outside(&mut self, path: &Path) -> io::Result<Edit> {
+    pub(crate) fn create_outside(&mut self, path: &Path) -> io::Result<LineEdit> {
         let token = self.token();
         fs::write(path, token.line())?;
         Ok(edit(&[], &[token], &[token]))
     }
 
     /// Records an edit in the ledger.
-    pub(crate) fn enter(
+    pub(crate) fn record_edit(
         &mut self,
         what: &str,
         path: &Path,
-        entry: &Edit,
+        entry: &LineEdit,
         done: io::Result<bool>,
     ) -> io::Result<()> {
-        self.ledger.enter(self.id, what, path, entry, &done);
+        self.ledger.record_edit(self.id, what, path, entry, &done);
         done.map(|_| ())
     }
 }
 
 /// Builds an edit from the lines read, added and kept.
-pub(crate) fn edit(seen: &[Token], made: &[Token], left: &[Token]) -> Edit {
-    Edit {
+pub(crate) fn edit(seen: &[LineToken], made: &[LineToken], left: &[LineToken]) -> LineEdit {
+    LineEdit {
         seen: seen.to_vec(),
         made: made.to_vec(),
         left: left.iter().copied().collect(),
     }
 }
 
-fn read(mut f: &File) -> io::Result<Vec<Token>> {
+fn read(mut f: &File) -> io::Result<Vec<LineToken>> {
     let mut bytes = Vec::new();
     f.read_to_end(&mut bytes)?;
     Ok(tokens(&bytes).0)
@@ -422,7 +439,7 @@ fn has_grown(mut f: &File) -> io::Result<bool> {
 }
 
 /// Returns whether the inode is unlinked, bypassing the kernel's attribute cache.
-fn is_nameless(f: &File) -> io::Result<bool> {
+fn is_unlinked(f: &File) -> io::Result<bool> {
     let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_FORCE_SYNC;
     let s = rustix::fs::statx(f, c"", flags, StatxFlags::NLINK)?;
     Ok(s.stx_nlink == 0)

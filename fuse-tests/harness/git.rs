@@ -6,11 +6,11 @@ use std::process::{Command, Output, Stdio};
 use super::run;
 
 /// Returns a `git` command that ignores the user's configuration.
-pub(crate) fn command(dir: &Path, words: &[&str]) -> Command {
+pub(crate) fn command(dir: &Path, args: &[&str]) -> Command {
     let mut c = Command::new("git");
     c.arg("-C")
         .arg(dir)
-        .args(words)
+        .args(args)
         .env("GIT_CONFIG_GLOBAL", "/dev/null")
         .env("GIT_CONFIG_SYSTEM", "/dev/null")
         .env("GIT_TERMINAL_PROMPT", "0")
@@ -23,13 +23,13 @@ pub(crate) fn command(dir: &Path, words: &[&str]) -> Command {
 }
 
 /// Runs git, asserts success, and returns the trimmed output.
-pub(crate) fn git(dir: &Path, words: &[&str]) -> String {
-    run(&mut command(dir, words)).trim_end().to_owned()
+pub(crate) fn git(dir: &Path, args: &[&str]) -> String {
+    run(&mut command(dir, args)).trim_end().to_owned()
 }
 
 /// Runs git without checking the exit status.
-pub(crate) fn try_git(dir: &Path, words: &[&str]) -> Output {
-    command(dir, words).output().expect("git starts")
+pub(crate) fn try_git(dir: &Path, args: &[&str]) -> Output {
+    command(dir, args).output().expect("git starts")
 }
 
 /// A new repository with branch `main`.

@@ -10,24 +10,24 @@ use std::time::{Duration, Instant};
 use super::run;
 
 /// Time allowed for invalidations to reach the kernel.
-const TOLD: Duration = Duration::from_secs(60);
+const INVALIDATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The mode, mtime and content hash of a path.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Entry {
+pub(crate) struct PathSummary {
     pub(crate) mode: u32,
     pub(crate) mtime: (i64, i64),
     pub(crate) content: String,
 }
 
 /// Everything below `dir`: modes, times and content.
-pub(crate) fn manifest(dir: &Path) -> BTreeMap<PathBuf, Entry> {
+pub(crate) fn manifest(dir: &Path) -> BTreeMap<PathBuf, PathSummary> {
     let mut all = BTreeMap::new();
     walk(dir, Path::new(""), &mut all);
     all
 }
 
-fn walk(dir: &Path, below: &Path, all: &mut BTreeMap<PathBuf, Entry>) {
+fn walk(dir: &Path, below: &Path, all: &mut BTreeMap<PathBuf, PathSummary>) {
     let entries = std::fs::read_dir(dir).unwrap_or_else(|e| panic!("{}: {e}", dir.display()));
     for entry in entries {
         let entry = entry.expect("an entry");
@@ -48,7 +48,7 @@ fn walk(dir: &Path, below: &Path, all: &mut BTreeMap<PathBuf, Entry>) {
         if meta.is_dir() {
             walk(&path, &name, all);
         }
-        let e = Entry {
+        let e = PathSummary {
             mode: meta.mode(),
             mtime: (meta.mtime(), meta.mtime_nsec()),
             content,
@@ -84,7 +84,7 @@ pub(crate) fn assert_same(a: &Path, b: &Path) {
 /// Like [`assert_same`], but waits for pending kernel invalidations. Returns the time waited.
 pub(crate) fn same_soon(a: &Path, b: &Path) -> Duration {
     let begin = Instant::now();
-    while begin.elapsed() < TOLD {
+    while begin.elapsed() < INVALIDATION_TIMEOUT {
         if manifest(a) == manifest(b) {
             return begin.elapsed();
         }

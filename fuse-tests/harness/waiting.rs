@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::Node;
+use super::RunningNode;
 
 /// Waits until `condition` holds. On timeout, panics with the message from `otherwise`.
 pub(crate) fn wait_until(
@@ -30,7 +30,7 @@ pub(crate) fn wait_until(
 }
 
 /// Waits until the nodes show the same commit of a volume, with nothing left to commit or fetch.
-pub(crate) fn agree(nodes: &[&Node], volume: &str, within: Duration) -> Duration {
+pub(crate) fn wait_converged(nodes: &[&RunningNode], volume: &str, within: Duration) -> Duration {
     let mut last = Vec::new();
     let mut agreed_before = false;
     let begin = Instant::now();

@@ -7,8 +7,11 @@ use std::time::{Duration, SystemTime};
 
 use rustix::fs::{XattrFlags, getxattr, setxattr};
 
-use super::{LET_GO, MANY, MORE, Program, ends_well, has, lines, made, shown};
-use crate::harness::{self, Lab, SOON, agree, wait_until};
+use super::{
+    FileProcess, READ_THRESHOLD_LINES, UNBIND_WAIT, WRITE_THRESHOLD_LINES, converge_and_fsck, has,
+    lines, wait_for_content, write_committed,
+};
+use crate::harness::{self, SOON, TestCluster, wait_converged, wait_until};
 use crate::ordinary_user::USER;
 
 fn mtime(path: &Path) -> SystemTime {
@@ -23,68 +26,68 @@ fn set_mtime(path: &Path, to: SystemTime) {
 }
 
 #[test]
-fn a_write_is_a_new_time_at_once() {
+fn write_updates_mtime_immediately() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let (a, b) = (&nodes[0], &nodes[1]);
-    made(a, "source", MANY);
+    write_committed(a, "source", WRITE_THRESHOLD_LINES);
     let (source, target) = (a.at("source"), a.at("target"));
-    let mut p = Program::with(&source, "both");
+    let mut p = FileProcess::with(&source, "both");
     for n in 0..20 {
         a.write("target", "made of the source");
         assert!(mtime(&target) >= mtime(&source), "round {n}");
         std::thread::sleep(Duration::from_millis(20));
-        p.tell(&format!("pwrite f {} {n:05}", n * 50));
+        p.run(&format!("pwrite f {} {n:05}", n * 50));
         if n % 2 == 0 {
-            p.tell("fsync f");
+            p.run("fsync f");
         }
         let (s, t) = (mtime(&source), mtime(&target));
         assert!(s > t, "round {n}: {s:?} {t:?}: make would not make it");
     }
     // A store to a mapping raises no request. The next poll detects the change.
-    p.tell("map m f");
+    p.run("map m f");
     a.write("target", "made of the source");
     std::thread::sleep(Duration::from_millis(20));
-    p.tell("store m 2000 MAPPED");
-    p.tell("msync m");
+    p.run("store m 2000 MAPPED");
+    p.run("msync m");
     let took = wait_until(
         SOON,
         || mtime(&source) > mtime(&target),
         || "a mapping's store changes no time".to_owned(),
     );
     eprintln!("the time of a store is seen after {took:?}");
-    p.tell("munmap m");
-    p.tell("close f");
-    agree(&[a, b], "cell", SOON);
+    p.run("munmap m");
+    p.run("close f");
+    wait_converged(&[a, b], "cell", SOON);
     assert_eq!(mtime(&source), mtime(&b.at("source")));
-    ends_well(nodes);
+    converge_and_fsck(nodes);
 }
 
 #[test]
-fn a_time_that_is_set_holds_while_the_file_is_open_and_afterwards() {
+fn explicit_mtime_persists_while_open_and_after_close() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let mut nodes = lab.cell(2);
     let b = nodes.pop().expect("two");
     let mut a = nodes.pop().expect("two");
     let then = SystemTime::UNIX_EPOCH + Duration::new(1_000_000_000, 123_456_789);
     let mut ps = Vec::new();
     for name in ["written", "mapped", "cut", "quiet"] {
-        made(&a, name, MANY);
+        write_committed(&a, name, WRITE_THRESHOLD_LINES);
         let path = a.at(name);
-        let mut p = Program::with(&path, "both");
+        let mut p = FileProcess::with(&path, "both");
         match name {
-            "written" => drop(p.tell("pwrite f 0 WRITTEN")),
+            "written" => drop(p.run("pwrite f 0 WRITTEN")),
             "mapped" => {
-                p.tell("map m f");
-                p.tell("store m 0 STORED");
+                p.run("map m f");
+                p.run("store m 0 STORED");
             }
-            "cut" => drop(p.tell("ftruncate f 180000")),
+            "cut" => drop(p.run("ftruncate f 180000")),
             _ => {}
         }
         // Set the time before the node can poll the file.
@@ -92,33 +95,33 @@ fn a_time_that_is_set_holds_while_the_file_is_open_and_afterwards() {
         assert_eq!(mtime(&path), then, "{name}, at once");
         ps.push((name, p));
     }
-    let hold = |a: &harness::Node, when: &str| {
+    let hold = |a: &harness::RunningNode, when: &str| {
         for name in ["written", "mapped", "cut", "quiet"] {
             assert_eq!(mtime(&a.at(name)), then, "{name}, {when}");
         }
     };
-    std::thread::sleep(LET_GO);
+    std::thread::sleep(UNBIND_WAIT);
     hold(&a, "after looks");
-    a.settled();
+    a.wait_committed();
     hold(&a, "in a commit");
-    ps.iter_mut().for_each(|(_, p)| drop(p.tell("fsync f")));
+    ps.iter_mut().for_each(|(_, p)| drop(p.run("fsync f")));
     hold(&a, "synced");
     drop(ps);
-    std::thread::sleep(LET_GO);
+    std::thread::sleep(UNBIND_WAIT);
     hold(&a, "let go");
-    agree(&[&a, &b], "cell", SOON);
+    wait_converged(&[&a, &b], "cell", SOON);
     hold(&b, "on the other node");
     a = a.kill().start();
     hold(&a, "after a restart");
-    agree(&[&a, &b], "cell", SOON);
+    wait_converged(&[&a, &b], "cell", SOON);
     hold(&b, "on the other node, after a restart");
     // A later write advances the mtime.
-    let mut p = Program::with(&a.at("quiet"), "both");
+    let mut p = FileProcess::with(&a.at("quiet"), "both");
     set_mtime(&a.at("quiet"), then);
-    p.tell("pwrite f 0 LATER");
+    p.run("pwrite f 0 LATER");
     assert!(mtime(&a.at("quiet")) > then);
     drop(p);
-    ends_well(vec![a, b]);
+    converge_and_fsck(vec![a, b]);
 }
 
 const ID_BITS: u32 = 0o6000;
@@ -145,11 +148,11 @@ fn is_capable(path: &Path) -> bool {
 
 /// Compares set-id bits and capabilities after a write with the local file system.
 #[test]
-fn a_write_past_the_node_ends_set_id_bits_and_capabilities_as_on_a_disk() {
+fn write_clears_set_id_bits_and_capabilities() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let (a, b) = (&nodes[0], &nodes[1]);
     let disk = lab.dir("disk");
@@ -160,9 +163,9 @@ fn a_write_past_the_node_ends_set_id_bits_and_capabilities_as_on_a_disk() {
         for how in ["write", "map", "capable"] {
             for late in [false, true] {
                 let name = format!("{who}-{how}-{late}");
-                std::fs::write(disk.join(&name), lines(MORE)).expect("written");
-                a.write(&name, lines(MORE));
-                a.settled();
+                std::fs::write(disk.join(&name), lines(READ_THRESHOLD_LINES)).expect("written");
+                a.write(&name, lines(READ_THRESHOLD_LINES));
+                a.wait_committed();
                 let found: Vec<_> = [&disk, a.dir()]
                     .map(|dir| {
                         let path = dir.join(&name);
@@ -175,25 +178,25 @@ fn a_write_past_the_node_ends_set_id_bits_and_capabilities_as_on_a_disk() {
                         if !late {
                             set();
                         }
-                        let mut p = Program::new();
+                        let mut p = FileProcess::new();
                         if who == "user" {
-                            p.tell(&format!("user {USER}"));
+                            p.run(&format!("user {USER}"));
                         }
                         p.open("f", &path, "both");
                         if how == "map" {
-                            p.tell("map m f");
+                            p.run("map m f");
                         }
                         if late {
                             set();
                         }
                         match how {
-                            "map" => drop(p.tell("store m 0 STORED")),
-                            _ => drop(p.tell("pwrite f 0 STORED")),
+                            "map" => drop(p.run("store m 0 STORED")),
+                            _ => drop(p.run("pwrite f 0 STORED")),
                         }
                         drop(p);
                         if dir == a.dir() {
-                            std::thread::sleep(LET_GO);
-                            a.settled();
+                            std::thread::sleep(UNBIND_WAIT);
+                            a.wait_committed();
                         }
                         (mode(&path) & ID_BITS, is_capable(&path))
                     })
@@ -208,43 +211,43 @@ fn a_write_past_the_node_ends_set_id_bits_and_capabilities_as_on_a_disk() {
         }
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
-    agree(&[a, b], "cell", SOON);
+    wait_converged(&[a, b], "cell", SOON);
     for e in std::fs::read_dir(a.dir()).expect("listed") {
         let name = e.expect("an entry").file_name();
         assert_eq!(mode(&a.at(&name)), mode(&b.at(&name)), "{name:?}");
     }
-    ends_well(nodes);
+    converge_and_fsck(nodes);
 }
 
 /// The size limit for a committed file.
 const LIMIT: u64 = 1 << 40;
 
 #[test]
-fn what_grows_beyond_the_limit_stays_here_and_is_not_lost() {
+fn oversized_file_is_kept_locally() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let mut nodes = lab.cell(2);
     let b = nodes.pop().expect("two");
     let mut a = nodes.pop().expect("two");
-    let old = made(&a, "back", MANY);
-    made(&a, "stays", MANY);
-    agree(&[&a, &b], "cell", SOON);
-    let mut p = Program::with(&a.at("back"), "both");
-    let mut q = Program::with(&a.at("stays"), "both");
+    let old = write_committed(&a, "back", WRITE_THRESHOLD_LINES);
+    write_committed(&a, "stays", WRITE_THRESHOLD_LINES);
+    wait_converged(&[&a, &b], "cell", SOON);
+    let mut p = FileProcess::with(&a.at("back"), "both");
+    let mut q = FileProcess::with(&a.at("stays"), "both");
     for p in [&mut p, &mut q] {
-        p.tell("pwrite f 0 CHANGED");
-        p.tell(&format!("pwrite f {LIMIT} END"));
-        p.tell("fsync f");
-        assert_eq!(p.tell("size f"), (LIMIT + 3).to_string());
-        assert_eq!(p.tell(&format!("pread f {LIMIT} 9")), "END");
+        p.run("pwrite f 0 CHANGED");
+        p.run(&format!("pwrite f {LIMIT} END"));
+        p.run("fsync f");
+        assert_eq!(p.run("size f"), (LIMIT + 3).to_string());
+        assert_eq!(p.run(&format!("pread f {LIMIT} 9")), "END");
         // `ftruncate` goes through the node, which enforces the limit.
-        let refused = p.ask(&format!("ftruncate f {}", LIMIT + 100));
+        let refused = p.try_run(&format!("ftruncate f {}", LIMIT + 100));
         assert_eq!(refused, Err("EFBIG".to_owned()));
     }
-    p.tell("close f");
-    q.tell("close f");
+    p.run("close f");
+    q.run("close f");
     a.write("after", "the others go on");
     b.wait_for("after", "the others go on");
     std::thread::sleep(Duration::from_secs(2));
@@ -260,11 +263,11 @@ fn what_grows_beyond_the_limit_stays_here_and_is_not_lost() {
     );
     // A file truncated below the limit is committed.
     p.open("f", &a.at("back"), "both");
-    p.tell(&format!("ftruncate f {}", old.len()));
-    p.tell("close f");
+    p.run(&format!("ftruncate f {}", old.len()));
+    p.run("close f");
     let mut new = old.clone();
     new[..7].copy_from_slice(b"CHANGED");
-    shown(&[&a, &b], "back", &new);
+    wait_for_content(&[&a, &b], "back", &new);
     drop((p, q));
     // A restart moves the oversized file to `aside/` intact.
     a = a.stop().start();
@@ -281,5 +284,5 @@ fn what_grows_beyond_the_limit_stays_here_and_is_not_lost() {
     assert_eq!(&first, b"CHANGED");
     assert!(a.log().contains("aside"), "the log names it");
     assert!(has(&a, "stays", &old), "what was in a commit");
-    ends_well(vec![a, b]);
+    converge_and_fsck(vec![a, b]);
 }

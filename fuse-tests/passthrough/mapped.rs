@@ -4,32 +4,35 @@ use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use super::{LET_GO, LINE, MANY, MORE, Program, ends_well, lines};
+use super::{
+    FileProcess, LINE, READ_THRESHOLD_LINES, UNBIND_WAIT, WRITE_THRESHOLD_LINES, converge_and_fsck,
+    lines,
+};
 use crate::harness::seeds::read_seed;
-use crate::harness::{self, Lab, Node, SOON, agree, rounds, wait_until};
+use crate::harness::{self, RunningNode, SOON, TestCluster, rounds, wait_converged, wait_until};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Event {
+enum MappingEvent {
     /// Stores to the mapping, or writes to the descriptor after `munmap`.
     Store,
     Msync,
     Munmap,
     Close,
     /// A remote edit of the file reaches the local node.
-    EditedThere,
+    RemoteEdit,
     /// Waits long enough for the node to unbind an unused file.
-    LetGo,
+    Idle,
     /// The node is killed and restarted. Processes reopen and remap the files.
     Killed,
 }
-use Event::{Close, EditedThere, Killed, LetGo, Msync, Munmap, Store};
+use MappingEvent::{Close, Idle, Killed, Msync, Munmap, RemoteEdit, Store};
 
 /// A file and a sequence of events.
-struct Case {
+struct MappingCase {
     name: String,
     len: usize,
-    order: Vec<Event>,
-    program: Program,
+    order: Vec<MappingEvent>,
+    program: FileProcess,
     open: bool,
     mapped: bool,
     /// The strings that must be present at the end.
@@ -38,13 +41,13 @@ struct Case {
     earlier: usize,
 }
 
-impl Case {
-    fn new(name: String, many: usize, order: Vec<Event>) -> Self {
+impl MappingCase {
+    fn new(name: String, many: usize, order: Vec<MappingEvent>) -> Self {
         Self {
             name,
             len: many * LINE,
             order,
-            program: Program::new(),
+            program: FileProcess::new(),
             open: false,
             mapped: false,
             written: Vec::new(),
@@ -52,37 +55,37 @@ impl Case {
         }
     }
 
-    fn opens(&mut self, path: &Path) {
+    fn open_and_map(&mut self, path: &Path) {
         self.program.open("f", path, "both");
-        self.program.tell("map m f");
+        self.program.run("map m f");
         (self.open, self.mapped) = (true, true);
         self.earlier = self.written.len();
     }
 
-    fn happens(&mut self, step: usize, b: &Node) {
+    fn apply_step(&mut self, step: usize, b: &RunningNode) {
         match self.order[step] {
             Store => {
                 let text = format!("HERE-{step}-{}", self.name);
                 let at = 3 * 4_096 + (step * 3 + 1) * LINE;
                 if self.mapped {
-                    self.program.tell(&format!("store m {at} {text}"));
+                    self.program.run(&format!("store m {at} {text}"));
                 } else if self.open {
-                    self.program.tell(&format!("pwrite f {at} {text}"));
+                    self.program.run(&format!("pwrite f {at} {text}"));
                 } else {
                     return;
                 }
                 self.written.push(text);
             }
-            Msync if self.mapped => drop(self.program.tell("msync m")),
+            Msync if self.mapped => drop(self.program.run("msync m")),
             Munmap if self.mapped => {
-                self.program.tell("munmap m");
+                self.program.run("munmap m");
                 self.mapped = false;
             }
             Close if self.open => {
-                self.program.tell("close f");
+                self.program.run("close f");
                 self.open = false;
             }
-            EditedThere => {
+            RemoteEdit => {
                 let text = format!("THERE-{step}-{}", self.name);
                 let file = fs::OpenOptions::new().write(true).open(b.at(&self.name));
                 let file = file.expect("opened");
@@ -90,16 +93,16 @@ impl Case {
                 file.write_all_at(text.as_bytes(), at).expect("written");
                 self.written.push(text);
             }
-            Msync | Munmap | Close | LetGo | Killed => {}
+            Msync | Munmap | Close | Idle | Killed => {}
         }
     }
 
     /// Asserts that the mapping shows the local stores and no NUL bytes.
-    fn sees_its_own(&mut self, when: usize) {
+    fn assert_stores_visible(&mut self, when: usize) {
         if !self.mapped {
             return;
         }
-        let is = self.program.tell(&format!("load m 0 {}", self.len));
+        let is = self.program.run(&format!("load m 0 {}", self.len));
         let order = &self.order[..=when];
         assert!(!is.contains('\0'), "{}: zeros after {order:?}", self.name);
         let own = self.written[self.earlier..].iter();
@@ -113,7 +116,7 @@ impl Case {
     }
 
     /// Returns the written strings found in neither the file nor a conflict copy.
-    fn lacks(&self, node: &Node) -> Vec<String> {
+    fn missing_writes(&self, node: &RunningNode) -> Vec<String> {
         let entries = fs::read_dir(node.dir()).expect("listed");
         let names = entries.map(|e| e.expect("an entry").file_name());
         let copies = format!("{}.conflict-", self.name);
@@ -138,79 +141,85 @@ impl Case {
 }
 
 /// Runs the cases in lockstep, then checks the results on both nodes.
-fn all_at_once(mut a: Node, b: Node, cases: &mut [Case]) -> (Node, Node) {
+fn run_cases(
+    mut a: RunningNode,
+    b: RunningNode,
+    cases: &mut [MappingCase],
+) -> (RunningNode, RunningNode) {
     for case in &*cases {
         a.write(&case.name, lines(case.len / LINE));
     }
-    agree(&[&a, &b], "cell", 2 * SOON);
-    cases.iter_mut().for_each(|c| c.opens(&a.at(&c.name)));
+    wait_converged(&[&a, &b], "cell", 2 * SOON);
+    cases
+        .iter_mut()
+        .for_each(|c| c.open_and_map(&a.at(&c.name)));
     let steps = cases[0].order.len();
     for step in 0..steps {
-        let is = |e: Event, c: &[Case]| c.iter().any(|c| c.order[step] == e);
+        let is = |e: MappingEvent, c: &[MappingCase]| c.iter().any(|c| c.order[step] == e);
         for case in &mut *cases {
-            case.happens(step, &b);
+            case.apply_step(step, &b);
         }
-        if is(EditedThere, cases) {
+        if is(RemoteEdit, cases) {
             // The marker proves that the remote commit has arrived.
             let mark = format!("mark-{}-{step}", cases[0].name);
-            b.settled();
+            b.wait_committed();
             b.write(&mark, "edited");
             a.wait_for(&mark, "edited");
         }
-        if is(LetGo, cases) {
-            std::thread::sleep(LET_GO);
+        if is(Idle, cases) {
+            std::thread::sleep(UNBIND_WAIT);
         }
         if is(Killed, cases) {
             let setup = a.kill();
             for case in &mut *cases {
-                case.program = Program::new();
+                case.program = FileProcess::new();
             }
             a = setup.start();
             for case in &mut *cases {
                 let (open, mapped) = (case.open, case.mapped);
-                case.opens(&a.at(&case.name));
+                case.open_and_map(&a.at(&case.name));
                 if !mapped {
-                    case.program.tell("munmap m");
+                    case.program.run("munmap m");
                 }
                 if !open {
-                    case.program.tell("close f");
+                    case.program.run("close f");
                 }
                 (case.open, case.mapped) = (open, mapped);
             }
         } else {
-            cases.iter_mut().for_each(|c| c.sees_its_own(step));
+            cases.iter_mut().for_each(|c| c.assert_stores_visible(step));
         }
     }
     for case in &mut *cases {
-        case.program = Program::new();
+        case.program = FileProcess::new();
     }
-    a.settled();
-    b.settled();
-    agree(&[&a, &b], "cell", 3 * SOON);
+    a.wait_committed();
+    b.wait_committed();
+    wait_converged(&[&a, &b], "cell", 3 * SOON);
     // The last store becomes visible at the next poll.
     for case in &*cases {
         for node in [&a, &b] {
             wait_until(
                 SOON,
-                || case.lacks(node).is_empty(),
+                || case.missing_writes(node).is_empty(),
                 || {
                     format!(
                         "{} on {}: {:?} lacks {:?}",
                         case.name,
                         node.name(),
                         case.order,
-                        case.lacks(node)
+                        case.missing_writes(node)
                     )
                 },
             );
         }
     }
-    agree(&[&a, &b], "cell", 2 * SOON);
+    wait_converged(&[&a, &b], "cell", 2 * SOON);
     harness::tree::same_soon(a.dir(), b.dir());
     (a, b)
 }
 
-fn orders(of: &[Event]) -> Vec<Vec<Event>> {
+fn permutations(of: &[MappingEvent]) -> Vec<Vec<MappingEvent>> {
     if of.is_empty() {
         return vec![Vec::new()];
     }
@@ -218,7 +227,7 @@ fn orders(of: &[Event]) -> Vec<Vec<Event>> {
     for (n, first) in of.iter().enumerate() {
         let mut rest = of.to_vec();
         rest.remove(n);
-        for mut o in orders(&rest) {
+        for mut o in permutations(&rest) {
             o.insert(0, *first);
             all.push(o);
         }
@@ -227,36 +236,40 @@ fn orders(of: &[Event]) -> Vec<Vec<Event>> {
 }
 
 #[test]
-fn each_order_of_store_close_unmap_and_edit_keeps_all() {
+fn no_order_of_store_close_unmap_and_edit_loses_data() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let mut nodes = lab.cell(2);
     let b = nodes.pop().expect("two");
     let a = nodes.pop().expect("two");
     // After `munmap`, a store becomes a write if the descriptor is still open.
-    let mut cases: Vec<Case> = orders(&[Store, Close, Munmap, EditedThere])
+    let mut cases: Vec<MappingCase> = permutations(&[Store, Close, Munmap, RemoteEdit])
         .into_iter()
         .enumerate()
         .map(|(n, mut order)| {
             // End with a store, which is skipped without a mapping or descriptor.
             order.push(Store);
-            Case::new(
+            MappingCase::new(
                 format!("f{n:02}"),
-                if n % 3 == 0 { MORE } else { MANY },
+                if n % 3 == 0 {
+                    READ_THRESHOLD_LINES
+                } else {
+                    WRITE_THRESHOLD_LINES
+                },
                 order,
             )
         })
         .collect();
-    let (a, b) = all_at_once(a, b, &mut cases);
-    ends_well(vec![a, b]);
+    let (a, b) = run_cases(a, b, &mut cases);
+    converge_and_fsck(vec![a, b]);
 }
 
 /// A seeded pseudorandom number generator.
-struct Chance(u64);
+struct XorShiftRng(u64);
 
-impl Chance {
+impl XorShiftRng {
     fn below(&mut self, n: usize) -> usize {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
@@ -271,28 +284,32 @@ fn stores_edits_and_kills_in_any_order_lose_nothing() {
         return;
     }
     let seeds = rounds("CELLFS_TEST_PASSED", 1);
-    let lab = Lab::with_patience(std::time::Duration::from_secs(120 + 60 * seeds as u64));
+    let lab = TestCluster::with_timeout(std::time::Duration::from_secs(120 + 60 * seeds as u64));
     let mut nodes = lab.cell(2);
     let mut b = nodes.pop().expect("two");
     let mut a = nodes.pop().expect("two");
     for round in 0..seeds {
         let seed = read_seed("CELLFS_TEST_PASSED_SEED") + round as u64;
         // Xorshift needs a state other than zero.
-        let mut chance = Chance(2 * seed + 1);
-        let killed = 1 + chance.below(7);
+        let mut rng = XorShiftRng(2 * seed + 1);
+        let killed = 1 + rng.below(7);
         let mut cases = Vec::new();
         for n in 0..10 {
-            let mut left = vec![Store, Store, Msync, Munmap, Close, EditedThere, LetGo];
+            let mut left = vec![Store, Store, Msync, Munmap, Close, RemoteEdit, Idle];
             let mut order = Vec::new();
             while !left.is_empty() {
-                order.push(left.remove(chance.below(left.len())));
+                order.push(left.remove(rng.below(left.len())));
             }
             order.insert(killed, Killed);
             order.push(Store);
-            let many = if chance.below(3) == 0 { MORE } else { MANY };
-            cases.push(Case::new(format!("r{round}-{n}"), many, order));
+            let many = if rng.below(3) == 0 {
+                READ_THRESHOLD_LINES
+            } else {
+                WRITE_THRESHOLD_LINES
+            };
+            cases.push(MappingCase::new(format!("r{round}-{n}"), many, order));
         }
-        (a, b) = all_at_once(a, b, &mut cases);
+        (a, b) = run_cases(a, b, &mut cases);
     }
-    ends_well(vec![a, b]);
+    converge_and_fsck(vec![a, b]);
 }

@@ -4,22 +4,25 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 
-use super::{LET_GO, LINE, MANY, MORE, Program, ends_well, has, lines, made, requests, shown};
-use crate::harness::{self, Lab, SOON, agree, git, wait_until};
+use super::{
+    FileProcess, LINE, READ_THRESHOLD_LINES, UNBIND_WAIT, WRITE_THRESHOLD_LINES, converge_and_fsck,
+    has, lines, requests, wait_for_content, write_committed,
+};
+use crate::harness::{self, SOON, TestCluster, git, wait_converged, wait_until};
 
 const PUNCH: u32 = 3;
 const ZERO: u32 = 16;
 
 #[test]
-fn cut_grown_punched_and_appended_as_on_a_disk() {
+fn resize_punch_and_append_match_local_file_system() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let (a, b) = (&nodes[0], &nodes[1]);
     let disk = lab.dir("disk").join("f");
-    fs::write(&disk, made(a, "f", MORE)).expect("written");
+    fs::write(&disk, write_committed(a, "f", READ_THRESHOLD_LINES)).expect("written");
     let steps = [
         "pwrite f 1000000 INSIDE".to_owned(),
         "ftruncate f 600000".to_owned(),
@@ -40,20 +43,20 @@ fn cut_grown_punched_and_appended_as_on_a_disk() {
         "store m 2000 MAPPED".to_owned(),
         "msync m".to_owned(),
     ];
-    let mut here = Program::with(&a.at("f"), "both");
-    let mut there = Program::with(&disk, "both");
+    let mut here = FileProcess::with(&a.at("f"), "both");
+    let mut there = FileProcess::with(&disk, "both");
     let before = requests(a.pid());
-    here.tell("burst f 2000 by-itself");
-    there.tell("burst f 2000 by-itself");
+    here.run("burst f 2000 by-itself");
+    there.run("burst f 2000 by-itself");
     assert!(
         requests(a.pid()) - before < 1_000,
         "it is not passed through"
     );
     for step in &steps {
-        assert_eq!(here.ask(step), there.ask(step), "{step}");
+        assert_eq!(here.try_run(step), there.try_run(step), "{step}");
         let want = fs::read(&disk).expect("read");
         assert!(has(a, "f", &want), "{step}: other bytes");
-        assert_eq!(here.tell("size f"), want.len().to_string(), "{step}");
+        assert_eq!(here.run("size f"), want.len().to_string(), "{step}");
         let len = a.at("f").metadata().expect("there").len();
         assert_eq!(len, want.len() as u64, "{step}");
     }
@@ -62,17 +65,17 @@ fn cut_grown_punched_and_appended_as_on_a_disk() {
         let file = fs::OpenOptions::new().write(true).open(f).expect("opened");
         file.set_len(250_000).expect("cut");
     }
-    assert_eq!(here.tell("size f"), "250000");
-    here.tell("fsync f");
+    assert_eq!(here.run("size f"), "250000");
+    here.run("fsync f");
     let want = fs::read(&disk).expect("read");
-    shown(&[a, b], "f", &want);
+    wait_for_content(&[a, b], "f", &want);
     // Two programs append.
-    let mut p = Program::with(&a.at("f"), "append");
-    let mut q = Program::with(&a.at("f"), "append");
-    p.begin("appends f one 3000");
-    q.begin("appends f two 3000");
-    p.end().expect("appended");
-    q.end().expect("appended");
+    let mut p = FileProcess::with(&a.at("f"), "append");
+    let mut q = FileProcess::with(&a.at("f"), "append");
+    p.send("appends f one 3000");
+    q.send("appends f two 3000");
+    p.receive().expect("appended");
+    q.receive().expect("appended");
     drop((p, q, here));
     let is = fs::read(a.at("f")).expect("read");
     assert_eq!(is.len(), want.len() + 6_000 * 9);
@@ -80,92 +83,95 @@ fn cut_grown_punched_and_appended_as_on_a_disk() {
     let text = String::from_utf8_lossy(&is[want.len()..]).into_owned();
     let all: BTreeSet<&str> = text.lines().collect();
     assert_eq!(all.len(), 6_000, "each line once");
-    shown(&[a, b], "f", &is);
+    wait_for_content(&[a, b], "f", &is);
     // Open with `O_TRUNC`.
-    let mut p = Program::with(&a.at("f"), "trunc");
-    p.tell("pwrite f 0 SHORT");
+    let mut p = FileProcess::with(&a.at("f"), "trunc");
+    p.run("pwrite f 0 SHORT");
     drop(p);
-    shown(&[a, b], "f", b"SHORT");
-    ends_well(nodes);
+    wait_for_content(&[a, b], "f", b"SHORT");
+    converge_and_fsck(nodes);
 }
 
 #[test]
-fn renamed_over_removed_and_linked_while_programs_have_it() {
+fn open_files_survive_rename_unlink_and_link() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let (a, b) = (&nodes[0], &nodes[1]);
     let put = |bytes: &mut [u8], at: usize, what: &str| {
         bytes[at..at + what.len()].copy_from_slice(what.as_bytes());
     };
-    let mut new = made(a, "new", MORE);
-    let mut old = made(a, "old", MANY);
-    made(a, "removed", MANY);
-    let mut linked = made(a, "linked", MORE);
-    agree(&[a, b], "cell", SOON);
+    let mut new = write_committed(a, "new", READ_THRESHOLD_LINES);
+    let mut old = write_committed(a, "old", WRITE_THRESHOLD_LINES);
+    write_committed(a, "removed", WRITE_THRESHOLD_LINES);
+    let mut linked = write_committed(a, "linked", READ_THRESHOLD_LINES);
+    wait_converged(&[a, b], "cell", SOON);
     let [mut p, mut q, mut r, mut s] =
-        ["new", "old", "removed", "linked"].map(|name| Program::with(&a.at(name), "both"));
-    p.tell("pwrite f 100 BEFORE");
-    q.tell("map m f");
-    q.tell("store m 100 BEFORE");
+        ["new", "old", "removed", "linked"].map(|name| FileProcess::with(&a.at(name), "both"));
+    p.run("pwrite f 100 BEFORE");
+    q.run("map m f");
+    q.run("store m 100 BEFORE");
     fs::rename(a.at("new"), a.at("old")).expect("renamed over");
-    p.tell("pwrite f 200 AFTER");
-    q.tell("store m 200 AFTER");
-    q.tell("pwrite f 300 AFTER");
+    p.run("pwrite f 200 AFTER");
+    q.run("store m 200 AFTER");
+    q.run("pwrite f 300 AFTER");
     for b in [&mut new, &mut old] {
         put(b, 100, "BEFORE");
         put(b, 200, "AFTER");
     }
     put(&mut old, 300, "AFTER");
     assert!(has(a, "old", &new), "the name is that of the new file");
-    assert_eq!(q.tell("pread f 200 5"), "AFTER");
-    assert_eq!(q.tell("pread f 300 5"), "AFTER");
+    assert_eq!(q.run("pread f 200 5"), "AFTER");
+    assert_eq!(q.run("pread f 300 5"), "AFTER");
 
     fs::remove_file(a.at("removed")).expect("removed");
-    r.tell("pwrite f 0 STILL-THERE");
-    r.tell("fsync f");
-    r.tell(&format!("pwrite f {} LONGER", MANY * LINE));
-    assert_eq!(r.tell("pread f 0 11"), "STILL-THERE");
-    assert_eq!(r.tell("size f"), (MANY * LINE + 6).to_string());
+    r.run("pwrite f 0 STILL-THERE");
+    r.run("fsync f");
+    r.run(&format!("pwrite f {} LONGER", WRITE_THRESHOLD_LINES * LINE));
+    assert_eq!(r.run("pread f 0 11"), "STILL-THERE");
+    assert_eq!(
+        r.run("size f"),
+        (WRITE_THRESHOLD_LINES * LINE + 6).to_string()
+    );
     b.wait_gone("removed");
 
     fs::hard_link(a.at("linked"), a.at("name")).expect("linked");
-    s.tell("pwrite f 0 BY-A-LINK");
+    s.run("pwrite f 0 BY-A-LINK");
     put(&mut linked, 0, "BY-A-LINK");
     assert!(has(a, "name", &linked) && has(a, "linked", &linked));
-    let mut t = Program::with(&a.at("name"), "both");
-    t.tell("pwrite f 100 BY-THE-OTHER");
+    let mut t = FileProcess::with(&a.at("name"), "both");
+    t.run("pwrite f 100 BY-THE-OTHER");
     put(&mut linked, 100, "BY-THE-OTHER");
-    assert_eq!(s.tell("pread f 100 12"), "BY-THE-OTHER");
+    assert_eq!(s.run("pread f 100 12"), "BY-THE-OTHER");
     fs::remove_file(a.at("linked")).expect("removed");
-    s.tell("pwrite f 200 THE-LAST");
+    s.run("pwrite f 200 THE-LAST");
     put(&mut linked, 200, "THE-LAST");
     // Commits and polls do not change the content of open files.
-    std::thread::sleep(2 * LET_GO);
-    assert_eq!(r.tell("pread f 0 11"), "STILL-THERE");
-    assert_eq!(q.tell("load m 200 5"), "AFTER");
-    p.tell("pwrite f 400 AT-LAST");
+    std::thread::sleep(2 * UNBIND_WAIT);
+    assert_eq!(r.run("pread f 0 11"), "STILL-THERE");
+    assert_eq!(q.run("load m 200 5"), "AFTER");
+    p.run("pwrite f 400 AT-LAST");
     put(&mut new, 400, "AT-LAST");
     drop((p, q, r, s, t));
-    shown(&[a, b], "old", &new);
-    shown(&[a, b], "name", &linked);
+    wait_for_content(&[a, b], "old", &new);
+    wait_for_content(&[a, b], "name", &linked);
     b.wait_gone("linked");
     b.wait_gone("new");
     assert_eq!(b.at("name").metadata().expect("there").nlink(), 1);
-    agree(&[a, b], "cell", SOON);
+    wait_converged(&[a, b], "cell", SOON);
     let names = fs::read_dir(a.dir()).expect("listed").count();
     assert_eq!(names, 2, "no copies");
-    ends_well(nodes);
+    converge_and_fsck(nodes);
 }
 
 #[test]
-fn what_is_written_before_and_after_a_kill_is_kept() {
+fn writes_before_and_after_a_kill_are_kept() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let mut nodes = lab.cell(2);
     let b = nodes.pop().expect("two");
     let mut a = nodes.pop().expect("two");
@@ -175,22 +181,33 @@ fn what_is_written_before_and_after_a_kill_is_kept() {
         let mut want = Vec::new();
         let mut programs = Vec::new();
         for n in 0..4 {
-            a.write(&name(n), lines(if n % 2 == 0 { MANY } else { MORE }));
+            a.write(
+                &name(n),
+                lines(if n % 2 == 0 {
+                    WRITE_THRESHOLD_LINES
+                } else {
+                    READ_THRESHOLD_LINES
+                }),
+            );
         }
-        agree(&[&a, &b], "cell", SOON);
+        wait_converged(&[&a, &b], "cell", SOON);
         for n in 0..4 {
-            let mut bytes = lines(if n % 2 == 0 { MANY } else { MORE });
-            let mut p = Program::with(&a.at(name(n)), "both");
+            let mut bytes = lines(if n % 2 == 0 {
+                WRITE_THRESHOLD_LINES
+            } else {
+                READ_THRESHOLD_LINES
+            });
+            let mut p = FileProcess::with(&a.at(name(n)), "both");
             let text = format!("WRITTEN-{round}-{n}");
-            p.tell(&format!("pwrite f {} {text}", 50 * n));
+            p.run(&format!("pwrite f {} {text}", 50 * n));
             bytes[50 * n..50 * n + text.len()].copy_from_slice(text.as_bytes());
             if n > 1 {
-                p.tell("map m f");
-                p.tell("store m 5000 STORED");
+                p.run("map m f");
+                p.run("store m 5000 STORED");
                 bytes[5_000..5_006].copy_from_slice(b"STORED");
             }
             if n == 1 {
-                p.tell("fsync f");
+                p.run("fsync f");
             }
             want.push(bytes);
             programs.push(p);
@@ -203,16 +220,16 @@ fn what_is_written_before_and_after_a_kill_is_kept() {
         let dead = Err("ENOTCONN".to_owned());
         for (n, p) in programs.iter_mut().enumerate() {
             for what in ["fsync f", "size f", "ftruncate f 5"] {
-                assert_eq!(p.ask(what), dead, "{n}: {what}");
+                assert_eq!(p.try_run(what), dead, "{n}: {what}");
             }
-            match p.ask("pwrite f 10000 LATE") {
+            match p.try_run("pwrite f 10000 LATE") {
                 Ok(_) => want[n][10_000..10_004].copy_from_slice(b"LATE"),
                 Err(e) => assert_eq!(e, "ENOTCONN", "{n}"),
             }
         }
         a = setup.start();
         for (n, bytes) in want.iter().enumerate() {
-            shown(&[&a, &b], &name(n), bytes);
+            wait_for_content(&[&a, &b], &name(n), bytes);
         }
         if round == 1 {
             // Every start rescans `aside/`.
@@ -225,17 +242,17 @@ fn what_is_written_before_and_after_a_kill_is_kept() {
             let files = all.filter_map(|e| fs::read(e.ok()?.path()).ok());
             files.collect::<Vec<_>>()
         };
-        let late = programs[0].ask("pwrite f 12000 TOO-LATE").is_ok();
-        assert_eq!(programs[0].ask("fsync f"), dead);
+        let late = programs[0].try_run("pwrite f 12000 TOO-LATE").is_ok();
+        assert_eq!(programs[0].try_run("fsync f"), dead);
         // The same processes reopen the files through the new mount.
         for (n, p) in programs.iter_mut().enumerate() {
             p.open("g", &a.at(name(n)), "both");
-            p.tell("pwrite g 20000 AGAIN");
-            p.tell("close g");
+            p.run("pwrite g 20000 AGAIN");
+            p.run("close g");
             want[n][20_000..20_005].copy_from_slice(b"AGAIN");
         }
         for (n, bytes) in want.iter().enumerate() {
-            shown(&[&a, &b], &name(n), bytes);
+            wait_for_content(&[&a, &b], &name(n), bytes);
         }
         drop(programs);
         // Unmodified files are deleted from `aside/`, because the history has the content.
@@ -245,7 +262,7 @@ fn what_is_written_before_and_after_a_kill_is_kept() {
             || others(&kept()),
             || format!("{} files stay aside", kept().len()),
         );
-        std::thread::sleep(LET_GO);
+        std::thread::sleep(UNBIND_WAIT);
         assert_eq!(kept().len(), usize::from(late) + before);
         before = kept().len();
         if late {
@@ -258,5 +275,5 @@ fn what_is_written_before_and_after_a_kill_is_kept() {
         }
     }
     wait_until(SOON, || a.cell().dirty == 0, || "it is dirty".to_owned());
-    ends_well(vec![a, b]);
+    converge_and_fsck(vec![a, b]);
 }

@@ -1,14 +1,14 @@
 //! System calls under a limit on open files, through two folders, and without the file's content.
 
 use super::{scenario, text};
-use crate::harness::copies::{copy, noise, told, wait_for_file};
-use crate::harness::{self, Lab, Node};
+use crate::harness::copies::{copy_on_node, noise, wait_for_file, where_file};
+use crate::harness::{self, RunningNode, TestCluster};
 
-fn node_with_files(lab: &Lab) -> Node {
+fn node_with_files(lab: &TestCluster) -> RunningNode {
     let node = lab.first("n1");
     node.write("small", "text");
     node.write("large", vec![b'.'; 2 << 20]);
-    node.settled();
+    node.wait_committed();
     node
 }
 
@@ -17,7 +17,7 @@ fn programs_open_more_files_than_the_node_has_descriptors() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let node = lab
         .node("n1")
         .under(["prlimit", "--nofile=256:256"])
@@ -33,13 +33,13 @@ fn a_lack_of_descriptors_does_not_poison_the_journal() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let node = lab
         .node("n1")
         .under(["prlimit", "--nofile=256:1024"])
         .start();
     scenario("sync_without_descriptors", &[node.dir(), node.state()]);
-    node.settled();
+    node.wait_committed();
     assert_eq!(node.cell().journal, "ok");
     assert_eq!(node.read("synced"), "during after");
 }
@@ -49,9 +49,9 @@ fn concurrent_appends_through_two_folders_keep_every_line_whole() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let (node, second) = (lab.first("n1"), lab.mount_point("second"));
-    node.ask(&["mount", text(&second)]);
+    node.cli(&["mount", text(&second)]);
     scenario("append_through_both", &[node.dir(), &second]);
 }
 
@@ -60,7 +60,7 @@ fn a_write_beside_a_reader_removes_set_id_bits_at_once() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     scenario("write_set_id_files", &[node_with_files(&lab).dir()]);
 }
 
@@ -69,10 +69,10 @@ fn reads_update_access_times_by_the_rule_of_relatime() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let (node, noatime) = (node_with_files(&lab), lab.mount_point("noatime"));
     std::fs::create_dir(node.at("dir")).expect("created");
-    node.ask(&["mount", text(&noatime), "-o", "noatime"]);
+    node.cli(&["mount", text(&noatime), "-o", "noatime"]);
     scenario("access_times", &[node.dir(), &noatime]);
 }
 
@@ -81,10 +81,10 @@ fn a_truncating_open_fetches_nothing_and_a_signal_ends_a_wait() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let a = lab.first("a");
     let b = lab.node("b").join(&a.invite(1));
-    let b = b.words(["--keep", "pinned"]).start();
+    let b = b.args(["--keep", "pinned"]).start();
     let content = noise(6 << 20);
     for name in ["film", "replaced"] {
         a.write(name, &content);
@@ -93,7 +93,7 @@ fn a_truncating_open_fetches_nothing_and_a_signal_ends_a_wait() {
     scenario("replace_content", &[b.dir()]);
     a.wait_for("replaced", "new");
     // Both files had the same chunks.
-    assert_eq!(copy(&told(&b, "film"), &b), (false, 0));
+    assert_eq!(copy_on_node(&where_file(&b, "film"), &b), (false, 0));
     a.kill();
     scenario("interrupt_waits", &[b.dir()]);
 }

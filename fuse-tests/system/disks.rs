@@ -9,10 +9,10 @@ use std::process::Command;
 use std::time::Duration;
 
 use super::scenario;
-use crate::harness::{self, Lab, run};
+use crate::harness::{self, TestCluster, run};
 
 /// Mounts a file system of the given type as the state of node `n1`.
-fn memory_disk(lab: &Lab, kind: &str) -> PathBuf {
+fn memory_disk(lab: &TestCluster, kind: &str) -> PathBuf {
     let disk = lab.mount_point("n1.state");
     run(Command::new("mount")
         .args(["-t", kind, "-o", "size=48m", "none"])
@@ -21,7 +21,7 @@ fn memory_disk(lab: &Lab, kind: &str) -> PathBuf {
 }
 
 /// Mounts an ext4 whose 128-byte inodes store whole seconds, as the state of node `n1`.
-fn coarse_disk(lab: &Lab) -> PathBuf {
+fn coarse_disk(lab: &TestCluster) -> PathBuf {
     let (image, disk) = (lab.path("image"), lab.mount_point("n1.state"));
     run(Command::new("mkfs.ext4")
         .args(["-q", "-I", "128"])
@@ -41,11 +41,11 @@ fn edits_within_one_clock_tick_are_committed() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     coarse_disk(&lab);
     let node = lab.first("n1");
     node.write("db", vec![b'.'; 200_000]);
-    node.settled();
+    node.wait_committed();
     for round in 0..8 {
         let before = node.cell().view;
         let file = File::options().read(true).write(true).open(node.at("db"));
@@ -53,7 +53,7 @@ fn edits_within_one_clock_tick_are_committed() {
         file.write_all_at(b"x", round).expect("written");
         file.sync_all().expect("synced");
         drop(file);
-        node.settled();
+        node.wait_committed();
         assert_ne!(node.cell().view, before, "round {round}");
     }
     assert!(node.stop().start().read("db").starts_with("xxxxxxxx."));
@@ -64,7 +64,7 @@ fn the_passthrough_suite_passes_with_one_second_times() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::with_patience(Duration::from_secs(1800));
+    let lab = TestCluster::with_timeout(Duration::from_secs(1800));
     let filter = std::env::var("CELLFS_TEST_COARSE");
     let output = run(
         Command::new(std::env::current_exe().expect("the test program"))
@@ -80,11 +80,11 @@ fn stores_into_a_mapping_are_committed_on_tmpfs() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     memory_disk(&lab, "tmpfs");
     let node = lab.first("n1");
     node.write("db", vec![b'.'; 200_000]);
-    node.settled();
+    node.wait_committed();
     scenario("store_into_mapping", &[node.dir()]);
     assert!(node.stop().start().read("db").starts_with("final."));
 }
@@ -94,7 +94,7 @@ fn fallocate_reserves_space_or_fails() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let disk = memory_disk(&lab, "tmpfs");
     scenario("write_into_reservation", &[lab.first("n1").dir(), &disk]);
 }
@@ -104,7 +104,7 @@ fn ranges_are_zeroed_on_a_disk_that_cannot_punch_holes() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     memory_disk(&lab, "ramfs");
     scenario("zero_ranges", &[lab.first("n1").dir()]);
 }

@@ -7,15 +7,15 @@ use std::process::Command;
 use rustix::mount::{UnmountFlags, unmount};
 
 use super::text;
-use crate::harness::{self, Lab, cellfs, run};
-use crate::ordinary_user::{Device, USER, User};
+use crate::harness::{self, TestCluster, cellfs, run};
+use crate::ordinary_user::{FuseDeviceGuard, USER, UnprivilegedUser};
 
 #[test]
 fn a_mount_that_would_hide_the_state_is_refused() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let home = lab.mount_point("home");
     symlink(&home, lab.path("alias")).expect("linked");
     symlink(lab.dir("outside"), home.join("out")).expect("linked");
@@ -35,10 +35,10 @@ fn the_warning_about_hidden_files_names_a_command_that_moves_them() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let (node, dir) = (lab.first("n1"), lab.mount_point("my files"));
     fs::write(dir.join(".notes"), "kept").expect("written");
-    let out = node.try_ask(&["mount", text(&dir)]);
+    let out = node.try_cli(&["mount", text(&dir)]);
     assert!(out.status.success() && !dir.join(".notes").exists());
     let warning = String::from_utf8_lossy(&out.stderr);
     let command = warning.lines().find(|line| line.contains("&&"));
@@ -57,12 +57,12 @@ fn a_directory_is_mounted_again_while_its_old_mount_is_still_alive() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let node = lab.first("n1");
     node.write("f", "text");
     let _keeps_the_mount_alive = File::open(node.at("f")).expect("opened");
     unmount(node.dir(), UnmountFlags::DETACH).expect("detached");
-    node.ask(&["mount", text(node.dir())]);
+    node.cli(&["mount", text(node.dir())]);
     assert_eq!(node.read("f"), "text");
     assert_eq!(node.status().mounts.len(), 1);
 }
@@ -72,7 +72,7 @@ fn the_mount_helper_takes_node_options_and_remounts_both_ways() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let (helper, dir, state) = (
         lab.path("mount.cellfs"),
         lab.mount_point("mnt"),
@@ -103,9 +103,9 @@ fn an_ordinary_user_mounts_with_nodiratime() {
     if !harness::fuse() {
         return;
     }
-    let _device = Device::open_to_all();
-    let lab = Lab::new();
-    let (user, dir) = (User::new(&lab), lab.mount_point("mnt"));
+    let _device = FuseDeviceGuard::open_to_all();
+    let lab = TestCluster::new();
+    let (user, dir) = (UnprivilegedUser::new(&lab), lab.mount_point("mnt"));
     chown(&dir, Some(USER), Some(USER)).expect("changed");
     let dir = text(&dir);
     user.cellfs(&["mount", dir, "--listen", "127.0.0.1:0", "-o", "nodiratime"]);

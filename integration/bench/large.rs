@@ -9,8 +9,8 @@ const MIB: usize = 1 << 20;
 const CHANGE: usize = 4096;
 
 /// The measurements for a tool.
-struct Large {
-    who: &'static str,
+struct LargeFileBenchResult {
+    tool: &'static str,
     /// The times for the local copy, the full transfer, and the transfer of the edit.
     copy: Duration,
     all: Duration,
@@ -61,7 +61,7 @@ fn wait(what: &str, is: impl Fn() -> bool) {
     }
 }
 
-fn same(a: &Path, b: &Path) {
+fn assert_files_equal(a: &Path, b: &Path) {
     run(Command::new("cmp").args([a, b]));
 }
 
@@ -72,7 +72,7 @@ fn is_whole(path: &Path, len: u64) -> bool {
 #[test]
 #[ignore = "takes minutes: packaging/bench.sh"]
 fn a_large_file_beside_rsync_and_syncthing() {
-    let lab = Lab::with_patience(Duration::from_secs(900));
+    let lab = TestCluster::with_timeout(Duration::from_secs(900));
     let mib = rounds("CELLFS_BENCH_FILE_MIB", 1024);
     let file = lab.path("large");
     make(&file, mib);
@@ -87,7 +87,7 @@ fn a_large_file_beside_rsync_and_syncthing() {
     for f in &all {
         println!(
             "{:<14}{:>8.2}{:>8.2}{:>8.2}{:>9}{:>11.0}{:>12.1}{:>12.1}",
-            f.who,
+            f.tool,
             f.copy.as_secs_f64(),
             f.all.as_secs_f64(),
             f.cpu,
@@ -99,22 +99,22 @@ fn a_large_file_beside_rsync_and_syncthing() {
     }
 }
 
-fn by_cellfs(lab: &Lab, file: &Path) -> Large {
+fn by_cellfs(lab: &TestCluster, file: &Path) -> LargeFileBenchResult {
     let nodes = lab.cell(2);
     let (from, to) = (nodes[0].at("large"), nodes[1].at("large"));
     let len = file.metadata().expect("there").len();
-    let rests = || {
+    let is_idle = || {
         let t = nodes[1].status().transfer;
         t.is_some_and(|t| t.files + t.waiting == 0 && t.bytes_left == 0)
     };
-    let cpu: f64 = nodes.iter().map(Node::cpu).sum();
+    let cpu: f64 = nodes.iter().map(RunningNode::cpu).sum();
     let (begin, wire) = (Instant::now(), loopback());
     copy(file, &from);
     let copied = begin.elapsed();
-    wait("cellfs", || is_whole(&to, len) && rests());
+    wait("cellfs", || is_whole(&to, len) && is_idle());
     let (all, wire) = (begin.elapsed(), loopback() - wire);
-    let cpu = nodes.iter().map(Node::cpu).sum::<f64>() - cpu;
-    same(file, &to);
+    let cpu = nodes.iter().map(RunningNode::cpu).sum::<f64>() - cpu;
+    assert_files_equal(file, &to);
     let memory = nodes.iter().map(|n| n.memory_mib().1).max().unwrap_or(0);
     std::thread::sleep(Duration::from_secs(2));
     let (begin, before) = (Instant::now(), loopback());
@@ -123,9 +123,9 @@ fn by_cellfs(lab: &Lab, file: &Path) -> Large {
     let changed = begin.elapsed();
     std::thread::sleep(Duration::from_millis(500));
     let change = loopback() - before;
-    same(&from, &to);
-    Large {
-        who: "cellfs",
+    assert_files_equal(&from, &to);
+    LargeFileBenchResult {
+        tool: "cellfs",
         copy: copied,
         all,
         change: changed,
@@ -135,8 +135,8 @@ fn by_cellfs(lab: &Lab, file: &Path) -> Large {
     }
 }
 
-fn by_rsync(lab: &Lab, file: &Path) -> Option<Large> {
-    let daemon = Daemon::start(lab)?;
+fn by_rsync(lab: &TestCluster, file: &Path) -> Option<LargeFileBenchResult> {
+    let daemon = RsyncDaemon::start(lab)?;
     let (from, to) = (daemon.from.join("large"), daemon.to.join("large"));
     let len = file.metadata().expect("there").len();
     let begin = Instant::now();
@@ -147,14 +147,14 @@ fn by_rsync(lab: &Lab, file: &Path) -> Option<Large> {
     daemon.sync();
     let (all, wire) = (begin.elapsed(), loopback() - wire);
     let cpu = children_cpu() + cpu_seconds(daemon.child.0.id()) - cpu;
-    same(file, &to);
+    assert_files_equal(file, &to);
     let (begin, before) = (Instant::now(), loopback());
     let new = change(&from, len / 2);
     daemon.sync();
     let changed = begin.elapsed();
     assert!(has(&to, len / 2, &new), "rsync");
-    Some(Large {
-        who: "rsync daemon",
+    Some(LargeFileBenchResult {
+        tool: "rsync daemon",
         copy: copied,
         all,
         change: changed,
@@ -164,8 +164,8 @@ fn by_rsync(lab: &Lab, file: &Path) -> Option<Large> {
     })
 }
 
-fn by_syncthing(lab: &Lab, file: &Path) -> Option<Large> {
-    let (a, b) = Syncthing::two(lab)?;
+fn by_syncthing(lab: &TestCluster, file: &Path) -> Option<LargeFileBenchResult> {
+    let (a, b) = Syncthing::start_pair(lab)?;
     let (from, to) = (a.folder.join("large"), b.folder.join("large"));
     let len = file.metadata().expect("there").len();
     let cpu = || -> f64 {
@@ -178,15 +178,15 @@ fn by_syncthing(lab: &Lab, file: &Path) -> Option<Large> {
     wait("Syncthing", || is_whole(&to, len));
     let (all, wire) = (begin.elapsed(), loopback() - wire);
     let cpu = cpu() - before;
-    same(file, &to);
+    assert_files_equal(file, &to);
     let memory = [&a, &b].into_iter().flat_map(Syncthing::pids);
     let memory = memory.map(|p| memory_mib(p).1).max().unwrap_or(0);
     std::thread::sleep(Duration::from_secs(2));
     let (begin, before) = (Instant::now(), loopback());
     let new = change(&from, len / 2);
     wait("Syncthing", || has(&to, len / 2, &new));
-    Some(Large {
-        who: "Syncthing",
+    Some(LargeFileBenchResult {
+        tool: "Syncthing",
         copy: copied,
         all,
         change: begin.elapsed(),

@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::io::Read;
 
-use cellfs::control::wire::{Holder, Whereabouts};
+use cellfs::control::wire::{FileHolder, PlacementReport};
 
 use super::*;
 
@@ -35,12 +35,12 @@ fn text(path: &Path) -> &str {
 #[test]
 #[ignore = "takes minutes: packaging/bench.sh"]
 fn a_large_file_for_one_reader() {
-    let lab = Lab::with_patience(Duration::from_secs(1800));
+    let lab = TestCluster::with_timeout(Duration::from_secs(1800));
     let mib = rounds("CELLFS_BENCH_FILE_MIB", 1024);
     let len = (mib * MIB) as u64;
     let a = lab.first("a");
     let b = lab.node("b").join(&a.invite(1));
-    let b = b.words(["--keep", "pinned"]).start();
+    let b = b.args(["--keep", "pinned"]).start();
     let (from, to) = (lab.path("from"), lab.path("to"));
     println!("one file of {mib} MiB without repetition, which the other node has");
     println!(
@@ -62,14 +62,14 @@ fn a_large_file_for_one_reader() {
         wait(name, there);
     };
     noise(&from, mib);
-    let id = a.ask(&["add", text(&from)]);
+    let id = a.cli(&["add", text(&from)]);
     measure("cellfs get of what was added", &|| {
-        b.ask(&["get", &id, text(&to)]);
+        b.cli(&["get", &id, text(&to)]);
     });
     run(Command::new("cmp").args([&from, &to]));
     std::fs::remove_file(&to).expect("removed");
     measure("cellfs get of what is here", &|| {
-        b.ask(&["get", &id, text(&to)]);
+        b.cli(&["get", &id, text(&to)]);
     });
     std::fs::remove_file(&to).expect("removed");
     noise(&from, mib);
@@ -78,7 +78,7 @@ fn a_large_file_for_one_reader() {
     let sum = run(Command::new("sha256sum").arg(&from));
     let sum = sum.split_whitespace().next().expect("a sum").to_owned();
     measure("cellfs get of a file of the folder", &|| {
-        b.ask(&["get", &sum, text(&to)]);
+        b.cli(&["get", &sum, text(&to)]);
     });
     std::fs::remove_file(&to).expect("removed");
     noise(&from, mib);
@@ -94,12 +94,12 @@ fn a_large_file_for_one_reader() {
     copy(&from, &a.at("kept"));
     seen("kept");
     measure("pinned, until all of it is here", &|| {
-        b.ask(&["pin", text(&b.at("kept"))]);
+        b.cli(&["pin", text(&b.at("kept"))]);
         let is_kept = || {
-            let told = b.ask(&["where", "--json", text(&b.at("kept"))]);
-            let told: Whereabouts = serde_json::from_str(&told).expect("JSON");
-            let mine = |h: &Holder| h.node == b.id && h.keeps && h.bytes == len;
-            told.files.iter().any(|f| f.nodes.iter().any(mine))
+            let report = b.cli(&["where", "--json", text(&b.at("kept"))]);
+            let report: PlacementReport = serde_json::from_str(&report).expect("JSON");
+            let mine = |h: &FileHolder| h.node == b.id && h.keeps && h.bytes == len;
+            report.files.iter().any(|f| f.nodes.iter().any(mine))
         };
         wait("kept", is_kept);
     });

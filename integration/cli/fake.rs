@@ -9,37 +9,39 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use cellfs::base::cid::Cid;
 use cellfs::base::path::VolumePath;
-use cellfs::config::Options;
-use cellfs::control::failure::{Answer, Failure};
-use cellfs::control::flow::Flow;
+use cellfs::config::NodeOptions;
+use cellfs::control::byte_stream::ByteStream;
+use cellfs::control::failure::{CommandError, CommandResult};
 use cellfs::control::lock::StateLock;
-use cellfs::control::node::Node;
-use cellfs::control::readiness::{Readiness, Ready};
-use cellfs::control::server::Server;
+use cellfs::control::node::ControlApi;
+use cellfs::control::readiness::{ReadinessReporter, ReadyInfo};
+use cellfs::control::server::ControlServer;
 use cellfs::control::wire::{
-    AddTo, Added, Attach, Changed, Checkout, Conflict, Conflicts, ConflictsOf,
-    DefaultBranchRequest, DiffOf, Differing, FileAt, Gathered, Head, Holder, Invite, Kept,
-    LogEntry, LogOf, Member, Merge, Merges, MergesOf, Mounted, Object, ObjectOf, PathOf, PinOf,
-    Pinned, ResolveOf, RestoreOf, Scrubbed, Side, Status, Stay, Tagged, TagsOf, UrlOf, Version,
-    Volume, VolumeSummary, Whereabouts,
+    AddRequest, AddResponse, AttachRequest, ChangeReport, ConflictCheckout, ConflictPage,
+    ConflictReport, ConflictsRequest, DefaultBranchRequest, DeferredDrop, DiffExport, DiffRequest,
+    FileHolder, FilePlacement, HeadStatus, InviteRequest, LogEntry, LogRequest, MemberEntry,
+    MemberTags, MergesRequest, MergesResponse, MountStatus, NodeStatus, ObjectQuery, ObjectStat,
+    PathRequest, PinReport, PinRequest, PlacementReport, RepoSizeReport, ReportedMerge,
+    ReportedMergeSide, ResolveRequest, RestoreRequest, TagsRequest, UrlRequest, VersionReport,
+    VolumeGcReport, VolumeScrubReport, VolumeStatus, VolumeSummary,
 };
 use sha2::Digest;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 /// The text printed by the test harness before the program's output.
-pub(crate) const NOISE: &str = "\nrunning 1 test\ntest cli::fake::program ... ";
+pub(crate) const HARNESS_PREFIX: &str = "\nrunning 1 test\ntest cli::fake::program ... ";
 /// The environment variable that selects a failure mode of the fake node.
 pub(crate) const ENV_KIND: &str = "CELLFS_FAKE";
 const ENV_ARGS: &str = "CELLFS_FAKE_ARGS";
-const BETWEEN: &str = "\u{1f}";
+const ARG_SEPARATOR: &str = "\u{1f}";
 
 /// Returns a command that runs the CLI with the given arguments.
-pub(crate) fn cellfs(words: &[&str]) -> Command {
+pub(crate) fn cellfs(args: &[&str]) -> Command {
     let mut c = Command::new(std::env::current_exe().expect("a test program"));
     c.args(["--exact", "cli::fake::program", "--ignored", "--nocapture"])
         .args(["--test-threads", "1"])
-        .env(ENV_ARGS, [&["cellfs"], words].concat().join(BETWEEN));
+        .env(ENV_ARGS, [&["cellfs"], args].concat().join(ARG_SEPARATOR));
     c
 }
 
@@ -49,20 +51,19 @@ fn program() {
     let Ok(args) = std::env::var(ENV_ARGS) else {
         return;
     };
-    let code = cellfs::cli::main_with(args.split(BETWEEN).map(Into::into), &node, &|args| {
+    let code = cellfs::cli::main_with(args.split(ARG_SEPARATOR).map(Into::into), &node, &|args| {
         let words: Vec<&str> = args.iter().filter_map(|a| a.to_str()).collect();
         Ok(cellfs(&words))
     });
     std::process::exit(code.number().into());
 }
 
-fn node(options: Options, readiness: Readiness) -> Answer<()> {
-    let lock = StateLock::take(&options.state)?;
+fn node(options: NodeOptions, readiness: ReadinessReporter) -> CommandResult<()> {
+    let lock = StateLock::acquire(&options.state)?;
     match std::env::var(ENV_KIND).as_deref() {
         Ok("refuse") => {
-            return Err(
-                Failure::refused("the ticket has expired").hint("ask for another: cellfs invite")
-            );
+            return Err(CommandError::refused("the ticket has expired")
+                .hint("ask for another: cellfs invite"));
         }
         Ok("die") => std::process::exit(70),
         Ok("panic") => panic!("as told"),
@@ -71,11 +72,11 @@ fn node(options: Options, readiness: Readiness) -> Answer<()> {
         Ok("pair") => readiness.confirm("QX-77")?,
         _ => {}
     }
-    let runtime = tokio::runtime::Runtime::new().map_err(Failure::bug)?;
+    let runtime = tokio::runtime::Runtime::new().map_err(CommandError::bug)?;
     runtime.block_on(async {
-        let server = Server::bind(&lock).map_err(Failure::failed)?;
+        let server = ControlServer::bind(&lock).map_err(CommandError::failed)?;
         let stop = CancellationToken::new();
-        let fake = Fake {
+        let fake = FakeNode {
             options: options.clone(),
             mounts: Mutex::default(),
             stop: stop.clone(),
@@ -83,8 +84,8 @@ fn node(options: Options, readiness: Readiness) -> Answer<()> {
         if let Some(dir) = &options.dir {
             fake.mount(dir, options.volume.as_str(), options.read_only);
         }
-        readiness.ready(fake.facts(options.dir.clone()));
-        let mut term = signal(SignalKind::terminate()).map_err(Failure::bug)?;
+        readiness.ready(fake.ready_info(options.dir.clone()));
+        let mut term = signal(SignalKind::terminate()).map_err(CommandError::bug)?;
         let served = server.run(Arc::new(fake), stop.clone());
         tokio::select! {
             _ = term.recv() => {}
@@ -95,38 +96,38 @@ fn node(options: Options, readiness: Readiness) -> Answer<()> {
 }
 
 /// Streams `abc` for any file id. For a git object id, fails after the `a`.
-struct Says(Cid, u8);
+struct FakeContent(Cid, u8);
 
 #[async_trait]
-impl Flow for Says {
-    async fn next(&mut self) -> Answer<Option<Bytes>> {
+impl ByteStream for FakeContent {
+    async fn next(&mut self) -> CommandResult<Option<Bytes>> {
         self.1 += 1;
         match (self.1, self.0) {
             (1, _) => Ok(Some(Bytes::from_static(b"a"))),
-            (2, Cid::Git(_)) => Err(Failure::failed("the rest is gone").hint("ask again")),
+            (2, Cid::Git(_)) => Err(CommandError::failed("the rest is gone").hint("ask again")),
             (2, _) => Ok(Some(Bytes::from_static(b"bc"))),
             _ => Ok(None),
         }
     }
 }
 
-struct Fake {
-    options: Options,
-    mounts: Mutex<Vec<Mounted>>,
+struct FakeNode {
+    options: NodeOptions,
+    mounts: Mutex<Vec<MountStatus>>,
     stop: CancellationToken,
 }
 
-impl Fake {
+impl FakeNode {
     fn mount(&self, dir: &std::path::Path, volume: &str, read_only: bool) {
-        self.mounts.lock().expect("lock").push(Mounted {
+        self.mounts.lock().expect("lock").push(MountStatus {
             dir: dir.to_owned(),
             volume: volume.to_owned(),
             read_only,
         });
     }
 
-    fn facts(&self, dir: Option<PathBuf>) -> Ready {
-        Ready {
+    fn ready_info(&self, dir: Option<PathBuf>) -> ReadyInfo {
+        ReadyInfo {
             node: "abc123".to_owned(),
             join: Some("TICKET-1-86400".to_owned()),
             url: Some(self.git("read", "cell")),
@@ -138,61 +139,61 @@ impl Fake {
         format!("http://cell:{token}@{}/{volume}.git", self.options.listen)
     }
 
-    fn other(state: &str) -> Member {
-        Member {
+    fn other(state: &str) -> MemberEntry {
+        MemberEntry {
             node: "def456".to_owned(),
             name: "n2".to_owned(),
             state: state.to_owned(),
             code: (state == "pending").then(|| "AB-12".to_owned()),
-            ..Member::default()
+            ..MemberEntry::default()
         }
     }
 }
 
 #[async_trait]
-impl Node for Fake {
-    async fn status(&self) -> Answer<Status> {
-        Ok(Status {
+impl ControlApi for FakeNode {
+    async fn status(&self) -> CommandResult<NodeStatus> {
+        Ok(NodeStatus {
             node: "abc123".to_owned(),
             pid: std::process::id(),
             version: "0.1.0".to_owned(),
             name: self.options.name.clone(),
             listen: self.options.listen.to_string(),
             mounts: self.mounts.lock().expect("lock").clone(),
-            volumes: vec![Volume {
+            volumes: vec![VolumeStatus {
                 name: "cell".to_owned(),
-                heads: vec![Head::default()],
+                heads: vec![HeadStatus::default()],
                 journal: "ok".to_owned(),
-                ..Volume::default()
+                ..VolumeStatus::default()
             }],
-            ..Status::default()
+            ..NodeStatus::default()
         })
     }
 
-    async fn attach(&self, what: Attach) -> Answer<Ready> {
+    async fn attach(&self, what: AttachRequest) -> CommandResult<ReadyInfo> {
         let volume = what.volume.map_or_else(|| "cell".to_owned(), String::from);
         self.mount(&what.dir, &volume, what.read_only);
-        Ok(self.facts(Some(what.dir)))
+        Ok(self.ready_info(Some(what.dir)))
     }
 
-    async fn detach(&self, dir: PathBuf) -> Answer<()> {
+    async fn detach(&self, dir: PathBuf) -> CommandResult<()> {
         let mut mounts = self.mounts.lock().expect("lock");
         let before = mounts.len();
         mounts.retain(|m| m.dir != dir);
         if mounts.len() < before {
             return Ok(());
         }
-        Err(Failure::failed(format!(
+        Err(CommandError::failed(format!(
             "nothing is mounted on {}",
             dir.display()
         )))
     }
 
-    async fn invite(&self, what: Invite) -> Answer<String> {
+    async fn invite(&self, what: InviteRequest) -> CommandResult<String> {
         Ok(format!("TICKET-{}-{}", what.uses, what.expires_s))
     }
 
-    async fn url(&self, what: UrlOf) -> Answer<String> {
+    async fn url(&self, what: UrlRequest) -> CommandResult<String> {
         let volume = what.volume.map_or_else(|| "cell".to_owned(), String::from);
         let url = self.git(if what.write { "write" } else { "read" }, &volume);
         Ok(match what.host {
@@ -201,30 +202,30 @@ impl Node for Fake {
         })
     }
 
-    async fn members(&self) -> Answer<Vec<Member>> {
+    async fn members(&self) -> CommandResult<Vec<MemberEntry>> {
         Ok(vec![Self::other("pending")])
     }
 
-    async fn admit(&self, code: String) -> Answer<Member> {
+    async fn admit(&self, code: String) -> CommandResult<MemberEntry> {
         if code == "AB-12" {
             return Ok(Self::other("member"));
         }
-        Err(Failure::refused(format!("no node shows {code}")))
+        Err(CommandError::refused(format!("no node shows {code}")))
     }
 
-    async fn reconnect(&self, _join: Vec<String>) -> Answer<Vec<String>> {
+    async fn reconnect(&self, _join: Vec<String>) -> CommandResult<Vec<String>> {
         Ok(Vec::new())
     }
 
-    async fn leave(&self, _force: bool) -> Answer<()> {
+    async fn leave(&self, _force: bool) -> CommandResult<()> {
         Ok(())
     }
 
-    async fn forget(&self, _: String) -> Answer<Member> {
+    async fn forget(&self, _: String) -> CommandResult<MemberEntry> {
         Ok(Self::other("forgotten"))
     }
 
-    async fn log(&self, what: LogOf) -> Answer<Vec<LogEntry>> {
+    async fn log(&self, what: LogRequest) -> CommandResult<Vec<LogEntry>> {
         let volume = what.volume.map_or_else(String::new, String::from);
         let path = what.path.unwrap_or_default();
         Ok(vec![LogEntry {
@@ -234,78 +235,85 @@ impl Node for Fake {
         }])
     }
 
-    async fn conflicts(&self, what: ConflictsOf) -> Answer<Conflicts> {
-        let one = Conflict {
+    async fn conflicts(&self, what: ConflictsRequest) -> CommandResult<ConflictPage> {
+        let one = ConflictReport {
             path: VolumePath::new(b"a").expect("a path"),
-            copies: vec![Version::default()],
-            ..Conflict::default()
+            copies: vec![VersionReport::default()],
+            ..ConflictReport::default()
         };
         // Return two pages, which the CLI must combine.
-        Ok(Conflicts {
+        Ok(ConflictPage {
             conflicts: if what.skip < 2 { vec![one] } else { Vec::new() },
             total: 2,
             warnings: Vec::new(),
         })
     }
 
-    async fn resolve(&self, what: ResolveOf) -> Answer<Changed> {
-        Err(Failure::failed(format!("{:?} for {:?}", what.take, what.of)).hint("cellfs conflicts"))
+    async fn resolve(&self, what: ResolveRequest) -> CommandResult<ChangeReport> {
+        Err(
+            CommandError::failed(format!("{:?} for {:?}", what.take, what.of))
+                .hint("cellfs conflicts"),
+        )
     }
 
-    async fn checkout(&self, _: PathOf) -> Answer<Checkout> {
-        Err(Failure::failed("no versions"))
+    async fn checkout(&self, _: PathRequest) -> CommandResult<ConflictCheckout> {
+        Err(CommandError::failed("no versions"))
     }
 
-    async fn merges(&self, what: MergesOf) -> Answer<Merges> {
-        let merge = Merge {
+    async fn merges(&self, what: MergesRequest) -> CommandResult<MergesResponse> {
+        let merge = ReportedMerge {
             what: format!("text {}", what.limit),
-            sides: vec![Side::default()],
-            ..Merge::default()
+            sides: vec![ReportedMergeSide::default()],
+            ..ReportedMerge::default()
         };
-        Ok(Merges {
+        Ok(MergesResponse {
             merges: vec![merge],
             complete: false,
         })
     }
 
-    async fn diff(&self, what: DiffOf) -> Answer<Differing> {
-        Err(Failure::failed(format!(
+    async fn diff(&self, what: DiffRequest) -> CommandResult<DiffExport> {
+        Err(CommandError::failed(format!(
             "{} {} {}",
             what.a, what.b, what.of.path
         )))
     }
 
-    async fn restore(&self, what: RestoreOf) -> Answer<Changed> {
-        Ok(Changed {
+    async fn restore(&self, what: RestoreRequest) -> CommandResult<ChangeReport> {
+        Ok(ChangeReport {
             path: what.of.path,
             commit: Some(what.at),
-            ..Changed::default()
+            ..ChangeReport::default()
         })
     }
 
-    async fn add(&self, what: AddTo, bytes: &mut dyn Flow) -> Answer<Added> {
+    async fn add(
+        &self,
+        what: AddRequest,
+        bytes: &mut dyn ByteStream,
+    ) -> CommandResult<AddResponse> {
         if what.volume.is_some() {
-            return Err(Failure::failed("there is no such volume here").hint("cellfs status"));
+            return Err(CommandError::failed("there is no such volume here").hint("cellfs status"));
         }
         let mut hash = sha2::Sha256::new();
         let mut length = 0;
         while let Some(b) = bytes.next().await? {
             length += b.len() as u64;
             if b.starts_with(b"bad") {
-                return Err(Failure::failed("the disk of the node is full"));
+                return Err(CommandError::failed("the disk of the node is full"));
             }
             hash.update(&b);
         }
         let id = Cid::File(hash.finalize().into());
-        Ok(Added { id, length })
+        Ok(AddResponse { id, length })
     }
 
-    async fn get(&self, what: ObjectOf) -> Answer<(u64, Box<dyn Flow>)> {
-        Ok((3, Box::new(Says(what.id, 0))))
+    async fn get(&self, what: ObjectQuery) -> CommandResult<(u64, Box<dyn ByteStream>)> {
+        Ok((3, Box::new(FakeContent(what.id, 0))))
     }
 
-    async fn object(&self, what: ObjectOf) -> Answer<Object> {
-        Ok(Object {
+    async fn object(&self, what: ObjectQuery) -> CommandResult<ObjectStat> {
+        Ok(ObjectStat {
             id: what.id,
             kind: "file".to_owned(),
             length: 300,
@@ -315,15 +323,15 @@ impl Node for Fake {
         })
     }
 
-    async fn whereabouts(&self, what: PathOf) -> Answer<Whereabouts> {
-        let holder = |name: &str, bytes, keeps| Holder {
+    async fn whereabouts(&self, what: PathRequest) -> CommandResult<PlacementReport> {
+        let holder = |name: &str, bytes, keeps| FileHolder {
             node: name.repeat(64),
             name: name.to_owned(),
             bytes,
             keeps,
         };
-        Ok(Whereabouts {
-            files: vec![FileAt {
+        Ok(PlacementReport {
+            files: vec![FilePlacement {
                 path: what.path,
                 id: Cid::File([7; 32]),
                 length: 20_000_000,
@@ -337,15 +345,15 @@ impl Node for Fake {
         })
     }
 
-    async fn pin(&self, what: PinOf) -> Answer<Pinned> {
+    async fn pin(&self, what: PinRequest) -> CommandResult<PinReport> {
         let stays = match what.kept {
-            Some(false) => vec![Stay {
+            Some(false) => vec![DeferredDrop {
                 path: what.path,
                 why: "0 other nodes have promised to keep a copy; 1 must".to_owned(),
             }],
             _ => Vec::new(),
         };
-        Ok(Pinned {
+        Ok(PinReport {
             files: 1,
             bytes: 20_000_000,
             bytes_here: 5_000_000,
@@ -354,8 +362,8 @@ impl Node for Fake {
         })
     }
 
-    async fn tags(&self, what: TagsOf) -> Answer<Vec<Tagged>> {
-        Ok(vec![Tagged {
+    async fn tags(&self, what: TagsRequest) -> CommandResult<Vec<MemberTags>> {
+        Ok(vec![MemberTags {
             node: "a".repeat(64),
             name: "n".to_owned(),
             us: true,
@@ -364,13 +372,13 @@ impl Node for Fake {
         }])
     }
 
-    async fn gc(&self) -> Answer<Vec<Gathered>> {
-        let kept = |packs| Kept {
+    async fn gc(&self) -> CommandResult<Vec<VolumeGcReport>> {
+        let kept = |packs| RepoSizeReport {
             packs,
             objects: 10,
             bytes: 4096,
         };
-        Ok(vec![Gathered {
+        Ok(vec![VolumeGcReport {
             volume: "cell".to_owned(),
             before: kept(3),
             after: kept(1),
@@ -378,19 +386,19 @@ impl Node for Fake {
         }])
     }
 
-    async fn volumes(&self) -> Answer<Vec<VolumeSummary>> {
+    async fn volumes(&self) -> CommandResult<Vec<VolumeSummary>> {
         Ok(Vec::new())
     }
 
-    async fn default_branch(&self, request: DefaultBranchRequest) -> Answer<VolumeSummary> {
+    async fn default_branch(&self, request: DefaultBranchRequest) -> CommandResult<VolumeSummary> {
         Ok(VolumeSummary {
             default_branch: request.branch,
             ..VolumeSummary::default()
         })
     }
 
-    async fn scrub(&self) -> Answer<Vec<Scrubbed>> {
-        Ok(vec![Scrubbed {
+    async fn scrub(&self) -> CommandResult<Vec<VolumeScrubReport>> {
+        Ok(vec![VolumeScrubReport {
             volume: "cell".to_owned(),
             bytes: 4_000_000_000,
             damaged: 2,
@@ -398,11 +406,11 @@ impl Node for Fake {
         }])
     }
 
-    async fn restart(&self, _program: PathBuf) -> Answer<()> {
+    async fn restart(&self, _program: PathBuf) -> CommandResult<()> {
         Ok(())
     }
 
-    async fn shutdown(&self) -> Answer<()> {
+    async fn shutdown(&self) -> CommandResult<()> {
         let stop = self.stop.clone();
         tokio::spawn(async move {
             tokio::time::sleep(Duration::from_millis(50)).await;

@@ -1,10 +1,10 @@
 //! The output of the commands for large-file placement.
 
-use super::Home;
+use super::CliFixture;
 
 #[test]
-fn where_large_files_are_is_told_to_people_and_programs() {
-    let home = Home::new();
+fn placement_commands_print_text_and_json() {
+    let home = CliFixture::new();
     home.ok(&["mount", &home.mnt()]);
     let at = ["--volume", "cell", "media/film"];
     let ask = |verb: &str| home.ok(&[&[verb][..], &at].concat());
@@ -29,19 +29,19 @@ fn where_large_files_are_is_told_to_people_and_programs() {
     assert_eq!(told["files"][0]["path"], "media/film");
     assert!(ask("pin").contains("1 large file, 5000 kB of 20 MB here"));
     assert!(ask("unpin").contains("1 large file"));
-    let said = home.run(&[&["drop"][..], &at].concat());
-    assert_eq!(said.code, 1);
+    let result = home.run(&[&["drop"][..], &at].concat());
+    assert_eq!(result.code, 1);
     assert!(
-        said.out.contains("stays: media/film: 0 other nodes have"),
+        result.out.contains("stays: media/film: 0 other nodes have"),
         "{}",
-        said.out
+        result.out
     );
     assert!(
-        said.err.contains("1 of 1 files stay for now"),
+        result.err.contains("1 of 1 files stay for now"),
         "{}",
-        said.err
+        result.err
     );
-    assert!(said.err.contains("cellfs pin"), "{}", said.err);
+    assert!(result.err.contains("cellfs pin"), "{}", result.err);
     assert!(
         home.ok(&["scrub"])
             .contains("cell    4000  2.0      2 pieces, which")

@@ -4,19 +4,19 @@ use std::fs;
 use std::io::Write;
 use std::process::Stdio;
 
-use super::Home;
+use super::CliFixture;
 
 /// The CID of `abc`.
 const ABC: &str = "bafkreif2pall7dybz7vecqka3zo24irdwabwdi4wc55jznaq75q7eaavvu";
 
-fn home() -> Home {
-    let home = Home::new();
+fn home() -> CliFixture {
+    let home = CliFixture::new();
     home.ok(&["mount", &home.mnt()]);
     home
 }
 
 #[test]
-fn bytes_go_to_the_node_and_come_from_it() {
+fn add_and_get_stream_content() {
     let home = home();
     let dir = home.dir.path().join("files");
     fs::create_dir(&dir).expect("made");
@@ -51,7 +51,7 @@ fn bytes_go_to_the_node_and_come_from_it() {
 }
 
 #[test]
-fn nothing_is_left_of_bytes_that_are_others_or_stop() {
+fn corrupt_or_truncated_get_leaves_no_file() {
     let home = home();
     let out = home.dir.path().join("out").display().to_string();
     // The fake node returns `abc` for every file id.
@@ -85,7 +85,7 @@ fn nothing_is_left_of_bytes_that_are_others_or_stop() {
 }
 
 #[test]
-fn an_import_lists_what_failed_and_tries_it_again_the_next_time() {
+fn import_lists_failures_and_retries_on_the_next_run() {
     let home = home();
     let dir = home.dir.path().join("tree");
     fs::create_dir_all(dir.join("sub")).expect("made");
@@ -94,35 +94,37 @@ fn an_import_lists_what_failed_and_tries_it_again_the_next_time() {
     }
     let text = dir.display().to_string();
     let record = home.dir.path().join("record").display().to_string();
-    let words = ["import", &text, "--record", &record, "--retry", "1"];
-    let said = home.run(&words);
+    let args = ["import", &text, "--record", &record, "--retry", "1"];
+    let output = home.run(&args);
     assert_eq!(
-        (said.code, said.out.lines().count()),
+        (output.code, output.out.lines().count()),
         (1, 2),
         "{}",
-        said.err
+        output.err
     );
     let listed = format!("failed: {text}/sub/bad: the disk of the node is full");
-    assert!(said.err.contains(&listed), "{}", said.err);
+    assert!(output.err.contains(&listed), "{}", output.err);
     assert!(
-        said.err
+        output
+            .err
             .contains("2 added, 0 known from the record, 1 failed"),
         "{}",
-        said.err
+        output.err
     );
     fs::write(dir.join("sub/bad"), "good").expect("written");
-    let said = home.run(&words);
+    let output = home.run(&args);
     assert_eq!(
-        (said.code, said.out.lines().count()),
+        (output.code, output.out.lines().count()),
         (0, 1),
         "{}",
-        said.err
+        output.err
     );
     assert!(
-        said.err
+        output
+            .err
             .contains("1 added, 2 known from the record, 0 failed"),
         "{}",
-        said.err
+        output.err
     );
     assert_eq!(home.run(&["import", &text, "--parallel", "0"]).code, 2);
 }

@@ -6,18 +6,18 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use super::net::{Net, cell, cell_with, namespaces};
+use super::net::{TestNetwork, cell, cell_with, namespaces};
 use crate::harness::git::{commit_all, fsck, try_git};
 use crate::harness::tree::{manifest, same_soon};
-use crate::harness::{Lab, Node, SOON, agree, rounds, run, wait_until};
+use crate::harness::{RunningNode, SOON, TestCluster, rounds, run, wait_converged, wait_until};
 
 /// Returns the content hashes of the files below `dir`, including conflict copies.
 fn contents(dir: &Path) -> BTreeSet<String> {
     manifest(dir).into_values().map(|e| e.content).collect()
 }
 
-fn heads(nodes: &[&Node]) -> Vec<Vec<(String, u64)>> {
-    let of = |n: &&Node| {
+fn heads(nodes: &[&RunningNode]) -> Vec<Vec<(String, u64)>> {
+    let of = |n: &&RunningNode| {
         let heads = n.cell().heads.into_iter();
         heads.map(|h| (h.branch, h.seq)).collect()
     };
@@ -26,13 +26,13 @@ fn heads(nodes: &[&Node]) -> Vec<Vec<(String, u64)>> {
 
 /// Runs git in a node's namespace. The source address is not loopback, so the node needs
 /// `--plain-http`.
-fn git(net: &Net, machine: usize, words: &[&str]) {
+fn git(net: &TestNetwork, machine: usize, args: &[&str]) {
     let mut c = Command::new("nsenter");
-    c.args(net.inside(machine).get(1..).expect("a namespace"));
-    run(c.arg("git").args(words));
+    c.args(net.nsenter_prefix(machine).get(1..).expect("a namespace"));
+    run(c.arg("git").args(args));
 }
 
-fn clone(net: &Net, lab: &Lab, nodes: &[&Node], machine: usize) -> PathBuf {
+fn clone(net: &TestNetwork, lab: &TestCluster, nodes: &[&RunningNode], machine: usize) -> PathBuf {
     let to = lab.path(&format!("clone{machine}"));
     let url = nodes[machine - 1].url("cell");
     git(
@@ -43,39 +43,39 @@ fn clone(net: &Net, lab: &Lab, nodes: &[&Node], machine: usize) -> PathBuf {
     to
 }
 
-fn push(net: &Net, machine: usize, from: &Path) {
+fn push(net: &TestNetwork, machine: usize, from: &Path) {
     let from = from.to_str().expect("UTF-8");
     git(net, machine, &["-C", from, "push", "-q", "origin", "main"]);
 }
 
 /// Returns whether `commit` is an ancestor of any head of the node.
-fn has_commit(n: &Node, commit: &str) -> bool {
+fn has_commit(n: &RunningNode, commit: &str) -> bool {
     let within = |content: &str| {
-        let words = ["merge-base", "--is-ancestor", commit, content];
-        try_git(&n.repo("cell"), &words).status.success()
+        let args = ["merge-base", "--is-ancestor", commit, content];
+        try_git(&n.repo("cell"), &args).status.success()
     };
     n.cell().heads.iter().any(|h| within(&h.content))
 }
 
 #[test]
-fn five_nodes_two_sides() {
+fn five_nodes_converge_after_a_partition() {
     if !namespaces() {
         return;
     }
     let files = rounds("CELLFS_TEST_CUT_FILES", 100);
-    let lab = Lab::new();
-    let net = Net::bridge(5);
+    let lab = TestCluster::new();
+    let net = TestNetwork::bridge(5);
     let mut nodes = cell_with(&net, &lab, &["--plain-http"]);
     nodes[0].write("both", "base\n");
     nodes[0].write("text", "1\n2\n3\n4\n5\n6\n7\n8\n9\n");
     let clones = {
-        let all: Vec<&Node> = nodes.iter().collect();
-        agree(&all, "cell", SOON);
+        let all: Vec<&RunningNode> = nodes.iter().collect();
+        wait_converged(&all, "cell", SOON);
         [1, 3].map(|machine| (machine, clone(&net, &lab, &all, machine)))
     };
     // Partition the nodes into groups of two and three.
     let side = |i: usize| i <= 2;
-    net.only(|a, b| side(a) == side(b));
+    net.allow_only(|a, b| side(a) == side(b));
     let mut written = BTreeSet::new();
     std::thread::scope(|s| {
         for at in [0, 2] {
@@ -112,10 +112,10 @@ fn five_nodes_two_sides() {
         }
         written.insert(format!("{}\n", nodes[at].name()));
     }
-    let (left, right): (Vec<&Node>, Vec<&Node>) =
+    let (left, right): (Vec<&RunningNode>, Vec<&RunningNode>) =
         (nodes[..2].iter().collect(), nodes[2..].iter().collect());
-    agree(&left, "cell", SOON);
-    agree(&right, "cell", SOON);
+    wait_converged(&left, "cell", SOON);
+    wait_converged(&right, "cell", SOON);
     assert_ne!(left[0].cell().view, right[0].cell().view, "the cut cuts");
 
     // Kill a node on each side while the partition heals.
@@ -127,8 +127,8 @@ fn five_nodes_two_sides() {
     std::thread::sleep(Duration::from_millis(500));
     nodes.push(two.start());
     nodes.push(five.start());
-    let all: Vec<&Node> = nodes.iter().collect();
-    agree(&all, "cell", 2 * SOON);
+    let all: Vec<&RunningNode> = nodes.iter().collect();
+    wait_converged(&all, "cell", 2 * SOON);
     let took = healed.elapsed();
     eprintln!("five nodes: all the same {took:.1?} after the heal");
     for n in &all[1..] {
@@ -157,39 +157,39 @@ fn five_nodes_two_sides() {
     let before = heads(&all);
     std::thread::sleep(Duration::from_secs(rounds("CELLFS_TEST_QUIET_S", 5) as u64));
     assert_eq!(heads(&all), before, "commits without writes");
-    agree(&all, "cell", SOON);
+    wait_converged(&all, "cell", SOON);
     for n in &all {
         fsck(&n.repo("cell"));
     }
     // The remaining nodes still converge when a node fails.
     let gone = nodes.remove(0).kill();
     nodes[0].write("after", "after\n");
-    let all: Vec<&Node> = nodes.iter().collect();
-    agree(&all, "cell", SOON);
+    let all: Vec<&RunningNode> = nodes.iter().collect();
+    wait_converged(&all, "cell", SOON);
     assert_eq!(all[3].read("after"), "after\n");
     let back = gone.start();
     back.wait_for("after", "after\n");
 }
 
-fn dir_of(n: &Node) -> String {
+fn dir_of(n: &RunningNode) -> String {
     let dir = n.name().to_owned();
     fs::create_dir_all(n.at(&dir)).expect("made");
     dir
 }
 
 #[test]
-fn pushes_on_both_sides_of_a_cut() {
+fn pushes_on_both_sides_of_a_partition_merge() {
     if !namespaces() {
         return;
     }
-    let lab = Lab::new();
-    let net = Net::bridge(4);
+    let lab = TestCluster::new();
+    let net = TestNetwork::bridge(4);
     let nodes = cell_with(&net, &lab, &["--plain-http"]);
     nodes[0].write("f", "1\n2\n3\n4\n5\n6\n7\n8\n9\n");
-    let all: Vec<&Node> = nodes.iter().collect();
-    agree(&all, "cell", SOON);
+    let all: Vec<&RunningNode> = nodes.iter().collect();
+    wait_converged(&all, "cell", SOON);
     let [one, four] = [1, 4].map(|machine| clone(&net, &lab, &all, machine));
-    net.only(|a, b| (a <= 2) == (b <= 2));
+    net.allow_only(|a, b| (a <= 2) == (b <= 2));
     fs::write(one.join("f"), "ONE\n2\n3\n4\n5\n6\n7\n8\n9\n").expect("written");
     fs::write(one.join("left"), "left\n").expect("written");
     let left = commit_all(&one, "left");
@@ -198,15 +198,15 @@ fn pushes_on_both_sides_of_a_cut() {
     fs::write(four.join("right"), "right\n").expect("written");
     let right = commit_all(&four, "right");
     push(&net, 4, &four);
-    agree(&all[..2], "cell", SOON);
-    agree(&all[2..], "cell", SOON);
+    wait_converged(&all[..2], "cell", SOON);
+    wait_converged(&all[2..], "cell", SOON);
     net.heal();
     for n in &all {
         n.wait_for("f", "ONE\n2\n3\n4\n5\n6\n7\n8\nNINE\n");
         n.wait_for("left", "left\n");
         n.wait_for("right", "right\n");
     }
-    agree(&all, "cell", SOON);
+    wait_converged(&all, "cell", SOON);
     for n in &all {
         for commit in [&left, &right] {
             assert!(
@@ -221,20 +221,20 @@ fn pushes_on_both_sides_of_a_cut() {
 
 /// A client clones from one side of a partition and pushes to the side that lacks the records.
 #[test]
-fn a_client_carries_content_across_a_cut() {
+fn git_client_carries_content_across_a_partition() {
     if !namespaces() {
         return;
     }
-    let lab = Lab::new();
-    let net = Net::bridge(2);
+    let lab = TestCluster::new();
+    let net = TestNetwork::bridge(2);
     let nodes = cell_with(&net, &lab, &["--plain-http"]);
     let nine = "1\n2\n3\n4\n5\n6\n7\n8\n9\n";
     for path in ["edited", "reverted", "old", "gone", "back"] {
         nodes[0].write(path, format!("{path}\n{nine}"));
     }
-    let all: Vec<&Node> = nodes.iter().collect();
-    agree(&all, "cell", SOON);
-    net.only(|_, _| false);
+    let all: Vec<&RunningNode> = nodes.iter().collect();
+    wait_converged(&all, "cell", SOON);
+    net.allow_only(|_, _| false);
     let one = all[0];
     one.write("edited", format!("edited\n{nine}by the first\n"));
     one.write("reverted", "something else\n");
@@ -243,7 +243,7 @@ fn a_client_carries_content_across_a_cut() {
     one.write("new/deep/file", nine);
     fs::rename(one.at("old"), one.at("new/moved")).expect("renamed");
     fs::remove_file(one.at("back")).expect("removed");
-    one.settled();
+    one.wait_committed();
     let client = clone(&net, &lab, &all, 1);
     // This edit comes after the clone, so the client does not carry it.
     one.write("new/deep/file", format!("ONE\n{}", &nine[2..]));
@@ -264,11 +264,11 @@ fn a_client_carries_content_across_a_cut() {
     let url = all[1].url("cell");
     git(&net, 2, &["-C", to, "push", "-q", &url, "main"]);
     all[1].wait_for("new/moved", &format!("moved\n{nine}"));
-    let told = all[1].read("new/deep/file");
-    assert_eq!(told, format!("{eight}NINE\n"));
+    let report = all[1].read("new/deep/file");
+    assert_eq!(report, format!("{eight}NINE\n"));
 
     net.heal();
-    agree(&all, "cell", SOON);
+    wait_converged(&all, "cell", SOON);
     let expected = [
         ("back", format!("back\n{nine}")),
         (
@@ -299,17 +299,17 @@ fn a_client_carries_content_across_a_cut() {
 }
 
 #[test]
-fn a_chain_where_only_neighbours_talk() {
+fn changes_propagate_along_a_chain() {
     if !namespaces() {
         return;
     }
-    let lab = Lab::new();
-    let net = Net::bridge(5);
+    let lab = TestCluster::new();
+    let net = TestNetwork::bridge(5);
     let nodes = cell(&net, &lab);
-    let all: Vec<&Node> = nodes.iter().collect();
+    let all: Vec<&RunningNode> = nodes.iter().collect();
     all[0].write("start", "start");
-    agree(&all, "cell", SOON);
-    net.only(|a, b| a.abs_diff(b) == 1);
+    wait_converged(&all, "cell", SOON);
+    net.allow_only(|a, b| a.abs_diff(b) == 1);
     for (i, n) in all.iter().enumerate() {
         n.write(&format!("from-{}", i + 1), n.name());
     }
@@ -319,13 +319,13 @@ fn a_chain_where_only_neighbours_talk() {
     all[0].wait_for("start", "from the far end");
     fs::remove_file(all[0].at("from-3")).expect("removed");
     all[4].wait_gone("from-3");
-    agree(&all, "cell", SOON);
+    wait_converged(&all, "cell", SOON);
     for n in &all[1..] {
         same_soon(all[0].dir(), n.dir());
     }
 }
 
-fn agree_on_files(all: &[&Node], n: usize) -> Duration {
+fn agree_on_files(all: &[&RunningNode], n: usize) -> Duration {
     let begin = Instant::now();
     for node in all {
         for i in 1..=n {
@@ -337,7 +337,7 @@ fn agree_on_files(all: &[&Node], n: usize) -> Duration {
             );
         }
     }
-    agree(all, "cell", SOON);
+    wait_converged(all, "cell", SOON);
     begin.elapsed()
 }
 
@@ -346,19 +346,19 @@ fn a_lost_announcement_is_repaired() {
     if !namespaces() {
         return;
     }
-    let lab = Lab::new();
-    let net = Net::bridge(2);
+    let lab = TestCluster::new();
+    let net = TestNetwork::bridge(2);
     let nodes = cell(&net, &lab);
-    let all: Vec<&Node> = nodes.iter().collect();
+    let all: Vec<&RunningNode> = nodes.iter().collect();
     all[0].write("f", "1");
     all[1].wait_for("f", "1");
     // Write during a partition that outlasts every connection, so that the announcement is never
     // retransmitted. No later write triggers a new announcement.
-    net.only(|_, _| false);
+    net.allow_only(|_, _| false);
     all[0].write("f", "2");
-    all[0].settled();
+    all[0].wait_committed();
     let apart = || {
-        let connected = |n: &&Node| n.status().peers.iter().any(|p| p.state == "connected");
+        let connected = |n: &&RunningNode| n.status().peers.iter().any(|p| p.state == "connected");
         !all.iter().any(connected)
     };
     wait_until(2 * SOON, apart, || format!("{:?}", all[0].status().peers));

@@ -2,24 +2,24 @@
 
 use std::time::Duration;
 
-use super::net::{Net, cell, namespaces};
+use super::net::{TestNetwork, cell, namespaces};
 use crate::harness::copies::{
-    keepers, noise, say, told, wait_for_copy, wait_for_file, wait_for_same,
+    keepers, noise, run_pin_command, wait_for_copy, wait_for_file, wait_for_same, where_file,
 };
-use crate::harness::edits::Rng;
+use crate::harness::edits::EditRng;
 use crate::harness::seeds::read_seed;
-use crate::harness::{Lab, rounds};
+use crate::harness::{TestCluster, rounds};
 
 #[test]
-fn two_that_drop_at_once_while_they_are_cut_off_leave_one_copy() {
+fn concurrent_drops_during_a_partition_leave_one_copy() {
     if !namespaces() {
         return;
     }
     let rounds = rounds("CELLFS_TEST_DROPS", 3);
-    let net = Net::bridge(2);
-    let lab = Lab::with_patience(Duration::from_secs(300 + 120 * rounds as u64));
+    let net = TestNetwork::bridge(2);
+    let lab = TestCluster::with_timeout(Duration::from_secs(300 + 120 * rounds as u64));
     let nodes: [_; 2] = cell(&net, &lab).try_into().expect("two");
-    let mut rng = Rng(read_seed("CELLFS_TEST_SEED"));
+    let mut rng = EditRng(read_seed("CELLFS_TEST_SEED"));
     let mut outcomes = [0; 2];
     for round in 0..rounds {
         let name = format!("f{round}");
@@ -33,29 +33,29 @@ fn two_that_drop_at_once_while_they_are_cut_off_leave_one_copy() {
         }
         let pauses = [0, 1, 2, 3].map(|_| Duration::from_millis(rng.below(400) as u64));
         let how = (round + 1) % 4;
-        let went: Vec<bool> = std::thread::scope(|s| {
+        let dropped: Vec<bool> = std::thread::scope(|s| {
             let drops = [0, 1].map(|n| {
                 let (node, name, pause) = (&nodes[n], name.as_str(), pauses[n]);
                 s.spawn(move || {
                     std::thread::sleep(pause);
-                    say(node, "drop", name).is_ok()
+                    run_pin_command(node, "drop", name).is_ok()
                 })
             });
             std::thread::sleep(pauses[2]);
             match how {
                 0 => {}
-                1 => net.only(|_, _| false),
-                deaf => net.only(|me, _| me + 1 != deaf),
+                1 => net.allow_only(|_, _| false),
+                deaf => net.allow_only(|me, _| me + 1 != deaf),
             }
             std::thread::sleep(pauses[3] * 4);
             net.heal();
             drops.map(|d| d.join().expect("no panic")).to_vec()
         });
-        let went = went.iter().filter(|w| **w).count();
-        assert!(went < 2, "both went in round {round}");
-        outcomes[went] += 1;
+        let dropped = dropped.iter().filter(|w| **w).count();
+        assert!(dropped < 2, "both went in round {round}");
+        outcomes[dropped] += 1;
         let keepers = || keepers(&nodes, &name, bytes.len());
-        assert!(keepers() >= 1, "{:?}", told(&nodes[0], &name));
+        assert!(keepers() >= 1, "{:?}", where_file(&nodes[0], &name));
         wait_for_same(&nodes, &name, &bytes);
         assert!(keepers() >= 1, "later");
     }

@@ -14,39 +14,42 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, RwLock};
 use std::time::{Duration, Instant};
 
-use super::net::{Net, cell_with, namespaces};
-use super::people::Person;
-use crate::harness::account::{Losses, failures, forgotten, history, line, missing, none, shown};
+use super::net::{TestNetwork, cell_with, namespaces};
+use super::users::SimulatedUser;
+use crate::harness::account::{
+    LossDetector, assert_none, failures, format_counts, history, missing, missing_from_history,
+    scan_mount,
+};
 use crate::harness::cleanup::StopOnDrop;
-use crate::harness::edits::{Ledger, Rng, Token};
+use crate::harness::edits::{EditLedger, EditRng, LineToken};
 use crate::harness::git::fsck;
 use crate::harness::seeds::read_seed;
 use crate::harness::tree::same_soon;
-use crate::harness::{Lab, Node, agree, rounds, wait_until};
+use crate::harness::{RunningNode, TestCluster, rounds, wait_converged, wait_until};
 
 const NODES: usize = 5;
 /// The duration of a round.
 const ROUND: Duration = Duration::from_secs(60);
 /// The time allowed for convergence after a partition heals.
-const HEALED: Duration = Duration::from_secs(180);
+const CONVERGE_TIMEOUT: Duration = Duration::from_secs(180);
 /// Per-node limits on descriptors and memory.
 const FDS_MAX: usize = 1_000;
 const MIB_MAX: u64 = 1_000;
 
 /// The nodes of a run. A user holds a node's gate while editing, so that no write reaches the
 /// underlying directory during a restart.
-struct Cell {
-    nodes: Vec<Mutex<Option<Node>>>,
+struct SoakCluster {
+    nodes: Vec<Mutex<Option<RunningNode>>>,
     gates: Vec<RwLock<()>>,
 }
 
-impl Cell {
-    fn all(&self) -> Vec<Node> {
-        let take = |n: &Mutex<Option<Node>>| n.lock().expect("unpoisoned").take();
+impl SoakCluster {
+    fn take_nodes(&self) -> Vec<RunningNode> {
+        let take = |n: &Mutex<Option<RunningNode>>| n.lock().expect("unpoisoned").take();
         self.nodes.iter().filter_map(take).collect()
     }
 
-    fn put(&self, nodes: Vec<Node>) {
+    fn put_nodes(&self, nodes: Vec<RunningNode>) {
         for (at, n) in self.nodes.iter().zip(nodes) {
             *at.lock().expect("unpoisoned") = Some(n);
         }
@@ -62,33 +65,33 @@ impl Cell {
 }
 
 /// Injects random faults until the deadline. Returns descriptions of the faults.
-fn trouble(
-    net: &Net,
-    cell: &Cell,
-    rng: &mut Rng,
+fn inject_faults(
+    net: &TestNetwork,
+    cell: &SoakCluster,
+    rng: &mut EditRng,
     until: Instant,
-    peaks: &mut Peaks,
+    peaks: &mut PeakUsage,
 ) -> Vec<String> {
-    let mut story = Vec::new();
+    let mut faults = Vec::new();
     while Instant::now() < until {
         let (a, b) = (1 + rng.below(NODES), 1 + rng.below(NODES));
         let mask = rng.below(1 << NODES);
         let side = |i: usize| mask >> (i - 1) & 1;
-        story.push(match rng.below(10) {
+        faults.push(match rng.below(10) {
             0 | 1 => {
-                net.only(|me, other| (me, other) != (a, b));
+                net.allow_only(|me, other| (me, other) != (a, b));
                 format!("{a} does not hear {b}")
             }
             2 | 3 => {
-                net.only(|me, other| side(me) == side(other));
+                net.allow_only(|me, other| side(me) == side(other));
                 format!("cut {mask:05b}")
             }
             4 => {
-                net.only(|me, other| me != a && other != a);
+                net.allow_only(|me, other| me != a && other != a);
                 format!("{a} alone")
             }
             5 => {
-                net.only(|_, _| false);
+                net.allow_only(|_, _| false);
                 "all alone".to_owned()
             }
             6 => {
@@ -100,22 +103,22 @@ fn trouble(
                 "healed".to_owned()
             }
         });
-        peaks.look(cell);
+        peaks.sample(cell);
         let pause = Duration::from_millis(500 + rng.below(5_000) as u64);
         std::thread::sleep(pause.min(until.saturating_duration_since(Instant::now())));
     }
-    story
+    faults
 }
 
 /// The peak memory and descriptor count of any node.
 #[derive(Debug, Default)]
-struct Peaks {
+struct PeakUsage {
     mib: u64,
     fds: usize,
 }
 
-impl Peaks {
-    fn look(&mut self, cell: &Cell) {
+impl PeakUsage {
+    fn sample(&mut self, cell: &SoakCluster) {
         for n in &cell.nodes {
             if let Some(n) = &*n.lock().expect("unpoisoned") {
                 self.mib = self.mib.max(n.memory_mib().0);
@@ -127,70 +130,70 @@ impl Peaks {
 }
 
 #[test]
-fn an_hour_of_edits_cuts_and_kills() {
+fn an_hour_of_edits_partitions_and_kills_loses_nothing() {
     if !namespaces() {
         return;
     }
     let length = Duration::from_secs(rounds("CELLFS_TEST_HOUR_S", 12) as u64);
     let seed = read_seed("CELLFS_TEST_HOUR_SEED");
-    let lab = Lab::with_patience(length * 2 + Duration::from_secs(1_800));
-    let net = Net::bridge(NODES);
+    let lab = TestCluster::with_timeout(length * 2 + Duration::from_secs(1_800));
+    let net = TestNetwork::bridge(NODES);
     let nodes = cell_with(&net, &lab, &["--plain-http"]);
     nodes[0].write("README", "");
-    let all: Vec<&Node> = nodes.iter().collect();
-    agree(&all, "cell", HEALED);
-    let ledger = Ledger::default();
-    let mut people: Vec<Person<'_>> = (0..NODES)
+    let all: Vec<&RunningNode> = nodes.iter().collect();
+    wait_converged(&all, "cell", CONVERGE_TIMEOUT);
+    let ledger = EditLedger::default();
+    let mut users: Vec<SimulatedUser<'_>> = (0..NODES)
         .map(|i| {
             let clone = lab.path(&format!("clone{i}"));
-            Person::new(&ledger, &nodes[i], clone, net.inside(i + 1), seed)
+            SimulatedUser::new(&ledger, &nodes[i], clone, net.nsenter_prefix(i + 1), seed)
         })
         .collect();
-    let cell = Cell {
+    let cell = SoakCluster {
         nodes: (0..NODES).map(|_| Mutex::new(None)).collect(),
         gates: (0..NODES).map(|_| RwLock::new(())).collect(),
     };
-    cell.put(nodes);
-    let mut rng = Rng(seed);
-    let mut peaks = Peaks::default();
-    let mut losses = Losses::default();
+    cell.put_nodes(nodes);
+    let mut rng = EditRng(seed);
+    let mut peaks = PeakUsage::default();
+    let mut losses = LossDetector::default();
     let end = Instant::now() + length;
     while Instant::now() < end {
         let until = end.min(Instant::now() + ROUND);
         let stop = AtomicBool::new(false);
-        let story = std::thread::scope(|s| {
+        let faults = std::thread::scope(|s| {
             let _stop_writers = StopOnDrop(&stop);
-            for (i, p) in people.iter_mut().enumerate() {
+            for (i, p) in users.iter_mut().enumerate() {
                 let (stop, gate) = (&stop, &cell.gates[i]);
                 s.spawn(move || {
                     while !stop.load(Ordering::Relaxed) {
-                        p.rest();
+                        p.pause();
                         let _open = gate.read().expect("unpoisoned");
                         p.act();
                     }
                 });
             }
-            let mut story = trouble(&net, &cell, &mut rng, until, &mut peaks);
+            let mut faults = inject_faults(&net, &cell, &mut rng, until, &mut peaks);
             // Even a short round on a slow machine includes acknowledged writes and a kill.
-            let has_writes = || ledger.book().made.len() > 20;
-            wait_until(HEALED, has_writes, || {
+            let has_writes = || ledger.contents().written.len() > 20;
+            wait_until(CONVERGE_TIMEOUT, has_writes, || {
                 "too few lines were written".to_owned()
             });
             let victim = rng.below(NODES);
             cell.kill(victim);
-            story.push(format!("kill {}", victim + 1));
-            story
+            faults.push(format!("kill {}", victim + 1));
+            faults
         });
         net.heal();
-        let nodes = cell.all();
-        check(&ledger, &mut losses, &nodes, &story, &peaks, end);
-        cell.put(nodes);
+        let nodes = cell.take_nodes();
+        check(&ledger, &mut losses, &nodes, &faults, &peaks, end);
+        cell.put_nodes(nodes);
     }
-    let book = ledger.book();
-    eprintln!("{}", line(&book.counts));
-    assert!(!book.made.is_empty(), "nobody wrote");
+    let book = ledger.contents();
+    eprintln!("{}", format_counts(&book.counts));
+    assert!(!book.written.is_empty(), "nobody wrote");
     let repos: Vec<PathBuf> = cell
-        .all()
+        .take_nodes()
         .into_iter()
         .map(|n| {
             let repo = n.repo("cell");
@@ -201,22 +204,22 @@ fn an_hour_of_edits_cuts_and_kills() {
     for repo in &repos {
         fsck(repo);
         let history = history(repo);
-        none(
+        assert_none(
             "lines are in no commit",
-            &forgotten(&book, &history, |who| who),
+            &missing_from_history(&book, &history, |who| who),
         );
         let mut fewer = history.clone();
-        let is_known = |t: &&Token| fewer.contains(t) && !book.gone.contains_key(t);
-        let dropped = *book.made.keys().find(is_known).expect("somebody wrote");
+        let is_known = |t: &&LineToken| fewer.contains(t) && !book.removed.contains_key(t);
+        let dropped = *book.written.keys().find(is_known).expect("somebody wrote");
         assert!(fewer.remove(&dropped));
-        let found = forgotten(&book, &fewer, |who| who);
+        let found = missing_from_history(&book, &fewer, |who| who);
         assert_eq!(found.len(), 1, "the check cannot fail");
     }
     eprintln!(
         "{} lines acknowledged, {} taken away by who had read them, {} blind edits; all in the \
          history of each node; at most {} MiB and {} descriptors; {} lines taken by blind edits",
-        book.made.len(),
-        book.gone.len(),
+        book.written.len(),
+        book.removed.len(),
         book.blind.len(),
         peaks.mib,
         peaks.fds,
@@ -227,20 +230,20 @@ fn an_hour_of_edits_cuts_and_kills() {
 
 /// Checks the invariants at the end of a round.
 fn check(
-    ledger: &Ledger,
-    losses: &mut Losses,
-    nodes: &[Node],
-    story: &[String],
-    peaks: &Peaks,
+    ledger: &EditLedger,
+    losses: &mut LossDetector,
+    nodes: &[RunningNode],
+    faults: &[String],
+    peaks: &PeakUsage,
     end: Instant,
 ) {
-    let all: Vec<&Node> = nodes.iter().collect();
-    let took = agree(&all, "cell", HEALED);
+    let all: Vec<&RunningNode> = nodes.iter().collect();
+    let took = wait_converged(&all, "cell", CONVERGE_TIMEOUT);
     for n in &all[1..] {
         same_soon(all[0].dir(), n.dir());
     }
-    let book = ledger.book();
-    let shown = shown(all[0].dir());
+    let book = ledger.contents();
+    let shown = scan_mount(all[0].dir());
     let left = end.saturating_duration_since(Instant::now());
     eprintln!(
         "{:>4} s left: the same after {took:.1?}; {} lines, {} files, {} copies, {} MiB, {} \
@@ -251,17 +254,17 @@ fn check(
         shown.copies,
         peaks.mib,
         peaks.fds,
-        story.join(", ")
+        faults.join(", ")
     );
-    none("lines that nobody wrote", &shown.wrong);
-    let lost = losses.look(&book, &shown.tokens, &all[0].repo("cell"));
-    none("lines are lost", &lost);
-    none("programs met errors", &failures(&book));
+    assert_none("lines that nobody wrote", &shown.wrong);
+    let lost = losses.check(&book, &shown.tokens, &all[0].repo("cell"));
+    assert_none("lines are lost", &lost);
+    assert_none("programs met errors", &failures(&book));
     // Verify that the check detects a missing line.
     if let Some(t) = shown
         .tokens
         .iter()
-        .find(|t| book.made.contains_key(t) && !book.gone.contains_key(t))
+        .find(|t| book.written.contains_key(t) && !book.removed.contains_key(t))
     {
         let mut fewer = shown.tokens.clone();
         fewer.remove(t);

@@ -37,7 +37,7 @@ pub(super) fn sh(script: &str) -> String {
 
 /// A set of namespaces. Namespace I has an interface `eth0` with address `10.79.N.I/24`.
 #[derive(Debug)]
-pub(super) struct Net {
+pub(super) struct TestNetwork {
     prefix: String,
     number: u8,
     count: usize,
@@ -52,7 +52,7 @@ fn numbered() -> (String, u8) {
     (format!("cf{random:08x}"), number)
 }
 
-impl Net {
+impl TestNetwork {
     /// Creates namespaces connected by a bridge in a separate namespace.
     pub(super) fn bridge(count: usize) -> Self {
         let net = Self::bare(count, true);
@@ -110,20 +110,20 @@ impl Net {
     }
 
     /// Returns the command prefix for entering network namespace `i`. Mounts stay shared.
-    pub(super) fn inside(&self, i: usize) -> [OsString; 2] {
+    pub(super) fn nsenter_prefix(&self, i: usize) -> [OsString; 2] {
         let path = Path::new("/run/netns").join(self.name(i));
         ["nsenter".into(), format!("--net={}", path.display()).into()]
     }
 
     /// Returns a builder for a node in namespace `i`.
-    pub(super) fn node(&self, lab: &harness::Lab, i: usize) -> harness::Setup {
+    pub(super) fn node(&self, lab: &harness::TestCluster, i: usize) -> harness::TestNodeBuilder {
         lab.node(&format!("n{i}"))
             .listen(&format!("{}:3838", self.ip(i)))
-            .under(self.inside(i))
+            .under(self.nsenter_prefix(i))
     }
 
     /// Drops packets from `other` to `me` unless `hears(me, other)`.
-    pub(super) fn only(&self, hears: impl Fn(usize, usize) -> bool) {
+    pub(super) fn allow_only(&self, hears: impl Fn(usize, usize) -> bool) {
         for i in 1..=self.count {
             let ns = self.name(i);
             let dropped: Vec<String> = (1..=self.count)
@@ -153,7 +153,7 @@ impl Net {
     }
 }
 
-impl Drop for Net {
+impl Drop for TestNetwork {
     fn drop(&mut self) {
         let all = (1..=self.count).map(|i| self.name(i));
         let bridge = self.bridged.then(|| format!("{}b", self.prefix));
@@ -164,19 +164,23 @@ impl Drop for Net {
 }
 
 /// Starts a cell with a node in every namespace.
-pub(super) fn cell(net: &Net, lab: &harness::Lab) -> Vec<harness::Node> {
+pub(super) fn cell(net: &TestNetwork, lab: &harness::TestCluster) -> Vec<harness::RunningNode> {
     cell_with(net, lab, &[])
 }
 
 /// Like [`cell`], with extra command-line arguments.
-pub(super) fn cell_with(net: &Net, lab: &harness::Lab, words: &[&str]) -> Vec<harness::Node> {
-    let first = net.node(lab, 1).words(words.iter().copied()).start();
+pub(super) fn cell_with(
+    net: &TestNetwork,
+    lab: &harness::TestCluster,
+    args: &[&str],
+) -> Vec<harness::RunningNode> {
+    let first = net.node(lab, 1).args(args.iter().copied()).start();
     let ticket = first.invite(net.count);
     let mut nodes = vec![first];
     let joining: Vec<_> = (2..=net.count)
-        .map(|i| net.node(lab, i).words(words.iter().copied()))
-        .map(|setup| setup.join(&ticket).begin())
+        .map(|i| net.node(lab, i).args(args.iter().copied()))
+        .map(|setup| setup.join(&ticket).spawn())
         .collect();
-    nodes.extend(joining.into_iter().map(harness::Starting::ready));
+    nodes.extend(joining.into_iter().map(harness::StartingNode::ready));
     nodes
 }

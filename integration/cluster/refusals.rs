@@ -4,16 +4,16 @@ use std::io::{Read, Write};
 use std::net::{TcpStream, UdpSocket};
 use std::time::Duration;
 
-use crate::harness::{self, Lab, SOON, agree, wait_until};
+use crate::harness::{self, SOON, TestCluster, wait_converged, wait_until};
 
 /// Starts a node that the cell must refuse. Returns the node's log.
-fn refused(setup: harness::Setup) -> String {
+fn refused(setup: harness::TestNodeBuilder) -> String {
     refused_with(setup, "5")
 }
 
 /// Starts a node that must exit with `code`. Returns the node's log.
-fn refused_with(setup: harness::Setup, code: &str) -> String {
-    let starting = setup.serve().begin();
+fn refused_with(setup: harness::TestNodeBuilder, code: &str) -> String {
+    let starting = setup.serve().spawn();
     let log = starting.log_path();
     let ended = starting.try_ready().err();
     let said = std::fs::read_to_string(log).unwrap_or_default();
@@ -23,11 +23,11 @@ fn refused_with(setup: harness::Setup, code: &str) -> String {
 }
 
 #[test]
-fn tickets_and_tokens() {
+fn invalid_tickets_and_tokens_are_refused() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let a = lab.first("n1");
     a.write("secret", "secret");
     let ticket = a.invite(1);
@@ -37,14 +37,14 @@ fn tickets_and_tokens() {
     let said = refused(lab.node("used").join(&ticket));
     assert!(said.contains("used"), "{said}");
 
-    let short = a.ask(&["invite", "--expires", "1s"]);
+    let short = a.cli(&["invite", "--expires", "1s"]);
     std::thread::sleep(Duration::from_secs(2));
     let said = refused(lab.node("late").join(&short));
     assert!(said.contains("expired"), "{said}");
 
     let host = a.status().listen;
     // A token with the right issuer and a wrong secret.
-    let mut wrong = a.ask(&["invite", "--token"]);
+    let mut wrong = a.cli(&["invite", "--token"]);
     let at = wrong.len() - 8;
     let other = if wrong.get(at..=at) == Some("a") {
         "b"
@@ -52,7 +52,7 @@ fn tickets_and_tokens() {
         "a"
     };
     wrong.replace_range(at..=at, other);
-    let said = refused(lab.node("wrong").join(&host).words(["--token", &wrong]));
+    let said = refused(lab.node("wrong").join(&host).args(["--token", &wrong]));
     assert!(said.contains("token"), "{said}");
 
     // A ticket admits a node only to the issuing cell.
@@ -65,7 +65,7 @@ fn tickets_and_tokens() {
     let said = refused_with(d.stop().join(&a.invite(1)), "1");
     assert!(said.contains("another cell"), "{said}");
     assert_eq!(a.status().peers.len(), 1);
-    agree(&[&a, &b], "cell", SOON);
+    wait_converged(&[&a, &b], "cell", SOON);
     for n in [a, b] {
         assert!(!n.log().contains("panicked"), "{}", n.log());
         n.stop();
@@ -73,11 +73,11 @@ fn tickets_and_tokens() {
 }
 
 #[test]
-fn a_code_is_shown_once_and_lets_in_who_is_admitted() {
+fn pairing_code_is_shown_once_and_admits_the_node() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let a = lab.first("n1");
     a.write("f", "1");
     let setup = lab.node("n2").join(&a.status().listen);
@@ -95,14 +95,14 @@ fn a_code_is_shown_once_and_lets_in_who_is_admitted() {
         .nth(1)
         .expect("a code")
         .to_owned();
-    let starting = setup.words(["--yes", &code]).begin();
+    let starting = setup.args(["--yes", &code]).spawn();
     let log = starting.log_path();
     wait_until(
         SOON,
-        || a.ask(&["members"]).contains(&code),
-        || a.ask(&["members"]),
+        || a.cli(&["members"]).contains(&code),
+        || a.cli(&["members"]),
     );
-    a.ask(&["admit", &code]);
+    a.cli(&["admit", &code]);
     starting.ready().wait_for("f", "1");
     let said = std::fs::read_to_string(log).expect("a log");
     assert_eq!(shown(&said), 2, "once more: {said}");
@@ -113,19 +113,19 @@ fn a_forgotten_node_gets_nothing() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let mut nodes = lab.cell(3);
     let c = nodes.pop().expect("three");
     nodes[0].write("before", "1");
     c.wait_for("before", "1");
     // The node issues a ticket before being forgotten.
-    let hers = c.invite(2);
-    nodes[0].ask(&["forget", &c.id]);
+    let old_ticket = c.invite(2);
+    nodes[0].cli(&["forget", &c.id]);
     for n in &nodes {
         wait_until(
             SOON,
             || {
-                !n.ask(&["members", "--json"])
+                !n.cli(&["members", "--json"])
                     .contains(&format!("{}\",\n    \"state\": \"member", c.id))
                     && n.status()
                         .peers
@@ -139,7 +139,7 @@ fn a_forgotten_node_gets_nothing() {
     nodes[1].wait_for("after", "2");
     let setup = c.kill();
     // The forgotten node restarts with the same key.
-    if let Ok(back) = setup.begin().try_ready() {
+    if let Ok(back) = setup.spawn().try_ready() {
         std::thread::sleep(Duration::from_secs(3));
         assert!(!back.at("after").exists(), "it got what was written later");
         back.write("hers", "3");
@@ -148,7 +148,7 @@ fn a_forgotten_node_gets_nothing() {
             assert!(!n.at("hers").exists(), "{} took what it wrote", n.name());
         }
         // The cell rejects a node admitted by the forgotten node.
-        if let Ok(late) = lab.node("late").join(&hers).begin().try_ready() {
+        if let Ok(late) = lab.node("late").join(&old_ticket).spawn().try_ready() {
             std::thread::sleep(Duration::from_secs(2));
             assert!(!late.at("after").exists());
             late.write("late", "4");
@@ -160,7 +160,7 @@ fn a_forgotten_node_gets_nothing() {
             }
         }
     }
-    let said = nodes[1].ask(&["members"]);
+    let said = nodes[1].cli(&["members"]);
     assert!(said.contains("forgotten"), "{said}");
 }
 
@@ -169,20 +169,21 @@ fn a_ticket_used_on_both_sides_of_a_cut_shows_the_surplus_member() {
     if !super::net::namespaces() {
         return;
     }
-    let lab = Lab::new();
-    let net = super::net::Net::bridge(4);
+    let lab = TestCluster::new();
+    let net = super::net::TestNetwork::bridge(4);
     let first = net.node(&lab, 1).start();
     // The ticket is older than the second node, which gets the verifier when its link comes up.
     let ticket = first.invite(1);
     let second = net.node(&lab, 2).join(&first.invite(1)).start();
-    let verifiers = |node: &harness::Node| std::fs::read(node.state().join("cell/verifiers")).ok();
+    let verifiers =
+        |node: &harness::RunningNode| std::fs::read(node.state().join("cell/verifiers")).ok();
     wait_until(
         SOON,
         || verifiers(&first) == verifiers(&second),
         || "no verifiers".to_owned(),
     );
     // 1 and 3 here, 2 and 4 there.
-    net.only(|a, b| a % 2 == b % 2);
+    net.allow_only(|a, b| a % 2 == b % 2);
     let third = net.node(&lab, 3).join(&ticket).start();
     let targets = format!("{},{ticket}", second.status().listen);
     let fourth = net.node(&lab, 4).join(&targets).start();
@@ -191,24 +192,24 @@ fn a_ticket_used_on_both_sides_of_a_cut_shows_the_surplus_member() {
     for node in [&first, &second, &third] {
         wait_until(
             SOON,
-            || node.ask(&["members"]).contains(&advice),
-            || node.ask(&["members"]),
+            || node.cli(&["members"]).contains(&advice),
+            || node.cli(&["members"]),
         );
         assert_eq!(
-            node.ask(&["members", "--json"]).matches("surplus").count(),
+            node.cli(&["members", "--json"]).matches("surplus").count(),
             1
         );
     }
-    first.ask(&["forget", &fourth.id]);
-    assert!(!first.ask(&["members"]).contains("surplus"));
+    first.cli(&["forget", &fourth.id]);
+    assert!(!first.cli(&["members"]).contains("surplus"));
 }
 
 #[test]
-fn garbage_at_the_port() {
+fn node_survives_malformed_traffic() {
     if !harness::fuse() {
         return;
     }
-    let lab = Lab::new();
+    let lab = TestCluster::new();
     let nodes = lab.cell(2);
     let [a, b] = &nodes[..] else { panic!("two") };
     a.write("f", "1");

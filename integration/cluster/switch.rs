@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant};
 
-use super::net::Net;
+use super::net::TestNetwork;
 use crate::harness::run;
 
 /// The maximum number of queued frames. Further frames are dropped.
@@ -19,7 +19,7 @@ const QUEUE_MAX: usize = 20_000;
 
 /// The delay and loss of every link.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Link {
+pub(super) struct LinkQuality {
     /// The one-way delay.
     pub(super) delay: Duration,
     /// Lost frames per 1,000.
@@ -27,27 +27,27 @@ pub(super) struct Link {
 }
 
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Frame {
+struct DelayedFrame {
     due: std::cmp::Reverse<(Instant, u64)>,
     port: usize,
     bytes: Vec<u8>,
 }
 
 #[derive(Debug)]
-struct Shared {
-    queue: Mutex<BinaryHeap<Frame>>,
+struct SwitchState {
+    queue: Mutex<BinaryHeap<DelayedFrame>>,
     more: Condvar,
     stop: AtomicBool,
 }
 
 /// Forwards frames until dropped.
 #[derive(Debug)]
-pub(super) struct Switch(Arc<Shared>);
+pub(super) struct TapSwitch(Arc<SwitchState>);
 
-impl Switch {
+impl TapSwitch {
     /// Connects the namespaces of a network without a bridge.
-    pub(super) fn start(net: &Net, count: usize, link: Link) -> Self {
-        let shared = Arc::new(Shared {
+    pub(super) fn start(net: &TestNetwork, count: usize, link: LinkQuality) -> Self {
+        let shared = Arc::new(SwitchState {
             queue: Mutex::default(),
             more: Condvar::new(),
             stop: AtomicBool::new(false),
@@ -58,7 +58,7 @@ impl Switch {
         for (port, tap) in taps.iter().cloned().enumerate() {
             let (shared, macs) = (shared.clone(), macs.clone());
             std::thread::spawn(move || {
-                let mut chance = 0x9e37_79b9_7f4a_7c15_u64.wrapping_mul(port as u64 + 1);
+                let mut random = 0x9e37_79b9_7f4a_7c15_u64.wrapping_mul(port as u64 + 1);
                 let mut number = port as u64;
                 let mut buf = vec![0; 65_536];
                 while !shared.stop.load(Ordering::Relaxed) {
@@ -79,15 +79,15 @@ impl Switch {
                     };
                     let mut queue = shared.queue.lock().expect("unpoisoned");
                     for out in outs {
-                        chance ^= chance << 13;
-                        chance ^= chance >> 7;
-                        chance ^= chance << 17;
-                        let lost = u32::try_from(chance % 1000).expect("small") < link.loss;
+                        random ^= random << 13;
+                        random ^= random >> 7;
+                        random ^= random << 17;
+                        let lost = u32::try_from(random % 1000).expect("small") < link.loss;
                         if lost || queue.len() >= QUEUE_MAX {
                             continue;
                         }
                         number += ports as u64;
-                        queue.push(Frame {
+                        queue.push(DelayedFrame {
                             due: std::cmp::Reverse((Instant::now() + link.delay, number)),
                             port: out,
                             bytes: buf[..n].to_vec(),
@@ -104,14 +104,14 @@ impl Switch {
     }
 }
 
-impl Drop for Switch {
+impl Drop for TapSwitch {
     fn drop(&mut self) {
         self.0.stop.store(true, Ordering::Relaxed);
         self.0.more.notify_all();
     }
 }
 
-fn deliver(shared: &Shared, taps: &[Arc<File>]) {
+fn deliver(shared: &SwitchState, taps: &[Arc<File>]) {
     let mut queue = shared.queue.lock().expect("unpoisoned");
     while !shared.stop.load(Ordering::Relaxed) {
         let now = Instant::now();
@@ -140,7 +140,7 @@ fn mac(frame: &[u8], at: usize) -> Option<[u8; 6]> {
     unsafe_code,
     reason = "the ioctl that names a TAP device has no safe wrapper"
 )]
-fn tap(net: &Net, i: usize) -> File {
+fn tap(net: &TestNetwork, i: usize) -> File {
     const TUNSETIFF: libc::c_ulong = 0x4004_54ca;
     const IFF_TAP: i16 = 0x0002;
     const IFF_NO_PI: i16 = 0x1000;

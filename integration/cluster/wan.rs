@@ -2,34 +2,34 @@
 
 use std::time::{Duration, Instant};
 
-use super::net::{Net, cell, namespaces};
-use super::switch::{Link, Switch};
+use super::net::{TestNetwork, cell, namespaces};
+use super::switch::{LinkQuality, TapSwitch};
 use crate::harness::tree::same_soon;
-use crate::harness::{Lab, Node, agree};
+use crate::harness::{RunningNode, TestCluster, wait_converged};
 
 #[test]
-fn slow_and_lossy_links() {
+fn nodes_converge_over_slow_and_lossy_links() {
     if !namespaces() {
         return;
     }
-    let lab = Lab::new();
-    let net = Net::bare(3, false);
-    let link = Link {
+    let lab = TestCluster::new();
+    let net = TestNetwork::bare(3, false);
+    let link = LinkQuality {
         delay: Duration::from_millis(150),
         loss: 100,
     };
-    let switch = Switch::start(&net, 3, link);
+    let switch = TapSwitch::start(&net, 3, link);
     let nodes = cell(&net, &lab);
-    let all: Vec<&Node> = nodes.iter().collect();
-    let patience = Duration::from_secs(180);
+    let all: Vec<&RunningNode> = nodes.iter().collect();
+    let timeout = Duration::from_secs(180);
     all[0].write("f", "start");
-    let took = agree_files(&all, "f", "start", patience);
+    let took = agree_files(&all, "f", "start", timeout);
     eprintln!("300 ms and 10 % loss: one file on three nodes after {took:.1?}");
     for i in 0..10 {
         let begin = Instant::now();
         let text = format!("edit {i}");
         all[i % 3].write("f", &text);
-        agree_files(&all, "f", &text, patience);
+        agree_files(&all, "f", &text, timeout);
         eprintln!("edit {i}: {:.1?}", begin.elapsed());
     }
     for (n, node) in all.iter().enumerate() {
@@ -37,7 +37,7 @@ fn slow_and_lossy_links() {
             node.write(&format!("n{n}-{i}"), vec![b'x'; i * 100]);
         }
     }
-    let took = agree(&all, "cell", patience);
+    let took = wait_converged(&all, "cell", timeout);
     eprintln!("150 files written on three nodes at once: {took:.1?}");
     for n in &all[1..] {
         same_soon(all[0].dir(), n.dir());
@@ -46,7 +46,7 @@ fn slow_and_lossy_links() {
     drop(switch);
 }
 
-fn agree_files(all: &[&Node], path: &str, text: &str, within: Duration) -> Duration {
+fn agree_files(all: &[&RunningNode], path: &str, text: &str, within: Duration) -> Duration {
     crate::harness::wait_until(
         within,
         || all.iter().all(|n| n.has(path, text)),

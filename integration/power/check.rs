@@ -5,12 +5,12 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::{Arc, Mutex, OnceLock};
 
-use super::disk::{Image, Variant};
+use super::disk::{CrashImage, CrashVariant};
 use super::workload;
 
 /// The state of a path: absent, a directory, or file content.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum State {
+pub(crate) enum PathState {
     Gone,
     Dir,
     Bytes(Arc<Vec<u8>>),
@@ -18,8 +18,8 @@ pub(crate) enum State {
 
 /// The logged states of a path.
 #[derive(Debug, Default, Clone)]
-struct Path1 {
-    states: Vec<State>,
+struct PathLog {
+    states: Vec<PathState>,
     /// Index of the last completed state.
     done: usize,
     /// Index of the last acknowledged state.
@@ -28,29 +28,29 @@ struct Path1 {
 
 /// The workload's log up to the current point.
 #[derive(Debug, Default, Clone)]
-pub(crate) struct Promises {
-    paths: BTreeMap<String, Path1>,
+pub(crate) struct WorkloadLog {
+    paths: BTreeMap<String, PathLog>,
 }
 
-impl Promises {
+impl WorkloadLog {
     /// Applies a log line.
-    pub(crate) fn line(&mut self, line: &str, states: &Path) {
+    pub(crate) fn apply_line(&mut self, line: &str, states: &Path) {
         let words: Vec<&str> = line.split('\t').collect();
         match words.as_slice() {
             ["S", path, to] => {
                 let state = match *to {
-                    "-" => State::Gone,
-                    "/" => State::Dir,
-                    name => {
-                        State::Bytes(Arc::new(std::fs::read(states.join(name)).expect("a state")))
-                    }
+                    "-" => PathState::Gone,
+                    "/" => PathState::Dir,
+                    name => PathState::Bytes(Arc::new(
+                        std::fs::read(states.join(name)).expect("a state"),
+                    )),
                 };
                 let p = self
                     .paths
                     .entry((*path).to_owned())
-                    .or_insert_with(|| Path1 {
-                        states: vec![State::Gone],
-                        ..Path1::default()
+                    .or_insert_with(|| PathLog {
+                        states: vec![PathState::Gone],
+                        ..PathLog::default()
                     });
                 p.states.push(state);
             }
@@ -78,17 +78,17 @@ impl Promises {
 }
 
 /// The paths visible after recovery, or the recovery error.
-pub(crate) type Outcome = Result<BTreeMap<String, State>, String>;
+pub(crate) type RecoveryOutcome = Result<BTreeMap<String, PathState>, String>;
 
 /// Larger files are written to the overlay, where any subset of unsynced writes may survive.
 const SMALL: usize = 128 << 10;
 
 /// Returns whether every byte comes from some state since the last acknowledgement.
-fn is_mix(got: &[u8], states: &[State]) -> bool {
+fn is_mix(got: &[u8], states: &[PathState]) -> bool {
     let states: Vec<&[u8]> = states
         .iter()
         .filter_map(|s| match s {
-            State::Bytes(b) => Some(b.as_slice()),
+            PathState::Bytes(b) => Some(b.as_slice()),
             _ => None,
         })
         .collect();
@@ -101,29 +101,36 @@ fn is_mix(got: &[u8], states: &[State]) -> bool {
 }
 
 /// Returns the violations in a recovered state.
-pub(crate) fn judge(p: &Promises, v: Variant, got: &Outcome) -> Vec<String> {
+pub(crate) fn find_violations(
+    p: &WorkloadLog,
+    v: CrashVariant,
+    got: &RecoveryOutcome,
+) -> Vec<String> {
     let got = match got {
         Ok(g) => g,
         Err(e) => return vec![e.clone()],
     };
     let mut wrong = Vec::new();
     for (path, h) in &p.paths {
-        let is = got.get(path).unwrap_or(&State::Gone);
+        let is = got.get(path).unwrap_or(&PathState::Gone);
         let from = match (v, h.acked) {
-            (Variant::All, _) => h.done,
+            (CrashVariant::All, _) => h.done,
             (_, Some(n)) => n,
             (_, None) => 0,
         };
         let may = h.states.get(from..).unwrap_or_default();
         let fits = may.contains(is)
-            || matches!(is, State::Bytes(b) if v != Variant::All && is_mix(b, may))
+            || matches!(is, PathState::Bytes(b) if v != CrashVariant::All && is_mix(b, may))
             // An unacknowledged file may exist without the content.
-            || (h.acked.is_none() && v != Variant::All && may.iter().any(|s| matches!(s, State::Bytes(_))) && matches!(is, State::Bytes(b) if b.iter().all(|b| *b == 0)));
+            || (h.acked.is_none() && v != CrashVariant::All && may.iter().any(|s| matches!(s, PathState::Bytes(_))) && matches!(is, PathState::Bytes(b) if b.iter().all(|b| *b == 0)));
         if !fits {
             wrong.push(format!(
                 "{path}: {} instead of {}{}",
-                say(is),
-                may.iter().map(say).collect::<Vec<_>>().join(" or "),
+                describe_state(is),
+                may.iter()
+                    .map(describe_state)
+                    .collect::<Vec<_>>()
+                    .join(" or "),
                 if h.acked.is_some() {
                     ", acknowledged"
                 } else {
@@ -141,11 +148,11 @@ pub(crate) fn judge(p: &Promises, v: Variant, got: &Outcome) -> Vec<String> {
     wrong
 }
 
-fn say(s: &State) -> String {
+fn describe_state(s: &PathState) -> String {
     match s {
-        State::Gone => "nothing".to_owned(),
-        State::Dir => "a directory".to_owned(),
-        State::Bytes(b) => {
+        PathState::Gone => "nothing".to_owned(),
+        PathState::Dir => "a directory".to_owned(),
+        PathState::Bytes(b) => {
             let start = String::from_utf8_lossy(&b[..b.len().min(24)]).into_owned();
             format!(
                 "{} bytes {:?} ({})",
@@ -159,14 +166,14 @@ fn say(s: &State) -> String {
 
 /// Cache of recovery outcomes, by image fingerprint.
 #[derive(Debug, Default)]
-pub(crate) struct Recoveries {
-    known: Mutex<HashMap<u128, Arc<OnceLock<Outcome>>>>,
+pub(crate) struct RecoveryCache {
+    known: Mutex<HashMap<u128, Arc<OnceLock<RecoveryOutcome>>>>,
     bytes: Mutex<HashMap<String, Arc<Vec<u8>>>>,
 }
 
-impl Recoveries {
-    pub(crate) fn of(&self, image: &Image) -> Arc<OnceLock<Outcome>> {
-        let cell = match image.print {
+impl RecoveryCache {
+    pub(crate) fn of(&self, image: &CrashImage) -> Arc<OnceLock<RecoveryOutcome>> {
+        let cell = match image.fingerprint {
             None => Arc::default(),
             Some(p) => self
                 .known
@@ -184,7 +191,7 @@ impl Recoveries {
         self.known.lock().expect("lock").len()
     }
 
-    fn recover(&self, image: &Image) -> Outcome {
+    fn recover(&self, image: &CrashImage) -> RecoveryOutcome {
         let home = ["/dev/shm", "/tmp"]
             .into_iter()
             .find(|d| Path::new(d).is_dir());
@@ -228,11 +235,11 @@ impl Recoveries {
             let b = kept
                 .entry(workload::state_name(&b))
                 .or_insert_with(|| Arc::new(b));
-            State::Bytes(b.clone())
+            PathState::Bytes(b.clone())
         };
         let mut out = BTreeMap::new();
         for (path, b) in shown {
-            out.insert(path, b.map_or(State::Dir, &mut keep));
+            out.insert(path, b.map_or(PathState::Dir, &mut keep));
         }
         for (name, id) in refs {
             if let Some(id) = id.filter(|_| name.starts_with("refs/heads/pushed-")) {

@@ -39,8 +39,8 @@ struct File {
     waiting: Vec<Op>,
     pos: u64,
     /// Version numbers of the two states, for comparing disks cheaply.
-    now_is: u64,
-    kept_is: u64,
+    now_version: u64,
+    kept_version: u64,
 }
 
 type Names = BTreeMap<OsString, usize>;
@@ -61,7 +61,7 @@ enum Node {
 
 /// Selects the unsynced names and data that survive a crash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Variant {
+pub(crate) enum CrashVariant {
     /// Only synced names and data.
     Least,
     /// Like `Least`, but files keep the new size, padded with zeros.
@@ -78,14 +78,14 @@ pub(crate) enum Variant {
 
 /// A disk state: relative paths with content, or `None` for directories.
 #[derive(Debug, Default)]
-pub(crate) struct Image {
+pub(crate) struct CrashImage {
     pub(crate) entries: Vec<(PathBuf, Option<Bytes>)>,
     /// Equal for equal disks.
-    pub(crate) print: Option<u128>,
+    pub(crate) fingerprint: Option<u128>,
 }
 
 #[derive(Debug)]
-pub(crate) struct Disk {
+pub(crate) struct DiskModel {
     root: PathBuf,
     nodes: Vec<Node>,
     states: u64,
@@ -107,7 +107,7 @@ fn next(seed: &mut u64) -> u64 {
     *seed >> 33
 }
 
-impl Disk {
+impl DiskModel {
     /// An empty directory, durable, at `root`.
     pub(crate) fn new(root: &Path) -> Self {
         Self {
@@ -185,7 +185,7 @@ impl Disk {
         };
         apply(&op, Arc::make_mut(&mut f.now));
         f.waiting.push(op);
-        f.now_is = state;
+        f.now_version = state;
         true
     }
 
@@ -221,7 +221,7 @@ impl Disk {
                 let count = count.min(f.waiting.len());
                 if count == f.waiting.len() {
                     f.kept = f.now.clone();
-                    f.kept_is = f.now_is;
+                    f.kept_version = f.now_version;
                     f.waiting.clear();
                 } else {
                     let kept = Arc::make_mut(&mut f.kept);
@@ -229,7 +229,7 @@ impl Disk {
                         apply(&op, kept);
                     }
                     self.states += 1;
-                    f.kept_is = self.states;
+                    f.kept_version = self.states;
                 }
             }
         }
@@ -349,17 +349,17 @@ impl Disk {
     }
 
     /// Returns the disk state after a crash at the current point.
-    pub(crate) fn image(&self, v: Variant) -> Image {
-        let mut out = Image::default();
-        let mut print = blake3::Hasher::new();
+    pub(crate) fn image(&self, v: CrashVariant) -> CrashImage {
+        let mut out = CrashImage::default();
+        let mut hasher = blake3::Hasher::new();
         let mut seed = match v {
-            Variant::Some(s) => s,
+            CrashVariant::Some(s) => s,
             _ => 0,
         };
-        self.walk(ROOT, Path::new(""), v, &mut seed, &mut out, &mut print);
-        let hash = print.finalize();
+        self.walk(ROOT, Path::new(""), v, &mut seed, &mut out, &mut hasher);
+        let hash = hasher.finalize();
         let half = hash.as_bytes().first_chunk::<16>().expect("16");
-        out.print = (!matches!(v, Variant::Some(_))).then(|| u128::from_le_bytes(*half));
+        out.fingerprint = (!matches!(v, CrashVariant::Some(_))).then(|| u128::from_le_bytes(*half));
         out
     }
 
@@ -367,39 +367,41 @@ impl Disk {
         &self,
         n: usize,
         path: &Path,
-        v: Variant,
+        v: CrashVariant,
         seed: &mut u64,
-        out: &mut Image,
-        print: &mut blake3::Hasher,
+        out: &mut CrashImage,
+        hasher: &mut blake3::Hasher,
     ) {
-        print.update(path.as_os_str().as_encoded_bytes());
+        hasher.update(path.as_os_str().as_encoded_bytes());
         match &self.nodes[n] {
             Node::File(f) => {
                 let short = f.kept.len() < f.now.len();
                 let (bytes, state, len) = match v {
-                    Variant::All => (f.now.clone(), f.now_is, f.now.len()),
-                    Variant::LeastZeros | Variant::NamesZeros if short => {
+                    CrashVariant::All => (f.now.clone(), f.now_version, f.now.len()),
+                    CrashVariant::LeastZeros | CrashVariant::NamesZeros if short => {
                         let mut b = f.kept.as_ref().clone();
                         b.resize(f.now.len(), 0);
-                        (Arc::new(b), f.kept_is, f.now.len())
+                        (Arc::new(b), f.kept_version, f.now.len())
                     }
-                    Variant::Some(_) => (f.part(path, seed), 0, 0),
-                    _ => (f.kept.clone(), f.kept_is, f.kept.len()),
+                    CrashVariant::Some(_) => (f.part(path, seed), 0, 0),
+                    _ => (f.kept.clone(), f.kept_version, f.kept.len()),
                 };
-                print.update(&[1]);
-                print.update(&state.to_le_bytes());
-                print.update(&(len as u64).to_le_bytes());
+                hasher.update(&[1]);
+                hasher.update(&state.to_le_bytes());
+                hasher.update(&(len as u64).to_le_bytes());
                 out.entries.push((path.to_owned(), Some(bytes)));
             }
             Node::Dir(d) => {
-                print.update(&[2]);
+                hasher.update(&[2]);
                 if n != ROOT {
                     out.entries.push((path.to_owned(), None));
                 }
                 let names = match v {
-                    Variant::Least | Variant::LeastZeros => d.kept.clone(),
-                    Variant::Names | Variant::NamesZeros | Variant::All => d.now.clone(),
-                    Variant::Some(_) => {
+                    CrashVariant::Least | CrashVariant::LeastZeros => d.kept.clone(),
+                    CrashVariant::Names | CrashVariant::NamesZeros | CrashVariant::All => {
+                        d.now.clone()
+                    }
+                    CrashVariant::Some(_) => {
                         let mut names = d.kept.clone();
                         for (name, to) in d
                             .waiting
@@ -416,16 +418,16 @@ impl Disk {
                     }
                 };
                 for (name, child) in names {
-                    self.walk(child, &path.join(name), v, seed, out, print);
+                    self.walk(child, &path.join(name), v, seed, out, hasher);
                 }
-                print.update(&[3]);
+                hasher.update(&[3]);
             }
         }
     }
 
     /// Returns the current contents, for comparison with the real disk.
     pub(crate) fn now(&self) -> BTreeMap<PathBuf, Option<Bytes>> {
-        self.image(Variant::All).entries.into_iter().collect()
+        self.image(CrashVariant::All).entries.into_iter().collect()
     }
 }
 

@@ -10,16 +10,16 @@ truncate,ftruncate,fallocate,copy_file_range,sendfile,splice,fsync,fdatasync,syn
 
 /// A call argument: the text, the path of a descriptor, and decoded string bytes.
 #[derive(Debug, Default, Clone)]
-pub(crate) struct Arg {
+pub(crate) struct SyscallArg {
     pub(crate) text: String,
     pub(crate) path: Option<PathBuf>,
     pub(crate) bytes: Vec<u8>,
 }
 
 #[derive(Debug, Clone)]
-pub(crate) struct Call {
+pub(crate) struct TracedCall {
     pub(crate) name: String,
-    pub(crate) args: Vec<Arg>,
+    pub(crate) args: Vec<SyscallArg>,
     pub(crate) ret: i64,
     /// The path of the returned descriptor.
     pub(crate) ret_path: Option<PathBuf>,
@@ -29,17 +29,17 @@ pub(crate) struct Call {
 
 /// The start or end of a call. The two steps are adjacent for an uninterrupted call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Step {
+pub(crate) enum TraceStep {
     Began(usize),
     Ended(usize),
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Trace {
-    pub(crate) calls: Vec<Call>,
-    pub(crate) steps: Vec<Step>,
+pub(crate) struct SyscallTrace {
+    pub(crate) calls: Vec<TracedCall>,
+    pub(crate) steps: Vec<TraceStep>,
     /// Number of calls interrupted by process exit, with unknown effect.
-    pub(crate) cut: usize,
+    pub(crate) interrupted: usize,
 }
 
 fn hex(digits: &[u8]) -> Vec<u8> {
@@ -65,8 +65,8 @@ fn path_of(bytes: Vec<u8>) -> PathBuf {
 }
 
 /// Parses arguments up to the closing parenthesis. Also returns the remaining text.
-fn arguments(text: &[u8]) -> (Vec<Arg>, &[u8]) {
-    let mut args = vec![Arg::default()];
+fn arguments(text: &[u8]) -> (Vec<SyscallArg>, &[u8]) {
+    let mut args = vec![SyscallArg::default()];
     let mut depth = 0;
     let mut at = 0;
     let until = |at: usize, end: u8| {
@@ -101,7 +101,7 @@ fn arguments(text: &[u8]) -> (Vec<Arg>, &[u8]) {
             }
             b')' | b']' | b'}' => depth -= 1,
             b',' if depth == 0 => {
-                args.push(Arg::default());
+                args.push(SyscallArg::default());
                 at += 1;
                 continue;
             }
@@ -116,7 +116,7 @@ fn arguments(text: &[u8]) -> (Vec<Arg>, &[u8]) {
     );
 }
 
-fn call(text: &[u8]) -> Option<Call> {
+fn call(text: &[u8]) -> Option<TracedCall> {
     let open = text.iter().position(|b| *b == b'(')?;
     let name = String::from_utf8_lossy(&text[..open]).into_owned();
     let (args, rest) = arguments(&text[open + 1..]);
@@ -128,7 +128,7 @@ fn call(text: &[u8]) -> Option<Call> {
         let p = p.split('>').next().unwrap_or_default();
         path_of(hex(p.as_bytes()))
     });
-    Some(Call {
+    Some(TracedCall {
         name,
         args,
         ret,
@@ -147,9 +147,9 @@ fn duration(line: &[u8]) -> f64 {
 }
 
 /// Reads a whole trace.
-pub(crate) fn read(file: &Path) -> Trace {
+pub(crate) fn read(file: &Path) -> SyscallTrace {
     let text = std::fs::read(file).expect("a trace");
-    let mut out = Trace::default();
+    let mut out = SyscallTrace::default();
     // Unfinished calls by thread: the text so far, and the slot reserved for the start step.
     let mut open: HashMap<Vec<u8>, (Vec<u8>, usize)> = HashMap::new();
     let mut began = Vec::new();
@@ -169,13 +169,13 @@ pub(crate) fn read(file: &Path) -> Trace {
         }
         if body.starts_with(b"---") || body.starts_with(b"+++") {
             let died = body.starts_with(b"+++") && open.remove(&pid).is_some();
-            out.cut += usize::from(died);
+            out.interrupted += usize::from(died);
             continue;
         }
         if let Some(start) = body.strip_suffix(b"<unfinished ...>") {
             let n = began.len();
             began.push(out.steps.len());
-            out.steps.push(Step::Began(usize::MAX));
+            out.steps.push(TraceStep::Began(usize::MAX));
             open.insert(pid, (start.trim_ascii().to_vec(), n));
             continue;
         }
@@ -202,13 +202,13 @@ pub(crate) fn read(file: &Path) -> Trace {
             Some(n) => {
                 ended.insert(began[n], index);
             }
-            None => out.steps.push(Step::Began(index)),
+            None => out.steps.push(TraceStep::Began(index)),
         }
-        out.steps.push(Step::Ended(index));
+        out.steps.push(TraceStep::Ended(index));
     }
     for (place, index) in ended {
-        out.steps[place] = Step::Began(index);
+        out.steps[place] = TraceStep::Began(index);
     }
-    out.steps.retain(|s| *s != Step::Began(usize::MAX));
+    out.steps.retain(|s| *s != TraceStep::Began(usize::MAX));
     out
 }

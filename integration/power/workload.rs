@@ -11,40 +11,40 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use cellfs::base::id::{NodeId, Oid, VolumeName};
-use cellfs::fs::{Caller, Fs, RenameMode, SetAttr, SetXattr};
-use cellfs::record::model::Kind;
+use cellfs::fs::{CallerCredentials, RenameMode, SetAttr, SetXattrMode, VolumeFs};
+use cellfs::record::model::FileKind;
 use cellfs::store::incoming;
-use cellfs::volume::chain::Disk;
-use cellfs::volume::inode::{Ino, ROOT_INO};
+use cellfs::volume::chain::CommitStorage;
+use cellfs::volume::inode::{InodeNumber, ROOT_INO};
 use cellfs::volume::view::HeadInfo;
-use cellfs::volume::{Identity, Outlet, RefUpdate, Volume};
+use cellfs::volume::{AuthorIdentity, CommitListener, RequestedRefUpdate, Volume};
 
 /// The phases in order. Every phase runs in a new process that exits abruptly.
 pub(crate) const PHASES: [fn(&Path); 3] = [first, second, third];
 
-const ME: Caller = Caller {
+const ME: CallerCredentials = CallerCredentials {
     uid: 0,
     gid: 0,
     umask: 0,
 };
 
-struct Quiet;
+struct NoopListener;
 
-impl Outlet for Quiet {
+impl CommitListener for NoopListener {
     fn committed(&self, _: &VolumeName, _: &HeadInfo, _: Option<Vec<u8>>) {}
 }
 
 pub(crate) fn open(dir: &Path, node: u8) -> Result<Arc<Volume>, String> {
-    let who = Identity {
+    let who = AuthorIdentity {
         node: NodeId([node; 32]),
         name: format!("n{node}"),
     };
     let name = "cell".parse().expect("a name");
-    Volume::open(dir, name, who, Arc::new(Quiet)).map_err(|e| e.to_string())
+    Volume::open(dir, name, who, Arc::new(NoopListener)).map_err(|e| e.to_string())
 }
 
-pub(crate) fn mount(v: &Arc<Volume>) -> Fs {
-    Fs::new(v.clone(), 1, false, ME)
+pub(crate) fn mount(v: &Arc<Volume>) -> VolumeFs {
+    VolumeFs::new(v.clone(), 1, false, ME)
 }
 
 /// The extended attribute used by the workload.
@@ -57,7 +57,7 @@ fn attribute(path: &str) -> String {
 
 /// Returns the visible paths and attributes, with file content or link target. Directories map to
 /// `None`.
-pub(crate) fn shown(f: &Fs) -> Result<BTreeMap<String, Option<Vec<u8>>>, String> {
+pub(crate) fn shown(f: &VolumeFs) -> Result<BTreeMap<String, Option<Vec<u8>>>, String> {
     let mut out = BTreeMap::new();
     let mut queue = vec![(String::new(), ROOT_INO)];
     let text = |e: cellfs::volume::error::VolumeError| e.to_string();
@@ -67,14 +67,14 @@ pub(crate) fn shown(f: &Fs) -> Result<BTreeMap<String, Option<Vec<u8>>>, String>
             let found = f.lookup_entry(dir, &e).map_err(text)?;
             let s = found.ok_or_else(|| format!("{here} is listed and not there"))?;
             let bytes = match s.kind {
-                Kind::Dir => {
+                FileKind::Dir => {
                     queue.push((format!("{here}/"), s.ino));
                     None
                 }
-                Kind::Symlink => Some(f.readlink(s.ino).map_err(text)?),
+                FileKind::Symlink => Some(f.readlink(s.ino).map_err(text)?),
                 _ => Some(f.read(s.ino, 0, u32::MAX).map_err(text)?),
             };
-            if s.kind == Kind::File
+            if s.kind == FileKind::File
                 && let Ok(value) = f.xattr(s.ino, XATTR)
             {
                 out.insert(attribute(&here), Some(value));
@@ -90,9 +90,9 @@ pub(crate) fn state_name(bytes: &[u8]) -> String {
     blake3::hash(bytes).to_hex()[..24].to_owned()
 }
 
-struct Run {
+struct WorkloadRun {
     v: Arc<Volume>,
-    f: Fs,
+    f: VolumeFs,
     log: RefCell<File>,
     states: PathBuf,
     /// The expected content by path.
@@ -100,7 +100,7 @@ struct Run {
 }
 
 /// Writes a file with an untraced call, to keep the trace small.
-fn keep(path: &Path, b: &[u8]) {
+fn write_untraced(path: &Path, b: &[u8]) {
     if path.exists() {
         return;
     }
@@ -120,7 +120,7 @@ fn bytes(seed: u32, len: usize) -> Vec<u8> {
     (0..len).map(step).collect()
 }
 
-impl Run {
+impl WorkloadRun {
     fn start(base: &Path) -> Self {
         let log = fs::OpenOptions::new()
             .append(true)
@@ -139,7 +139,7 @@ impl Run {
         }
     }
 
-    fn say(&self, line: &str) {
+    fn log_line(&self, line: &str) {
         let line = format!("{line}\n");
         self.log
             .borrow_mut()
@@ -148,16 +148,16 @@ impl Run {
     }
 
     /// Logs the intended next state of a path. `None` means removed.
-    fn will(&self, path: &str, to: Option<&[u8]>) {
+    fn intend(&self, path: &str, to: Option<&[u8]>) {
         let name = match to {
             None => "-".to_owned(),
             Some(b) => {
                 let name = state_name(b);
-                keep(&self.states.join(&name), b);
+                write_untraced(&self.states.join(&name), b);
                 name
             }
         };
-        self.say(&format!("S\t{path}\t{name}"));
+        self.log_line(&format!("S\t{path}\t{name}"));
         let mut files = self.files.borrow_mut();
         match to {
             Some(b) => files.insert(path.to_owned(), b.to_vec()),
@@ -165,23 +165,23 @@ impl Run {
         };
     }
 
-    fn will_be_dir(&self, path: &str) {
-        self.say(&format!("S\t{path}\t/"));
+    fn intend_dir(&self, path: &str) {
+        self.log_line(&format!("S\t{path}\t/"));
     }
 
     fn done(&self) {
-        self.say("D");
+        self.log_line("D");
     }
 
     fn acked(&self, path: &str) {
-        self.say(&format!("A\t{path}"));
+        self.log_line(&format!("A\t{path}"));
     }
 
     fn now(&self, path: &str) -> Vec<u8> {
         self.files.borrow().get(path).cloned().expect(path)
     }
 
-    fn walk(&self, path: &str) -> Ino {
+    fn walk(&self, path: &str) -> InodeNumber {
         let parts = path.split('/').filter(|p| !p.is_empty());
         parts.fold(ROOT_INO, |dir, name| {
             self.f
@@ -192,14 +192,14 @@ impl Run {
         })
     }
 
-    fn place<'a>(&self, path: &'a str) -> (Ino, &'a [u8]) {
+    fn place<'a>(&self, path: &'a str) -> (InodeNumber, &'a [u8]) {
         let (dir, name) = path.rsplit_once('/').unwrap_or(("", path));
         (self.walk(dir), name.as_bytes())
     }
 
-    fn create(&self, path: &str) -> Ino {
+    fn create(&self, path: &str) -> InodeNumber {
         let (dir, name) = self.place(path);
-        self.will(path, Some(b""));
+        self.intend(path, Some(b""));
         let ino = self
             .f
             .create(dir, name, 0o644, ME, true)
@@ -209,10 +209,10 @@ impl Run {
         ino
     }
 
-    fn open(&self, path: &str, truncate: bool) -> Ino {
+    fn open(&self, path: &str, truncate: bool) -> InodeNumber {
         let ino = self.walk(path);
         if truncate {
-            self.will(path, Some(b""));
+            self.intend(path, Some(b""));
         }
         self.f.open(ino, true, truncate).expect("opened");
         if truncate {
@@ -222,7 +222,7 @@ impl Run {
     }
 
     /// Writes in blocks of 128 KiB, like the kernel.
-    fn write(&self, path: &str, ino: Ino, at: usize, data: &[u8]) {
+    fn write(&self, path: &str, ino: InodeNumber, at: usize, data: &[u8]) {
         for (n, part) in data.chunks(128 << 10).enumerate() {
             let at = at + n * (128 << 10);
             let mut b = self.now(path);
@@ -230,18 +230,18 @@ impl Run {
                 b.resize(at + part.len(), 0);
             }
             b[at..at + part.len()].copy_from_slice(part);
-            self.will(path, Some(&b));
+            self.intend(path, Some(&b));
             self.f.write(ino, at as u64, part).expect("written");
             self.done();
         }
     }
 
-    fn fsync(&self, path: &str, ino: Ino) {
+    fn fsync(&self, path: &str, ino: InodeNumber) {
         self.f.fsync(ino).expect("synced");
         self.acked(path);
     }
 
-    fn close(&self, ino: Ino) {
+    fn close(&self, ino: InodeNumber) {
         self.f.release(ino, true);
     }
 
@@ -263,8 +263,8 @@ impl Run {
     fn rename(&self, old: &str, new: &str) {
         let (from, to) = (self.place(old), self.place(new));
         let b = self.now(old);
-        self.will(old, None);
-        self.will(new, Some(&b));
+        self.intend(old, None);
+        self.intend(new, Some(&b));
         self.f
             .rename(from, to, RenameMode::Replace)
             .expect("renamed");
@@ -273,21 +273,21 @@ impl Run {
 
     fn unlink(&self, path: &str) {
         let (dir, name) = self.place(path);
-        self.will(path, None);
+        self.intend(path, None);
         self.f.unlink(dir, name).expect("removed");
         self.done();
     }
 
     fn mkdir(&self, path: &str) {
         let (dir, name) = self.place(path);
-        self.will_be_dir(path);
+        self.intend_dir(path);
         self.f.mkdir(dir, name, 0o755, ME).expect("made");
         self.done();
     }
 
     fn rmdir(&self, path: &str) {
         let (dir, name) = self.place(path);
-        self.will(path, None);
+        self.intend(path, None);
         self.f.rmdir(dir, name).expect("removed");
         self.done();
     }
@@ -295,7 +295,7 @@ impl Run {
     fn resize(&self, path: &str, len: usize) {
         let mut b = self.now(path);
         b.resize(len, 0);
-        self.will(path, Some(&b));
+        self.intend(path, Some(&b));
         let set = SetAttr {
             size: Some(len as u64),
             ..SetAttr::default()
@@ -307,25 +307,25 @@ impl Run {
     fn link(&self, old: &str, new: &str) {
         let (dir, name) = self.place(new);
         let b = self.now(old);
-        self.will(new, Some(&b));
+        self.intend(new, Some(&b));
         self.f.link(self.walk(old), dir, name).expect("linked");
         self.done();
     }
 
     fn set(&self, path: &str, value: &[u8]) {
-        self.will(&attribute(path), Some(value));
+        self.intend(&attribute(path), Some(value));
         let ino = self.walk(path);
-        let how = SetXattr::Any;
+        let how = SetXattrMode::Any;
         self.f.set_xattr(ino, XATTR, value, how).expect("set");
         self.done();
     }
 
     /// Writes through a hard link, expecting the change under the second name too.
-    fn write_linked(&self, path: &str, other: &str, ino: Ino, at: usize, data: &[u8]) {
+    fn write_linked(&self, path: &str, other: &str, ino: InodeNumber, at: usize, data: &[u8]) {
         let mut b = self.now(other);
         b.resize(b.len().max(at + data.len()), 0);
         b[at..at + data.len()].copy_from_slice(data);
-        self.will(other, Some(&b));
+        self.intend(other, Some(&b));
         self.write(path, ino, at, data);
     }
 
@@ -344,7 +344,7 @@ impl Run {
     }
 
     /// Waits until at most `left` files are uncommitted.
-    fn settle(&self, left: usize) {
+    fn wait_for_commits(&self, left: usize) {
         let began = Instant::now();
         while self.v.dirty() > left && began.elapsed() < Duration::from_millis(800) {
             std::thread::sleep(Duration::from_millis(2));
@@ -353,12 +353,12 @@ impl Run {
     }
 
     /// Logs the states expected after admitting remote changes.
-    fn will_show(&self, theirs: &BTreeMap<String, Option<Vec<u8>>>) {
+    fn intend_remote(&self, theirs: &BTreeMap<String, Option<Vec<u8>>>) {
         for (path, b) in theirs {
             match b {
                 Some(b) if self.files.borrow().get(path) == Some(b) => {}
-                Some(b) => self.will(path, Some(b)),
-                None => self.will_be_dir(path),
+                Some(b) => self.intend(path, Some(b)),
+                None => self.intend_dir(path),
             }
         }
     }
@@ -378,7 +378,7 @@ fn pull(from: &Volume, to: &Volume) {
 }
 
 fn first(base: &Path) {
-    let r = Run::start(base);
+    let r = WorkloadRun::start(base);
     names_and_small_files(&r);
     large_files(&r);
     links_and_attributes(&r);
@@ -396,15 +396,15 @@ fn first(base: &Path) {
     r.write("late-big", big, 0, &bytes(9, 200_000));
     let a = r.open("a", false);
     r.write("a", a, 1, b"LATE");
-    r.settle(3);
+    r.wait_for_commits(3);
 }
 
-fn names_and_small_files(r: &Run) {
+fn names_and_small_files(r: &WorkloadRun) {
     r.put("a", b"one", true);
     r.mkdir("d");
     r.put("d/x", b"x of d", true);
     let link = b"d/x";
-    r.will("link", Some(link));
+    r.intend("link", Some(link));
     r.f.symlink(ROOT_INO, b"link", link, ME).expect("linked");
     r.done();
     r.fsync_dir(&["link", "d"]);
@@ -413,7 +413,7 @@ fn names_and_small_files(r: &Run) {
     r.put("tmp", b"two", true);
     r.rename("tmp", "a");
     r.fsync_dir(&["a", "tmp"]);
-    r.settle(0);
+    r.wait_for_commits(0);
     r.put("tmp", b"three", false);
     r.rename("tmp", "a");
     r.fsync_dir(&["a", "tmp"]);
@@ -434,11 +434,11 @@ fn names_and_small_files(r: &Run) {
     r.mkdir("d/deep");
     r.rename("d/x", "d/deep/y");
     r.fsync_dir(&["d/x", "d/deep", "d/deep/y"]);
-    r.settle(0);
+    r.wait_for_commits(0);
 }
 
 /// Moves files to the overlay, interleaved with unrelated fsyncs that make the journal durable.
-fn large_files(r: &Run) {
+fn large_files(r: &WorkloadRun) {
     let small = r.create("small");
     let sync_journal = |n: u32| {
         r.write("small", small, 0, &bytes(n, 20));
@@ -467,7 +467,7 @@ fn large_files(r: &Run) {
     sync_journal(4);
     sync_overlay(5);
     r.fsync("big", big);
-    r.settle(0);
+    r.wait_for_commits(0);
     r.resize("big", 140_000);
     r.fsync("big", big);
     r.resize("big", 90_000);
@@ -498,7 +498,7 @@ fn large_files(r: &Run) {
 }
 
 /// Files with two names, and attributes, before and after commits.
-fn links_and_attributes(r: &Run) {
+fn links_and_attributes(r: &WorkloadRun) {
     r.put("named", b"by one name", true);
     r.link("named", "twice");
     r.set("named", b"one");
@@ -509,17 +509,17 @@ fn links_and_attributes(r: &Run) {
     r.fsync("twice", ino);
     r.acked("named");
     r.close(ino);
-    r.settle(0);
+    r.wait_for_commits(0);
     r.set("named", b"two");
     r.fsync_dir(&[&attribute("named")]);
-    r.will(&attribute("named"), None);
+    r.intend(&attribute("named"), None);
     r.unlink("named");
     r.fsync_dir(&["named", "twice"]);
-    r.settle(0);
+    r.wait_for_commits(0);
 }
 
 /// Truncates large files, before and after a commit.
-fn shrinking_files(r: &Run) {
+fn shrinking_files(r: &WorkloadRun) {
     r.put("shrinks", &bytes(30, 260_000), true);
     r.resize("shrinks", 150_000);
     let ino = r.open("shrinks", false);
@@ -532,7 +532,7 @@ fn shrinking_files(r: &Run) {
     let ino = r.open("shrinks", false);
     r.fsync("shrinks", ino);
     r.close(ino);
-    r.settle(0);
+    r.wait_for_commits(0);
     let ino = r.open("shrinks", true);
     r.write("shrinks", ino, 0, &bytes(32, 140_000));
     r.fsync("shrinks", ino);
@@ -541,7 +541,7 @@ fn shrinking_files(r: &Run) {
 }
 
 /// Keeps files open across commits.
-fn held_files(r: &Run) {
+fn held_files(r: &WorkloadRun) {
     r.put("held", b"held: first version, committed", true);
     r.commit();
     let held = r.open("held", false);
@@ -549,22 +549,22 @@ fn held_files(r: &Run) {
     let born = r.create("born-held");
     r.write("born-held", born, 0, b"born, not closed");
     r.put("free", b"free", true);
-    r.settle(2);
+    r.wait_for_commits(2);
     r.write("held", held, 10, b"SECOND");
     r.fsync("held", held);
     r.put("free", b"free again", true);
-    r.settle(0);
+    r.wait_for_commits(0);
     r.write("born-held", born, 3, b"e");
     r.fsync("born-held", born);
     r.rename("born-held", "renamed-held");
     r.close(held);
     r.close(born);
     r.put("free", b"free at last", true);
-    r.settle(0);
+    r.wait_for_commits(0);
 }
 
 /// Writes that race with the commit of the previous write.
-fn writes_during_commits(r: &Run) {
+fn writes_during_commits(r: &WorkloadRun) {
     let ino = r.create("race");
     r.write("race", ino, 0, &[b'.'; 40]);
     r.close(ino);
@@ -586,13 +586,13 @@ fn writes_during_commits(r: &Run) {
 }
 
 /// Merges remote edits with local edits, then edits the result.
-fn peers(r: &Run, base: &Path) {
+fn peers(r: &WorkloadRun, base: &Path) {
     let text: String = (0..40).map(|n| format!("line {n}\n")).collect();
     r.put("text", text.as_bytes(), true);
     r.commit();
     let b = open(&base.join("other"), 2).expect("opened");
     pull(&r.v, &b);
-    let other = Run {
+    let other = WorkloadRun {
         f: mount(&b),
         v: b.clone(),
         log: RefCell::new(File::create("/dev/null").expect("null")),
@@ -613,7 +613,7 @@ fn peers(r: &Run, base: &Path) {
     let mut theirs = BTreeMap::from([("theirs".to_owned(), other.now("theirs"))]);
     theirs.insert("text".to_owned(), merged.into_bytes());
     let theirs = theirs.into_iter().map(|(p, b)| (p, Some(b))).collect();
-    r.will_show(&theirs);
+    r.intend_remote(&theirs);
     pull(&b, &r.v);
     r.done();
     // The merge result is not in the store yet.
@@ -623,18 +623,18 @@ fn peers(r: &Run, base: &Path) {
     // A further remote commit arrives while the file is open.
     other.put("theirs", b"of the other node, again", false);
     b.flush_all().expect("committed");
-    r.will("theirs", Some(b"of the other node, again"));
+    r.intend("theirs", Some(b"of the other node, again"));
     pull(&b, &r.v);
     r.done();
     r.write("text", ino, 7, b"L");
     r.fsync("text", ino);
     r.close(ino);
-    r.settle(0);
+    r.wait_for_commits(0);
     b.stop().expect("stopped");
 }
 
 /// Simulates a push: indexes a pack like receive-pack, then updates the ref.
-fn push(r: &Run) {
+fn push(r: &WorkloadRun) {
     let git = |dir: &Path, args: &[&str], input: &[u8]| {
         let mut c = Command::new("git");
         // Use absolute paths, because the trace parser does not track working directories.
@@ -680,12 +680,12 @@ fn push(r: &Run) {
         let repo = r.v.repo().path().to_owned();
         git(&repo, &["index-pack", "--stdin", "--strict"], &pack);
         let name = format!("refs/heads/pushed-{n}");
-        let update = RefUpdate {
+        let update = RequestedRefUpdate {
             name: name.clone(),
             old: None,
             new: Some(Oid::from_hex(commit.as_bytes()).expect("an id")),
         };
-        r.will(&format!(":{name}"), Some(commit.as_bytes()));
+        r.intend(&format!(":{name}"), Some(commit.as_bytes()));
         let said = r.v.push(vec![update], false).expect("pushed");
         assert_eq!(said, [Ok(())]);
         r.done();
@@ -695,9 +695,9 @@ fn push(r: &Run) {
 
 /// After a crash: reuses overlay numbers and serves git requests.
 fn second(base: &Path) {
-    let r = Run::start(base);
-    r.v.hand_out().expect("handed out");
-    push_nothing(&r);
+    let r = WorkloadRun::start(base);
+    r.v.publish_main().expect("handed out");
+    push_ref_deletion(&r);
     for n in 0..3 {
         r.put(&format!("second-{n}"), &bytes(20 + n, 150_000), true);
     }
@@ -705,19 +705,19 @@ fn second(base: &Path) {
     r.write("small-2", small, 0, b"small");
     r.fsync("small-2", small);
     r.close(small);
-    r.settle(0);
+    r.wait_for_commits(0);
 }
 
 /// Deletes a ref by a push, before the run's first commit.
-fn push_nothing(r: &Run) {
+fn push_ref_deletion(r: &WorkloadRun) {
     let name = ":refs/heads/pushed-0";
     let at = r.v.repo().get_ref(&name[1..]);
-    let update = RefUpdate {
+    let update = RequestedRefUpdate {
         name: name[1..].to_owned(),
         old: at,
         new: None,
     };
-    r.will(name, None);
+    r.intend(name, None);
     let said = r.v.push(vec![update], false).expect("pushed");
     assert_eq!(said, [Ok(())]);
     r.done();
@@ -726,7 +726,7 @@ fn push_nothing(r: &Run) {
 
 /// Repacks the repository.
 fn third(base: &Path) {
-    let r = Run::start(base);
+    let r = WorkloadRun::start(base);
     cellfs::store::repack::repack(r.v.repo()).expect("rolled up");
     r.v.repo().refresh();
     r.put("third", b"third", true);

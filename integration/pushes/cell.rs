@@ -6,21 +6,21 @@ use std::sync::Arc;
 
 use cellfs::base::id::{NodeId, Oid, VolumeName};
 use cellfs::base::ref_update::FetchReport;
-use cellfs::fs::{Caller, Fs};
+use cellfs::fs::{CallerCredentials, VolumeFs};
 use cellfs::record::git_commit::{self, GitCommit};
 use cellfs::record::git_tree::{self, TreeEntry};
-use cellfs::record::model::Kind;
-use cellfs::replicator::exchange::{self, Known};
-use cellfs::store::objects::{Memory, Object, ObjectKind, Objects};
-use cellfs::store::{closure, incoming, repo::Repo};
-use cellfs::volume::inode::{Ino, ROOT_INO};
+use cellfs::record::model::FileKind;
+use cellfs::replicator::exchange::{self, HaveSet};
+use cellfs::store::objects::{GitObject, MemoryStore, ObjectKind, ObjectStore};
+use cellfs::store::{closure, incoming, repo::BareRepo};
+use cellfs::volume::inode::{InodeNumber, ROOT_INO};
 use cellfs::volume::view::HeadInfo;
-use cellfs::volume::{Identity, Outlet, RefUpdate, RefVerdict, Volume};
+use cellfs::volume::{AuthorIdentity, CommitListener, RefVerdict, RequestedRefUpdate, Volume};
 
 /// The text of each file by its path.
 pub(super) type FileTexts = BTreeMap<String, String>;
 
-const ROOT_USER: Caller = Caller {
+const ROOT_USER: CallerCredentials = CallerCredentials {
     uid: 0,
     gid: 0,
     umask: 0,
@@ -28,20 +28,20 @@ const ROOT_USER: Caller = Caller {
 
 struct SilentOutlet;
 
-impl Outlet for SilentOutlet {
+impl CommitListener for SilentOutlet {
     fn committed(&self, _: &VolumeName, _: &HeadInfo, _: Option<Vec<u8>>) {}
 }
 
 pub(super) struct LocalCell {
     pub(super) nodes: Vec<Arc<Volume>>,
-    pub(super) objects: Memory,
+    pub(super) objects: MemoryStore,
     pub(super) dir: tempfile::TempDir,
 }
 
 fn open_node(dir: &Path, node: usize) -> Arc<Volume> {
     let name = format!("n{node}");
     let path = dir.join(&name);
-    let identity = Identity {
+    let identity = AuthorIdentity {
         node: NodeId([u8::try_from(node).expect("few nodes"); 32]),
         name,
     };
@@ -56,10 +56,10 @@ fn open_node(dir: &Path, node: usize) -> Arc<Volume> {
 
 /// Lists the objects that `tips` reach in `from` and that `has` denies.
 pub(super) fn missing_objects(
-    from: &dyn Objects,
+    from: &dyn ObjectStore,
     mut tips: Vec<Oid>,
     has: impl Fn(&Oid) -> bool,
-) -> Vec<(Oid, Object)> {
+) -> Vec<(Oid, GitObject)> {
     let mut out = BTreeMap::new();
     while let Some(id) = tips.pop() {
         if !out.contains_key(&id) && !has(&id) {
@@ -74,7 +74,7 @@ pub(super) fn missing_objects(
     out.into_iter().collect()
 }
 
-pub(super) fn visible_refs(repo: &Repo) -> BTreeMap<String, Oid> {
+pub(super) fn visible_refs(repo: &BareRepo) -> BTreeMap<String, Oid> {
     let all = repo.refs().expect("refs").into_iter();
     let visible = all.filter(|(name, _)| !name.starts_with("refs/cellfs/"));
     visible
@@ -90,7 +90,7 @@ impl LocalCell {
         let nodes = (0..nodes).map(|node| open_node(dir.path(), node)).collect();
         Self {
             nodes,
-            objects: Memory::default(),
+            objects: MemoryStore::default(),
             dir,
         }
     }
@@ -112,8 +112,9 @@ impl LocalCell {
             if want.is_empty() {
                 continue;
             }
-            let (known, mut pack) = (Known::new(heads(to), to.view().seen()), Vec::new());
-            exchange::give(&**from.repo(), from.cache(), &want, &known, &mut pack).expect("sent");
+            let (known, mut pack) = (HaveSet::new(heads(to), to.view().seen()), Vec::new());
+            exchange::send_missing(&**from.repo(), from.cache(), &want, &known, &mut pack)
+                .expect("sent");
             let received = incoming::receive(to.repo(), pack.as_slice()).expect("received");
             received
                 .admit(to.repo(), &want, || Ok(()))
@@ -126,8 +127,8 @@ impl LocalCell {
         (0..self.nodes.len()).for_each(|node| self.spread(node));
     }
 
-    pub(super) fn folder(&self, node: usize) -> Fs {
-        Fs::new(self.nodes[node].clone(), 1, false, ROOT_USER)
+    pub(super) fn folder(&self, node: usize) -> VolumeFs {
+        VolumeFs::new(self.nodes[node].clone(), 1, false, ROOT_USER)
     }
 
     /// Writes a file through the folder, or removes the file and the directory that this empties.
@@ -171,7 +172,7 @@ impl LocalCell {
 
     pub(super) fn folder_files(&self, node: usize) -> FileTexts {
         let (fs, mut files) = (self.folder(node), FileTexts::new());
-        let mut pending: Vec<(String, Ino)> = vec![(String::new(), ROOT_INO)];
+        let mut pending: Vec<(String, InodeNumber)> = vec![(String::new(), ROOT_INO)];
         while let Some((prefix, dir)) = pending.pop() {
             for entry in fs.list(dir).expect("list") {
                 let stat = fs
@@ -179,7 +180,7 @@ impl LocalCell {
                     .expect("lookup")
                     .expect("listed");
                 let path = format!("{prefix}{}", entry.name);
-                if stat.kind == Kind::Dir {
+                if stat.kind == FileKind::Dir {
                     pending.push((path + "/", stat.ino));
                 } else {
                     files.insert(
@@ -287,10 +288,10 @@ impl LocalCell {
                 .cover(view.heads.iter().map(|head| head.id).collect())
                 .expect("sealed");
         }
-        let tip = volume.hand_out().expect("published")?;
+        let tip = volume.publish_main().expect("published")?;
         let has = |id: &Oid| self.objects.has(id).expect("memory");
         for (id, object) in missing_objects(&**volume.repo(), vec![tip], has) {
-            self.objects.keep(id, object);
+            self.objects.insert(id, object);
         }
         Some(tip)
     }
@@ -311,14 +312,14 @@ impl LocalCell {
     }
 
     /// Builds an update from the value that the node advertises.
-    pub(super) fn update(&self, node: usize, name: &str, new: Option<Oid>) -> RefUpdate {
+    pub(super) fn update(&self, node: usize, name: &str, new: Option<Oid>) -> RequestedRefUpdate {
         let shown = self.nodes[node].advertise_for_push().expect("advertised");
         let old = if shown.branch == name {
             shown.value
         } else {
             self.nodes[node].repo().get_ref(name)
         };
-        RefUpdate {
+        RequestedRefUpdate {
             name: name.to_owned(),
             old,
             new,
@@ -328,7 +329,7 @@ impl LocalCell {
     pub(super) fn send(
         &self,
         node: usize,
-        updates: Vec<RefUpdate>,
+        updates: Vec<RequestedRefUpdate>,
         atomic: bool,
     ) -> Vec<RefVerdict> {
         let repo = self.nodes[node].repo();

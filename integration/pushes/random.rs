@@ -15,8 +15,8 @@ use cellfs::merge::view::dot_of;
 use cellfs::record::commit::{RecordCommit, decode};
 use cellfs::record::git_commit;
 use cellfs::store::objects::ObjectKind;
-use cellfs::store::{pack, repo::Repo};
-use cellfs::volume::RefUpdate;
+use cellfs::store::{pack, repo::BareRepo};
+use cellfs::volume::RequestedRefUpdate;
 
 use super::cell::{FileTexts, LocalCell, missing_objects, visible_refs};
 use crate::harness::{git::command, rounds};
@@ -49,13 +49,13 @@ struct FolderWrite {
 /// The same updates, based on what the node and the bare repository advertised.
 struct PreparedPush {
     node: usize,
-    ours: Vec<RefUpdate>,
-    theirs: Vec<RefUpdate>,
+    ours: Vec<RequestedRefUpdate>,
+    theirs: Vec<RequestedRefUpdate>,
 }
 
 struct PushSequence {
     cell: LocalCell,
-    bare: Repo,
+    bare: BareRepo,
     random: blake3::OutputReader,
     step: usize,
     default: Option<String>,
@@ -71,7 +71,7 @@ struct PushSequence {
 impl PushSequence {
     fn new(seed: usize) -> Self {
         let cell = LocalCell::new(1 + seed % 3);
-        let bare = Repo::create(&cell.dir.path().join("bare")).expect("a repository");
+        let bare = BareRepo::create(&cell.dir.path().join("bare")).expect("a repository");
         Self {
             cell,
             bare,
@@ -122,7 +122,7 @@ impl PushSequence {
             .collect();
         let theirs = ours
             .iter()
-            .map(|u| RefUpdate {
+            .map(|u| RequestedRefUpdate {
                 old: self.bare.get_ref(&u.name),
                 ..u.clone()
             })
@@ -130,7 +130,7 @@ impl PushSequence {
         PreparedPush { node, ours, theirs }
     }
 
-    fn push_to_bare(&self, updates: &[RefUpdate], atomic: bool) -> Vec<bool> {
+    fn push_to_bare(&self, updates: &[RequestedRefUpdate], atomic: bool) -> Vec<bool> {
         let hex = |id: Option<Oid>| id.map_or_else(|| "0".repeat(40), |id| id.to_string());
         let mut capabilities = if atomic {
             "\0report-status atomic"
@@ -266,8 +266,9 @@ impl PushSequence {
         ));
         // git makes these checks before it sends anything.
         let history = self.cell.history(Some(new));
-        let allows =
-            |update: &RefUpdate| forced || update.old.is_none_or(|old| history.contains(&old));
+        let allows = |update: &RequestedRefUpdate| {
+            forced || update.old.is_none_or(|old| history.contains(&old))
+        };
         assert_eq!(
             allows(&push.ours[0]),
             allows(&push.theirs[0]),

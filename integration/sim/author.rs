@@ -8,18 +8,18 @@ use std::sync::Arc;
 
 use cellfs::base::id::{FileId, Oid};
 use cellfs::base::name::EntryName;
-use cellfs::journal::Patch;
-use cellfs::merge::intent::{self, Sight, Target};
-use cellfs::merge::shown::{Shown, list};
-use cellfs::record::Source;
-use cellfs::record::cache::Cache;
-use cellfs::record::change::{Change, SetField};
-use cellfs::record::model::Kind;
-use cellfs::store::objects::{ObjectKind, Objects, id_of};
-use cellfs::volume::numbers::Numbers;
+use cellfs::journal::JournalPatch;
+use cellfs::merge::intent::{self, EntryTarget, IntentContext};
+use cellfs::merge::visible::{VisibleEntry, list};
+use cellfs::record::RecordStore;
+use cellfs::record::cache::TrieCache;
+use cellfs::record::change::{MetadataUpdate, RecordChange};
+use cellfs::record::model::FileKind;
+use cellfs::store::objects::{ObjectKind, ObjectStore, id_of};
+use cellfs::volume::numbers::BranchCounters;
 use cellfs::volume::view::View;
 
-use super::plan::Rng;
+use super::plan::SimRng;
 
 /// Few names, to provoke collisions.
 const NAMES: [&str; 4] = ["p", "q", "d", "e"];
@@ -28,9 +28,9 @@ const DEPTH_MAX: usize = 4;
 
 /// A user operation, as journal patches and as commit changes.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Act {
-    pub(super) patches: Vec<Patch>,
-    pub(super) changes: Vec<Change>,
+pub(super) struct UserAction {
+    pub(super) patches: Vec<JournalPatch>,
+    pub(super) changes: Vec<RecordChange>,
     pub(super) blobs: Vec<Vec<u8>>,
     /// The tokens added and the visible tokens removed.
     pub(super) wrote: BTreeSet<u64>,
@@ -39,16 +39,16 @@ pub(super) struct Act {
 }
 
 /// The entries of a view, by path.
-pub(super) type Tree = BTreeMap<String, Shown>;
+pub(super) type EntriesByPath = BTreeMap<String, VisibleEntry>;
 
-pub(super) fn tree(view: &View, cache: &Cache) -> Tree {
-    let src = Source::new(&*view.stage, cache);
+pub(super) fn tree(view: &View, cache: &TrieCache) -> EntriesByPath {
+    let src = RecordStore::new(&*view.stage, cache);
     let mut out = BTreeMap::new();
     let mut open = vec![(String::new(), vec![FileId::ROOT])];
     while let Some((path, dirs)) = open.pop() {
         for s in list(src, &view.state, &dirs).expect("a view is whole") {
             let at = format!("{path}/{}", s.name);
-            if s.kind == Kind::Dir {
+            if s.kind == FileKind::Dir {
                 open.push((at.clone(), s.dirs.clone()));
             }
             out.insert(at, s);
@@ -57,7 +57,7 @@ pub(super) fn tree(view: &View, cache: &Cache) -> Tree {
     out
 }
 
-pub(super) fn text(objs: &dyn Objects, blob: &Oid) -> String {
+pub(super) fn text(objs: &dyn ObjectStore, blob: &Oid) -> String {
     let data: Arc<Vec<u8>> = objs.get(blob, ObjectKind::Blob).expect("a view is whole");
     String::from_utf8_lossy(&data).into_owned()
 }
@@ -70,26 +70,26 @@ pub(super) fn tokens(text: &str) -> BTreeSet<u64> {
 }
 
 /// A simulated user working on a view.
-pub(super) struct Author<'a> {
+pub(super) struct SimUser<'a> {
     pub(super) view: &'a View,
-    pub(super) cache: &'a Cache,
-    pub(super) numbers: &'a mut Numbers,
-    pub(super) rng: &'a mut Rng,
+    pub(super) cache: &'a TrieCache,
+    pub(super) counters: &'a mut BranchCounters,
+    pub(super) rng: &'a mut SimRng,
     /// The next token.
     pub(super) token: &'a mut u64,
     pub(super) now_ns: i64,
 }
 
-impl Author<'_> {
-    fn sight(&self) -> Sight<'_> {
-        Sight {
-            src: Source::new(&*self.view.stage, self.cache),
+impl SimUser<'_> {
+    fn sight(&self) -> IntentContext<'_> {
+        IntentContext {
+            src: RecordStore::new(&*self.view.stage, self.cache),
             state: &self.view.state,
         }
     }
 
-    fn tokens_at(&self, s: &Shown) -> BTreeSet<u64> {
-        if s.kind != Kind::File {
+    fn tokens_at(&self, s: &VisibleEntry) -> BTreeSet<u64> {
+        if s.kind != FileKind::File {
             return BTreeSet::new();
         }
         tokens(&text(&*self.view.stage, &s.blob))
@@ -101,16 +101,16 @@ impl Author<'_> {
     }
 
     /// Returns a random operation, or `None` if several attempts find nothing applicable.
-    pub(super) fn act(&mut self) -> Option<Act> {
+    pub(super) fn act(&mut self) -> Option<UserAction> {
         let all = tree(self.view, self.cache);
         for _ in 0..6 {
             let done = match self.rng.below(100) {
                 0..28 => self.write(&all),
                 28..50 => self.create(&all),
                 50..58 => self.delete(&all),
-                58..72 => self.rename(&all, Kind::File),
+                58..72 => self.rename(&all, FileKind::File),
                 72..80 => self.make_dir(&all),
-                80..90 => self.rename(&all, Kind::Dir),
+                80..90 => self.rename(&all, FileKind::Dir),
                 90..95 => self.save_over(&all),
                 _ => self.remove_dir(&all),
             };
@@ -121,14 +121,14 @@ impl Author<'_> {
         None
     }
 
-    fn some(&mut self, all: &Tree, kind: Kind) -> Option<String> {
+    fn some(&mut self, all: &EntriesByPath, kind: FileKind) -> Option<String> {
         let fit = all.iter().filter(|(_, s)| s.kind == kind);
         let fit: Vec<&String> = fit.map(|(p, _)| p).collect();
         self.rng.pick(&fit).cloned()
     }
 
-    fn some_dir(&mut self, all: &Tree) -> (String, Vec<FileId>) {
-        let path = self.some(all, Kind::Dir);
+    fn some_dir(&mut self, all: &EntriesByPath) -> (String, Vec<FileId>) {
+        let path = self.some(all, FileKind::Dir);
         match path.filter(|p| p.matches('/').count() < DEPTH_MAX && self.rng.permille(600)) {
             Some(path) => (path.clone(), all[&path].dirs.clone()),
             None => (String::new(), vec![FileId::ROOT]),
@@ -140,7 +140,7 @@ impl Author<'_> {
         EntryName::new(name).expect("a valid name")
     }
 
-    fn create(&mut self, all: &Tree) -> Option<Act> {
+    fn create(&mut self, all: &EntriesByPath) -> Option<UserAction> {
         let (path, dirs) = self.some_dir(all);
         let name = self.some_name();
         let at = format!("{path}/{name}");
@@ -154,25 +154,25 @@ impl Author<'_> {
                 bytes += &format!("line {n}\n");
             }
         }
-        let id = self.numbers.mint();
-        let target = Target {
+        let id = self.counters.allocate_file_id();
+        let target = EntryTarget {
             dirs: &dirs,
             name: &name,
         };
         let data = bytes.into_bytes();
         let blob = id_of(ObjectKind::Blob, &data);
         let null = Oid::null(id_of(ObjectKind::Blob, b"").kind());
-        let logged = intent::create(target, id, (Kind::File, null));
-        let mut changes = intent::create(target, id, (Kind::File, blob));
+        let logged = intent::create(target, id, (FileKind::File, null));
+        let mut changes = intent::create(target, id, (FileKind::File, blob));
         changes.push(self.mtime(id));
-        let mut patches: Vec<Patch> = logged.into_iter().map(Patch::Meta).collect();
-        patches.push(Patch::Bytes {
+        let mut patches: Vec<JournalPatch> = logged.into_iter().map(JournalPatch::Meta).collect();
+        patches.push(JournalPatch::Bytes {
             id,
             at: 0,
             data: data.clone(),
             mtime: self.now_ns,
         });
-        Some(Act {
+        Some(UserAction {
             patches,
             changes,
             blobs: vec![data],
@@ -182,15 +182,15 @@ impl Author<'_> {
         })
     }
 
-    fn mtime(&self, id: FileId) -> Change {
-        Change::Field {
+    fn mtime(&self, id: FileId) -> RecordChange {
+        RecordChange::Field {
             id,
-            field: SetField::SetMtime(self.now_ns),
+            field: MetadataUpdate::SetMtime(self.now_ns),
         }
     }
 
-    fn write(&mut self, all: &Tree) -> Option<Act> {
-        let path = self.some(all, Kind::File)?;
+    fn write(&mut self, all: &EntriesByPath) -> Option<UserAction> {
+        let path = self.some(all, FileKind::File)?;
         let shown = &all[&path];
         let old = text(&*self.view.stage, &shown.blob);
         let before = tokens(&old);
@@ -207,26 +207,26 @@ impl Author<'_> {
         let after = tokens(&bytes);
         let data = bytes.into_bytes();
         let blob = id_of(ObjectKind::Blob, &data);
-        let fresh = self.numbers.mint();
-        let changes = intent::write(self.sight(), shown, (Kind::File, blob), fresh);
+        let fresh = self.counters.allocate_file_id();
+        let changes = intent::write(self.sight(), shown, (FileKind::File, blob), fresh);
         let mut changes = changes.expect("a view is whole");
         changes.push(self.mtime(shown.id()));
         let id = shown.id();
-        let open = Patch::Open {
+        let open = JournalPatch::Open {
             id,
             base: shown.versions.iter().map(|v| v.content).collect(),
-            kind: Kind::File,
+            kind: FileKind::File,
             blob: shown.blob,
         };
         let mtime = self.now_ns;
-        let size = Patch::Size { id, len: 0, mtime };
-        let bytes = Patch::Bytes {
+        let size = JournalPatch::Size { id, len: 0, mtime };
+        let bytes = JournalPatch::Bytes {
             id,
             at: 0,
             data: data.clone(),
             mtime,
         };
-        Some(Act {
+        Some(UserAction {
             patches: vec![open, size, bytes],
             changes,
             blobs: vec![data],
@@ -236,33 +236,33 @@ impl Author<'_> {
         })
     }
 
-    fn meta(&self, changes: Vec<Change>, ended: BTreeSet<u64>, note: String) -> Act {
-        Act {
-            patches: changes.iter().cloned().map(Patch::Meta).collect(),
+    fn meta(&self, changes: Vec<RecordChange>, ended: BTreeSet<u64>, note: String) -> UserAction {
+        UserAction {
+            patches: changes.iter().cloned().map(JournalPatch::Meta).collect(),
             changes,
             ended,
             note,
-            ..Act::default()
+            ..UserAction::default()
         }
     }
 
-    fn delete(&mut self, all: &Tree) -> Option<Act> {
-        let path = self.some(all, Kind::File)?;
+    fn delete(&mut self, all: &EntriesByPath) -> Option<UserAction> {
+        let path = self.some(all, FileKind::File)?;
         let shown = &all[&path];
         let changes = intent::delete(self.sight(), shown).expect("a view is whole");
         Some(self.meta(changes, self.tokens_at(shown), format!("delete {path}")))
     }
 
-    fn remove_dir(&mut self, all: &Tree) -> Option<Act> {
-        let path = self.some(all, Kind::Dir)?;
+    fn remove_dir(&mut self, all: &EntriesByPath) -> Option<UserAction> {
+        let path = self.some(all, FileKind::Dir)?;
         let below = format!("{path}/");
         let mut changes = Vec::new();
         let mut ended = BTreeSet::new();
         let inside = all.iter().rev().filter(|(p, _)| p.starts_with(&below));
-        let inside: Vec<&Shown> = inside.map(|(_, s)| s).collect();
+        let inside: Vec<&VisibleEntry> = inside.map(|(_, s)| s).collect();
         let versions: Vec<_> = inside.iter().flat_map(|s| s.versions.clone()).collect();
         for s in inside {
-            let made = intent::delete_with(self.sight(), s, &versions);
+            let made = intent::delete_in_batch(self.sight(), s, &versions);
             changes.extend(made.expect("a view is whole"));
             ended.extend(self.tokens_at(s));
         }
@@ -271,25 +271,25 @@ impl Author<'_> {
         Some(self.meta(changes, ended, format!("remove {path}/")))
     }
 
-    fn make_dir(&mut self, all: &Tree) -> Option<Act> {
+    fn make_dir(&mut self, all: &EntriesByPath) -> Option<UserAction> {
         let (path, dirs) = self.some_dir(all);
         let name = self.some_name();
         let at = format!("{path}/{name}");
         if all.contains_key(&at) {
             return None;
         }
-        let id = self.numbers.mint();
-        let target = Target {
+        let id = self.counters.allocate_file_id();
+        let target = EntryTarget {
             dirs: &dirs,
             name: &name,
         };
         let null = Oid::null(id_of(ObjectKind::Blob, b"").kind());
-        let changes = intent::create(target, id, (Kind::Dir, null));
+        let changes = intent::create(target, id, (FileKind::Dir, null));
         Some(self.meta(changes, BTreeSet::new(), format!("make {at}/")))
     }
 
     /// Renames a file, possibly over an existing file, or renames a directory to a free name.
-    fn rename(&mut self, all: &Tree, kind: Kind) -> Option<Act> {
+    fn rename(&mut self, all: &EntriesByPath, kind: FileKind) -> Option<UserAction> {
         let from = self.some(all, kind)?;
         let (path, dirs) = self.some_dir(all);
         let name = self.some_name();
@@ -298,14 +298,14 @@ impl Author<'_> {
         if to == from || format!("{to}/").starts_with(&format!("{from}/")) {
             return None;
         }
-        if replaced.is_some_and(|r| kind == Kind::Dir || r.kind == Kind::Dir) {
+        if replaced.is_some_and(|r| kind == FileKind::Dir || r.kind == FileKind::Dir) {
             return None;
         }
         let mut ended = replaced.map(|r| self.tokens_at(r)).unwrap_or_default();
         let moved = self.tokens_at(&all[&from]);
         ended.retain(|t| !moved.contains(t));
-        let fresh = self.numbers.mint();
-        let target = Target {
+        let fresh = self.counters.allocate_file_id();
+        let target = EntryTarget {
             dirs: &dirs,
             name: &name,
         };
@@ -315,15 +315,18 @@ impl Author<'_> {
     }
 
     /// Saves like an editor, by renaming a file over the target.
-    fn save_over(&mut self, all: &Tree) -> Option<Act> {
-        let (from, to) = (self.some(all, Kind::File)?, self.some(all, Kind::File)?);
+    fn save_over(&mut self, all: &EntriesByPath) -> Option<UserAction> {
+        let (from, to) = (
+            self.some(all, FileKind::File)?,
+            self.some(all, FileKind::File)?,
+        );
         if from == to {
             return None;
         }
         let mut ended = self.tokens_at(&all[&to]);
         let kept = self.tokens_at(&all[&from]);
         ended.retain(|t| !kept.contains(t));
-        let fresh = self.numbers.mint();
+        let fresh = self.counters.allocate_file_id();
         let changes = intent::save_over(self.sight(), &all[&from], &all[&to], fresh);
         let changes = changes.expect("a view is whole");
         Some(self.meta(changes, ended, format!("save {from} over {to}")))

@@ -5,22 +5,22 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use cellfs::base::id::{NodeId, Oid};
 use cellfs::base::stamp::Dot;
 use cellfs::record::commit::{self, has_seen};
-use cellfs::replicator::HeadNotice;
+use cellfs::replicator::HeadAnnouncement;
 use cellfs::store::closure;
-use cellfs::store::objects::Objects;
+use cellfs::store::objects::ObjectStore;
 use cellfs::volume::view::HeadInfo;
 
-use super::author::{Act, text, tokens, tree};
-use super::node::Node;
+use super::author::{UserAction, text, tokens, tree};
+use super::node::SimMachine;
 use super::plan::Ms;
-use super::world::World;
+use super::world::SimWorld;
 
 /// Record of attempted commits, acknowledged writes and disk rollbacks.
 #[derive(Debug, Default)]
-pub(super) struct Ledger {
+pub(super) struct SimLedger {
     /// The machine and action of every attempted commit. An attempt succeeded if the dot is in the
     /// history.
-    tried: BTreeMap<Dot, (usize, Act)>,
+    tried: BTreeMap<Dot, (usize, UserAction)>,
     /// The commit announced for a dot.
     announced: BTreeMap<Dot, Oid>,
     /// Acknowledged tokens, with the machine and the time.
@@ -32,11 +32,11 @@ pub(super) struct Ledger {
     /// Number of nodes that joined after the start.
     pub(super) joined: usize,
     /// Announcements received by dishonest nodes.
-    pub(super) overheard: Vec<(HeadNotice, Option<Vec<u8>>)>,
+    pub(super) overheard: Vec<(HeadAnnouncement, Option<Vec<u8>>)>,
 }
 
-impl Ledger {
-    pub(super) fn tried(&mut self, dot: Dot, m: usize, act: Act) {
+impl SimLedger {
+    pub(super) fn tried(&mut self, dot: Dot, m: usize, act: UserAction) {
         self.tried.insert(dot, (m, act));
     }
 
@@ -44,7 +44,7 @@ impl Ledger {
         self.tried.len()
     }
 
-    pub(super) fn acknowledged(&mut self, m: usize, now: Ms, act: &Act) {
+    pub(super) fn acknowledged(&mut self, m: usize, now: Ms, act: &UserAction) {
         let all = act.wrote.iter().map(|t| (*t, m, now));
         self.acknowledged.extend(all);
     }
@@ -54,7 +54,7 @@ impl Ledger {
     }
 
     /// Checks that a dot is never reused, even after a disk rollback.
-    pub(super) fn announced(&mut self, head: &HeadNotice) -> Result<(), String> {
+    pub(super) fn announced(&mut self, head: &HeadAnnouncement) -> Result<(), String> {
         let dot = Dot {
             branch: head.branch,
             seq: head.seq,
@@ -66,13 +66,13 @@ impl Ledger {
         Ok(())
     }
 
-    pub(super) fn overheard(&mut self, head: HeadNotice, pack: Option<&Vec<u8>>) {
+    pub(super) fn overheard(&mut self, head: HeadAnnouncement, pack: Option<&Vec<u8>>) {
         self.overheard.push((head, pack.cloned()));
     }
 }
 
 /// Checks that the closure of a node's heads is on the node's disk.
-pub(super) fn heads_are_whole(n: &Node) -> Result<BTreeSet<Oid>, String> {
+pub(super) fn check_closure(n: &SimMachine) -> Result<BTreeSet<Oid>, String> {
     let mut seen = HashSet::new();
     let run = n.run.as_ref().ok_or("it does not run")?;
     let mut stack: Vec<Oid> = run.view.heads.iter().map(|h| h.id).collect();
@@ -82,23 +82,23 @@ pub(super) fn heads_are_whole(n: &Node) -> Result<BTreeSet<Oid>, String> {
         }
         let found = n.disk.find(&id).map_err(|e| e.to_string())?;
         let Some(o) = found else {
-            return Err(format!("{}: a head without {id}", n.who.name));
+            return Err(format!("{}: a head without {id}", n.author.name));
         };
         closure::children(&id, &o, &mut stack).map_err(|e| e.to_string())?;
     }
     Ok(seen.into_iter().collect())
 }
 
-fn honest(w: &World) -> impl Iterator<Item = &Node> {
+fn honest(w: &SimWorld) -> impl Iterator<Item = &SimMachine> {
     w.nodes.iter().filter(|n| !n.liar && !n.left)
 }
 
 /// Checks that the honest nodes have the same view. The error names a differing node.
-pub(super) fn agree(w: &World) -> Result<(), String> {
-    let mut first: Option<&Node> = None;
+pub(super) fn agree(w: &SimWorld) -> Result<(), String> {
+    let mut first: Option<&SimMachine> = None;
     for n in honest(w) {
         let Some(run) = &n.run else {
-            return Err(format!("{} does not run", n.who.name));
+            return Err(format!("{} does not run", n.author.name));
         };
         let Some(f) = first.and_then(|f| f.run.as_ref()) else {
             first = Some(n);
@@ -115,9 +115,9 @@ pub(super) fn agree(w: &World) -> Result<(), String> {
             };
             return Err(format!(
                 "{} shows {:?} and {} shows {:?}",
-                first.map_or("", |f| f.who.name.as_str()),
+                first.map_or("", |f| f.author.name.as_str()),
                 heads(a),
-                n.who.name,
+                n.author.name,
                 heads(b)
             ));
         }
@@ -126,17 +126,17 @@ pub(super) fn agree(w: &World) -> Result<(), String> {
 }
 
 /// Counts the commits made by honest nodes.
-pub(super) fn commits(w: &World) -> u64 {
+pub(super) fn commits(w: &SimWorld) -> u64 {
     honest(w).map(|n| n.disk.commits()).sum()
 }
 
 /// Checks the invariants that must hold at quiescence.
-pub(super) fn all(w: &World) -> Result<(), String> {
+pub(super) fn final_invariants(w: &SimWorld) -> Result<(), String> {
     agree(w)?;
     let few = honest(w).take(if w.nodes.len() > 100 { 5 } else { usize::MAX });
     let mut objects = BTreeSet::new();
     for n in few {
-        objects = heads_are_whole(n)?;
+        objects = check_closure(n)?;
     }
     let Some(n) = honest(w).next() else {
         return Ok(());
@@ -152,7 +152,7 @@ pub(super) fn all(w: &World) -> Result<(), String> {
         return Err(format!("{} heads of {most} machines", branches.len()));
     }
     let seen = run.view.seen();
-    history_is_meant(w, n)?;
+    check_authorship(w, n)?;
 
     // No acknowledged write is lost.
     let all = tree(&run.view, &run.cache);
@@ -192,12 +192,12 @@ pub(super) fn all(w: &World) -> Result<(), String> {
 }
 
 /// Checks that every commit in the history was attempted by the stated author.
-fn history_is_meant(w: &World, n: &Node) -> Result<(), String> {
+fn check_authorship(w: &SimWorld, n: &SimMachine) -> Result<(), String> {
     let run = n.run.as_ref().ok_or("it does not run")?;
-    let mut met = BTreeSet::new();
+    let mut visited = BTreeSet::new();
     let mut stack: Vec<Oid> = run.view.heads.iter().map(|h| h.id).collect();
     while let Some(id) = stack.pop() {
-        if !met.insert(id) {
+        if !visited.insert(id) {
             continue;
         }
         let c = commit::decode(&*n.disk, &id).map_err(|e| e.to_string())?;
@@ -214,7 +214,7 @@ fn history_is_meant(w: &World, n: &Node) -> Result<(), String> {
 }
 
 /// Formats a head: commit id, author's machines, branch and sequence number.
-fn name_of(w: &World, h: &HeadInfo) -> String {
+fn name_of(w: &SimWorld, h: &HeadInfo) -> String {
     let id = h.id.to_string();
     let by: Vec<usize> = (0..w.nodes.len())
         .filter(|m| w.nodes[*m].id() == h.node)
@@ -224,7 +224,7 @@ fn name_of(w: &World, h: &HeadInfo) -> String {
 }
 
 /// Describes the plan and the machines' heads, for failure messages.
-pub(super) fn story(w: &World) -> String {
+pub(super) fn describe_run(w: &SimWorld) -> String {
     let plan = format!("{:?}", w.plan);
     let nodes = w.nodes.iter().enumerate().map(|(m, n)| {
         let heads = n.run.iter().flat_map(|r| r.view.heads.iter());

@@ -6,47 +6,47 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use cellfs::base::id::Oid;
-use cellfs::journal::Entry;
-use cellfs::replicator::HeadNotice;
+use cellfs::journal::JournalEntry;
+use cellfs::replicator::HeadAnnouncement;
 use cellfs::store::incoming;
-use cellfs::store::objects::{Object, ObjectError, ObjectKind, Objects};
+use cellfs::store::objects::{GitObject, ObjectError, ObjectKind, ObjectStore};
 use cellfs::volume::VolumeResult;
-use cellfs::volume::chain::Disk;
+use cellfs::volume::chain::CommitStorage;
 
-use super::plan::Rng;
+use super::plan::SimRng;
 
 /// Objects shared across the simulated disks, to save memory.
-pub(super) type Pool = Arc<Mutex<HashMap<Oid, Object>>>;
+pub(super) type SharedObjectPool = Arc<Mutex<HashMap<Oid, GitObject>>>;
 
 #[derive(Debug, Clone, Default)]
-struct Inner {
-    packs: HashMap<Oid, Object>,
+struct SimDiskState {
+    packs: HashMap<Oid, GitObject>,
     /// Objects stored only in the journal.
-    tail: HashMap<Oid, Object>,
-    journal: BTreeMap<u64, Entry>,
+    tail: HashMap<Oid, GitObject>,
+    journal: BTreeMap<u64, JournalEntry>,
     last: u64,
     synced: u64,
     /// Signed head announcements. Not synced, as in the daemon.
-    notices: Vec<HeadNotice>,
+    announcements: Vec<HeadAnnouncement>,
     /// Number of operations left until the disk fails.
-    fuse: Option<u32>,
+    fails_after: Option<u32>,
     dead: bool,
 }
 
 /// A simulated journal and object store.
 pub(super) struct SimDisk {
-    inner: Mutex<Inner>,
-    pool: Pool,
+    inner: Mutex<SimDiskState>,
+    pool: SharedObjectPool,
     /// Total number of head records written.
     commits: AtomicU64,
 }
 
 /// The durable state of a disk.
 #[derive(Debug, Clone)]
-pub(super) struct Image(Inner);
+pub(super) struct SimDiskImage(SimDiskState);
 
 impl SimDisk {
-    pub(super) fn new(pool: Pool) -> Self {
+    pub(super) fn new(pool: SharedObjectPool) -> Self {
         Self {
             inner: Mutex::default(),
             pool,
@@ -54,7 +54,7 @@ impl SimDisk {
         }
     }
 
-    pub(super) fn of(image: &Image, pool: Pool) -> Self {
+    pub(super) fn of(image: &SimDiskImage, pool: SharedObjectPool) -> Self {
         Self {
             inner: Mutex::new(image.0.clone()),
             pool,
@@ -62,13 +62,13 @@ impl SimDisk {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Inner> {
+    fn lock(&self) -> MutexGuard<'_, SimDiskState> {
         self.inner.lock().expect("no panic under the lock")
     }
 
     /// Makes the disk fail after `n` further operations.
     pub(super) fn die_at(&self, n: u32) {
-        self.lock().fuse = Some(n);
+        self.lock().fails_after = Some(n);
     }
 
     pub(super) fn commits(&self) -> u64 {
@@ -80,50 +80,50 @@ impl SimDisk {
     }
 
     /// Returns the state guaranteed to survive a crash.
-    pub(super) fn image(&self) -> Image {
+    pub(super) fn image(&self) -> SimDiskImage {
         let d = self.lock();
-        let mut image = Inner {
+        let mut image = SimDiskState {
             packs: d.packs.clone(),
             last: d.last,
             synced: d.synced,
-            notices: d.notices.clone(),
-            ..Inner::default()
+            announcements: d.announcements.clone(),
+            ..SimDiskState::default()
         };
         let lasting = d.journal.range(..=d.synced);
         image.journal = lasting.map(|(n, e)| (*n, e.clone())).collect();
         image.restore();
-        Image(image)
+        SimDiskImage(image)
     }
 
     /// Simulates a power loss, keeping a random prefix of the unsynced entries.
-    pub(super) fn crash(&self, rng: &mut Rng) {
+    pub(super) fn crash(&self, rng: &mut SimRng) {
         let mut d = self.lock();
         let unsynced = d.last.saturating_sub(d.synced);
         let kept = d.synced + rng.below(unsynced + 1);
         d.journal.retain(|n, _| *n <= kept);
         d.synced = kept;
         if rng.permille(500) {
-            d.notices.clear();
+            d.announcements.clear();
         }
         d.restore();
     }
 
     /// Resets the disk to an earlier image.
-    pub(super) fn roll_back(&self, to: &Image) {
+    pub(super) fn roll_back(&self, to: &SimDiskImage) {
         *self.lock() = to.0.clone();
     }
 
-    pub(super) fn entries(&self) -> Vec<(u64, Entry)> {
+    pub(super) fn entries(&self) -> Vec<(u64, JournalEntry)> {
         let d = self.lock();
         d.journal.iter().map(|(n, e)| (*n, e.clone())).collect()
     }
 
-    pub(super) fn notices(&self) -> Vec<HeadNotice> {
-        self.lock().notices.clone()
+    pub(super) fn announcements(&self) -> Vec<HeadAnnouncement> {
+        self.lock().announcements.clone()
     }
 
-    pub(super) fn keep_notices(&self, notices: &[HeadNotice]) {
-        self.lock().notices = notices.to_vec();
+    pub(super) fn store_announcements(&self, announcements: &[HeadAnnouncement]) {
+        self.lock().announcements = announcements.to_vec();
     }
 
     /// Returns whether a head would survive a crash now.
@@ -131,23 +131,23 @@ impl SimDisk {
         let d = self.lock();
         let mut lasting = d.journal.range(..=d.synced);
         lasting.any(|(_, e)| match e {
-            Entry::Committed(c) => c.head == *head,
-            Entry::Admitted(id) => id == head,
+            JournalEntry::Committed(c) => c.head == *head,
+            JournalEntry::Admitted(id) => id == head,
             _ => false,
         })
     }
 
     /// Makes everything durable. With a `preamble`, also replaces the journal's entries.
-    pub(super) fn settle(&self, opening: Option<Vec<Entry>>) {
+    pub(super) fn flush_held(&self, preamble: Option<Vec<JournalEntry>>) {
         let mut d = self.lock();
         if d.dead {
             return;
         }
         let tail = std::mem::take(&mut d.tail);
         d.packs.extend(tail);
-        if let Some(opening) = opening {
+        if let Some(preamble) = preamble {
             d.journal.clear();
-            for e in opening {
+            for e in preamble {
                 d.last += 1;
                 let n = d.last;
                 d.journal.insert(n, e);
@@ -156,28 +156,28 @@ impl SimDisk {
         d.synced = d.last;
     }
 
-    pub(super) fn unsettled(&self) -> bool {
+    pub(super) fn needs_flush(&self) -> bool {
         let d = self.lock();
         d.synced < d.last || !d.tail.is_empty()
     }
 
-    fn pooled(&self, objects: Vec<(Oid, Object)>) -> Vec<(Oid, Object)> {
+    fn pooled(&self, objects: Vec<(Oid, GitObject)>) -> Vec<(Oid, GitObject)> {
         let mut pool = self.pool.lock().expect("no panic under the lock");
-        let one = |(id, o): (Oid, Object)| (id, pool.entry(id).or_insert(o).clone());
+        let one = |(id, o): (Oid, GitObject)| (id, pool.entry(id).or_insert(o).clone());
         objects.into_iter().map(one).collect()
     }
 }
 
-impl Inner {
+impl SimDiskState {
     /// Moves journal-only objects into packs, like a restart.
     fn restore(&mut self) {
         self.tail.clear();
-        self.fuse = None;
+        self.fails_after = None;
         self.dead = false;
         self.last = self.journal.last_key_value().map_or(0, |(n, _)| *n);
         self.synced = self.last;
         for e in self.journal.values() {
-            if let Entry::Objects(pack) = e {
+            if let JournalEntry::Objects(pack) = e {
                 let came = incoming::parse(pack).expect("we wrote it");
                 self.packs.extend(came.into_objects());
             }
@@ -185,7 +185,7 @@ impl Inner {
     }
 
     fn used(&mut self) -> VolumeResult<()> {
-        if let Some(n) = &mut self.fuse {
+        if let Some(n) = &mut self.fails_after {
             if *n == 0 {
                 self.dead = true;
             }
@@ -197,24 +197,24 @@ impl Inner {
         Ok(())
     }
 
-    fn append(&mut self, entry: Entry) -> u64 {
+    fn append(&mut self, entry: JournalEntry) -> u64 {
         self.last += 1;
         self.journal.insert(self.last, entry);
         self.last
     }
 }
 
-impl Disk for SimDisk {
-    fn hold(&self, pack: Vec<u8>, objects: Vec<(Oid, Object)>) -> VolumeResult<()> {
+impl CommitStorage for SimDisk {
+    fn hold(&self, pack: Vec<u8>, objects: Vec<(Oid, GitObject)>) -> VolumeResult<()> {
         let objects = self.pooled(objects);
         let mut d = self.lock();
         d.used()?;
-        d.append(Entry::Objects(pack));
+        d.append(JournalEntry::Objects(pack));
         d.tail.extend(objects);
         Ok(())
     }
 
-    fn flush(&self, objects: Vec<(Oid, Object)>) -> VolumeResult<()> {
+    fn flush(&self, objects: Vec<(Oid, GitObject)>) -> VolumeResult<()> {
         let objects = self.pooled(objects);
         let mut d = self.lock();
         d.used()?;
@@ -222,10 +222,10 @@ impl Disk for SimDisk {
         Ok(())
     }
 
-    fn append(&self, entry: &Entry) -> VolumeResult<u64> {
+    fn append(&self, entry: &JournalEntry) -> VolumeResult<u64> {
         let mut d = self.lock();
         d.used()?;
-        if matches!(entry, Entry::Committed(_)) {
+        if matches!(entry, JournalEntry::Committed(_)) {
             self.commits.fetch_add(1, Ordering::Relaxed);
         }
         Ok(d.append(entry.clone()))
@@ -243,8 +243,8 @@ impl Disk for SimDisk {
     }
 }
 
-impl Objects for SimDisk {
-    fn find(&self, id: &Oid) -> Result<Option<Object>, ObjectError> {
+impl ObjectStore for SimDisk {
+    fn find(&self, id: &Oid) -> Result<Option<GitObject>, ObjectError> {
         let d = self.lock();
         Ok(d.tail.get(id).or_else(|| d.packs.get(id)).cloned())
     }

@@ -1,23 +1,29 @@
 //! Dishonest members, which send false announcements and bad fetch responses.
 
 use cellfs::base::id::{BranchId, Oid};
-use cellfs::replicator::HeadNotice;
-use cellfs::replicator::exchange::Known;
+use cellfs::replicator::HeadAnnouncement;
+use cellfs::replicator::exchange::HaveSet;
 use cellfs::store::incoming;
-use cellfs::store::objects::{Object, ObjectKind, id_of};
+use cellfs::store::objects::{GitObject, ObjectKind, id_of};
 use cellfs::store::pack;
 
 use super::node::{signature, volume};
-use super::world::World;
+use super::world::SimWorld;
 
-impl World {
+impl SimWorld {
     fn random_id(&mut self) -> Oid {
         id_of(ObjectKind::Blob, &self.rng.next().to_le_bytes())
     }
 
     /// Returns an announcement validly signed by machine `m`.
-    fn notice_by(&mut self, m: usize, branch: BranchId, seq: u64, id: Oid) -> HeadNotice {
-        let mut n = HeadNotice {
+    fn announcement_by(
+        &mut self,
+        m: usize,
+        branch: BranchId,
+        seq: u64,
+        id: Oid,
+    ) -> HeadAnnouncement {
+        let mut n = HeadAnnouncement {
             volume: volume(),
             node: self.nodes[m].id(),
             branch,
@@ -43,7 +49,7 @@ impl World {
             (0, _) => {
                 let branch = BranchId(self.rng.below(3) + 1);
                 let seq = self.rng.between(1, 1 << 40);
-                heads.push(self.notice_by(m, branch, seq, id));
+                heads.push(self.announcement_by(m, branch, seq, id));
             }
             // Announce a peer's head with an invalid signature.
             (1, Some((mut head, _))) => {
@@ -53,7 +59,7 @@ impl World {
             }
             // Claim a peer's branch, with a huge sequence number.
             (2, Some((head, _))) => {
-                heads.push(self.notice_by(m, head.branch, head.seq + (1 << 30), id));
+                heads.push(self.announcement_by(m, head.branch, head.seq + (1 << 30), id));
             }
             // Replay an announcement with an unrelated pack.
             (3, Some((head, _))) => {
@@ -62,7 +68,7 @@ impl World {
             }
             // Claim a peer's commit.
             (4, Some((head, pack))) => {
-                heads.push(self.notice_by(m, head.branch, head.seq + 1, head.id));
+                heads.push(self.announcement_by(m, head.branch, head.seq + 1, head.id));
                 with = pack;
             }
             // Announce a genuine commit.
@@ -73,11 +79,11 @@ impl World {
                 self.token = token;
                 acted.map_err(|e| e.to_string())?;
                 let done = self.nodes[m].commit(now);
-                self.done(m, done)?;
+                self.apply_result(m, done)?;
                 let view = self.nodes[m].run.as_ref().map(|r| r.view.clone());
                 let own = view.into_iter().flat_map(|v| v.heads.as_ref().clone());
                 for h in own.collect::<Vec<_>>() {
-                    heads.push(self.notice_by(m, h.stamp.branch, h.stamp.seq, h.id));
+                    heads.push(self.announcement_by(m, h.stamp.branch, h.stamp.seq, h.id));
                 }
             }
         }
@@ -99,15 +105,15 @@ impl World {
         let (now, mut token) = (self.now, self.token);
         let me = self.nodes[m].id();
         self.nodes[m].mute = true;
-        self.nodes[m].who.node = self.nodes[0].id();
+        self.nodes[m].author.node = self.nodes[0].id();
         let acted = self.nodes[m].act(&mut self.rng, &mut token, now, true);
         self.token = token;
         acted.map_err(|e| e.to_string())?;
         let done = self.nodes[m].commit(now);
-        self.done(m, done)?;
+        self.apply_result(m, done)?;
         let view = self.nodes[m].run.as_ref().map(|r| r.view.clone());
         for h in view.into_iter().flat_map(|v| v.heads.as_ref().clone()) {
-            let mut n = self.notice_by(m, h.stamp.branch, h.stamp.seq, h.id);
+            let mut n = self.announcement_by(m, h.stamp.branch, h.stamp.seq, h.id);
             // A valid signature in the liar's own name must not authenticate the commit either.
             let own = n.clone();
             n.node = h.node;
@@ -123,13 +129,13 @@ impl World {
         &mut self,
         m: usize,
         want: &[Oid],
-        have: &Known,
+        have: &HaveSet,
     ) -> Option<(Vec<Oid>, Vec<u8>)> {
         let (ids, good) = self.nodes[m].answer(want, have);
         let blob = |bytes: &[u8]| {
             let data = bytes.to_vec();
             let id = id_of(ObjectKind::Blob, &data);
-            let o = Object {
+            let o = GitObject {
                 kind: ObjectKind::Blob,
                 data: data.into(),
             };
@@ -145,13 +151,13 @@ impl World {
                 let half = good.len() / 2;
                 Some((ids, good.get(..half)?.to_vec()))
             }
-            6 | 7 => Some((ids, self.with_more(good))),
+            6 | 7 => Some((ids, self.with_stray_commit(good))),
             _ => Some((ids, good)),
         }
     }
 
     /// Adds a peer's commit to a pack, without the commit's closure.
-    fn with_more(&mut self, good: Vec<u8>) -> Vec<u8> {
+    fn with_stray_commit(&mut self, good: Vec<u8>) -> Vec<u8> {
         let Some((head, Some(theirs))) = self.rng.pick(&self.ledger.overheard) else {
             return good;
         };

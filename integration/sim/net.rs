@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use cellfs::base::id::NodeId;
 use cellfs::peers::STATE_VALUE_BYTES_MAX;
-use cellfs::replicator::HeadNotice;
-use cellfs::replicator::machine::Event;
+use cellfs::replicator::HeadAnnouncement;
+use cellfs::replicator::machine::ReplicationEvent;
 
-use super::node::Gossiped;
-use super::world::{Message, What, World};
+use super::node::SimGossipState;
+use super::world::{SimEvent, SimMessage, SimWorld};
 
-impl World {
+impl SimWorld {
     pub(super) fn reaches(&self, from: usize, to: usize) -> bool {
         self.group[from] == self.group[to] && !self.cuts.contains(&(from, to))
     }
@@ -20,14 +20,14 @@ impl World {
         self.up.contains_key(&(a.min(b), a.max(b)))
     }
 
-    pub(super) fn send(&mut self, from: usize, to: usize, message: Message) {
+    pub(super) fn send(&mut self, from: usize, to: usize, message: SimMessage) {
         let mean = self.plan.latency;
         let mut pause = 1 + self.rng.below(2 * mean);
         if self.rng.permille(20) {
             pause += self.rng.below(20 * mean);
         }
         let start = self.nodes[to].starts;
-        let deliver = What::Deliver {
+        let deliver = SimEvent::Deliver {
             from,
             to,
             start,
@@ -37,8 +37,8 @@ impl World {
     }
 
     /// Sends an announcement to the connected members, subject to loss and duplication.
-    pub(super) fn flood(&mut self, m: usize, head: &HeadNotice, pack: Option<Arc<Vec<u8>>>) {
-        if self.rng.permille(self.plan.deaf) {
+    pub(super) fn flood(&mut self, m: usize, head: &HeadAnnouncement, pack: Option<Arc<Vec<u8>>>) {
+        if self.rng.permille(self.plan.announcement_loss) {
             return;
         }
         let from = self.nodes[m].id();
@@ -46,7 +46,7 @@ impl World {
             if to == m || !self.is_connected(m, to) || self.rng.permille(self.plan.loss) {
                 continue;
             }
-            let message = Message::Announce {
+            let message = SimMessage::Announce {
                 from,
                 head: head.clone(),
                 pack: pack.clone(),
@@ -59,9 +59,9 @@ impl World {
     }
 
     /// Sets a node's gossiped heads, truncated to the size limit.
-    pub(super) fn set_state(&mut self, m: usize, mut heads: Vec<HeadNotice>) {
-        self.nodes[m].disk.keep_notices(&heads);
-        let size = |h: &Vec<HeadNotice>| {
+    pub(super) fn set_state(&mut self, m: usize, mut heads: Vec<HeadAnnouncement>) {
+        self.nodes[m].disk.store_announcements(&heads);
+        let size = |h: &Vec<HeadAnnouncement>| {
             let bytes = postcard::to_stdvec(h).map_or(usize::MAX, |b| b.len() + 1);
             bytes.div_ceil(3).saturating_mul(4)
         };
@@ -72,7 +72,7 @@ impl World {
         let (id, start) = (n.id(), n.starts);
         let Some(run) = &mut n.run else { return };
         let before = run.states.get(&id).map_or(0, |s| s.version.1);
-        let state = Gossiped {
+        let state = SimGossipState {
             version: (start, before + 1),
             heads: Arc::new(heads),
         };
@@ -80,11 +80,11 @@ impl World {
     }
 
     pub(super) fn gossip(&mut self, m: usize, start: u64) {
-        self.after(self.plan.gossip_every, What::Gossip(m, start));
+        self.after(self.plan.gossip_every, SimEvent::Gossip(m, start));
         let Some(run) = &self.nodes[m].run else {
             return;
         };
-        let states: Vec<(NodeId, Gossiped)> =
+        let states: Vec<(NodeId, SimGossipState)> =
             run.states.iter().map(|(n, s)| (*n, s.clone())).collect();
         let states = Arc::new(states);
         let count = self.nodes.len();
@@ -92,17 +92,21 @@ impl World {
             let to = self.rng.index(count);
             // Gossip is a two-way exchange.
             if to != m && self.is_connected(m, to) && !self.rng.permille(self.plan.loss) {
-                self.send(m, to, Message::States(states.clone()));
+                self.send(m, to, SimMessage::States(states.clone()));
                 if let Some(run) = &self.nodes[to].run {
                     let theirs = run.states.iter().map(|(n, s)| (*n, s.clone()));
-                    let theirs = Message::States(Arc::new(theirs.collect()));
+                    let theirs = SimMessage::States(Arc::new(theirs.collect()));
                     self.send(to, m, theirs);
                 }
             }
         }
     }
 
-    pub(super) fn learn(&mut self, m: usize, states: &[(NodeId, Gossiped)]) -> Result<(), String> {
+    pub(super) fn learn(
+        &mut self,
+        m: usize,
+        states: &[(NodeId, SimGossipState)],
+    ) -> Result<(), String> {
         let me = self.nodes[m].id();
         let mut news = Vec::new();
         if let Some(run) = &mut self.nodes[m].run {
@@ -116,7 +120,7 @@ impl World {
         }
         for (from, heads) in news {
             let heads = heads.as_ref().clone();
-            self.tell(m, Event::Gossiped { from, heads })?;
+            self.dispatch(m, ReplicationEvent::Gossiped { from, heads })?;
         }
         Ok(())
     }
@@ -127,22 +131,22 @@ impl World {
             return Ok(());
         };
         let all = run.states.iter().filter(|(n, _)| **n != me);
-        let all: Vec<(NodeId, Arc<Vec<HeadNotice>>)> =
+        let all: Vec<(NodeId, Arc<Vec<HeadAnnouncement>>)> =
             all.map(|(n, s)| (*n, s.heads.clone())).collect();
         for (from, heads) in all {
             let heads = heads.as_ref().clone();
-            self.tell(m, Event::Gossiped { from, heads })?;
+            self.dispatch(m, ReplicationEvent::Gossiped { from, heads })?;
         }
         Ok(())
     }
 
-    pub(super) fn review_later(&mut self, a: usize, b: usize) {
+    pub(super) fn update_connection_later(&mut self, a: usize, b: usize) {
         let pause = self.rng.between(20, 4_000);
-        self.after(pause, What::Review(a.min(b), a.max(b)));
+        self.after(pause, SimEvent::UpdateConnection(a.min(b), a.max(b)));
     }
 
     /// Opens or closes a connection to match reachability, and notifies the endpoints.
-    pub(super) fn review(&mut self, a: usize, b: usize) -> Result<(), String> {
+    pub(super) fn update_connection(&mut self, a: usize, b: usize) -> Result<(), String> {
         let (id_a, id_b) = (self.nodes[a].id(), self.nodes[b].id());
         if id_a == id_b {
             return Ok(());
@@ -160,31 +164,34 @@ impl World {
             for (m, other) in [(a, id_b), (b, id_a)] {
                 let same = self.ids.get(&other).cloned().unwrap_or_default();
                 if !same.iter().any(|p| self.is_connected(m, *p)) {
-                    self.tell(m, Event::Down(other))?;
+                    self.dispatch(m, ReplicationEvent::Down(other))?;
                 }
             }
         }
         if should {
             self.up.insert((a, b), starts);
             for (m, other) in [(a, id_b), (b, id_a)] {
-                if !self.nodes[m].roll.gone.contains(&other) {
-                    self.tell(m, Event::Up(other))?;
+                if !self.nodes[m].membership.gone.contains(&other) {
+                    self.dispatch(m, ReplicationEvent::Up(other))?;
                 }
             }
         }
         Ok(())
     }
 
-    pub(super) fn review_all(&mut self, m: usize, soon: bool) {
+    pub(super) fn update_connections(&mut self, m: usize, soon: bool) {
         for other in 0..self.nodes.len() {
             if other == m {
                 continue;
             }
             if soon {
                 let pause = self.rng.between(5, 300);
-                self.after(pause, What::Review(m.min(other), m.max(other)));
+                self.after(
+                    pause,
+                    SimEvent::UpdateConnection(m.min(other), m.max(other)),
+                );
             } else {
-                self.review_later(m, other);
+                self.update_connection_later(m, other);
             }
         }
     }
@@ -197,7 +204,7 @@ impl World {
         for a in 0..old.len() {
             for b in 0..a {
                 if (old[a] == old[b]) != (self.group[a] == self.group[b]) {
-                    self.review_later(a, b);
+                    self.update_connection_later(a, b);
                 }
             }
         }
@@ -205,20 +212,20 @@ impl World {
             true => self.rng.between(500, 8_000),
             false => self.rng.below(2 * self.plan.partition_every),
         };
-        self.after(next, What::Partition(!on));
+        self.after(next, SimEvent::Partition(!on));
     }
 
     /// Temporarily drops traffic in one direction between two machines.
     pub(super) fn cut(&mut self) {
         let next = self.rng.below(2 * self.plan.cut_every);
-        self.after(next, What::Cut);
+        self.after(next, SimEvent::Cut);
         let count = self.nodes.len();
         let (a, b) = (self.rng.index(count), self.rng.index(count));
         if a != b {
             self.cuts.insert((a, b));
-            self.review_later(a, b);
+            self.update_connection_later(a, b);
             let pause = self.rng.between(300, 6_000);
-            self.after(pause, What::Mend(a, b));
+            self.after(pause, SimEvent::Mend(a, b));
         }
     }
 }

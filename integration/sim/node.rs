@@ -7,31 +7,37 @@ use std::path::Path;
 use std::sync::Arc;
 
 use cellfs::base::id::{NodeId, Oid, VolumeName};
-use cellfs::base::limit::CARRIED_PACK_BYTES_MAX;
+use cellfs::base::limit::INLINE_PACK_BYTES_MAX;
 use cellfs::base::stamp::{Dot, Stamp};
-use cellfs::chunk::Survey;
-use cellfs::journal::{Committed, Entry};
-use cellfs::record::cache::Cache;
-use cellfs::record::model::Kind;
-use cellfs::replicator::HeadNotice;
-use cellfs::replicator::exchange::{self, Judged, Known};
-use cellfs::replicator::machine::{Cell, Effect, Event, Frontier, Machine, Wanted};
-use cellfs::store::objects::{Memory, ObjectKind, Objects};
-use cellfs::volume::chain::{self, Deed, Desk, Disk, Fixed, Reach, Sealed};
-use cellfs::volume::inode::Data;
-use cellfs::volume::numbers::Numbers;
-use cellfs::volume::recover::{self, Found};
+use cellfs::chunk::ChunkedFile;
+use cellfs::journal::{HeadRecord, JournalEntry};
+use cellfs::record::cache::TrieCache;
+use cellfs::record::model::FileKind;
+use cellfs::replicator::HeadAnnouncement;
+use cellfs::replicator::exchange::{self, HaveSet, VerifiedHeads};
+use cellfs::replicator::machine::{
+    MembershipOracle, ReplicationEffect, ReplicationEvent, ReplicationMachine, VolumeFrontier,
+    WantedHead,
+};
+use cellfs::store::objects::{MemoryStore, ObjectKind, ObjectStore};
+use cellfs::volume::chain::{
+    self, CommitContext, CommitRequest, CommitStorage, DurableCommit, JournalCoverage,
+    PreparedCommit,
+};
+use cellfs::volume::inode::InodeContent;
+use cellfs::volume::numbers::BranchCounters;
+use cellfs::volume::recover::{self, ReplayInput};
 use cellfs::volume::view::{HeadInfo, View};
-use cellfs::volume::{Identity, VolumeResult};
+use cellfs::volume::{AuthorIdentity, VolumeResult};
 
-use super::author::{Act, Author};
+use super::author::{SimUser, UserAction};
 use super::disk::SimDisk;
-use super::plan::{Ms, Rng};
+use super::plan::{Ms, SimRng};
 
 /// Virtual time begins here: milliseconds since 1970.
 const EPOCH_MS: u64 = 1_700_000_000_000;
 /// Minimum interval between checkpoint commits for git clients.
-const SEAL_EVERY: Ms = 200;
+const CHECKPOINT_INTERVAL: Ms = 200;
 /// Size of a machine's record cache in bytes.
 const CACHE: usize = 512 << 10;
 
@@ -40,7 +46,7 @@ pub(super) fn volume() -> VolumeName {
 }
 
 /// A keyed hash that stands in for a signature. Liars never compute the hash for a peer's id.
-pub(super) fn signature(of: NodeId, head: &HeadNotice) -> Vec<u8> {
+pub(super) fn signature(of: NodeId, head: &HeadAnnouncement) -> Vec<u8> {
     let mut h = blake3::Hasher::new_derive_key("the secret of a simulated node");
     h.update(&of.0);
     h.update(&head.signed_bytes(&NodeId([0; 32])));
@@ -51,13 +57,13 @@ pub(super) fn signature(of: NodeId, head: &HeadNotice) -> Vec<u8> {
 
 /// A node's view of the membership.
 #[derive(Debug, Clone)]
-pub(super) struct Roll {
+pub(super) struct SimMembership {
     pub(super) me: NodeId,
     pub(super) members: Arc<BTreeSet<NodeId>>,
     pub(super) gone: BTreeSet<NodeId>,
 }
 
-impl Cell for Roll {
+impl MembershipOracle for SimMembership {
     fn me(&self) -> NodeId {
         self.me
     }
@@ -66,48 +72,48 @@ impl Cell for Roll {
         self.members.contains(&node) && !self.gone.contains(&node)
     }
 
-    fn is_signed(&self, head: &HeadNotice) -> bool {
+    fn is_signed(&self, head: &HeadAnnouncement) -> bool {
         head.signature == signature(head.node, head)
     }
 }
 
 /// A node's gossiped heads, versioned by start count and update count.
 #[derive(Debug, Clone)]
-pub(super) struct Gossiped {
+pub(super) struct SimGossipState {
     pub(super) version: (u64, u64),
-    pub(super) heads: Arc<Vec<HeadNotice>>,
+    pub(super) heads: Arc<Vec<HeadAnnouncement>>,
 }
 
 /// A journaled action that is not committed yet.
 #[derive(Debug, Clone)]
-pub(super) struct Pending {
-    pub(super) act: Act,
+pub(super) struct PendingAction {
+    pub(super) act: UserAction,
     entry: u64,
     stamp: Option<Stamp>,
 }
 
 /// The volatile state of a running node, lost in a crash.
-pub(super) struct Run {
-    pub(super) machine: Machine,
-    pub(super) numbers: Numbers,
+pub(super) struct SimProcess {
+    pub(super) machine: ReplicationMachine,
+    pub(super) counters: BranchCounters,
     pub(super) view: View,
-    pub(super) cache: Cache,
-    pub(super) pending: Option<Pending>,
-    last: Option<Committed>,
+    pub(super) cache: TrieCache,
+    pub(super) pending: Option<PendingAction>,
+    last: Option<HeadRecord>,
     /// Fetches in progress, with the wanted heads and the known history.
-    pub(super) fetches: BTreeMap<u64, (Vec<HeadNotice>, Known)>,
-    pub(super) states: BTreeMap<NodeId, Gossiped>,
-    sealed: Option<Ms>,
+    pub(super) fetches: BTreeMap<u64, (Vec<HeadAnnouncement>, HaveSet)>,
+    pub(super) states: BTreeMap<NodeId, SimGossipState>,
+    last_checkpoint: Option<Ms>,
 }
 
 /// A simulated machine. See the module documentation.
-pub(super) struct Node {
+pub(super) struct SimMachine {
     pub(super) disk: Arc<SimDisk>,
-    pub(super) who: Identity,
-    pub(super) roll: Roll,
+    pub(super) author: AuthorIdentity,
+    pub(super) membership: SimMembership,
     /// Clock offset in milliseconds.
     pub(super) skew: i64,
-    pub(super) run: Option<Run>,
+    pub(super) run: Option<SimProcess>,
     /// Counts starts.
     pub(super) starts: u64,
     pub(super) liar: bool,
@@ -116,22 +122,26 @@ pub(super) struct Node {
     /// The node has left permanently.
     pub(super) left: bool,
     /// Attempted commits with the intended action, for the checks. `None` marks a recovery commit.
-    pub(super) tried: Vec<(Dot, Option<Act>)>,
+    pub(super) tried: Vec<(Dot, Option<UserAction>)>,
     /// Announcements found to be false.
-    pub(super) lies: Vec<HeadNotice>,
+    pub(super) lies: Vec<HeadAnnouncement>,
 }
 
-fn desk<'a>(disk: &'a Arc<SimDisk>, who: &'a Identity, cache: &'a Cache) -> Desk<'a> {
-    Desk {
+fn commit_context<'a>(
+    disk: &'a Arc<SimDisk>,
+    author: &'a AuthorIdentity,
+    cache: &'a TrieCache,
+) -> CommitContext<'a> {
+    CommitContext {
         objects: disk.clone(),
         cache,
-        who,
+        author,
         disk: &**disk,
     }
 }
 
-pub(super) fn frontier(view: &View) -> Frontier {
-    Frontier {
+pub(super) fn frontier(view: &View) -> VolumeFrontier {
+    VolumeFrontier {
         volume: volume(),
         seen: view.seen(),
         heads: view.heads.iter().map(|h| (h.node, h.id)).collect(),
@@ -139,26 +149,33 @@ pub(super) fn frontier(view: &View) -> Frontier {
 }
 
 fn in_memory(
-    stage: &dyn Objects,
-    (kind, _): (Kind, Option<u64>),
-    data: &Data,
-    _: Option<&Survey>,
-) -> VolumeResult<(Kind, Oid)> {
+    stage: &dyn ObjectStore,
+    (kind, _): (FileKind, Option<u64>),
+    data: &InodeContent,
+    _: Option<&ChunkedFile>,
+) -> VolumeResult<(FileKind, Oid)> {
     match data {
-        Data::Memory(bytes) => Ok((kind, stage.put(ObjectKind::Blob, bytes.as_ref().clone())?)),
+        InodeContent::Memory(bytes) => {
+            Ok((kind, stage.put(ObjectKind::Blob, bytes.as_ref().clone())?))
+        }
         other => panic!("no such data here: {other:?}"),
     }
 }
 
-impl Node {
-    pub(super) fn new(disk: Arc<SimDisk>, roll: Roll, name: String, skew: i64) -> Self {
+impl SimMachine {
+    pub(super) fn new(
+        disk: Arc<SimDisk>,
+        membership: SimMembership,
+        name: String,
+        skew: i64,
+    ) -> Self {
         Self {
             disk,
-            who: Identity {
-                node: roll.me,
+            author: AuthorIdentity {
+                node: membership.me,
                 name,
             },
-            roll,
+            membership,
             skew,
             run: None,
             starts: 0,
@@ -171,7 +188,7 @@ impl Node {
     }
 
     pub(super) fn id(&self) -> NodeId {
-        self.roll.me
+        self.membership.me
     }
 
     pub(super) fn is_up(&self) -> bool {
@@ -183,8 +200,8 @@ impl Node {
     }
 
     /// Signs an announcement with the node's key.
-    fn notice(&self, h: &HeadInfo) -> HeadNotice {
-        let mut n = HeadNotice {
+    fn sign_announcement(&self, h: &HeadInfo) -> HeadAnnouncement {
+        let mut n = HeadAnnouncement {
             volume: volume(),
             node: h.node,
             branch: h.stamp.branch,
@@ -197,73 +214,87 @@ impl Node {
     }
 
     /// Feeds an event to the state machine, if the node is running.
-    pub(super) fn give(&mut self, event: Event, now: Ms) -> Vec<Effect> {
+    pub(super) fn handle_event(
+        &mut self,
+        event: ReplicationEvent,
+        now: Ms,
+    ) -> Vec<ReplicationEffect> {
         let Some(run) = &mut self.run else {
             return Vec::new();
         };
-        run.machine.handle(event, &self.roll, now)
+        run.machine.handle(event, &self.membership, now)
     }
 
     /// Starts the node, recovering from the disk.
-    pub(super) fn start(&mut self, rng: &mut Rng, now: Ms) -> VolumeResult<Vec<Effect>> {
-        let cache = Cache::new(CACHE);
-        let mut numbers = Numbers::begin(rng.next());
+    pub(super) fn start(
+        &mut self,
+        rng: &mut SimRng,
+        now: Ms,
+    ) -> VolumeResult<Vec<ReplicationEffect>> {
+        let cache = TrieCache::new(CACHE);
+        let mut counters = BranchCounters::begin(rng.next());
         let entries = self.disk.entries();
-        let found = Found {
+        let found = ReplayInput {
             entries: &entries,
             refs: Vec::new(),
             overlay: Path::new("/nowhere"),
             len_max: 0,
         };
         let now_ns = i64::try_from(self.wall(now)).expect("a date") * 1_000_000;
-        self.tried.push((numbers.next(0).dot(), None));
-        let d = desk(&self.disk, &self.who, &cache);
-        let done = recover::replay(&d, found, &mut numbers, now_ns, &in_memory)?;
-        self.disk.settle(None);
+        self.tried.push((counters.peek_stamp(0).dot(), None));
+        let d = commit_context(&self.disk, &self.author, &cache);
+        let done = recover::replay(&d, found, &mut counters, now_ns, &in_memory)?;
+        self.disk.flush_held(None);
         let own = done.view.heads.iter().filter(|h| h.node == self.id());
-        let mut notices: Vec<HeadNotice> = own.map(|h| self.notice(h)).collect();
-        notices.extend(self.disk.notices());
+        let mut notices: Vec<HeadAnnouncement> = own.map(|h| self.sign_announcement(h)).collect();
+        notices.extend(self.disk.announcements());
         let shown = frontier(&done.view);
         self.starts += 1;
-        self.run = Some(Run {
-            machine: Machine::new(rng.next()),
-            numbers,
+        self.run = Some(SimProcess {
+            machine: ReplicationMachine::new(rng.next()),
+            counters,
             view: done.view,
             cache,
             pending: None,
             last: done.committed,
             fetches: BTreeMap::new(),
             states: BTreeMap::new(),
-            sealed: None,
+            last_checkpoint: None,
         });
-        Ok(self.give(Event::Opened { shown, notices }, now))
+        Ok(self.handle_event(
+            ReplicationEvent::Opened {
+                shown,
+                announcements: notices,
+            },
+            now,
+        ))
     }
 
     /// Performs a random user action. Returns the action if fsynced.
     pub(super) fn act(
         &mut self,
-        rng: &mut Rng,
+        rng: &mut SimRng,
         token: &mut u64,
         now: Ms,
         fsync: bool,
-    ) -> VolumeResult<Option<Act>> {
+    ) -> VolumeResult<Option<UserAction>> {
         let now_ns = i64::try_from(self.wall(now)).expect("a date") * 1_000_000;
         let Some(run) = &mut self.run else {
             return Ok(None);
         };
-        let act = Author {
+        let act = SimUser {
             view: &run.view,
             cache: &run.cache,
-            numbers: &mut run.numbers,
+            counters: &mut run.counters,
             rng,
             token,
             now_ns,
         }
         .act();
         let Some(act) = act else { return Ok(None) };
-        let entry = self.disk.append(&Entry::Op(act.patches.clone()))?;
+        let entry = self.disk.append(&JournalEntry::Op(act.patches.clone()))?;
         let run = self.run.as_mut().expect("it runs");
-        run.pending = Some(Pending {
+        run.pending = Some(PendingAction {
             act: act.clone(),
             entry,
             stamp: None,
@@ -276,7 +307,7 @@ impl Node {
     }
 
     /// Commits the pending action.
-    pub(super) fn commit(&mut self, now: Ms) -> VolumeResult<Vec<Effect>> {
+    pub(super) fn commit(&mut self, now: Ms) -> VolumeResult<Vec<ReplicationEffect>> {
         let wall = self.wall(now);
         let Some(run) = &mut self.run else {
             return Ok(Vec::new());
@@ -284,92 +315,92 @@ impl Node {
         let Some(mut p) = run.pending.take() else {
             return Ok(Vec::new());
         };
-        let stamp = p.stamp.unwrap_or_else(|| run.numbers.next(wall));
-        run.numbers.took(stamp);
+        let stamp = p.stamp.unwrap_or_else(|| run.counters.peek_stamp(wall));
+        run.counters.consume_stamp(stamp);
         p.stamp = Some(stamp);
         self.tried.push((stamp.dot(), Some(p.act.clone())));
-        let done = Self::write(&self.disk, &self.who, run, &p, stamp);
-        let fixed = match done {
-            Ok(fixed) => fixed,
+        let done = Self::write(&self.disk, &self.author, run, &p, stamp);
+        let durable = match done {
+            Ok(durable) => durable,
             Err(e) => {
                 run.pending = Some(p);
                 return Err(e);
             }
         };
-        Ok(self.publish(fixed, now))
+        Ok(self.publish(durable, now))
     }
 
     fn write(
         disk: &Arc<SimDisk>,
-        who: &Identity,
-        run: &Run,
-        p: &Pending,
+        author: &AuthorIdentity,
+        run: &SimProcess,
+        p: &PendingAction,
         stamp: Stamp,
-    ) -> VolumeResult<Fixed> {
-        let d = desk(disk, who, &run.cache);
-        let stage = Memory::over(run.view.stage.clone());
+    ) -> VolumeResult<DurableCommit> {
+        let d = commit_context(disk, author, &run.cache);
+        let stage = MemoryStore::over(run.view.stage.clone());
         for b in &p.act.blobs {
             stage.put(ObjectKind::Blob, b.clone())?;
         }
-        let deed = Deed {
+        let request = CommitRequest {
             stamp,
-            births: run.numbers.births,
+            births: run.counters.births,
             changes: &p.act.changes,
             message: &p.act.note,
         };
-        let sealed = chain::change(&d, &run.view, &stage, &deed)?;
-        let reach = Reach {
+        let prepared = chain::prepare_commit(&d, &run.view, &stage, &request)?;
+        let coverage = JournalCoverage {
             upto: p.entry,
             held: Vec::new(),
         };
-        chain::fix(&d, &run.view, &stage, sealed, reach)
+        chain::make_durable(&d, &run.view, &stage, prepared, coverage)
     }
 
-    fn publish(&mut self, fixed: Fixed, now: Ms) -> Vec<Effect> {
-        let notice = self.notice(&fixed.head);
+    fn publish(&mut self, durable: DurableCommit, now: Ms) -> Vec<ReplicationEffect> {
+        let notice = self.sign_announcement(&durable.head);
         if let Some(run) = &mut self.run {
-            run.view = fixed.view;
-            run.last = Some(fixed.record);
+            run.view = durable.view;
+            run.last = Some(durable.record);
         }
-        self.give(Event::Committed(notice, fixed.pack), now)
+        self.handle_event(ReplicationEvent::Committed(notice, durable.pack), now)
     }
 
     /// Creates a checkpoint commit on the view.
-    fn seal(&mut self, now: Ms) -> VolumeResult<Vec<Effect>> {
+    fn checkpoint(&mut self, now: Ms) -> VolumeResult<Vec<ReplicationEffect>> {
         let wall = self.wall(now);
         let Some(run) = &mut self.run else {
             return Ok(Vec::new());
         };
-        let stamp = run.numbers.next(wall);
-        run.numbers.took(stamp);
-        self.tried.push((stamp.dot(), Some(Act::default())));
-        let sealed = Sealed::seal(&run.view, stamp, run.numbers.births);
-        let stage = Memory::over(run.view.stage.clone());
-        let d = desk(&self.disk, &self.who, &run.cache);
-        let reach = Reach::of(run.last.as_ref());
-        let fixed = chain::fix(&d, &run.view, &stage, sealed, reach)?;
-        let (before, after) = (&run.view, &fixed.view);
+        let stamp = run.counters.peek_stamp(wall);
+        run.counters.consume_stamp(stamp);
+        self.tried.push((stamp.dot(), Some(UserAction::default())));
+        let prepared = PreparedCommit::checkpoint(&run.view, stamp, run.counters.births);
+        let stage = MemoryStore::over(run.view.stage.clone());
+        let d = commit_context(&self.disk, &self.author, &run.cache);
+        let coverage = JournalCoverage::of(run.last.as_ref());
+        let durable = chain::make_durable(&d, &run.view, &stage, prepared, coverage)?;
+        let (before, after) = (&run.view, &durable.view);
         let same = before.commit == after.commit && before.tree == after.tree;
         assert!(
             same && before.state == after.state,
             "a seal changed the view"
         );
-        Ok(self.publish(fixed, now))
+        Ok(self.publish(durable, now))
     }
 
     /// Creates a cover commit if any of `heads` is still in the frontier.
-    pub(super) fn cover(&mut self, heads: &[Oid], now: Ms) -> VolumeResult<Vec<Effect>> {
+    pub(super) fn cover(&mut self, heads: &[Oid], now: Ms) -> VolumeResult<Vec<ReplicationEffect>> {
         let mut out = self.commit(now)?;
         let shown = self.run.as_ref().map(|r| r.view.heads.clone());
         let shown = shown.unwrap_or_default();
         if shown.iter().any(|h| heads.contains(&h.id)) {
-            out.extend(self.seal(now)?);
+            out.extend(self.checkpoint(now)?);
         }
         Ok(out)
     }
 
     /// Simulates a git client fetching the view.
-    pub(super) fn hand_out(&mut self, now: Ms) -> VolumeResult<Vec<Effect>> {
+    pub(super) fn publish_main(&mut self, now: Ms) -> VolumeResult<Vec<ReplicationEffect>> {
         let mut out = self.commit(now)?;
         let Some(run) = &mut self.run else {
             return Ok(out);
@@ -377,21 +408,23 @@ impl Node {
         let Some(commit) = run.view.commit else {
             return Ok(out);
         };
-        let recent = run.sealed.is_some_and(|t| now < t + SEAL_EVERY);
+        let recent = run
+            .last_checkpoint
+            .is_some_and(|t| now < t + CHECKPOINT_INTERVAL);
         if !recent && !self.disk.has(&commit)? {
-            run.sealed = Some(now);
-            out.extend(self.seal(now)?);
+            run.last_checkpoint = Some(now);
+            out.extend(self.checkpoint(now)?);
         }
         Ok(out)
     }
 
     /// Admits heads whose closure is present.
-    fn admit(&mut self, heads: &[Oid], now: Ms) -> VolumeResult<Vec<Effect>> {
+    fn admit(&mut self, heads: &[Oid], now: Ms) -> VolumeResult<Vec<ReplicationEffect>> {
         let out = self.commit(now)?;
         if let Some(run) = &mut self.run {
-            let d = desk(&self.disk, &self.who, &run.cache);
-            if let Some(view) = chain::take_in(&d, &run.view, heads)? {
-                run.numbers.saw(&view.heads);
+            let d = commit_context(&self.disk, &self.author, &run.cache);
+            if let Some(view) = chain::admit_heads(&d, &run.view, heads)? {
+                run.counters.observe_heads(&view.heads);
                 run.view = view;
             }
         }
@@ -401,16 +434,16 @@ impl Node {
     /// Admits the heads announced with a sufficient pack. Returns the heads still to fetch.
     pub(super) fn unpack(
         &mut self,
-        want: Vec<Wanted>,
+        want: Vec<WantedHead>,
         now: Ms,
-    ) -> VolumeResult<(Vec<HeadNotice>, Vec<Effect>)> {
+    ) -> VolumeResult<(Vec<HeadAnnouncement>, Vec<ReplicationEffect>)> {
         let (mut here, mut rest) = (Vec::new(), Vec::new());
-        for Wanted { head, pack } in want {
+        for WantedHead { head, pack } in want {
             if let Some(pack) = pack
-                && let Some(judged) = self.take(&pack, &head)?
+                && let Some(judged) = self.verify_announced_pack(&pack, &head)?
             {
-                here.extend(judged.good);
-                self.lies.extend(judged.lies);
+                here.extend(judged.valid);
+                self.lies.extend(judged.refuted);
             } else {
                 rest.push(head);
             }
@@ -424,15 +457,19 @@ impl Node {
 
     /// Verifies a head against the announced pack. Returns `None` if the pack is invalid or
     /// insufficient.
-    fn take(&mut self, pack: &[u8], head: &HeadNotice) -> VolumeResult<Option<Judged>> {
+    fn verify_announced_pack(
+        &mut self,
+        pack: &[u8],
+        head: &HeadAnnouncement,
+    ) -> VolumeResult<Option<VerifiedHeads>> {
         let Some(run) = &self.run else {
             return Ok(None);
         };
         if self.disk.has(&head.id)? {
-            return Ok(exchange::judge(&*self.disk, &run.cache, &[head]).ok());
+            return Ok(exchange::verify_heads(&*self.disk, &run.cache, &[head]).ok());
         }
-        assert!(pack.len() <= CARRIED_PACK_BYTES_MAX, "a bound");
-        match exchange::believe(pack, &*self.disk, &run.cache, &[head]) {
+        assert!(pack.len() <= INLINE_PACK_BYTES_MAX, "a bound");
+        match exchange::verify_pack(pack, &*self.disk, &run.cache, &[head]) {
             Ok((objects, judged)) => {
                 self.disk.hold(pack.to_vec(), objects)?;
                 Ok(Some(judged))
@@ -442,14 +479,14 @@ impl Node {
     }
 
     /// Answers a fetch with the available heads and a pack.
-    pub(super) fn answer(&self, want: &[Oid], have: &Known) -> (Vec<Oid>, Vec<u8>) {
+    pub(super) fn answer(&self, want: &[Oid], have: &HaveSet) -> (Vec<Oid>, Vec<u8>) {
         let Some(run) = &self.run else {
             return Default::default();
         };
-        let ids = exchange::held_of(&*self.disk, want);
+        let ids = exchange::filter_present(&*self.disk, want);
         let mut pack = Vec::new();
         if !ids.is_empty() {
-            exchange::give(&*self.disk, &run.cache, &ids, have, &mut pack)
+            exchange::send_missing(&*self.disk, &run.cache, &ids, have, &mut pack)
                 .expect("what is here is whole");
         }
         (ids, pack)
@@ -458,22 +495,22 @@ impl Node {
     /// Processes a fetch response and returns whether the response was valid.
     pub(super) fn receive(
         &mut self,
-        want: &[HeadNotice],
+        want: &[HeadAnnouncement],
         ids: &[Oid],
         pack: &[u8],
         now: Ms,
-    ) -> VolumeResult<(bool, Vec<Effect>)> {
+    ) -> VolumeResult<(bool, Vec<ReplicationEffect>)> {
         let Some(run) = &self.run else {
             return Ok((false, Vec::new()));
         };
-        let Ok((heads, missing)) = exchange::promised(&*self.disk, ids, want) else {
+        let Ok((heads, missing)) = exchange::match_offered_heads(&*self.disk, ids, want) else {
             return Ok((false, Vec::new()));
         };
         if ids.is_empty() {
             return Ok((false, Vec::new()));
         }
         let judged = if missing {
-            match exchange::believe(pack, &*self.disk, &run.cache, &heads) {
+            match exchange::verify_pack(pack, &*self.disk, &run.cache, &heads) {
                 Ok((objects, judged)) => {
                     chain::flush(&*self.disk, objects)?;
                     judged
@@ -481,10 +518,10 @@ impl Node {
                 Err(_) => return Ok((false, Vec::new())),
             }
         } else {
-            exchange::judge(&*self.disk, &run.cache, &heads).expect("what is here is whole")
+            exchange::verify_heads(&*self.disk, &run.cache, &heads).expect("what is here is whole")
         };
-        self.lies.extend(judged.lies);
-        match self.admit(&judged.good, now) {
+        self.lies.extend(judged.refuted);
+        match self.admit(&judged.valid, now) {
             Ok(out) => Ok((true, out)),
             Err(e) if self.disk.is_dead() => Err(e),
             Err(e) => panic!("heads that were checked cannot be taken in: {e}"),
@@ -492,14 +529,14 @@ impl Node {
     }
 
     /// Packs and syncs pending data, and sometimes restarts the journal.
-    pub(super) fn settle(&mut self, rng: &mut Rng) {
+    pub(super) fn flush_held(&mut self, rng: &mut SimRng) {
         let Some(run) = &self.run else { return };
-        if !self.disk.unsettled() {
+        if !self.disk.needs_flush() {
             return;
         }
-        let anew = run.pending.is_none() && rng.permille(300);
-        let opening =
-            anew.then(|| recover::opening(run.numbers.branch, &run.view, run.last.as_ref()));
-        self.disk.settle(opening);
+        let restart = run.pending.is_none() && rng.permille(300);
+        let preamble = restart
+            .then(|| recover::segment_preamble(run.counters.branch, &run.view, run.last.as_ref()));
+        self.disk.flush_held(preamble);
     }
 }

@@ -8,9 +8,9 @@ pub(super) type Ms = u64;
 
 /// A seeded random number generator.
 #[derive(Debug, Clone)]
-pub(super) struct Rng(u64);
+pub(super) struct SimRng(u64);
 
-impl Rng {
+impl SimRng {
     pub(super) fn new(seed: u64) -> Self {
         Self(seed.wrapping_mul(0xD134_2543_DE82_EF95) ^ 0x5851_F42D_4C95_7F2D)
     }
@@ -52,14 +52,14 @@ impl Rng {
 
 /// The parameters of a run. A seed enables only some faults, so no fault is always masked.
 #[derive(Debug, Clone)]
-pub(super) struct Plan {
+pub(super) struct SimPlan {
     pub(super) seed: u64,
     /// Machines at the start.
     pub(super) nodes: usize,
     /// Duration of the phase with writes and faults.
     pub(super) busy: Ms,
     /// Time allowed for convergence. Long, because an unresponsive peer is avoided for a minute.
-    pub(super) settle: Ms,
+    pub(super) converge_within: Ms,
     /// How long the nodes must stay converged without new commits.
     pub(super) quiet: Ms,
     /// Mean interval between user actions, across the cell.
@@ -70,13 +70,13 @@ pub(super) struct Plan {
     pub(super) loss: u64,
     pub(super) doubled: u64,
     /// Rate of entirely lost announcements, in thousandths. Gossip must compensate.
-    pub(super) deaf: u64,
+    pub(super) announcement_loss: u64,
     /// Mean intervals between faults. 0 disables the fault.
     pub(super) partition_every: Ms,
     pub(super) cut_every: Ms,
     pub(super) crash_every: Ms,
     /// Share of crashes that roll the disk back, in thousandths.
-    pub(super) amnesia: u64,
+    pub(super) rollback: u64,
     /// Maximum clock skew.
     pub(super) skew: Ms,
     /// Number of machines cloned with disk and key.
@@ -96,17 +96,17 @@ pub(super) struct Plan {
     pub(super) churn: u64,
 }
 
-impl Plan {
+impl SimPlan {
     /// The plan of a seed.
     pub(super) fn of(seed: u64) -> Self {
-        let mut r = Rng::new(seed);
+        let mut r = SimRng::new(seed);
         let nodes = match r.below(100) {
             0..70 => r.between(3, 6),
             70..92 => r.between(7, 14),
             _ => r.between(15, 30),
         };
         let n = usize::try_from(nodes).expect("small");
-        let forges = Rng::new(seed ^ 0xF0_63E5).permille(400);
+        let forges = SimRng::new(seed ^ 0xF0_63E5).permille(400);
         let mut on = |often: u64, from: u64, to: u64| {
             let value = r.between(from, to);
             if r.permille(often) { value } else { 0 }
@@ -117,17 +117,17 @@ impl Plan {
             seed,
             nodes: n,
             busy,
-            settle: 240_000,
+            converge_within: 240_000,
             quiet: 20_000,
             act_every: busy / acts,
             latency: 1 + on(800, 5, 150),
             loss: on(600, 10, 300),
             doubled: on(500, 10, 300),
-            deaf: on(250, 300, 1000),
+            announcement_loss: on(250, 300, 1000),
             partition_every: on(500, 1_500, 6_000),
             cut_every: on(400, 500, 4_000),
             crash_every: on(600, 700, 6_000),
-            amnesia: on(400, 200, 600),
+            rollback: on(400, 200, 600),
             skew: on(400, 1_000, 3_600_000),
             twins: usize::try_from(on(200, 1, 2)).expect("small"),
             liars: usize::try_from(on(350, 1, 2)).expect("small").min(n - 2),
@@ -146,17 +146,17 @@ impl Plan {
             seed,
             nodes,
             busy,
-            settle: 240_000,
+            converge_within: 240_000,
             quiet: 20_000,
             act_every: 2_000,
             latency: 50,
             loss: 20,
             doubled: 10,
-            deaf: 0,
+            announcement_loss: 0,
             partition_every: 60_000,
             cut_every: 0,
             crash_every: 0,
-            amnesia: 0,
+            rollback: 0,
             skew: 10_000,
             twins: 0,
             liars: 0,

@@ -6,34 +6,34 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
 use std::sync::Arc;
 
 use cellfs::base::id::{NodeId, Oid};
-use cellfs::replicator::HeadNotice;
-use cellfs::replicator::cover::Orphans;
-use cellfs::replicator::exchange::Known;
-use cellfs::replicator::machine::{Cell, Effect, Event};
+use cellfs::replicator::HeadAnnouncement;
+use cellfs::replicator::cover::OrphanedHeads;
+use cellfs::replicator::exchange::HaveSet;
+use cellfs::replicator::machine::{MembershipOracle, ReplicationEffect, ReplicationEvent};
 use cellfs::volume::VolumeResult;
 
-use super::author::Act;
-use super::check::Ledger;
-use super::disk::{Image, Pool, SimDisk};
-use super::node::{Gossiped, Node, Roll, frontier};
-use super::plan::{Ms, Plan, Rng, node_id};
+use super::author::UserAction;
+use super::check::SimLedger;
+use super::disk::{SharedObjectPool, SimDisk, SimDiskImage};
+use super::node::{SimGossipState, SimMachine, SimMembership, frontier};
+use super::plan::{Ms, SimPlan, SimRng, node_id};
 
 /// Interval of replicator ticks. A silent fetch times out after 20 s; a rejected fetch fails
 /// immediately.
 const TICK: Ms = 50;
 pub(super) const LOOK: Ms = 500;
 /// Limit on commit attempts per machine. Detects nodes endlessly answering commits with commits.
-const COMMITS_OF_ONE_MAX: usize = 300;
+const COMMITS_PER_MACHINE_MAX: usize = 300;
 
 /// A message on the simulated network.
 #[derive(Debug, Clone)]
-pub(super) enum Message {
+pub(super) enum SimMessage {
     Announce {
         from: NodeId,
-        head: HeadNotice,
+        head: HeadAnnouncement,
         pack: Option<Arc<Vec<u8>>>,
     },
-    States(Arc<Vec<(NodeId, Gossiped)>>),
+    States(Arc<Vec<(NodeId, SimGossipState)>>),
     Ask {
         fetch: u64,
         asker: usize,
@@ -41,7 +41,7 @@ pub(super) enum Message {
         /// dropped.
         start: u64,
         want: Vec<Oid>,
-        have: Known,
+        have: HaveSet,
     },
     Answer {
         fetch: u64,
@@ -53,21 +53,21 @@ pub(super) enum Message {
 /// A scheduled event. Machines are identified by index, plus the start count for an event tied to a
 /// single run.
 #[derive(Debug)]
-pub(super) enum What {
+pub(super) enum SimEvent {
     Deliver {
         from: usize,
         to: usize,
         start: u64,
-        message: Message,
+        message: SimMessage,
     },
     Commit(usize, u64),
-    Settle(usize, u64),
+    Flush(usize, u64),
     Tick(usize, u64),
     Look(usize, u64),
     Gossip(usize, u64),
     Sweep(usize, u64),
     Fetched(usize, u64, u64, bool),
-    Review(usize, usize),
+    UpdateConnection(usize, usize),
     Act,
     Clone,
     Lie(usize),
@@ -82,31 +82,31 @@ pub(super) enum What {
     Twin,
     Leave,
     Join,
-    Told(usize, NodeId),
+    LearnDeparture(usize, NodeId),
     Heal,
 }
 
-type Queued = Reverse<(Ms, u64, Slot)>;
+type Queued = Reverse<(Ms, u64, UnorderedEvent)>;
 
 /// Wraps a queued event so the event does not affect the ordering.
 #[derive(Debug)]
-struct Slot(What);
+struct UnorderedEvent(SimEvent);
 
-impl PartialEq for Slot {
+impl PartialEq for UnorderedEvent {
     fn eq(&self, _: &Self) -> bool {
         true
     }
 }
 
-impl Eq for Slot {}
+impl Eq for UnorderedEvent {}
 
-impl PartialOrd for Slot {
+impl PartialOrd for UnorderedEvent {
     fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl Ord for Slot {
+impl Ord for UnorderedEvent {
     fn cmp(&self, _: &Self) -> std::cmp::Ordering {
         std::cmp::Ordering::Equal
     }
@@ -114,7 +114,7 @@ impl Ord for Slot {
 
 /// Statistics of a run.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Report {
+pub(super) struct SimReport {
     pub(super) trace: u64,
     pub(super) steps: u64,
     pub(super) commits: u64,
@@ -125,25 +125,25 @@ pub(super) struct Report {
 }
 
 /// The complete state of a simulation.
-pub(super) struct World {
-    pub(super) plan: Plan,
-    pub(super) rng: Rng,
+pub(super) struct SimWorld {
+    pub(super) plan: SimPlan,
+    pub(super) rng: SimRng,
     pub(super) now: Ms,
-    pub(super) nodes: Vec<Node>,
-    pub(super) ledger: Ledger,
-    pub(super) report: Report,
+    pub(super) nodes: Vec<SimMachine>,
+    pub(super) ledger: SimLedger,
+    pub(super) report: SimReport,
     pub(super) busy: bool,
     queue: BinaryHeap<Queued>,
     queued: u64,
-    pub(super) pool: Pool,
+    pub(super) pool: SharedObjectPool,
     pub(super) group: Vec<u8>,
     pub(super) cuts: BTreeSet<(usize, usize)>,
     /// Open connections, with the endpoints' start counts.
     pub(super) up: BTreeMap<(usize, usize), (u64, u64)>,
     ticking: BTreeSet<usize>,
-    pub(super) snapshots: Vec<(usize, Ms, Image, Option<Act>)>,
+    pub(super) snapshots: Vec<(usize, Ms, SimDiskImage, Option<UserAction>)>,
     /// Actions left uncommitted by a crash, by machine.
-    pub(super) limbo: BTreeMap<usize, Act>,
+    pub(super) uncommitted: BTreeMap<usize, UserAction>,
     pub(super) ids: BTreeMap<NodeId, Vec<usize>>,
     members: Arc<BTreeSet<NodeId>>,
     trace: blake3::Hasher,
@@ -153,25 +153,25 @@ pub(super) struct World {
     pub(super) token: u64,
 }
 
-impl World {
-    pub(super) fn new(plan: Plan) -> Self {
+impl SimWorld {
+    pub(super) fn new(plan: SimPlan) -> Self {
         let count = plan.nodes + plan.leavers;
         let mut w = Self {
-            rng: Rng::new(plan.seed ^ 0x00C0_FFEE),
+            rng: SimRng::new(plan.seed ^ 0x00C0_FFEE),
             now: 0,
             nodes: Vec::new(),
-            ledger: Ledger::default(),
-            report: Report::default(),
+            ledger: SimLedger::default(),
+            report: SimReport::default(),
             busy: true,
             queue: BinaryHeap::new(),
             queued: 0,
-            pool: Pool::default(),
+            pool: SharedObjectPool::default(),
             group: Vec::new(),
             cuts: BTreeSet::new(),
             up: BTreeMap::new(),
             ticking: BTreeSet::new(),
             snapshots: Vec::new(),
-            limbo: BTreeMap::new(),
+            uncommitted: BTreeMap::new(),
             ids: BTreeMap::new(),
             members: Arc::new((0..count).map(node_id).collect()),
             trace: blake3::Hasher::new(),
@@ -185,22 +185,22 @@ impl World {
             // The last machines are the liars.
             w.nodes[m].liar = n >= w.plan.nodes - w.plan.liars;
             let at = w.rng.below(200);
-            w.after(at, What::Start(m));
+            w.after(at, SimEvent::Start(m));
         }
-        w.faults();
+        w.schedule_plan();
         w
     }
 
     /// Schedules the plan's initial events.
-    fn faults(&mut self) {
+    fn schedule_plan(&mut self) {
         let p = self.plan.clone();
-        self.after(300, What::Act);
-        self.after(p.busy, What::Heal);
+        self.after(300, SimEvent::Act);
+        self.after(p.busy, SimEvent::Heal);
         for (every, what) in [
-            (p.partition_every, What::Partition(true)),
-            (p.cut_every, What::Cut),
-            (p.crash_every, What::Crash),
-            (p.clone_every, What::Clone),
+            (p.partition_every, SimEvent::Partition(true)),
+            (p.cut_every, SimEvent::Cut),
+            (p.crash_every, SimEvent::Crash),
+            (p.clone_every, SimEvent::Clone),
         ] {
             if every > 0 {
                 let at = self.rng.below(2 * every);
@@ -208,22 +208,22 @@ impl World {
             }
         }
         if p.churn > 0 {
-            self.after(5_000, What::Churn);
+            self.after(5_000, SimEvent::Churn);
         }
-        if p.amnesia > 0 {
-            self.after(p.busy / 4, What::Snapshot);
+        if p.rollback > 0 {
+            self.after(p.busy / 4, SimEvent::Snapshot);
         }
         if p.forges && p.liars > 0 {
-            self.after(p.busy * 3 / 4, What::Forge);
+            self.after(p.busy * 3 / 4, SimEvent::Forge);
         }
         for _ in 0..p.twins {
             let at = self.rng.below(p.busy);
-            self.after(at, What::Twin);
+            self.after(at, SimEvent::Twin);
         }
         for _ in 0..p.leavers {
             let at = self.rng.between(p.busy / 3, p.busy);
-            self.after(at, What::Leave);
-            self.after(at + 3_000, What::Join);
+            self.after(at, SimEvent::Leave);
+            self.after(at + 3_000, SimEvent::Join);
         }
     }
 
@@ -231,22 +231,23 @@ impl World {
         let m = self.nodes.len();
         let skew = i64::try_from(self.rng.below(2 * self.plan.skew + 1)).expect("small");
         let skew = skew - i64::try_from(self.plan.skew).expect("small");
-        let roll = Roll {
+        let membership = SimMembership {
             me: id,
             members: self.members.clone(),
             gone: self.ledger.gone.clone(),
         };
-        let node = Node::new(Arc::new(disk), roll, format!("node {m}"), skew);
+        let node = SimMachine::new(Arc::new(disk), membership, format!("node {m}"), skew);
         self.nodes.push(node);
         self.group.push(0);
         self.ids.entry(id).or_default().push(m);
         m
     }
 
-    pub(super) fn after(&mut self, pause: Ms, what: What) {
+    pub(super) fn after(&mut self, pause: Ms, what: SimEvent) {
         self.queued += 1;
         let at = self.now + pause;
-        self.queue.push(Reverse((at, self.queued, Slot(what))));
+        self.queue
+            .push(Reverse((at, self.queued, UnorderedEvent(what))));
     }
 
     pub(super) fn note(&mut self, what: &[u8], m: usize) {
@@ -267,13 +268,13 @@ impl World {
         while let Some(Reverse((at, _, _))) = self.queue.peek()
             && *at <= end
         {
-            let Some(Reverse((at, _, Slot(what)))) = self.queue.pop() else {
+            let Some(Reverse((at, _, UnorderedEvent(what)))) = self.queue.pop() else {
                 break;
             };
             self.now = at;
             self.report.steps += 1;
             self.step(what)?;
-            if self.ledger.tries() > COMMITS_OF_ONE_MAX * self.nodes.len() {
+            if self.ledger.tries() > COMMITS_PER_MACHINE_MAX * self.nodes.len() {
                 return Err("commits without an end".to_owned());
             }
         }
@@ -289,9 +290,9 @@ impl World {
         n.is_up() && n.starts == start
     }
 
-    fn step(&mut self, what: What) -> Result<(), String> {
+    fn step(&mut self, what: SimEvent) -> Result<(), String> {
         match what {
-            What::Deliver {
+            SimEvent::Deliver {
                 from,
                 to,
                 start,
@@ -299,60 +300,60 @@ impl World {
             } if self.reaches(from, to) && self.runs(to, start) => {
                 return self.deliver(from, to, message);
             }
-            What::Commit(m, start) if self.runs(m, start) => {
+            SimEvent::Commit(m, start) if self.runs(m, start) => {
                 self.note(b"commit", m);
                 let done = self.nodes[m].commit(self.now);
-                return self.done(m, done);
+                return self.apply_result(m, done);
             }
-            What::Settle(m, start) if self.runs(m, start) => {
-                self.nodes[m].settle(&mut self.rng);
+            SimEvent::Flush(m, start) if self.runs(m, start) => {
+                self.nodes[m].flush_held(&mut self.rng);
                 let next = self.rng.between(50, 1_000);
-                self.after(next, What::Settle(m, start));
+                self.after(next, SimEvent::Flush(m, start));
             }
-            What::Tick(m, start) => {
+            SimEvent::Tick(m, start) => {
                 self.ticking.remove(&m);
                 if self.runs(m, start) {
-                    return self.tell(m, Event::Tick);
+                    return self.dispatch(m, ReplicationEvent::Tick);
                 }
             }
-            What::Look(m, start) if self.runs(m, start) => {
-                self.after(LOOK, What::Look(m, start));
+            SimEvent::Look(m, start) if self.runs(m, start) => {
+                self.after(LOOK, SimEvent::Look(m, start));
                 return self.look(m);
             }
-            What::Gossip(m, start) if self.runs(m, start) => self.gossip(m, start),
-            What::Sweep(m, start) if self.runs(m, start) => {
-                self.after(self.plan.sweep_every, What::Sweep(m, start));
+            SimEvent::Gossip(m, start) if self.runs(m, start) => self.gossip(m, start),
+            SimEvent::Sweep(m, start) if self.runs(m, start) => {
+                self.after(self.plan.sweep_every, SimEvent::Sweep(m, start));
                 return self.sweep(m);
             }
-            What::Fetched(m, start, fetch, ok) if self.runs(m, start) => {
+            SimEvent::Fetched(m, start, fetch, ok) if self.runs(m, start) => {
                 return self.fetched(m, fetch, ok);
             }
-            What::Review(a, b) => return self.review(a, b),
-            What::Act => return self.act(),
-            What::Clone if self.busy => {
+            SimEvent::UpdateConnection(a, b) => return self.update_connection(a, b),
+            SimEvent::Act => return self.act(),
+            SimEvent::Clone if self.busy => {
                 let next = self.rng.below(2 * self.plan.clone_every);
-                self.after(next, What::Clone);
+                self.after(next, SimEvent::Clone);
                 if let Some(m) = self.some_honest() {
                     self.note(b"clone", m);
-                    let done = self.nodes[m].hand_out(self.now);
-                    return self.done(m, done);
+                    let done = self.nodes[m].publish_main(self.now);
+                    return self.apply_result(m, done);
                 }
             }
-            What::Lie(m) if self.busy => {
+            SimEvent::Lie(m) if self.busy => {
                 let next = self.rng.between(100, 1_500);
-                self.after(next, What::Lie(m));
+                self.after(next, SimEvent::Lie(m));
                 return self.lie(m);
             }
-            What::Forge => return self.forge(),
-            What::Partition(on) if self.busy => self.partition(on),
-            What::Cut if self.busy => self.cut(),
-            What::Mend(a, b) => {
+            SimEvent::Forge => return self.forge(),
+            SimEvent::Partition(on) if self.busy => self.partition(on),
+            SimEvent::Cut if self.busy => self.cut(),
+            SimEvent::Mend(a, b) => {
                 self.cuts.remove(&(a, b));
-                self.review_later(a, b);
+                self.update_connection_later(a, b);
             }
-            What::Crash if self.busy => {
+            SimEvent::Crash if self.busy => {
                 let next = self.rng.below(2 * self.plan.crash_every);
-                self.after(next, What::Crash);
+                self.after(next, SimEvent::Crash);
                 if let Some(m) = self.some_honest() {
                     if self.rng.permille(500) {
                         let uses = u32::try_from(self.rng.below(12)).expect("small");
@@ -362,18 +363,18 @@ impl World {
                     }
                 }
             }
-            What::Churn if self.busy => {
+            SimEvent::Churn if self.busy => {
                 let nodes = self.nodes.len() as u64;
                 let a_minute = (nodes * self.plan.churn / 1000).max(1);
-                self.after(60_000 / a_minute, What::Churn);
+                self.after(60_000 / a_minute, SimEvent::Churn);
                 if let Some(m) = self.some_honest() {
                     self.crash(m);
                 }
             }
-            What::Start(m) => return self.start(m),
-            What::Snapshot if self.busy => {
+            SimEvent::Start(m) => return self.start(m),
+            SimEvent::Snapshot if self.busy => {
                 let next = self.rng.between(500, 5_000);
-                self.after(next, What::Snapshot);
+                self.after(next, SimEvent::Snapshot);
                 if let Some(m) = self.some_honest() {
                     let n = &self.nodes[m];
                     let pending = n.run.as_ref().and_then(|r| r.pending.as_ref());
@@ -381,18 +382,18 @@ impl World {
                     self.snapshots.push((m, self.now, n.disk.image(), limbo));
                 }
             }
-            What::Twin if self.busy => self.twin(),
-            What::Leave => self.leave(),
-            What::Join => {
+            SimEvent::Twin if self.busy => self.twin(),
+            SimEvent::Leave => self.leave(),
+            SimEvent::Join => {
                 let id = node_id(self.plan.nodes + self.ledger.joined);
                 self.ledger.joined += 1;
                 let m = self.add(SimDisk::new(self.pool.clone()), id);
                 return self.start(m);
             }
-            What::Told(m, gone) => {
-                self.nodes[m].roll.gone.insert(gone);
+            SimEvent::LearnDeparture(m, gone) => {
+                self.nodes[m].membership.gone.insert(gone);
             }
-            What::Heal => self.heal(),
+            SimEvent::Heal => self.heal(),
             _ => {}
         }
         Ok(())
@@ -409,16 +410,20 @@ impl World {
     }
 
     /// Feeds an event to a machine and executes the effects.
-    pub(super) fn tell(&mut self, m: usize, event: Event) -> Result<(), String> {
+    pub(super) fn dispatch(&mut self, m: usize, event: ReplicationEvent) -> Result<(), String> {
         self.watch(m, &event);
-        let effects = self.nodes[m].give(event, self.now);
-        self.carry_out(m, effects)
+        let effects = self.nodes[m].handle_event(event, self.now);
+        self.execute_effects(m, effects)
     }
 
     /// Executes the effects of a node's action, or crashes the node if the disk failed.
-    pub(super) fn done(&mut self, m: usize, done: VolumeResult<Vec<Effect>>) -> Result<(), String> {
+    pub(super) fn apply_result(
+        &mut self,
+        m: usize,
+        done: VolumeResult<Vec<ReplicationEffect>>,
+    ) -> Result<(), String> {
         match done {
-            Ok(effects) => self.carry_out(m, effects),
+            Ok(effects) => self.execute_effects(m, effects),
             Err(_) if self.nodes[m].disk.is_dead() => {
                 self.crash(m);
                 Ok(())
@@ -430,22 +435,22 @@ impl World {
     pub(super) fn account(&mut self, m: usize) {
         for (dot, act) in std::mem::take(&mut self.nodes[m].tried) {
             self.note(&dot.branch.0.to_le_bytes(), m);
-            let left = || self.limbo.get(&m).cloned().unwrap_or_default();
+            let left = || self.uncommitted.get(&m).cloned().unwrap_or_default();
             let act = act.unwrap_or_else(left);
             self.ledger.tried(dot, m, act);
         }
     }
 
-    fn carry_out(&mut self, m: usize, effects: Vec<Effect>) -> Result<(), String> {
+    fn execute_effects(&mut self, m: usize, effects: Vec<ReplicationEffect>) -> Result<(), String> {
         self.account(m);
-        let mut queue: VecDeque<Effect> = effects.into();
+        let mut queue: VecDeque<ReplicationEffect> = effects.into();
         while let Some(effect) = queue.pop_front() {
             self.watch(m, &effect);
             if self.nodes[m].liar {
                 continue;
             }
             match effect {
-                Effect::Announce { head, pack } => {
+                ReplicationEffect::Announce { head, pack } => {
                     if !self.nodes[m].disk.outlives_a_crash(&head.id) {
                         return Err(format!(
                             "machine {m} announced {} before it was durable",
@@ -455,8 +460,8 @@ impl World {
                     self.ledger.announced(&head)?;
                     self.flood(m, &head, pack.map(Arc::new));
                 }
-                Effect::Gossip { heads, .. } => self.set_state(m, heads),
-                Effect::GiveUp(_) => {
+                ReplicationEffect::Gossip { heads, .. } => self.set_state(m, heads),
+                ReplicationEffect::CancelFetch(_) => {
                     // A late response may still arrive, and must be harmless.
                     if self.rng.permille(500)
                         && let Some(run) = &mut self.nodes[m].run
@@ -464,7 +469,7 @@ impl World {
                         run.fetches.clear();
                     }
                 }
-                Effect::Fetch {
+                ReplicationEffect::Fetch {
                     fetch, from, want, ..
                 } => {
                     let now = self.now;
@@ -474,10 +479,10 @@ impl World {
                             queue.extend(more);
                             self.ask(m, fetch, from, rest);
                         }
-                        Err(e) => return self.done(m, Err(e)),
+                        Err(e) => return self.apply_result(m, Err(e)),
                     }
                 }
-                Effect::Cover { heads, orphans, .. } => {
+                ReplicationEffect::Cover { heads, orphans, .. } => {
                     self.may_cover(m, &heads, orphans)?;
                     let now = self.now;
                     match self.nodes[m].cover(&heads, now) {
@@ -485,7 +490,7 @@ impl World {
                             self.account(m);
                             queue.extend(more);
                         }
-                        Err(e) => return self.done(m, Err(e)),
+                        Err(e) => return self.apply_result(m, Err(e)),
                     }
                 }
             }
@@ -494,7 +499,7 @@ impl World {
         if let Some(run) = &n.run {
             // A visible local commit must survive a power loss.
             let own = run.view.heads.iter();
-            let own = own.filter(|h| h.stamp.branch == run.numbers.branch);
+            let own = own.filter(|h| h.stamp.branch == run.counters.branch);
             if let Some(h) = own.clone().find(|h| !n.disk.outlives_a_crash(&h.id)) {
                 return Err(format!("machine {m} shows {} before it is durable", h.id));
             }
@@ -506,7 +511,7 @@ impl World {
             }
             if behind > 0 && self.ticking.insert(m) {
                 let start = n.starts;
-                self.after(TICK, What::Tick(m, start));
+                self.after(TICK, SimEvent::Tick(m, start));
             }
         }
         Ok(())
@@ -514,20 +519,20 @@ impl World {
 
     /// Checks that a cover commit for non-members' heads covers no member's head. Ordinary merges
     /// are not published.
-    fn may_cover(&self, m: usize, heads: &[Oid], orphans: Orphans) -> Result<(), String> {
+    fn may_cover(&self, m: usize, heads: &[Oid], orphans: OrphanedHeads) -> Result<(), String> {
         let n = &self.nodes[m];
         let mut shown = n.run.iter().flat_map(|r| r.view.heads.iter());
-        let of_members = shown.find(|h| heads.contains(&h.id) && n.roll.is_member(h.node));
-        match of_members.filter(|_| orphans == Orphans::OfStrangers) {
+        let of_members = shown.find(|h| heads.contains(&h.id) && n.membership.is_member(h.node));
+        match of_members.filter(|_| orphans == OrphanedHeads::OfFormerMembers) {
             Some(h) => Err(format!("machine {m} covers {}, a member's head", h.id)),
             None => Ok(()),
         }
     }
 
-    fn ask(&mut self, m: usize, fetch: u64, from: NodeId, rest: Vec<HeadNotice>) {
+    fn ask(&mut self, m: usize, fetch: u64, from: NodeId, rest: Vec<HeadAnnouncement>) {
         let start = self.nodes[m].starts;
         if rest.is_empty() {
-            return self.after(1, What::Fetched(m, start, fetch, true));
+            return self.after(1, SimEvent::Fetched(m, start, fetch, true));
         }
         let peers = self.ids.get(&from).cloned().unwrap_or_default();
         let peers: Vec<usize> = peers
@@ -538,14 +543,14 @@ impl World {
         let Some(to) = self.rng.pick(&peers).filter(|_| !lost) else {
             // The request is rejected or gets no response.
             if self.rng.permille(800) {
-                self.after(100, What::Fetched(m, start, fetch, false));
+                self.after(100, SimEvent::Fetched(m, start, fetch, false));
             }
             return;
         };
         let Some(run) = &mut self.nodes[m].run else {
             return;
         };
-        let have = Known::new(run.view.heads.iter().map(|h| h.id), run.view.seen());
+        let have = HaveSet::new(run.view.heads.iter().map(|h| h.id), run.view.seen());
         self.question(m, to, fetch, (rest, have));
     }
 
@@ -554,9 +559,9 @@ impl World {
         m: usize,
         to: usize,
         fetch: u64,
-        (rest, have): (Vec<HeadNotice>, Known),
+        (rest, have): (Vec<HeadAnnouncement>, HaveSet),
     ) {
-        let message = Message::Ask {
+        let message = SimMessage::Ask {
             fetch,
             asker: m,
             start: self.nodes[m].starts,
@@ -575,13 +580,13 @@ impl World {
             frontier(&r.view)
         });
         let lies = std::mem::take(&mut self.nodes[m].lies);
-        let event = Event::Fetched {
+        let event = ReplicationEvent::Fetched {
             fetch,
             shown,
             ok,
-            lies,
+            refuted: lies,
         };
-        self.tell(m, event)
+        self.dispatch(m, event)
     }
 
     fn look(&mut self, m: usize) -> Result<(), String> {
@@ -592,12 +597,12 @@ impl World {
         let shown = vec![frontier(&run.view)];
         let before = (0..self.nodes.len()).filter(|p| self.nodes[*p].id() < me);
         let place = before.filter(|p| self.is_connected(m, *p)).count();
-        self.tell(m, Event::Look { shown, place })
+        self.dispatch(m, ReplicationEvent::CheckHeads { shown, rank: place })
     }
 
-    fn deliver(&mut self, from: usize, to: usize, message: Message) -> Result<(), String> {
+    fn deliver(&mut self, from: usize, to: usize, message: SimMessage) -> Result<(), String> {
         match message {
-            Message::Announce { from, head, pack } => {
+            SimMessage::Announce { from, head, pack } => {
                 self.note(head.id.as_slice(), to);
                 if self.nodes[to].liar {
                     self.ledger.overheard(head, pack.as_deref());
@@ -608,10 +613,10 @@ impl World {
                     return Ok(());
                 }
                 let pack = pack.map(|p| p.as_ref().clone());
-                self.tell(to, Event::Announced { from, head, pack })
+                self.dispatch(to, ReplicationEvent::Announced { from, head, pack })
             }
-            Message::States(states) => self.learn(to, &states),
-            Message::Ask {
+            SimMessage::States(states) => self.learn(to, &states),
+            SimMessage::Ask {
                 fetch,
                 asker,
                 start,
@@ -630,10 +635,10 @@ impl World {
                     false => self.nodes[to].answer(&want, &have),
                 };
                 let pack = Arc::new(pack);
-                self.send(to, asker, Message::Answer { fetch, ids, pack });
+                self.send(to, asker, SimMessage::Answer { fetch, ids, pack });
                 Ok(())
             }
-            Message::Answer { fetch, ids, pack } => {
+            SimMessage::Answer { fetch, ids, pack } => {
                 self.note(b"answer", to);
                 let run = self.nodes[to].run.as_mut();
                 let Some((want, known)) = run.and_then(|r| r.fetches.remove(&fetch)) else {
@@ -643,17 +648,17 @@ impl World {
                 match self.nodes[to].receive(&want, &ids, &pack, now) {
                     Ok((ok, effects)) => {
                         if let (false, Some(known)) = (ok, known.without_seen()) {
-                            self.carry_out(to, effects)?;
+                            self.execute_effects(to, effects)?;
                             self.question(to, from, fetch, (want, known));
                             return Ok(());
                         }
                         if !ok && !self.nodes[from].liar && !ids.is_empty() {
                             return Err(format!("machine {to} refused what {from} gave"));
                         }
-                        self.carry_out(to, effects)?;
+                        self.execute_effects(to, effects)?;
                         self.fetched(to, fetch, ok)
                     }
-                    Err(e) => self.done(to, Err(e)),
+                    Err(e) => self.apply_result(to, Err(e)),
                 }
             }
         }

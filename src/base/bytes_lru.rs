@@ -5,7 +5,7 @@ use std::hash::Hash;
 use lru::LruCache;
 
 /// A single value may use at most the capacity divided by this number.
-const PART: usize = 8;
+const MAX_VALUE_DIVISOR: usize = 8;
 
 /// An LRU cache with a capacity in bytes.
 #[derive(Debug)]
@@ -45,7 +45,7 @@ impl<K: Hash + Eq, V> BytesLru<K, V> {
 
     /// Inserts a value of size `bytes`. Skips values larger than an eighth of the capacity.
     pub fn put(&mut self, key: K, value: V, bytes: usize) {
-        if bytes > self.max / PART {
+        if bytes > self.max / MAX_VALUE_DIVISOR {
             return;
         }
         self.bytes += bytes;
@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_least_recently_used_go_when_there_is_no_room() {
+    fn evicts_least_recently_used_when_full() {
         let mut c = BytesLru::new(80);
         for n in 0..8 {
             c.put(n, n, 10);

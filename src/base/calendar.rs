@@ -1,7 +1,7 @@
 //! Parses and formats human-readable dates and times. The default time zone is UTC.
 
 /// Returns the number of days from 1970-01-01 to a Gregorian date.
-fn days(year: i64, month: i64, day: i64) -> i64 {
+fn days_from_civil(year: i64, month: i64, day: i64) -> i64 {
     // Howard Hinnant's days_from_civil.
     let y = if month <= 2 { year - 1 } else { year };
     let era = y.div_euclid(400);
@@ -13,7 +13,7 @@ fn days(year: i64, month: i64, day: i64) -> i64 {
 }
 
 /// Converts days since 1970-01-01 to year, month and day.
-fn date(days: i64) -> (i64, i64, i64) {
+fn civil_from_days(days: i64) -> (i64, i64, i64) {
     // Howard Hinnant's civil_from_days. The clamp prevents overflow.
     let z = days.clamp(-1_000_000_000, 1_000_000_000) + 719_468;
     let era = z.div_euclid(146_097);
@@ -28,8 +28,8 @@ fn date(days: i64) -> (i64, i64, i64) {
 
 /// Formats seconds since 1970 as `2026-11-21 07:55:03Z`.
 #[must_use]
-pub fn show(seconds: i64) -> String {
-    let (year, month, day) = date(seconds.div_euclid(86_400));
+pub fn format_utc(seconds: i64) -> String {
+    let (year, month, day) = civil_from_days(seconds.div_euclid(86_400));
     let s = seconds.rem_euclid(86_400);
     format!(
         "{year:04}-{month:02}-{day:02} {:02}:{:02}:{:02}Z",
@@ -40,7 +40,7 @@ pub fn show(seconds: i64) -> String {
 }
 
 /// Parses `n` leading digits. Returns the number and the remaining text.
-fn digits(text: &str, n: usize) -> Option<(i64, &str)> {
+fn parse_digits(text: &str, n: usize) -> Option<(i64, &str)> {
     let (head, rest) = text.split_at_checked(n)?;
     let all = head.bytes().all(|b| b.is_ascii_digit());
     all.then(|| head.parse().ok().map(|v| (v, rest)))?
@@ -48,25 +48,25 @@ fn digits(text: &str, n: usize) -> Option<(i64, &str)> {
 
 /// Parses an absolute time into a start (ms since 1970) and a span (ms): `2026-11-21` spans a day,
 /// `2026-11-21T10:00` a minute. Defaults to UTC. Returns `None` for invalid text.
-fn moment(text: &str) -> Option<(i64, i64)> {
-    let (year, rest) = digits(text, 4)?;
-    let (month, rest) = digits(rest.strip_prefix('-')?, 2)?;
-    let (day, rest) = digits(rest.strip_prefix('-')?, 2)?;
-    let in_month = |d: i64| date(days(year, month, d)) == (year, month, d);
+fn parse_absolute(text: &str) -> Option<(i64, i64)> {
+    let (year, rest) = parse_digits(text, 4)?;
+    let (month, rest) = parse_digits(rest.strip_prefix('-')?, 2)?;
+    let (day, rest) = parse_digits(rest.strip_prefix('-')?, 2)?;
+    let in_month = |d: i64| civil_from_days(days_from_civil(year, month, d)) == (year, month, d);
     if !(1..=12).contains(&month) || day < 1 || !in_month(day) {
         return None;
     }
-    let start = days(year, month, day) * 86_400_000;
+    let start = days_from_civil(year, month, day) * 86_400_000;
     if rest.is_empty() {
         return Some((start, 86_400_000));
     }
-    let (hour, rest) = digits(rest.strip_prefix(['T', 't', ' ', '_'])?, 2)?;
-    let (minute, mut rest) = digits(rest.strip_prefix(':')?, 2)?;
+    let (hour, rest) = parse_digits(rest.strip_prefix(['T', 't', ' ', '_'])?, 2)?;
+    let (minute, mut rest) = parse_digits(rest.strip_prefix(':')?, 2)?;
     let mut at = start + (hour * 60 + minute) * 60_000;
     let mut span = 60_000;
     let mut second = 0;
     if let Some(more) = rest.strip_prefix(':') {
-        (second, rest) = digits(more, 2)?;
+        (second, rest) = parse_digits(more, 2)?;
         at += second * 1_000;
         span = 1_000;
         if let Some(more) = rest.strip_prefix('.') {
@@ -80,11 +80,11 @@ fn moment(text: &str) -> Option<(i64, i64)> {
     if hour > 23 || minute > 59 || second > 59 {
         return None;
     }
-    Some((at - zone(rest)? * 60_000, span))
+    Some((at - parse_zone(rest)? * 60_000, span))
 }
 
 /// Parses a time zone into minutes ahead of UTC.
-fn zone(text: &str) -> Option<i64> {
+fn parse_zone(text: &str) -> Option<i64> {
     if matches!(text, "" | "Z" | "z") {
         return Some(0);
     }
@@ -93,14 +93,14 @@ fn zone(text: &str) -> Option<i64> {
         ("-", rest) => (-1, rest),
         _ => return None,
     };
-    let (hours, rest) = digits(rest, 2)?;
-    let (minutes, rest) = digits(rest.strip_prefix(':').unwrap_or(rest), 2)?;
+    let (hours, rest) = parse_digits(rest, 2)?;
+    let (minutes, rest) = parse_digits(rest.strip_prefix(':').unwrap_or(rest), 2)?;
     let fits = rest.is_empty() && hours < 24 && minutes < 60;
     fits.then_some(sign * (hours * 60 + minutes))
 }
 
 /// Parses `10min`, `1h`, `30s`, `2d` or `3w`, with an optional `ago` suffix, into milliseconds.
-fn ago(text: &str) -> Option<i64> {
+fn parse_relative(text: &str) -> Option<i64> {
     let text = text.trim().to_ascii_lowercase();
     // Hexadecimal digits are an abbreviated commit id, except for a short number of days.
     let is_hex = text.bytes().all(|b| b.is_ascii_hexdigit());
@@ -119,10 +119,10 @@ fn ago(text: &str) -> Option<i64> {
 /// times relative to `now` such as `10min` or `1h ago`. Returns `None` for invalid text.
 #[must_use]
 pub fn parse(text: &str, now: i64) -> Option<(i64, i64)> {
-    if let Some(span) = ago(text) {
+    if let Some(span) = parse_relative(text) {
         return now.checked_sub(span).map(|at| (at, at));
     }
-    let (at, span) = moment(text.trim())?;
+    let (at, span) = parse_absolute(text.trim())?;
     Some((at, at + span - 1))
 }
 
@@ -131,21 +131,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_those_of_date() {
-        assert_eq!(show(0), "1970-01-01 00:00:00Z");
-        assert_eq!(show(951_827_696), "2000-02-29 12:34:56Z");
-        assert_eq!(show(-1), "1969-12-31 23:59:59Z");
+    fn formatting_matches_the_date_command() {
+        assert_eq!(format_utc(0), "1970-01-01 00:00:00Z");
+        assert_eq!(format_utc(951_827_696), "2000-02-29 12:34:56Z");
+        assert_eq!(format_utc(-1), "1969-12-31 23:59:59Z");
     }
 
     #[test]
-    fn what_is_shown_is_read_back() {
+    fn formatted_times_round_trip() {
         for s in [0, 951_827_696, -1, 1_795_247_703, 4_102_444_799] {
-            assert_eq!(parse(&show(s), 0), Some((s * 1000, s * 1000 + 999)), "{s}");
+            assert_eq!(
+                parse(&format_utc(s), 0),
+                Some((s * 1000, s * 1000 + 999)),
+                "{s}"
+            );
         }
     }
 
     #[test]
-    fn times_are_read_as_people_write_them() {
+    fn parses_absolute_and_relative_times() {
         let ten = 1_795_255_200_000;
         for (text, at) in [
             ("2026-11-21T10:00:00Z", ten + 999),

@@ -40,10 +40,10 @@ pub enum Cid {
 /// The text is not a valid content identifier.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0:?} is not a valid id: {1}")]
-pub struct BadCid(pub String, pub &'static str);
+pub struct InvalidCid(pub String, pub &'static str);
 
 /// Describes the accepted id formats, for error hints.
-pub const FORMS: &str = "an id is a CID that begins with bafkrei (a file) or baf4bcf (a git \
+pub const ACCEPTED_FORMATS: &str = "an id is a CID that begins with bafkrei (a file) or baf4bcf (a git \
                          object), a SHA-256 of 64 hexadecimal digits, or a git id of 40";
 
 impl Cid {
@@ -103,17 +103,17 @@ impl fmt::Display for Cid {
 }
 
 impl FromStr for Cid {
-    type Err = BadCid;
+    type Err = InvalidCid;
 
-    fn from_str(s: &str) -> Result<Self, BadCid> {
-        Self::parse(s).map_err(|why| BadCid(s.to_owned(), why))
+    fn from_str(s: &str) -> Result<Self, InvalidCid> {
+        Self::parse(s).map_err(|why| InvalidCid(s.to_owned(), why))
     }
 }
 
 impl TryFrom<String> for Cid {
-    type Error = BadCid;
+    type Error = InvalidCid;
 
-    fn try_from(s: String) -> Result<Self, BadCid> {
+    fn try_from(s: String) -> Result<Self, InvalidCid> {
         s.parse()
     }
 }
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_are_those_that_others_compute() {
+    fn ids_match_reference_vectors() {
         for (hex, text) in FILES {
             assert_eq!(file(hex).to_string(), text);
             assert_eq!(text.parse(), Ok(file(hex)));
@@ -187,12 +187,15 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_id_is_said_to_be_none() {
+    fn invalid_ids_are_rejected_with_a_reason() {
         let good = FILES[1].1;
         let why = |text: &str| text.parse::<Cid>().unwrap_err().1;
         assert_eq!(why(""), why("hello"));
         assert_eq!(why(&good.to_uppercase()), why("Bafkrei"));
-        assert_eq!(why(&good[..good.len() - 10]), "the digest has the wrong length");
+        assert_eq!(
+            why(&good[..good.len() - 10]),
+            "the digest has the wrong length"
+        );
         assert_eq!(why(&format!("{good}a")), "invalid base32");
         assert_eq!(why(&"b".repeat(1 << 20)), "too long");
         // An IPFS directory CID and a SHA-512 CID.
@@ -209,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn foreign_text_is_an_error_or_an_id_that_is_written_the_same_way() {
+    fn mutated_ids_fail_or_round_trip() {
         let mut texts: Vec<String> = Vec::new();
         let all = FILES.iter().chain(&GIT).flat_map(|(a, b)| [*a, *b]);
         for text in all {

@@ -8,10 +8,12 @@ use std::io;
 use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, OnceLock};
 
 use lru::LruCache;
 use rustix::process::{Resource, getrlimit, setrlimit};
+
+use crate::base::sync::lock;
 
 /// The kernel's default for `fs.nr_open`. Some child processes loop over all descriptors.
 const LIMIT_MAX: u64 = 1 << 20;
@@ -57,7 +59,7 @@ fn pool() -> MutexGuard<'static, DescriptorPool> {
         pool.resize(NonZeroUsize::new(limit() / 4).unwrap_or(NonZeroUsize::MIN));
         Mutex::new(pool)
     });
-    POOL.lock().unwrap_or_else(PoisonError::into_inner)
+    lock(&POOL)
 }
 
 /// Runs `open`, and closes pooled descriptors for as long as `open` lacks a descriptor.

@@ -32,21 +32,21 @@ pub fn sync_dir(dir: &Path) -> io::Result<()> {
 ///
 /// # Errors
 /// Fails on I/O errors.
-pub fn dirs(path: &Path) -> io::Result<()> {
-    dirs_with(path, 0o777)
+pub fn create_dirs(path: &Path) -> io::Result<()> {
+    create_dirs_with_mode(path, 0o777)
 }
 
 /// Like [`create_dirs`], with `mode` as the permissions of new directories.
 ///
 /// # Errors
 /// Fails on I/O errors.
-pub fn dirs_with(path: &Path, mode: u32) -> io::Result<()> {
+pub fn create_dirs_with_mode(path: &Path, mode: u32) -> io::Result<()> {
     let up = parent(path);
     match DirBuilder::new().mode(mode).create(path) {
         Ok(()) => {}
         Err(e) if e.kind() == ErrorKind::NotFound && up != path => {
-            dirs_with(up, mode)?;
-            return dirs_with(path, mode);
+            create_dirs_with_mode(up, mode)?;
+            return create_dirs_with_mode(path, mode);
         }
         Err(e) if path.is_dir() => {
             // A user with access to a directory may lack read permission on the parent.
@@ -68,16 +68,16 @@ pub fn dirs_with(path: &Path, mode: u32) -> io::Result<()> {
 pub fn replace(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     let mut name = path.file_name().unwrap_or_default().to_os_string();
     name.push(".new");
-    let beside = path.with_file_name(name);
+    let temp_path = path.with_file_name(name);
     let mut file = OpenOptions::new()
         .write(true)
         .create(true)
         .truncate(true)
         .mode(mode)
-        .open(&beside)?;
+        .open(&temp_path)?;
     file.write_all(bytes)?;
     file.sync_all()?;
-    fs::rename(&beside, path)?;
+    fs::rename(&temp_path, path)?;
     sync_dir(parent(path))
 }
 
@@ -86,16 +86,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn directories_are_made_with_their_parents_and_twice_is_once() {
+    fn create_dirs_is_recursive_and_idempotent() {
         let dir = tempfile::tempdir().unwrap();
         let deep = dir.path().join("a/b/c");
-        dirs(&deep).unwrap();
-        dirs(&deep).unwrap();
+        create_dirs(&deep).unwrap();
+        create_dirs(&deep).unwrap();
         let file = deep.join("f");
         replace(&file, b"one", 0o600).unwrap();
         replace(&file, b"two", 0o600).unwrap();
         assert_eq!(fs::read(&file).unwrap(), b"two");
         assert_eq!(fs::read_dir(&deep).unwrap().count(), 1);
-        assert!(dirs(&file.join("x")).is_err());
+        assert!(create_dirs(&file.join("x")).is_err());
     }
 }

@@ -25,21 +25,21 @@ pub const LFS_LOCKS: u8 = 1;
 pub const LFS_HEADS: u8 = 1;
 
 /// The `away` file, listing large files as cached or retained. Stored in the magic number.
-pub const AWAY: u8 = 1;
+pub const COPY_STATES: u8 = 1;
 /// Pinned and unpinned paths. Stored in the magic number.
 pub const PINS: u8 = 1;
 /// Promises made to nodes dropping a copy. Stored as the first byte of the file.
 pub const PROMISES: u8 = 1;
 
 /// The inode tables passed from a restarting node to the next process.
-pub const HANDED: u8 = 2;
+pub const HANDOVER: u8 = 2;
 
 /// Names and versions of the on-disk formats.
 pub const DISK: [(&str, u8); 14] = [
-    ("away", AWAY),
+    ("away", COPY_STATES),
     ("cell", CELL),
     ("chunks", CHUNKS),
-    ("handed", HANDED),
+    ("handed", HANDOVER),
     ("journal", JOURNAL),
     ("lfs-heads", LFS_HEADS),
     ("lfs-locks", LFS_LOCKS),

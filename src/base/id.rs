@@ -35,13 +35,13 @@ impl fmt::Debug for NodeId {
 }
 
 impl FromStr for NodeId {
-    type Err = BadId;
+    type Err = InvalidId;
 
-    fn from_str(s: &str) -> Result<Self, BadId> {
+    fn from_str(s: &str) -> Result<Self, InvalidId> {
         let bytes = data_encoding::HEXLOWER
             .decode(s.to_ascii_lowercase().as_bytes())
-            .map_err(|_| BadId("a node id", s.to_owned()))?;
-        let key = <[u8; 32]>::try_from(bytes).map_err(|_| BadId("a node id", s.to_owned()))?;
+            .map_err(|_| InvalidId("a node id", s.to_owned()))?;
+        let key = <[u8; 32]>::try_from(bytes).map_err(|_| InvalidId("a node id", s.to_owned()))?;
         Ok(Self(key))
     }
 }
@@ -49,7 +49,7 @@ impl FromStr for NodeId {
 /// An id failed to parse. Holds the expected kind of id and the rejected text.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{1:?} is not {0}")]
-pub struct BadId(pub &'static str, pub String);
+pub struct InvalidId(pub &'static str, pub String);
 
 /// Random id of a linear chain of commits. Only the creating node extends the chain.
 #[derive(
@@ -123,9 +123,9 @@ impl From<VolumeName> for String {
 }
 
 impl TryFrom<String> for VolumeName {
-    type Error = BadId;
+    type Error = InvalidId;
 
-    fn try_from(s: String) -> Result<Self, BadId> {
+    fn try_from(s: String) -> Result<Self, InvalidId> {
         let ok = !s.is_empty()
             && s.len() <= limit::VOLUME_NAME_BYTES_MAX
             && s.bytes()
@@ -136,7 +136,7 @@ impl TryFrom<String> for VolumeName {
         if ok {
             Ok(Self(s))
         } else {
-            Err(BadId(
+            Err(InvalidId(
                 "a volume name (letters, digits, '.', '_', '-'; at most 100)",
                 s,
             ))
@@ -145,9 +145,9 @@ impl TryFrom<String> for VolumeName {
 }
 
 impl FromStr for VolumeName {
-    type Err = BadId;
+    type Err = InvalidId;
 
-    fn from_str(s: &str) -> Result<Self, BadId> {
+    fn from_str(s: &str) -> Result<Self, InvalidId> {
         Self::try_from(s.to_owned())
     }
 }
@@ -157,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn volume_names_are_parsed_at_the_edge() {
+    fn volume_names_are_validated() {
         for good in ["cell", "my-data", "a.b_c", "X1"] {
             assert!(good.parse::<VolumeName>().is_ok(), "{good}");
         }

@@ -15,12 +15,12 @@ pub const FILE_BYTES_MAX: u64 = 2 << 30;
 /// Largest dirty file held in memory and in the journal.
 pub const SMALL_FILE_BYTES_MAX: u64 = 128 << 10;
 /// Largest commit (uncompressed object size) written to the journal instead of a separate pack.
-pub const LOGGED_COMMIT_BYTES_MAX: usize = 64 << 10;
+pub const JOURNALED_COMMIT_BYTES_MAX: usize = 64 << 10;
 /// Largest pack sent inline with a head announcement.
-pub const CARRIED_PACK_BYTES_MAX: usize = 16 << 10;
+pub const INLINE_PACK_BYTES_MAX: usize = 16 << 10;
 /// Maximum number of unrecorded commits (known by content only) listed in a head. The latest are
 /// kept.
-pub const CARRIED_COMMITS_MAX: usize = 256;
+pub const UNRECORDED_COMMITS_MAX: usize = 256;
 /// Maximum number of file ids listed in a content commit. For a larger commit, a node without the
 /// records assigns new ids.
 pub const NAMED_IDS_MAX: usize = 4096;

@@ -21,13 +21,13 @@ pub struct MountOptions {
 }
 
 /// fstab options meant for `mount` or the init system. Accepted and ignored.
-const FOR_OTHERS: &[&str] = &[
+const FSTAB_ONLY_OPTIONS: &[&str] = &[
     "defaults", "auto", "noauto", "user", "nouser", "users", "owner", "group", "nofail", "_netdev",
     "comment", "remount", "user_id", "group_id", "silent", "loud",
 ];
 
 /// Options accepted without effect because the behaviour is fixed.
-const ALWAYS: &[&str] = &[
+const NO_OP_OPTIONS: &[&str] = &[
     "nosuid",
     "nodev",
     "default_permissions",
@@ -66,11 +66,11 @@ impl MountOptions {
                      always no{word}"
                 ));
             }
-            _ if ALWAYS.contains(&word) => {}
+            _ if NO_OP_OPTIONS.contains(&word) => {}
             _ => {
                 let key = word.split('=').next().unwrap_or(word);
                 let extension = key.starts_with("x-") || key.starts_with("X-");
-                return Ok(extension || FOR_OTHERS.contains(&key));
+                return Ok(extension || FSTAB_ONLY_OPTIONS.contains(&key));
             }
         }
         Ok(true)
@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_of_fstab_are_known_and_the_last_one_counts() {
+    fn fstab_options_parse_and_the_last_wins() {
         let mut o = MountOptions::default();
         let words =
             "defaults,_netdev,x-systemd.requires=a.service,comment=b,noexec,noatime,ro,exec,rw";

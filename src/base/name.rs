@@ -8,7 +8,7 @@ use super::limit::NAME_BYTES_MAX;
 
 /// Name of the virtual directory exposing history and conflicts. Reserved in the root of every
 /// mount.
-pub const OWN_NAME: &[u8] = b".cellfs";
+pub const SNAPSHOT_DIR_NAME: &[u8] = b".cellfs";
 
 /// A valid directory entry name: 1 to 255 bytes, without `/` or NUL, and not `.` or `..`.
 ///
@@ -19,7 +19,7 @@ pub struct EntryName(Box<[u8]>);
 
 /// Error for an invalid directory entry name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum BadName {
+pub enum InvalidName {
     /// Longer than 255 bytes.
     #[error("file name is {0} bytes long; the limit is 255")]
     TooLong(usize),
@@ -33,15 +33,15 @@ impl EntryName {
     ///
     /// # Errors
     /// See [`InvalidName`].
-    pub fn new(bytes: impl Into<Vec<u8>>) -> Result<Self, BadName> {
+    pub fn new(bytes: impl Into<Vec<u8>>) -> Result<Self, InvalidName> {
         let bytes = bytes.into();
         if bytes.len() > NAME_BYTES_MAX {
-            return Err(BadName::TooLong(bytes.len()));
+            return Err(InvalidName::TooLong(bytes.len()));
         }
         let bad = matches!(bytes.as_slice(), b"" | b"." | b"..")
             || bytes.iter().any(|b| matches!(b, 0 | b'/'));
         if bad {
-            return Err(BadName::Forbidden(
+            return Err(InvalidName::Forbidden(
                 String::from_utf8_lossy(&bytes).into_owned(),
             ));
         }
@@ -56,9 +56,9 @@ impl EntryName {
 }
 
 impl TryFrom<Vec<u8>> for EntryName {
-    type Error = BadName;
+    type Error = InvalidName;
 
-    fn try_from(v: Vec<u8>) -> Result<Self, BadName> {
+    fn try_from(v: Vec<u8>) -> Result<Self, InvalidName> {
         Self::new(v)
     }
 }
@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_what_linux_allows() {
+    fn accepts_the_same_names_as_linux() {
         for good in [&b"a"[..], b"\xff\xfe", b"...", b"a\nb", &[b'x'; 255]] {
             assert!(EntryName::new(good).is_ok());
         }

@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::name::{BadName, EntryName};
+use super::name::{EntryName, InvalidName};
 
 /// A path relative to the volume root, without leading or trailing slash. Empty for the root.
 ///
@@ -17,7 +17,7 @@ impl VolumePath {
     ///
     /// # Errors
     /// Fails if a component is not a valid name.
-    pub fn new(bytes: &[u8]) -> Result<Self, BadName> {
+    pub fn new(bytes: &[u8]) -> Result<Self, InvalidName> {
         let mut path = Self::default();
         for part in bytes.split(|b| *b == b'/') {
             if !matches!(part, b"" | b".") {
@@ -29,7 +29,7 @@ impl VolumePath {
 
     /// Builds a path from components.
     #[must_use]
-    pub fn of(names: &[EntryName]) -> Self {
+    pub fn from_names(names: &[EntryName]) -> Self {
         let mut path = Self::default();
         for n in names {
             path = path.join(n);
@@ -61,7 +61,7 @@ impl VolumePath {
     /// Returns the path quoted for a shell.
     #[must_use]
     pub fn for_shell(&self) -> String {
-        quoted(&self.0)
+        shell_quote(&self.0)
     }
 
     /// Returns the path components.
@@ -73,7 +73,7 @@ impl VolumePath {
 }
 
 /// Quotes `path` as a single shell argument.
-fn quoted(path: &[u8]) -> String {
+fn shell_quote(path: &[u8]) -> String {
     let plain = |b: &u8| b.is_ascii_alphanumeric() || b"/._-+:@%,=".contains(b);
     if !path.is_empty() && path.iter().all(plain) && !path.starts_with(b"-") {
         return String::from_utf8_lossy(path).into_owned();
@@ -124,13 +124,13 @@ impl<'de> Deserialize<'de> for VolumePath {
     fn deserialize<D: Deserializer<'de>>(d: D) -> Result<Self, D::Error> {
         #[derive(Deserialize)]
         #[serde(untagged)]
-        enum Form {
+        enum SerializedPath {
             Text(String),
             Bytes(Vec<u8>),
         }
-        let bytes = match Form::deserialize(d)? {
-            Form::Text(t) => t.into_bytes(),
-            Form::Bytes(b) => b,
+        let bytes = match SerializedPath::deserialize(d)? {
+            SerializedPath::Text(t) => t.into_bytes(),
+            SerializedPath::Bytes(b) => b,
         };
         Self::new(&bytes).map_err(serde::de::Error::custom)
     }
@@ -141,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_travel_as_text_or_as_bytes() {
+    fn paths_serialize_as_text_or_bytes() {
         for (given, json) in [
             (&b"/a//b/./c/"[..], "\"a/b/c\""),
             (b"", "\"\""),
@@ -151,7 +151,7 @@ mod tests {
             assert_eq!(serde_json::to_string(&path).expect("json"), json);
             let back: VolumePath = serde_json::from_str(json).expect("json");
             assert_eq!(back, path);
-            assert_eq!(VolumePath::of(&path.names()), path);
+            assert_eq!(VolumePath::from_names(&path.names()), path);
         }
         assert!(VolumePath::new(b"a/../b").is_err());
         assert!(serde_json::from_str::<VolumePath>("\"a\\u0000\"").is_err());
@@ -167,7 +167,7 @@ mod tests {
             (b"", "''"),
             (b"\xff'\n", r"$'\xff\'\x0a'"),
         ] {
-            assert_eq!(quoted(path), word);
+            assert_eq!(shell_quote(path), word);
             if !path.is_empty() && !path.starts_with(b"-") {
                 let out = std::process::Command::new("bash")
                     .args(["-c", &format!("printf %s {word}")])

@@ -6,7 +6,7 @@ use super::id::Oid;
 
 /// A ref that a git client wants to create, move or delete.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RefUpdate {
+pub struct RequestedRefUpdate {
     /// The full name, `refs/...`.
     pub name: String,
     /// The value that the node advertised to the client, or `None` for a new ref.

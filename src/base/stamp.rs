@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_tick_is_later_than_all_it_saw_even_when_the_wall_goes_back() {
+    fn tick_is_monotonic_when_the_wall_clock_goes_back() {
         let a = Hlc::default().tick(1_000);
         let b = a.tick(500);
         let c = b.tick(2_000);

@@ -31,7 +31,7 @@ pub fn has_writers(file: &File) -> io::Result<bool> {
     }
 }
 
-fn done(returned: libc::c_int) -> io::Result<()> {
+fn check_return(returned: libc::c_int) -> io::Result<()> {
     match returned {
         -1 => Err(io::Error::last_os_error()),
         _ => Ok(()),
@@ -44,7 +44,7 @@ fn done(returned: libc::c_int) -> io::Result<()> {
 /// Fails if the descriptor is not open.
 pub fn inherit(number: RawFd) -> io::Result<OwnedFd> {
     // SAFETY: F_SETFD takes an integer argument and fails cleanly on a closed descriptor.
-    done(unsafe { libc::fcntl(number, libc::F_SETFD, libc::FD_CLOEXEC) })?;
+    check_return(unsafe { libc::fcntl(number, libc::F_SETFD, libc::FD_CLOEXEC) })?;
     // SAFETY: the descriptor is open, and the previous process image guarantees exclusive
     // ownership.
     Ok(unsafe { OwnedFd::from_raw_fd(number) })
@@ -54,9 +54,9 @@ pub fn inherit(number: RawFd) -> io::Result<OwnedFd> {
 ///
 /// # Errors
 /// Fails if the descriptor is not open.
-pub fn bequeath(number: RawFd) -> io::Result<()> {
+pub fn clear_cloexec(number: RawFd) -> io::Result<()> {
     // SAFETY: F_SETFD takes an integer argument and fails cleanly on a closed descriptor.
-    done(unsafe { libc::fcntl(number, libc::F_SETFD, 0) })
+    check_return(unsafe { libc::fcntl(number, libc::F_SETFD, 0) })
 }
 
 /// Duplicates a descriptor.
@@ -66,7 +66,7 @@ pub fn bequeath(number: RawFd) -> io::Result<()> {
 pub fn duplicate(number: RawFd) -> io::Result<OwnedFd> {
     // SAFETY: F_DUPFD_CLOEXEC takes an integer argument and fails cleanly on a closed descriptor.
     let new = unsafe { libc::fcntl(number, libc::F_DUPFD_CLOEXEC, 0) };
-    done(new)?;
+    check_return(new)?;
     // SAFETY: the descriptor was just created and has no owner yet.
     Ok(unsafe { OwnedFd::from_raw_fd(new) })
 }
@@ -82,22 +82,22 @@ pub fn has_priority_event(file: BorrowedFd<'_>) -> bool {
 }
 
 fn poll_now(number: RawFd, events: libc::c_short) -> bool {
-    let mut one = libc::pollfd {
+    let mut poll_fd = libc::pollfd {
         fd: number,
         events,
         revents: 0,
     };
     // SAFETY: the pointer refers to exactly one `pollfd`, and `poll` accepts any descriptor number.
-    unsafe { libc::poll(&raw mut one, 1, 0) != 0 }
+    unsafe { libc::poll(&raw mut poll_fd, 1, 0) != 0 }
 }
 
 /// Makes `target` refer to the same open file as `source`.
 ///
 /// # Errors
 /// Fails if `dup3` fails.
-pub fn replace(this: BorrowedFd<'_>, by: BorrowedFd<'_>) -> io::Result<()> {
+pub fn replace(target: BorrowedFd<'_>, source: BorrowedFd<'_>) -> io::Result<()> {
     // SAFETY: both descriptors are open. `target` stays open; only the underlying file changes.
-    done(unsafe { libc::dup3(by.as_raw_fd(), this.as_raw_fd(), libc::O_CLOEXEC) })
+    check_return(unsafe { libc::dup3(source.as_raw_fd(), target.as_raw_fd(), libc::O_CLOEXEC) })
 }
 
 /// Unregisters a passthrough backing file from a FUSE connection.
@@ -108,7 +108,7 @@ pub fn close_backing(connection: BorrowedFd<'_>, number: u32) -> io::Result<()> 
     /// `_IOW(229, 2, u32)`.
     const CLOSE: libc::Ioctl = 0x4004_e502;
     // SAFETY: the descriptor is open, and the ioctl reads a single `u32`.
-    done(unsafe { libc::ioctl(connection.as_raw_fd(), CLOSE, &raw const number) })
+    check_return(unsafe { libc::ioctl(connection.as_raw_fd(), CLOSE, &raw const number) })
 }
 
 /// Wraps a backing id already registered with the FUSE connection, for use in an open reply.

@@ -23,8 +23,8 @@ use rustix::fs::SeekFrom;
 use rustix::io::Errno;
 
 use self::prefix_hashes::ResumingHasher;
-use super::{ChunkId, FILE_BYTES_MAX, Piece, Sha256, Survey};
-use super::{PIECE_BYTES_MAX, PIECE_BYTES_MIN, PIECE_BYTES_USUAL};
+use super::{CHUNK_BYTES_MAX, CHUNK_BYTES_MIN, CHUNK_BYTES_TARGET};
+use super::{ChunkId, ChunkRef, ChunkedFile, FILE_BYTES_MAX, Sha256};
 use crate::base::sha256::Sha256Hasher;
 
 /// Bytes per read.
@@ -36,20 +36,20 @@ static ZEROS: [u8; 16 << 10] = [0; 16 << 10];
 
 /// FastCDC parameters. Only tests deviate from the standard sizes.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Cutter {
+pub(crate) struct CdcChunker {
     min: usize,
-    usual: usize,
+    target: usize,
     max: usize,
     mask_strict: u64,
     mask_loose: u64,
 }
 
-impl Cutter {
-    pub(crate) fn new(min: u32, usual: u32, max: u32) -> Self {
-        let (mask_strict, mask_loose) = select_masks(usual as usize, Normalization::Level1);
+impl CdcChunker {
+    pub(crate) fn new(min: u32, target: u32, max: u32) -> Self {
+        let (mask_strict, mask_loose) = select_masks(target as usize, Normalization::Level1);
         Self {
             min: min as usize,
-            usual: usual as usize,
+            target: target as usize,
             max: max as usize,
             mask_strict,
             mask_loose,
@@ -58,16 +58,16 @@ impl Cutter {
 
     /// Returns the chunker defined by the storage format.
     pub(crate) fn standard() -> Self {
-        Self::new(PIECE_BYTES_MIN, PIECE_BYTES_USUAL, PIECE_BYTES_MAX)
+        Self::new(CHUNK_BYTES_MIN, CHUNK_BYTES_TARGET, CHUNK_BYTES_MAX)
     }
 
     /// Returns the length of the first chunk. `bytes` must be at least `max` long or reach the end
     /// of the file.
-    fn first(&self, bytes: &[u8]) -> usize {
+    fn first_chunk_len(&self, bytes: &[u8]) -> usize {
         let (_, len) = fastcdc::v2020::cut(
             bytes,
             self.min,
-            self.usual,
+            self.target,
             self.max,
             self.mask_strict,
             self.mask_loose,
@@ -78,34 +78,39 @@ impl Cutter {
     }
 
     /// Splits off and hashes the first chunk. `bytes` must not be empty.
-    fn piece<'a>(&self, bytes: &'a [u8]) -> (Piece, &'a [u8]) {
-        let (piece, rest) = bytes.split_at(self.first(bytes));
-        let named = Piece {
-            id: ChunkId::of(piece),
-            len: u32::try_from(piece.len()).expect("a chunk length fits in u32"),
+    fn split_first<'a>(&self, bytes: &'a [u8]) -> (ChunkRef, &'a [u8]) {
+        let (chunk, rest) = bytes.split_at(self.first_chunk_len(bytes));
+        let named = ChunkRef {
+            id: ChunkId::of(chunk),
+            len: u32::try_from(chunk.len()).expect("a chunk length fits in u32"),
         };
         (named, rest)
     }
 
     /// Splits off every chunk unaffected by later data and returns the remainder, shorter than
     /// `max`. With `last`, the file ends here and the remainder is empty.
-    fn pieces<'a>(&self, mut bytes: &'a [u8], last: bool, out: &mut Vec<Piece>) -> &'a [u8] {
+    fn split_chunks<'a>(
+        &self,
+        mut bytes: &'a [u8],
+        last: bool,
+        out: &mut Vec<ChunkRef>,
+    ) -> &'a [u8] {
         while !bytes.is_empty() && (last || bytes.len() >= self.max) {
-            let (piece, rest) = self.piece(bytes);
-            out.push(piece);
+            let (chunk, rest) = self.split_first(bytes);
+            out.push(chunk);
             bytes = rest;
         }
         bytes
     }
 
-    fn zeros(&self) -> Piece {
-        self.piece(&vec![0; self.max]).0
+    fn zero_chunk(&self) -> ChunkRef {
+        self.split_first(&vec![0; self.max]).0
     }
 }
 
 /// Finds the data and hole extents of a file. Seeks only once per extent, because some file systems
 /// scan the whole extent to answer.
-struct Runs<'a> {
+struct ExtentScanner<'a> {
     file: &'a File,
     len: u64,
     is_hole: bool,
@@ -113,13 +118,13 @@ struct Runs<'a> {
 }
 
 /// A range of data or a hole.
-enum Run {
+enum FileExtent {
     Bytes(Range<u64>),
     Zeros(Range<u64>),
 }
 
-impl<'a> Runs<'a> {
-    fn of(file: &'a File, len: u64) -> Self {
+impl<'a> ExtentScanner<'a> {
+    fn new(file: &'a File, len: u64) -> Self {
         Self {
             file,
             len,
@@ -130,19 +135,19 @@ impl<'a> Runs<'a> {
 
     /// Returns the extent starting at `at`. Offsets must be below the file length and must not
     /// decrease between calls. Without hole support, the whole file is data.
-    fn at(&mut self, at: u64) -> io::Result<Run> {
+    fn extent_at(&mut self, at: u64) -> io::Result<FileExtent> {
         if at >= self.end {
-            (self.is_hole, self.end) = self.ask(at)?;
+            (self.is_hole, self.end) = self.seek_extent(at)?;
         }
         let r = at..self.end;
         Ok(if self.is_hole {
-            Run::Zeros(r)
+            FileExtent::Zeros(r)
         } else {
-            Run::Bytes(r)
+            FileExtent::Bytes(r)
         })
     }
 
-    fn ask(&self, at: u64) -> io::Result<(bool, u64)> {
+    fn seek_extent(&self, at: u64) -> io::Result<(bool, u64)> {
         let len = self.len;
         match rustix::fs::seek(self.file, SeekFrom::Data(at)) {
             Ok(data) if data > at => Ok((true, data.min(len))),
@@ -158,7 +163,7 @@ impl<'a> Runs<'a> {
     }
 }
 
-fn length(file: &File) -> io::Result<u64> {
+fn checked_len(file: &File) -> io::Result<u64> {
     let len = file.metadata()?.len();
     if len > FILE_BYTES_MAX {
         return Err(io::Error::new(
@@ -170,7 +175,7 @@ fn length(file: &File) -> io::Result<u64> {
 }
 
 /// Input for the SHA-256 thread.
-enum Part {
+enum HasherInput {
     /// A block, the range to hash, and the key of the file's content up to the end of the range.
     Bytes(Vec<u8>, Range<usize>, blake3::Hash),
     /// The unhashed bytes in front of a hole, and the length of the hole.
@@ -187,21 +192,21 @@ fn hash_zeros(hash: &mut Sha256Hasher, mut len: u64) {
 }
 
 /// Hashes the received parts and returns the buffers for reuse.
-fn hash_whole(parts: &Receiver<Part>, back: &SyncSender<Vec<u8>>) -> Sha256 {
+fn hash_whole(parts: &Receiver<HasherInput>, back: &SyncSender<Vec<u8>>) -> Sha256 {
     let mut hash = ResumingHasher::default();
     for part in parts {
         match part {
-            Part::Zeros(before, len) => {
+            HasherInput::Zeros(before, len) => {
                 hash.state.update(before);
                 hash_zeros(&mut hash.state, len);
             }
-            Part::Bytes(block, fresh, prefix) => {
+            HasherInput::Bytes(block, fresh, prefix) => {
                 // An empty range has no cut behind the hashed bytes, so its key is out of date.
                 if !fresh.is_empty() {
                     hash.append_block(&block[fresh], prefix);
                 }
                 // The reader drops the receiver at the end of the file.
-                let _nobody = back.send(block);
+                let _ignored = back.send(block);
             }
         }
     }
@@ -209,23 +214,23 @@ fn hash_whole(parts: &Receiver<Part>, back: &SyncSender<Vec<u8>>) -> Sha256 {
 }
 
 /// Reusable read buffers shared with the SHA-256 thread.
-struct Blocks {
+struct ReadBufferPool {
     made: usize,
     back: Receiver<Vec<u8>>,
 }
 
-impl Blocks {
+impl ReadBufferPool {
     /// Returns a buffer, waiting for the SHA-256 thread if every buffer is in use.
     fn next(&mut self) -> io::Result<Vec<u8>> {
         if self.made == BLOCKS {
-            return self.back.recv().map_err(|_| died());
+            return self.back.recv().map_err(|_| hasher_died());
         }
         self.made += 1;
-        Ok(vec![0; BLOCK_BYTES + PIECE_BYTES_MAX as usize])
+        Ok(vec![0; BLOCK_BYTES + CHUNK_BYTES_MAX as usize])
     }
 }
 
-fn died() -> io::Error {
+fn hasher_died() -> io::Error {
     io::Error::other("the SHA-256 thread panicked")
 }
 
@@ -237,8 +242,8 @@ fn died() -> io::Error {
 ///
 /// # Errors
 /// Fails on I/O errors, if the file shrinks, or if the file exceeds [`FILE_BYTES_MAX`].
-pub fn survey(file: &File) -> io::Result<Survey> {
-    survey_with(&Cutter::standard(), file, &mut |_, _| Ok(()))
+pub fn chunk_file(file: &File) -> io::Result<ChunkedFile> {
+    chunk_file_with(&CdcChunker::standard(), file, &mut |_, _| Ok(()))
 }
 
 /// Like [`chunk_file`], but also passes the chunks to `on_chunk` in order. The maximum-size zero
@@ -246,46 +251,50 @@ pub fn survey(file: &File) -> io::Result<Survey> {
 ///
 /// # Errors
 /// See [`chunk_file`]. Also stops at the first error of `on_chunk`.
-pub fn survey_into(file: &File, each: &mut Each<'_>) -> io::Result<Survey> {
-    survey_with(&Cutter::standard(), file, each)
+pub fn chunk_file_into(file: &File, on_chunk: &mut ChunkCallback<'_>) -> io::Result<ChunkedFile> {
+    chunk_file_with(&CdcChunker::standard(), file, on_chunk)
 }
 
 /// Receives a chunk and the chunk's bytes.
-pub type Each<'a> = dyn FnMut(&Piece, &[u8]) -> io::Result<()> + 'a;
+pub type ChunkCallback<'a> = dyn FnMut(&ChunkRef, &[u8]) -> io::Result<()> + 'a;
 
-pub(crate) fn survey_with(cutter: &Cutter, file: &File, each: &mut Each<'_>) -> io::Result<Survey> {
-    let len = length(file)?;
-    let (give, parts) = sync_channel(BLOCKS);
+pub(crate) fn chunk_file_with(
+    chunker: &CdcChunker,
+    file: &File,
+    on_chunk: &mut ChunkCallback<'_>,
+) -> io::Result<ChunkedFile> {
+    let len = checked_len(file)?;
+    let (to_hasher, parts) = sync_channel(BLOCKS);
     let (back, blocks) = sync_channel(BLOCKS);
     std::thread::scope(|s| {
         let whole = std::thread::Builder::new()
             .name("cellfs-sha256".to_owned())
             .spawn_scoped(s, move || hash_whole(&parts, &back))?;
-        let mut blocks = Blocks {
+        let mut blocks = ReadBufferPool {
             made: 0,
             back: blocks,
         };
-        let pieces = read_pieces(cutter, (file, len), &mut blocks, &give, each);
+        let chunks = read_chunks(chunker, (file, len), &mut blocks, &to_hasher, on_chunk);
         // Closing the channels ends the SHA-256 thread, also after a read error.
-        drop(give);
+        drop(to_hasher);
         drop(blocks);
-        let sha256 = whole.join().map_err(|_| died())?;
-        Ok(Survey {
+        let sha256 = whole.join().map_err(|_| hasher_died())?;
+        Ok(ChunkedFile {
             len,
             sha256,
-            pieces: pieces?,
+            chunks: chunks?,
         })
     })
 }
 
-fn read_pieces(
-    cutter: &Cutter,
+fn read_chunks(
+    chunker: &CdcChunker,
     (file, len): (&File, u64),
-    blocks: &mut Blocks,
-    give: &SyncSender<Part>,
-    each: &mut Each<'_>,
-) -> io::Result<Vec<Piece>> {
-    let give = |part| give.send(part).map_err(|_| died());
+    blocks: &mut ReadBufferPool,
+    to_hasher: &SyncSender<HasherInput>,
+    on_chunk: &mut ChunkCallback<'_>,
+) -> io::Result<Vec<ChunkRef>> {
+    let to_hasher = |part| to_hasher.send(part).map_err(|_| hasher_died());
     let mut out = Vec::new();
     // Bytes after the last boundary. Always shorter than the maximum chunk size.
     let mut rest: Vec<u8> = Vec::new();
@@ -293,23 +302,23 @@ fn read_pieces(
     let mut hashed = 0;
     let (mut prefix, mut in_prefix) = (blake3::Hasher::new(), 0);
     let mut at = 0;
-    let mut runs = Runs::of(file, len);
+    let mut extents = ExtentScanner::new(file, len);
     while at < len {
-        match runs.at(at)? {
-            Run::Zeros(r) => {
+        match extents.extent_at(at)? {
+            FileExtent::Zeros(r) => {
                 at = r.end;
-                give(Part::Zeros(rest[hashed..].to_vec(), r.end - r.start))?;
+                to_hasher(HasherInput::Zeros(rest[hashed..].to_vec(), r.end - r.start))?;
                 cut_zeros(
-                    cutter,
+                    chunker,
                     r.end - r.start,
                     at == len,
                     &mut rest,
                     &mut out,
-                    each,
+                    on_chunk,
                 )?;
                 hashed = rest.len();
             }
-            Run::Bytes(r) => {
+            FileExtent::Bytes(r) => {
                 let mut block = blocks.next()?;
                 let (before, fresh) = block.split_at_mut(rest.len());
                 before.copy_from_slice(&rest);
@@ -318,16 +327,20 @@ fn read_pieces(
                 at += want as u64;
                 let end = rest.len() + want;
                 let known = out.len();
-                let left = cutter.pieces(&block[..end], at == len, &mut out);
-                hand_out(&block[..end], &out[known..], each)?;
+                let left = chunker.split_chunks(&block[..end], at == len, &mut out);
+                emit_chunks(&block[..end], &out[known..], on_chunk)?;
                 rest.clear();
                 rest.extend_from_slice(left);
-                for piece in &out[in_prefix..] {
-                    prefix.update(&piece.id.0);
+                for chunk in &out[in_prefix..] {
+                    prefix.update(&chunk.id.0);
                 }
                 in_prefix = out.len();
                 let last_cut = end - rest.len();
-                give(Part::Bytes(block, hashed..last_cut, prefix.finalize()))?;
+                to_hasher(HasherInput::Bytes(
+                    block,
+                    hashed..last_cut,
+                    prefix.finalize(),
+                ))?;
                 hashed = hashed.saturating_sub(last_cut);
             }
         }
@@ -336,10 +349,14 @@ fn read_pieces(
 }
 
 /// Passes consecutive chunks from the start of `bytes` to the callback.
-fn hand_out(mut bytes: &[u8], pieces: &[Piece], each: &mut Each<'_>) -> io::Result<()> {
-    for p in pieces {
-        let (piece, rest) = bytes.split_at(p.len as usize);
-        each(p, piece)?;
+fn emit_chunks(
+    mut bytes: &[u8],
+    chunks: &[ChunkRef],
+    on_chunk: &mut ChunkCallback<'_>,
+) -> io::Result<()> {
+    for p in chunks {
+        let (chunk, rest) = bytes.split_at(p.len as usize);
+        on_chunk(p, chunk)?;
         bytes = rest;
     }
     Ok(())
@@ -347,30 +364,30 @@ fn hand_out(mut bytes: &[u8], pieces: &[Piece], each: &mut Each<'_>) -> io::Resu
 
 /// Chunks the remainder `rest` followed by a hole of `zeros` bytes.
 fn cut_zeros(
-    cutter: &Cutter,
+    chunker: &CdcChunker,
     mut zeros: u64,
     last: bool,
     rest: &mut Vec<u8>,
-    out: &mut Vec<Piece>,
-    each: &mut Each<'_>,
+    out: &mut Vec<ChunkRef>,
+    on_chunk: &mut ChunkCallback<'_>,
 ) -> io::Result<()> {
     let mut of_zeros = 0;
     while zeros > 0 {
-        if rest.is_empty() && zeros >= cutter.max as u64 {
-            let piece = cutter.zeros();
-            let n = (zeros - cutter.max as u64) / u64::from(piece.len) + 1;
-            out.extend(std::iter::repeat_n(piece, usize::try_from(n).unwrap_or(0)));
-            zeros -= n * u64::from(piece.len);
+        if rest.is_empty() && zeros >= chunker.max as u64 {
+            let chunk = chunker.zero_chunk();
+            let n = (zeros - chunker.max as u64) / u64::from(chunk.len) + 1;
+            out.extend(std::iter::repeat_n(chunk, usize::try_from(n).unwrap_or(0)));
+            zeros -= n * u64::from(chunk.len);
             continue;
         }
-        let n = zeros.min((cutter.max - rest.len()) as u64);
+        let n = zeros.min((chunker.max - rest.len()) as u64);
         zeros -= n;
         let n = usize::try_from(n).unwrap_or(0);
         of_zeros += n;
         rest.resize(rest.len() + n, 0);
         let known = out.len();
-        let left = cutter.pieces(rest, last && zeros == 0, out).len();
-        hand_out(rest, &out[known..], each)?;
+        let left = chunker.split_chunks(rest, last && zeros == 0, out).len();
+        emit_chunks(rest, &out[known..], on_chunk)?;
         rest.drain(..rest.len() - left);
         if left <= of_zeros && zeros > 0 {
             // The boundary lies inside the hole. Count the remainder as part of the hole to reach
@@ -388,18 +405,18 @@ fn cut_zeros(
 /// # Errors
 /// See [`chunk_file`].
 pub fn sha256(file: &File) -> io::Result<Sha256> {
-    let len = length(file)?;
+    let len = checked_len(file)?;
     let mut hash = Sha256Hasher::default();
     let mut buf = Vec::new();
     let mut at = 0;
-    let mut runs = Runs::of(file, len);
+    let mut extents = ExtentScanner::new(file, len);
     while at < len {
-        match runs.at(at)? {
-            Run::Zeros(r) => {
+        match extents.extent_at(at)? {
+            FileExtent::Zeros(r) => {
                 hash_zeros(&mut hash, r.end - at);
                 at = r.end;
             }
-            Run::Bytes(r) => {
+            FileExtent::Bytes(r) => {
                 let n = usize::try_from(r.end - at).map_or(1 << 20, |n| n.min(1 << 20));
                 buf.resize(n, 0);
                 file.read_exact_at(&mut buf, at)?;
@@ -412,7 +429,7 @@ pub fn sha256(file: &File) -> io::Result<Sha256> {
 }
 
 /// Sorts ranges and merges overlapping or adjacent ranges.
-fn in_order(changed: &[Range<u64>]) -> Vec<Range<u64>> {
+fn merge_ranges(changed: &[Range<u64>]) -> Vec<Range<u64>> {
     let mut sorted: Vec<_> = changed.iter().filter(|r| !r.is_empty()).cloned().collect();
     sorted.sort_unstable_by_key(|r| r.start);
     let mut out: Vec<Range<u64>> = Vec::with_capacity(sorted.len());
@@ -426,17 +443,17 @@ fn in_order(changed: &[Range<u64>]) -> Vec<Range<u64>> {
 }
 
 /// A sliding read buffer holding a few chunks of a file.
-struct Window<'a> {
+struct FileWindow<'a> {
     file: &'a File,
     len: u64,
     at: u64,
     bytes: Vec<u8>,
 }
 
-impl Window<'_> {
+impl FileWindow<'_> {
     /// Returns at least `want` bytes from `at`, or the rest of the file. `at` must not decrease
     /// between calls.
-    fn from(&mut self, at: u64, want: usize) -> io::Result<&[u8]> {
+    fn read_from(&mut self, at: u64, want: usize) -> io::Result<&[u8]> {
         let past = usize::try_from(at - self.at).unwrap_or(usize::MAX);
         self.bytes.drain(..past.min(self.bytes.len()));
         self.at = at;
@@ -459,34 +476,38 @@ impl Window<'_> {
 ///
 /// # Errors
 /// See [`chunk_file`].
-pub fn resurvey(file: &File, old: &[Piece], changed: &[Range<u64>]) -> io::Result<Vec<Piece>> {
-    resurvey_with(&Cutter::standard(), file, old, changed)
+pub fn rechunk_file(
+    file: &File,
+    old: &[ChunkRef],
+    changed: &[Range<u64>],
+) -> io::Result<Vec<ChunkRef>> {
+    rechunk_file_with(&CdcChunker::standard(), file, old, changed)
 }
 
-fn resurvey_with(
-    cutter: &Cutter,
+fn rechunk_file_with(
+    chunker: &CdcChunker,
     file: &File,
-    old: &[Piece],
+    old: &[ChunkRef],
     changed: &[Range<u64>],
-) -> io::Result<Vec<Piece>> {
-    let len = length(file)?;
+) -> io::Result<Vec<ChunkRef>> {
+    let len = checked_len(file)?;
     let was: u64 = old.iter().map(|p| u64::from(p.len)).sum();
     let mut changed = changed.to_vec();
     changed.push(was.min(len)..was.max(len));
-    let changed = in_order(&changed);
+    let changed = merge_ranges(&changed);
     // A boundary depends on up to two bytes after the boundary.
     let same = |from: u64, end: u64| {
         let first = changed.partition_point(|r| r.end <= from);
         changed.get(first).is_none_or(|r| r.start >= end + 2)
     };
-    let mut window = Window {
+    let mut window = FileWindow {
         file,
         len,
         at: 0,
         bytes: Vec::new(),
     };
     let mut zeros = None;
-    let mut runs = Runs::of(file, len);
+    let mut extents = ExtentScanner::new(file, len);
     let mut out = Vec::with_capacity(old.len());
     let (mut at, mut olds, mut old_at) = (0, old.iter(), 0);
     let mut next = olds.next();
@@ -498,17 +519,17 @@ fn resurvey_with(
             next = olds.next();
         }
         let kept = next.filter(|_| old_at == at).copied();
-        let piece = match kept {
+        let chunk = match kept {
             Some(p) if at + u64::from(p.len) <= len && same(at, at + u64::from(p.len)) => p,
-            _ => match runs.at(at)? {
-                Run::Zeros(r) if r.end - at >= cutter.max as u64 => {
-                    *zeros.get_or_insert_with(|| cutter.zeros())
+            _ => match extents.extent_at(at)? {
+                FileExtent::Zeros(r) if r.end - at >= chunker.max as u64 => {
+                    *zeros.get_or_insert_with(|| chunker.zero_chunk())
                 }
-                _ => cutter.piece(window.from(at, cutter.max)?).0,
+                _ => chunker.split_first(window.read_from(at, chunker.max)?).0,
             },
         };
-        out.push(piece);
-        at += u64::from(piece.len);
+        out.push(chunk);
+        at += u64::from(chunk.len);
     }
     Ok(out)
 }

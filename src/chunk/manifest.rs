@@ -20,9 +20,11 @@ mod walk;
 use std::convert::Infallible;
 use std::sync::Arc;
 
-pub use walk::{Cursor, Diff, Place, diff, piece_at, pieces, read};
+pub use walk::{ManifestCursor, ManifestDiff, PositionedChunk, chunk_at, diff, iter_chunks, read};
 
-use super::{ChunkId, FILE_BYTES_MAX, PIECE_BYTES_MAX, PIECE_BYTES_MIN, Piece, Sha256, Survey};
+use super::{
+    CHUNK_BYTES_MAX, CHUNK_BYTES_MIN, ChunkId, ChunkRef, ChunkedFile, FILE_BYTES_MAX, Sha256,
+};
 use crate::base::format;
 use crate::base::id::Oid;
 
@@ -31,14 +33,14 @@ const ENTRIES_MIN: usize = 16;
 /// Maximum entries per node.
 const ENTRIES_MAX: usize = 256;
 /// Past the minimum, an entry ends a node with a probability of 1 in this number.
-const ENDS: u16 = 48;
+const BOUNDARY_MODULUS: u16 = 48;
 /// Maximum entries of the top tree. The top tree ignores boundaries.
 const TOP_ENTRIES_MAX: usize = 128;
 /// Maximum number of levels above the leaves. Sufficient for any content up to [`FILE_BYTES_MAX`].
 pub const LEVELS_MAX: u8 = 6;
 
 /// Size of a leaf entry: chunk id and length.
-const PIECE_BYTES: usize = 36;
+const LEAF_ENTRY_BYTES: usize = 36;
 /// Size of an encoded head.
 pub const HEAD_BYTES: usize = 62;
 /// Length of a tree entry name. The name encodes the entry index and the byte and chunk totals of
@@ -49,7 +51,7 @@ pub const NODE_BYTES_MAX: usize = 8 + ENTRIES_MAX * (28 + NAME_BYTES);
 
 /// The git object kind of a manifest node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum NodeKind {
+pub enum ManifestNodeKind {
     /// A head or a leaf.
     Blob,
     /// An inner node.
@@ -59,7 +61,7 @@ pub enum NodeKind {
 /// A format violation in a manifest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum BadManifest {
+pub enum InvalidManifest {
     /// The format version is unsupported.
     #[error("unsupported manifest version {0}")]
     Version(u8),
@@ -88,18 +90,18 @@ pub enum BadManifest {
 
 /// Error from reading a manifest.
 #[derive(Debug, thiserror::Error)]
-pub enum ReadError<E> {
+pub enum ManifestReadError<E> {
     /// A node could not be loaded.
     #[error("a node of a manifest is missing")]
     Get(#[source] E),
     /// The node with the given id is invalid.
     #[error("manifest node {0} is invalid")]
-    Bad(Oid, #[source] BadManifest),
+    Bad(Oid, #[source] InvalidManifest),
 }
 
 /// The head of a manifest, describing the whole file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct Head {
+pub struct ManifestHead {
     /// File size in bytes.
     pub len: u64,
     /// Hash of the file content.
@@ -112,21 +114,21 @@ pub struct Head {
 
 /// A parent's entry for a child node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Child {
+struct ManifestChild {
     id: Oid,
     bytes: u64,
-    pieces: u32,
+    chunks: u32,
 }
 
 #[derive(Debug)]
-enum Entries {
-    Pieces(Vec<Piece>),
-    Children(Vec<Child>),
+enum ManifestEntries {
+    Chunks(Vec<ChunkRef>),
+    Children(Vec<ManifestChild>),
 }
 
 /// The position of a node in the manifest tree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Side {
+enum ManifestNodePosition {
     /// The top tree.
     Top,
     /// The last node of a level.
@@ -137,7 +139,8 @@ enum Side {
 
 /// Loads the content of a node, without the git header. Implementations should reject objects
 /// larger than [`NODE_BYTES_MAX`] before reading.
-pub type Get<'a, E> = dyn FnMut(&Oid, NodeKind) -> Result<Arc<Vec<u8>>, E> + 'a;
+pub type ManifestNodeLoader<'a, E> =
+    dyn FnMut(&Oid, ManifestNodeKind) -> Result<Arc<Vec<u8>>, E> + 'a;
 
 /// Splits `N` bytes off the front of `bytes`.
 fn take<'a, const N: usize>(bytes: &mut &'a [u8]) -> Option<&'a [u8; N]> {
@@ -147,9 +150,9 @@ fn take<'a, const N: usize>(bytes: &mut &'a [u8]) -> Option<&'a [u8; N]> {
 }
 
 /// Returns whether a node may end after an entry with the given hash.
-fn ends(name: &[u8]) -> bool {
+fn is_boundary(name: &[u8]) -> bool {
     let two = name.first_chunk().copied().unwrap_or_default();
-    u16::from_le_bytes(two).is_multiple_of(ENDS)
+    u16::from_le_bytes(two).is_multiple_of(BOUNDARY_MODULUS)
 }
 
 /// Returns the git mode, with trailing space, of the entries in a tree at `level`.
@@ -158,7 +161,7 @@ fn mode(level: u8) -> &'static [u8] {
 }
 
 /// Parses `N` hex digits. Accepts only lowercase to keep names canonical.
-fn hex<const N: usize>(bytes: &mut &[u8]) -> Option<u64> {
+fn parse_hex<const N: usize>(bytes: &mut &[u8]) -> Option<u64> {
     take::<N>(bytes)?.iter().try_fold(0, |n: u64, digit| {
         let digit = match digit {
             b'0'..=b'9' => digit - b'0',
@@ -170,34 +173,34 @@ fn hex<const N: usize>(bytes: &mut &[u8]) -> Option<u64> {
 }
 
 fn parse_name(mut name: &[u8]) -> Option<(u64, u64, u64)> {
-    let index = hex::<4>(&mut name)?;
+    let index = parse_hex::<4>(&mut name)?;
     let _dash = take::<1>(&mut name).filter(|c| **c == *b"-")?;
-    let bytes = hex::<12>(&mut name)?;
+    let bytes = parse_hex::<12>(&mut name)?;
     let _dash = take::<1>(&mut name).filter(|c| **c == *b"-")?;
-    Some((index, bytes, hex::<8>(&mut name)?))
+    Some((index, bytes, parse_hex::<8>(&mut name)?))
 }
 
-impl Entries {
+impl ManifestEntries {
     fn sums(&self) -> (u64, u64) {
         match self {
-            Self::Pieces(p) => (p.iter().map(|p| u64::from(p.len)).sum(), p.len() as u64),
+            Self::Chunks(p) => (p.iter().map(|p| u64::from(p.len)).sum(), p.len() as u64),
             Self::Children(c) => (
                 c.iter().map(|c| c.bytes).sum(),
-                c.iter().map(|c| u64::from(c.pieces)).sum(),
+                c.iter().map(|c| u64::from(c.chunks)).sum(),
             ),
         }
     }
 
-    fn name(&self, n: usize) -> &[u8] {
+    fn entry_hash(&self, n: usize) -> &[u8] {
         match self {
-            Self::Pieces(p) => p.get(n).map_or(&[], |p| &p.id.0),
+            Self::Chunks(p) => p.get(n).map_or(&[], |p| &p.id.0),
             Self::Children(c) => c.get(n).map_or(&[], |c| c.id.as_slice()),
         }
     }
 
     fn len(&self) -> usize {
         match self {
-            Self::Pieces(p) => p.len(),
+            Self::Chunks(p) => p.len(),
             Self::Children(c) => c.len(),
         }
     }
@@ -205,9 +208,9 @@ impl Entries {
     fn encode(&self, level: u8) -> Vec<u8> {
         let mut out = Vec::new();
         match self {
-            Self::Pieces(pieces) => {
+            Self::Chunks(chunks) => {
                 out.push(format::MANIFESTS);
-                for p in pieces {
+                for p in chunks {
                     out.extend_from_slice(&p.id.0);
                     out.extend_from_slice(&p.len.to_le_bytes());
                 }
@@ -215,7 +218,7 @@ impl Entries {
             Self::Children(children) => {
                 for (n, c) in children.iter().enumerate() {
                     out.extend_from_slice(mode(level));
-                    let name = format!("{n:04x}-{:012x}-{:08x}\0", c.bytes, c.pieces);
+                    let name = format!("{n:04x}-{:012x}-{:08x}\0", c.bytes, c.chunks);
                     out.extend_from_slice(name.as_bytes());
                     out.extend_from_slice(c.id.as_slice());
                 }
@@ -224,74 +227,84 @@ impl Entries {
         out
     }
 
-    fn decode(level: u8, bytes: &[u8], side: Side) -> Result<Self, BadManifest> {
+    fn decode(
+        level: u8,
+        bytes: &[u8],
+        position: ManifestNodePosition,
+    ) -> Result<Self, InvalidManifest> {
         let entries = if level == 0 {
-            Self::decode_leaf(bytes, side)?
+            Self::decode_leaf(bytes, position)?
         } else {
-            Self::decode_tree(level, bytes, side)?
+            Self::decode_tree(level, bytes, position)?
         };
         let count = entries.len();
-        let most = if side == Side::Top {
+        let most = if position == ManifestNodePosition::Top {
             TOP_ENTRIES_MAX
         } else {
             ENTRIES_MAX
         };
-        if count > most || (count == 0 && side != Side::Top) {
-            return Err(BadManifest::Size(bytes.len()));
+        if count > most || (count == 0 && position != ManifestNodePosition::Top) {
+            return Err(InvalidManifest::Size(bytes.len()));
         }
         // Accept only the boundaries chosen by `write`, so a node has a single valid encoding.
-        if side != Side::Top {
-            let cut = (ENTRIES_MIN..count).find(|n| ends(entries.name(n - 1)));
+        if position != ManifestNodePosition::Top {
+            let cut = (ENTRIES_MIN..count).find(|n| is_boundary(entries.entry_hash(n - 1)));
             let is_end = cut.is_none()
-                && (side == Side::Last
+                && (position == ManifestNodePosition::Last
                     || count == ENTRIES_MAX
-                    || (count >= ENTRIES_MIN && ends(entries.name(count - 1))));
+                    || (count >= ENTRIES_MIN && is_boundary(entries.entry_hash(count - 1))));
             if !is_end {
-                return Err(BadManifest::End(count));
+                return Err(InvalidManifest::End(count));
             }
         }
         Ok(entries)
     }
 
-    fn decode_leaf(bytes: &[u8], side: Side) -> Result<Self, BadManifest> {
-        let size = BadManifest::Size(bytes.len());
+    fn decode_leaf(bytes: &[u8], position: ManifestNodePosition) -> Result<Self, InvalidManifest> {
+        let size = InvalidManifest::Size(bytes.len());
         let (version, body) = bytes.split_first().ok_or(size)?;
         if *version != format::MANIFESTS {
-            return Err(BadManifest::Version(*version));
+            return Err(InvalidManifest::Version(*version));
         }
-        let count = body.len() / PIECE_BYTES;
-        if !body.len().is_multiple_of(PIECE_BYTES) || count > ENTRIES_MAX {
+        let count = body.len() / LEAF_ENTRY_BYTES;
+        if !body.len().is_multiple_of(LEAF_ENTRY_BYTES) || count > ENTRIES_MAX {
             return Err(size);
         }
         let mut out = Vec::with_capacity(count);
-        for (n, mut entry) in body.chunks_exact(PIECE_BYTES).enumerate() {
+        for (n, mut entry) in body.chunks_exact(LEAF_ENTRY_BYTES).enumerate() {
             let id = ChunkId(*take(&mut entry).ok_or(size)?);
             let len = u32::from_le_bytes(*take(&mut entry).ok_or(size)?);
-            let is_last = side != Side::Inner && n + 1 == count;
-            let least = if is_last { 1 } else { PIECE_BYTES_MIN };
-            if !(least..=PIECE_BYTES_MAX).contains(&len) {
-                return Err(BadManifest::Length(len.into()));
+            let is_last = position != ManifestNodePosition::Inner && n + 1 == count;
+            let least = if is_last { 1 } else { CHUNK_BYTES_MIN };
+            if !(least..=CHUNK_BYTES_MAX).contains(&len) {
+                return Err(InvalidManifest::Length(len.into()));
             }
-            out.push(Piece { id, len });
+            out.push(ChunkRef { id, len });
         }
-        Ok(Self::Pieces(out))
+        Ok(Self::Chunks(out))
     }
 
-    fn decode_tree(level: u8, bytes: &[u8], side: Side) -> Result<Self, BadManifest> {
+    fn decode_tree(
+        level: u8,
+        bytes: &[u8],
+        position: ManifestNodePosition,
+    ) -> Result<Self, InvalidManifest> {
         let mode = mode(level);
         let size = mode.len() + NAME_BYTES + 1 + 20;
         let count = bytes.len() / size;
         if !bytes.is_empty() && !bytes.starts_with(mode) {
-            return Err(BadManifest::Level(level));
+            return Err(InvalidManifest::Level(level));
         }
         if !bytes.len().is_multiple_of(size) || count > ENTRIES_MAX {
-            return Err(BadManifest::Size(bytes.len()));
+            return Err(InvalidManifest::Size(bytes.len()));
         }
         let mut out = Vec::with_capacity(count);
         for (n, entry) in bytes.chunks_exact(size).enumerate() {
-            let mut rest = entry.strip_prefix(mode).ok_or(BadManifest::Level(level))?;
-            let bad = BadManifest::Name(n);
-            let (index, bytes, pieces) = parse_name(rest).ok_or(bad)?;
+            let mut rest = entry
+                .strip_prefix(mode)
+                .ok_or(InvalidManifest::Level(level))?;
+            let bad = InvalidManifest::Name(n);
+            let (index, bytes, chunks) = parse_name(rest).ok_or(bad)?;
             rest = rest.get(NAME_BYTES..).unwrap_or_default();
             let nul = take::<1>(&mut rest).ok_or(bad)?;
             let id = Oid::from(*take::<20>(&mut rest).ok_or(bad)?);
@@ -299,14 +312,14 @@ impl Entries {
                 return Err(bad);
             }
             // Only the last chunk of the file may be shorter than the minimum.
-            let short = u64::from(side != Side::Inner && n + 1 == count);
-            let least = pieces.saturating_sub(short) * u64::from(PIECE_BYTES_MIN);
-            let most = pieces * u64::from(PIECE_BYTES_MAX);
+            let short = u64::from(position != ManifestNodePosition::Inner && n + 1 == count);
+            let least = chunks.saturating_sub(short) * u64::from(CHUNK_BYTES_MIN);
+            let most = chunks * u64::from(CHUNK_BYTES_MAX);
             if !(least.max(1)..=most.min(FILE_BYTES_MAX)).contains(&bytes) {
-                return Err(BadManifest::Length(bytes));
+                return Err(InvalidManifest::Length(bytes));
             }
-            let pieces = u32::try_from(pieces).map_err(|_| bad)?;
-            out.push(Child { id, bytes, pieces });
+            let chunks = u32::try_from(chunks).map_err(|_| bad)?;
+            out.push(ManifestChild { id, bytes, chunks });
         }
         Ok(Self::Children(out))
     }
@@ -316,12 +329,12 @@ impl Entries {
 ///
 /// # Errors
 /// Fails if the bytes are not a valid head.
-pub fn head(bytes: &[u8]) -> Result<Head, BadManifest> {
-    let size = BadManifest::Size(bytes.len());
+pub fn parse_head(bytes: &[u8]) -> Result<ManifestHead, InvalidManifest> {
+    let size = InvalidManifest::Size(bytes.len());
     let mut rest = bytes;
     let [version] = *take(&mut rest).ok_or(size)?;
     if version != format::MANIFESTS {
-        return Err(BadManifest::Version(version));
+        return Err(InvalidManifest::Version(version));
     }
     let [level] = *take(&mut rest).ok_or(size)?;
     let len = u64::from_le_bytes(*take(&mut rest).ok_or(size)?);
@@ -331,12 +344,12 @@ pub fn head(bytes: &[u8]) -> Result<Head, BadManifest> {
         return Err(size);
     }
     if !(1..=LEVELS_MAX).contains(&level) {
-        return Err(BadManifest::Level(level));
+        return Err(InvalidManifest::Level(level));
     }
     if len > FILE_BYTES_MAX {
-        return Err(BadManifest::Length(len));
+        return Err(InvalidManifest::Length(len));
     }
-    Ok(Head {
+    Ok(ManifestHead {
         len,
         sha256,
         top,
@@ -344,7 +357,7 @@ pub fn head(bytes: &[u8]) -> Result<Head, BadManifest> {
     })
 }
 
-impl Head {
+impl ManifestHead {
     /// Encodes the head. The inverse of [`parse_head`].
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
@@ -357,7 +370,7 @@ impl Head {
 }
 
 /// Splits `entries` into nodes at content-defined boundaries.
-fn nodes<T>(entries: &[T], ends: impl Fn(&T) -> bool) -> Vec<&[T]> {
+fn split_into_nodes<T>(entries: &[T], ends: impl Fn(&T) -> bool) -> Vec<&[T]> {
     let mut out = Vec::with_capacity(entries.len() / 32 + 1);
     let mut rest = entries;
     while !rest.is_empty() {
@@ -376,70 +389,78 @@ fn nodes<T>(entries: &[T], ends: impl Fn(&T) -> bool) -> Vec<&[T]> {
 /// # Errors
 /// Returns the first error of `put`.
 pub fn write<E>(
-    survey: &Survey,
-    put: &mut dyn FnMut(NodeKind, Vec<u8>) -> Result<Oid, E>,
+    file: &ChunkedFile,
+    put: &mut dyn FnMut(ManifestNodeKind, Vec<u8>) -> Result<Oid, E>,
 ) -> Result<(Oid, Oid), E> {
     let mut children = Vec::new();
-    for pieces in nodes(&survey.pieces, |p| ends(&p.id.0)) {
-        children.push(node(0, Entries::Pieces(pieces.to_vec()), put)?);
+    for chunks in split_into_nodes(&file.chunks, |p| is_boundary(&p.id.0)) {
+        children.push(write_node(
+            0,
+            ManifestEntries::Chunks(chunks.to_vec()),
+            put,
+        )?);
     }
     let mut level = 1;
     while children.len() > TOP_ENTRIES_MAX {
         let mut above = Vec::new();
-        for below in nodes(&children, |c| ends(c.id.as_slice())) {
-            above.push(node(level, Entries::Children(below.to_vec()), put)?);
+        for below in split_into_nodes(&children, |c| is_boundary(c.id.as_slice())) {
+            above.push(write_node(
+                level,
+                ManifestEntries::Children(below.to_vec()),
+                put,
+            )?);
         }
         children = above;
         level += 1;
     }
-    let top = node(level, Entries::Children(children), put)?.id;
-    let head = Head {
-        len: survey.len,
-        sha256: survey.sha256,
+    let top = write_node(level, ManifestEntries::Children(children), put)?.id;
+    let head = ManifestHead {
+        len: file.len,
+        sha256: file.sha256,
         top,
         level,
     };
-    Ok((put(NodeKind::Blob, head.encode())?, top))
+    Ok((put(ManifestNodeKind::Blob, head.encode())?, top))
 }
 
 /// Computes the id of the head [`write()`] would write. The id uniquely identifies chunks, length
 /// and SHA-256.
 #[must_use]
-pub fn name(survey: &Survey) -> Oid {
+pub fn head_id(file: &ChunkedFile) -> Oid {
     let mut put = |kind, bytes: Vec<u8>| {
         let kind = match kind {
-            NodeKind::Blob => gix::object::Kind::Blob,
-            NodeKind::Tree => gix::object::Kind::Tree,
+            ManifestNodeKind::Blob => gix::object::Kind::Blob,
+            ManifestNodeKind::Tree => gix::object::Kind::Tree,
         };
         // Hashing fails only on a detected SHA-1 collision attack. Such content gets the null id.
         let id = gix::objs::compute_hash(gix::hash::Kind::Sha1, kind, &bytes);
         Ok::<_, Infallible>(id.unwrap_or_else(|_| Oid::null(gix::hash::Kind::Sha1)))
     };
-    match write(survey, &mut put) {
+    match write(file, &mut put) {
         Ok((head, _)) => head,
         Err(never) => match never {},
     }
 }
 
-fn node<E>(
+fn write_node<E>(
     level: u8,
-    entries: Entries,
-    put: &mut dyn FnMut(NodeKind, Vec<u8>) -> Result<Oid, E>,
-) -> Result<Child, E> {
-    let (bytes, pieces) = entries.sums();
+    entries: ManifestEntries,
+    put: &mut dyn FnMut(ManifestNodeKind, Vec<u8>) -> Result<Oid, E>,
+) -> Result<ManifestChild, E> {
+    let (bytes, chunks) = entries.sums();
     let id = put(kind(level), entries.encode(level))?;
-    Ok(Child {
+    Ok(ManifestChild {
         id,
         bytes,
-        pieces: u32::try_from(pieces).expect("a chunk count fits in u32"),
+        chunks: u32::try_from(chunks).expect("a chunk count fits in u32"),
     })
 }
 
-fn kind(level: u8) -> NodeKind {
+fn kind(level: u8) -> ManifestNodeKind {
     if level == 0 {
-        NodeKind::Blob
+        ManifestNodeKind::Blob
     } else {
-        NodeKind::Tree
+        ManifestNodeKind::Tree
     }
 }
 

@@ -5,14 +5,14 @@
 //! content. The pointer of an empty file is empty. Starts no threads.
 
 use super::Sha256;
-use super::manifest::Head;
+use super::manifest::ManifestHead;
 
 /// Exclusive upper bound on the size of a pointer.
 pub const POINTER_BYTES_MAX: usize = 1024;
 
 /// Returns the pointer text for a manifest's file.
 #[must_use]
-pub fn pointer(head: &Head) -> Vec<u8> {
+pub fn pointer(head: &ManifestHead) -> Vec<u8> {
     text(&head.sha256, head.len)
 }
 
@@ -34,8 +34,8 @@ pub fn parse_pointer(bytes: &[u8]) -> Option<(Sha256, u64)> {
     let sha256: Sha256 = find("oid sha256:")?.parse().ok()?;
     let len: u64 = find("size ")?.parse().ok()?;
     // git-lfs stores sizes as signed 64-bit integers.
-    let is_one = i64::try_from(len).is_ok_and(|len| len > 0) && text(&sha256, len) == bytes;
-    is_one.then_some((sha256, len))
+    let is_canonical = i64::try_from(len).is_ok_and(|len| len > 0) && text(&sha256, len) == bytes;
+    is_canonical.then_some((sha256, len))
 }
 
 #[cfg(test)]
@@ -49,7 +49,7 @@ mod tests {
     const OID: &str = "4d7a214614ab2935c943f9e0ff69d22eadbb8f32b1258daaa5e2ca24d17e2393";
 
     fn of(len: u64) -> Vec<u8> {
-        pointer(&Head {
+        pointer(&ManifestHead {
             len,
             sha256: OID.parse().unwrap(),
             top: Oid::from([0; 20]),
@@ -58,7 +58,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pointer_is_written_as_the_specification_has_it_and_read_back() {
+    fn pointer_matches_the_spec_and_round_trips() {
         let text =
             format!("version https://git-lfs.github.com/spec/v1\noid sha256:{OID}\nsize 12345\n");
         assert_eq!(of(12345), text.as_bytes());
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_exactly_a_pointer_is_none() {
+    fn non_canonical_pointers_are_rejected() {
         let v = "version https://git-lfs.github.com/spec/v1\n";
         let oid = format!("oid sha256:{OID}\n");
         let upper = OID.to_uppercase();
@@ -122,16 +122,16 @@ mod tests {
             .unwrap();
         git.stdin.take().unwrap().write_all(text).unwrap();
         let out = git.wait_with_output().unwrap();
-        let said = String::from_utf8_lossy(&out.stderr);
+        let stderr = String::from_utf8_lossy(&out.stderr);
         assert!(
-            !said.contains("not a git command"),
+            !stderr.contains("not a git command"),
             "git-lfs is not here; packaging/setup.sh --for-tests installs it"
         );
         out.status.success()
     }
 
     #[test]
-    fn git_lfs_takes_our_pointers_and_refuses_what_we_refuse() {
+    fn git_lfs_agrees_on_pointer_validity() {
         for len in [1, 12345, 1 << 40] {
             assert!(git_lfs_accepts(&of(len)), "{len}");
         }

@@ -19,66 +19,67 @@
 //! index an eighth the size of the base, and 1.5 times the chunk. Starts no threads.
 
 /// Maximum total size of the base.
-pub const LIKE_BYTES_MAX: usize = 2 << 20;
+pub const BASE_BYTES_MAX: usize = 2 << 20;
 /// Maximum number of chunks in the base.
-pub const LIKES_MAX: usize = 4;
+pub const BASE_CHUNKS_MAX: usize = 4;
 
 /// Size of a step header: three `u32` values.
 const STEP_BYTES: usize = 12;
 /// Size and alignment of the indexed base blocks.
 const BLOCK: usize = 128;
 /// Minimum match length when continuing at the offset of the previous match.
-const SAME: usize = 32;
+const CONTINUED_MATCH_MIN: usize = 32;
 /// Hash multipliers: odd, with well-distributed bits.
-const BASE: u64 = 0x2545_f491_4f6c_dd1d;
+const HASH_MULTIPLIER: u64 = 0x2545_f491_4f6c_dd1d;
 const SPREAD: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// Returns the largest splice size worth sending instead of the chunk.
 #[must_use]
-pub fn bytes_max(piece_len: usize) -> usize {
-    piece_len / 2
+pub fn bytes_max(chunk_len: usize) -> usize {
+    chunk_len / 2
 }
 
 /// Error for a malformed splice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("invalid splice: {0}")]
-pub struct BadSplice(&'static str);
+pub struct InvalidSplice(&'static str);
 
 fn hash(block: &[u8]) -> u64 {
-    let add = |h: u64, b: &u8| h.wrapping_mul(BASE).wrapping_add(u64::from(*b));
+    let add = |h: u64, b: &u8| h.wrapping_mul(HASH_MULTIPLIER).wrapping_add(u64::from(*b));
     block.iter().fold(0, add)
 }
 
 /// Weight of a block's first byte in the rolling hash.
-const FIRST: u64 = {
+const FIRST_BYTE_WEIGHT: u64 = {
     let (mut power, mut n) = (1u64, 1);
     while n < BLOCK {
-        power = power.wrapping_mul(BASE);
+        power = power.wrapping_mul(HASH_MULTIPLIER);
         n += 1;
     }
     power
 };
 
 /// Advances the rolling hash by a byte.
-fn roll(hash: u64, goes: u8, comes: u8) -> u64 {
-    let less = hash.wrapping_sub(FIRST.wrapping_mul(u64::from(goes)));
-    less.wrapping_mul(BASE).wrapping_add(u64::from(comes))
+fn roll(hash: u64, outgoing: u8, incoming: u8) -> u64 {
+    let less = hash.wrapping_sub(FIRST_BYTE_WEIGHT.wrapping_mul(u64::from(outgoing)));
+    less.wrapping_mul(HASH_MULTIPLIER)
+        .wrapping_add(u64::from(incoming))
 }
 
 /// Maps block hashes to base offsets. On a slot collision the first block wins.
-struct Index {
+struct SpliceBlockIndex {
     slots: Vec<u32>,
     shift: u32,
 }
 
-impl Index {
-    fn of(like: &[u8]) -> Self {
-        let bits = (like.len() / BLOCK * 4).max(2).next_power_of_two().ilog2();
+impl SpliceBlockIndex {
+    fn new(base: &[u8]) -> Self {
+        let bits = (base.len() / BLOCK * 4).max(2).next_power_of_two().ilog2();
         let mut index = Self {
             slots: vec![u32::MAX; 1 << bits],
             shift: 64 - bits,
         };
-        for (at, block) in (0u32..).step_by(BLOCK).zip(like.chunks_exact(BLOCK)) {
+        for (at, block) in (0u32..).step_by(BLOCK).zip(base.chunks_exact(BLOCK)) {
             let slot = index.slot(hash(block));
             if let Some(s) = index.slots.get_mut(slot).filter(|s| **s == u32::MAX) {
                 *s = at;
@@ -98,7 +99,7 @@ impl Index {
 }
 
 /// Returns the length of the common prefix.
-fn in_front(a: &[u8], b: &[u8]) -> usize {
+fn common_prefix_len(a: &[u8], b: &[u8]) -> usize {
     const STEP: usize = 64;
     let steps = a.chunks_exact(STEP).zip(b.chunks_exact(STEP));
     let same = steps.take_while(|(a, b)| a == b).count() * STEP;
@@ -107,18 +108,18 @@ fn in_front(a: &[u8], b: &[u8]) -> usize {
 }
 
 /// Returns the length of the common suffix.
-fn behind(a: &[u8], b: &[u8]) -> usize {
+fn common_suffix_len(a: &[u8], b: &[u8]) -> usize {
     let all = a.iter().rev().zip(b.iter().rev());
     all.take_while(|(a, b)| a == b).count()
 }
 
-fn number(n: usize) -> [u8; 4] {
+fn encode_u32(n: usize) -> [u8; 4] {
     u32::try_from(n).unwrap_or(u32::MAX).to_le_bytes()
 }
 
-fn put(out: &mut Vec<u8>, new: &[u8], from: usize, count: usize) {
+fn write_step(out: &mut Vec<u8>, new: &[u8], from: usize, count: usize) {
     for n in [new.len(), from, count] {
-        out.extend_from_slice(&number(n));
+        out.extend_from_slice(&encode_u32(n));
     }
     out.extend_from_slice(new);
 }
@@ -126,66 +127,66 @@ fn put(out: &mut Vec<u8>, new: &[u8], from: usize, count: usize) {
 /// Encodes `chunk` against the first [`BASE_BYTES_MAX`] bytes of `base`. Returns `None` if the
 /// splice would exceed `max_len`.
 #[must_use]
-pub fn make(like: &[u8], piece: &[u8], most: usize) -> Option<Vec<u8>> {
-    let like = like.get(..LIKE_BYTES_MAX).unwrap_or(like);
-    let index = Index::of(like);
+pub fn encode(base: &[u8], chunk: &[u8], max_len: usize) -> Option<Vec<u8>> {
+    let base = base.get(..BASE_BYTES_MAX).unwrap_or(base);
+    let index = SpliceBlockIndex::new(base);
     let mut out = Vec::new();
     // `encoded` is the length of the chunk prefix already written. `next` is the base offset after
     // the last match.
-    let (mut told, mut next) = (0, 0);
+    let (mut encoded, mut next) = (0, 0);
     let mut at = 0;
     let mut rolled: Option<u64> = None;
-    while at < piece.len() {
-        let rest = piece.get(at..)?;
-        let here = next + (at - told);
-        let is_same = |n| match (rest.get(..n), like.get(here..here + n)) {
+    while at < chunk.len() {
+        let rest = chunk.get(at..)?;
+        let here = next + (at - encoded);
+        let is_same = |n| match (rest.get(..n), base.get(here..here + n)) {
             (Some(a), Some(b)) => a == b,
             _ => false,
         };
-        let found = if is_same(8) && is_same(SAME) {
+        let found = if is_same(8) && is_same(CONTINUED_MATCH_MIN) {
             Some(here)
         } else {
             let block = rest.get(..BLOCK);
             let h = block.map(|b| rolled.unwrap_or_else(|| hash(b)));
             rolled = h.and_then(|h| Some(roll(h, *rest.first()?, *rest.get(BLOCK)?)));
             let there = h.and_then(|h| index.find(h));
-            there.filter(|from| like.get(*from..from + BLOCK) == block)
+            there.filter(|from| base.get(*from..from + BLOCK) == block)
         };
         let Some(from) = found else {
             at += 1;
-            if out.len() + (at - told) > most {
+            if out.len() + (at - encoded) > max_len {
                 return None;
             }
             continue;
         };
         // Extend the match backward and forward.
-        let back = behind(piece.get(told..at)?, like.get(..from)?);
-        let count = in_front(rest, like.get(from..)?);
-        put(
+        let back = common_suffix_len(chunk.get(encoded..at)?, base.get(..from)?);
+        let count = common_prefix_len(rest, base.get(from..)?);
+        write_step(
             &mut out,
-            piece.get(told..at - back)?,
+            chunk.get(encoded..at - back)?,
             from - back,
             back + count,
         );
         at += count;
-        (told, next, rolled) = (at, from + count, None);
-        if out.len() > most {
+        (encoded, next, rolled) = (at, from + count, None);
+        if out.len() > max_len {
             return None;
         }
     }
-    if told < piece.len() {
-        put(&mut out, piece.get(told..)?, 0, 0);
+    if encoded < chunk.len() {
+        write_step(&mut out, chunk.get(encoded..)?, 0, 0);
     }
-    (out.len() <= most).then_some(out)
+    (out.len() <= max_len).then_some(out)
 }
 
 /// Reconstructs a chunk of `len` bytes from a base and a splice.
 ///
 /// # Errors
 /// Fails if the splice is malformed or produces a different length.
-pub fn apply(like: &[u8], splice: &[u8], len: u32) -> Result<Vec<u8>, BadSplice> {
-    const SHORT: BadSplice = BadSplice("truncated input");
-    const LONG: BadSplice = BadSplice("output exceeds the chunk length");
+pub fn apply(base: &[u8], splice: &[u8], len: u32) -> Result<Vec<u8>, InvalidSplice> {
+    const SHORT: InvalidSplice = InvalidSplice("truncated input");
+    const LONG: InvalidSplice = InvalidSplice("output exceeds the chunk length");
     let len = len as usize;
     let mut out = Vec::with_capacity(len);
     let mut left = splice;
@@ -200,14 +201,14 @@ pub fn apply(like: &[u8], splice: &[u8], len: u32) -> Result<Vec<u8>, BadSplice>
         let (new, from, count) = (number(), number(), number());
         let (new, behind) = behind.split_at_checked(new).ok_or(SHORT)?;
         let end = from.checked_add(count).ok_or(LONG)?;
-        let taken = like
+        let taken = base
             .get(from..end)
-            .ok_or(BadSplice("copy range is outside the base"))?;
+            .ok_or(InvalidSplice("copy range is outside the base"))?;
         if new.len() + count > len - out.len() {
             return Err(LONG);
         }
         if new.is_empty() && count == 0 {
-            return Err(BadSplice("empty step"));
+            return Err(InvalidSplice("empty step"));
         }
         out.extend_from_slice(new);
         out.extend_from_slice(taken);
@@ -239,10 +240,10 @@ mod tests {
     }
 
     /// Encodes a splice, checks the round trip and returns the splice length.
-    fn told(like: &[u8], piece: &[u8]) -> Option<usize> {
-        let splice = make(like, piece, bytes_max(piece.len()))?;
-        assert!(splice.len() <= bytes_max(piece.len()));
-        assert!(apply(like, &splice, len(piece)).unwrap() == piece);
+    fn splice_len(base: &[u8], chunk: &[u8]) -> Option<usize> {
+        let splice = encode(base, chunk, bytes_max(chunk.len()))?;
+        assert!(splice.len() <= bytes_max(chunk.len()));
+        assert!(apply(base, &splice, len(chunk)).unwrap() == chunk);
         Some(splice.len())
     }
 
@@ -265,7 +266,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(48))]
 
         #[test]
-        fn edits_cost_what_they_bring_and_a_little(
+        fn splice_size_is_new_bytes_plus_small_overhead(
             size in 1000usize..300_000,
             edits in proptest::collection::vec(edit(), 0..6),
             period in prop_oneof![Just(usize::MAX), 1usize..5000],
@@ -296,14 +297,14 @@ mod tests {
             }
             // A partial block between two edits may go unmatched and needs an extra step.
             let most = brings + (edits.len() + 1) * (STEP_BYTES + 2 * BLOCK);
-            match told(&like, &piece) {
+            match splice_len(&like, &piece) {
                 Some(n) => prop_assert!(n <= most, "{n} of {most}"),
                 None => prop_assert!(most > bytes_max(piece.len()), "{most} would do"),
             }
         }
 
         #[test]
-        fn foreign_bytes_never_panic(
+        fn arbitrary_input_never_panics(
             like in proptest::collection::vec(any::<u8>(), 0..60),
             splice in proptest::collection::vec(prop_oneof![Just(0), 0..20u8, any::<u8>()], 0..80),
             size in 0u32..80,
@@ -314,14 +315,14 @@ mod tests {
         }
 
         #[test]
-        fn a_damaged_splice_gives_an_error_or_as_many_bytes(
+        fn corrupt_splice_fails_or_keeps_the_length(
             at in 0usize..5000, flip in 1u8.., cut in 0usize..5000,
         ) {
             let like = noise(1, 20_000);
             let mut piece = like.clone();
             piece[9000..9100].fill(3);
             piece.splice(700..800, noise(2, 50));
-            let good = make(&like, &piece, 10_000).unwrap();
+            let good = encode(&like, &piece, 10_000).unwrap();
             let mut bad = good.clone();
             bad[at % good.len()] ^= flip;
             bad.truncate(good.len() - cut % good.len() / 2);
@@ -332,77 +333,80 @@ mod tests {
     }
 
     #[test]
-    fn two_small_changes_far_apart_cost_two_small_changes() {
-        let like = noise(1, 1 << 20);
-        let mut piece = like.clone();
-        piece[1000..5096].copy_from_slice(&noise(2, 4096));
-        piece[900_000..904_096].copy_from_slice(&noise(3, 4096));
-        let n = told(&like, &piece).unwrap();
+    fn distant_small_edits_give_a_small_splice() {
+        let base = noise(1, 1 << 20);
+        let mut chunk = base.clone();
+        chunk[1000..5096].copy_from_slice(&noise(2, 4096));
+        chunk[900_000..904_096].copy_from_slice(&noise(3, 4096));
+        let n = splice_len(&base, &chunk).unwrap();
         assert!(n <= 2 * 4096 + 3 * STEP_BYTES, "{n}");
     }
 
     #[test]
-    fn one_piece_is_told_by_two_and_two_by_one() {
+    fn merged_and_split_chunks_give_small_splices() {
         let all = noise(1, 600_000);
         let mut whole = all.clone();
         whole[300_000..304_096].copy_from_slice(&noise(2, 4096));
         // The edit removed a chunk boundary.
-        let n = told(&all, &whole).unwrap();
+        let n = splice_len(&all, &whole).unwrap();
         assert!(n < 4200, "{n}");
         // The edit added a chunk boundary.
         for part in [&whole[..302_000], &whole[302_000..]] {
-            let n = told(&all, part).unwrap();
+            let n = splice_len(&all, part).unwrap();
             assert!(n < 2300, "{n}");
         }
     }
 
     #[test]
-    fn what_moved_is_found() {
-        let like = noise(1, 400_000);
-        let piece = [&like[250_000..], &like[..250_000]].concat();
-        let n = told(&like, &piece).unwrap();
+    fn moved_data_is_matched() {
+        let base = noise(1, 400_000);
+        let chunk = [&base[250_000..], &base[..250_000]].concat();
+        let n = splice_len(&base, &chunk).unwrap();
         assert!(n <= 2 * (STEP_BYTES + BLOCK), "{n}");
     }
 
     #[test]
-    fn what_is_not_alike_is_told_whole() {
-        assert_eq!(told(&noise(1, 300_000), &noise(2, 300_000)), None);
-        assert_eq!(told(&[], &noise(2, 3000)), None);
-        assert_eq!(told(&noise(1, 3000), &[7]), None);
+    fn dissimilar_chunk_gives_no_splice() {
+        assert_eq!(splice_len(&noise(1, 300_000), &noise(2, 300_000)), None);
+        assert_eq!(splice_len(&[], &noise(2, 3000)), None);
+        assert_eq!(splice_len(&noise(1, 3000), &[7]), None);
         // A match of only half the chunk is not enough.
         let half = [noise(1, 150_000), noise(2, 150_000)].concat();
-        assert_eq!(told(&noise(1, 300_000), &half), None);
+        assert_eq!(splice_len(&noise(1, 300_000), &half), None);
     }
 
     #[test]
-    fn the_ends_of_what_is_alike_are() {
-        let like = noise(1, 70_000);
+    fn matches_extend_to_the_chunk_edges() {
+        let base = noise(1, 70_000);
         for cut in [0, 1, 11, 31, 32, 127, 128, 129] {
-            let n = told(&like, &like[cut..]).unwrap();
+            let n = splice_len(&base, &base[cut..]).unwrap();
             assert!(n <= STEP_BYTES + BLOCK, "{n} without {cut} in front");
-            let n = told(&like, &like[..like.len() - cut]).unwrap();
+            let n = splice_len(&base, &base[..base.len() - cut]).unwrap();
             assert!(n <= STEP_BYTES, "{n} without {cut} at the end");
         }
-        assert_eq!(told(&vec![0; 1 << 20], &vec![0; 1 << 20]), Some(STEP_BYTES));
+        assert_eq!(
+            splice_len(&vec![0; 1 << 20], &vec![0; 1 << 20]),
+            Some(STEP_BYTES)
+        );
     }
 
     #[test]
-    fn no_more_is_taken_from_than_may_be() {
-        let like = noise(1, LIKE_BYTES_MAX + 300_000);
-        assert_eq!(told(&like, &like[LIKE_BYTES_MAX..]), None);
-        assert!(told(&like, &like[LIKE_BYTES_MAX - 300_000..LIKE_BYTES_MAX]).is_some());
+    fn base_beyond_the_limit_is_ignored() {
+        let base = noise(1, BASE_BYTES_MAX + 300_000);
+        assert_eq!(splice_len(&base, &base[BASE_BYTES_MAX..]), None);
+        assert!(splice_len(&base, &base[BASE_BYTES_MAX - 300_000..BASE_BYTES_MAX]).is_some());
     }
 
     #[test]
-    fn what_is_no_splice_is_refused() {
-        let like = [1, 2, 3, 4];
+    fn malformed_splice_is_rejected() {
+        let base = [1, 2, 3, 4];
         let step = |new: u32, from: u32, count: u32, bytes: &[u8]| {
             let numbers = [new, from, count].map(u32::to_le_bytes).concat();
             [&numbers, bytes].concat()
         };
         let good = step(1, 2, 2, &[9]);
-        assert_eq!(apply(&like, &good, 3), Ok(vec![9, 3, 4]));
-        assert_eq!(apply(&like, &[], 0), Ok(Vec::new()));
+        assert_eq!(apply(&base, &good, 3), Ok(vec![9, 3, 4]));
+        assert_eq!(apply(&base, &[], 0), Ok(Vec::new()));
         for (splice, len) in [
             (good.clone(), 2),
             (good.clone(), 4),
@@ -415,7 +419,7 @@ mod tests {
             (step(u32::MAX, 0, 0, &[5]), 2),
             ([step(0, 0, 0, &[]), good.clone()].concat(), 3),
         ] {
-            assert!(apply(&like, &splice, len).is_err(), "{splice:?} {len}");
+            assert!(apply(&base, &splice, len).is_err(), "{splice:?} {len}");
         }
     }
 }

@@ -22,29 +22,30 @@
 //! Descriptors: packs and containers with unflushed data stay open, up to 64. Exceeding the limit
 //! triggers a flush. Reads open and close the file.
 
-mod care;
 mod container;
 mod disk;
-mod hold;
+mod flush;
+mod maintenance;
 mod pack;
-mod whole;
+mod read;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
-pub use care::{Evicted, Scrubbed, Wrong};
-use container::Container;
-pub use hold::Adopted;
-use pack::{Pack, Packs, Record};
-pub use whole::Held;
+use container::ChunkContainer;
+pub use flush::AdoptOutcome;
+pub use maintenance::{ChunkScrubResult, ContainerEviction, DamagedChunk};
+use pack::{ChunkIndexRecord, ChunkPack, ChunkPackMap};
+pub use read::ContainerInfo;
 
-use super::{ChunkId, PIECE_BYTES_MAX, Sha256};
+use super::{CHUNK_BYTES_MAX, ChunkId, Sha256};
 use crate::base::descriptors::cache_capacity;
 use crate::base::durable;
+use crate::base::sync::lock;
 
 /// Maximum size of a pack.
 const PACK_BYTES_MAX: u64 = 256 << 20;
@@ -70,16 +71,16 @@ pub enum ChunkError {
     Damaged(ChunkId),
     /// A file or container does not match the chunk list.
     #[error("{0} does not match its manifest")]
-    Survey(Sha256),
+    ManifestMismatch(Sha256),
     /// The container or the chunk index does not exist.
     #[error("there is no container {0} with chunk {1}")]
-    Absent(Sha256, u32),
+    NoSuchContainer(Sha256, u32),
     /// A required chunk is not in the store.
     #[error("chunk {0} is not stored locally")]
-    Lacking(ChunkId),
+    Missing(ChunkId),
 }
 
-fn failed(what: &'static str) -> impl Fn(io::Error) -> ChunkError {
+fn io_error(what: &'static str) -> impl Fn(io::Error) -> ChunkError {
     move |e| match e.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => ChunkError::Full,
         _ => ChunkError::Io(what, e),
@@ -88,38 +89,38 @@ fn failed(what: &'static str) -> impl Fn(io::Error) -> ChunkError {
 
 /// The location used for reading a chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Spot {
+enum ChunkLocation {
     Pack { pack: u32, at: u32, len: u32 },
     Container { slot: u32, index: u32 },
 }
 
 #[derive(Debug, Default)]
-struct Table {
-    chunks: HashMap<ChunkId, Spot>,
-    packs: Packs,
+struct ChunkTable {
+    chunks: HashMap<ChunkId, ChunkLocation>,
+    packs: ChunkPackMap,
     /// The pack receiving new chunks.
     active: Option<u32>,
     /// The next unused pack number. Numbers are not reused.
     next_pack: u32,
     /// Containers by slot number. Slots are not reused while the store is open.
-    containers: BTreeMap<u32, Container>,
+    containers: BTreeMap<u32, ChunkContainer>,
     slots: HashMap<Sha256, u32>,
     next_slot: u32,
 }
 
-impl Table {
+impl ChunkTable {
     /// Sets or clears the location of a chunk and updates the packs' live byte counts.
-    fn place(&mut self, id: ChunkId, to: Option<Spot>) {
+    fn set_location(&mut self, id: ChunkId, to: Option<ChunkLocation>) {
         let from = match to {
-            Some(spot) => self.chunks.insert(id, spot),
+            Some(location) => self.chunks.insert(id, location),
             None => self.chunks.remove(&id),
         };
-        for (spot, is_new) in [(from, false), (to, true)] {
-            let Some(Spot::Pack { pack, len, .. }) = spot else {
+        for (location, is_new) in [(from, false), (to, true)] {
+            let Some(ChunkLocation::Pack { pack, len, .. }) = location else {
                 continue;
             };
             if let Some(p) = self.packs.get_mut(&pack) {
-                let bytes = pack::FRAME_HEAD + u64::from(len);
+                let bytes = pack::FRAME_HEADER_BYTES + u64::from(len);
                 p.live = if is_new {
                     p.live + bytes
                 } else {
@@ -131,17 +132,17 @@ impl Table {
 
     /// Removes a packed chunk from the table and queues a tombstone. Copies in containers are
     /// untouched.
-    fn take_out(&mut self, id: ChunkId) {
-        let Some(Spot::Pack { pack, at, len }) = self.chunks.get(&id).copied() else {
+    fn remove_from_pack(&mut self, id: ChunkId) {
+        let Some(ChunkLocation::Pack { pack, at, len }) = self.chunks.get(&id).copied() else {
             return;
         };
-        self.place(id, None);
+        self.set_location(id, None);
         if let Some(p) = self.packs.get_mut(&pack) {
-            p.pending.push(Record {
+            p.pending.push(ChunkIndexRecord {
                 id,
                 at,
                 len,
-                gone: true,
+                removed: true,
             });
         }
     }
@@ -149,9 +150,9 @@ impl Table {
     /// Returns whether a chunk is stored outside any container under eviction.
     fn holds(&self, id: &ChunkId) -> bool {
         match self.chunks.get(id) {
-            Some(Spot::Pack { .. }) => true,
-            Some(Spot::Container { slot, .. }) => {
-                self.containers.get(slot).is_some_and(|c| !c.leaving)
+            Some(ChunkLocation::Pack { .. }) => true,
+            Some(ChunkLocation::Container { slot, .. }) => {
+                self.containers.get(slot).is_some_and(|c| !c.evicting)
             }
             None => false,
         }
@@ -159,28 +160,28 @@ impl Table {
 
     /// Points the chunks in `ids` at copies in containers and removes the found chunks from `ids`.
     /// Scans every container.
-    fn find_again(&mut self, ids: &mut HashSet<ChunkId>) {
+    fn relocate_to_containers(&mut self, ids: &mut HashSet<ChunkId>) {
         let mut found = Vec::new();
         for (slot, c) in &self.containers {
-            if ids.is_empty() || c.leaving {
+            if ids.is_empty() || c.evicting {
                 continue;
             }
             for (index, id) in c.present() {
                 if ids.remove(&id) {
-                    found.push((id, Spot::Container { slot: *slot, index }));
+                    found.push((id, ChunkLocation::Container { slot: *slot, index }));
                 }
             }
         }
-        for (id, spot) in found {
-            self.place(id, Some(spot));
+        for (id, location) in found {
+            self.set_location(id, Some(location));
         }
     }
 
     /// Marks a container chunk as present or absent.
-    fn mark(&mut self, slot: u32, index: u32, there: bool) {
+    fn mark(&mut self, slot: u32, index: u32, is_present: bool) {
         if let Some(c) = self.containers.get_mut(&slot) {
-            c.set(index, there);
-            c.pending.push((index, there));
+            c.set(index, is_present);
+            c.pending.push((index, is_present));
         }
     }
 
@@ -197,7 +198,7 @@ impl Table {
         active.is_none_or(|p| p.file.is_none() || p.end + frame > pack_bytes_max)
     }
 
-    fn add_container(&mut self, c: Container) -> u32 {
+    fn add_container(&mut self, c: ChunkContainer) -> u32 {
         let slot = self.next_slot;
         self.next_slot += 1;
         self.slots.insert(c.sha256, slot);
@@ -207,21 +208,21 @@ impl Table {
 
     /// Registers the chunks of a container. For a complete container, also drops the copies in
     /// packs so the file is stored only once.
-    fn prefer(&mut self, slot: u32) {
-        let Some(c) = self.containers.get(&slot).filter(|c| !c.leaving) else {
+    fn prefer_container(&mut self, slot: u32) {
+        let Some(c) = self.containers.get(&slot).filter(|c| !c.evicting) else {
             return;
         };
         let is_complete = c.is_complete();
         let present: Vec<_> = c.present().collect();
         for (index, id) in present {
-            let spot = Spot::Container { slot, index };
+            let location = ChunkLocation::Container { slot, index };
             match self.chunks.get(&id) {
-                Some(Spot::Pack { .. }) if is_complete => {
-                    self.take_out(id);
-                    self.place(id, Some(spot));
+                Some(ChunkLocation::Pack { .. }) if is_complete => {
+                    self.remove_from_pack(id);
+                    self.set_location(id, Some(location));
                 }
                 Some(_) => {}
-                None => self.place(id, Some(spot)),
+                None => self.set_location(id, Some(location)),
             }
         }
     }
@@ -229,7 +230,7 @@ impl Table {
 
 /// Usage statistics of a chunk store.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Stats {
+pub struct ChunkStoreStats {
     /// Number of readable chunks.
     pub chunks: u64,
     /// Number of packs.
@@ -246,16 +247,16 @@ pub struct Stats {
 
 /// The chunk store of a volume. See [`crate::chunk::store`].
 #[derive(Debug)]
-pub struct Chunks {
+pub struct ChunkStore {
     dir: PathBuf,
-    table: Mutex<Table>,
-    turn: Mutex<()>,
-    scrub: Mutex<Option<care::Cursor>>,
+    table: Mutex<ChunkTable>,
+    maintenance: Mutex<()>,
+    scrub: Mutex<Option<maintenance::ScrubCursor>>,
     damage: AtomicU64,
     pack_bytes_max: u64,
 }
 
-impl Chunks {
+impl ChunkStore {
     /// Opens or creates the store in `dir`.
     ///
     /// # Errors
@@ -267,14 +268,14 @@ impl Chunks {
     fn open_with(dir: &Path, pack_bytes_max: u64) -> Result<Self, ChunkError> {
         let read = || {
             for sub in ["packs", "containers", "lost"] {
-                durable::dirs(&dir.join(sub))?;
+                durable::create_dirs(&dir.join(sub))?;
             }
             read_table(dir, pack_bytes_max)
         };
         Ok(Self {
             dir: dir.to_owned(),
-            table: Mutex::new(read().map_err(failed("open the chunk store"))?),
-            turn: Mutex::default(),
+            table: Mutex::new(read().map_err(io_error("open the chunk store"))?),
+            maintenance: Mutex::default(),
             scrub: Mutex::default(),
             damage: AtomicU64::new(0),
             pack_bytes_max,
@@ -282,34 +283,34 @@ impl Chunks {
     }
 
     /// Locks the table. Poisoning is ignored because every update step leaves the table consistent.
-    fn table(&self) -> MutexGuard<'_, Table> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+    fn table(&self) -> MutexGuard<'_, ChunkTable> {
+        lock(&self.table)
     }
 
-    fn turn(&self) -> MutexGuard<'_, ()> {
-        self.turn.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_maintenance(&self) -> MutexGuard<'_, ()> {
+        lock(&self.maintenance)
     }
 
     /// Returns whether a chunk is stored, without verifying the data. The maximum-size zero chunk
     /// is always present.
     #[must_use]
     pub fn has(&self, id: &ChunkId) -> bool {
-        whole::is_zeros(id) || self.table().holds(id)
+        read::is_zero_chunk(id) || self.table().holds(id)
     }
 
     /// Returns the number of damaged chunks detected since opening the store.
     #[must_use]
-    pub fn damage(&self) -> u64 {
+    pub fn damaged_count(&self) -> u64 {
         self.damage.load(Ordering::Relaxed)
     }
 
     /// Returns usage statistics.
     #[must_use]
-    pub fn stats(&self) -> Stats {
+    pub fn stats(&self) -> ChunkStoreStats {
         let t = self.table();
         let live = t.packs.values().map(|p| p.live).sum();
         let all: u64 = t.packs.values().map(|p| p.end).sum();
-        Stats {
+        ChunkStoreStats {
             chunks: t.chunks.len() as u64,
             packs: t.packs.len() as u64,
             live_bytes: live,
@@ -328,14 +329,14 @@ impl Chunks {
     /// # Errors
     /// Fails on I/O errors or if `bytes` does not match `id`.
     pub fn put(&self, id: &ChunkId, bytes: &[u8]) -> Result<bool, ChunkError> {
-        let fits = (1..=PIECE_BYTES_MAX as usize).contains(&bytes.len());
+        let fits = (1..=CHUNK_BYTES_MAX as usize).contains(&bytes.len());
         if self.has(id) {
             return Ok(false);
         }
         if !fits || ChunkId::of(bytes) != *id {
             return Err(ChunkError::Mismatch(*id));
         }
-        let frame = pack::FRAME_HEAD + bytes.len() as u64;
+        let frame = pack::FRAME_HEADER_BYTES + bytes.len() as u64;
         let mut t = self.table();
         if t.opens_pack(frame, self.pack_bytes_max)
             && t.open_files() >= cache_capacity(OPEN_FILES_MAX)
@@ -353,16 +354,16 @@ impl Chunks {
     }
 
     /// Appends verified bytes to the active pack and updates the chunk's location.
-    fn append(&self, t: &mut Table, id: &ChunkId, bytes: &[u8]) -> Result<(), ChunkError> {
+    fn append(&self, t: &mut ChunkTable, id: &ChunkId, bytes: &[u8]) -> Result<(), ChunkError> {
         let len = u32::try_from(bytes.len()).map_err(|_| ChunkError::Mismatch(*id))?;
-        let frame = pack::FRAME_HEAD + u64::from(len);
-        let room = |p: &Pack| p.end + frame <= self.pack_bytes_max;
-        let active = t.active.filter(|n| t.packs.get(n).is_some_and(room));
+        let frame = pack::FRAME_HEADER_BYTES + u64::from(len);
+        let has_space = |p: &ChunkPack| p.end + frame <= self.pack_bytes_max;
+        let active = t.active.filter(|n| t.packs.get(n).is_some_and(has_space));
         let n = match active {
             Some(n) => n,
             None => {
                 let n = t.next_pack;
-                let made = pack::create(&self.dir, n).map_err(failed("create a chunk pack"))?;
+                let made = pack::create(&self.dir, n).map_err(io_error("create a chunk pack"))?;
                 t.next_pack += 1;
                 t.packs.insert(n, made);
                 n
@@ -376,26 +377,26 @@ impl Chunks {
                 Some(file) => file.clone(),
                 None => Arc::new(disk::open(&path)?),
             };
-            let head = pack::frame_head(id, len);
-            let done = disk::write(&path, &file, bytes, p.end + pack::FRAME_HEAD)
+            let head = pack::encode_frame_header(id, len);
+            let done = disk::write(&path, &file, bytes, p.end + pack::FRAME_HEADER_BYTES)
                 .and_then(|()| disk::write(&path, &file, &head, p.end));
             if done.is_err() {
                 // If truncation fails too, the next frame overwrites the partial frame.
-                let _first_error_counts = disk::set_len(&path, &file, p.end);
+                let _cleanup = disk::set_len(&path, &file, p.end);
             }
             done.map(|()| file)
         };
-        let file = write().map_err(failed("write a chunk"))?;
+        let file = write().map_err(io_error("write a chunk"))?;
         let at = u32::try_from(p.end).expect("a pack offset fits in u32");
         p.file = Some(file);
-        p.pending.push(Record {
+        p.pending.push(ChunkIndexRecord {
             id: *id,
             at,
             len,
-            gone: false,
+            removed: false,
         });
         p.end += frame;
-        t.place(*id, Some(Spot::Pack { pack: n, at, len }));
+        t.set_location(*id, Some(ChunkLocation::Pack { pack: n, at, len }));
         Ok(())
     }
 
@@ -404,26 +405,26 @@ impl Chunks {
     /// # Errors
     /// Fails on I/O errors or if the chunk is damaged.
     pub fn read(&self, id: &ChunkId) -> Result<Option<Vec<u8>>, ChunkError> {
-        if whole::is_zeros(id) {
-            return Ok(Some(vec![0; PIECE_BYTES_MAX as usize]));
+        if read::is_zero_chunk(id) {
+            return Ok(Some(vec![0; CHUNK_BYTES_MAX as usize]));
         }
         loop {
-            let Some((spot, read)) = self.look(id) else {
+            let Some((location, read)) = self.read_unverified(id) else {
                 return Ok(None);
             };
             if let Ok(bytes) = &read
                 && ChunkId::of(bytes) == *id
             {
-                return read.map(Some).map_err(failed("read a chunk"));
+                return read.map(Some).map_err(io_error("read a chunk"));
             }
             // Maintenance relocates chunks before deleting files, so retry if the location changed.
-            if self.table().chunks.get(id) != Some(&spot) {
+            if self.table().chunks.get(id) != Some(&location) {
                 continue;
             }
             return match read {
-                Err(e) if !is_damage(&e) => Err(failed("read a chunk")(e)),
+                Err(e) if !is_damage(&e) => Err(io_error("read a chunk")(e)),
                 _ => {
-                    self.quarantine(id, spot);
+                    self.discard_damaged(id, location);
                     Err(ChunkError::Damaged(*id))
                 }
             };
@@ -449,38 +450,38 @@ impl Chunks {
     }
 
     /// Returns the location and the unverified bytes of a chunk.
-    fn look(&self, id: &ChunkId) -> Option<(Spot, io::Result<Vec<u8>>)> {
+    fn read_unverified(&self, id: &ChunkId) -> Option<(ChunkLocation, io::Result<Vec<u8>>)> {
         let t = self.table();
-        let spot = *t.chunks.get(id)?;
-        Some(match spot {
-            Spot::Pack { pack, at, len } => {
+        let location = *t.chunks.get(id)?;
+        Some(match location {
+            ChunkLocation::Pack { pack, at, len } => {
                 drop(t);
-                (spot, pack::read(&self.dir, pack, at, len))
+                (location, pack::read(&self.dir, pack, at, len))
             }
-            Spot::Container { slot, index } => {
+            ChunkLocation::Container { slot, index } => {
                 let c = t.containers.get(&slot)?;
-                let (piece, at) = *c.pieces.get(index as usize)?;
+                let (chunk, at) = *c.chunks.get(index as usize)?;
                 let sha256 = c.sha256;
                 drop(t);
-                (spot, container::read(&self.dir, &sha256, at, piece.len))
+                (location, container::read(&self.dir, &sha256, at, chunk.len))
             }
         })
     }
 
     /// Drops a damaged copy of a chunk and falls back to a copy in a container, if any.
-    fn quarantine(&self, id: &ChunkId, spot: Spot) {
-        tracing::error!(chunk = %id, ?spot, "damaged on disk");
+    fn discard_damaged(&self, id: &ChunkId, location: ChunkLocation) {
+        tracing::error!(chunk = %id, ?location, "damaged on disk");
         self.damage.fetch_add(1, Ordering::Relaxed);
         let mut t = self.table();
-        if let Spot::Container { slot, index } = spot {
+        if let ChunkLocation::Container { slot, index } = location {
             t.mark(slot, index, false);
         }
-        if t.chunks.get(id) != Some(&spot) {
+        if t.chunks.get(id) != Some(&location) {
             return;
         }
-        t.take_out(*id);
-        t.place(*id, None);
-        t.find_again(&mut HashSet::from([*id]));
+        t.remove_from_pack(*id);
+        t.set_location(*id, None);
+        t.relocate_to_containers(&mut HashSet::from([*id]));
     }
 }
 
@@ -492,9 +493,9 @@ fn is_damage(e: &io::Error) -> bool {
     )
 }
 
-fn read_table(dir: &Path, pack_bytes_max: u64) -> io::Result<Table> {
-    let mut t = Table::default();
-    for n in pack::numbers(dir)? {
+fn read_table(dir: &Path, pack_bytes_max: u64) -> io::Result<ChunkTable> {
+    let mut t = ChunkTable::default();
+    for n in pack::list_packs(dir)? {
         let Some((p, records)) = pack::open(dir, n)? else {
             tracing::error!(pack = n, "invalid chunk pack; moving it to lost/");
             let path = pack::pack_path(dir, n);
@@ -508,12 +509,12 @@ fn read_table(dir: &Path, pack_bytes_max: u64) -> io::Result<Table> {
         t.packs.insert(n, p);
         for r in records {
             let (at, len) = (r.at, r.len);
-            let spot = Spot::Pack { pack: n, at, len };
+            let location = ChunkLocation::Pack { pack: n, at, len };
             // The latest record wins: the chunk may have been moved, or stored again after damage.
-            if !r.gone {
-                t.place(r.id, Some(spot));
-            } else if t.chunks.get(&r.id) == Some(&spot) {
-                t.place(r.id, None);
+            if !r.removed {
+                t.set_location(r.id, Some(location));
+            } else if t.chunks.get(&r.id) == Some(&location) {
+                t.set_location(r.id, None);
             }
         }
     }
@@ -524,7 +525,7 @@ fn read_table(dir: &Path, pack_bytes_max: u64) -> io::Result<Table> {
     }
     for c in containers {
         let slot = t.add_container(c);
-        t.prefer(slot);
+        t.prefer_container(slot);
     }
     Ok(t)
 }

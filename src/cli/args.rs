@@ -5,110 +5,112 @@ use std::path::PathBuf;
 use clap::{Args as Group, Parser, Subcommand, ValueEnum};
 
 use crate::base::id::VolumeName;
-use crate::config::{self, ConfigError, Keep, LogFormat, OneOrMany, Options, Source};
-use crate::control::failure::{Answer, Code, Failure};
-use crate::control::wire::UrlOf;
+use crate::config::{
+    self, ConfigError, ConfigLayer, KeepPolicy, LogFormat, NodeOptions, OneOrMany,
+};
+use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
+use crate::control::wire::UrlRequest;
 
+pub(super) mod history;
 pub(super) mod keep;
 pub(super) mod objects;
-pub(super) mod past;
 
 /// One folder on every node, whose history is git.
 #[derive(Debug, Parser)]
 #[command(name = "cellfs", version, after_help = exit_codes(), max_term_width = 100)]
-pub(super) struct Args {
+pub(super) struct CliArgs {
     #[command(subcommand)]
-    pub(super) verb: Verb,
+    pub(super) verb: CliCommand,
 }
 
 fn exit_codes() -> String {
     let mut text = "Exit codes:".to_owned();
-    for (code, meaning) in Code::TABLE {
+    for (code, meaning) in CommandExitCode::TABLE {
         text += &format!("\n  {:<3} {meaning}", code.number());
     }
     text
 }
 
 #[derive(Debug, Subcommand)]
-pub(super) enum Verb {
+pub(super) enum CliCommand {
     /// Mount the cell's folder; start a node if none runs
-    Mount(Mount),
+    Mount(MountArgs),
     /// Run a node without a folder
-    Serve(Serve),
+    Serve(ServeArgs),
     /// Unmount a folder
-    Umount(Umount),
+    Umount(UmountArgs),
     /// Show the node's status
-    Status(Status),
+    Status(StatusArgs),
     /// List the cell's members and pending nodes
-    Members(Show),
+    Members(OutputArgs),
     /// List commits, or the history of one file, newest first
-    Log(Log),
+    Log(LogArgs),
     /// Compare a file or directory at two times or commits
-    Diff(past::Diff),
+    Diff(history::DiffArgs),
     /// Restore an earlier state of a file or directory
-    Restore(past::Restore),
+    Restore(history::RestoreArgs),
     /// List conflict copies
-    Conflicts(past::Conflicts),
+    Conflicts(history::ConflictsArgs),
     /// Resolve a conflict
-    Resolve(past::Resolve),
+    Resolve(history::ResolveArgs),
     /// List automatic merges, with the commands to undo them
-    Merges(past::Merges),
+    Merges(history::MergesArgs),
     /// Store a file's content outside the folder and print the content id
-    Add(objects::Add),
+    Add(objects::AddArgs),
     /// Write the content with the given id to a file
-    Get(objects::Get),
+    Get(objects::GetArgs),
     /// Inspect content by id
     #[command(subcommand)]
-    Object(objects::Object),
+    Object(objects::ObjectCommand),
     /// Store the content of every file below a directory
-    Import(objects::Import),
+    Import(objects::ImportArgs),
     /// Show which nodes store large files
-    Where(keep::At),
+    Where(keep::PlacementArgs),
     /// Explain why large files are or are not stored on this node
-    Why(keep::At),
+    Why(keep::PlacementArgs),
     /// Keep the large files at a path on this node
-    Pin(keep::At),
+    Pin(keep::PlacementArgs),
     /// Remove the pin or drop rule for a path
-    Unpin(keep::At),
+    Unpin(keep::PlacementArgs),
     /// Remove local copies of the large files at a path, once other nodes keep copies
-    Drop(keep::At),
+    Drop(keep::PlacementArgs),
     /// List the nodes' tags, or set this node's tags
-    Tags(keep::Tags),
+    Tags(keep::TagsArgs),
     /// Compact the node's repositories without losing history
-    Gc(Show),
+    Gc(OutputArgs),
     /// Verify stored large files and fetch damaged chunks from other nodes
-    Scrub(Show),
+    Scrub(OutputArgs),
     /// List volumes, or change the branch that a folder shows
     #[command(subcommand)]
     Volume(super::volumes::VolumeCommand),
     /// Restart the node with this binary; open files stay open
-    Restart(Show),
+    Restart(OutputArgs),
     /// Print a ticket for joining the cell
-    Invite(Invite),
+    Invite(InviteArgs),
     /// Print a volume's git URL, including an access token
-    Url(Url),
+    Url(UrlArgs),
     /// Admit the pending node with the given pairing code
-    Admit(Admit),
+    Admit(AdmitArgs),
     /// Leave the cell
-    Leave(Leave),
+    Leave(LeaveArgs),
     /// Permanently remove a node from the cell
-    Forget(Forget),
+    Forget(ForgetArgs),
     /// Print the version of cellfs and of its formats
-    Version(Version),
+    Version(VersionArgs),
     /// Run by git during a push
     #[command(hide = true)]
-    Hook(Hook),
+    Hook(HookArgs),
 }
 
 #[derive(Debug, Group)]
-pub(super) struct State {
+pub(super) struct StateArgs {
     /// State directory of the node [default: /var/lib/cellfs for root, else
     /// ~/.local/state/cellfs]
     #[arg(long, value_name = "DIR", env = "CELLFS_STATE")]
     state: Option<PathBuf>,
 }
 
-impl State {
+impl StateArgs {
     pub(super) fn dir(&self) -> PathBuf {
         let dir = self
             .state
@@ -120,25 +122,25 @@ impl State {
 }
 
 #[derive(Debug, Group)]
-pub(super) struct Mount {
+pub(super) struct MountArgs {
     /// Existing directory to mount on
     #[arg(value_name = "DIR")]
     pub(super) dir: PathBuf,
     #[command(flatten)]
-    pub(super) node: Node,
+    pub(super) node: NodeArgs,
     /// Mount options: ro, noexec, noatime, nodiratime, sync, allow_other
     #[arg(short = 'o', long, value_name = "LIST", help_heading = "Mounting")]
     pub(super) options: Vec<String>,
 }
 
 #[derive(Debug, Group)]
-pub(super) struct Serve {
+pub(super) struct ServeArgs {
     #[command(flatten)]
-    pub(super) node: Node,
+    pub(super) node: NodeArgs,
 }
 
 #[derive(Debug, Group)]
-pub(super) struct Node {
+pub(super) struct NodeArgs {
     /// Join through this ticket, host or host:port; may be repeated
     #[arg(
         long,
@@ -172,7 +174,7 @@ pub(super) struct Node {
     #[arg(long, value_name = "NAME", env = "CELLFS_VOLUME")]
     volume: Option<String>,
     #[command(flatten)]
-    pub(super) state: State,
+    pub(super) state: StateArgs,
     /// Address for peers (UDP) and HTTP (TCP) [default: 0.0.0.0:3838]
     #[arg(
         long,
@@ -217,7 +219,7 @@ pub(super) struct Node {
         ignore_case = true,
         help_heading = "Large files"
     )]
-    keep: Option<Which>,
+    keep: Option<KeepPolicyArg>,
     /// Cache size for large files not kept locally, for example 20G [default: free disk space]
     #[arg(
         long,
@@ -256,7 +258,7 @@ pub(super) struct Node {
         ignore_case = true,
         help_heading = "Logging"
     )]
-    log_format: Option<Format>,
+    log_format: Option<LogFormatArg>,
     /// Run as the background node; standard input is the socket to the starter
     #[arg(long, hide = true)]
     pub(super) detached: bool,
@@ -266,38 +268,38 @@ pub(super) struct Node {
 pub(super) const DETACHED: &str = "--detached";
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum Format {
+enum LogFormatArg {
     Text,
     Json,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum Which {
+enum KeepPolicyArg {
     All,
     Pinned,
     Tagged,
 }
 
-impl Node {
+impl NodeArgs {
     /// Merges flags, environment and file into options. Also returns whether a volume was named
     /// explicitly.
     pub(super) fn options(
         &self,
         dir: Option<PathBuf>,
         mount: &[String],
-    ) -> Answer<(Options, bool)> {
+    ) -> CommandResult<(NodeOptions, bool)> {
         let usage = |e: ConfigError| {
-            let f = Failure::usage(&e);
+            let f = CommandError::usage(&e);
             match e.hint() {
                 Some(hint) => f.hint(hint),
                 None => f,
             }
         };
         let file = match &self.config {
-            Some(path) => Source::read(path).map_err(usage)?,
-            None => Source::default(),
+            Some(path) => ConfigLayer::read(path).map_err(usage)?,
+            None => ConfigLayer::default(),
         };
-        let mut own = self.source();
+        let mut own = self.config_layer();
         own.options = (!mount.is_empty()).then(|| OneOrMany::Many(mount.to_vec()));
         let source = own.over(file);
         let names_volume = source.volume.is_some();
@@ -305,8 +307,8 @@ impl Node {
         Ok((options, names_volume))
     }
 
-    fn source(&self) -> Source {
-        Source {
+    fn config_layer(&self) -> ConfigLayer {
+        ConfigLayer {
             join: (!self.join.is_empty()).then(|| OneOrMany::Many(self.join.clone())),
             join_timeout: self.join_timeout.clone(),
             token: self.token.clone(),
@@ -320,23 +322,23 @@ impl Node {
             read_only: self.read_only,
             options: None,
             keep: self.keep.map(|k| match k {
-                Which::All => Keep::All,
-                Which::Pinned => Keep::Pinned,
-                Which::Tagged => Keep::Tagged,
+                KeepPolicyArg::All => KeepPolicy::All,
+                KeepPolicyArg::Pinned => KeepPolicy::Pinned,
+                KeepPolicyArg::Tagged => KeepPolicy::Tagged,
             }),
             cache_size: self.cache_size.clone(),
             copies: self.copies,
             log: self.log.clone(),
             log_format: self.log_format.map(|f| match f {
-                Format::Text => LogFormat::Text,
-                Format::Json => LogFormat::Json,
+                LogFormatArg::Text => LogFormat::Text,
+                LogFormatArg::Json => LogFormat::Json,
             }),
         }
     }
 }
 
 #[derive(Debug, Group)]
-pub(super) struct Umount {
+pub(super) struct UmountArgs {
     /// Folder to unmount
     #[arg(value_name = "DIR", required_unless_present = "all")]
     pub(super) dir: Option<PathBuf>,
@@ -344,53 +346,53 @@ pub(super) struct Umount {
     #[arg(long, conflicts_with = "dir")]
     pub(super) all: bool,
     #[command(flatten)]
-    pub(super) state: State,
+    pub(super) state: StateArgs,
 }
 
 #[derive(Debug, Group)]
-pub(super) struct Show {
+pub(super) struct OutputArgs {
     /// Print JSON
     #[arg(long)]
     pub(super) json: bool,
     #[command(flatten)]
-    pub(super) state: State,
+    pub(super) state: StateArgs,
 }
 
 #[derive(Debug, Group)]
-pub(super) struct Status {
+pub(super) struct StatusArgs {
     /// Show the progress of large-file downloads until complete
     #[arg(short, long, conflicts_with = "json")]
     pub(super) follow: bool,
     #[command(flatten)]
-    pub(super) show: Show,
+    pub(super) show: OutputArgs,
 }
 
 #[derive(Debug, Group)]
-pub(super) struct Version {
+pub(super) struct VersionArgs {
     /// Print JSON
     #[arg(long)]
     pub(super) json: bool,
 }
 
 #[derive(Debug, Group)]
-pub(super) struct Volume {
+pub(super) struct VolumeArgs {
     /// Volume [default: the node's volume]
     #[arg(long, value_name = "NAME", env = "CELLFS_VOLUME")]
     volume: Option<String>,
 }
 
-impl Volume {
-    pub(super) fn name(&self) -> Answer<Option<VolumeName>> {
+impl VolumeArgs {
+    pub(super) fn name(&self) -> CommandResult<Option<VolumeName>> {
         let parse = |v: &String| {
             v.parse()
-                .map_err(|e| Failure::usage(format!("--volume: {e}")))
+                .map_err(|e| CommandError::usage(format!("--volume: {e}")))
         };
         self.volume.as_ref().map(parse).transpose()
     }
 }
 
 #[derive(Debug, Group)]
-pub(super) struct Log {
+pub(super) struct LogArgs {
     /// File (followed across renames) or directory: a path in a mounted folder, or relative to the
     /// root of --volume
     pub(super) path: Option<PathBuf>,
@@ -398,13 +400,13 @@ pub(super) struct Log {
     #[arg(short = 'n', long, value_name = "N", default_value_t = 50)]
     pub(super) limit: u32,
     #[command(flatten)]
-    pub(super) volume: Volume,
+    pub(super) volume: VolumeArgs,
     #[command(flatten)]
-    pub(super) show: Show,
+    pub(super) show: OutputArgs,
 }
 
 #[derive(Debug, Group)]
-pub(super) struct Invite {
+pub(super) struct InviteArgs {
     /// How many nodes may join with the ticket
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) uses: u32,
@@ -415,11 +417,11 @@ pub(super) struct Invite {
     #[arg(long)]
     pub(super) token: bool,
     #[command(flatten)]
-    pub(super) state: State,
+    pub(super) state: StateArgs,
 }
 
 #[derive(Debug, Group)]
-pub(super) struct Url {
+pub(super) struct UrlArgs {
     /// Include a token that allows pushing
     #[arg(long)]
     write: bool,
@@ -428,14 +430,14 @@ pub(super) struct Url {
     #[arg(long, value_name = "HOST[:PORT]")]
     host: Option<String>,
     #[command(flatten)]
-    volume: Volume,
+    volume: VolumeArgs,
     #[command(flatten)]
-    pub(super) state: State,
+    pub(super) state: StateArgs,
 }
 
-impl Url {
-    pub(super) fn what(&self) -> Answer<UrlOf> {
-        Ok(UrlOf {
+impl UrlArgs {
+    pub(super) fn to_request(&self) -> CommandResult<UrlRequest> {
+        Ok(UrlRequest {
             volume: self.volume.name()?,
             write: self.write,
             host: self.host.clone(),
@@ -444,32 +446,32 @@ impl Url {
 }
 
 #[derive(Debug, Group)]
-pub(super) struct Admit {
+pub(super) struct AdmitArgs {
     /// The pairing code shown by `cellfs members`
     pub(super) code: String,
     #[command(flatten)]
-    pub(super) state: State,
+    pub(super) state: StateArgs,
 }
 
 #[derive(Debug, Group)]
-pub(super) struct Leave {
+pub(super) struct LeaveArgs {
     /// Leave even if this node is the last member, or has changes that no other member has
     #[arg(long)]
     pub(super) force: bool,
     #[command(flatten)]
-    pub(super) state: State,
+    pub(super) state: StateArgs,
 }
 
 #[derive(Debug, Group)]
-pub(super) struct Forget {
+pub(super) struct ForgetArgs {
     /// The node's id, id prefix or name
     pub(super) node: String,
     #[command(flatten)]
-    pub(super) state: State,
+    pub(super) state: StateArgs,
 }
 
 #[derive(Debug, Group)]
-pub(super) struct Hook {
+pub(super) struct HookArgs {
     /// The hook to run
     pub(super) name: HookName,
 }
@@ -491,16 +493,16 @@ mod tests {
 
     #[test]
     fn the_command_line_is_sound_and_lists_exit_codes() {
-        Args::command().debug_assert();
-        let help = Args::command().render_help().to_string();
+        CliArgs::command().debug_assert();
+        let help = CliArgs::command().render_help().to_string();
         assert!(help.contains("70  a bug in cellfs"), "{help}");
         assert!(!help.contains("hook"));
     }
 
-    fn node(words: &[&str]) -> Node {
+    fn node(words: &[&str]) -> NodeArgs {
         let words = ["cellfs", "mount", "/mnt"].iter().chain(words);
-        match Args::try_parse_from(words).expect("parses").verb {
-            Verb::Mount(m) => m.node,
+        match CliArgs::try_parse_from(words).expect("parses").verb {
+            CliCommand::Mount(m) => m.node,
             other => panic!("{other:?}"),
         }
     }
@@ -516,7 +518,7 @@ mod tests {
         assert!(names_volume && o.plain_http && o.read_only);
         assert_eq!(
             (o.keep, o.cache_bytes, o.copies),
-            (Keep::Pinned, Some(2 << 30), 3)
+            (KeepPolicy::Pinned, Some(2 << 30), 3)
         );
         assert_eq!(o.join, ["a", "b:9"]);
         assert_eq!((o.volume.as_str(), o.name.as_str()), ("v", "n"));
@@ -525,11 +527,11 @@ mod tests {
     }
 
     #[test]
-    fn half_of_tls_is_wrong_usage() {
+    fn tls_cert_without_key_is_a_usage_error() {
         let f = node(&["--tls-cert", "c"])
             .options(None, &[])
             .expect_err("half");
-        assert_eq!(f.code, Code::Usage);
+        assert_eq!(f.code, CommandExitCode::Usage);
         assert!(f.what.contains("--tls-key") && f.hint.is_some());
     }
 }

@@ -7,67 +7,68 @@ use std::time::{Duration, Instant};
 
 use rustix::mount::{UnmountFlags, unmount};
 
-use super::args::Umount;
+use super::args::UmountArgs;
 use super::paths::{lexical, quoted};
 use crate::base::dead_mount;
 use crate::base::mount_table::{self, FS_TYPE};
-use crate::control::client::Client;
-use crate::control::failure::{Answer, Code, Failure};
+use crate::control::client::ControlClient;
+use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
 use crate::control::lock::StateLock;
 
 /// Timeout for the node's shutdown.
-const DRAIN: Duration = Duration::from_secs(60);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Validates a mount point and returns the canonical path. Leaves a dead cellfs mount in place
 /// until replaced, so applications cannot write to the underlying directory.
-pub(super) fn prepare(dir: &Path) -> Answer<PathBuf> {
-    let dir = real(dir);
+pub(super) fn prepare(dir: &Path) -> CommandResult<PathBuf> {
+    let dir = canonical_mount_point(dir);
     while is_dead(&dir) {
         if !matches!(&mounts_on(&dir)[..], [.., below, _] if below == FS_TYPE) {
             return Ok(dir);
         }
         detach(&dir)?;
     }
-    if is_ours(&dir) {
+    if is_cellfs_mount(&dir) {
         // A second mount would hide the first, and an unmount could hit the wrong mount.
         return Err(
-            Failure::failed(format!("{} is mounted already", dir.display()))
+            CommandError::failed(format!("{} is mounted already", dir.display()))
                 .hint(format!("cellfs umount {}", quoted(&dir))),
         );
     }
     match std::fs::metadata(&dir) {
         Ok(m) if m.is_dir() => Ok(dir),
         Ok(_) => Err(
-            Failure::failed(format!("{} is not a directory", dir.display()))
+            CommandError::failed(format!("{} is not a directory", dir.display()))
                 .hint("choose a directory to mount on"),
         ),
-        Err(e) if e.kind() == io::ErrorKind::NotFound => {
-            Err(Failure::failed(format!("{} does not exist", dir.display()))
-                .hint(format!("mkdir -p {}", quoted(&dir))))
-        }
-        Err(e) if is_not_connected(&e) => Err(Failure::failed(format!(
+        Err(e) if e.kind() == io::ErrorKind::NotFound => Err(CommandError::failed(format!(
+            "{} does not exist",
+            dir.display()
+        ))
+        .hint(format!("mkdir -p {}", quoted(&dir)))),
+        Err(e) if is_not_connected(&e) => Err(CommandError::failed(format!(
             "a dead mount of another file system is on {}",
             dir.display()
         ))
         .hint(format!("umount -l {}", quoted(&dir)))),
-        Err(e) => Err(Failure::failed(format!("{}: {e}", dir.display()))),
+        Err(e) => Err(CommandError::failed(format!("{}: {e}", dir.display()))),
     }
 }
 
 /// `cellfs umount`.
-pub(super) fn umount(args: &Umount) -> Answer<()> {
+pub(super) fn umount(args: &UmountArgs) -> CommandResult<()> {
     let state = args.state.dir();
     let Some(dir) = &args.dir else {
-        return end_node(&state);
+        return stop_node(&state);
     };
-    let dir = real(dir);
-    let refused = match Client::find(&state)? {
+    let dir = canonical_mount_point(dir);
+    let refused = match ControlClient::try_connect(&state)? {
         Some(mut client) => match client.detach(dir.clone()) {
             Ok(()) => return Ok(()),
             Err(failure) => failure,
         },
-        None if is_ours(&dir) => Failure::new(
-            Code::Unreachable,
+        None if is_cellfs_mount(&dir) => CommandError::new(
+            CommandExitCode::Unreachable,
             format!(
                 "{} belongs to a node on another state than {}",
                 dir.display(),
@@ -75,7 +76,7 @@ pub(super) fn umount(args: &Umount) -> Answer<()> {
             ),
         )
         .hint(format!("cellfs umount {} --state DIR", quoted(&dir))),
-        None => Failure::failed(format!("{} is not a cellfs mount", dir.display()))
+        None => CommandError::failed(format!("{} is not a cellfs mount", dir.display()))
             .hint("cellfs status lists the mounted folders"),
     };
     if !is_dead(&dir) {
@@ -87,14 +88,14 @@ pub(super) fn umount(args: &Umount) -> Answer<()> {
     Ok(())
 }
 
-fn end_node(state: &Path) -> Answer<()> {
-    Client::connect(state)?.shutdown()?;
+fn stop_node(state: &Path) -> CommandResult<()> {
+    ControlClient::connect(state)?.shutdown()?;
     let begin = Instant::now();
     while let Some(pid) = StateLock::holder(state) {
-        if begin.elapsed() > DRAIN {
-            return Err(Failure::failed(format!(
+        if begin.elapsed() > SHUTDOWN_TIMEOUT {
+            return Err(CommandError::failed(format!(
                 "the node (process {pid}) has not ended after {} s",
-                DRAIN.as_secs()
+                SHUTDOWN_TIMEOUT.as_secs()
             ))
             .hint(format!("its log is {}/log", state.display())));
         }
@@ -104,7 +105,7 @@ fn end_node(state: &Path) -> Answer<()> {
 }
 
 /// Canonicalizes a mount point, if possible without accessing the mounted file system.
-pub(super) fn real(dir: &Path) -> PathBuf {
+pub(super) fn canonical_mount_point(dir: &Path) -> PathBuf {
     let dir = lexical(dir);
     let by_parent = match (dir.parent(), dir.file_name()) {
         (Some(parent), Some(name)) => parent.canonicalize().map(|p| p.join(name)).ok(),
@@ -119,13 +120,13 @@ pub(super) fn real(dir: &Path) -> PathBuf {
 }
 
 /// Returns whether the topmost mount on `dir` is a cellfs mount.
-fn is_ours(dir: &Path) -> bool {
+fn is_cellfs_mount(dir: &Path) -> bool {
     top_mount(dir).is_some_and(|fs| fs == FS_TYPE)
 }
 
 /// Returns whether `dir` has a cellfs mount whose node has died.
 fn is_dead(dir: &Path) -> bool {
-    is_ours(dir) && dead_mount::is_dead(dir)
+    is_cellfs_mount(dir) && dead_mount::is_dead(dir)
 }
 
 fn is_not_connected(e: &io::Error) -> bool {
@@ -143,9 +144,9 @@ fn mounts_on(dir: &Path) -> Vec<String> {
 }
 
 /// Lazily unmounts the topmost mount, even if busy.
-fn detach(dir: &Path) -> Answer<()> {
+fn detach(dir: &Path) -> CommandResult<()> {
     let cannot = |why: &dyn std::fmt::Display| {
-        Failure::failed(format!(
+        CommandError::failed(format!(
             "the dead mount on {} cannot be detached: {why}",
             dir.display()
         ))

@@ -6,65 +6,69 @@ use std::io::{self, IsTerminal, Write};
 use std::path::Path;
 use std::time::Duration;
 
-use super::output::{Out, visible};
+use super::output::{CommandOutput, sanitize};
 use super::screen::size;
-use crate::control::client::Client;
-use crate::control::failure::Answer;
-use crate::control::wire::{Status, Transfer};
+use crate::control::client::ControlClient;
+use crate::control::failure::CommandResult;
+use crate::control::wire::{NodeStatus, TransferStatus};
 
 /// Update interval on a terminal.
-const DRAWN: Duration = Duration::from_millis(200);
-const PRINTED: Duration = Duration::from_secs(1);
+const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
+const PRINT_INTERVAL: Duration = Duration::from_secs(1);
 /// Consecutive idle polls before exiting, since a further download may start.
-const STILL: u32 = 3;
-const BAR: u64 = 24;
+const IDLE_POLLS: u32 = 3;
+const BAR_WIDTH: u64 = 24;
 
-pub(super) fn follow(state: &Path) -> Answer<()> {
-    let mut client = Client::connect(state)?;
-    let is_drawn = io::stdout().is_terminal();
-    let mut out = Out::new();
-    let mut begun = None;
-    let mut still = 0;
+pub(super) fn follow(state: &Path) -> CommandResult<()> {
+    let mut client = ControlClient::connect(state)?;
+    let is_terminal = io::stdout().is_terminal();
+    let mut out = CommandOutput::new();
+    let mut initial_bytes = None;
+    let mut idle_polls = 0;
     loop {
         let status = client.status()?;
         let t = status.transfer.clone().unwrap_or_default();
-        let begun = *begun.get_or_insert(t.bytes_done);
-        still = if t.files + t.waiting == 0 {
-            still + 1
+        let initial_bytes = *initial_bytes.get_or_insert(t.bytes_done);
+        idle_polls = if t.files + t.waiting == 0 {
+            idle_polls + 1
         } else {
             0
         };
-        let text = match still {
-            0 => line(&t, begun, &status),
-            _ => format!("all is here; {} came", size(t.bytes_done - begun)),
+        let text = match idle_polls {
+            0 => progress_line(&t, initial_bytes, &status),
+            _ => format!("all is here; {} came", size(t.bytes_done - initial_bytes)),
         };
-        let is_end = still >= STILL;
-        if is_drawn {
+        let is_end = idle_polls >= IDLE_POLLS;
+        if is_terminal {
             let mut terminal = io::stdout().lock();
             let end = if is_end { "\n" } else { "" };
-            let _closed = write!(terminal, "\r\x1b[2K{}{end}", visible(&text));
+            let _closed = write!(terminal, "\r\x1b[2K{}{end}", sanitize(&text));
             let _closed = terminal.flush();
-        } else if still == 0 || is_end {
-            out.line(visible(&text))?;
+        } else if idle_polls == 0 || is_end {
+            out.line(sanitize(&text))?;
         }
         if is_end {
             return Ok(());
         }
-        std::thread::sleep(if is_drawn { DRAWN } else { PRINTED });
+        std::thread::sleep(if is_terminal {
+            REDRAW_INTERVAL
+        } else {
+            PRINT_INTERVAL
+        });
     }
 }
 
 /// Formats the progress line.
-fn line(t: &Transfer, begun: u64, status: &Status) -> String {
-    let done = t.bytes_done.saturating_sub(begun);
+fn progress_line(t: &TransferStatus, initial_bytes: u64, status: &NodeStatus) -> String {
+    let done = t.bytes_done.saturating_sub(initial_bytes);
     let all = done + t.bytes_left;
     let part = |of: u64| done.saturating_mul(of).checked_div(all).unwrap_or(0);
-    let full = part(BAR).min(BAR);
+    let full = part(BAR_WIDTH).min(BAR_WIDTH);
     let bar = |c: &str, n: u64| c.repeat(usize::try_from(n).unwrap_or(0));
     let mut text = format!(
         "[{}{}] {:>3}%  {} of {}",
         bar("#", full),
-        bar(".", BAR - full),
+        bar(".", BAR_WIDTH - full),
         part(100),
         size(done),
         size(all)
@@ -76,7 +80,7 @@ fn line(t: &Transfer, begun: u64, status: &Status) -> String {
     }
     let name = |node: &str| {
         let peer = status.peers.iter().find(|p| p.node == node);
-        peer.map_or_else(|| super::show::short(node), |p| p.name.clone())
+        peer.map_or_else(|| super::show::short_id(node), |p| p.name.clone())
     };
     let from: Vec<String> = t
         .from
@@ -99,20 +103,20 @@ fn line(t: &Transfer, begun: u64, status: &Status) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::control::wire::{Peer, Source};
+    use crate::control::wire::{PeerStatus, TransferSource};
 
     #[test]
-    fn a_line_says_how_far_it_is_and_who_gives() {
+    fn progress_line_shows_amounts_and_sources() {
         let node = "a".repeat(64);
-        let status = Status {
-            peers: vec![Peer {
+        let status = NodeStatus {
+            peers: vec![PeerStatus {
                 node: node.clone(),
                 name: "attic".to_owned(),
-                ..Peer::default()
+                ..PeerStatus::default()
             }],
-            ..Status::default()
+            ..NodeStatus::default()
         };
-        let mut t = Transfer {
+        let mut t = TransferStatus {
             files: 2,
             waiting: 3,
             bytes_done: 30_000_000,
@@ -120,27 +124,27 @@ mod tests {
             rate: 5_000_000,
             seconds_left: Some(12),
             from: vec![
-                Source {
+                TransferSource {
                     node,
                     bytes_done: 1,
                     rate: 5_000_000,
                 },
-                Source::default(),
+                TransferSource::default(),
             ],
             stuck: Vec::new(),
         };
         assert_eq!(
-            line(&t, 10_000_000, &status),
+            progress_line(&t, 10_000_000, &status),
             "[######..................]  25%  20.0 MB of 80.0 MB, 2 files and 3 that wait, \
              5.0 MB/s from attic 5.0 MB/s, 12 s left"
         );
-        t = Transfer {
+        t = TransferStatus {
             files: 1,
             stuck: vec!["nobody has it".to_owned()],
-            ..Transfer::default()
+            ..TransferStatus::default()
         };
         assert_eq!(
-            line(&t, 0, &status),
+            progress_line(&t, 0, &status),
             "[........................]   0%  0 kB of 0 kB, 1 file; nobody has it"
         );
     }

@@ -15,38 +15,39 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use super::args::objects::Import;
+use super::args::objects::ImportArgs;
 use super::objects;
-use super::output::{Out, visible};
+use super::output::{CommandOutput, sanitize};
 use super::paths::{lexical, quoted};
 use crate::base::cid::Cid;
 use crate::base::id::VolumeName;
+use crate::base::sync::lock;
 use crate::base::text_file;
-use crate::control::client::Client;
-use crate::control::failure::{Answer, Code, Failure};
-use crate::control::wire::AddTo;
+use crate::control::client::ControlClient;
+use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
+use crate::control::wire::AddRequest;
 
 /// Delay between retries.
-const AGAIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Capacity of the path and result queues.
-const AHEAD: usize = 64;
+const QUEUE_CAPACITY: usize = 64;
 /// Maximum number of record lines per fsync.
 const LINES_AT_ONCE: usize = 256;
 
 /// The common prefix of file ids, and so of record lines.
-const BEGIN: &[u8] = b"bafkrei";
+const ID_PREFIX: &[u8] = b"bafkrei";
 
 /// Size and mtime, for detecting a changed file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Stand {
+struct ImportFingerprint {
     size: u64,
     time_ns: i128,
 }
 
-impl Stand {
+impl ImportFingerprint {
     fn of(m: &Metadata) -> Self {
         Self {
             size: m.len(),
@@ -101,35 +102,41 @@ fn unescaped(text: &str) -> Option<PathBuf> {
     Some(PathBuf::from(std::ffi::OsString::from_vec(out)))
 }
 
-fn line(id: &Cid, path: &Path, stand: Stand) -> String {
+fn format_line(id: &Cid, path: &Path, fingerprint: ImportFingerprint) -> String {
     let path = escaped(path);
-    format!("{id}\t{path}\t{}\t{}\n", stand.size, stand.time_ns)
+    format!(
+        "{id}\t{path}\t{}\t{}\n",
+        fingerprint.size, fingerprint.time_ns
+    )
 }
 
-fn parse(line: &str) -> Option<(PathBuf, Stand)> {
+fn parse_line(line: &str) -> Option<(PathBuf, ImportFingerprint)> {
     let mut fields = line.split('\t');
     let mut next = || fields.next();
     next()?.parse::<Cid>().ok()?;
     let path = unescaped(next()?)?;
     let size = next()?.parse().ok()?;
     let time_ns = next()?.parse().ok()?;
-    next().is_none().then_some((path, Stand { size, time_ns }))
+    next()
+        .is_none()
+        .then_some((path, ImportFingerprint { size, time_ns }))
 }
 
 /// The files already imported.
-type Known = HashMap<PathBuf, Stand>;
+type ImportedFiles = HashMap<PathBuf, ImportFingerprint>;
 
 /// The open record file.
 #[derive(Debug)]
-struct Record {
+struct ImportRecord {
     path: PathBuf,
     file: File,
 }
 
-impl Record {
+impl ImportRecord {
     /// Opens and locks the record, and returns the listed files.
-    fn open(path: &Path) -> Answer<(Self, Known)> {
-        let failed = |e: io::Error| Failure::failed(format!("the record {}: {e}", quoted(path)));
+    fn open(path: &Path) -> CommandResult<(Self, ImportedFiles)> {
+        let failed =
+            |e: io::Error| CommandError::failed(format!("the record {}: {e}", quoted(path)));
         let mut file = File::options()
             .read(true)
             .write(true)
@@ -139,41 +146,43 @@ impl Record {
             .map_err(failed)?;
         // Concurrent imports would overwrite each other's lines.
         rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive).map_err(
-            |_| Failure::failed(format!("another import has the record {}", quoted(path))),
+            |_| CommandError::failed(format!("another import has the record {}", quoted(path))),
         )?;
         let mut bytes = Vec::new();
         io::Read::read_to_end(&mut file, &mut bytes).map_err(failed)?;
         if text_file::is_utf16(&bytes) {
             let what = format!("the record {} is encoded as UTF-16", quoted(path));
-            return Err(Failure::failed(what).hint("save the record as UTF-8"));
+            return Err(CommandError::failed(what).hint("save the record as UTF-8"));
         }
         // Without this check the whole record would be dropped as one incomplete line.
         if !bytes.contains(&b'\n') && bytes.contains(&b'\r') {
             let what = format!("the record {} has CR line ends", quoted(path));
-            return Err(Failure::failed(what).hint("save the record with LF line ends"));
+            return Err(CommandError::failed(what).hint("save the record with LF line ends"));
         }
         let end = bytes.iter().rposition(|b| *b == b'\n').map_or(0, |n| n + 1);
         // Validate before truncating, so an unrelated file named by mistake stays intact.
-        let none = |n: usize| {
+        let invalid_line = |n: usize| {
             let what = format!("line {n} of {} is not an import record line", quoted(path));
-            Err(Failure::failed(what).hint("name another file: --record FILE"))
+            Err(CommandError::failed(what).hint("name another file: --record FILE"))
         };
         let torn = bytes.split_off(end);
-        let begins = torn.get(..torn.len().min(BEGIN.len())).unwrap_or_default();
-        if !BEGIN.starts_with(begins) {
-            return none(1 + bytes.iter().filter(|b| **b == b'\n').count());
+        let begins = torn
+            .get(..torn.len().min(ID_PREFIX.len()))
+            .unwrap_or_default();
+        if !ID_PREFIX.starts_with(begins) {
+            return invalid_line(1 + bytes.iter().filter(|b| **b == b'\n').count());
         }
-        let mut done = Known::new();
+        let mut done = ImportedFiles::new();
         for (n, one) in bytes.split(|b| *b == b'\n').enumerate() {
             let one = one
                 .strip_prefix(text_file::UTF8_BOM)
                 .unwrap_or(one)
                 .trim_ascii();
-            let parsed = std::str::from_utf8(one).ok().and_then(parse);
+            let parsed = std::str::from_utf8(one).ok().and_then(parse_line);
             match parsed {
-                Some((path, stand)) => done.insert(path, stand),
+                Some((path, fingerprint)) => done.insert(path, fingerprint),
                 None if one.is_empty() => None,
-                None => return none(n + 1),
+                None => return invalid_line(n + 1),
             };
         }
         file.set_len(end as u64).map_err(failed)?;
@@ -186,49 +195,58 @@ impl Record {
         Ok((Self { path, file }, done))
     }
 
-    fn add(&mut self, lines: &str) -> Answer<()> {
+    fn add(&mut self, lines: &str) -> CommandResult<()> {
         let written = self.file.write_all(lines.as_bytes());
         let synced = written.and_then(|()| self.file.sync_data());
-        synced.map_err(|e| Failure::failed(format!("the record {}: {e}", quoted(&self.path))))
+        synced.map_err(|e| CommandError::failed(format!("the record {}: {e}", quoted(&self.path))))
     }
 }
 
 /// The destination and retry count for uploads.
 #[derive(Debug)]
-struct Way {
+struct ImportUploader {
     state: PathBuf,
     volume: Option<VolumeName>,
     retry: u8,
 }
 
-impl Way {
-    fn once(&self, path: &Path, client: &mut Option<Client>) -> Answer<(Cid, Stand)> {
+impl ImportUploader {
+    fn try_add(
+        &self,
+        path: &Path,
+        client: &mut Option<ControlClient>,
+    ) -> CommandResult<(Cid, ImportFingerprint)> {
         let mut file = objects::open(path)?;
-        let stand = |file: &File| {
+        let fingerprint = |file: &File| {
             let m = file.metadata();
-            m.map(|m| Stand::of(&m)).map_err(Failure::failed)
+            m.map(|m| ImportFingerprint::of(&m))
+                .map_err(CommandError::failed)
         };
-        let before = stand(&file)?;
+        let before = fingerprint(&file)?;
         let volume = self.volume.clone();
         let mut c = match client.take() {
             Some(c) => c,
-            None => Client::connect(&self.state)?,
+            None => ControlClient::connect(&self.state)?,
         };
-        let added = c.add(AddTo { volume }, &mut file)?;
+        let added = c.add(AddRequest { volume }, &mut file)?;
         *client = Some(c);
-        if stand(&file)? != before || added.length != before.size {
-            return Err(Failure::failed("it changed while it was read"));
+        if fingerprint(&file)? != before || added.length != before.size {
+            return Err(CommandError::failed("it changed while it was read"));
         }
         Ok((added.id, before))
     }
 
-    fn add(&self, path: &Path, client: &mut Option<Client>) -> Answer<(Cid, Stand)> {
+    fn add(
+        &self,
+        path: &Path,
+        client: &mut Option<ControlClient>,
+    ) -> CommandResult<(Cid, ImportFingerprint)> {
         let mut tried = 0;
         loop {
-            match self.once(path, client) {
+            match self.try_add(path, client) {
                 Err(_) if tried < self.retry => {
                     tried += 1;
-                    std::thread::sleep(AGAIN);
+                    std::thread::sleep(RETRY_DELAY);
                 }
                 done => return done,
             }
@@ -237,23 +255,23 @@ impl Way {
 }
 
 /// Walks the directory in name order, and counts the files already imported.
-struct Walk<'a> {
+struct ImportWalker<'a> {
     top: PathBuf,
     todo: Vec<PathBuf>,
-    known: &'a Known,
+    known: &'a ImportedFiles,
     /// The record's path, skipped if inside the directory.
     except: Option<PathBuf>,
     skipped: u64,
-    failed: Vec<(PathBuf, Failure)>,
+    failed: Vec<(PathBuf, CommandError)>,
 }
 
-impl Walk<'_> {
+impl ImportWalker<'_> {
     fn next(&mut self) -> Option<PathBuf> {
         while let Some(path) = self.todo.pop() {
-            match self.look(&path) {
+            match self.visit(&path) {
                 Ok(true) => return Some(path),
                 Ok(false) => {}
-                Err(e) => self.failed.push((path, Failure::failed(e))),
+                Err(e) => self.failed.push((path, CommandError::failed(e))),
             }
         }
         None
@@ -261,7 +279,7 @@ impl Walk<'_> {
 
     /// Queues a directory's children, or returns whether a file needs importing. Follows a symlink
     /// only at the top.
-    fn look(&mut self, path: &Path) -> io::Result<bool> {
+    fn visit(&mut self, path: &Path) -> io::Result<bool> {
         let m = match path == self.top {
             true => path.metadata()?,
             false => path.symlink_metadata()?,
@@ -278,92 +296,96 @@ impl Walk<'_> {
         if !m.is_file() || self.except.as_deref() == Some(path) {
             return Ok(false);
         }
-        let is_done = self.known.get(path) == Some(&Stand::of(&m));
+        let is_done = self.known.get(path) == Some(&ImportFingerprint::of(&m));
         self.skipped += u64::from(is_done);
         Ok(!is_done)
     }
 }
 
 /// The result of importing a file.
-type Done = (PathBuf, Answer<(Cid, Stand)>);
+type FileImportResult = (PathBuf, CommandResult<(Cid, ImportFingerprint)>);
 
 /// Uploads files from the shared queue until the queue closes.
-fn work(way: &Way, paths: &Mutex<Receiver<PathBuf>>, tell: &SyncSender<Done>) {
+fn run_worker(
+    uploader: &ImportUploader,
+    paths: &Mutex<Receiver<PathBuf>>,
+    results: &SyncSender<FileImportResult>,
+) {
     let mut client = None;
     loop {
-        let next = paths.lock().unwrap_or_else(PoisonError::into_inner).recv();
+        let next = lock(&paths).recv();
         let Ok(path) = next else { return };
-        let added = way.add(&path, &mut client);
-        if tell.send((path, added)).is_err() {
+        let added = uploader.add(&path, &mut client);
+        if results.send((path, added)).is_err() {
             return;
         }
     }
 }
 
-pub(super) fn import(args: &Import) -> Answer<()> {
+pub(super) fn import(args: &ImportArgs) -> CommandResult<()> {
     let dir = lexical(&args.dir);
     if !dir.is_dir() {
         let what = format!("{} is not a directory", quoted(&args.dir));
-        return Err(Failure::usage(what).hint("to add a single file: cellfs add FILE"));
+        return Err(CommandError::usage(what).hint("to add a single file: cellfs add FILE"));
     }
-    let way = Way {
+    let uploader = ImportUploader {
         state: args.state.dir(),
         volume: args.volume.name()?,
         retry: args.retry,
     };
     // Fail once up front if no node is running.
-    drop(Client::connect(&way.state)?);
-    let opened = args.record.as_deref().map(Record::open);
+    drop(ControlClient::connect(&uploader.state)?);
+    let opened = args.record.as_deref().map(ImportRecord::open);
     let (mut record, known) = opened.transpose()?.unzip();
     let known = known.unwrap_or_default();
-    let walk = Walk {
+    let walk = ImportWalker {
         top: dir.clone(),
         todo: vec![dir],
         known: &known,
-        except: record.as_ref().map(|r: &Record| r.path.clone()),
+        except: record.as_ref().map(|r: &ImportRecord| r.path.clone()),
         skipped: 0,
         failed: Vec::new(),
     };
-    let (mut tally, end, walk) = add_all(&way, args.parallel, walk, &mut record);
+    let (mut tally, end, walk) = add_all(&uploader, args.parallel, walk, &mut record);
     tally.skipped = walk.skipped;
     tally.failed.extend(walk.failed);
-    tally.tell();
+    tally.print();
     end?;
     match tally.failed.len() {
         0 => Ok(()),
-        1 => Err(Failure::failed("one file was not added")),
-        n => Err(Failure::failed(format!("{n} files were not added"))),
+        1 => Err(CommandError::failed("one file was not added")),
+        n => Err(CommandError::failed(format!("{n} files were not added"))),
     }
     .map_err(|f| f.hint("run the command again; with --record it skips the files already added"))
 }
 
 /// Imports files until done, or until the node or the record fails.
 fn add_all<'a>(
-    way: &Way,
+    uploader: &ImportUploader,
     parallel: u8,
-    mut walk: Walk<'a>,
-    record: &mut Option<Record>,
-) -> (Tally, Answer<()>, Walk<'a>) {
-    let mut tally = Tally::default();
-    let (give, paths) = sync_channel(AHEAD);
-    let (tell, done) = sync_channel(AHEAD);
+    mut walk: ImportWalker<'a>,
+    record: &mut Option<ImportRecord>,
+) -> (ImportSummary, CommandResult<()>, ImportWalker<'a>) {
+    let mut tally = ImportSummary::default();
+    let (path_sender, paths) = sync_channel(QUEUE_CAPACITY);
+    let (results, done) = sync_channel(QUEUE_CAPACITY);
     let paths = Arc::new(Mutex::new(paths));
     std::thread::scope(|s| {
         for _ in 0..parallel {
-            let (paths, tell) = (paths.clone(), tell.clone());
-            s.spawn(move || work(way, &paths, &tell));
+            let (paths, results) = (paths.clone(), results.clone());
+            s.spawn(move || run_worker(uploader, &paths, &results));
         }
-        drop((paths, tell));
+        drop((paths, results));
         let walking = s.spawn(move || {
             while let Some(path) = walk.next() {
                 // The workers exit early once the result receiver is dropped.
-                if give.send(path).is_err() {
+                if path_sender.send(path).is_err() {
                     break;
                 }
             }
             walk
         });
-        let end = tally.take(done, record);
+        let end = tally.collect_results(done, record);
         match walking.join() {
             Ok(walk) => (tally, end, walk),
             Err(panic) => std::panic::resume_unwind(panic),
@@ -373,27 +395,31 @@ fn add_all<'a>(
 
 /// The totals of an import.
 #[derive(Debug, Default)]
-struct Tally {
+struct ImportSummary {
     added: u64,
     skipped: u64,
-    failed: Vec<(PathBuf, Failure)>,
+    failed: Vec<(PathBuf, CommandError)>,
 }
 
-impl Tally {
-    fn take(&mut self, done: Receiver<Done>, record: &mut Option<Record>) -> Answer<()> {
-        let mut out = Out::new();
+impl ImportSummary {
+    fn collect_results(
+        &mut self,
+        done: Receiver<FileImportResult>,
+        record: &mut Option<ImportRecord>,
+    ) -> CommandResult<()> {
+        let mut out = CommandOutput::new();
         while let Ok(first) = done.recv() {
             let (mut lines, mut shown) = (String::new(), Vec::new());
             let more = done.try_iter().take(LINES_AT_ONCE);
             let mut gone = None;
             for (path, added) in std::iter::once(first).chain(more) {
                 match added {
-                    Ok((id, stand)) => {
-                        lines += &line(&id, &path, stand);
+                    Ok((id, fingerprint)) => {
+                        lines += &format_line(&id, &path, fingerprint);
                         shown.push(format!("{id}\t{}", escaped(&path)));
                     }
                     // Without a node, the remaining files would fail too.
-                    Err(e) if e.code == Code::Unreachable => gone = Some(e),
+                    Err(e) if e.code == CommandExitCode::Unreachable => gone = Some(e),
                     Err(e) => self.failed.push((path, e)),
                 }
             }
@@ -411,11 +437,11 @@ impl Tally {
         Ok(())
     }
 
-    fn tell(&self) {
+    fn print(&self) {
         let mut err = io::stderr().lock();
         for (path, f) in &self.failed {
-            let path = visible(&path.display().to_string());
-            let what = visible(&f.what);
+            let path = sanitize(&path.display().to_string());
+            let what = sanitize(&f.what);
             let said = match what.contains(&path) {
                 true => what,
                 false => format!("{path}: {what}"),
@@ -437,9 +463,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_of_a_record_are_read_as_they_were_written() {
+    fn record_lines_round_trip() {
         let id = Cid::File([9; 32]);
-        let stand = Stand {
+        let fingerprint = ImportFingerprint {
             size: 7,
             time_ns: -5,
         };
@@ -452,14 +478,16 @@ mod tests {
         ];
         for bytes in strange {
             let path = PathBuf::from(std::ffi::OsString::from_vec(bytes.to_vec()));
-            let text = line(&id, &path, stand);
+            let text = format_line(&id, &path, fingerprint);
             let text = text.strip_suffix('\n').unwrap();
             assert!(!text.contains(['\n', '\r']));
-            assert_eq!(parse(text), Some((path, stand)));
+            assert_eq!(parse_line(text), Some((path, fingerprint)));
             for (n, _) in text.char_indices() {
                 // A truncated line never parses as a different path.
-                let other = parse(&text[..n]);
-                assert!(other.is_none_or(|(p, _)| line(&id, &p, stand).starts_with(&text[..90])));
+                let other = parse_line(&text[..n]);
+                assert!(other.is_none_or(|(p, _)| {
+                    format_line(&id, &p, fingerprint).starts_with(&text[..90])
+                }));
             }
         }
         for text in [
@@ -469,25 +497,25 @@ mod tests {
             "bafkrei\t/a\t1\t1",
             &format!("{id}\t\\q\t1\t1"),
         ] {
-            assert_eq!(parse(text), None, "{text}");
+            assert_eq!(parse_line(text), None, "{text}");
         }
     }
 
     #[test]
-    fn a_record_goes_on_behind_its_last_whole_line_and_no_other_file_is_taken_for_one() {
+    fn record_resumes_after_a_torn_line_and_rejects_other_files() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("record");
-        let stand = Stand {
+        let fingerprint = ImportFingerprint {
             size: 1,
             time_ns: 2,
         };
-        let one = line(&Cid::File([1; 32]), Path::new("/one"), stand);
-        let two = line(&Cid::File([2; 32]), Path::new("/two"), stand);
+        let one = format_line(&Cid::File([1; 32]), Path::new("/one"), fingerprint);
+        let two = format_line(&Cid::File([2; 32]), Path::new("/two"), fingerprint);
         std::fs::write(&path, format!("{one}{}", &two[..two.len() - 1])).unwrap();
-        let (mut record, known) = Record::open(&path).unwrap();
+        let (mut record, known) = ImportRecord::open(&path).unwrap();
         assert_eq!(known.len(), 1);
         assert!(
-            Record::open(&path)
+            ImportRecord::open(&path)
                 .unwrap_err()
                 .what
                 .contains("another import")
@@ -498,18 +526,18 @@ mod tests {
             std::fs::read_to_string(&path).unwrap(),
             format!("{one}{two}")
         );
-        assert_eq!(Record::open(&path).unwrap().1.len(), 2);
+        assert_eq!(ImportRecord::open(&path).unwrap().1.len(), 2);
         std::fs::write(&path, format!("\u{feff}{one}\n{two}").replace('\n', "\r\n")).unwrap();
-        assert_eq!(Record::open(&path).unwrap().1.len(), 2);
+        assert_eq!(ImportRecord::open(&path).unwrap().1.len(), 2);
         let text = dir.path().join("text");
         for diary in ["dear diary\n", "dear diary", "bad", &format!("{one}d")] {
             std::fs::write(&text, diary).unwrap();
-            assert!(Record::open(&text).is_err());
+            assert!(ImportRecord::open(&text).is_err());
             assert_eq!(std::fs::read_to_string(&text).unwrap(), diary);
         }
         for torn in ["", "b", "bafkrei", &format!("{one}{}", &two[..30])] {
             std::fs::write(&text, torn).unwrap();
-            drop(Record::open(&text).unwrap());
+            drop(ImportRecord::open(&text).unwrap());
             assert!(torn.starts_with(&std::fs::read_to_string(&text).unwrap()));
         }
     }

@@ -1,12 +1,12 @@
 //! The large-file placement commands: `where`, `why`, `pin`, `unpin`, `drop` and `tags`.
 
-use super::args::keep::{At, Tags};
-use super::output::{Out, visible};
-use super::past::find;
-use super::show::short;
-use crate::control::client::Client;
-use crate::control::failure::{Answer, Failure};
-use crate::control::wire::{FileAt, PinOf, Pinned, TagsOf, Whereabouts};
+use super::args::keep::{PlacementArgs, TagsArgs};
+use super::history::resolve_path;
+use super::output::{CommandOutput, sanitize};
+use super::show::short_id;
+use crate::control::client::ControlClient;
+use crate::control::failure::{CommandError, CommandResult};
+use crate::control::wire::{FilePlacement, PinReport, PinRequest, PlacementReport, TagsRequest};
 
 fn size(bytes: u64) -> String {
     match bytes {
@@ -16,42 +16,42 @@ fn size(bytes: u64) -> String {
     }
 }
 
-fn ask(args: &At) -> Answer<Whereabouts> {
-    let mut client = Client::connect(&args.show.state.dir())?;
-    let what = find(&mut client, &args.path, &args.volume)?;
+fn query_placement(args: &PlacementArgs) -> CommandResult<PlacementReport> {
+    let mut client = ControlClient::connect(&args.show.state.dir())?;
+    let what = resolve_path(&mut client, &args.path, &args.volume)?;
     client.whereabouts(what)
 }
 
-fn rest(out: &mut Out, told: &Whereabouts) -> Answer<()> {
-    if told.more > 0 {
-        out.line(format_args!("and {} files more", told.more))?;
+fn print_omissions(out: &mut CommandOutput, report: &PlacementReport) -> CommandResult<()> {
+    if report.more > 0 {
+        out.line(format_args!("and {} files more", report.more))?;
     }
-    if !told.silent.is_empty() {
-        let names = told.silent.join(", ");
-        out.line(format_args!("unreachable: {}", visible(&names)))?;
+    if !report.silent.is_empty() {
+        let names = report.silent.join(", ");
+        out.line(format_args!("unreachable: {}", sanitize(&names)))?;
     }
     Ok(())
 }
 
 /// Formats the amount stored per node.
-fn holders(f: &FileAt) -> Vec<String> {
+fn holders(f: &FilePlacement) -> Vec<String> {
     let part = |bytes: u64| match bytes == f.length {
         true => "all".to_owned(),
         false => format!("{} of {}", size(bytes), size(f.length)),
     };
     let how = |keeps: bool| if keeps { "" } else { ", not kept" };
     let all = f.nodes.iter();
-    all.map(|h| format!("{} ({}{})", visible(&h.name), part(h.bytes), how(h.keeps)))
+    all.map(|h| format!("{} ({}{})", sanitize(&h.name), part(h.bytes), how(h.keeps)))
         .collect()
 }
 
-pub(super) fn whereabouts(args: &At) -> Answer<()> {
-    let told = ask(args)?;
-    let mut out = Out::new();
+pub(super) fn whereabouts(args: &PlacementArgs) -> CommandResult<()> {
+    let report = query_placement(args)?;
+    let mut out = CommandOutput::new();
     if args.show.json {
-        return out.json(None, &told);
+        return out.json(None, &report);
     }
-    let rows: Vec<_> = told
+    let rows: Vec<_> = report
         .files
         .iter()
         .map(|f| {
@@ -63,54 +63,54 @@ pub(super) fn whereabouts(args: &At) -> Answer<()> {
         })
         .collect();
     out.table(&["FILE", "SIZE", "NODES"], &rows)?;
-    rest(&mut out, &told)
+    print_omissions(&mut out, &report)
 }
 
-pub(super) fn why(args: &At) -> Answer<()> {
-    let told = ask(args)?;
-    let mut out = Out::new();
+pub(super) fn why(args: &PlacementArgs) -> CommandResult<()> {
+    let report = query_placement(args)?;
+    let mut out = CommandOutput::new();
     if args.show.json {
-        return out.json(None, &told);
+        return out.json(None, &report);
     }
-    for f in &told.files {
-        out.line(visible(&f.path.to_string()))?;
+    for f in &report.files {
+        out.line(sanitize(&f.path.to_string()))?;
         let kept = if f.kept { "is" } else { "is not" };
         out.line(format_args!(
             "  it {kept} to be kept here: {}",
-            visible(&f.because)
+            sanitize(&f.because)
         ))?;
         match &f.coming {
             None => out.line("  all of it is here")?,
-            Some(how) => out.line(format_args!("  not all of it is here; {}", visible(how)))?,
+            Some(how) => out.line(format_args!("  not all of it is here; {}", sanitize(how)))?,
         }
         match f.nodes.is_empty() {
             true => out.line("  nobody who can be asked has any of it")?,
             false => out.line(format_args!("  who has it: {}", holders(f).join(", ")))?,
         }
     }
-    rest(&mut out, &told)
+    print_omissions(&mut out, &report)
 }
 
-fn say(args: &At, kept: Option<bool>) -> Answer<Pinned> {
-    let mut client = Client::connect(&args.show.state.dir())?;
-    let of = find(&mut client, &args.path, &args.volume)?;
-    client.pin(PinOf {
+fn set_rule(args: &PlacementArgs, kept: Option<bool>) -> CommandResult<PinReport> {
+    let mut client = ControlClient::connect(&args.show.state.dir())?;
+    let of = resolve_path(&mut client, &args.path, &args.volume)?;
+    client.pin(PinRequest {
         volume: of.volume,
         path: of.path,
         kept,
     })
 }
 
-pub(super) fn pin(args: &At) -> Answer<()> {
-    told(args, &say(args, Some(true))?)
+pub(super) fn pin(args: &PlacementArgs) -> CommandResult<()> {
+    print_pin_report(args, &set_rule(args, Some(true))?)
 }
 
-pub(super) fn unpin(args: &At) -> Answer<()> {
-    told(args, &say(args, None)?)
+pub(super) fn unpin(args: &PlacementArgs) -> CommandResult<()> {
+    print_pin_report(args, &set_rule(args, None)?)
 }
 
-fn told(args: &At, p: &Pinned) -> Answer<()> {
-    let mut out = Out::new();
+fn print_pin_report(args: &PlacementArgs, p: &PinReport) -> CommandResult<()> {
+    let mut out = CommandOutput::new();
     if args.show.json {
         return out.json(None, p);
     }
@@ -127,20 +127,20 @@ fn told(args: &At, p: &Pinned) -> Answer<()> {
     ))
 }
 
-pub(super) fn drop(args: &At) -> Answer<()> {
-    let p = say(args, Some(false))?;
-    told(args, &p)?;
+pub(super) fn drop(args: &PlacementArgs) -> CommandResult<()> {
+    let p = set_rule(args, Some(false))?;
+    print_pin_report(args, &p)?;
     let Some(first) = p.stays.first() else {
         return Ok(());
     };
     let count = p.stays.len() as u64 + p.stays_more;
     if !args.show.json {
-        let mut out = Out::new();
+        let mut out = CommandOutput::new();
         for s in &p.stays {
             out.line(format_args!(
                 "stays: {}: {}",
-                visible(&s.path.to_string()),
-                visible(&s.why)
+                sanitize(&s.path.to_string()),
+                sanitize(&s.why)
             ))?;
         }
         if p.stays_more > 0 {
@@ -148,14 +148,14 @@ pub(super) fn drop(args: &At) -> Answer<()> {
         }
     }
     let what = format!("{count} of {} files stay for now: {}", p.files, first.why);
-    Err(Failure::failed(what)
+    Err(CommandError::failed(what)
         .hint("the node drops them automatically once that is safe; to keep them: cellfs pin PATH"))
 }
 
-pub(super) fn tags(args: &Tags) -> Answer<()> {
-    let mut client = Client::connect(&args.show.state.dir())?;
-    let all = client.tags(TagsOf { set: args.set() })?;
-    let mut out = Out::new();
+pub(super) fn tags(args: &TagsArgs) -> CommandResult<()> {
+    let mut client = ControlClient::connect(&args.show.state.dir())?;
+    let all = client.tags(TagsRequest { set: args.set() })?;
+    let mut out = CommandOutput::new();
     if args.show.json {
         return out.json(Some("nodes"), &all);
     }
@@ -165,7 +165,7 @@ pub(super) fn tags(args: &Tags) -> Answer<()> {
             let us = if t.us { "this node" } else { "" };
             let tags = t.tags.join(", ");
             vec![
-                short(&t.node),
+                short_id(&t.node),
                 t.name.clone(),
                 t.keeps.clone(),
                 tags,

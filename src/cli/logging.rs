@@ -4,13 +4,13 @@ use std::io;
 
 use tracing_subscriber::EnvFilter;
 
-use crate::config::{LogFormat, Options};
-use crate::control::failure::{Answer, Failure};
+use crate::config::{LogFormat, NodeOptions};
+use crate::control::failure::{CommandError, CommandResult};
 
 /// Starts logging for this process.
-pub(super) fn start(options: &Options) -> Answer<()> {
+pub(super) fn start(options: &NodeOptions) -> CommandResult<()> {
     let filter = EnvFilter::try_new(&options.log).map_err(|e| {
-        Failure::usage(format!("--log {}: {e}", options.log))
+        CommandError::usage(format!("--log {}: {e}", options.log))
             .hint("for example: --log debug, or --log warn,cellfs=debug")
     })?;
     let builder = tracing_subscriber::fmt()
@@ -23,5 +23,5 @@ pub(super) fn start(options: &Options) -> Answer<()> {
         LogFormat::Text => builder.try_init(),
         LogFormat::Json => builder.json().try_init(),
     };
-    started.map_err(|e| Failure::bug(format!("logging was started twice: {e}")))
+    started.map_err(|e| CommandError::bug(format!("logging was started twice: {e}")))
 }

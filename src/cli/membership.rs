@@ -3,17 +3,17 @@
 use std::io::{self, IsTerminal, Write};
 use std::path::Path;
 
-use super::output::visible;
+use super::output::sanitize;
 use super::paths::lexical;
 use crate::base::pasted;
-use crate::config::Options;
-use crate::control::client::Client;
-use crate::control::failure::{Answer, Code, Failure};
-use crate::control::wire::{LAST_MEMBER, Request};
+use crate::config::NodeOptions;
+use crate::control::client::ControlClient;
+use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
+use crate::control::wire::{ControlRequest, LAST_MEMBER};
 
 /// Leaves the cell. On a terminal, the last member asks first.
-pub(super) fn leave(state: &Path, mut force: bool) -> Answer<()> {
-    let members = Client::connect(state)?.members()?;
+pub(super) fn leave(state: &Path, mut force: bool) -> CommandResult<()> {
+    let members = ControlClient::connect(state)?.members()?;
     let is_last = members.iter().filter(|m| m.state == "member").count() == 1;
     if is_last && !force && io::stdin().is_terminal() {
         let _ = write!(
@@ -23,16 +23,16 @@ pub(super) fn leave(state: &Path, mut force: bool) -> Answer<()> {
         let mut answer = String::new();
         io::stdin()
             .read_line(&mut answer)
-            .map_err(Failure::failed)?;
+            .map_err(CommandError::failed)?;
         force = matches!(answer.trim().to_lowercase().as_str(), "y" | "yes");
         if !force {
-            return Err(Failure::failed(
+            return Err(CommandError::failed(
                 "not confirmed; this node is still a member",
             ));
         }
     }
     // A second connection, because the node closes one that stays idle during the question.
-    Client::connect(state)?.leave(force)?;
+    ControlClient::connect(state)?.leave(force)?;
     if is_last {
         print_note(&format!(
             "the last member left, so the cell has ended. To start a new cell with the same files, \
@@ -46,14 +46,14 @@ pub(super) fn leave(state: &Path, mut force: bool) -> Answer<()> {
 /// Passes `--join` to the running node, if there is one.
 ///
 /// Returns true if that node also serves the requested folder, so nothing is left to start.
-pub(super) fn reconnect_running_node(options: &Options) -> Answer<bool> {
-    let Some(mut client) = Client::find(&options.state)? else {
+pub(super) fn reconnect_running_node(options: &NodeOptions) -> CommandResult<bool> {
+    let Some(mut client) = ControlClient::try_connect(&options.state)? else {
         return Ok(false);
     };
     let join = options.join.clone();
-    match client.ask::<Vec<String>>(Request::Reconnect { join }) {
+    match client.call::<Vec<String>>(ControlRequest::Reconnect { join }) {
         Ok(notes) => notes.iter().for_each(|note| print_note(note)),
-        Err(failure) if failure.code == Code::Usage => {
+        Err(failure) if failure.code == CommandExitCode::Usage => {
             print_note(
                 "the running node is too old to use --join; upgrade it with `cellfs restart`",
             );
@@ -72,8 +72,8 @@ pub(super) fn reconnect_running_node(options: &Options) -> Answer<bool> {
 }
 
 /// Removes tickets and tokens from a failure, which may quote a misplaced argument.
-pub(super) fn redact(failure: Failure) -> Failure {
-    Failure {
+pub(super) fn redact(failure: CommandError) -> CommandError {
+    CommandError {
         what: pasted::redact(&failure.what),
         hint: failure.hint.as_deref().map(pasted::redact),
         ..failure
@@ -81,5 +81,5 @@ pub(super) fn redact(failure: Failure) -> Failure {
 }
 
 fn print_note(text: &str) {
-    let _ = writeln!(io::stderr(), "{}", visible(text));
+    let _ = writeln!(io::stderr(), "{}", sanitize(text));
 }

@@ -11,7 +11,7 @@ use rustix::mount::{MountFlags, mount_remount};
 use super::paths::quoted;
 use crate::base::mount_options::MountOptions;
 use crate::base::mount_table::{self, FS_TYPE};
-use crate::control::failure::{Answer, Failure};
+use crate::control::failure::{CommandError, CommandResult};
 
 /// The kernel follows at most this many symbolic links in one path.
 const LINKS_MAX: usize = 40;
@@ -36,7 +36,7 @@ fn passes_through(path: &Path, dir: &Path) -> bool {
 }
 
 /// Refuses a mount on `dir` that would hide the state directory or a part of it.
-pub(super) fn check_state_stays_visible(dir: &Path, state: &Path) -> Answer<()> {
+pub(super) fn check_state_stays_visible(dir: &Path, state: &Path) -> CommandResult<()> {
     let covers = |name: &&str| {
         let part = state.join(name);
         passes_through(&part, dir) || part.canonicalize().is_ok_and(|real| dir.starts_with(real))
@@ -44,7 +44,7 @@ pub(super) fn check_state_stays_visible(dir: &Path, state: &Path) -> Answer<()> 
     if !STATE_SUBDIRS.iter().any(covers) {
         return Ok(());
     }
-    Err(Failure::failed(format!(
+    Err(CommandError::failed(format!(
         "cannot mount on {}: the folder would hide the node's state directory {}",
         dir.display(),
         state.display()
@@ -78,8 +78,9 @@ pub(super) fn is_remount(lists: &[String]) -> bool {
 }
 
 /// Replaces the options of the folder on `dir`. The node reads them from the mount table.
-pub(super) fn remount(dir: &Path, options: MountOptions) -> Answer<()> {
-    let failure = |why: &str| Failure::failed(format!("cannot remount {}: {why}", dir.display()));
+pub(super) fn remount(dir: &Path, options: MountOptions) -> CommandResult<()> {
+    let failure =
+        |why: &str| CommandError::failed(format!("cannot remount {}: {why}", dir.display()));
     let name = quoted(dir);
     let top = mount_table::mounts_on(dir).pop();
     if top.is_none_or(|mount| mount.fs_type != FS_TYPE) {

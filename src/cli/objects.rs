@@ -8,58 +8,58 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::path::Path;
 
-use super::args::objects::{Add, Get, Stat};
-use super::beside::Beside;
-use super::output::Out;
+use super::args::objects::{AddArgs, GetArgs, StatArgs};
+use super::atomic_file::AtomicOutputFile;
+use super::output::CommandOutput;
 use super::paths::quoted;
 use crate::base::cid::Cid;
 use crate::base::sha256::Sha256Hasher;
-use crate::control::client::Client;
-use crate::control::failure::{Answer, Code, Failure};
-use crate::control::wire::{AddTo, ObjectOf};
+use crate::control::client::ControlClient;
+use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
+use crate::control::wire::{AddRequest, ObjectQuery};
 
 /// The file name meaning standard input or output.
 const STANDARD: &str = "-";
 
 /// Returns a converter adding the path to an I/O error.
-fn named<'a>(path: &'a Path) -> impl Fn(io::Error) -> Failure + 'a {
+fn path_error<'a>(path: &'a Path) -> impl Fn(io::Error) -> CommandError + 'a {
     move |e| match e.kind() {
-        io::ErrorKind::BrokenPipe => Failure::new(Code::BrokenPipe, e),
-        _ => Failure::failed(format!("{}: {e}", quoted(path))),
+        io::ErrorKind::BrokenPipe => CommandError::new(CommandExitCode::BrokenPipe, e),
+        _ => CommandError::failed(format!("{}: {e}", quoted(path))),
     }
 }
 
 /// Opens a file for upload, rejecting directories.
-pub(super) fn open(path: &Path) -> Answer<File> {
-    let file = File::open(path).map_err(named(path))?;
-    let kind = file.metadata().map_err(named(path))?.file_type();
+pub(super) fn open(path: &Path) -> CommandResult<File> {
+    let file = File::open(path).map_err(path_error(path))?;
+    let kind = file.metadata().map_err(path_error(path))?.file_type();
     if kind.is_dir() {
-        let f = Failure::usage(format!("{} is a directory", quoted(path)));
+        let f = CommandError::usage(format!("{} is a directory", quoted(path)));
         return Err(f.hint(format!("to add its files: cellfs import {}", quoted(path))));
     }
     Ok(file)
 }
 
-pub(super) fn add(args: &Add) -> Answer<()> {
+pub(super) fn add(args: &AddArgs) -> CommandResult<()> {
     let volume = args.volume.name()?;
-    let mut client = Client::connect(&args.state.dir())?;
-    let what = AddTo { volume };
+    let mut client = ControlClient::connect(&args.state.dir())?;
+    let what = AddRequest { volume };
     let added = if args.file.as_os_str() == STANDARD {
         client.add(what, &mut io::stdin().lock())?
     } else {
         client.add(what, &mut open(&args.file)?)?
     };
-    Out::new().line(added.id)
+    CommandOutput::new().line(added.id)
 }
 
 /// A writer that hashes and counts the written bytes.
-struct Hashed<W> {
+struct VerifyingWriter<W> {
     to: W,
     hash: Sha256Hasher,
     length: u64,
 }
 
-impl<W: Write> Hashed<W> {
+impl<W: Write> VerifyingWriter<W> {
     fn new(to: W) -> Self {
         Self {
             to,
@@ -70,20 +70,20 @@ impl<W: Write> Hashed<W> {
 
     /// Checks the written length and a file's SHA-256. The node has already verified a git object's
     /// hash.
-    fn check(self, id: &Cid, length: u64) -> Answer<()> {
-        let is_it = match id {
+    fn check(self, id: &Cid, length: u64) -> CommandResult<()> {
+        let hash_matches = match id {
             Cid::File(sha256) => *sha256 == self.hash.finish(),
             Cid::Git(_) => true,
         };
-        if is_it && self.length == length {
+        if hash_matches && self.length == length {
             return Ok(());
         }
         let what = format!("the node's content does not match {id}: the disk may have damaged it");
-        Err(Failure::failed(what).hint("add it again on a node that has the file"))
+        Err(CommandError::failed(what).hint("add it again on a node that has the file"))
     }
 }
 
-impl<W: Write> Write for Hashed<W> {
+impl<W: Write> Write for VerifyingWriter<W> {
     fn write(&mut self, buf: &[u8]) -> io::Result<usize> {
         let n = self.to.write(buf)?;
         self.hash.update(buf.get(..n).unwrap_or_default());
@@ -97,63 +97,63 @@ impl<W: Write> Write for Hashed<W> {
 }
 
 /// Adds the output path to a client error, since the client does not know the path.
-fn into(path: &Path, f: Failure) -> Failure {
-    let of_file = f.hint.is_none() && f.code == Code::Failed;
+fn with_output_path(path: &Path, f: CommandError) -> CommandError {
+    let of_file = f.hint.is_none() && f.code == CommandExitCode::Failed;
     match of_file {
-        true => Failure::failed(format!("{}: {}", quoted(path), f.what)),
+        true => CommandError::failed(format!("{}: {}", quoted(path), f.what)),
         false => f,
     }
 }
 
-fn refuse_what_is_there(args: &Get) -> Answer<()> {
+fn check_destination(args: &GetArgs) -> CommandResult<()> {
     let out = &args.out;
     match out.symlink_metadata() {
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
-        Err(e) => Err(named(out)(e)),
-        Ok(m) if !m.is_file() => Err(Failure::failed(format!(
+        Err(e) => Err(path_error(out)(e)),
+        Ok(m) if !m.is_file() => Err(CommandError::failed(format!(
             "{} is there and is not a regular file",
             quoted(out)
         ))),
         Ok(_) if args.force => Ok(()),
-        Ok(_) => Err(is_there(out)),
+        Ok(_) => Err(already_exists_error(out)),
     }
 }
 
-fn is_there(out: &Path) -> Failure {
-    Failure::failed(format!("{} already exists", quoted(out))).hint("to replace it: --force")
+fn already_exists_error(out: &Path) -> CommandError {
+    CommandError::failed(format!("{} already exists", quoted(out))).hint("to replace it: --force")
 }
 
-pub(super) fn get(args: &Get) -> Answer<()> {
-    let what = ObjectOf {
+pub(super) fn get(args: &GetArgs) -> CommandResult<()> {
+    let what = ObjectQuery {
         volume: args.volume.name()?,
         id: args.id,
     };
-    let mut client = Client::connect(&args.state.dir())?;
+    let mut client = ControlClient::connect(&args.state.dir())?;
     if args.out.as_os_str() == STANDARD {
-        let mut to = Hashed::new(io::stdout().lock());
+        let mut to = VerifyingWriter::new(io::stdout().lock());
         let length = client.get(what, &mut to)?;
-        to.flush().map_err(named(&args.out))?;
+        to.flush().map_err(path_error(&args.out))?;
         return to.check(&args.id, length);
     }
-    refuse_what_is_there(args)?;
-    let beside = Beside::new(&args.out).map_err(named(&args.out))?;
-    let mut to = Hashed::new(beside.file());
+    check_destination(args)?;
+    let output = AtomicOutputFile::new(&args.out).map_err(path_error(&args.out))?;
+    let mut to = VerifyingWriter::new(output.file());
     let length = client.get(what, &mut to);
-    let length = length.map_err(|f| into(&args.out, f))?;
+    let length = length.map_err(|f| with_output_path(&args.out, f))?;
     to.check(&args.id, length)?;
-    beside.persist(args.force).map_err(|e| match e.kind() {
-        io::ErrorKind::AlreadyExists => is_there(&args.out),
-        _ => named(&args.out)(e),
+    output.persist(args.force).map_err(|e| match e.kind() {
+        io::ErrorKind::AlreadyExists => already_exists_error(&args.out),
+        _ => path_error(&args.out)(e),
     })
 }
 
-pub(super) fn stat(args: &Stat) -> Answer<()> {
-    let what = ObjectOf {
+pub(super) fn stat(args: &StatArgs) -> CommandResult<()> {
+    let what = ObjectQuery {
         volume: args.volume.name()?,
         id: args.id,
     };
-    let o = Client::connect(&args.show.state.dir())?.object(what)?;
-    let mut out = Out::new();
+    let o = ControlClient::connect(&args.show.state.dir())?.object(what)?;
+    let mut out = CommandOutput::new();
     if args.show.json {
         return out.json(None, &o);
     }

@@ -5,31 +5,31 @@ use std::io::{self, Write};
 
 use serde::Serialize;
 
-use crate::control::failure::{Answer, Code, Failure};
+use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
 
 /// Standard output.
 #[derive(Debug)]
-pub(super) struct Out(io::Stdout);
+pub(super) struct CommandOutput(io::Stdout);
 
-impl Out {
+impl CommandOutput {
     pub(super) fn new() -> Self {
         Self(io::stdout())
     }
 
     /// Prints a line.
-    pub(super) fn line(&mut self, text: impl Display) -> Answer<()> {
+    pub(super) fn line(&mut self, text: impl Display) -> CommandResult<()> {
         let mut out = self.0.lock();
         writeln!(out, "{text}")
             .and_then(|()| out.flush())
             .map_err(|e| match e.kind() {
-                io::ErrorKind::BrokenPipe => Failure::new(Code::BrokenPipe, e),
-                _ => Failure::failed(format!("standard output: {e}")),
+                io::ErrorKind::BrokenPipe => CommandError::new(CommandExitCode::BrokenPipe, e),
+                _ => CommandError::failed(format!("standard output: {e}")),
             })
     }
 
     /// Prints a JSON object with the format version `v`. Nests the value under `key`, if given.
-    pub(super) fn json(&mut self, key: Option<&str>, value: &impl Serialize) -> Answer<()> {
-        let bug = |e| Failure::bug(format!("no JSON: {e}"));
+    pub(super) fn json(&mut self, key: Option<&str>, value: &impl Serialize) -> CommandResult<()> {
+        let bug = |e| CommandError::bug(format!("no JSON: {e}"));
         let value = serde_json::to_value(value).map_err(bug)?;
         let mut object = match (key, value) {
             (None, serde_json::Value::Object(o)) => o,
@@ -45,7 +45,7 @@ impl Out {
     }
 
     /// Prints rows under headings, each column as wide as its widest cell.
-    pub(super) fn table(&mut self, headings: &[&str], rows: &[Vec<String>]) -> Answer<()> {
+    pub(super) fn table(&mut self, headings: &[&str], rows: &[Vec<String>]) -> CommandResult<()> {
         if rows.is_empty() {
             return Ok(());
         }
@@ -64,7 +64,7 @@ fn aligned(headings: &[&str], rows: &[Vec<String>]) -> String {
         let mut text = String::new();
         for (cell, w) in cells.zip(&width) {
             let w = *w;
-            text += &format!("{:<w$}  ", visible(cell));
+            text += &format!("{:<w$}  ", sanitize(cell));
         }
         text.truncate(text.trim_end().len());
         text
@@ -78,20 +78,20 @@ fn aligned(headings: &[&str], rows: &[Vec<String>]) -> String {
 }
 
 /// Replaces control characters, so untrusted text cannot send terminal escapes.
-pub(super) fn visible(text: &str) -> String {
+pub(super) fn sanitize(text: &str) -> String {
     text.chars()
         .map(|c| if c.is_control() { '?' } else { c })
         .collect()
 }
 
-pub(super) use crate::base::calendar::show as time;
+pub(super) use crate::base::calendar::format_utc as time;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn tables_align_and_do_not_steer_the_terminal() {
+    fn tables_align_and_strip_control_characters() {
         let rows = [
             vec!["a".to_owned(), "bcd".to_owned()],
             vec!["\x1b[31mlong".to_owned(), "e".to_owned()],

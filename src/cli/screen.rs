@@ -5,42 +5,45 @@ use std::io::{self, BufRead, IsTerminal, Write};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use super::output::{Out, visible};
+use super::output::{CommandOutput, sanitize};
 use super::paths::quoted;
-use crate::control::failure::Answer;
-use crate::control::readiness::{Event, Ready, Starter};
+use crate::control::failure::CommandResult;
+use crate::control::readiness::{ReadyInfo, StartupEvent, StartupListener};
 use crate::control::wire::SyncProgress;
 
 /// Delay before showing progress.
-const QUIET: Duration = Duration::from_millis(250);
+const INITIAL_DELAY: Duration = Duration::from_millis(250);
 /// The averaging window for the rate.
-const PACE: Duration = Duration::from_secs(4);
+const RATE_WINDOW: Duration = Duration::from_secs(4);
 /// Minimum time between redraws.
-const FRAME: Duration = Duration::from_millis(34);
+const REDRAW_INTERVAL: Duration = Duration::from_millis(34);
 
 /// Shows startup events to the user. Draws progress only on a terminal.
 #[derive(Debug)]
-pub(super) struct Screen {
+pub(super) struct StartupScreen {
     begin: Instant,
     drawn: Mutex<Option<Instant>>,
-    pace: Mutex<Pace>,
+    meter: Mutex<RateMeter>,
 }
 
 /// Measures bytes per second over a sliding window.
 #[derive(Debug, Default)]
-struct Pace(VecDeque<(Instant, u64)>);
+struct RateMeter(VecDeque<(Instant, u64)>);
 
-impl Pace {
+impl RateMeter {
     /// Records the byte total. Returns the rate once time has passed since the first sample.
-    fn at(&mut self, now: Instant, bytes: u64) -> Option<u64> {
+    fn record(&mut self, now: Instant, bytes: u64) -> Option<u64> {
         if self.0.back().is_some_and(|(_, b)| *b > bytes) {
             // A lower total means a new fetch has started.
             self.0.clear();
         }
-        while self.0.len() > 1 && self.0.front().is_some_and(|(t, _)| now - *t > PACE) {
+        while self.0.len() > 1 && self.0.front().is_some_and(|(t, _)| now - *t > RATE_WINDOW) {
             self.0.pop_front();
         }
-        let due = self.0.back().is_none_or(|(t, _)| now - *t >= PACE / 16);
+        let due = self
+            .0
+            .back()
+            .is_none_or(|(t, _)| now - *t >= RATE_WINDOW / 16);
         if due {
             self.0.push_back((now, bytes));
         }
@@ -50,21 +53,21 @@ impl Pace {
     }
 }
 
-impl Screen {
+impl StartupScreen {
     pub(super) fn new() -> Self {
         Self {
             begin: Instant::now(),
             drawn: Mutex::new(None),
-            pace: Mutex::default(),
+            meter: Mutex::default(),
         }
     }
 
     fn draw(&self, p: &SyncProgress) {
-        let (Ok(mut drawn), Ok(mut pace)) = (self.drawn.lock(), self.pace.lock()) else {
+        let (Ok(mut drawn), Ok(mut meter)) = (self.drawn.lock(), self.meter.lock()) else {
             return;
         };
-        let rate = pace.at(Instant::now(), p.bytes_done);
-        let due = drawn.map_or(self.begin + QUIET, |d| d + FRAME);
+        let rate = meter.record(Instant::now(), p.bytes_done);
+        let due = drawn.map_or(self.begin + INITIAL_DELAY, |d| d + REDRAW_INTERVAL);
         if Instant::now() < due || !io::stderr().is_terminal() {
             return;
         }
@@ -106,25 +109,25 @@ pub(super) fn size(bytes: u64) -> String {
     }
 }
 
-impl Starter for Screen {
-    fn tell(&self, event: &Event) {
+impl StartupListener for StartupScreen {
+    fn notify(&self, event: &StartupEvent) {
         match event {
-            Event::Sync(p) => self.draw(p),
-            Event::Note { text } => {
+            StartupEvent::Sync(p) => self.draw(p),
+            StartupEvent::Note { text } => {
                 self.clear();
-                let _ = writeln!(io::stderr(), "{}", visible(text));
+                let _ = writeln!(io::stderr(), "{}", sanitize(text));
             }
-            Event::Ready(ready) => {
+            StartupEvent::Ready(ready) => {
                 self.clear();
-                let _ = facts(ready);
+                let _ = print_ready_info(ready);
             }
             // The command prints the error on exit.
-            Event::Failed(_) => self.clear(),
-            Event::Confirm { .. } => {}
+            StartupEvent::Failed(_) => self.clear(),
+            StartupEvent::Confirm { .. } => {}
         }
     }
 
-    fn ask(&self, code: &str) -> Option<bool> {
+    fn confirm_code(&self, code: &str) -> Option<bool> {
         self.clear();
         if !io::stdin().is_terminal() {
             // The refusal that follows shows the code.
@@ -135,7 +138,7 @@ impl Starter for Screen {
             err,
             "pairing code: {}\n`cellfs members` on a node of the cell must show the same code; \
              let this node in there with: cellfs admit CODE",
-            visible(code)
+            sanitize(code)
         );
         let _ = write!(err, "The same code there? [y/N] ");
         let mut answer = String::new();
@@ -146,8 +149,8 @@ impl Starter for Screen {
 }
 
 /// Prints the node id, the join command and, last, the git URL.
-pub(super) fn facts(ready: &Ready) -> Answer<()> {
-    let mut out = Out::new();
+pub(super) fn print_ready_info(ready: &ReadyInfo) -> CommandResult<()> {
+    let mut out = CommandOutput::new();
     out.line(format_args!("node {}", ready.node))?;
     if let Some(ticket) = &ready.join {
         let dir = ready
@@ -183,18 +186,18 @@ mod tests {
     }
 
     #[test]
-    fn the_rate_is_that_of_the_last_while() {
-        let mut pace = Pace::default();
+    fn rate_covers_only_the_recent_window() {
+        let mut meter = RateMeter::default();
         let begin = Instant::now();
         let at = |ms| begin + Duration::from_millis(ms);
-        assert_eq!(pace.at(at(0), 0), None);
-        assert_eq!(pace.at(at(1_000), 1_000_000), Some(1_000_000));
+        assert_eq!(meter.record(at(0), 0), None);
+        assert_eq!(meter.record(at(1_000), 1_000_000), Some(1_000_000));
         for s in 2..=60 {
-            pace.at(at(s * 1_000), 1_000_000 + (s - 1) * 5_000);
+            meter.record(at(s * 1_000), 1_000_000 + (s - 1) * 5_000);
         }
-        let rate = pace.at(at(61_000), 1_300_000).expect("a rate");
+        let rate = meter.record(at(61_000), 1_300_000).expect("a rate");
         assert!((4_900..5_100).contains(&rate), "{rate}");
-        assert!(pace.0.len() < 40);
-        assert_eq!(pace.at(at(62_000), 10), None, "another fetch");
+        assert!(meter.0.len() < 40);
+        assert_eq!(meter.record(at(62_000), 10), None, "another fetch");
     }
 }

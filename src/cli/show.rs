@@ -2,17 +2,17 @@
 
 use std::path::Path;
 
-use super::output::{Out, time, visible};
+use super::output::{CommandOutput, sanitize, time};
 use super::screen::progress;
 use crate::base::format;
 use crate::control::PROTOCOL_VERSION;
-use crate::control::client::Client;
-use crate::control::failure::{Answer, Failure};
-use crate::control::wire::Status;
+use crate::control::client::ControlClient;
+use crate::control::failure::{CommandError, CommandResult};
+use crate::control::wire::NodeStatus;
 
-pub(super) fn status(state: &Path, json: bool) -> Answer<()> {
-    let status = Client::connect(state)?.status()?;
-    let mut out = Out::new();
+pub(super) fn status(state: &Path, json: bool) -> CommandResult<()> {
+    let status = ControlClient::connect(state)?.status()?;
+    let mut out = CommandOutput::new();
     if json {
         return out.json(None, &status);
     }
@@ -26,12 +26,12 @@ pub(super) fn status(state: &Path, json: bool) -> Answer<()> {
         ),
     ];
     for (what, text) in facts {
-        out.line(format_args!("{what:<8} {}", visible(&text)))?;
+        out.line(format_args!("{what:<8} {}", sanitize(&text)))?;
     }
     for warning in &status.warnings {
-        out.line(format_args!("warning  {}", visible(warning)))?;
+        out.line(format_args!("warning  {}", sanitize(warning)))?;
     }
-    volumes(&mut out, &status)?;
+    print_volumes(&mut out, &status)?;
     let mounts: Vec<_> = status
         .mounts
         .iter()
@@ -48,7 +48,7 @@ pub(super) fn status(state: &Path, json: bool) -> Answer<()> {
             ]
         })
         .collect();
-    section(&mut out, &["MOUNT", "VOLUME", ""], &mounts)?;
+    print_section(&mut out, &["MOUNT", "VOLUME", ""], &mounts)?;
     let peers: Vec<_> = status
         .peers
         .iter()
@@ -57,7 +57,7 @@ pub(super) fn status(state: &Path, json: bool) -> Answer<()> {
             let addr = p.addr.clone().unwrap_or_default();
             let behind = p.behind.map_or_else(|| "?".to_owned(), |n| n.to_string());
             vec![
-                short(&p.node),
+                short_id(&p.node),
                 p.name.clone(),
                 p.state.clone(),
                 addr,
@@ -66,21 +66,21 @@ pub(super) fn status(state: &Path, json: bool) -> Answer<()> {
             ]
         })
         .collect();
-    section(
+    print_section(
         &mut out,
         &["PEER", "NAME", "STATE", "ADDRESS", "RTT", "BEHIND"],
         &peers,
     )
 }
 
-fn volumes(out: &mut Out, status: &Status) -> Answer<()> {
+fn print_volumes(out: &mut CommandOutput, status: &NodeStatus) -> CommandResult<()> {
     let rows: Vec<_> = status
         .volumes
         .iter()
         .map(|v| {
             vec![
                 v.name.clone(),
-                v.view.as_deref().map_or_else(|| "-".to_owned(), short),
+                v.view.as_deref().map_or_else(|| "-".to_owned(), short_id),
                 v.heads.len().to_string(),
                 v.dirty.to_string(),
                 v.behind.to_string(),
@@ -90,7 +90,7 @@ fn volumes(out: &mut Out, status: &Status) -> Answer<()> {
         .collect();
     for v in &status.volumes {
         if let Some(p) = &v.sync {
-            let (what, from) = (progress(p, None), short(&p.from));
+            let (what, from) = (progress(p, None), short_id(&p.from));
             out.line(format_args!("syncing  {}: {what} from {from}", v.name))?;
         }
     }
@@ -110,10 +110,14 @@ fn volumes(out: &mut Out, status: &Status) -> Answer<()> {
         }
     }
     let headings = ["VOLUME", "VIEW", "HEADS", "DIRTY", "BEHIND", "JOURNAL"];
-    section(out, &headings, &rows)
+    print_section(out, &headings, &rows)
 }
 
-fn section(out: &mut Out, headings: &[&str], rows: &[Vec<String>]) -> Answer<()> {
+fn print_section(
+    out: &mut CommandOutput,
+    headings: &[&str],
+    rows: &[Vec<String>],
+) -> CommandResult<()> {
     if rows.is_empty() {
         return Ok(());
     }
@@ -121,13 +125,13 @@ fn section(out: &mut Out, headings: &[&str], rows: &[Vec<String>]) -> Answer<()>
     out.table(headings, rows)
 }
 
-pub(super) fn short(id: &str) -> String {
+pub(super) fn short_id(id: &str) -> String {
     id.chars().take(10).collect()
 }
 
-pub(super) fn members(state: &Path, json: bool) -> Answer<()> {
-    let members = Client::connect(state)?.members()?;
-    let mut out = Out::new();
+pub(super) fn members(state: &Path, json: bool) -> CommandResult<()> {
+    let members = ControlClient::connect(state)?.members()?;
+    let mut out = CommandOutput::new();
     if json {
         return out.json(Some("members"), &members);
     }
@@ -135,7 +139,7 @@ pub(super) fn members(state: &Path, json: bool) -> Answer<()> {
         .iter()
         .map(|m| {
             vec![
-                short(&m.node),
+                short_id(&m.node),
                 m.name.clone(),
                 if m.surplus {
                     format!("{} (surplus)", m.state)
@@ -159,16 +163,16 @@ pub(super) fn members(state: &Path, json: bool) -> Answer<()> {
     for member in members.iter().filter(|m| m.surplus) {
         out.line(format_args!(
             "{} joined with a ticket that was already used up; to remove the node: cellfs forget {}",
-            visible(&member.name),
-            short(&member.node)
+            sanitize(&member.name),
+            short_id(&member.node)
         ))?;
     }
     Ok(())
 }
 
-pub(super) fn gc(state: &Path, json: bool) -> Answer<()> {
-    let done = Client::connect(state)?.gc()?;
-    let mut out = Out::new();
+pub(super) fn gc(state: &Path, json: bool) -> CommandResult<()> {
+    let done = ControlClient::connect(state)?.gc()?;
+    let mut out = CommandOutput::new();
     if json {
         return out.json(Some("gc"), &done);
     }
@@ -188,9 +192,9 @@ pub(super) fn gc(state: &Path, json: bool) -> Answer<()> {
     out.table(&["VOLUME", "PACKS", "OBJECTS", "BYTES", "SECONDS"], &rows)
 }
 
-pub(super) fn scrub(state: &Path, json: bool) -> Answer<()> {
-    let done = Client::connect(state)?.scrub()?;
-    let mut out = Out::new();
+pub(super) fn scrub(state: &Path, json: bool) -> CommandResult<()> {
+    let done = ControlClient::connect(state)?.scrub()?;
+    let mut out = CommandOutput::new();
     if json {
         return out.json(Some("scrub"), &done);
     }
@@ -214,10 +218,10 @@ pub(super) fn scrub(state: &Path, json: bool) -> Answer<()> {
     out.table(&["VOLUME", "MB", "SECONDS", "DAMAGED"], &rows)
 }
 
-pub(super) fn restart(state: &Path, json: bool) -> Answer<()> {
-    let program = std::env::current_exe().map_err(Failure::failed)?;
-    let status = Client::connect(state)?.restart(program)?;
-    let mut out = Out::new();
+pub(super) fn restart(state: &Path, json: bool) -> CommandResult<()> {
+    let program = std::env::current_exe().map_err(CommandError::failed)?;
+    let status = ControlClient::connect(state)?.restart(program)?;
+    let mut out = CommandOutput::new();
     if json {
         return out.json(None, &status);
     }
@@ -229,9 +233,9 @@ pub(super) fn restart(state: &Path, json: bool) -> Answer<()> {
     ))
 }
 
-pub(super) fn version(json: bool) -> Answer<()> {
+pub(super) fn version(json: bool) -> CommandResult<()> {
     let version = env!("CARGO_PKG_VERSION");
-    let mut out = Out::new();
+    let mut out = CommandOutput::new();
     if json {
         let disk: serde_json::Map<_, _> = format::DISK
             .iter()

@@ -9,31 +9,33 @@ use std::process::{Child, ExitStatus, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::args::{DETACHED, Node};
-use super::screen::{Screen, facts};
-use super::{Process, folder, logging, mount_point};
-use crate::config::Options;
-use crate::control::client::Client;
-use crate::control::failure::{Answer, Code, Failure};
-use crate::control::lock::{LockError, StateLock};
-use crate::control::readiness::{Event, Pipe, Readiness, Starter, Watch};
+use super::args::{DETACHED, NodeArgs};
+use super::screen::{StartupScreen, print_ready_info};
+use super::{ProcessContext, folder, logging, mount_point};
+use crate::config::NodeOptions;
+use crate::control::client::ControlClient;
+use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
+use crate::control::lock::{StateLock, StateLockError};
+use crate::control::readiness::{
+    ReadinessReporter, StartupEvent, StartupListener, StartupPipe, StartupWatcher,
+};
 use crate::control::restart::takes_over;
-use crate::control::wire::Attach;
+use crate::control::wire::AttachRequest;
 
 /// A larger log is rotated when a node starts.
 const LOG_BYTES_MAX: u64 = 16 << 20;
 
 pub(super) fn start(
-    args: &Node,
+    args: &NodeArgs,
     dir: Option<PathBuf>,
     mount: &[String],
-    process: Process<'_>,
-) -> Answer<()> {
+    process: ProcessContext<'_>,
+) -> CommandResult<()> {
     let (mut options, names_volume) = args.options(dir, mount)?;
     if takes_over() {
         // The mounts are inherited and paused, so the folder must not be accessed or mounted again.
         options.dir = None;
-        return instead(options, process);
+        return run_after_restart(options, process);
     }
     if !options.join.is_empty() && !args.detached && !args.foreground {
         let is_served = super::membership::reconnect_running_node(&options)?;
@@ -45,61 +47,65 @@ pub(super) fn start(
     if let Some(dir) = &options.dir {
         if mount_point::is_remount(mount) {
             options.mount.read_only |= options.read_only;
-            return mount_point::remount(&folder::real(dir), options.mount);
+            return mount_point::remount(&folder::canonical_mount_point(dir), options.mount);
         }
         let dir = folder::prepare(dir)?;
         mount_point::check_state_stays_visible(&dir, &options.state)?;
         let volume = names_volume.then(|| options.volume.to_string());
         let warning = mount_point::hidden_files_warning(&dir, &options.state, volume.as_deref());
         for text in warning.unwrap_or_default().lines().map(str::to_owned) {
-            Screen::new().tell(&Event::Note { text });
+            StartupScreen::new().notify(&StartupEvent::Note { text });
         }
         options.dir = Some(dir);
     }
     if args.detached {
-        return behind(options, args.yes.clone(), process);
+        return run_detached(options, args.yes.clone(), process);
     }
-    if let Some(client) = Client::find(&options.state)? {
-        return running(client, options, names_volume, args.foreground);
+    if let Some(client) = ControlClient::try_connect(&options.state)? {
+        return attach_to_running(client, options, names_volume, args.foreground);
     }
     if args.foreground {
-        in_front(options, args.yes.clone(), process)
+        run_in_foreground(options, args.yes.clone(), process)
     } else {
-        in_background(&options, process)
+        spawn_background(&options, process)
     }
 }
 
 /// Asks the running node to mount an additional folder.
-fn running(
-    mut client: Client,
-    options: Options,
+fn attach_to_running(
+    mut client: ControlClient,
+    options: NodeOptions,
     names_volume: bool,
     foreground: bool,
-) -> Answer<()> {
+) -> CommandResult<()> {
     let dir = match options.dir {
         Some(dir) if !foreground => dir,
         _ => {
             let pid = StateLock::holder(&options.state);
             let dir = options.state;
-            return Err(LockError::InUse { dir, pid }.into());
+            return Err(StateLockError::InUse { dir, pid }.into());
         }
     };
-    let ready = client.attach(Attach {
+    let ready = client.attach(AttachRequest {
         dir,
         volume: names_volume.then_some(options.volume),
         read_only: options.read_only,
         options: options.mount,
     })?;
-    facts(&ready)
+    print_ready_info(&ready)
 }
 
 /// Runs the node in the current process and reports a failed start to the starter.
-fn run(options: Options, readiness: Readiness, process: Process<'_>) -> Answer<()> {
+fn run(
+    options: NodeOptions,
+    readiness: ReadinessReporter,
+    process: ProcessContext<'_>,
+) -> CommandResult<()> {
     crate::base::descriptors::raise_limit();
     let run = || process.daemon.run(options, readiness.clone());
-    let done = super::caught(run);
+    let done = super::catch_panic(run);
     match &done {
-        Ok(()) => readiness.failed(Failure::failed("the node ended before it was ready")),
+        Ok(()) => readiness.failed(CommandError::failed("the node ended before it was ready")),
         Err(failure) => {
             tracing::error!(hint = failure.hint.as_deref(), "{}", failure.what);
             readiness.failed(failure.clone());
@@ -108,57 +114,69 @@ fn run(options: Options, readiness: Readiness, process: Process<'_>) -> Answer<(
     done
 }
 
-fn in_front(options: Options, yes: Option<String>, process: Process<'_>) -> Answer<()> {
+fn run_in_foreground(
+    options: NodeOptions,
+    yes: Option<String>,
+    process: ProcessContext<'_>,
+) -> CommandResult<()> {
     logging::start(&options)?;
-    let readiness = Readiness::new(Arc::new(Screen::new()), yes);
+    let readiness = ReadinessReporter::new(Arc::new(StartupScreen::new()), yes);
     run(options, readiness, process)
 }
 
 /// Runs the node after a restart. No starter is waiting, so events go to the log.
-fn instead(options: Options, process: Process<'_>) -> Answer<()> {
-    struct Nobody;
-    impl Starter for Nobody {
-        fn tell(&self, event: &Event) {
+fn run_after_restart(options: NodeOptions, process: ProcessContext<'_>) -> CommandResult<()> {
+    struct LoggingStartupListener;
+    impl StartupListener for LoggingStartupListener {
+        fn notify(&self, event: &StartupEvent) {
             match event {
-                Event::Note { text } => tracing::info!("{text}"),
-                Event::Ready(_) => tracing::info!("restarted"),
+                StartupEvent::Note { text } => tracing::info!("{text}"),
+                StartupEvent::Ready(_) => tracing::info!("restarted"),
                 _ => {}
             }
         }
 
-        fn ask(&self, _code: &str) -> Option<bool> {
+        fn confirm_code(&self, _code: &str) -> Option<bool> {
             None
         }
     }
     logging::start(&options)?;
-    std::env::set_current_dir("/").map_err(|e| Failure::failed(format!("/: {e}")))?;
-    run(options, Readiness::new(Arc::new(Nobody), None), process)
+    std::env::set_current_dir("/").map_err(|e| CommandError::failed(format!("/: {e}")))?;
+    run(
+        options,
+        ReadinessReporter::new(Arc::new(LoggingStartupListener), None),
+        process,
+    )
 }
 
 /// Runs the node in the background child of `cellfs mount`.
-fn behind(options: Options, yes: Option<String>, process: Process<'_>) -> Answer<()> {
-    let pipe = Pipe::from_stdin()
-        .map_err(|e| Failure::usage(format!("{DETACHED} is for cellfs itself: {e}")))?;
-    let readiness = Readiness::new(Arc::new(pipe), yes);
-    let told = |f: Failure| {
+fn run_detached(
+    options: NodeOptions,
+    yes: Option<String>,
+    process: ProcessContext<'_>,
+) -> CommandResult<()> {
+    let pipe = StartupPipe::from_stdin()
+        .map_err(|e| CommandError::usage(format!("{DETACHED} is for cellfs itself: {e}")))?;
+    let readiness = ReadinessReporter::new(Arc::new(pipe), yes);
+    let report = |f: CommandError| {
         readiness.failed(f.clone());
         f
     };
-    logging::start(&options).map_err(told)?;
+    logging::start(&options).map_err(report)?;
     // `setsid` fails only for a process group leader, and a new child is never a leader.
     let _ = rustix::process::setsid();
     std::env::set_current_dir("/")
-        .map_err(|e| Failure::failed(format!("/: {e}")))
-        .map_err(told)?;
+        .map_err(|e| CommandError::failed(format!("/: {e}")))
+        .map_err(report)?;
     run(options, readiness, process)
 }
 
 /// Spawns the node as a child process and waits for readiness.
-fn in_background(options: &Options, process: Process<'_>) -> Answer<()> {
+fn spawn_background(options: &NodeOptions, process: ProcessContext<'_>) -> CommandResult<()> {
     let log = log_file(&options.state)?;
-    let cannot = |e: io::Error| Failure::failed(format!("the node cannot be started: {e}"));
-    let (mut watch, line) = Watch::pair().map_err(cannot)?;
-    let mut child = (process.respawn)(&for_the_copy(process.args))
+    let cannot = |e: io::Error| CommandError::failed(format!("the node cannot be started: {e}"));
+    let (mut watch, line) = StartupWatcher::pair().map_err(cannot)?;
+    let mut child = (process.respawn)(&child_args(process.args))
         .and_then(|mut command| {
             // Pass secrets through the environment, because every local user can read arguments.
             if let Some(token) = &options.token {
@@ -174,32 +192,32 @@ fn in_background(options: &Options, process: Process<'_>) -> Answer<()> {
                 .spawn()
         })
         .map_err(cannot)?;
-    let screen = Screen::new();
+    let screen = StartupScreen::new();
     loop {
         let event = watch.next_event().map_err(cannot)?;
         if let Some(event) = &event {
-            screen.tell(event);
+            screen.notify(event);
         }
         match event {
-            Some(Event::Ready(_)) => return Ok(()),
-            Some(Event::Failed(failure)) => {
-                let _ = ended(&mut child, Duration::from_secs(10));
+            Some(StartupEvent::Ready(_)) => return Ok(()),
+            Some(StartupEvent::Failed(failure)) => {
+                let _ = wait_for_exit(&mut child, Duration::from_secs(10));
                 let log = || Some(log_hint(&options.state));
                 let hint = failure.hint.or_else(log);
-                return Err(Failure { hint, ..failure });
+                return Err(CommandError { hint, ..failure });
             }
-            Some(Event::Confirm { code }) => {
-                let confirmed = screen.ask(&code);
+            Some(StartupEvent::Confirm { code }) => {
+                let confirmed = screen.confirm_code(&code);
                 watch.reply(confirmed).map_err(cannot)?;
             }
             Some(_) => {}
-            None => return Err(died(&mut child, &options.state)),
+            None => return Err(early_exit_error(&mut child, &options.state)),
         }
     }
 }
 
 /// Returns the child's arguments, without tokens and tickets.
-fn for_the_copy(args: &[OsString]) -> Vec<OsString> {
+fn child_args(args: &[OsString]) -> Vec<OsString> {
     const SECRET: [&str; 2] = ["--token", "--join"];
     let mut copy: Vec<OsString> = Vec::new();
     let mut words = args.iter();
@@ -224,30 +242,33 @@ fn for_the_copy(args: &[OsString]) -> Vec<OsString> {
 }
 
 /// Builds the error for a node that exited without reporting an outcome.
-fn died(child: &mut Child, state: &Path) -> Failure {
-    let how = ended(child, Duration::from_secs(10))
-        .map_or_else(|| "it closed the startup socket".to_owned(), |s| s.to_string());
-    let code = match ended(child, Duration::ZERO).and_then(|s| s.code()) {
+fn early_exit_error(child: &mut Child, state: &Path) -> CommandError {
+    let how = wait_for_exit(child, Duration::from_secs(10)).map_or_else(
+        || "it closed the startup socket".to_owned(),
+        |s| s.to_string(),
+    );
+    let code = match wait_for_exit(child, Duration::ZERO).and_then(|s| s.code()) {
         Some(n) => u8::try_from(n)
             .ok()
-            .map(Code::from)
-            .filter(|c| *c != Code::Ok)
-            .unwrap_or(Code::Failed),
-        None => Code::Failed,
+            .map(CommandExitCode::from)
+            .filter(|c| *c != CommandExitCode::Ok)
+            .unwrap_or(CommandExitCode::Failed),
+        None => CommandExitCode::Failed,
     };
-    Failure::new(code, format!("the node ended before it was ready ({how})")).hint(log_hint(state))
+    CommandError::new(code, format!("the node ended before it was ready ({how})"))
+        .hint(log_hint(state))
 }
 
 fn log_hint(state: &Path) -> String {
     format!("its log is {}/log", state.display())
 }
 
-fn ended(child: &mut Child, patience: Duration) -> Option<ExitStatus> {
+fn wait_for_exit(child: &mut Child, timeout: Duration) -> Option<ExitStatus> {
     let begin = Instant::now();
     loop {
         match child.try_wait() {
             Ok(Some(status)) => return Some(status),
-            Ok(None) if begin.elapsed() < patience => {
+            Ok(None) if begin.elapsed() < timeout => {
                 std::thread::sleep(Duration::from_millis(5));
             }
             _ => return None,
@@ -255,9 +276,9 @@ fn ended(child: &mut Child, patience: Duration) -> Option<ExitStatus> {
     }
 }
 
-fn log_file(state: &Path) -> Answer<File> {
+fn log_file(state: &Path) -> CommandResult<File> {
     let cannot = |e: io::Error| {
-        Failure::failed(format!("state {} cannot be used: {e}", state.display()))
+        CommandError::failed(format!("state {} cannot be used: {e}", state.display()))
             .hint("choose a directory that you may write: --state DIR")
     };
     DirBuilder::new()
@@ -282,10 +303,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_copy_gets_no_secrets_as_arguments() {
+    fn child_arguments_contain_no_secrets() {
         let copy = |words: &str| {
             let args: Vec<OsString> = words.split(' ').map(Into::into).collect();
-            let copy = for_the_copy(&args);
+            let copy = child_args(&args);
             let words: Vec<_> = copy.iter().filter_map(|w| w.to_str()).collect();
             words.join(" ")
         };

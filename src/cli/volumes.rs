@@ -2,28 +2,28 @@
 
 use clap::Subcommand;
 
-use super::args::{Show, Volume};
-use super::output::{Out, visible};
-use crate::control::client::Client;
-use crate::control::failure::Answer;
-use crate::control::wire::{DefaultBranchRequest, Request, VolumeSummary};
+use super::args::{OutputArgs, VolumeArgs};
+use super::output::{CommandOutput, sanitize};
+use crate::control::client::ControlClient;
+use crate::control::failure::CommandResult;
+use crate::control::wire::{ControlRequest, DefaultBranchRequest, VolumeSummary};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum VolumeCommand {
     /// List the volumes with their default branches
-    List(Show),
+    List(OutputArgs),
     /// Print or change the branch that the folder shows on every node
     Default {
         /// The new default branch; the previous one stays as an ordinary branch
         branch: Option<String>,
         #[command(flatten)]
-        volume: Volume,
+        volume: VolumeArgs,
         #[command(flatten)]
-        show: Show,
+        show: OutputArgs,
     },
 }
 
-pub(super) fn run(command: VolumeCommand) -> Answer<()> {
+pub(super) fn run(command: VolumeCommand) -> CommandResult<()> {
     match command {
         VolumeCommand::List(show) => list_volumes(&show),
         VolumeCommand::Default {
@@ -35,19 +35,20 @@ pub(super) fn run(command: VolumeCommand) -> Answer<()> {
                 volume: volume.name()?,
                 branch,
             };
-            let summary = Client::connect(&show.state.dir())?.default_branch(request)?;
+            let summary = ControlClient::connect(&show.state.dir())?.default_branch(request)?;
             if show.json {
-                return Out::new().json(None, &summary);
+                return CommandOutput::new().json(None, &summary);
             }
-            Out::new().line(visible(&summary.default_branch.unwrap_or_default()))
+            CommandOutput::new().line(sanitize(&summary.default_branch.unwrap_or_default()))
         }
     }
 }
 
-fn list_volumes(show: &Show) -> Answer<()> {
-    let volumes: Vec<VolumeSummary> = Client::connect(&show.state.dir())?.ask(Request::Volumes)?;
+fn list_volumes(show: &OutputArgs) -> CommandResult<()> {
+    let volumes: Vec<VolumeSummary> =
+        ControlClient::connect(&show.state.dir())?.call(ControlRequest::Volumes)?;
     if show.json {
-        return Out::new().json(Some("volumes"), &volumes);
+        return CommandOutput::new().json(Some("volumes"), &volumes);
     }
     let row = |volume: VolumeSummary| {
         let commit = format!("{:.12}", volume.view.as_deref().unwrap_or("empty"));
@@ -58,5 +59,5 @@ fn list_volumes(show: &Show) -> Answer<()> {
         ]
     };
     let rows: Vec<_> = volumes.into_iter().map(row).collect();
-    Out::new().table(&["VOLUME", "DEFAULT BRANCH", "VIEW"], &rows)
+    CommandOutput::new().table(&["VOLUME", "DEFAULT BRANCH", "VIEW"], &rows)
 }

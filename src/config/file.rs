@@ -3,7 +3,7 @@
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use super::{ConfigError, OneOrMany, Source, suggest};
+use super::{ConfigError, ConfigLayer, OneOrMany, suggest};
 use crate::base::{pasted, text_file};
 
 /// The allowed keys: the long flags available in a file.
@@ -27,7 +27,7 @@ pub const KEYS: [&str; 17] = [
     "log-format",
 ];
 
-pub(super) fn read(path: &Path) -> Result<Source, ConfigError> {
+pub(super) fn read(path: &Path) -> Result<ConfigLayer, ConfigError> {
     let io = |source| ConfigError::Read {
         path: path.to_owned(),
         source,
@@ -50,7 +50,7 @@ pub(super) fn read(path: &Path) -> Result<Source, ConfigError> {
     for (key, value) in &mut table {
         normalize_value(key, value).map_err(syntax)?;
     }
-    let source: Source = table
+    let source: ConfigLayer = table
         .try_into()
         .map_err(|e: toml::de::Error| syntax(e.to_string().trim_end().replace('\n', " ")))?;
     if holds_secret(&source) && std::fs::metadata(path).map_err(io)?.mode() & 0o077 != 0 {
@@ -96,7 +96,7 @@ fn normalize_value(key: &str, value: &mut toml::Value) -> Result<(), String> {
 }
 
 /// Returns whether the settings include a token or a ticket.
-fn holds_secret(source: &Source) -> bool {
+fn holds_secret(source: &ConfigLayer) -> bool {
     let is_ticket = |j: &str| j.starts_with(pasted::TICKET_PREFIX) || pasted::is_secret(j);
     let ticket = match &source.join {
         None => false,
@@ -110,7 +110,7 @@ fn holds_secret(source: &Source) -> bool {
 mod tests {
     use super::*;
 
-    fn read_bytes(bytes: &[u8]) -> Result<Source, String> {
+    fn read_bytes(bytes: &[u8]) -> Result<ConfigLayer, String> {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, bytes).unwrap();
         read(file.path()).map_err(|e| e.to_string())
@@ -122,7 +122,7 @@ mod tests {
         let text = "\u{feff}keep = 'Pinned'\r\n\r\ncache-size = 65536\r\n";
         let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
         assert_eq!(read_bytes(&utf16), Ok(plain));
-        assert_eq!(read_bytes(b"# B\xfcro"), Ok(Source::default()));
+        assert_eq!(read_bytes(b"# B\xfcro"), Ok(ConfigLayer::default()));
     }
 
     #[test]
@@ -145,7 +145,7 @@ mod tests {
     fn every_key_is_known_to_the_parser() {
         for key in KEYS {
             let text = format!("{key} = {{}}");
-            let why = toml::from_str::<Source>(&text).expect_err("no key is a table");
+            let why = toml::from_str::<ConfigLayer>(&text).expect_err("no key is a table");
             assert!(!why.to_string().contains("unknown field"), "{key}: {why}");
         }
     }

@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn distances_are_those_of_levenshtein() {
+    fn distance_is_levenshtein() {
         for (a, b, d) in [("", "abc", 3), ("kitten", "sitting", 3), ("a", "a", 0)] {
             assert_eq!(distance(a, b), d);
             assert_eq!(distance(b, a), d);

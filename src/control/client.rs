@@ -7,43 +7,44 @@ use std::time::{Duration, Instant};
 
 use serde::de::DeserializeOwned;
 
-use super::failure::{Answer, Code, Failure};
+use super::failure::{CommandError, CommandExitCode, CommandResult};
 use super::lock::StateLock;
-use super::readiness::Ready;
+use super::readiness::ReadyInfo;
 use super::socket::SocketPath;
 use super::wire::{
-    AnswerLine, Attach, Changed, Checkout, Conflicts, ConflictsOf, DefaultBranchRequest, DiffOf,
-    Differing, Gathered, Invite, LogEntry, LogOf, Member, Merges, MergesOf, PathOf, PinOf, Pinned,
-    Request, RequestLine, ResolveOf, RestoreOf, Scrubbed, Status, Tagged, TagsOf, UrlOf,
-    VolumeSummary, Whereabouts,
+    AttachRequest, ChangeReport, ConflictCheckout, ConflictPage, ConflictsRequest, ControlRequest,
+    DefaultBranchRequest, DiffExport, DiffRequest, InviteRequest, LogEntry, LogRequest,
+    MemberEntry, MemberTags, MergesRequest, MergesResponse, NodeStatus, PathRequest, PinReport,
+    PinRequest, PlacementReport, RequestLine, ResolveRequest, ResponseLine, RestoreRequest,
+    TagsRequest, UrlRequest, VolumeGcReport, VolumeScrubReport, VolumeSummary,
 };
 use super::{LINE_BYTES_MAX, PROTOCOL_VERSION, SOCKET_NAME};
 
 mod bytes;
 
 /// Timeout for a response.
-const PATIENCE: Duration = Duration::from_secs(120);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Time allowed for a restarting node to lock the state directory again.
-const GONE: Duration = Duration::from_secs(5);
+const RELOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A connection to the node of a state directory.
 #[derive(Debug)]
-pub struct Client {
+pub struct ControlClient {
     state: PathBuf,
     stream: BufReader<UnixStream>,
 }
 
-impl Client {
+impl ControlClient {
     /// Connects to the node of a state directory.
     ///
     /// # Errors
     /// Returns [`CommandExitCode::Unreachable`] if no node is running.
-    pub fn connect(state: &Path) -> Answer<Self> {
-        Self::find(state)?.ok_or_else(|| {
+    pub fn connect(state: &Path) -> CommandResult<Self> {
+        Self::try_connect(state)?.ok_or_else(|| {
             let arg = state.display();
-            Failure::new(
-                Code::Unreachable,
+            CommandError::new(
+                CommandExitCode::Unreachable,
                 format!("no node runs on state {arg}"),
             )
             .hint(format!(
@@ -56,12 +57,12 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the socket exists but is not accessible.
-    pub fn find(state: &Path) -> Answer<Option<Self>> {
+    pub fn try_connect(state: &Path) -> CommandResult<Option<Self>> {
         let connected = SocketPath::new(state, SOCKET_NAME)
             .and_then(|path| UnixStream::connect(path.path()))
             .and_then(|s| {
-                s.set_read_timeout(Some(PATIENCE))?;
-                s.set_write_timeout(Some(PATIENCE))?;
+                s.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
+                s.set_write_timeout(Some(RESPONSE_TIMEOUT))?;
                 Ok(s)
             });
         match connected {
@@ -73,8 +74,8 @@ impl Client {
                 io::ErrorKind::NotFound
                 | io::ErrorKind::ConnectionRefused
                 | io::ErrorKind::NotADirectory => Ok(None),
-                _ => Err(Failure::new(
-                    Code::Unreachable,
+                _ => Err(CommandError::new(
+                    CommandExitCode::Unreachable,
                     format!("the node on state {} cannot be asked: {e}", state.display()),
                 )
                 .hint("run the command as the user who runs the node")),
@@ -86,35 +87,38 @@ impl Client {
     ///
     /// # Errors
     /// Returns the node's error, or fails if the node does not respond.
-    pub fn ask<T: DeserializeOwned>(&mut self, request: Request) -> Answer<T> {
+    pub fn call<T: DeserializeOwned>(&mut self, request: ControlRequest) -> CommandResult<T> {
         self.send(request)?;
-        self.answer()
+        self.read_response()
     }
 
-    fn send(&mut self, request: Request) -> Answer<()> {
+    fn send(&mut self, request: ControlRequest) -> CommandResult<()> {
         let v = PROTOCOL_VERSION;
         let mut line = serde_json::to_vec(&RequestLine { v, request })
-            .map_err(|e| Failure::usage(format!("cannot encode the request: {e}")))?;
+            .map_err(|e| CommandError::usage(format!("cannot encode the request: {e}")))?;
         if line.len() >= LINE_BYTES_MAX {
-            return Err(Failure::usage("the request is too long"));
+            return Err(CommandError::usage("the request is too long"));
         }
         line.push(b'\n');
         let sent = self.stream.get_mut().write_all(&line);
-        sent.map_err(|e| self.silent(&e))
+        sent.map_err(|e| self.no_response_error(&e))
     }
 
-    fn answer<T: DeserializeOwned>(&mut self) -> Answer<T> {
-        let answer = self.line().map_err(|e| self.silent(&e))?;
-        let answer: AnswerLine = serde_json::from_slice(&answer)
-            .map_err(|e| Failure::failed(format!("the node's response is malformed: {e}")))?;
+    fn read_response<T: DeserializeOwned>(&mut self) -> CommandResult<T> {
+        let answer = self.read_line().map_err(|e| self.no_response_error(&e))?;
+        let answer: ResponseLine = serde_json::from_slice(&answer)
+            .map_err(|e| CommandError::failed(format!("the node's response is malformed: {e}")))?;
         if let Some(failure) = answer.error {
             return Err(failure);
         }
-        serde_json::from_value(answer.ok.unwrap_or(serde_json::Value::Null))
-            .map_err(|e| Failure::failed(format!("the node's response has an incompatible version: {e}")))
+        serde_json::from_value(answer.ok.unwrap_or(serde_json::Value::Null)).map_err(|e| {
+            CommandError::failed(format!(
+                "the node's response has an incompatible version: {e}"
+            ))
+        })
     }
 
-    fn line(&mut self) -> io::Result<Vec<u8>> {
+    fn read_line(&mut self) -> io::Result<Vec<u8>> {
         let mut answer = Vec::new();
         let limit = u64::try_from(LINE_BYTES_MAX).unwrap_or(u64::MAX);
         (&mut self.stream)
@@ -127,17 +131,17 @@ impl Client {
         }
     }
 
-    fn silent(&self, e: &io::Error) -> Failure {
+    fn no_response_error(&self, e: &io::Error) -> CommandError {
         let why = match e.kind() {
             io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => {
-                format!("no response in {} s", PATIENCE.as_secs())
+                format!("no response in {} s", RESPONSE_TIMEOUT.as_secs())
             }
             io::ErrorKind::UnexpectedEof => "it ended the connection".to_owned(),
             _ => e.to_string(),
         };
         let state = self.state.display();
-        Failure::new(
-            Code::Unreachable,
+        CommandError::new(
+            CommandExitCode::Unreachable,
             format!("the node on state {state} does not answer: {why}"),
         )
         .hint(format!("its log is {state}/log"))
@@ -147,136 +151,136 @@ impl Client {
     ///
     /// # Errors
     /// See [`Self::call`].
-    pub fn status(&mut self) -> Answer<Status> {
-        self.ask(Request::Status)
+    pub fn status(&mut self) -> CommandResult<NodeStatus> {
+        self.call(ControlRequest::Status)
     }
 
     /// Mounts an additional folder.
     ///
     /// # Errors
     /// See [`Self::call`].
-    pub fn attach(&mut self, what: Attach) -> Answer<Ready> {
-        self.ask(Request::Attach(what))
+    pub fn attach(&mut self, what: AttachRequest) -> CommandResult<ReadyInfo> {
+        self.call(ControlRequest::Attach(what))
     }
 
     /// Unmounts a folder.
     ///
     /// # Errors
     /// See [`Self::call`].
-    pub fn detach(&mut self, dir: PathBuf) -> Answer<()> {
-        self.ask(Request::Detach { dir })
+    pub fn detach(&mut self, dir: PathBuf) -> CommandResult<()> {
+        self.call(ControlRequest::Detach { dir })
     }
 
     /// Issues a ticket.
     ///
     /// # Errors
     /// See [`Self::call`].
-    pub fn invite(&mut self, what: Invite) -> Answer<String> {
-        self.ask(Request::Invite(what))
+    pub fn invite(&mut self, what: InviteRequest) -> CommandResult<String> {
+        self.call(ControlRequest::Invite(what))
     }
 
     /// Returns a git URL.
     ///
     /// # Errors
     /// See [`Self::call`].
-    pub fn url(&mut self, what: UrlOf) -> Answer<String> {
-        self.ask(Request::Url(what))
+    pub fn url(&mut self, what: UrlRequest) -> CommandResult<String> {
+        self.call(ControlRequest::Url(what))
     }
 
     /// Lists the members.
     ///
     /// # Errors
     /// See [`Self::call`].
-    pub fn members(&mut self) -> Answer<Vec<Member>> {
-        self.ask(Request::Members)
+    pub fn members(&mut self) -> CommandResult<Vec<MemberEntry>> {
+        self.call(ControlRequest::Members)
     }
 
     /// Admits a pending node.
     ///
     /// # Errors
     /// See [`Self::call`].
-    pub fn admit(&mut self, code: String) -> Answer<Member> {
-        self.ask(Request::Admit { code })
+    pub fn admit(&mut self, code: String) -> CommandResult<MemberEntry> {
+        self.call(ControlRequest::Admit { code })
     }
 
     /// Leaves the cell.
     ///
     /// # Errors
     /// See [`Self::call`].
-    pub fn leave(&mut self, force: bool) -> Answer<()> {
-        self.ask(Request::Leave { force })
+    pub fn leave(&mut self, force: bool) -> CommandResult<()> {
+        self.call(ControlRequest::Leave { force })
     }
 
     /// Removes a node from the cell.
     ///
     /// # Errors
     /// See [`Self::call`].
-    pub fn forget(&mut self, node: String) -> Answer<Member> {
-        self.ask(Request::Forget { node })
+    pub fn forget(&mut self, node: String) -> CommandResult<MemberEntry> {
+        self.call(ControlRequest::Forget { node })
     }
 
     /// Lists commits.
     ///
     /// # Errors
     /// See [`Self::call`].
-    pub fn log(&mut self, what: LogOf) -> Answer<Vec<LogEntry>> {
-        self.ask(Request::Log(what))
+    pub fn log(&mut self, what: LogRequest) -> CommandResult<Vec<LogEntry>> {
+        self.call(ControlRequest::Log(what))
     }
 
     /// Returns a page of the conflict list.
     ///
     /// # Errors
     /// See [`Self::call`].
-    pub fn conflicts(&mut self, what: ConflictsOf) -> Answer<Conflicts> {
-        self.ask(Request::Conflicts(what))
+    pub fn conflicts(&mut self, what: ConflictsRequest) -> CommandResult<ConflictPage> {
+        self.call(ControlRequest::Conflicts(what))
     }
 
     /// Resolves a conflict.
     ///
     /// # Errors
     /// See [`Self::call`].
-    pub fn resolve(&mut self, what: ResolveOf) -> Answer<Changed> {
-        self.ask(Request::Resolve(what))
+    pub fn resolve(&mut self, what: ResolveRequest) -> CommandResult<ChangeReport> {
+        self.call(ControlRequest::Resolve(what))
     }
 
     /// Exports the versions of a conflict to files.
     ///
     /// # Errors
     /// See [`Self::call`].
-    pub fn checkout(&mut self, what: PathOf) -> Answer<Checkout> {
-        self.ask(Request::Checkout(what))
+    pub fn checkout(&mut self, what: PathRequest) -> CommandResult<ConflictCheckout> {
+        self.call(ControlRequest::Checkout(what))
     }
 
     /// Lists automatic merges.
     ///
     /// # Errors
     /// See [`Self::call`].
-    pub fn merges(&mut self, what: MergesOf) -> Answer<Merges> {
-        self.ask(Request::Merges(what))
+    pub fn merges(&mut self, what: MergesRequest) -> CommandResult<MergesResponse> {
+        self.call(ControlRequest::Merges(what))
     }
 
     /// Exports two states of a path to files.
     ///
     /// # Errors
     /// See [`Self::call`].
-    pub fn diff(&mut self, what: DiffOf) -> Answer<Differing> {
-        self.ask(Request::Diff(what))
+    pub fn diff(&mut self, what: DiffRequest) -> CommandResult<DiffExport> {
+        self.call(ControlRequest::Diff(what))
     }
 
     /// Restores an earlier state of a path.
     ///
     /// # Errors
     /// See [`Self::call`].
-    pub fn restore(&mut self, what: RestoreOf) -> Answer<Changed> {
-        self.ask(Request::Restore(what))
+    pub fn restore(&mut self, what: RestoreRequest) -> CommandResult<ChangeReport> {
+        self.call(ControlRequest::Restore(what))
     }
 
     /// Lists the nodes holding the large files at a path.
     ///
     /// # Errors
     /// See [`Self::call`].
-    pub fn whereabouts(&mut self, what: PathOf) -> Answer<Whereabouts> {
-        self.ask(Request::Where(what))
+    pub fn whereabouts(&mut self, what: PathRequest) -> CommandResult<PlacementReport> {
+        self.call(ControlRequest::Where(what))
     }
 
     /// Pins, unpins or drops a path. Has no timeout, because peers may hash whole files before
@@ -284,63 +288,69 @@ impl Client {
     ///
     /// # Errors
     /// See [`Self::call`].
-    pub fn pin(&mut self, what: PinOf) -> Answer<Pinned> {
-        let patient = self.stream.get_mut().set_read_timeout(None);
-        patient.map_err(|e| self.silent(&e))?;
-        self.ask(Request::Pin(what))
+    pub fn pin(&mut self, what: PinRequest) -> CommandResult<PinReport> {
+        let result = self.stream.get_mut().set_read_timeout(None);
+        result.map_err(|e| self.no_response_error(&e))?;
+        self.call(ControlRequest::Pin(what))
     }
 
     /// Optionally sets the node's tags, and lists the members' tags.
     ///
     /// # Errors
     /// See [`Self::call`].
-    pub fn tags(&mut self, what: TagsOf) -> Answer<Vec<Tagged>> {
-        self.ask(Request::Tags(what))
+    pub fn tags(&mut self, what: TagsRequest) -> CommandResult<Vec<MemberTags>> {
+        self.call(ControlRequest::Tags(what))
     }
 
     /// Compacts the volumes' repositories, without a timeout.
     ///
     /// # Errors
     /// See [`Self::call`].
-    pub fn gc(&mut self) -> Answer<Vec<Gathered>> {
-        let patient = self.stream.get_mut().set_read_timeout(None);
-        patient.map_err(|e| self.silent(&e))?;
-        self.ask(Request::Gc)
+    pub fn gc(&mut self) -> CommandResult<Vec<VolumeGcReport>> {
+        let result = self.stream.get_mut().set_read_timeout(None);
+        result.map_err(|e| self.no_response_error(&e))?;
+        self.call(ControlRequest::Gc)
     }
 
     /// Verifies the stored large-file content, without a timeout.
     ///
     /// # Errors
     /// See [`Self::call`].
-    pub fn scrub(&mut self) -> Answer<Vec<Scrubbed>> {
-        let patient = self.stream.get_mut().set_read_timeout(None);
-        patient.map_err(|e| self.silent(&e))?;
-        self.ask(Request::Scrub)
+    pub fn scrub(&mut self) -> CommandResult<Vec<VolumeScrubReport>> {
+        let result = self.stream.get_mut().set_read_timeout(None);
+        result.map_err(|e| self.no_response_error(&e))?;
+        self.call(ControlRequest::Scrub)
     }
 
     /// Shows or changes a default branch. Waits without a limit, because the tree may be large.
     ///
     /// # Errors
-    /// As [`Self::ask`].
-    pub fn default_branch(&mut self, request: DefaultBranchRequest) -> Answer<VolumeSummary> {
+    /// As [`Self::call`].
+    pub fn default_branch(
+        &mut self,
+        request: DefaultBranchRequest,
+    ) -> CommandResult<VolumeSummary> {
         let unlimited = self.stream.get_mut().set_read_timeout(None);
-        unlimited.map_err(|e| self.silent(&e))?;
-        self.ask(Request::DefaultBranch(request))
+        unlimited.map_err(|e| self.no_response_error(&e))?;
+        self.call(ControlRequest::DefaultBranch(request))
     }
 
     /// Restarts the node as `program` and waits until the new process responds.
     ///
     /// # Errors
     /// See [`Self::call`]. Also fails if the new process does not start.
-    pub fn restart(mut self, program: PathBuf) -> Answer<Status> {
-        self.ask::<()>(Request::Restart { program })?;
+    pub fn restart(mut self, program: PathBuf) -> CommandResult<NodeStatus> {
+        self.call::<()>(ControlRequest::Restart { program })?;
         let began = Instant::now();
         let mut failure = None;
-        while began.elapsed() < PATIENCE {
+        while began.elapsed() < RESPONSE_TIMEOUT {
             std::thread::sleep(Duration::from_millis(20));
-            let status = match Self::find(&self.state) {
+            let status = match Self::try_connect(&self.state) {
                 Ok(Some(mut next)) => next.status(),
-                Ok(None) if began.elapsed() > GONE && StateLock::holder(&self.state).is_none() => {
+                Ok(None)
+                    if began.elapsed() > RELOCK_TIMEOUT
+                        && StateLock::holder(&self.state).is_none() =>
+                {
                     break;
                 }
                 Ok(None) => continue,
@@ -353,7 +363,7 @@ impl Client {
         }
         Err(failure.unwrap_or_else(|| {
             let what = "the node ended, and the new one did not come up";
-            Failure::new(Code::Unreachable, what)
+            CommandError::new(CommandExitCode::Unreachable, what)
                 .hint(format!("its log is {}/log", self.state.display()))
         }))
     }
@@ -362,7 +372,7 @@ impl Client {
     ///
     /// # Errors
     /// See [`Self::call`].
-    pub fn shutdown(&mut self) -> Answer<()> {
-        self.ask(Request::Shutdown)
+    pub fn shutdown(&mut self) -> CommandResult<()> {
+        self.call(ControlRequest::Shutdown)
     }
 }

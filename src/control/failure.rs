@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 /// A command's exit code. Scripts rely on the values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(from = "u8", into = "u8")]
-pub enum Code {
+pub enum CommandExitCode {
     /// Success.
     Ok,
     /// The operation failed.
@@ -24,7 +24,7 @@ pub enum Code {
     Bug,
 }
 
-impl Code {
+impl CommandExitCode {
     /// The codes with descriptions, for `--help`.
     pub const TABLE: [(Self, &'static str); 7] = [
         (Self::Ok, "done"),
@@ -54,13 +54,13 @@ impl Code {
     }
 }
 
-impl From<Code> for u8 {
-    fn from(c: Code) -> Self {
+impl From<CommandExitCode> for u8 {
+    fn from(c: CommandExitCode) -> Self {
         c.number()
     }
 }
 
-impl From<u8> for Code {
+impl From<u8> for CommandExitCode {
     /// Maps an unknown number, for example from a newer node, to `Failed`.
     fn from(n: u8) -> Self {
         Self::TABLE
@@ -74,20 +74,20 @@ impl From<u8> for Code {
 /// A user-facing error, printed as `Error: WHAT` and `Hint: HINT`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{what}")]
-pub struct Failure {
+pub struct CommandError {
     /// The problem, in lower case and without a full stop.
     pub what: String,
     /// The fix, with the command to run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hint: Option<String>,
     /// The exit code.
-    pub code: Code,
+    pub code: CommandExitCode,
 }
 
-impl Failure {
+impl CommandError {
     /// Creates an error without a hint.
     #[must_use]
-    pub fn new(code: Code, what: impl fmt::Display) -> Self {
+    pub fn new(code: CommandExitCode, what: impl fmt::Display) -> Self {
         Self {
             what: what.to_string(),
             hint: None,
@@ -98,25 +98,25 @@ impl Failure {
     /// Creates an error for a failed operation.
     #[must_use]
     pub fn failed(what: impl fmt::Display) -> Self {
-        Self::new(Code::Failed, what)
+        Self::new(CommandExitCode::Failed, what)
     }
 
     /// Creates an error for a wrong command line or configuration.
     #[must_use]
     pub fn usage(what: impl fmt::Display) -> Self {
-        Self::new(Code::Usage, what)
+        Self::new(CommandExitCode::Usage, what)
     }
 
     /// Creates an error for a refused token, ticket or certificate.
     #[must_use]
     pub fn refused(what: impl fmt::Display) -> Self {
-        Self::new(Code::Refused, what)
+        Self::new(CommandExitCode::Refused, what)
     }
 
     /// Creates an error for a bug in cellfs.
     #[must_use]
     pub fn bug(what: impl fmt::Display) -> Self {
-        Self::new(Code::Bug, what)
+        Self::new(CommandExitCode::Bug, what)
     }
 
     /// Attaches a hint.
@@ -128,7 +128,7 @@ impl Failure {
 }
 
 /// The result of a command or control request.
-pub type Answer<T> = Result<T, Failure>;
+pub type CommandResult<T> = Result<T, CommandError>;
 
 #[cfg(test)]
 mod tests {
@@ -137,11 +137,17 @@ mod tests {
     #[test]
     fn codes_are_unique_and_survive_the_wire() {
         let mut seen = std::collections::BTreeSet::new();
-        for (code, _) in Code::TABLE {
+        for (code, _) in CommandExitCode::TABLE {
             assert!(seen.insert(code.number()));
             let text = serde_json::to_string(&code).expect("a number");
-            assert_eq!(serde_json::from_str::<Code>(&text).ok(), Some(code));
+            assert_eq!(
+                serde_json::from_str::<CommandExitCode>(&text).ok(),
+                Some(code)
+            );
         }
-        assert_eq!(serde_json::from_str::<Code>("99").ok(), Some(Code::Failed));
+        assert_eq!(
+            serde_json::from_str::<CommandExitCode>("99").ok(),
+            Some(CommandExitCode::Failed)
+        );
     }
 }

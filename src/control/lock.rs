@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{FlockOperation, flock};
 
-use super::failure::{Code, Failure};
+use super::failure::{CommandError, CommandExitCode};
 use crate::base::durable;
 
 /// Exclusive ownership of a state directory. Released on drop or process exit, so no stale lock
@@ -21,7 +21,7 @@ pub struct StateLock {
 /// Why a state directory cannot be locked.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum LockError {
+pub enum StateLockError {
     /// A running daemon holds the lock.
     #[error("state {} is in use by process {}", dir.display(), pid.map_or_else(|| "unknown".to_owned(), |p| p.to_string()))]
     InUse {
@@ -40,15 +40,15 @@ pub enum LockError {
     },
 }
 
-impl From<LockError> for Failure {
-    fn from(e: LockError) -> Self {
-        let f = Self::new(Code::Failed, &e);
+impl From<StateLockError> for CommandError {
+    fn from(e: StateLockError) -> Self {
+        let f = Self::new(CommandExitCode::Failed, &e);
         match e {
-            LockError::InUse { dir, .. } => f.hint(format!(
+            StateLockError::InUse { dir, .. } => f.hint(format!(
                 "cellfs status --state {0} shows that node; choose another --state DIR for a second one",
                 dir.display()
             )),
-            LockError::Io { .. } => f.hint("choose a directory that you may write: --state DIR"),
+            StateLockError::Io { .. } => f.hint("choose a directory that you may write: --state DIR"),
         }
     }
 }
@@ -58,12 +58,12 @@ impl StateLock {
     ///
     /// # Errors
     /// Fails if the lock is held or the directory cannot be created.
-    pub fn take(dir: &Path) -> Result<Self, LockError> {
-        let io = |source| LockError::Io {
+    pub fn acquire(dir: &Path) -> Result<Self, StateLockError> {
+        let io = |source| StateLockError::Io {
             dir: dir.to_owned(),
             source,
         };
-        durable::dirs_with(dir, 0o700).map_err(io)?;
+        durable::create_dirs_with_mode(dir, 0o700).map_err(io)?;
         let mut file = OpenOptions::new()
             .read(true)
             .write(true)
@@ -75,7 +75,7 @@ impl StateLock {
         match flock(&file, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => {}
             Err(rustix::io::Errno::WOULDBLOCK) => {
-                return Err(LockError::InUse {
+                return Err(StateLockError::InUse {
                     dir: dir.to_owned(),
                     pid: read_pid(&mut file),
                 });
@@ -119,11 +119,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_second_daemon_is_refused_by_name_and_the_lock_dies_with_its_holder() {
+    fn lock_is_exclusive_and_released_on_drop() {
         let dir = tempfile::tempdir().expect("tempdir");
         let state = dir.path().join("a/b");
-        let first = StateLock::take(&state).expect("free");
-        let again = StateLock::take(&state).expect_err("taken");
+        let first = StateLock::acquire(&state).expect("free");
+        let again = StateLock::acquire(&state).expect_err("taken");
         let me = std::process::id();
         assert_eq!(
             again.to_string(),
@@ -132,6 +132,6 @@ mod tests {
         assert_eq!(StateLock::holder(&state), Some(me));
         drop(first);
         assert_eq!(StateLock::holder(&state), None);
-        assert!(StateLock::take(&state).is_ok());
+        assert!(StateLock::acquire(&state).is_ok());
     }
 }

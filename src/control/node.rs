@@ -4,75 +4,77 @@ use std::path::PathBuf;
 
 use async_trait::async_trait;
 
-use super::failure::Answer;
-use super::flow::Flow;
-use super::readiness::Ready;
+use super::byte_stream::ByteStream;
+use super::failure::CommandResult;
+use super::readiness::ReadyInfo;
 use super::wire::{
-    AddTo, Added, Attach, Changed, Checkout, Conflicts, ConflictsOf, DefaultBranchRequest, DiffOf,
-    Differing, Gathered, Invite, LogEntry, LogOf, Member, Merges, MergesOf, Object, ObjectOf,
-    PathOf, PinOf, Pinned, ResolveOf, RestoreOf, Scrubbed, Status, Tagged, TagsOf, UrlOf,
-    VolumeSummary, Whereabouts,
+    AddRequest, AddResponse, AttachRequest, ChangeReport, ConflictCheckout, ConflictPage,
+    ConflictsRequest, DefaultBranchRequest, DiffExport, DiffRequest, InviteRequest, LogEntry,
+    LogRequest, MemberEntry, MemberTags, MergesRequest, MergesResponse, NodeStatus, ObjectQuery,
+    ObjectStat, PathRequest, PinReport, PinRequest, PlacementReport, ResolveRequest,
+    RestoreRequest, TagsRequest, UrlRequest, VolumeGcReport, VolumeScrubReport, VolumeSummary,
 };
 
 /// The operations offered to commands. Calls from several connections may run concurrently.
 #[async_trait]
-pub trait Node: Send + Sync + 'static {
+pub trait ControlApi: Send + Sync + 'static {
     /// Returns the node's status without waiting for running work.
-    async fn status(&self) -> Answer<Status>;
+    async fn status(&self) -> CommandResult<NodeStatus>;
     /// Mounts an additional folder and waits until the mount responds.
-    async fn attach(&self, what: Attach) -> Answer<Ready>;
+    async fn attach(&self, what: AttachRequest) -> CommandResult<ReadyInfo>;
     /// Unmounts a folder and waits for completion.
-    async fn detach(&self, dir: PathBuf) -> Answer<()>;
+    async fn detach(&self, dir: PathBuf) -> CommandResult<()>;
     /// Issues a ticket. Returns the ticket line, or only the token.
-    async fn invite(&self, what: Invite) -> Answer<String>;
+    async fn invite(&self, what: InviteRequest) -> CommandResult<String>;
     /// Returns a git URL containing a token.
-    async fn url(&self, what: UrlOf) -> Answer<String>;
+    async fn url(&self, what: UrlRequest) -> CommandResult<String>;
     /// Lists members and pending joiners.
-    async fn members(&self) -> Answer<Vec<Member>>;
+    async fn members(&self) -> CommandResult<Vec<MemberEntry>>;
     /// Admits and returns the pending node with the pairing code.
-    async fn admit(&self, code: String) -> Answer<Member>;
+    async fn admit(&self, code: String) -> CommandResult<MemberEntry>;
     /// Connects to the members that these `--join` values name; returns notes for the user.
-    async fn reconnect(&self, join: Vec<String>) -> Answer<Vec<String>>;
+    async fn reconnect(&self, join: Vec<String>) -> CommandResult<Vec<String>>;
     /// Leaves the cell once peers hold the local data. `force` skips the wait.
-    async fn leave(&self, force: bool) -> Answer<()>;
+    async fn leave(&self, force: bool) -> CommandResult<()>;
     /// Removes a node from the cell and returns the node's entry.
-    async fn forget(&self, node: String) -> Answer<Member>;
+    async fn forget(&self, node: String) -> CommandResult<MemberEntry>;
     /// Lists commits, newest first.
-    async fn log(&self, what: LogOf) -> Answer<Vec<LogEntry>>;
+    async fn log(&self, what: LogRequest) -> CommandResult<Vec<LogEntry>>;
     /// Lists conflict copies.
-    async fn conflicts(&self, what: ConflictsOf) -> Answer<Conflicts>;
+    async fn conflicts(&self, what: ConflictsRequest) -> CommandResult<ConflictPage>;
     /// Resolves a conflict.
-    async fn resolve(&self, what: ResolveOf) -> Answer<Changed>;
+    async fn resolve(&self, what: ResolveRequest) -> CommandResult<ChangeReport>;
     /// Writes the versions of a conflict to files.
-    async fn checkout(&self, what: PathOf) -> Answer<Checkout>;
+    async fn checkout(&self, what: PathRequest) -> CommandResult<ConflictCheckout>;
     /// Lists automatic merges, newest first.
-    async fn merges(&self, what: MergesOf) -> Answer<Merges>;
+    async fn merges(&self, what: MergesRequest) -> CommandResult<MergesResponse>;
     /// Exports the files differing between two states of a path.
-    async fn diff(&self, what: DiffOf) -> Answer<Differing>;
+    async fn diff(&self, what: DiffRequest) -> CommandResult<DiffExport>;
     /// Restores an earlier state of a path.
-    async fn restore(&self, what: RestoreOf) -> Answer<Changed>;
+    async fn restore(&self, what: RestoreRequest) -> CommandResult<ChangeReport>;
     /// Stores content and waits until the content is durable.
-    async fn add(&self, what: AddTo, bytes: &mut dyn Flow) -> Answer<Added>;
+    async fn add(&self, what: AddRequest, bytes: &mut dyn ByteStream)
+    -> CommandResult<AddResponse>;
     /// Looks up content by id. Returns the length and a stream.
-    async fn get(&self, what: ObjectOf) -> Answer<(u64, Box<dyn Flow>)>;
+    async fn get(&self, what: ObjectQuery) -> CommandResult<(u64, Box<dyn ByteStream>)>;
     /// Returns the metadata of stored content.
-    async fn object(&self, what: ObjectOf) -> Answer<Object>;
+    async fn object(&self, what: ObjectQuery) -> CommandResult<ObjectStat>;
     /// Lists the large files at a path and the nodes holding the files.
-    async fn whereabouts(&self, what: PathOf) -> Answer<Whereabouts>;
+    async fn whereabouts(&self, what: PathRequest) -> CommandResult<PlacementReport>;
     /// Sets or removes a path's pin rule, and drops the copies of excluded files.
-    async fn pin(&self, what: PinOf) -> Answer<Pinned>;
+    async fn pin(&self, what: PinRequest) -> CommandResult<PinReport>;
     /// Optionally sets the node's tags, and lists the members' tags.
-    async fn tags(&self, what: TagsOf) -> Answer<Vec<Tagged>>;
+    async fn tags(&self, what: TagsRequest) -> CommandResult<Vec<MemberTags>>;
     /// Compacts the volumes' repositories and waits for completion.
-    async fn gc(&self) -> Answer<Vec<Gathered>>;
+    async fn gc(&self) -> CommandResult<Vec<VolumeGcReport>>;
     /// Lists the volumes.
-    async fn volumes(&self) -> Answer<Vec<VolumeSummary>>;
+    async fn volumes(&self) -> CommandResult<Vec<VolumeSummary>>;
     /// Shows or changes the default branch of a volume.
-    async fn default_branch(&self, request: DefaultBranchRequest) -> Answer<VolumeSummary>;
+    async fn default_branch(&self, request: DefaultBranchRequest) -> CommandResult<VolumeSummary>;
     /// Verifies the stored large-file content and refetches damaged chunks.
-    async fn scrub(&self) -> Answer<Vec<Scrubbed>>;
+    async fn scrub(&self) -> CommandResult<Vec<VolumeScrubReport>>;
     /// Starts a restart as `program`, keeping the mounts. Returns before the `exec`.
-    async fn restart(&self, program: PathBuf) -> Answer<()>;
+    async fn restart(&self, program: PathBuf) -> CommandResult<()>;
     /// Starts a clean shutdown and returns immediately.
-    async fn shutdown(&self) -> Answer<()>;
+    async fn shutdown(&self) -> CommandResult<()>;
 }

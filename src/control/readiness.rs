@@ -19,17 +19,17 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 
 use super::LINE_BYTES_MAX;
-use super::failure::{Answer, Failure};
+use super::failure::{CommandError, CommandResult};
 use super::wire::SyncProgress;
 
 /// Maximum number of lines queued for a slow starter. Further progress lines are dropped.
 const LINES_QUEUED: usize = 64;
 /// Timeout for writing the final line.
-const FLUSH: Duration = Duration::from_secs(2);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The details printed for a ready node or a newly mounted folder.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ready {
+pub struct ReadyInfo {
     /// The node's id.
     pub node: String,
     /// A ticket for the next node.
@@ -47,11 +47,11 @@ pub struct Ready {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "kebab-case")]
 #[non_exhaustive]
-pub enum Event {
+pub enum StartupEvent {
     /// The node is ready and the folder responds.
-    Ready(Ready),
+    Ready(ReadyInfo),
     /// The start failed.
-    Failed(Failure),
+    Failed(CommandError),
     /// The user must compare the pairing code. The node waits for a reply.
     Confirm {
         /// The pairing code.
@@ -68,76 +68,77 @@ pub enum Event {
 
 /// The starter's reply to [`StartupEvent::Confirm`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Confirmed {
+pub struct ConfirmReply {
     /// The user's answer, or `None` without a terminal.
     pub confirmed: Option<bool>,
 }
 
 /// Receives the events of a starting node.
-pub trait Starter: Send + Sync {
+pub trait StartupListener: Send + Sync {
     /// Shows an event; must not block for long.
-    fn tell(&self, event: &Event);
+    fn notify(&self, event: &StartupEvent);
     /// Shows a pairing code and waits for the user's answer. Returns `None` if no user can be
     /// asked.
-    fn ask(&self, code: &str) -> Option<bool>;
+    fn confirm_code(&self, code: &str) -> Option<bool>;
 }
 
 /// A node's channel to the starter, shared between clones.
 #[derive(Clone)]
-pub struct Readiness {
-    starter: Arc<dyn Starter>,
-    told: Arc<AtomicBool>,
+pub struct ReadinessReporter {
+    starter: Arc<dyn StartupListener>,
+    reported: Arc<AtomicBool>,
     yes: Option<String>,
 }
 
-impl std::fmt::Debug for Readiness {
+impl std::fmt::Debug for ReadinessReporter {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Readiness")
-            .field("told", &self.told)
+            .field("told", &self.reported)
             .finish_non_exhaustive()
     }
 }
 
-impl Readiness {
+impl ReadinessReporter {
     /// Creates a reporter. A pairing code equal to `yes` is confirmed without asking.
     #[must_use]
-    pub fn new(starter: Arc<dyn Starter>, yes: Option<String>) -> Self {
+    pub fn new(starter: Arc<dyn StartupListener>, yes: Option<String>) -> Self {
         Self {
             starter,
-            told: Arc::default(),
+            reported: Arc::default(),
             yes,
         }
     }
 
     /// Reports readiness to the starter and to systemd.
-    pub fn ready(&self, ready: Ready) {
-        if !self.told.swap(true, Ordering::SeqCst) {
+    pub fn ready(&self, ready: ReadyInfo) {
+        if !self.reported.swap(true, Ordering::SeqCst) {
             notify_systemd(&format!("READY=1\nSTATUS=node {}", ready.node));
-            self.starter.tell(&Event::Ready(ready));
+            self.starter.notify(&StartupEvent::Ready(ready));
         }
     }
 
     /// Reports a failed start, unless an outcome was already reported.
-    pub fn failed(&self, failure: Failure) {
-        if !self.told.swap(true, Ordering::SeqCst) {
-            self.starter.tell(&Event::Failed(failure));
+    pub fn failed(&self, failure: CommandError) {
+        if !self.reported.swap(true, Ordering::SeqCst) {
+            self.starter.notify(&StartupEvent::Failed(failure));
         }
     }
 
     /// Whether [`Self::ready`] or [`Self::failed`] was called.
     #[must_use]
-    pub fn is_told(&self) -> bool {
-        self.told.load(Ordering::SeqCst)
+    pub fn is_reported(&self) -> bool {
+        self.reported.load(Ordering::SeqCst)
     }
 
     /// Reports the progress of the initial sync. Safe to call often.
     pub fn sync(&self, progress: SyncProgress) {
-        self.starter.tell(&Event::Sync(progress));
+        self.starter.notify(&StartupEvent::Sync(progress));
     }
 
     /// Shows a message to the waiting user.
     pub fn note(&self, text: impl Into<String>) {
-        self.starter.tell(&Event::Note { text: text.into() });
+        self.starter
+            .notify(&StartupEvent::Note { text: text.into() });
     }
 
     /// Shows the pairing code and blocks, possibly for minutes, until the user has compared the
@@ -145,25 +146,25 @@ impl Readiness {
     ///
     /// # Errors
     /// Fails with a refusal if the codes differ or no user can be asked.
-    pub fn confirm(&self, code: &str) -> Answer<()> {
+    pub fn confirm(&self, code: &str) -> CommandResult<()> {
         if let Some(yes) = &self.yes {
-            if bare(yes) == bare(code) {
+            if normalize_code(yes) == normalize_code(code) {
                 self.note(format!(
                     "pairing code {code}, as given by --yes: let this node in with \
                      `cellfs admit {code}` on a node of the cell"
                 ));
                 return Ok(());
             }
-            return Err(Failure::refused(format!(
+            return Err(CommandError::refused(format!(
                 "the pairing code is {code}, not {yes} as --yes says"
             ))
             .hint("compare it with what `cellfs members` shows on a node of the cell"));
         }
-        match self.starter.ask(code) {
+        match self.starter.confirm_code(code) {
             Some(true) => Ok(()),
-            Some(false) => Err(Failure::refused("the pairing code was not confirmed")
+            Some(false) => Err(CommandError::refused("the pairing code was not confirmed")
                 .hint("compare it with what `cellfs members` shows on a node of the cell, then mount again")),
-            None => Err(Failure::refused(format!(
+            None => Err(CommandError::refused(format!(
                 "pairing code {code} was not confirmed: there is no terminal to ask on"
             ))
             .hint(format!(
@@ -174,7 +175,7 @@ impl Readiness {
 }
 
 /// Reduces a code to lower-case letters and digits, for comparison.
-fn bare(code: &str) -> String {
+fn normalize_code(code: &str) -> String {
     code.chars()
         .filter(char::is_ascii_alphanumeric)
         .map(|c| c.to_ascii_lowercase())
@@ -204,14 +205,14 @@ fn notify_systemd(state: &str) {
 
 /// The background node's end of the socket to the starter.
 #[derive(Debug)]
-pub struct Pipe {
+pub struct StartupPipe {
     lines: SyncSender<Vec<u8>>,
     written: Mutex<Receiver<()>>,
-    replies: Mutex<Receiver<Confirmed>>,
+    replies: Mutex<Receiver<ConfirmReply>>,
     ended: Arc<AtomicBool>,
 }
 
-impl Pipe {
+impl StartupPipe {
     /// Takes the socket from standard input.
     ///
     /// # Errors
@@ -227,10 +228,10 @@ impl Pipe {
         let ended = Arc::new(AtomicBool::new(false));
         let (reply, replies) = sync_channel(1);
         let (read, done) = (stream.try_clone()?, Arc::clone(&ended));
-        thread("starter-in", move || listen(read, &reply, &done))?;
+        thread("starter-in", move || read_replies(read, &reply, &done))?;
         let (lines, queue) = sync_channel(LINES_QUEUED);
         let (done, written) = sync_channel(1);
-        thread("starter-out", move || speak(stream, &queue, &done))?;
+        thread("starter-out", move || write_lines(stream, &queue, &done))?;
         Ok(Self {
             lines,
             written: Mutex::new(written),
@@ -246,7 +247,7 @@ fn thread(name: &str, run: impl FnOnce() + Send + 'static) -> io::Result<()> {
 }
 
 /// Reads replies, and stops the node if the starter exits too early.
-fn listen(stream: UnixStream, replies: &SyncSender<Confirmed>, ended: &AtomicBool) {
+fn read_replies(stream: UnixStream, replies: &SyncSender<ConfirmReply>, ended: &AtomicBool) {
     let mut read = BufReader::new(stream);
     loop {
         let mut line = Vec::new();
@@ -268,7 +269,7 @@ fn listen(stream: UnixStream, replies: &SyncSender<Confirmed>, ended: &AtomicBoo
 }
 
 /// Writes the queued lines at the starter's pace.
-fn speak(mut stream: UnixStream, queue: &Receiver<Vec<u8>>, written: &SyncSender<()>) {
+fn write_lines(mut stream: UnixStream, queue: &Receiver<Vec<u8>>, written: &SyncSender<()>) {
     while let Ok(line) = queue.recv() {
         // An empty line is the end.
         if line.is_empty() || stream.write_all(&line).is_err() {
@@ -279,7 +280,7 @@ fn speak(mut stream: UnixStream, queue: &Receiver<Vec<u8>>, written: &SyncSender
     let _ = written.try_send(());
 }
 
-impl Drop for Pipe {
+impl Drop for StartupPipe {
     fn drop(&mut self) {
         // The node closes the socket, so the reader thread must not treat the close as a dead
         // starter.
@@ -287,9 +288,9 @@ impl Drop for Pipe {
     }
 }
 
-impl Starter for Pipe {
-    fn tell(&self, event: &Event) {
-        let last = matches!(event, Event::Ready(_) | Event::Failed(_));
+impl StartupListener for StartupPipe {
+    fn notify(&self, event: &StartupEvent) {
+        let last = matches!(event, StartupEvent::Ready(_) | StartupEvent::Failed(_));
         if self.ended.fetch_or(last, Ordering::SeqCst) {
             return;
         }
@@ -297,7 +298,7 @@ impl Starter for Pipe {
             return;
         };
         line.push(b'\n');
-        if matches!(event, Event::Sync(_)) {
+        if matches!(event, StartupEvent::Sync(_)) {
             // Progress lines may be dropped, since the next line supersedes them.
             let _ = self.lines.try_send(line);
             return;
@@ -305,7 +306,7 @@ impl Starter for Pipe {
         // The remaining events matter, so wait a bounded time for queue space.
         let begin = Instant::now();
         while let Err(TrySendError::Full(back)) = self.lines.try_send(line) {
-            if begin.elapsed() > FLUSH {
+            if begin.elapsed() > FLUSH_TIMEOUT {
                 return;
             }
             line = back;
@@ -315,13 +316,13 @@ impl Starter for Pipe {
             && self.lines.try_send(Vec::new()).is_ok()
             && let Ok(written) = self.written.lock()
         {
-            let _ = written.recv_timeout(FLUSH);
+            let _ = written.recv_timeout(FLUSH_TIMEOUT);
         }
     }
 
-    fn ask(&self, code: &str) -> Option<bool> {
+    fn confirm_code(&self, code: &str) -> Option<bool> {
         let replies = self.replies.lock().ok()?;
-        self.tell(&Event::Confirm {
+        self.notify(&StartupEvent::Confirm {
             code: code.to_owned(),
         });
         replies.recv().ok()?.confirmed
@@ -330,11 +331,11 @@ impl Starter for Pipe {
 
 /// The starter's end of the socket to a background node.
 #[derive(Debug)]
-pub struct Watch {
+pub struct StartupWatcher {
     stream: BufReader<UnixStream>,
 }
 
-impl Watch {
+impl StartupWatcher {
     /// Creates the socket pair: the starter's end, and the node's standard input.
     ///
     /// # Errors
@@ -349,7 +350,7 @@ impl Watch {
     ///
     /// # Errors
     /// Fails on a socket error.
-    pub fn next_event(&mut self) -> io::Result<Option<Event>> {
+    pub fn next_event(&mut self) -> io::Result<Option<StartupEvent>> {
         let mut line = Vec::new();
         let limit = u64::try_from(LINE_BYTES_MAX).unwrap_or(u64::MAX);
         (&mut self.stream)
@@ -363,7 +364,7 @@ impl Watch {
     /// # Errors
     /// Fails on a socket error.
     pub fn reply(&mut self, confirmed: Option<bool>) -> io::Result<()> {
-        let mut line = serde_json::to_vec(&Confirmed { confirmed })?;
+        let mut line = serde_json::to_vec(&ConfirmReply { confirmed })?;
         line.push(b'\n');
         self.stream.get_mut().write_all(&line)
     }
@@ -374,47 +375,54 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_background_node_tells_asks_and_is_told() {
-        let (mut watch, fd) = Watch::pair().expect("socketpair");
-        let pipe = Pipe::new(UnixStream::from(fd)).expect("pipe");
-        let line = Readiness::new(Arc::new(pipe), None);
+    fn background_node_sends_events_and_receives_replies() {
+        let (mut watch, fd) = StartupWatcher::pair().expect("socketpair");
+        let pipe = StartupPipe::new(UnixStream::from(fd)).expect("pipe");
+        let line = ReadinessReporter::new(Arc::new(pipe), None);
         let node = std::thread::spawn({
             let line = line.clone();
             move || {
                 line.sync(SyncProgress::default());
                 let confirmed = [line.confirm("AB-12"), line.confirm("AB-12")];
-                line.ready(Ready::default());
-                line.failed(Failure::failed("not told"));
+                line.ready(ReadyInfo::default());
+                line.failed(CommandError::failed("not told"));
                 confirmed
             }
         });
         let mut events = Vec::new();
         let mut replies = [Some(true), None].into_iter();
         while let Some(event) = watch.next_event().expect("line") {
-            if matches!(event, Event::Confirm { .. }) {
+            if matches!(event, StartupEvent::Confirm { .. }) {
                 watch.reply(replies.next().flatten()).expect("line");
             }
             events.push(event);
         }
         let [first, second] = node.join().expect("node");
-        assert!(first.is_ok() && line.is_told());
+        assert!(first.is_ok() && line.is_reported());
         assert!(second.is_err_and(|f| f.hint.is_some_and(|h| h.contains("--yes AB-12"))));
-        assert_eq!(events.last(), Some(&Event::Ready(Ready::default())));
+        assert_eq!(
+            events.last(),
+            Some(&StartupEvent::Ready(ReadyInfo::default()))
+        );
         assert_eq!(events.len(), 4);
     }
 
     #[test]
     fn yes_compares_without_asking() {
-        struct Nobody;
-        impl Starter for Nobody {
-            fn tell(&self, _: &Event) {}
-            fn ask(&self, _: &str) -> Option<bool> {
+        struct NullStartupListener;
+        impl StartupListener for NullStartupListener {
+            fn notify(&self, _: &StartupEvent) {}
+            fn confirm_code(&self, _: &str) -> Option<bool> {
                 None
             }
         }
-        let line = Readiness::new(Arc::new(Nobody), Some("ab12 cd34".to_owned()));
+        let line =
+            ReadinessReporter::new(Arc::new(NullStartupListener), Some("ab12 cd34".to_owned()));
         assert!(line.confirm("AB12-CD34").is_ok());
         let refused = line.confirm("AB12-CD35").expect_err("another code");
-        assert_eq!(refused.code, super::super::failure::Code::Refused);
+        assert_eq!(
+            refused.code,
+            super::super::failure::CommandExitCode::Refused
+        );
     }
 }

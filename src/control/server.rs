@@ -12,25 +12,25 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-use super::failure::{Answer, Failure};
-use super::flow::{self, Coming};
+use super::byte_stream::{self, ControlFrameReader};
+use super::failure::{CommandError, CommandResult};
 use super::lock::StateLock;
-use super::node::Node;
+use super::node::ControlApi;
 use super::socket::SocketPath;
-use super::wire::{AnswerLine, Request, RequestLine};
+use super::wire::{ControlRequest, RequestLine, ResponseLine};
 use super::{CONNECTIONS_MAX, LINE_BYTES_MAX, PROTOCOL_VERSION, SOCKET_NAME};
 
 /// Idle connections are closed after this time.
-const IDLE: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A bound control socket. The socket file is removed on drop.
 #[derive(Debug)]
-pub struct Server {
+pub struct ControlServer {
     listener: UnixListener,
     file: PathBuf,
 }
 
-impl Server {
+impl ControlServer {
     /// Binds the socket in the locked state directory, replacing a stale socket. Must be called
     /// within a tokio runtime.
     ///
@@ -52,10 +52,10 @@ impl Server {
     }
 
     /// Answers requests until `stop`.
-    pub async fn run(self, node: Arc<dyn Node>, stop: CancellationToken) {
-        let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    pub async fn run(self, node: Arc<dyn ControlApi>, stop: CancellationToken) {
+        let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
         loop {
-            let Ok(place) = Arc::clone(&places).acquire_owned().await else {
+            let Ok(permit) = Arc::clone(&permits).acquire_owned().await else {
                 return;
             };
             let accepted = tokio::select! {
@@ -75,53 +75,53 @@ impl Server {
                 if let Err(error) = serve(stream, node.as_ref()).await {
                     tracing::debug!(%error, "a control connection ended early");
                 }
-                drop(place);
+                drop(permit);
             });
         }
     }
 }
 
-impl Drop for Server {
+impl Drop for ControlServer {
     fn drop(&mut self) {
         // The state lock guarantees that the file is still the server's socket.
         let _ = std::fs::remove_file(&self.file);
     }
 }
 
-async fn serve(stream: UnixStream, node: &dyn Node) -> io::Result<()> {
+async fn serve(stream: UnixStream, node: &dyn ControlApi) -> io::Result<()> {
     let (read, mut write) = stream.into_split();
     let mut read = BufReader::new(read);
     loop {
         let mut line = Vec::new();
         let limit = u64::try_from(LINE_BYTES_MAX).unwrap_or(u64::MAX);
         let mut bounded = (&mut read).take(limit);
-        let got = tokio::time::timeout(IDLE, bounded.read_until(b'\n', &mut line)).await;
+        let got = tokio::time::timeout(IDLE_TIMEOUT, bounded.read_until(b'\n', &mut line)).await;
         let Ok(got) = got else { return Ok(()) };
         if got? == 0 {
             return Ok(());
         }
         let complete = line.ends_with(b"\n");
         let asked = if complete {
-            request(&line)
+            parse_request(&line)
         } else {
-            Err(Failure::usage(format!(
+            Err(CommandError::usage(format!(
                 "a request is one line of at most {LINE_BYTES_MAX} bytes"
             )))
         };
         // After a partly read line or upload the stream is out of sync, so respond and close.
-        let mut goes_on = complete;
+        let mut keep_open = complete;
         let answer = match asked {
-            Ok(Request::Add(what)) => {
-                let mut coming = Coming::new(&mut read);
-                let added = node.add(what, &mut coming).await;
-                goes_on = coming.is_at_end();
-                added.and_then(value)
+            Ok(ControlRequest::Add(params)) => {
+                let mut upload = ControlFrameReader::new(&mut read);
+                let added = node.add(params, &mut upload).await;
+                keep_open = upload.is_at_end();
+                added.and_then(to_json)
             }
-            Ok(Request::Get(what)) => match node.get(what).await {
-                Ok((length, mut flow)) => {
-                    write.write_all(&encode(value(length))).await?;
-                    let ended = flow::send(&mut *flow, &mut write).await?;
-                    ended.and_then(value)
+            Ok(ControlRequest::Get(params)) => match node.get(params).await {
+                Ok((length, mut content)) => {
+                    write.write_all(&encode(to_json(length))).await?;
+                    let ended = byte_stream::send(&mut *content, &mut write).await?;
+                    ended.and_then(to_json)
                 }
                 Err(failure) => Err(failure),
             },
@@ -129,82 +129,88 @@ async fn serve(stream: UnixStream, node: &dyn Node) -> io::Result<()> {
             Err(failure) => Err(failure),
         };
         write.write_all(&encode(answer)).await?;
-        if !goes_on {
+        if !keep_open {
             return Ok(());
         }
     }
 }
 
-fn encode(answer: Answer<serde_json::Value>) -> Vec<u8> {
+fn encode(answer: CommandResult<serde_json::Value>) -> Vec<u8> {
     let (ok, error) = match answer {
         Ok(value) => (Some(value), None),
         Err(failure) => (None, Some(failure)),
     };
     let v = PROTOCOL_VERSION;
-    let mut bytes = serde_json::to_vec(&AnswerLine { v, ok, error }).unwrap_or_default();
+    let mut bytes = serde_json::to_vec(&ResponseLine { v, ok, error }).unwrap_or_default();
     if bytes.len() >= LINE_BYTES_MAX {
-        let failure = Failure::failed("the answer is too long for one line")
+        let failure = CommandError::failed("the answer is too long for one line")
             .hint("ask for less, for example: cellfs log -n 100");
         let error = Some(failure);
-        bytes = serde_json::to_vec(&AnswerLine { v, ok: None, error }).unwrap_or_default();
+        bytes = serde_json::to_vec(&ResponseLine { v, ok: None, error }).unwrap_or_default();
     }
     bytes.push(b'\n');
     bytes
 }
 
-fn request(line: &[u8]) -> Answer<Request> {
+fn parse_request(line: &[u8]) -> CommandResult<ControlRequest> {
     /// Parses only the version, to distinguish a newer request from garbage.
     #[derive(serde::Deserialize)]
-    struct Version {
+    struct VersionProbe {
         v: u32,
     }
-    let version: Version =
-        serde_json::from_slice(line).map_err(|e| Failure::usage(format!("not a request: {e}")))?;
+    let version: VersionProbe = serde_json::from_slice(line)
+        .map_err(|e| CommandError::usage(format!("not a request: {e}")))?;
     if version.v != PROTOCOL_VERSION {
-        return Err(Failure::failed(format!(
+        return Err(CommandError::failed(format!(
             "the command speaks control protocol {}, the node speaks {PROTOCOL_VERSION}",
             version.v
         ))
         .hint("use the cellfs that the node was started with, or restart the node"));
     }
     let line: RequestLine = serde_json::from_slice(line)
-        .map_err(|e| Failure::usage(format!("not a request that this node knows: {e}")))?;
+        .map_err(|e| CommandError::usage(format!("not a request that this node knows: {e}")))?;
     Ok(line.request)
 }
 
-async fn dispatch(request: Request, node: &dyn Node) -> Answer<serde_json::Value> {
+async fn dispatch(
+    request: ControlRequest,
+    node: &dyn ControlApi,
+) -> CommandResult<serde_json::Value> {
     match request {
-        Request::Status => value(node.status().await?),
-        Request::Attach(what) => value(node.attach(what).await?),
-        Request::Detach { dir } => value(node.detach(dir).await?),
-        Request::Invite(what) => value(node.invite(what).await?),
-        Request::Url(what) => value(node.url(what).await?),
-        Request::Members => value(node.members().await?),
-        Request::Admit { code } => value(node.admit(code).await?),
-        Request::Reconnect { join } => value(node.reconnect(join).await?),
-        Request::Leave { force } => value(node.leave(force).await?),
-        Request::Forget { node: id } => value(node.forget(id).await?),
-        Request::Log(what) => value(node.log(what).await?),
-        Request::Conflicts(what) => value(node.conflicts(what).await?),
-        Request::Resolve(what) => value(node.resolve(what).await?),
-        Request::Checkout(what) => value(node.checkout(what).await?),
-        Request::Merges(what) => value(node.merges(what).await?),
-        Request::Diff(what) => value(node.diff(what).await?),
-        Request::Restore(what) => value(node.restore(what).await?),
-        Request::Object(what) => value(node.object(what).await?),
-        Request::Add(_) | Request::Get(_) => Err(Failure::bug("a streaming request reached the plain dispatcher")),
-        Request::Where(what) => value(node.whereabouts(what).await?),
-        Request::Pin(what) => value(node.pin(what).await?),
-        Request::Tags(what) => value(node.tags(what).await?),
-        Request::Gc => value(node.gc().await?),
-        Request::Volumes => value(node.volumes().await?),
-        Request::DefaultBranch(request) => value(node.default_branch(request).await?),
-        Request::Scrub => value(node.scrub().await?),
-        Request::Restart { program } => value(node.restart(program).await?),
-        Request::Shutdown => value(node.shutdown().await?),
+        ControlRequest::Status => to_json(node.status().await?),
+        ControlRequest::Attach(params) => to_json(node.attach(params).await?),
+        ControlRequest::Detach { dir } => to_json(node.detach(dir).await?),
+        ControlRequest::Invite(params) => to_json(node.invite(params).await?),
+        ControlRequest::Url(params) => to_json(node.url(params).await?),
+        ControlRequest::Members => to_json(node.members().await?),
+        ControlRequest::Admit { code } => to_json(node.admit(code).await?),
+        ControlRequest::Reconnect { join } => to_json(node.reconnect(join).await?),
+        ControlRequest::Leave { force } => to_json(node.leave(force).await?),
+        ControlRequest::Forget { node: id } => to_json(node.forget(id).await?),
+        ControlRequest::Log(params) => to_json(node.log(params).await?),
+        ControlRequest::Conflicts(params) => to_json(node.conflicts(params).await?),
+        ControlRequest::Resolve(params) => to_json(node.resolve(params).await?),
+        ControlRequest::Checkout(params) => to_json(node.checkout(params).await?),
+        ControlRequest::Merges(params) => to_json(node.merges(params).await?),
+        ControlRequest::Diff(params) => to_json(node.diff(params).await?),
+        ControlRequest::Restore(params) => to_json(node.restore(params).await?),
+        ControlRequest::Object(params) => to_json(node.object(params).await?),
+        ControlRequest::Add(_) | ControlRequest::Get(_) => Err(CommandError::bug(
+            "a streaming request reached the plain dispatcher",
+        )),
+        ControlRequest::Where(params) => to_json(node.whereabouts(params).await?),
+        ControlRequest::Pin(params) => to_json(node.pin(params).await?),
+        ControlRequest::Tags(params) => to_json(node.tags(params).await?),
+        ControlRequest::Gc => to_json(node.gc().await?),
+        ControlRequest::Volumes => to_json(node.volumes().await?),
+        ControlRequest::DefaultBranch(request) => to_json(node.default_branch(request).await?),
+        ControlRequest::Scrub => to_json(node.scrub().await?),
+        ControlRequest::Restart { program } => to_json(node.restart(program).await?),
+        ControlRequest::Shutdown => to_json(node.shutdown().await?),
     }
 }
 
-fn value(v: impl Serialize) -> Answer<serde_json::Value> {
-    serde_json::to_value(v).map_err(|e| Failure::bug(format!("cannot encode the response: {e}")))
+fn to_json(v: impl Serialize) -> CommandResult<serde_json::Value> {
+    serde_json::to_value(v)
+        .map_err(|e| CommandError::bug(format!("cannot encode the response: {e}")))
 }

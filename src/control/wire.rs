@@ -4,27 +4,31 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-use super::failure::Failure;
+use super::failure::CommandError;
 use crate::base::id::VolumeName;
 use crate::base::mount_options::MountOptions;
 use crate::base::path::VolumePath;
 
 mod copies;
 mod gc;
+mod history;
 mod objects;
-mod past;
 mod volumes;
 
-pub use copies::{FileAt, Holder, PinOf, Pinned, Stay, Tagged, TagsOf, Whereabouts};
-pub use gc::{Gathered, Kept, Scrubbed};
-pub use objects::{AddTo, Added, Object, ObjectOf};
-pub use past::{
-    Changed, Checkout, Conflict, Conflicts, ConflictsOf, DiffOf, Differing, Merge, Merges,
-    MergesOf, PathOf, ResolveOf, RestoreOf, Side, Take, Version,
+pub use copies::{
+    DeferredDrop, FileHolder, FilePlacement, MemberTags, PinReport, PinRequest, PlacementReport,
+    TagsRequest,
 };
+pub use gc::{RepoSizeReport, VolumeGcReport, VolumeScrubReport};
+pub use history::{
+    ChangeReport, ConflictCheckout, ConflictPage, ConflictReport, ConflictsRequest, DiffExport,
+    DiffRequest, MergesRequest, MergesResponse, PathRequest, ReportedMerge, ReportedMergeSide,
+    RequestedResolution, ResolveRequest, RestoreRequest, VersionReport,
+};
+pub use objects::{AddRequest, AddResponse, ObjectQuery, ObjectStat};
 pub use volumes::{DefaultBranchRequest, VolumeSummary};
 
-/// Explains why the last member must confirm [`Request::Leave`].
+/// Explains why the last member must confirm [`ControlRequest::Leave`].
 pub const LAST_MEMBER: &str = "this node is the last member: leaving ends the cell, and its folder cannot be mounted afterwards";
 
 /// A request with the protocol version.
@@ -34,12 +38,12 @@ pub struct RequestLine {
     pub v: u32,
     /// The request.
     #[serde(flatten)]
-    pub request: Request,
+    pub request: ControlRequest,
 }
 
 /// A response with the protocol version, holding either a value or an error.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct AnswerLine {
+pub struct ResponseLine {
     /// [`super::PROTOCOL_VERSION`] of the sender.
     pub v: u32,
     /// The result. The type depends on the request.
@@ -47,27 +51,27 @@ pub struct AnswerLine {
     pub ok: Option<serde_json::Value>,
     /// The error, if the request failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub error: Option<Failure>,
+    pub error: Option<CommandError>,
 }
 
 /// A request to the node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "op", rename_all = "kebab-case")]
 #[non_exhaustive]
-pub enum Request {
+pub enum ControlRequest {
     /// Returns the [`NodeStatus`].
     Status,
     /// Mounts an additional folder. Returns [`super::readiness::ReadyInfo`].
-    Attach(Attach),
+    Attach(AttachRequest),
     /// Unmounts a folder.
     Detach {
         /// The folder.
         dir: PathBuf,
     },
     /// Issues a ticket. Returns the ticket text.
-    Invite(Invite),
+    Invite(InviteRequest),
     /// Returns a git URL containing a token.
-    Url(UrlOf),
+    Url(UrlRequest),
     /// Returns a [`MemberEntry`] per member and pending joiner.
     Members,
     /// Admits a pending node.
@@ -92,31 +96,31 @@ pub enum Request {
         node: String,
     },
     /// Returns a [`LogEntry`] per commit, newest first.
-    Log(LogOf),
+    Log(LogRequest),
     /// Returns a [`ConflictPage`].
-    Conflicts(ConflictsOf),
+    Conflicts(ConflictsRequest),
     /// Resolves a conflict. Returns a [`ChangeReport`].
-    Resolve(ResolveOf),
+    Resolve(ResolveRequest),
     /// Exports a conflict's versions. Returns a [`ConflictCheckout`].
-    Checkout(PathOf),
+    Checkout(PathRequest),
     /// Returns a [`MergesResponse`].
-    Merges(MergesOf),
+    Merges(MergesRequest),
     /// Exports two states of a path. Returns a [`DiffExport`].
-    Diff(DiffOf),
+    Diff(DiffRequest),
     /// Restores a path. Returns a [`ChangeReport`].
-    Restore(RestoreOf),
+    Restore(RestoreRequest),
     /// Stores the content following the request. Returns an [`AddResponse`].
-    Add(AddTo),
+    Add(AddRequest),
     /// Returns the length, then the content, then the outcome.
-    Get(ObjectOf),
+    Get(ObjectQuery),
     /// Returns an [`ObjectStat`].
-    Object(ObjectOf),
+    Object(ObjectQuery),
     /// Returns a [`PlacementReport`].
-    Where(PathOf),
+    Where(PathRequest),
     /// Sets or removes a pin rule. Returns a [`PinReport`].
-    Pin(PinOf),
+    Pin(PinRequest),
     /// Returns the [`MemberTags`] per member.
-    Tags(TagsOf),
+    Tags(TagsRequest),
     /// Compacts the repositories. Returns a [`VolumeGcReport`] per volume.
     Gc,
     /// Verifies large-file content. Returns a [`VolumeScrubReport`] per volume.
@@ -136,7 +140,7 @@ pub enum Request {
 
 /// A folder to mount on a running node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Attach {
+pub struct AttachRequest {
     /// The folder, absolute.
     pub dir: PathBuf,
     /// The volume. Defaults to the node's volume.
@@ -152,7 +156,7 @@ pub struct Attach {
 
 /// The parameters of a new ticket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Invite {
+pub struct InviteRequest {
     /// The number of nodes allowed to join.
     pub uses: u32,
     /// The lifetime in seconds.
@@ -164,7 +168,7 @@ pub struct Invite {
 
 /// The parameters of a git URL.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct UrlOf {
+pub struct UrlRequest {
     /// The volume. Defaults to the node's volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume: Option<VolumeName>,
@@ -178,7 +182,7 @@ pub struct UrlOf {
 
 /// The parameters of `cellfs log`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LogOf {
+pub struct LogRequest {
     /// The volume. Defaults to the node's volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume: Option<VolumeName>,
@@ -186,11 +190,11 @@ pub struct LogOf {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub path: Option<VolumePath>,
     /// The maximum number of entries.
-    #[serde(default = "LogOf::default_limit")]
+    #[serde(default = "LogRequest::default_limit")]
     pub limit: u32,
 }
 
-impl LogOf {
+impl LogRequest {
     /// Returns the default number of entries.
     #[must_use]
     pub fn default_limit() -> u32 {
@@ -200,7 +204,7 @@ impl LogOf {
 
 /// The response to `cellfs status`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Status {
+pub struct NodeStatus {
     /// The node's id.
     pub node: String,
     /// The process id.
@@ -221,21 +225,21 @@ pub struct Status {
     pub warnings: Vec<String>,
     /// The node's peers.
     #[serde(default)]
-    pub peers: Vec<Peer>,
+    pub peers: Vec<PeerStatus>,
     /// The mounted folders.
     #[serde(default)]
-    pub mounts: Vec<Mounted>,
+    pub mounts: Vec<MountStatus>,
     /// The node's volumes.
     #[serde(default)]
-    pub volumes: Vec<Volume>,
+    pub volumes: Vec<VolumeStatus>,
     /// Large-file downloads. Absent before the first download since the start.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub transfer: Option<Transfer>,
+    pub transfer: Option<TransferStatus>,
 }
 
 /// The progress of large-file downloads.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Transfer {
+pub struct TransferStatus {
     /// Number of files being downloaded.
     pub files: u64,
     /// Number of queued files.
@@ -249,14 +253,14 @@ pub struct Transfer {
     /// Estimated remaining seconds. Null while the rate is zero.
     pub seconds_left: Option<u64>,
     /// The sending peers.
-    pub from: Vec<Source>,
+    pub from: Vec<TransferSource>,
     /// Reasons for stalled downloads.
     pub stuck: Vec<String>,
 }
 
 /// A peer sending large-file content.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Source {
+pub struct TransferSource {
     /// The peer's id.
     pub node: String,
     /// Bytes received from the peer since the node started.
@@ -267,7 +271,7 @@ pub struct Source {
 
 /// A peer, as seen by the node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Peer {
+pub struct PeerStatus {
     /// The peer's id.
     pub node: String,
     /// The peer's name.
@@ -287,7 +291,7 @@ pub struct Peer {
 
 /// A mounted folder.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Mounted {
+pub struct MountStatus {
     /// The folder.
     pub dir: PathBuf,
     /// The volume's name.
@@ -298,13 +302,13 @@ pub struct Mounted {
 
 /// The state of a volume on the node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Volume {
+pub struct VolumeStatus {
     /// The volume's name.
     pub name: String,
     /// The view's commit. Null for an empty volume.
     pub view: Option<String>,
     /// The heads forming the view.
-    pub heads: Vec<Head>,
+    pub heads: Vec<HeadStatus>,
     /// Number of inodes with uncommitted changes.
     pub dirty: u64,
     /// Number of branches with announced but unfetched heads.
@@ -318,7 +322,7 @@ pub struct Volume {
 
 /// The latest commit of a branch.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Head {
+pub struct HeadStatus {
     /// The author's id.
     pub node: String,
     /// The branch id.
@@ -347,7 +351,7 @@ pub struct SyncProgress {
 
 /// A current, former or pending member.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Member {
+pub struct MemberEntry {
     /// The node's id.
     pub node: String,
     /// The node's name.

@@ -12,9 +12,9 @@ mod seeds;
 mod world;
 
 /// A deterministic random number generator.
-struct Chance(u64);
+struct PromiseTestRng(u64);
 
-impl Chance {
+impl PromiseTestRng {
     fn below(&mut self, n: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;

@@ -20,7 +20,7 @@ pub const KIND_COPY: u8 = 6;
 /// attempt and request kind.
 pub const REQUEST_BYTES_MAX: usize = 1 + (1 + VOLUME_NAME_BYTES_MAX) + 20 + 10 + 1;
 /// Maximum encoded size of a [`CopyStatus`].
-pub const TOLD_BYTES_MAX: usize = 1 + 10 + 10;
+pub const STATUS_BYTES_MAX: usize = 1 + 10 + 10;
 
 /// The positive response: promise made, release acknowledged, or attempt active.
 pub const YES: u8 = 1;
@@ -30,11 +30,11 @@ pub const NO: u8 = 0;
 /// A malformed message of the promise protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("this is not {0}")]
-pub struct BadWire(&'static str);
+pub struct CopyDecodeError(&'static str);
 
 /// A request about a copy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ask {
+pub struct CopyRequest {
     /// The file's volume.
     pub volume: VolumeName,
     /// The file's manifest head.
@@ -43,12 +43,12 @@ pub struct Ask {
     /// [`CopyRequestKind::Status`].
     pub attempt: u64,
     /// The operation.
-    pub what: What,
+    pub kind: CopyRequestKind,
 }
 
 /// The operation of a [`CopyRequest`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum What {
+pub enum CopyRequestKind {
     /// Requests a promise to retain the copy.
     Promise,
     /// Reports the end of the attempt.
@@ -56,10 +56,10 @@ pub enum What {
     /// Asks whether the attempt is active.
     Inquire,
     /// Asks how much of the file the receiver stores.
-    Tell,
+    Status,
 }
 
-impl Ask {
+impl CopyRequest {
     /// Encodes the frame, including the length prefix.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
@@ -76,13 +76,13 @@ impl Ask {
     ///
     /// # Errors
     /// Fails if the request is malformed or too long.
-    pub fn decode(bytes: &[u8]) -> Result<Self, BadWire> {
+    pub fn decode(bytes: &[u8]) -> Result<Self, CopyDecodeError> {
         if bytes.len() > REQUEST_BYTES_MAX {
-            return Err(BadWire("a request about a copy: it is too long"));
+            return Err(CopyDecodeError("a request about a copy: it is too long"));
         }
         match bytes.split_first() {
-            Some((&KIND_COPY, body)) => whole(body, "a request about a copy"),
-            _ => Err(BadWire("a request of a known kind")),
+            Some((&KIND_COPY, body)) => decode_exact(body, "a request about a copy"),
+            _ => Err(CopyDecodeError("a request of a known kind")),
         }
     }
 }
@@ -97,26 +97,26 @@ pub fn encode_answer(yes: bool) -> [u8; 1] {
 ///
 /// # Errors
 /// Fails unless `bytes` is exactly [`YES`] or [`NO`].
-pub fn decode_answer(bytes: &[u8]) -> Result<bool, BadWire> {
+pub fn decode_answer(bytes: &[u8]) -> Result<bool, CopyDecodeError> {
     match bytes {
         [YES] => Ok(true),
         [NO] => Ok(false),
-        _ => Err(BadWire("a yes or a no")),
+        _ => Err(CopyDecodeError("a yes or a no")),
     }
 }
 
 /// How much of a file a node stores.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Told {
+pub struct CopyStatus {
     /// Whether the copy is complete and retained.
-    pub keeps: bool,
+    pub retained: bool,
     /// The file's length.
     pub len: u64,
     /// The bytes stored on the node.
-    pub here: u64,
+    pub stored: u64,
 }
 
-impl Told {
+impl CopyStatus {
     /// Encodes the response.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
@@ -127,22 +127,27 @@ impl Told {
     ///
     /// # Errors
     /// Fails if the response is malformed or the stored bytes exceed the length.
-    pub fn decode(bytes: &[u8]) -> Result<Self, BadWire> {
-        if bytes.len() > TOLD_BYTES_MAX {
-            return Err(BadWire("what is there of a file: it is too long"));
+    pub fn decode(bytes: &[u8]) -> Result<Self, CopyDecodeError> {
+        if bytes.len() > STATUS_BYTES_MAX {
+            return Err(CopyDecodeError("what is there of a file: it is too long"));
         }
-        let told: Self = whole(bytes, "a copy status")?;
-        if told.here > told.len {
-            return Err(BadWire("what is there of a file: the stored bytes exceed the length"));
+        let status: Self = decode_exact(bytes, "a copy status")?;
+        if status.stored > status.len {
+            return Err(CopyDecodeError(
+                "what is there of a file: the stored bytes exceed the length",
+            ));
         }
-        Ok(told)
+        Ok(status)
     }
 }
 
-fn whole<T: DeserializeOwned>(body: &[u8], what: &'static str) -> Result<T, BadWire> {
+fn decode_exact<T: DeserializeOwned>(
+    body: &[u8],
+    kind: &'static str,
+) -> Result<T, CopyDecodeError> {
     match postcard::take_from_bytes(body) {
         Ok((value, [])) => Ok(value),
-        _ => Err(BadWire(what)),
+        _ => Err(CopyDecodeError(kind)),
     }
 }
 
@@ -152,29 +157,34 @@ mod tests {
 
     use super::*;
 
-    const ALL: [What; 4] = [What::Promise, What::Release, What::Inquire, What::Tell];
+    const ALL: [CopyRequestKind; 4] = [
+        CopyRequestKind::Promise,
+        CopyRequestKind::Release,
+        CopyRequestKind::Inquire,
+        CopyRequestKind::Status,
+    ];
 
-    fn ask(volume: &str, attempt: u64, what: What) -> Ask {
-        Ask {
+    fn ask(volume: &str, attempt: u64, kind: CopyRequestKind) -> CopyRequest {
+        CopyRequest {
             volume: volume.parse().unwrap(),
             head: [7; 20],
             attempt,
-            what,
+            kind,
         }
     }
 
     proptest! {
         #[test]
         fn foreign_bytes_never_panic(mut bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
-            let _ = Ask::decode(&bytes);
+            let _ = CopyRequest::decode(&bytes);
             let _ = decode_answer(&bytes);
-            if let Ok(told) = Told::decode(&bytes) {
-                prop_assert!(told.here <= told.len);
+            if let Ok(told) = CopyStatus::decode(&bytes) {
+                prop_assert!(told.stored <= told.len);
             }
             if let Some(kind) = bytes.first_mut() {
                 *kind = KIND_COPY;
             }
-            let _ = Ask::decode(&bytes);
+            let _ = CopyRequest::decode(&bytes);
         }
 
         #[test]
@@ -184,71 +194,77 @@ mod tests {
                 let n = bytes.len();
                 bytes[at % n] ^= flip;
                 bytes.truncate(n - cut % n);
-                let _ = Ask::decode(&bytes);
+                let _ = CopyRequest::decode(&bytes);
             }
         }
 
         #[test]
-        fn what_is_said_round_trips(
+        fn messages_round_trip(
             volume in "[a-z]{1,100}", head in any::<[u8; 20]>(), attempt in any::<u64>(), what in 0usize..4,
             keeps in any::<bool>(), len in any::<u64>(), here in any::<u64>(),
         ) {
-            let ask = Ask { head, ..ask(&volume, attempt, ALL[what]) };
+            let ask = CopyRequest { head, ..ask(&volume, attempt, ALL[what]) };
             let bytes = ask.encode();
             let (first, body) = bytes.split_at(4);
             prop_assert_eq!(first, u32::try_from(body.len()).unwrap().to_le_bytes());
-            prop_assert_eq!(Ask::decode(body), Ok(ask));
-            let told = Told { keeps, len, here: here.min(len) };
-            prop_assert_eq!(Told::decode(&told.encode()), Ok(told));
+            prop_assert_eq!(CopyRequest::decode(body), Ok(ask));
+            let told = CopyStatus { retained: keeps, len, stored: here.min(len) };
+            prop_assert_eq!(CopyStatus::decode(&told.encode()), Ok(told));
             prop_assert_eq!(decode_answer(&encode_answer(keeps)), Ok(keeps));
         }
     }
 
     #[test]
-    fn the_longest_are_within_their_bounds_and_no_longer_ones_are_taken() {
-        let longest = ask(&"v".repeat(VOLUME_NAME_BYTES_MAX), u64::MAX, What::Tell);
+    fn size_limits_are_exact() {
+        let longest = ask(
+            &"v".repeat(VOLUME_NAME_BYTES_MAX),
+            u64::MAX,
+            CopyRequestKind::Status,
+        );
         let mut bytes = longest.encode().split_off(4);
         assert_eq!(bytes.len(), REQUEST_BYTES_MAX);
-        assert_eq!(Ask::decode(&bytes), Ok(longest));
+        assert_eq!(CopyRequest::decode(&bytes), Ok(longest));
         bytes.push(0);
-        assert!(Ask::decode(&bytes).is_err());
-        let told = Told {
-            keeps: true,
+        assert!(CopyRequest::decode(&bytes).is_err());
+        let status = CopyStatus {
+            retained: true,
             len: u64::MAX,
-            here: u64::MAX,
+            stored: u64::MAX,
         };
-        let mut bytes = told.encode();
-        assert_eq!(bytes.len(), TOLD_BYTES_MAX);
-        assert_eq!(Told::decode(&bytes), Ok(told));
+        let mut bytes = status.encode();
+        assert_eq!(bytes.len(), STATUS_BYTES_MAX);
+        assert_eq!(CopyStatus::decode(&bytes), Ok(status));
         bytes.push(0);
-        assert!(Told::decode(&bytes).is_err());
+        assert!(CopyStatus::decode(&bytes).is_err());
     }
 
     #[test]
-    fn what_is_something_else_is_refused() {
-        let good = ask("cell", 5, What::Promise).encode().split_off(4);
+    fn malformed_messages_are_rejected() {
+        let good = ask("cell", 5, CopyRequestKind::Promise)
+            .encode()
+            .split_off(4);
         let with = |at: usize, byte: u8| {
             let mut bytes = good.clone();
             bytes[at] = byte;
-            Ask::decode(&bytes)
+            CopyRequest::decode(&bytes)
         };
         assert!(with(0, 5).is_err(), "another kind");
         assert!(with(good.len() - 1, 4).is_err(), "another question");
         assert!(with(2, b'/').is_err(), "no volume's name");
         let longer = [good.as_slice(), &[0]].concat();
-        assert!(Ask::decode(&longer).is_err());
-        assert!(Ask::decode(&good[..good.len() - 1]).is_err());
-        assert!(Ask::decode(&[]).is_err());
+        assert!(CopyRequest::decode(&longer).is_err());
+        assert!(CopyRequest::decode(&good[..good.len() - 1]).is_err());
+        assert!(CopyRequest::decode(&[]).is_err());
         for bytes in [&[][..], &[2], &[1, 1]] {
             assert!(decode_answer(bytes).is_err(), "{bytes:?}");
         }
-        let more = Told {
-            keeps: true,
+        let more = CopyStatus {
+            retained: true,
             len: 9,
-            here: 10,
+            stored: 10,
         };
-        assert!(Told::decode(&more.encode()).is_err());
-        assert!(Told::decode(&[2, 9, 9]).is_err());
-        assert!(Told::decode(&[1, 9, 9, 0]).is_err());
+        assert!(CopyStatus::decode(&more.encode()).is_err());
+        assert!(CopyStatus::decode(&[2, 9, 9]).is_err());
+        assert!(CopyStatus::decode(&[1, 9, 9, 0]).is_err());
     }
 }

@@ -10,54 +10,56 @@ use gix::attrs::{Search, StateRef};
 use gix::bstr::{BStr, ByteSlice};
 use gix::glob::pattern::Case;
 
-use super::{BYTES_MAX, Driver};
+use super::{BYTES_MAX, MergeDriver};
 
 /// The name of attribute files.
 pub const FILE_NAME: &str = ".gitattributes";
 
 /// A `.gitattributes` file: directory path (without leading or trailing slash) and content.
-pub type Attributes = (Vec<u8>, Vec<u8>);
+pub type GitAttributesFile = (Vec<u8>, Vec<u8>);
 
 /// Returns the merge driver for `path`, given without a leading slash. `files` starts at the root,
 /// and later files take precedence.
 #[must_use]
-pub fn driver(files: &[Attributes], path: &[u8]) -> Driver {
-    found(files, path, "merge", |state| match state {
-        StateRef::Set | StateRef::Unspecified => Driver::Text,
-        StateRef::Unset => Driver::Binary,
-        StateRef::Value(name) => Driver::named(&name.as_bstr().to_str_lossy()),
+pub fn driver(files: &[GitAttributesFile], path: &[u8]) -> MergeDriver {
+    lookup(files, path, "merge", |state| match state {
+        StateRef::Set | StateRef::Unspecified => MergeDriver::Text,
+        StateRef::Unset => MergeDriver::Binary,
+        StateRef::Value(name) => MergeDriver::from_name(&name.as_bstr().to_str_lossy()),
     })
 }
 
 /// Returns the value of an attribute for `path`, or `None` if the attribute is unspecified or only
 /// set or unset.
 #[must_use]
-pub fn value(files: &[Attributes], path: &[u8], name: &str) -> Option<String> {
-    found(files, path, name, |state| match state {
+pub fn value(files: &[GitAttributesFile], path: &[u8], name: &str) -> Option<String> {
+    lookup(files, path, name, |state| match state {
         StateRef::Value(value) => Some(value.as_bstr().to_str_lossy().into_owned()),
         _ => None,
     })
 }
 
-fn found<T: Default>(
-    files: &[Attributes],
+fn lookup<T: Default>(
+    files: &[GitAttributesFile],
     path: &[u8],
     name: &str,
-    say: impl Fn(StateRef<'_>) -> T,
+    convert: impl Fn(StateRef<'_>) -> T,
 ) -> T {
     if files.is_empty() {
         return T::default();
     }
     // Treat a parser panic as absent attributes. The outcome is the same on every node.
-    let named = catch_unwind(AssertUnwindSafe(|| look(files, path, name, &say)));
+    let named = catch_unwind(AssertUnwindSafe(|| {
+        match_patterns(files, path, name, &convert)
+    }));
     named.unwrap_or_default()
 }
 
-fn look<T: Default>(
-    files: &[Attributes],
+fn match_patterns<T: Default>(
+    files: &[GitAttributesFile],
     path: &[u8],
     name: &str,
-    say: &impl Fn(StateRef<'_>) -> T,
+    convert: &impl Fn(StateRef<'_>) -> T,
 ) -> T {
     let mut collection = MetadataCollection::default();
     let mut search = Search::default();
@@ -89,5 +91,5 @@ fn look<T: Default>(
     let Some(found) = out.iter_selected().next() else {
         return T::default();
     };
-    say(found.assignment.state)
+    convert(found.assignment.state)
 }

@@ -6,28 +6,28 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::value::{self, Value};
+use super::value::{self, StructuredValue};
 
 /// A text format made of keyed entries. Invariant: concatenating a document's parts reproduces the
 /// text.
-pub(super) trait Format {
+pub(super) trait KeyedFormat {
     /// Splits the text into entries. Returns `None` for an unsupported layout.
-    fn cut(text: &str) -> Option<Document>;
+    fn split_entries(text: &str) -> Option<KeyedDocument>;
     /// Parses the text. Returns `None` for invalid text.
-    fn value(text: &str) -> Option<Value>;
+    fn parse_value(text: &str) -> Option<StructuredValue>;
 }
 
 /// A text split into entries.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct Document {
-    pub(super) entries: Vec<Entry>,
+pub(super) struct KeyedDocument {
+    pub(super) entries: Vec<DocumentEntry>,
     /// Text after the last entry.
     pub(super) tail: String,
 }
 
 /// The source lines belonging to a key.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Entry {
+pub(super) struct DocumentEntry {
     /// Identifies the entry among siblings.
     pub(super) key: String,
     /// Preceding comments and blank lines.
@@ -38,7 +38,7 @@ pub(super) struct Entry {
     pub(super) inner: Option<Vec<Self>>,
 }
 
-impl Entry {
+impl DocumentEntry {
     fn write(&self, out: &mut String) {
         for part in [&self.above, &self.own] {
             end_line(out);
@@ -58,14 +58,22 @@ fn end_line(out: &mut String) {
 }
 
 /// Performs a three-way merge by entries. Returns `None` on conflict.
-pub(super) fn merge<F: Format>(a: &[u8], base: &[u8], b: &[u8]) -> Option<Vec<u8>> {
+pub(super) fn merge<F: KeyedFormat>(a: &[u8], base: &[u8], b: &[u8]) -> Option<Vec<u8>> {
     let [a, base, b] = [a, base, b].map(std::str::from_utf8);
     let (a, base, b) = (a.ok()?, base.ok()?, b.ok()?);
-    let meant = value::merge(Some(&F::value(base)?), &F::value(a)?, &F::value(b)?)?;
-    let (a, base, b) = (F::cut(a)?, F::cut(base)?, F::cut(b)?);
-    let merged = Document {
+    let expected = value::merge(
+        Some(&F::parse_value(base)?),
+        &F::parse_value(a)?,
+        &F::parse_value(b)?,
+    )?;
+    let (a, base, b) = (
+        F::split_entries(a)?,
+        F::split_entries(base)?,
+        F::split_entries(b)?,
+    );
+    let merged = KeyedDocument {
         entries: merge_lists(&base.entries, &a.entries, &b.entries)?,
-        tail: either(&base.tail, &a.tail, &b.tail)?.clone(),
+        tail: changed_side(&base.tail, &a.tail, &b.tail)?.clone(),
     };
     let mut out = String::new();
     for entry in &merged.entries {
@@ -75,20 +83,24 @@ pub(super) fn merge<F: Format>(a: &[u8], base: &[u8], b: &[u8]) -> Option<Vec<u8
         end_line(&mut out);
         out.push_str(&merged.tail);
     }
-    (F::value(&out)? == meant).then(|| out.into_bytes())
+    (F::parse_value(&out)? == expected).then(|| out.into_bytes())
 }
 
 /// Returns the changed side, or `None` if the sides changed differently.
-fn either<'a, T: PartialEq>(base: &T, a: &'a T, b: &'a T) -> Option<&'a T> {
+fn changed_side<'a, T: PartialEq>(base: &T, a: &'a T, b: &'a T) -> Option<&'a T> {
     if a == b || b == base {
         return Some(a);
     }
     (a == base).then_some(b)
 }
 
-fn merge_lists(base: &[Entry], a: &[Entry], b: &[Entry]) -> Option<Vec<Entry>> {
+fn merge_lists(
+    base: &[DocumentEntry],
+    a: &[DocumentEntry],
+    b: &[DocumentEntry],
+) -> Option<Vec<DocumentEntry>> {
     let (old, left, right) = (by_key(base)?, by_key(a)?, by_key(b)?);
-    let mut out: Vec<Entry> = Vec::new();
+    let mut out: Vec<DocumentEntry> = Vec::new();
     for x in a {
         let was = old.get(&x.key).copied();
         match right.get(&x.key) {
@@ -120,11 +132,19 @@ fn merge_lists(base: &[Entry], a: &[Entry], b: &[Entry]) -> Option<Vec<Entry>> {
     Some(out)
 }
 
-fn is_new(e: &Entry, old: &BTreeMap<&String, &Entry>, right: &BTreeMap<&String, &Entry>) -> bool {
+fn is_new(
+    e: &DocumentEntry,
+    old: &BTreeMap<&String, &DocumentEntry>,
+    right: &BTreeMap<&String, &DocumentEntry>,
+) -> bool {
     !old.contains_key(&e.key) && !right.contains_key(&e.key)
 }
 
-fn merge_entry(was: Option<&Entry>, x: &Entry, y: &Entry) -> Option<Entry> {
+fn merge_entry(
+    was: Option<&DocumentEntry>,
+    x: &DocumentEntry,
+    y: &DocumentEntry,
+) -> Option<DocumentEntry> {
     if x == y || was == Some(y) {
         return Some(x.clone());
     }
@@ -134,32 +154,32 @@ fn merge_entry(was: Option<&Entry>, x: &Entry, y: &Entry) -> Option<Entry> {
     let (Some(left), Some(right)) = (&x.inner, &y.inner) else {
         return None;
     };
-    let none = Entry {
+    let none = DocumentEntry {
         key: x.key.clone(),
         above: String::new(),
         own: String::new(),
         inner: Some(Vec::new()),
     };
     let was = was.unwrap_or(&none);
-    Some(Entry {
+    Some(DocumentEntry {
         key: x.key.clone(),
-        above: either(&was.above, &x.above, &y.above)?.clone(),
-        own: either(&was.own, &x.own, &y.own)?.clone(),
+        above: changed_side(&was.above, &x.above, &y.above)?.clone(),
+        own: changed_side(&was.own, &x.own, &y.own)?.clone(),
         inner: Some(merge_lists(was.inner.as_deref()?, left, right)?),
     })
 }
 
 /// Indexes entries by key. Returns `None` for duplicate keys.
-fn by_key(entries: &[Entry]) -> Option<BTreeMap<&String, &Entry>> {
-    let all: BTreeMap<&String, &Entry> = entries.iter().map(|e| (&e.key, e)).collect();
+fn by_key(entries: &[DocumentEntry]) -> Option<BTreeMap<&String, &DocumentEntry>> {
+    let all: BTreeMap<&String, &DocumentEntry> = entries.iter().map(|e| (&e.key, e)).collect();
     (all.len() == entries.len()).then_some(all)
 }
 
 /// The lines of a text, including line terminators.
-pub(super) struct Lines<'a>(Vec<&'a str>);
+pub(super) struct SourceLines<'a>(Vec<&'a str>);
 
-impl<'a> Lines<'a> {
-    pub(super) fn of(text: &'a str) -> Self {
+impl<'a> SourceLines<'a> {
+    pub(super) fn new(text: &'a str) -> Self {
         Self(text.split_inclusive('\n').collect())
     }
 

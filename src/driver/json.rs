@@ -34,44 +34,46 @@ pub(super) fn merge(a: &[u8], base: &[u8], b: &[u8]) -> Option<Vec<u8>> {
 
 /// A JSON value, with the source text unless the value results from a merge.
 #[derive(Clone, Debug)]
-struct Node {
+struct JsonNode {
     raw: Option<String>,
     in_one_line: bool,
-    kind: Kind,
+    kind: JsonNodeKind,
 }
 
 #[derive(Clone, Debug)]
-enum Kind {
+enum JsonNodeKind {
     /// Compared by source text.
     Scalar(String),
-    List(Vec<Node>),
-    Object(Vec<(String, Node)>),
+    List(Vec<JsonNode>),
+    Object(Vec<(String, JsonNode)>),
 }
 
 /// Ignores formatting and member order.
-impl PartialEq for Node {
+impl PartialEq for JsonNode {
     fn eq(&self, other: &Self) -> bool {
         match (&self.kind, &other.kind) {
-            (Kind::Scalar(a), Kind::Scalar(b)) => a == b,
-            (Kind::List(a), Kind::List(b)) => a == b,
-            (Kind::Object(a), Kind::Object(b)) => a.len() == b.len() && by_key(a) == by_key(b),
+            (JsonNodeKind::Scalar(a), JsonNodeKind::Scalar(b)) => a == b,
+            (JsonNodeKind::List(a), JsonNodeKind::List(b)) => a == b,
+            (JsonNodeKind::Object(a), JsonNodeKind::Object(b)) => {
+                a.len() == b.len() && by_key(a) == by_key(b)
+            }
             _ => false,
         }
     }
 }
 
-type Members = Vec<(String, Node)>;
+type JsonMembers = Vec<(String, JsonNode)>;
 
-fn by_key(members: &Members) -> BTreeMap<&String, &Node> {
+fn by_key(members: &JsonMembers) -> BTreeMap<&String, &JsonNode> {
     members.iter().map(|(k, v)| (k, v)).collect()
 }
 
-struct Pairs<'a>(Vec<(String, &'a RawValue)>);
+struct RawJsonMembers<'a>(Vec<(String, &'a RawValue)>);
 
-impl<'de: 'a, 'a> Deserialize<'de> for Pairs<'a> {
+impl<'de: 'a, 'a> Deserialize<'de> for RawJsonMembers<'a> {
     fn deserialize<D: serde::Deserializer<'de>>(d: D) -> Result<Self, D::Error> {
-        struct All;
-        impl<'de> Visitor<'de> for All {
+        struct JsonMembersVisitor;
+        impl<'de> Visitor<'de> for JsonMembersVisitor {
             type Value = Vec<(String, &'de RawValue)>;
             fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
                 f.write_str("an object")
@@ -84,68 +86,72 @@ impl<'de: 'a, 'a> Deserialize<'de> for Pairs<'a> {
                 Ok(out)
             }
         }
-        d.deserialize_map(All).map(Pairs)
+        d.deserialize_map(JsonMembersVisitor).map(RawJsonMembers)
     }
 }
 
-fn parse(text: &[u8]) -> Option<Node> {
+fn parse(text: &[u8]) -> Option<JsonNode> {
     let raw: &RawValue = serde_json::from_slice(text).ok()?;
-    node(raw.get(), 0)
+    parse_node(raw.get(), 0)
 }
 
-fn node(raw: &str, depth: usize) -> Option<Node> {
+fn parse_node(raw: &str, depth: usize) -> Option<JsonNode> {
     let raw = raw.trim();
     let kind = match raw.as_bytes().first()? {
         _ if depth > DEPTH_MAX => return None,
         b'{' => {
-            let Pairs(pairs) = serde_json::from_str(raw).ok()?;
+            let RawJsonMembers(pairs) = serde_json::from_str(raw).ok()?;
             let keys: BTreeSet<&String> = pairs.iter().map(|(k, _)| k).collect();
             if keys.len() < pairs.len() {
                 return None;
             }
             let each = pairs
                 .iter()
-                .map(|(k, v)| Some((k.clone(), node(v.get(), depth + 1)?)));
-            Kind::Object(each.collect::<Option<_>>()?)
+                .map(|(k, v)| Some((k.clone(), parse_node(v.get(), depth + 1)?)));
+            JsonNodeKind::Object(each.collect::<Option<_>>()?)
         }
         b'[' => {
             let items: Vec<&RawValue> = serde_json::from_str(raw).ok()?;
-            let each = items.iter().map(|v| node(v.get(), depth + 1));
-            Kind::List(each.collect::<Option<_>>()?)
+            let each = items.iter().map(|v| parse_node(v.get(), depth + 1));
+            JsonNodeKind::List(each.collect::<Option<_>>()?)
         }
-        _ => Kind::Scalar(raw.to_owned()),
+        _ => JsonNodeKind::Scalar(raw.to_owned()),
     };
-    Some(Node {
+    Some(JsonNode {
         raw: Some(raw.to_owned()),
         in_one_line: !raw.contains('\n'),
         kind,
     })
 }
 
-fn merge_nodes(was: Option<&Node>, a: &Node, b: &Node) -> Option<Node> {
+fn merge_nodes(was: Option<&JsonNode>, a: &JsonNode, b: &JsonNode) -> Option<JsonNode> {
     if a == b || was == Some(b) {
         return Some(a.clone());
     }
     if was == Some(a) {
         return Some(b.clone());
     }
-    let none = Members::new();
+    let none = JsonMembers::new();
     let kind = match (was.map(|w| &w.kind), &a.kind, &b.kind) {
-        (None, Kind::Object(a), Kind::Object(b)) => merge_objects(&none, a, b)?,
-        (Some(Kind::Object(was)), Kind::Object(a), Kind::Object(b)) => merge_objects(was, a, b)?,
-        (Some(Kind::List(was)), Kind::List(a), Kind::List(b)) => merge_lists(was, a, b)?,
+        (None, JsonNodeKind::Object(a), JsonNodeKind::Object(b)) => merge_objects(&none, a, b)?,
+        (Some(JsonNodeKind::Object(was)), JsonNodeKind::Object(a), JsonNodeKind::Object(b)) => {
+            merge_objects(was, a, b)?
+        }
+        (Some(JsonNodeKind::List(was)), JsonNodeKind::List(a), JsonNodeKind::List(b)) => {
+            merge_lists(was, a, b)?
+        }
         _ => return None,
     };
-    Some(Node {
+    Some(JsonNode {
         raw: None,
         in_one_line: a.in_one_line,
         kind,
     })
 }
 
-fn merge_objects(was: &Members, a: &Members, b: &Members) -> Option<Kind> {
+fn merge_objects(was: &JsonMembers, a: &JsonMembers, b: &JsonMembers) -> Option<JsonNodeKind> {
     let (old, left, right) = (by_key(was), by_key(a), by_key(b));
-    let mut out = Members::new();
+    let mut out = JsonMembers::new();
     for (key, x) in a {
         let before = old.get(key).copied();
         match right.get(key) {
@@ -167,22 +173,22 @@ fn merge_objects(was: &Members, a: &Members, b: &Members) -> Option<Kind> {
             at = Some(i + own);
         }
     }
-    Some(Kind::Object(out))
+    Some(JsonNodeKind::Object(out))
 }
 
 /// Merges arrays of equal length by position. Otherwise runs a line merge with a line per item.
-fn merge_lists(was: &[Node], a: &[Node], b: &[Node]) -> Option<Kind> {
+fn merge_lists(was: &[JsonNode], a: &[JsonNode], b: &[JsonNode]) -> Option<JsonNodeKind> {
     if was.len() == a.len() && a.len() == b.len() {
         let each = was.iter().zip(a).zip(b);
         let merged = each.map(|((was, a), b)| merge_nodes(Some(was), a, b));
-        return Some(Kind::List(merged.collect::<Option<_>>()?));
+        return Some(JsonNodeKind::List(merged.collect::<Option<_>>()?));
     }
-    let mut texts: BTreeMap<String, Node> = BTreeMap::new();
+    let mut texts: BTreeMap<String, JsonNode> = BTreeMap::new();
     let mut all = [was, a, b].map(|items| {
         let mut out = String::new();
         for item in items {
             let mut line = String::new();
-            write_plain(item, &mut line);
+            write_canonical(item, &mut line);
             out.push_str(&line);
             out.push('\n');
             texts.entry(line).or_insert_with(|| item.clone());
@@ -193,28 +199,28 @@ fn merge_lists(was: &[Node], a: &[Node], b: &[Node]) -> Option<Kind> {
     let merged = lines::merge(a.as_bytes(), was.as_bytes(), b.as_bytes())?;
     let merged = String::from_utf8(merged).ok()?;
     let items = merged.lines().map(|line| texts.get(line).cloned());
-    Some(Kind::List(items.collect::<Option<_>>()?))
+    Some(JsonNodeKind::List(items.collect::<Option<_>>()?))
 }
 
 /// Writes the canonical form: no whitespace, members sorted.
-fn write_plain(node: &Node, out: &mut String) {
+fn write_canonical(node: &JsonNode, out: &mut String) {
     match &node.kind {
-        Kind::Scalar(text) => out.push_str(text),
-        Kind::List(items) => {
+        JsonNodeKind::Scalar(text) => out.push_str(text),
+        JsonNodeKind::List(items) => {
             out.push('[');
             for (i, item) in items.iter().enumerate() {
                 out.push_str(if i > 0 { "," } else { "" });
-                write_plain(item, out);
+                write_canonical(item, out);
             }
             out.push(']');
         }
-        Kind::Object(members) => {
+        JsonNodeKind::Object(members) => {
             out.push('{');
             for (i, (key, value)) in by_key(members).into_iter().enumerate() {
                 out.push_str(if i > 0 { "," } else { "" });
                 write_key(key, out);
                 out.push(':');
-                write_plain(value, out);
+                write_canonical(value, out);
             }
             out.push('}');
         }
@@ -225,7 +231,7 @@ fn write_key(key: &str, out: &mut String) {
     out.push_str(&serde_json::Value::from(key).to_string());
 }
 
-fn write(node: &Node, unit: &str, depth: usize, out: &mut String) {
+fn write(node: &JsonNode, unit: &str, depth: usize, out: &mut String) {
     if let Some(raw) = &node.raw {
         return out.push_str(raw);
     }
@@ -245,8 +251,8 @@ fn write(node: &Node, unit: &str, depth: usize, out: &mut String) {
         }
     };
     match &node.kind {
-        Kind::Scalar(text) => out.push_str(text),
-        Kind::List(items) => {
+        JsonNodeKind::Scalar(text) => out.push_str(text),
+        JsonNodeKind::List(items) => {
             out.push('[');
             for (i, value) in items.iter().enumerate() {
                 item(i == 0, out);
@@ -255,7 +261,7 @@ fn write(node: &Node, unit: &str, depth: usize, out: &mut String) {
             end(items.is_empty(), out);
             out.push(']');
         }
-        Kind::Object(members) => {
+        JsonNodeKind::Object(members) => {
             out.push('{');
             for (i, (key, value)) in members.iter().enumerate() {
                 item(i == 0, out);

@@ -18,11 +18,11 @@ pub(super) fn merge(a: &[u8], base: &[u8], b: &[u8]) -> Option<Vec<u8>> {
 /// Merges by line, resolving a conflict with the lines of `a` followed by the lines of `b`.
 pub(super) fn union(a: &[u8], base: &[u8], b: &[u8]) -> Option<Vec<u8>> {
     // Without a final newline, the last line of `a` would run into the lines of `b`.
-    let [a, base, b] = [a, base, b].map(ended);
+    let [a, base, b] = [a, base, b].map(with_final_newline);
     merge_once(&a, &base, &b, Conflict::ResolveWithUnion)
 }
 
-fn ended(text: &[u8]) -> Vec<u8> {
+fn with_final_newline(text: &[u8]) -> Vec<u8> {
     let mut out = text.to_vec();
     if !out.is_empty() && !out.ends_with(b"\n") {
         out.push(b'\n');

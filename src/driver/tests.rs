@@ -4,11 +4,11 @@ use proptest::prelude::{ProptestConfig, any, prop_oneof, proptest};
 use proptest::strategy::{Just, Strategy};
 
 use super::attributes::driver;
-use super::{BYTES_MAX, Driver, NAMES};
+use super::{BYTES_MAX, MergeDriver, NAMES};
 
 /// Merges `a` and `b`, checking that success does not depend on the order of the sides.
-fn both(name: &str, base: &str, a: &str, b: &str) -> Option<String> {
-    let driver = Driver::named(name);
+fn merge_both_ways(name: &str, base: &str, a: &str, b: &str) -> Option<String> {
+    let driver = MergeDriver::from_name(name);
     let merge = |a: &str, b: &str| driver.merge(a.as_bytes(), base.as_bytes(), b.as_bytes());
     let (one, other) = (merge(a, b), merge(b, a));
     assert_eq!(
@@ -29,43 +29,55 @@ fn lines_apart_from_each_other_merge() {
     let a = "1a\n2\n3\n4\n5\n6\n7\n";
     let b = "1\n2\n3\n4\n5\n6\n7b\n";
     for name in NAMES {
-        let merged = both(name, base, a, b);
+        let merged = merge_both_ways(name, base, a, b);
         match name {
             // `lww` and `binary` never merge, and the text is invalid JSON and TOML.
             "lww" | "binary" | "json" | "toml" => assert_eq!(merged, None, "{name}"),
             _ => assert_eq!(merged, some("1a\n2\n3\n4\n5\n6\n7b\n"), "{name}"),
         }
     }
-    assert_eq!(both("text", "o\n", "x\n", "y\n"), None);
-    assert_eq!(both("text", "o\n", "x\0\n", "o\n"), None);
+    assert_eq!(merge_both_ways("text", "o\n", "x\n", "y\n"), None);
+    assert_eq!(merge_both_ways("text", "o\n", "x\0\n", "o\n"), None);
     let large = "a".repeat(BYTES_MAX + 1);
-    assert_eq!(both("text", "o\n", &large, "o\n"), None);
-    assert_eq!(both("unheard-of", base, a, b), None);
+    assert_eq!(merge_both_ways("text", "o\n", &large, "o\n"), None);
+    assert_eq!(merge_both_ways("unheard-of", base, a, b), None);
 }
 
 #[test]
 fn union_keeps_the_lines_of_both() {
-    assert_eq!(both("union", "o\n", "o\na\n", "o\nb\n"), some("o\na\nb\n"));
-    assert_eq!(both("union", "o", "o\na", "o\nb"), some("o\na\nb\n"));
-    assert_eq!(both("union", "o\n", "a\n", "b\n"), some("a\nb\n"));
-    assert_eq!(both("union", "", "a\n", "b\n"), some("a\nb\n"));
+    assert_eq!(
+        merge_both_ways("union", "o\n", "o\na\n", "o\nb\n"),
+        some("o\na\nb\n")
+    );
+    assert_eq!(
+        merge_both_ways("union", "o", "o\na", "o\nb"),
+        some("o\na\nb\n")
+    );
+    assert_eq!(
+        merge_both_ways("union", "o\n", "a\n", "b\n"),
+        some("a\nb\n")
+    );
+    assert_eq!(merge_both_ways("union", "", "a\n", "b\n"), some("a\nb\n"));
 }
 
 #[test]
-fn json_merges_by_keys_and_keeps_the_form_of_what_one_side_has() {
+fn json_merges_by_keys_and_keeps_formatting() {
     let base = "{\n  \"a\": 1,\n  \"b\": {\"x\": [1, 2], \"y\": 1.50},\n  \"c\": null\n}\n";
     let a =
         "{\n  \"a\": 2,\n  \"b\": {\"x\": [1, 2], \"y\": 1.50, \"z\": 7e0},\n  \"c\": null\n}\n";
     let b = "{\n  \"a\": 1,\n  \"b\": {\"x\": [1,  2, 3], \"y\": 1.50},\n  \"new\": \"é\"\n}\n";
     let made = "{\n  \"a\": 2,\n  \"b\": {\"x\": [1,  2, 3], \"y\": 1.50, \"z\": 7e0},\n  \"new\": \"é\"\n}\n";
-    assert_eq!(both("json", base, a, b), some(made));
+    assert_eq!(merge_both_ways("json", base, a, b), some(made));
     // Conflicting values for a key.
-    assert_eq!(both("json", "{\"a\": 1}", "{\"a\": 2}", "{\"a\": 3}"), None);
+    assert_eq!(
+        merge_both_ways("json", "{\"a\": 1}", "{\"a\": 2}", "{\"a\": 3}"),
+        None
+    );
     // The same key added twice: objects merge, scalars must be equal.
-    let merged = both("json", "{}", "{\"k\": {\"a\": 1}}", "{\"k\": {\"b\": 2}}");
+    let merged = merge_both_ways("json", "{}", "{\"k\": {\"a\": 1}}", "{\"k\": {\"b\": 2}}");
     assert_eq!(merged, some("{\"k\": {\"a\": 1, \"b\": 2}}"));
     // A change wins over a removal.
-    let merged = both(
+    let merged = merge_both_ways(
         "json",
         "{\"a\": 1, \"b\": 1}",
         "{\"b\": 1}",
@@ -73,14 +85,14 @@ fn json_merges_by_keys_and_keeps_the_form_of_what_one_side_has() {
     );
     assert_eq!(merged, some("{\"a\": 5, \"b\": 1}"));
     // Arrays of equal length, and insertions at different positions.
-    let merged = both(
+    let merged = merge_both_ways(
         "json",
         "[{\"n\": 1}, {\"n\": 2}]",
         "[{\"n\": 5}, {\"n\": 2}]",
         "[{\"n\": 1}, {\"n\": 6}]",
     );
     assert_eq!(merged, some("[{\"n\": 5}, {\"n\": 6}]"));
-    let merged = both(
+    let merged = merge_both_ways(
         "json",
         "[1, 2, 3, 4, 5]",
         "[0, 1, 2, 3, 4, 5]",
@@ -89,7 +101,7 @@ fn json_merges_by_keys_and_keeps_the_form_of_what_one_side_has() {
     assert_eq!(merged, some("[0, 1, 2, 3, 4, 5, 6]"));
     // Duplicate keys are ambiguous.
     assert_eq!(
-        both("json", "{\"a\":1,\"a\":2}", "{\"a\":1}", "{\"a\":2}"),
+        merge_both_ways("json", "{\"a\":1,\"a\":2}", "{\"a\":1}", "{\"a\":2}"),
         None
     );
     // The merged text must be valid JSON.
@@ -98,7 +110,7 @@ fn json_merges_by_keys_and_keeps_the_form_of_what_one_side_has() {
         "{\n\"n\": 0,\n\"a\": 1\n}\n",
         "{\n\"a\": 1,\n\"z\": 2\n}\n",
     );
-    let merged = both("json", base, a, b).expect("keys differ");
+    let merged = merge_both_ways("json", base, a, b).expect("keys differ");
     assert_eq!(merged, "{\n\"n\": 0,\n\"a\": 1,\n\"z\": 2\n}\n");
 }
 
@@ -114,7 +126,7 @@ fn toml_merges_by_keys_and_keeps_comments() {
             "# The port.\nport = 1\nfast = true",
         )
         .replace("[[user]]", "[log]\nlevel = 3\n\n[[user]]");
-    let merged = both("toml", base, &a, &b).expect("keys differ");
+    let merged = merge_both_ways("toml", base, &a, &b).expect("keys differ");
     for part in [
         "# Top.\n",
         "'x' # why",
@@ -125,24 +137,27 @@ fn toml_merges_by_keys_and_keeps_comments() {
     ] {
         assert!(merged.contains(part), "{part:?} in {merged}");
     }
-    assert_eq!(both("toml", "a = 1\n", "a = 2\n", "a = 3\n"), None);
+    assert_eq!(
+        merge_both_ways("toml", "a = 1\n", "a = 2\n", "a = 3\n"),
+        None
+    );
     // The sides remove different keys.
-    let merged = both("toml", "a = 1\nb = 1\n", "b = 1\n", "a = 1\n");
+    let merged = merge_both_ways("toml", "a = 1\nb = 1\n", "b = 1\n", "a = 1\n");
     assert_eq!(merged, some(""));
     assert_eq!(
-        both("toml", "a = 1\nb = 1\n", "a = 2\nb = 1\n", "a = 1\nb = 2\n"),
+        merge_both_ways("toml", "a = 1\nb = 1\n", "a = 2\nb = 1\n", "a = 1\nb = 2\n"),
         some("a = 2\nb = 2\n")
     );
     // The sides add the same table with different keys.
-    let merged = both("toml", "", "[t]\na = 1\n", "[t]\nb = 2\n");
+    let merged = merge_both_ways("toml", "", "[t]\na = 1\n", "[t]\nb = 2\n");
     assert_eq!(merged, some("[t]\na = 1\nb = 2\n"));
     // The same comment changed twice.
     assert_eq!(
-        both("toml", "# o\na = 1\n", "# x\na = 1\n", "# y\na = 1\n"),
+        merge_both_ways("toml", "# o\na = 1\n", "# x\na = 1\n", "# y\na = 1\n"),
         None
     );
     // Dotted keys.
-    let merged = both(
+    let merged = merge_both_ways(
         "toml",
         "a.b = 1\na.c = 1\n",
         "a.b = 2\na.c = 1\n",
@@ -160,21 +175,24 @@ fn yaml_merges_by_keys_and_keeps_comments() {
     let b = base
         .replace("  port: 1\n", "  port: 1\n  fast: true\n")
         .replace("text: |", "level: 3\ntext: |");
-    let merged = both("yaml", base, &a, &b).expect("keys differ");
+    let merged = merge_both_ways("yaml", base, &a, &b).expect("keys differ");
     let expected = "# Top.\nname: y # why\nserver:\n  # The port.\n  port: 2\n  fast: true\n  hosts:\n    - a\n    - b\nlevel: 3\ntext: |\n  # not a comment\n  line\n# End.\n";
     assert_eq!(merged, expected);
-    assert_eq!(both("yaml", "a: 1\n", "a: 2\n", "a: 3\n"), None);
+    assert_eq!(merge_both_ways("yaml", "a: 1\n", "a: 2\n", "a: 3\n"), None);
     assert_eq!(
-        both("yaml", "a: 1\nb: 1\n", "a: 2\nb: 1\n", "a: 1\nb: 2\n"),
+        merge_both_ways("yaml", "a: 1\nb: 1\n", "a: 2\nb: 1\n", "a: 1\nb: 2\n"),
         some("a: 2\nb: 2\n")
     );
-    let merged = both("yaml", "o: 1\n", "o: 1\nt:\n  a: 1\n", "o: 1\nt:\n  b: 2\n");
+    let merged = merge_both_ways("yaml", "o: 1\n", "o: 1\nt:\n  a: 1\n", "o: 1\nt:\n  b: 2\n");
     assert_eq!(merged, some("o: 1\nt:\n  a: 1\n  b: 2\n"));
     // "1" is a string and 1 is a number, so the changes conflict.
-    assert_eq!(both("yaml", "a: 0\n", "a: 1\n", "a: \"1\"\n"), None);
+    assert_eq!(
+        merge_both_ways("yaml", "a: 0\n", "a: 1\n", "a: \"1\"\n"),
+        None
+    );
     // Anchors have non-local effects and prevent a merge.
     assert_eq!(
-        both(
+        merge_both_ways(
             "yaml",
             "a: &x 1\nb: *x\n",
             "a: &x 2\nb: *x\n",
@@ -183,46 +201,49 @@ fn yaml_merges_by_keys_and_keeps_comments() {
         None
     );
     // Lists are atomic.
-    assert_eq!(both("yaml", "a:\n- 1\n", "a:\n- 2\n", "a:\n- 3\n"), None);
+    assert_eq!(
+        merge_both_ways("yaml", "a:\n- 1\n", "a:\n- 2\n", "a:\n- 3\n"),
+        None
+    );
 }
 
 #[test]
-fn attributes_name_the_driver_as_git_reads_them() {
+fn attributes_select_the_driver_like_git() {
     let root = |text: &str| vec![(Vec::new(), text.as_bytes().to_vec())];
     let named = |files: &[(Vec<u8>, Vec<u8>)], path: &str| driver(files, path.as_bytes());
     for (rules, path, expected) in [
-        ("", "a", Driver::Text),
-        ("* merge=union\n", "d/a", Driver::Union),
-        ("*.json merge=json\n", "d/a.json", Driver::Json),
-        ("*.json merge=json\n", "d/a.toml", Driver::Text),
-        ("/a merge=lww\n", "a", Driver::Lww),
-        ("/a merge=lww\n", "d/a", Driver::Text),
-        ("d/** merge=yaml\n", "d/e/a", Driver::Yaml),
-        ("*.png binary\n", "x.png", Driver::Binary),
-        ("* -merge\na merge\n", "a", Driver::Text),
-        ("* merge=union\na !merge\n", "a", Driver::Text),
-        ("* merge=union\na merge=toml\n", "a", Driver::Toml),
+        ("", "a", MergeDriver::Text),
+        ("* merge=union\n", "d/a", MergeDriver::Union),
+        ("*.json merge=json\n", "d/a.json", MergeDriver::Json),
+        ("*.json merge=json\n", "d/a.toml", MergeDriver::Text),
+        ("/a merge=lww\n", "a", MergeDriver::Lww),
+        ("/a merge=lww\n", "d/a", MergeDriver::Text),
+        ("d/** merge=yaml\n", "d/e/a", MergeDriver::Yaml),
+        ("*.png binary\n", "x.png", MergeDriver::Binary),
+        ("* -merge\na merge\n", "a", MergeDriver::Text),
+        ("* merge=union\na !merge\n", "a", MergeDriver::Text),
+        ("* merge=union\na merge=toml\n", "a", MergeDriver::Toml),
         (
             "[attr]log merge=union\n*.log log\n",
             "d/x.log",
-            Driver::Union,
+            MergeDriver::Union,
         ),
-        ("* merge=mine\n", "a", Driver::Unknown("mine".into())),
+        ("* merge=mine\n", "a", MergeDriver::Unknown("mine".into())),
         (
             "# a merge=lww\n\n!a merge=lww\n\"a b\" merge=lww\n",
             "a b",
-            Driver::Lww,
+            MergeDriver::Lww,
         ),
     ] {
         assert_eq!(named(&root(rules), path), expected, "{rules:?} {path}");
     }
     let mut files = root("* merge=union\n[attr]m merge=lww\n");
     files.push((b"d".to_vec(), b"a merge=json\n/b merge=toml\n".to_vec()));
-    assert_eq!(named(&files, "d/a"), Driver::Json);
-    assert_eq!(named(&files, "d/e/a"), Driver::Json);
-    assert_eq!(named(&files, "d/b"), Driver::Toml);
-    assert_eq!(named(&files, "d/e/b"), Driver::Union);
-    assert_eq!(named(&files, "a"), Driver::Union);
+    assert_eq!(named(&files, "d/a"), MergeDriver::Json);
+    assert_eq!(named(&files, "d/e/a"), MergeDriver::Json);
+    assert_eq!(named(&files, "d/b"), MergeDriver::Toml);
+    assert_eq!(named(&files, "d/e/b"), MergeDriver::Union);
+    assert_eq!(named(&files, "a"), MergeDriver::Union);
 }
 
 fn text() -> impl Strategy<Value = String> {
@@ -255,7 +276,7 @@ proptest! {
     #[test]
     fn a_side_without_changes_yields_to_the_other(base in text(), a in text(), b in text()) {
         for name in NAMES {
-            let driver = Driver::named(name);
+            let driver = MergeDriver::from_name(name);
             let merge = |a: &str, b: &str| {
                 driver.merge(a.as_bytes(), base.as_bytes(), b.as_bytes())
             };
@@ -274,9 +295,9 @@ proptest! {
     }
 
     #[test]
-    fn no_bytes_break_a_driver(base in any::<Vec<u8>>(), a in any::<Vec<u8>>(), b in any::<Vec<u8>>()) {
+    fn arbitrary_bytes_never_panic(base in any::<Vec<u8>>(), a in any::<Vec<u8>>(), b in any::<Vec<u8>>()) {
         for name in NAMES {
-            let _any = Driver::named(name).merge(&a, &base, &b);
+            let _any = MergeDriver::from_name(name).merge(&a, &base, &b);
         }
         let _any = driver(&[(b"d".to_vec(), a)], &b);
     }
@@ -284,7 +305,7 @@ proptest! {
 
 /// A successful merge contains every line added by either side.
 #[test]
-fn no_line_that_a_side_wrote_is_left_out() {
+fn merge_keeps_every_added_line() {
     let mut seed = 7_u64;
     let mut below = |n: usize| {
         seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
@@ -315,7 +336,7 @@ fn no_line_that_a_side_wrote_is_left_out() {
                 .collect()
         };
         let (a, o, b) = (text(&sides[0]), text(&base), text(&sides[1]));
-        let Some(m) = Driver::Text.merge(&a, &o, &b) else {
+        let Some(m) = MergeDriver::Text.merge(&a, &o, &b) else {
             continue;
         };
         merged += 1;

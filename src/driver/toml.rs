@@ -2,26 +2,26 @@
 
 use toml_edit::{Document as Parsed, Item, Table};
 
-use super::entries::{Document, Entry, Format, Lines};
-use super::value::Value;
+use super::entries::{DocumentEntry, KeyedDocument, KeyedFormat, SourceLines};
+use super::value::StructuredValue;
 
 /// The TOML format. Inline tables and arrays are atomic. Elements of an array of tables are keyed
 /// by index.
-pub(super) struct Toml;
+pub(super) struct TomlFormat;
 
 /// Returns whether `text` is valid TOML.
 pub(super) fn is_valid(text: &[u8]) -> bool {
-    std::str::from_utf8(text).is_ok_and(|t| Toml::value(t).is_some())
+    std::str::from_utf8(text).is_ok_and(|t| TomlFormat::parse_value(t).is_some())
 }
 
-impl Format for Toml {
-    fn cut(text: &str) -> Option<Document> {
+impl KeyedFormat for TomlFormat {
+    fn split_entries(text: &str) -> Option<KeyedDocument> {
         let parsed = Parsed::parse(text).ok()?;
         let mut found = Vec::new();
-        find(parsed.as_table(), &mut Vec::new(), &mut found)?;
+        collect_spans(parsed.as_table(), &mut Vec::new(), &mut found)?;
         let starts: Vec<usize> = text.match_indices('\n').map(|(i, _)| i + 1).collect();
         let line_of = |at: usize| starts.partition_point(|s| *s <= at);
-        let mut at: Vec<(usize, usize, Found)> = found
+        let mut at: Vec<(usize, usize, TomlItemSpan)> = found
             .into_iter()
             .map(|f| {
                 (
@@ -32,14 +32,14 @@ impl Format for Toml {
             })
             .collect();
         at.sort_by_key(|(from, _, _)| *from);
-        let lines = Lines::of(text);
-        let mut out: Vec<Entry> = Vec::new();
+        let lines = SourceLines::new(text);
+        let mut out: Vec<DocumentEntry> = Vec::new();
         let mut done = 0;
         for (from, to, found) in at {
             if from < done {
                 return None;
             }
-            let entry = Entry {
+            let entry = DocumentEntry {
                 key: found.key,
                 above: lines.between(done, from),
                 own: lines.between(from, to),
@@ -51,33 +51,33 @@ impl Format for Toml {
                 _ => out.push(entry),
             }
         }
-        Some(Document {
+        Some(KeyedDocument {
             entries: out,
             tail: lines.between(done, lines.len()),
         })
     }
 
-    fn value(text: &str) -> Option<Value> {
+    fn parse_value(text: &str) -> Option<StructuredValue> {
         Some(value_of(&::toml::Value::Table(text.parse().ok()?)))
     }
 }
 
 /// The source span of a key-value pair or table header.
-struct Found {
+struct TomlItemSpan {
     key: String,
     span: std::ops::Range<usize>,
     is_table: bool,
 }
 
 /// Collects the key-value pairs and headers below `table`. Returns `None` if an item has no span.
-fn find(table: &Table, path: &mut Vec<String>, out: &mut Vec<Found>) -> Option<()> {
+fn collect_spans(table: &Table, path: &mut Vec<String>, out: &mut Vec<TomlItemSpan>) -> Option<()> {
     for (name, item) in table {
         path.push(name.to_owned());
         match item {
             Item::None => {}
             Item::Value(value) => {
                 let key = table.key(name)?.span()?;
-                out.push(Found {
+                out.push(TomlItemSpan {
                     key: joined(path),
                     span: key.start..value.span()?.end,
                     is_table: false,
@@ -87,13 +87,13 @@ fn find(table: &Table, path: &mut Vec<String>, out: &mut Vec<Found>) -> Option<(
                 if !inner.is_implicit() && !inner.is_dotted() {
                     out.push(header(path, inner)?);
                 }
-                find(inner, path, out)?;
+                collect_spans(inner, path, out)?;
             }
             Item::ArrayOfTables(all) => {
                 for (i, inner) in all.iter().enumerate() {
                     path.push(format!("#{i}"));
                     out.push(header(path, inner)?);
-                    find(inner, path, out)?;
+                    collect_spans(inner, path, out)?;
                     path.pop();
                 }
             }
@@ -103,8 +103,8 @@ fn find(table: &Table, path: &mut Vec<String>, out: &mut Vec<Found>) -> Option<(
     Some(())
 }
 
-fn header(path: &[String], table: &Table) -> Option<Found> {
-    Some(Found {
+fn header(path: &[String], table: &Table) -> Option<TomlItemSpan> {
+    Some(TomlItemSpan {
         key: format!("[{}", joined(path)),
         span: table.span()?,
         is_table: true,
@@ -116,15 +116,15 @@ fn joined(path: &[String]) -> String {
     path.iter().map(|p| format!("{}:{p}", p.len())).collect()
 }
 
-fn value_of(value: &::toml::Value) -> Value {
+fn value_of(value: &::toml::Value) -> StructuredValue {
     match value {
-        ::toml::Value::Table(table) => Value::Map(
+        ::toml::Value::Table(table) => StructuredValue::Map(
             table
                 .iter()
                 .map(|(k, v)| (k.clone(), value_of(v)))
                 .collect(),
         ),
-        ::toml::Value::Array(items) => Value::List(items.iter().map(value_of).collect()),
-        scalar => Value::Scalar(format!("{}:{scalar}", scalar.type_str())),
+        ::toml::Value::Array(items) => StructuredValue::List(items.iter().map(value_of).collect()),
+        scalar => StructuredValue::Scalar(format!("{}:{scalar}", scalar.type_str())),
     }
 }

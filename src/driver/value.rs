@@ -10,7 +10,7 @@ pub(super) const DEPTH_MAX: usize = 100;
 
 /// A parsed value, independent of formatting.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum Value {
+pub(super) enum StructuredValue {
     /// A scalar, compared by type and text.
     Scalar(String),
     /// A list.
@@ -20,19 +20,23 @@ pub(super) enum Value {
 }
 
 /// Performs a three-way merge. Returns `None` on conflict.
-pub(super) fn merge(base: Option<&Value>, a: &Value, b: &Value) -> Option<Value> {
+pub(super) fn merge(
+    base: Option<&StructuredValue>,
+    a: &StructuredValue,
+    b: &StructuredValue,
+) -> Option<StructuredValue> {
     if a == b || base == Some(b) {
         return Some(a.clone());
     }
     if base == Some(a) {
         return Some(b.clone());
     }
-    let (Value::Map(a), Value::Map(b)) = (a, b) else {
+    let (StructuredValue::Map(a), StructuredValue::Map(b)) = (a, b) else {
         return None;
     };
     let none = BTreeMap::new();
     let base = match base {
-        Some(Value::Map(base)) => base,
+        Some(StructuredValue::Map(base)) => base,
         None => &none,
         Some(_) => return None,
     };
@@ -47,5 +51,5 @@ pub(super) fn merge(base: Option<&Value>, a: &Value, b: &Value) -> Option<Value>
         };
         out.extend(kept.map(|v| (key.clone(), v)));
     }
-    Some(Value::Map(out))
+    Some(StructuredValue::Map(out))
 }

@@ -7,43 +7,43 @@ use std::collections::BTreeMap;
 
 use saphyr_parser::{Event, Parser, ScalarStyle, Span};
 
-use super::entries::{Document, Entry, Format, Lines};
-use super::value::{DEPTH_MAX, Value};
+use super::entries::{DocumentEntry, KeyedDocument, KeyedFormat, SourceLines};
+use super::value::{DEPTH_MAX, StructuredValue};
 
 /// The YAML format.
-pub(super) struct Yaml;
+pub(super) struct YamlFormat;
 
 /// Returns whether `text` is a single supported YAML document.
 pub(super) fn is_valid(text: &[u8]) -> bool {
     std::str::from_utf8(text).is_ok_and(|t| parse(t).is_some())
 }
 
-impl Format for Yaml {
-    fn cut(text: &str) -> Option<Document> {
-        let lines = Lines::of(text);
-        let Node {
-            kind: Kind::Map(members),
+impl KeyedFormat for YamlFormat {
+    fn split_entries(text: &str) -> Option<KeyedDocument> {
+        let lines = SourceLines::new(text);
+        let YamlNode {
+            kind: YamlNodeKind::Map(members),
             ..
         } = parse(text)?
         else {
             return None;
         };
         let mut done = 0;
-        let entries = cut(&lines, &members, &mut done)?;
-        Some(Document {
+        let entries = split_mapping(&lines, &members, &mut done)?;
+        Some(KeyedDocument {
             entries,
             tail: lines.between(done, lines.len()),
         })
     }
 
-    fn value(text: &str) -> Option<Value> {
+    fn parse_value(text: &str) -> Option<StructuredValue> {
         value_of(&parse(text)?)
     }
 }
 
 /// A YAML value with a source position. Lines are counted from 0.
-struct Node {
-    kind: Kind,
+struct YamlNode {
+    kind: YamlNodeKind,
     /// Start line and column.
     start: (usize, usize),
     /// End line, exclusive.
@@ -52,14 +52,14 @@ struct Node {
     is_block_text: bool,
 }
 
-enum Kind {
+enum YamlNodeKind {
     Scalar(String),
-    List(Vec<Node>),
+    List(Vec<YamlNode>),
     /// Key-value pairs in source order.
-    Map(Vec<(Node, Node)>),
+    Map(Vec<(YamlNode, YamlNode)>),
 }
 
-fn parse(text: &str) -> Option<Node> {
+fn parse(text: &str) -> Option<YamlNode> {
     let mut events: Vec<(Event<'_>, Span)> = Vec::new();
     for event in Parser::new_from_str(text) {
         events.push(event.ok()?);
@@ -77,7 +77,10 @@ fn parse(text: &str) -> Option<Node> {
     events.next().is_none().then_some(root)
 }
 
-fn node<'a>(events: &mut impl Iterator<Item = (Event<'a>, Span)>, depth: usize) -> Option<Node> {
+fn node<'a>(
+    events: &mut impl Iterator<Item = (Event<'a>, Span)>,
+    depth: usize,
+) -> Option<YamlNode> {
     let first = events.next()?;
     node_from(first, events, depth)
 }
@@ -86,7 +89,7 @@ fn node_from<'a>(
     (event, span): (Event<'a>, Span),
     events: &mut impl Iterator<Item = (Event<'a>, Span)>,
     depth: usize,
-) -> Option<Node> {
+) -> Option<YamlNode> {
     if depth > DEPTH_MAX {
         return None;
     }
@@ -100,7 +103,10 @@ fn node_from<'a>(
             } else {
                 "text"
             };
-            (Kind::Scalar(format!("{quoted}:{text}")), is_block_text)
+            (
+                YamlNodeKind::Scalar(format!("{quoted}:{text}")),
+                is_block_text,
+            )
         }
         Event::SequenceStart(0, None) => {
             let mut items = Vec::new();
@@ -113,8 +119,8 @@ fn node_from<'a>(
                     first => items.push(node_from(first, events, depth + 1)?),
                 }
             }
-            let is_block_text = items.last().is_some_and(|n: &Node| n.is_block_text);
-            (Kind::List(items), is_block_text)
+            let is_block_text = items.last().is_some_and(|n: &YamlNode| n.is_block_text);
+            (YamlNodeKind::List(items), is_block_text)
         }
         Event::MappingStart(0, None) => {
             let mut members = Vec::new();
@@ -130,13 +136,13 @@ fn node_from<'a>(
                     }
                 }
             }
-            let last: Option<&(Node, Node)> = members.last();
+            let last: Option<&(YamlNode, YamlNode)> = members.last();
             let is_block_text = last.is_some_and(|(_, n)| n.is_block_text);
-            (Kind::Map(members), is_block_text)
+            (YamlNodeKind::Map(members), is_block_text)
         }
         _ => return None,
     };
-    Some(Node {
+    Some(YamlNode {
         kind,
         start: (span.start.line().saturating_sub(1), span.start.col()),
         end,
@@ -150,11 +156,15 @@ fn line_after(span: &Span) -> usize {
     if span.end.col() == 0 { line } else { line + 1 }
 }
 
-fn cut(lines: &Lines<'_>, members: &[(Node, Node)], done: &mut usize) -> Option<Vec<Entry>> {
+fn split_mapping(
+    lines: &SourceLines<'_>,
+    members: &[(YamlNode, YamlNode)],
+    done: &mut usize,
+) -> Option<Vec<DocumentEntry>> {
     let mut out = Vec::new();
     for (i, (key, value)) in members.iter().enumerate() {
         let (from, column) = key.start;
-        let Kind::Scalar(name) = &key.kind else {
+        let YamlNodeKind::Scalar(name) = &key.kind else {
             return None;
         };
         // The key must start the line, without a preceding dash, brace or question mark.
@@ -165,13 +175,13 @@ fn cut(lines: &Lines<'_>, members: &[(Node, Node)], done: &mut usize) -> Option<
         let above = lines.between(*done, from);
         let next = members.get(i + 1).map(|(k, _)| k.start.0);
         let inner = match &value.kind {
-            Kind::Map(members) if value.start.0 > from => Some(members),
+            YamlNodeKind::Map(members) if value.start.0 > from => Some(members),
             _ => None,
         };
         let (own, inner) = if let Some(members) = inner {
             *done = from + 1;
             let own = lines.between(from, from + 1);
-            (own, Some(cut(lines, members, done)?))
+            (own, Some(split_mapping(lines, members, done)?))
         } else {
             let mut end = value.end.max(from + 1).min(next.unwrap_or(lines.len()));
             while !value.is_block_text && end > from + 1 && is_blank(lines.get(end - 1)) {
@@ -180,7 +190,7 @@ fn cut(lines: &Lines<'_>, members: &[(Node, Node)], done: &mut usize) -> Option<
             *done = end;
             (lines.between(from, end), None)
         };
-        out.push(Entry {
+        out.push(DocumentEntry {
             key: name.clone(),
             above,
             own,
@@ -195,21 +205,23 @@ fn is_blank(line: &str) -> bool {
     line.is_empty() || line.starts_with('#')
 }
 
-fn value_of(node: &Node) -> Option<Value> {
+fn value_of(node: &YamlNode) -> Option<StructuredValue> {
     Some(match &node.kind {
-        Kind::Scalar(text) => Value::Scalar(text.clone()),
-        Kind::List(items) => Value::List(items.iter().map(value_of).collect::<Option<_>>()?),
-        Kind::Map(members) => {
+        YamlNodeKind::Scalar(text) => StructuredValue::Scalar(text.clone()),
+        YamlNodeKind::List(items) => {
+            StructuredValue::List(items.iter().map(value_of).collect::<Option<_>>()?)
+        }
+        YamlNodeKind::Map(members) => {
             let mut out = BTreeMap::new();
             for (key, value) in members {
-                let Kind::Scalar(key) = &key.kind else {
+                let YamlNodeKind::Scalar(key) = &key.kind else {
                     return None;
                 };
                 if out.insert(key.clone(), value_of(value)?).is_some() {
                     return None;
                 }
             }
-            Value::Map(out)
+            StructuredValue::Map(out)
         }
     })
 }

@@ -3,13 +3,13 @@
 //! Invariant: an access time lives in the inode table only. A read causes no journal entry and no
 //! commit. Threads: any.
 
-use super::Fs;
+use super::VolumeFs;
 use crate::base::clock;
-use crate::volume::inode::{Attr, Ino};
+use crate::volume::inode::{InodeAttr, InodeNumber};
 
 const DAY_NS: i64 = 24 * 3600 * 1_000_000_000;
 
-fn is_due(attr: &Attr, now: i64) -> bool {
+fn is_due(attr: &InodeAttr, now: i64) -> bool {
     // A change time in the future does not count: every read would be due until then.
     let since_access = attr.atime..=now;
     since_access.contains(&attr.mtime)
@@ -17,16 +17,16 @@ fn is_due(attr: &Attr, now: i64) -> bool {
         || now.saturating_sub(attr.atime) >= DAY_NS
 }
 
-impl Fs {
+impl VolumeFs {
     /// Whether a read would update the inode's access time.
     #[must_use]
-    pub fn is_access_due(&self, ino: Ino) -> bool {
+    pub fn is_access_due(&self, ino: InodeNumber) -> bool {
         let live = self.volume.lock();
         (live.inodes.get(&ino)).is_some_and(|inode| is_due(&inode.attr, clock::now_ns()))
     }
 
     /// Sets the inode's access time to now.
-    pub fn record_access(&self, ino: Ino) {
+    pub fn record_access(&self, ino: InodeNumber) {
         if let Some(inode) = self.volume.lock().inodes.get_mut(&ino) {
             inode.attr.atime = clock::now_ns();
         }

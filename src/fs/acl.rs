@@ -11,30 +11,30 @@
 
 use std::collections::BTreeMap;
 
-use crate::record::model::{Kind, XattrName};
+use crate::record::model::{FileKind, XattrName};
 
 /// Attribute name of a file's access ACL.
 pub(super) const ACCESS: &[u8] = b"system.posix_acl_access";
 /// Attribute name of a directory's default ACL, inherited by new entries.
 pub(super) const DEFAULT: &[u8] = b"system.posix_acl_default";
 /// Prefix reserved for ACL attributes.
-const ANY: &[u8] = b"system.posix_acl_";
+const ACL_PREFIX: &[u8] = b"system.posix_acl_";
 
 /// The largest ACL that the kernel reads.
 const BYTES_MAX: usize = 4096;
 const VERSION: u32 = 2;
 /// The id of entries without a named user or group.
-const NOBODY: u32 = u32::MAX;
+const UNDEFINED_ID: u32 = u32::MAX;
 const PERM_BITS: u32 = 0o777;
 
 /// Returns whether an attribute name has the ACL prefix.
 pub(super) fn is_acl(name: &[u8]) -> bool {
-    name.starts_with(ANY)
+    name.starts_with(ACL_PREFIX)
 }
 
 /// The type of an ACL entry, in the required entry order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Tag {
+enum AclTag {
     Owner,
     User,
     Group,
@@ -43,27 +43,27 @@ enum Tag {
     Others,
 }
 
-const TAGS: [(u16, Tag); 6] = [
-    (0x01, Tag::Owner),
-    (0x02, Tag::User),
-    (0x04, Tag::Group),
-    (0x08, Tag::NamedGroup),
-    (0x10, Tag::Mask),
-    (0x20, Tag::Others),
+const TAGS: [(u16, AclTag); 6] = [
+    (0x01, AclTag::Owner),
+    (0x02, AclTag::User),
+    (0x04, AclTag::Group),
+    (0x08, AclTag::NamedGroup),
+    (0x10, AclTag::Mask),
+    (0x20, AclTag::Others),
 ];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Entry {
-    tag: Tag,
+struct AclEntry {
+    tag: AclTag,
     perm: u16,
     id: u32,
 }
 
 /// A validated ACL.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Acl(Vec<Entry>);
+pub(super) struct PosixAcl(Vec<AclEntry>);
 
-impl Acl {
+impl PosixAcl {
     /// Parses an attribute value. Returns `None` for an invalid ACL.
     pub(super) fn parse(bytes: &[u8]) -> Option<Self> {
         if bytes.len() > BYTES_MAX {
@@ -74,17 +74,17 @@ impl Acl {
         if u32::from_le_bytes(*version) != VERSION || !tail.is_empty() {
             return None;
         }
-        let entries: Option<Vec<Entry>> = entries.iter().map(entry).collect();
+        let entries: Option<Vec<AclEntry>> = entries.iter().map(parse_entry).collect();
         let all = Self(entries?);
-        all.makes_sense().then_some(all)
+        all.is_valid().then_some(all)
     }
 
-    fn makes_sense(&self) -> bool {
+    fn is_valid(&self) -> bool {
         let count = |tag| self.0.iter().filter(|e| e.tag == tag).count();
-        let named = count(Tag::User) + count(Tag::NamedGroup);
+        let named = count(AclTag::User) + count(AclTag::NamedGroup);
         self.0.is_sorted_by_key(|e| e.tag)
-            && [Tag::Owner, Tag::Group, Tag::Others].map(count) == [1; 3]
-            && (count(Tag::Mask) == 1 || count(Tag::Mask) == 0 && named == 0)
+            && [AclTag::Owner, AclTag::Group, AclTag::Others].map(count) == [1; 3]
+            && (count(AclTag::Mask) == 1 || count(AclTag::Mask) == 0 && named == 0)
     }
 
     pub(super) fn bytes(&self) -> Vec<u8> {
@@ -102,16 +102,16 @@ impl Acl {
     }
 
     /// Returns whether the ACL has entries that mode bits cannot express.
-    pub(super) fn says_more_than_bits(&self) -> bool {
-        self.0.iter().any(|e| e.tag == Tag::Mask)
+    pub(super) fn is_extended(&self) -> bool {
+        self.0.iter().any(|e| e.tag == AclTag::Mask)
     }
 
     /// Returns the entry that corresponds to the mode's group bits: the mask if present, else the
     /// owning group.
-    fn class(&self) -> Tag {
-        match self.says_more_than_bits() {
-            true => Tag::Mask,
-            false => Tag::Group,
+    fn class(&self) -> AclTag {
+        match self.is_extended() {
+            true => AclTag::Mask,
+            false => AclTag::Group,
         }
     }
 
@@ -121,7 +121,7 @@ impl Acl {
             let found = self.0.iter().find(|e| e.tag == tag);
             found.map_or(0, |e| u32::from(e.perm))
         };
-        of(Tag::Owner) << 6 | of(self.class()) << 3 | of(Tag::Others)
+        of(AclTag::Owner) << 6 | of(self.class()) << 3 | of(AclTag::Others)
     }
 
     /// Returns the ACL adjusted to the given mode bits.
@@ -129,9 +129,9 @@ impl Acl {
         let class = self.class();
         for e in &mut self.0 {
             let shift = match e.tag {
-                Tag::Owner => 6,
+                AclTag::Owner => 6,
                 tag if tag == class => 3,
-                Tag::Others => 0,
+                AclTag::Others => 0,
                 _ => continue,
             };
             e.perm = u16::try_from(mode >> shift & 7).unwrap_or(0);
@@ -140,17 +140,17 @@ impl Acl {
     }
 }
 
-fn entry(bytes: &[u8; 8]) -> Option<Entry> {
+fn parse_entry(bytes: &[u8; 8]) -> Option<AclEntry> {
     let [t0, t1, p0, p1, id @ ..] = *bytes;
     let tag = u16::from_le_bytes([t0, t1]);
     let (_, tag) = TAGS.iter().find(|(n, _)| *n == tag)?;
     let perm = u16::from_le_bytes([p0, p1]);
     let id = match tag {
-        Tag::User | Tag::NamedGroup => u32::from_le_bytes(id),
-        _ => NOBODY,
+        AclTag::User | AclTag::NamedGroup => u32::from_le_bytes(id),
+        _ => UNDEFINED_ID,
     };
-    let named = matches!(tag, Tag::User | Tag::NamedGroup);
-    (perm <= 7 && named == (id != NOBODY)).then_some(Entry {
+    let named = matches!(tag, AclTag::User | AclTag::NamedGroup);
+    (perm <= 7 && named == (id != UNDEFINED_ID)).then_some(AclEntry {
         tag: *tag,
         perm,
         id,
@@ -159,12 +159,10 @@ fn entry(bytes: &[u8; 8]) -> Option<Entry> {
 
 /// Returns the ACL to report for a stored value and a mode. Returns `None` for an invalid ACL, or
 /// an access ACL equivalent to the mode.
-pub(super) fn shown(name: &[u8], stored: &[u8], mode: u32) -> Option<Vec<u8>> {
-    let acl = Acl::parse(stored)?;
+pub(super) fn effective_acl(name: &[u8], stored: &[u8], mode: u32) -> Option<Vec<u8>> {
+    let acl = PosixAcl::parse(stored)?;
     match name {
-        ACCESS => acl
-            .says_more_than_bits()
-            .then(|| acl.with_bits(mode).bytes()),
+        ACCESS => acl.is_extended().then(|| acl.with_bits(mode).bytes()),
         DEFAULT => Some(acl.bytes()),
         _ => None,
     }
@@ -172,7 +170,7 @@ pub(super) fn shown(name: &[u8], stored: &[u8], mode: u32) -> Option<Vec<u8>> {
 
 /// The mode and ACLs of a new file.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Given {
+pub(super) struct InitialPermissions {
     /// The mode.
     pub(super) mode: u32,
     /// The ACL attributes.
@@ -182,29 +180,29 @@ pub(super) struct Given {
 /// Computes a new file's permissions from the parent's attributes and the requested `mode`. The
 /// umask applies only without a default ACL.
 pub(super) fn inherit(
-    above: &BTreeMap<XattrName, Vec<u8>>,
-    kind: Kind,
+    parent_xattrs: &BTreeMap<XattrName, Vec<u8>>,
+    kind: FileKind,
     mode: u32,
     umask: u32,
-) -> Given {
-    let plain = |mode| Given {
+) -> InitialPermissions {
+    let plain = |mode| InitialPermissions {
         mode,
         xattrs: BTreeMap::new(),
     };
-    if kind == Kind::Symlink {
+    if kind == FileKind::Symlink {
         return plain(mode);
     }
-    let stored = above.get(DEFAULT);
-    let Some(default) = stored.and_then(|b| Acl::parse(b)) else {
+    let stored = parent_xattrs.get(DEFAULT);
+    let Some(default) = stored.and_then(|b| PosixAcl::parse(b)) else {
         return plain(mode & !umask);
     };
     let bits = default.bits() & mode;
     let mut out = plain(mode & !PERM_BITS | bits);
-    if default.says_more_than_bits() {
+    if default.is_extended() {
         let access = default.clone().with_bits(bits);
         out.xattrs.insert(ACCESS.to_vec(), access.bytes());
     }
-    if kind == Kind::Dir {
+    if kind == FileKind::Dir {
         out.xattrs.insert(DEFAULT.to_vec(), default.bytes());
     }
     out
@@ -226,10 +224,10 @@ mod tests {
         out
     }
 
-    const NO: u32 = NOBODY;
+    const NO: u32 = UNDEFINED_ID;
 
     #[test]
-    fn the_bits_are_owner_mask_and_others() {
+    fn mode_bits_map_to_owner_mask_and_other() {
         let bytes = list(&[
             (1, 7, NO),
             (2, 6, 1000),
@@ -237,9 +235,9 @@ mod tests {
             (16, 4, NO),
             (32, 0, NO),
         ]);
-        let acl = Acl::parse(&bytes).expect("a list");
+        let acl = PosixAcl::parse(&bytes).expect("a list");
         assert_eq!(acl.bytes(), bytes);
-        assert!(acl.says_more_than_bits());
+        assert!(acl.is_extended());
         assert_eq!(acl.bits(), 0o740);
         let other = acl.with_bits(0o625);
         assert_eq!(other.bits(), 0o625);
@@ -252,14 +250,14 @@ mod tests {
         ];
         assert_eq!(other.bytes(), list(&wanted));
         // Without a mask, the group bits map to the owning group.
-        let plain = Acl::parse(&list(&[(1, 7, NO), (4, 5, NO), (32, 4, NO)])).expect("a list");
-        assert!(!plain.says_more_than_bits());
+        let plain = PosixAcl::parse(&list(&[(1, 7, NO), (4, 5, NO), (32, 4, NO)])).expect("a list");
+        assert!(!plain.is_extended());
         assert_eq!(plain.bits(), 0o754);
-        assert_eq!(shown(ACCESS, &plain.bytes(), 0o754), None);
+        assert_eq!(effective_acl(ACCESS, &plain.bytes(), 0o754), None);
     }
 
     #[test]
-    fn what_the_kernel_refuses_is_no_list() {
+    fn parse_rejects_acls_the_kernel_rejects() {
         let good = [
             (1, 7, NO),
             (2, 6, 1000),
@@ -267,75 +265,86 @@ mod tests {
             (16, 4, NO),
             (32, 0, NO),
         ];
-        assert!(Acl::parse(&list(&good)).is_some());
+        assert!(PosixAcl::parse(&list(&good)).is_some());
         for at in 0..good.len() {
             let mut without = good.to_vec();
             without.remove(at);
             let stays = at == 1;
-            assert_eq!(Acl::parse(&list(&without)).is_some(), stays, "without {at}");
+            assert_eq!(
+                PosixAcl::parse(&list(&without)).is_some(),
+                stays,
+                "without {at}"
+            );
             let mut twice = good.to_vec();
             twice.insert(at, good[at]);
             // The kernel accepts duplicate entries for a named user, so the parser does too.
-            assert_eq!(Acl::parse(&list(&twice)).is_some(), at == 1, "twice {at}");
+            assert_eq!(
+                PosixAcl::parse(&list(&twice)).is_some(),
+                at == 1,
+                "twice {at}"
+            );
             let mut perm = good;
             perm[at].1 = 8;
-            assert!(Acl::parse(&list(&perm)).is_none(), "a permission in {at}");
+            assert!(
+                PosixAcl::parse(&list(&perm)).is_none(),
+                "a permission in {at}"
+            );
         }
         let mut order = good;
         order.swap(0, 1);
-        assert!(Acl::parse(&list(&order)).is_none());
+        assert!(PosixAcl::parse(&list(&order)).is_none());
         let nobody = [(1, 7, NO), (2, 6, NO), (4, 1, NO), (16, 4, NO), (32, 0, NO)];
-        assert!(Acl::parse(&list(&nobody)).is_none());
+        assert!(PosixAcl::parse(&list(&nobody)).is_none());
         let mut short = list(&good);
         short.pop();
-        assert!(Acl::parse(&short).is_none());
+        assert!(PosixAcl::parse(&short).is_none());
         for bytes in [
             &b""[..],
             b"\x02\0\0",
             b"\x02\0\0\0",
             b"\x01\0\0\0\x01\0\x07\0",
         ] {
-            assert!(Acl::parse(bytes).is_none());
+            assert!(PosixAcl::parse(bytes).is_none());
         }
         let many = (0..600).map(|id| (2, 6, id));
         let mut all = good.to_vec();
         all.splice(1..2, many);
-        assert!(Acl::parse(&list(&all)).is_none());
+        assert!(PosixAcl::parse(&list(&all)).is_none());
     }
 
     #[test]
-    fn what_is_made_inherits_and_the_umask_counts_only_without() {
+    fn default_acl_is_inherited_and_overrides_umask() {
         let none = BTreeMap::new();
-        assert_eq!(inherit(&none, Kind::File, 0o4666, 0o027).mode, 0o4640);
-        assert_eq!(inherit(&none, Kind::Symlink, 0o777, 0o077).mode, 0o777);
+        assert_eq!(inherit(&none, FileKind::File, 0o4666, 0o027).mode, 0o4640);
+        assert_eq!(inherit(&none, FileKind::Symlink, 0o777, 0o077).mode, 0o777);
         let default = list(&[(1, 7, NO), (2, 6, 9), (4, 5, NO), (16, 7, NO), (32, 4, NO)]);
-        let above = BTreeMap::from([(DEFAULT.to_vec(), default.clone())]);
-        let file = inherit(&above, Kind::File, 0o660, 0o777);
+        let parent_xattrs = BTreeMap::from([(DEFAULT.to_vec(), default.clone())]);
+        let file = inherit(&parent_xattrs, FileKind::File, 0o660, 0o777);
         assert_eq!(file.mode, 0o660);
         let access = list(&[(1, 6, NO), (2, 6, 9), (4, 5, NO), (16, 6, NO), (32, 0, NO)]);
         assert_eq!(file.xattrs, BTreeMap::from([(ACCESS.to_vec(), access)]));
-        let dir = inherit(&above, Kind::Dir, 0o2777, 0o777);
+        let dir = inherit(&parent_xattrs, FileKind::Dir, 0o2777, 0o777);
         assert_eq!(dir.mode, 0o2774);
         assert_eq!(dir.xattrs.get(DEFAULT), Some(&default));
         assert_eq!(dir.xattrs.get(ACCESS), Some(&default));
-        let link = inherit(&above, Kind::Symlink, 0o777, 0o077);
+        let link = inherit(&parent_xattrs, FileKind::Symlink, 0o777, 0o077);
         assert_eq!((link.mode, link.xattrs.len()), (0o777, 0));
         // A minimal default ACL only sets the mode.
         let plain = list(&[(1, 7, NO), (4, 5, NO), (32, 0, NO)]);
-        let above = BTreeMap::from([(DEFAULT.to_vec(), plain)]);
-        let file = inherit(&above, Kind::File, 0o666, 0o777);
+        let parent_xattrs = BTreeMap::from([(DEFAULT.to_vec(), plain)]);
+        let file = inherit(&parent_xattrs, FileKind::File, 0o666, 0o777);
         assert_eq!((file.mode, file.xattrs.len()), (0o640, 0));
     }
 
     proptest! {
         #[test]
-        fn no_bytes_break_it(bytes in proptest::collection::vec(any::<u8>(), 0..80), mode: u32) {
-            if let Some(acl) = Acl::parse(&bytes) {
-                prop_assert_eq!(Acl::parse(&acl.bytes()), Some(acl.clone()));
+        fn arbitrary_input_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..80), mode: u32) {
+            if let Some(acl) = PosixAcl::parse(&bytes) {
+                prop_assert_eq!(PosixAcl::parse(&acl.bytes()), Some(acl.clone()));
                 prop_assert_eq!(acl.with_bits(mode).bits(), mode & 0o777);
             }
             for name in [ACCESS, DEFAULT, b"system.posix_acl_x"] {
-                shown(name, &bytes, mode);
+                effective_acl(name, &bytes, mode);
             }
         }
     }

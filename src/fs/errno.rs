@@ -1,6 +1,6 @@
 //! The single mapping from volume errors to errno values.
 
-use crate::base::name::BadName;
+use crate::base::name::InvalidName;
 use crate::journal::JournalError;
 use crate::volume::error::VolumeError;
 
@@ -14,7 +14,7 @@ pub fn errno(e: &VolumeError) -> i32 {
         VolumeError::IsDir => libc::EISDIR,
         VolumeError::NotEmpty => libc::ENOTEMPTY,
         VolumeError::NoData => libc::ENODATA,
-        VolumeError::NoRoom => libc::ENOSPC,
+        VolumeError::XattrLimit => libc::ENOSPC,
         VolumeError::Stale => libc::ESTALE,
         VolumeError::Invalid(_) => libc::EINVAL,
         VolumeError::TooLarge(_) => libc::EFBIG,
@@ -22,8 +22,8 @@ pub fn errno(e: &VolumeError) -> i32 {
         VolumeError::PastEnd => libc::ENXIO,
         VolumeError::ReadOnly => libc::EROFS,
         VolumeError::Unsupported(_) => libc::EOPNOTSUPP,
-        VolumeError::Name(BadName::TooLong(_)) => libc::ENAMETOOLONG,
-        VolumeError::Name(BadName::Forbidden(_)) => libc::EINVAL,
+        VolumeError::Name(InvalidName::TooLong(_)) => libc::ENAMETOOLONG,
+        VolumeError::Name(InvalidName::Forbidden(_)) => libc::EINVAL,
         VolumeError::Journal(JournalError::Full) => libc::ENOSPC,
         VolumeError::Io(io) => match io.raw_os_error() {
             Some(libc::ENOSPC | libc::EDQUOT) => libc::ENOSPC,
@@ -33,9 +33,9 @@ pub fn errno(e: &VolumeError) -> i32 {
         },
         VolumeError::Chunks(_) if e.is_full() => libc::ENOSPC,
         VolumeError::Chunks(_)
-        | VolumeError::Lacking { .. }
-        | VolumeError::Unsupplied(_)
-        | VolumeError::TooMany
+        | VolumeError::ContentMissing { .. }
+        | VolumeError::FetchFailed(_)
+        | VolumeError::TooManyWaiters
         | VolumeError::Journal(_)
         | VolumeError::Objects(_)
         | VolumeError::Record(_)

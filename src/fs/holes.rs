@@ -10,38 +10,45 @@
 
 use std::os::unix::fs::MetadataExt;
 
-use super::{Fs, Result};
-use crate::record::model::Kind;
+use super::{FsResult, VolumeFs};
+use crate::record::model::FileKind;
 use crate::volume::error::VolumeError;
-use crate::volume::inode::{Data, Ino};
+use crate::volume::inode::{InodeContent, InodeNumber};
 
 /// The target of an `lseek` call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Seek {
+pub enum SeekTarget {
     /// The next data region.
     Data,
     /// The next hole. The end of the file counts as a hole.
     Hole,
 }
 
-impl Fs {
-    /// Implements [`Fs::seek`] for the inode table.
-    pub(super) fn table_seek(&self, ino: Ino, what: Seek, at: u64) -> Result<u64> {
-        let live = self.volume.lock();
-        let i = live.inode(ino)?;
-        if i.kind == Kind::Dir {
+impl VolumeFs {
+    /// Implements [`VolumeFs::seek`] for the inode table.
+    pub(super) fn table_seek(
+        &self,
+        ino: InodeNumber,
+        target: SeekTarget,
+        at: u64,
+    ) -> FsResult<u64> {
+        let table = self.volume.lock();
+        let i = table.inode(ino)?;
+        if i.kind == FileKind::Dir {
             return Err(VolumeError::IsDir);
         }
         let overlay = match &i.data {
-            Data::Spilled(s) if i.writers == 0 || i.direct.is_some() => Some(s.clone()),
+            InodeContent::Overlay(s) if i.writers == 0 || i.passthrough.is_some() => {
+                Some(s.clone())
+            }
             _ => None,
         };
         let end = i.data.len();
-        drop(live);
+        drop(table);
         if let Some(s) = overlay {
-            let from = match what {
-                Seek::Data => rustix::fs::SeekFrom::Data(at),
-                Seek::Hole => rustix::fs::SeekFrom::Hole(at),
+            let from = match target {
+                SeekTarget::Data => rustix::fs::SeekFrom::Data(at),
+                SeekTarget::Hole => rustix::fs::SeekFrom::Hole(at),
             };
             // Moving the shared offset is safe, because reads and writes are positional.
             return match rustix::fs::seek(s.file()?, from) {
@@ -49,16 +56,16 @@ impl Fs {
                 other => Ok(other.map_err(std::io::Error::from)?),
             };
         }
-        seek_without_holes(what, at, end)
+        seek_without_holes(target, at, end)
     }
 }
 
 /// Seeks in a file of `end` bytes that has no holes.
-pub(super) fn seek_without_holes(what: Seek, at: u64, end: u64) -> Result<u64> {
-    match what {
+pub(super) fn seek_without_holes(target: SeekTarget, at: u64, end: u64) -> FsResult<u64> {
+    match target {
         _ if at >= end => Err(VolumeError::PastEnd),
-        Seek::Data => Ok(at),
-        Seek::Hole => Ok(end),
+        SeekTarget::Data => Ok(at),
+        SeekTarget::Hole => Ok(end),
     }
 }
 
@@ -67,13 +74,13 @@ pub(super) fn seek_without_holes(what: Seek, at: u64, end: u64) -> Result<u64> {
 ///
 /// A non-empty file never reports 0 blocks. Programs would treat the file as a single hole and miss
 /// writes through a mapping.
-pub(super) fn blocks(data: &Data) -> u64 {
-    let said = match data {
-        Data::Spilled(s) => s.metadata().ok().map(|m| m.blocks()),
+pub(super) fn blocks(data: &InodeContent) -> u64 {
+    let reported = match data {
+        InodeContent::Overlay(s) => s.metadata().ok().map(|m| m.blocks()),
         _ => None,
     };
     let least = u64::from(!data.is_empty());
-    said.map_or_else(|| blocks_of(data.len()), |n| n.max(least))
+    reported.map_or_else(|| blocks_of(data.len()), |n| n.max(least))
 }
 
 /// Returns the number of 512-byte blocks needed for `len` bytes.

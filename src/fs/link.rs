@@ -5,128 +5,131 @@
 //! name has a link record. If the original name is unlinked while a link is still uncommitted, the
 //! file moves to the link's name.
 
-use super::names::{DotsOf, must_be_in_a_commit};
-use super::{Fs, Result, Stat};
+use super::names::{FileDots, reject_dirty_conflict_copy};
+use super::{FsResult, InodeStat, VolumeFs};
 use crate::base::clock;
 use crate::base::name::EntryName;
 use crate::base::stamp::Dot;
-use crate::journal::Patch;
-use crate::merge::intent::{self, Sight, Target};
-use crate::merge::shown::{Role, Version};
-use crate::record::change::{Change, OWN, SetField as Field};
-use crate::record::model::Kind;
+use crate::journal::JournalPatch;
+use crate::merge::intent::{self, EntryTarget, IntentContext};
+use crate::merge::visible::{EntryRole, VersionRef};
+use crate::record::change::{MetadataUpdate as Field, PENDING_DOT, RecordChange};
+use crate::record::model::FileKind;
 use crate::volume::error::VolumeError;
-use crate::volume::inode::{Child, Ino, Inode, OtherName};
-use crate::volume::live::{Live, Stale, null_oid};
+use crate::volume::inode::{ChildEntry, InodeNumber, OtherName, VolumeInode};
+use crate::volume::inode_table::{CacheInvalidation, InodeTable, null_oid};
 
-impl Fs {
+impl VolumeFs {
     /// Creates a hard link.
     ///
     /// # Errors
     /// Fails with `Exists`, `NotFound` for an unlinked file, `IsDir`, `ReadOnly`, or a journal
     /// error.
-    pub fn link(&self, ino: Ino, dir: Ino, name: &[u8]) -> Result<Stat> {
+    pub fn link(&self, ino: InodeNumber, dir: InodeNumber, name: &[u8]) -> FsResult<InodeStat> {
         let name = EntryName::new(name)?;
-        self.may_name(dir, &name)?;
-        self.may_change(ino)?;
-        let mut live = self.lock_plain(|_| Ok(vec![ino]))?;
-        if live.inode(ino)?.kind == Kind::Dir {
+        self.check_name_writable(dir, &name)?;
+        self.check_inode_writable(ino)?;
+        let mut table = self.lock_for_name_change(|_| Ok(vec![ino]))?;
+        if table.inode(ino)?.kind == FileKind::Dir {
             return Err(VolumeError::IsDir);
         }
-        let i = live.inode(ino)?;
-        if i.removed || i.names == 0 || live.inode(dir)?.removed {
+        let i = table.inode(ino)?;
+        if i.removed || i.link_count == 0 || table.inode(dir)?.removed {
             return Err(VolumeError::NotFound);
         }
         let has_place = i.place.is_some();
-        must_be_in_a_commit(i)?;
-        if live.child(self.volume.cx(), dir, &name)?.is_some() {
+        reject_dirty_conflict_copy(i)?;
+        if table.child(self.volume.cx(), dir, &name)?.is_some() {
             return Err(VolumeError::Exists);
         }
-        let (fresh, own) = (live.mint(), live.mint());
-        let parents = live.inode(dir)?.shown.dirs.clone();
-        let target = Target {
+        let (fresh, own) = (table.allocate_file_id(), table.allocate_file_id());
+        let parents = table.inode(dir)?.shown.dirs.clone();
+        let target = EntryTarget {
             dirs: &parents,
             name: &name,
         };
-        let sight = Sight {
-            src: self.volume.source(&live.view),
-            state: &live.view.state,
+        let sight = IntentContext {
+            src: self.volume.source(&table.view),
+            state: &table.view.state,
         };
-        let shown = &live.inode(ino)?.shown;
-        let mut changes = if has_place && self.is_as_shown(&live, ino)? {
+        let shown = &table.inode(ino)?.shown;
+        let mut changes = if has_place && self.matches_view(&table, ino)? {
             intent::link(sight, shown, target, (fresh, own))?
         } else {
-            let link = (Kind::Link(shown.id()), null_oid());
+            let link = (FileKind::Link(shown.id()), null_oid());
             let mut made = intent::create(target, fresh, link);
             if has_place {
-                made.extend(intent::keep_own(sight, shown, shown.id())?);
+                made.extend(intent::assert_primary_name(sight, shown, shown.id())?);
             }
             made
         };
         // Linking a conflict copy may split the copy off as a separate file.
-        let parted = changes.iter().any(|c| c.id() == Some(own));
+        let was_split = changes.iter().any(|c| c.id() == Some(own));
         let file = changes.iter().find_map(|c| match c {
-            Change::Born { id, kind, .. } if *id == fresh => kind.target(),
+            RecordChange::Create { id, kind, .. } if *id == fresh => kind.link_target(),
             _ => None,
         });
         let now = clock::now_ns();
-        changes.push(Change::Field {
-            id: live.inode(dir)?.id(),
+        changes.push(RecordChange::Field {
+            id: table.inode(dir)?.id(),
             field: Field::SetMtime(now),
         });
-        let patches = changes.into_iter().map(Patch::Meta).collect();
-        let since = self.volume.log(&mut live, patches)?;
-        if parted {
-            super::save::part(&mut live, ino, own)?;
+        let patches = changes.into_iter().map(JournalPatch::Meta).collect();
+        let since = self.volume.log(&mut table, patches)?;
+        if was_split {
+            super::save::split_off_file(&mut table, ino, own)?;
         }
-        live.set_child(dir, name.clone(), Child::Bound { ino, since });
-        live.touched.insert(ino);
-        live.touch_dir(dir, now);
-        let i = live.inode_mut(ino)?;
+        table.set_child(dir, name.clone(), ChildEntry::Bound { ino, since });
+        table.touched.insert(ino);
+        table.touch_dir(dir, now);
+        let i = table.inode_mut(ino)?;
         i.shown.versions.retain(|v| Some(v.id) == file);
-        i.others.push(OtherName {
+        i.other_names.push(OtherName {
             dir,
             name: name.clone(),
             parents,
-            role: Role::Main,
-            link: vec![Version {
+            role: EntryRole::Main,
+            link: vec![VersionRef {
                 id: fresh,
-                content: OWN,
-                location: OWN,
-                first: true,
+                content: PENDING_DOT,
+                location: PENDING_DOT,
+                is_latest: true,
             }],
         });
         if i.place.is_none() {
-            i.turn(dir, &name);
+            i.set_primary_name(dir, &name);
         }
-        i.names += 1;
+        i.link_count += 1;
         i.lookups += 1;
         i.attr.ctime = now;
-        let stat = self.stat_of(live.inode(ino)?);
-        let notice = self.name_notice(&live, (dir, &name), None, Some(ino));
-        drop(live);
+        let stat = self.stat_of(table.inode(ino)?);
+        let notice = self.name_notice(&table, (dir, &name), None, Some(ino));
+        drop(table);
         self.volume.wake();
-        let stale = [Stale::Entry { dir, name }, Stale::Attr { ino }];
-        self.tell_others(stale.into_iter().chain(notice).collect());
+        let stale = [
+            CacheInvalidation::Entry { dir, name },
+            CacheInvalidation::Attr { ino },
+        ];
+        self.invalidate_other_mounts(stale.into_iter().chain(notice).collect());
         Ok(stat)
     }
 
     /// Returns the changes that move a file from the original name to `successor` and drop the link
     /// record.
-    pub(super) fn inherit_changes(
+    pub(super) fn move_to_link_changes(
         &self,
-        live: &Live,
-        ino: Ino,
-        heir: &OtherName,
-    ) -> Result<Vec<Change>> {
-        let i = live.inode(ino)?;
-        let mut out: Vec<Change> = heir.link.iter().map(drop_record).collect();
-        for (id, _, base) in self.all_dots(live, i)? {
-            out.push(Change::Move {
+        table: &InodeTable,
+        ino: InodeNumber,
+        successor: &OtherName,
+    ) -> FsResult<Vec<RecordChange>> {
+        let i = table.inode(ino)?;
+        let mut out: Vec<RecordChange> = successor.link.iter().map(drop_record).collect();
+        for (id, _, base) in self.all_dots(table, i)? {
+            out.push(RecordChange::Move {
                 id,
                 base,
-                parent: heir.parents.first().copied().unwrap_or_default(),
-                name: heir.name.clone(),
+                parent: successor.parents.first().copied().unwrap_or_default(),
+                name: successor.name.clone(),
                 prev: None,
             });
         }
@@ -136,27 +139,37 @@ impl Fs {
 
 /// Returns the link that replaces a file's original name on unlink. Only an uncommitted link
 /// qualifies, since no peer knows the link record.
-pub(super) fn heir(live: &Live, ino: Ino) -> Result<Option<OtherName>> {
-    let i = live.inode(ino)?;
-    let is_new = |o: &&OtherName| !o.link.is_empty() && o.link.iter().all(|l| l.content == OWN);
-    let own = i.kind != Kind::Dir && i.shown.link.is_empty();
-    Ok(i.others.iter().find(is_new).filter(|_| own).cloned())
+pub(super) fn successor_link(table: &InodeTable, ino: InodeNumber) -> FsResult<Option<OtherName>> {
+    let i = table.inode(ino)?;
+    let is_new =
+        |o: &&OtherName| !o.link.is_empty() && o.link.iter().all(|l| l.content == PENDING_DOT);
+    let own = i.kind != FileKind::Dir && i.shown.link_records.is_empty();
+    Ok(i.other_names.iter().find(is_new).filter(|_| own).cloned())
 }
 
 /// Updates the inode table after a file has moved to the name of `successor`.
-pub(super) fn inherit(live: &mut Live, ino: Ino, heir: OtherName, since: u64) {
-    live.turn(ino, heir.dir, &heir.name);
-    if let Some(i) = live.inodes.get_mut(&ino) {
-        i.shown.link.clear();
+pub(super) fn move_to_link(
+    table: &mut InodeTable,
+    ino: InodeNumber,
+    successor: OtherName,
+    since: u64,
+) {
+    table.set_primary_name(ino, successor.dir, &successor.name);
+    if let Some(i) = table.inodes.get_mut(&ino) {
+        i.shown.link_records.clear();
         for v in &mut i.shown.versions {
-            v.location = OWN;
+            v.location = PENDING_DOT;
         }
     }
-    live.set_child(heir.dir, heir.name, Child::Bound { ino, since });
+    table.set_child(
+        successor.dir,
+        successor.name,
+        ChildEntry::Bound { ino, since },
+    );
 }
 
-fn drop_record(l: &Version) -> Change {
-    Change::Drop {
+fn drop_record(l: &VersionRef) -> RecordChange {
+    RecordChange::Drop {
         id: l.id,
         content: vec![l.content],
         location: vec![l.location],
@@ -165,13 +178,17 @@ fn drop_record(l: &Version) -> Change {
 
 /// Returns the changes that remove a hard link, or only the link record for the last name. Conflict
 /// copies stay in place.
-pub(super) fn drop_name(i: &Inode, all: &[DotsOf], beside: &[Version]) -> Vec<Change> {
-    let link = &i.shown.link;
-    let mut out: Vec<Change> = link.iter().map(drop_record).collect();
+pub(super) fn drop_name(
+    i: &VolumeInode,
+    all: &[FileDots],
+    copies: &[VersionRef],
+) -> Vec<RecordChange> {
+    let link = &i.shown.link_records;
+    let mut out: Vec<RecordChange> = link.iter().map(drop_record).collect();
     let gone: Vec<Dot> = link.iter().map(|l| l.location).collect();
     // No peer has seen an uncommitted link, so dropping the record is enough.
-    let is_new = !link.is_empty() && link.iter().all(|l| l.content == OWN);
-    if i.kind == Kind::Dir || is_new || (link.is_empty() && !i.has_other_names()) {
+    let is_new = !link.is_empty() && link.iter().all(|l| l.content == PENDING_DOT);
+    if i.kind == FileKind::Dir || is_new || (link.is_empty() && !i.has_other_names()) {
         return out;
     }
     let at = link.first().or_else(|| i.shown.versions.first());
@@ -179,10 +196,11 @@ pub(super) fn drop_name(i: &Inode, all: &[DotsOf], beside: &[Version]) -> Vec<Ch
     // `Unlink`.
     out.splice(
         0..0,
-        at.into_iter().flat_map(|at| beside_at(beside, at.location)),
+        at.into_iter()
+            .flat_map(|at| mark_copies_at(copies, at.location)),
     );
     for (id, content, location) in all {
-        out.push(Change::Unlink {
+        out.push(RecordChange::Unlink {
             id: *id,
             content: content.clone(),
             location: match link.is_empty() {
@@ -194,8 +212,8 @@ pub(super) fn drop_name(i: &Inode, all: &[DotsOf], beside: &[Version]) -> Vec<Ch
     out
 }
 
-fn beside_at(beside: &[Version], location: Dot) -> impl Iterator<Item = Change> {
-    beside.iter().map(move |v| Change::MarkCopy {
+fn mark_copies_at(copies: &[VersionRef], location: Dot) -> impl Iterator<Item = RecordChange> {
+    copies.iter().map(move |v| RecordChange::MarkCopy {
         id: v.id,
         content: v.content,
         location,
@@ -203,9 +221,9 @@ fn beside_at(beside: &[Version], location: Dot) -> impl Iterator<Item = Change> 
 }
 
 /// Returns a `Drop` for every file that `changes` unlink.
-pub(super) fn end_unlinked(changes: &[Change]) -> Vec<Change> {
-    let end = |c: &Change| match c {
-        Change::Unlink { id, content, .. } => Some(Change::Drop {
+pub(super) fn drops_for_unlinked(changes: &[RecordChange]) -> Vec<RecordChange> {
+    let end = |c: &RecordChange| match c {
+        RecordChange::Unlink { id, content, .. } => Some(RecordChange::Drop {
             id: *id,
             content: content.clone(),
             location: Vec::new(),
@@ -216,7 +234,7 @@ pub(super) fn end_unlinked(changes: &[Change]) -> Vec<Change> {
 }
 
 /// Returns the ids and dots of the link records of the inode's primary name.
-pub(super) fn dots_of_name(i: &Inode) -> Vec<DotsOf> {
-    let dots = |l: &Version| (l.id, vec![l.content], vec![l.location]);
-    i.shown.link.iter().map(dots).collect()
+pub(super) fn dots_of_name(i: &VolumeInode) -> Vec<FileDots> {
+    let dots = |l: &VersionRef| (l.id, vec![l.content], vec![l.location]);
+    i.shown.link_records.iter().map(dots).collect()
 }

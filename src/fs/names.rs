@@ -2,22 +2,22 @@
 
 use std::sync::MutexGuard;
 
-use super::{Fs, Result, data, link, save};
+use super::{FsResult, VolumeFs, data, link, save};
 use crate::base::clock;
 use crate::base::id::FileId;
 use crate::base::name::EntryName;
 use crate::base::stamp::Dot;
-use crate::journal::Patch;
-use crate::merge::intent::{self, Sight, Target};
-use crate::merge::shown::{self, Role, Shown, Version};
-use crate::record::change::{Change, OWN, SetField as Field};
-use crate::record::model::Kind;
+use crate::journal::JournalPatch;
+use crate::merge::intent::{self, EntryTarget, IntentContext};
+use crate::merge::visible::{self, EntryRole, VersionRef, VisibleEntry};
+use crate::record::change::{MetadataUpdate as Field, PENDING_DOT, RecordChange};
+use crate::record::model::FileKind;
 use crate::volume::error::VolumeError;
-use crate::volume::inode::{Child, Ino, Inode};
-use crate::volume::live::{Live, Stale};
+use crate::volume::inode::{ChildEntry, InodeNumber, VolumeInode};
+use crate::volume::inode_table::{CacheInvalidation, InodeTable};
 
 /// A file id with content dots and location dots.
-pub(super) type DotsOf = (FileId, Vec<Dot>, Vec<Dot>);
+pub(super) type FileDots = (FileId, Vec<Dot>, Vec<Dot>);
 
 /// How `rename` treats an existing destination.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,12 +31,12 @@ pub enum RenameMode {
 /// Maximum number of commits made to bring the view up to date before a name operation.
 const COMMITS_MAX: usize = 8;
 
-impl Fs {
+impl VolumeFs {
     /// Unlinks a non-directory.
     ///
     /// # Errors
     /// Fails with `NotFound`, `IsDir`, `ReadOnly`, or a journal error.
-    pub fn unlink(&self, dir: Ino, name: &[u8]) -> Result<()> {
+    pub fn unlink(&self, dir: InodeNumber, name: &[u8]) -> FsResult<()> {
         self.remove(dir, name, false)
     }
 
@@ -44,124 +44,136 @@ impl Fs {
     ///
     /// # Errors
     /// Fails with `NotFound`, `NotDir`, `NotEmpty`, `ReadOnly`, or a journal error.
-    pub fn rmdir(&self, dir: Ino, name: &[u8]) -> Result<()> {
+    pub fn rmdir(&self, dir: InodeNumber, name: &[u8]) -> FsResult<()> {
         self.remove(dir, name, true)
     }
 
-    fn remove(&self, dir: Ino, name: &[u8], want_dir: bool) -> Result<()> {
+    fn remove(&self, dir: InodeNumber, name: &[u8], want_dir: bool) -> FsResult<()> {
         let name = EntryName::new(name)?;
-        self.may_name(dir, &name)?;
-        let seen = self.leads_to(dir, &name)?;
+        self.check_name_writable(dir, &name)?;
+        let seen = self.resolve_ids(dir, &name)?;
         if seen.is_none() {
             return Err(VolumeError::NotFound);
         }
-        let mut live = self.lock_plain(|live| {
-            let ino = self.named(live, dir, &name)?;
+        let mut table = self.lock_for_name_change(|table| {
+            let ino = self.resolve_as_primary(table, dir, &name)?;
             Ok(ino.into_iter().collect())
         })?;
-        let ino = self.named(&mut live, dir, &name)?;
+        let ino = self.resolve_as_primary(&mut table, dir, &name)?;
         let ino = ino.ok_or(VolumeError::NotFound)?;
-        if !is_seen(&live, ino, seen) || is_newer(&live, ino, seen) {
+        if !is_same_file(&table, ino, seen) || is_unseen_version(&table, ino, seen) {
             // A different file or version took the name during the wait. The caller's target is
             // already gone.
-            drop(live);
-            self.tell_others(vec![Stale::Entry { dir, name }]);
+            drop(table);
+            self.invalidate_other_mounts(vec![CacheInvalidation::Entry { dir, name }]);
             return Ok(());
         }
-        let is_dir = live.inode(ino)?.kind == Kind::Dir;
+        let is_dir = table.inode(ino)?.kind == FileKind::Dir;
         match (is_dir, want_dir) {
             (true, false) => return Err(VolumeError::IsDir),
             (false, true) => return Err(VolumeError::NotDir),
-            (true, true) if !live.list(self.volume.cx(), ino)?.is_empty() => {
+            (true, true) if !table.list(self.volume.cx(), ino)?.is_empty() => {
                 return Err(VolumeError::NotEmpty);
             }
             _ => {}
         }
-        let heir = link::heir(&live, ino)?;
-        let mut changes = match &heir {
-            Some(heir) => self.inherit_changes(&live, ino, heir)?,
-            None => self.drop_changes(&live, ino)?,
+        let successor = link::successor_link(&table, ino)?;
+        let mut changes = match &successor {
+            Some(successor) => self.move_to_link_changes(&table, ino, successor)?,
+            None => self.drop_changes(&table, ino)?,
         };
         let now = clock::now_ns();
-        let parent = live.inode(dir)?.id();
-        changes.push(Change::Field {
+        let parent = table.inode(dir)?.id();
+        changes.push(RecordChange::Field {
             id: parent,
             field: Field::SetMtime(now),
         });
-        let patches = changes.into_iter().map(Patch::Meta).collect();
-        let entry = self.volume.log(&mut live, patches)?;
-        let notice = self.name_notice(&live, (dir, &name), Some(ino), None);
-        save::leave(&self.volume, &mut live, ino, (dir, &name), None);
-        live.set_child(dir, name.clone(), Child::Absent { since: entry });
-        live.mark_removed(ino, now);
-        if let Some(heir) = heir {
-            link::inherit(&mut live, ino, heir, entry);
+        let patches = changes.into_iter().map(JournalPatch::Meta).collect();
+        let entry = self.volume.log(&mut table, patches)?;
+        let notice = self.name_notice(&table, (dir, &name), Some(ino), None);
+        save::note_vacated_name(&self.volume, &mut table, ino, (dir, &name), None);
+        table.set_child(dir, name.clone(), ChildEntry::Absent { since: entry });
+        table.mark_removed(ino, now);
+        if let Some(successor) = successor {
+            link::move_to_link(&mut table, ino, successor, entry);
         }
-        live.touch_dir(dir, now);
+        table.touch_dir(dir, now);
         if is_dir {
-            live.inode_mut(dir)?.subdirs.change(-1);
+            table.inode_mut(dir)?.subdirs.adjust(-1);
         }
-        drop(live);
+        drop(table);
         self.volume.wake();
-        let stale = [Stale::Entry { dir, name }, Stale::Attr { ino }];
-        self.tell_others(stale.into_iter().chain(notice).collect());
+        let stale = [
+            CacheInvalidation::Entry { dir, name },
+            CacheInvalidation::Attr { ino },
+        ];
+        self.invalidate_other_mounts(stale.into_iter().chain(notice).collect());
         Ok(())
     }
 
     /// Looks up a name and makes the name the inode's primary name.
-    pub(super) fn named(&self, live: &mut Live, dir: Ino, name: &EntryName) -> Result<Option<Ino>> {
-        let ino = live.child(self.volume.cx(), dir, name)?;
+    pub(super) fn resolve_as_primary(
+        &self,
+        table: &mut InodeTable,
+        dir: InodeNumber,
+        name: &EntryName,
+    ) -> FsResult<Option<InodeNumber>> {
+        let ino = table.child(self.volume.cx(), dir, name)?;
         if let Some(ino) = ino {
-            live.turn(ino, dir, name);
+            table.set_primary_name(ino, dir, name);
         }
         Ok(ino)
     }
 
     /// Returns the changes that remove an inode's primary name.
-    pub(super) fn drop_changes(&self, live: &Live, ino: Ino) -> Result<Vec<Change>> {
-        let i = live.inode(ino)?;
-        if self.is_as_shown(live, ino)? {
-            let src = self.volume.source(&live.view);
-            let state = &live.view.state;
-            let mut out = intent::delete(Sight { src, state }, &i.shown)?;
+    pub(super) fn drop_changes(
+        &self,
+        table: &InodeTable,
+        ino: InodeNumber,
+    ) -> FsResult<Vec<RecordChange>> {
+        let i = table.inode(ino)?;
+        if self.matches_view(table, ino)? {
+            let src = self.volume.source(&table.view);
+            let state = &table.view.state;
+            let mut out = intent::delete(IntentContext { src, state }, &i.shown)?;
             // Drop the content explicitly with the last name, so recovery discards the content too.
-            if i.kind != Kind::Dir && !i.has_other_names() {
-                out.extend(link::end_unlinked(&out));
+            if i.kind != FileKind::Dir && !i.has_other_names() {
+                out.extend(link::drops_for_unlinked(&out));
             }
             return Ok(out);
         }
         // The view differs from the inode, so build the changes from the versions seen locally.
-        let beside = match i.kind {
-            Kind::Dir => Vec::new(),
-            _ => self.beside_other_names(live, i)?,
+        let copies = match i.kind {
+            FileKind::Dir => Vec::new(),
+            _ => self.conflict_copies_of_all_names(table, i)?,
         };
-        let mut out = link::drop_name(i, &self.all_dots(live, i)?, &beside);
-        if i.kind != Kind::Dir && i.has_other_names() {
+        let mut out = link::drop_name(i, &self.all_dots(table, i)?, &copies);
+        if i.kind != FileKind::Dir && i.has_other_names() {
             return Ok(out);
         }
-        for (id, content, location) in self.all_dots(live, i)? {
-            out.push(Change::Drop {
+        for (id, content, location) in self.all_dots(table, i)? {
+            out.push(RecordChange::Drop {
                 id,
                 content,
                 location,
             });
         }
-        for v in self.beside(live, i)? {
-            let stays = !i.shown.link.is_empty() && v.id == i.id();
+        for v in self.conflict_copies(table, i)? {
+            let stays = !i.shown.link_records.is_empty() && v.id == i.id();
             if stays {
                 // The last link becomes the file's own location, where only conflict copies remain.
-                out.push(Change::Move {
+                out.push(RecordChange::Move {
                     id: v.id,
-                    base: vec![OWN],
+                    base: vec![PENDING_DOT],
                     parent: i.shown.parents.first().copied().unwrap_or(FileId::ROOT),
                     name: i.shown.name.clone(),
                     prev: None,
                 });
             }
-            out.push(Change::MarkCopy {
+            out.push(RecordChange::MarkCopy {
                 id: v.id,
                 content: v.content,
-                location: if stays { OWN } else { v.location },
+                location: if stays { PENDING_DOT } else { v.location },
             });
         }
         Ok(out)
@@ -170,98 +182,102 @@ impl Fs {
     /// Locks the table for a name operation on the selected inodes. If a file has several versions,
     /// first commits the pending changes so the view is accurate. An uncontested file needs no
     /// commit.
-    pub(super) fn lock_plain(
+    pub(super) fn lock_for_name_change(
         &self,
-        of: impl Fn(&mut Live) -> Result<Vec<Ino>>,
-    ) -> Result<MutexGuard<'_, Live>> {
+        select_inodes: impl Fn(&mut InodeTable) -> FsResult<Vec<InodeNumber>>,
+    ) -> FsResult<MutexGuard<'_, InodeTable>> {
         for n in 0..COMMITS_MAX {
-            let mut live = self.lock_alone(&of)?;
-            let mut inos = of(&mut live)?;
+            let mut table = self.lock_as_sole_writer(&select_inodes)?;
+            let mut inos = select_inodes(&mut table)?;
             let mut all = true;
-            let mut beside = Vec::new();
+            let mut copies = Vec::new();
             for ino in &inos {
                 // An operation on a conflict copy may move the content to a different file id.
-                let waits = is_dirty_copy(live.inode(*ino)?);
-                let alone = self.is_alone(&live, *ino)?;
-                let plain = alone || self.is_as_shown(&live, *ino)?;
+                let waits = is_dirty_copy(table.inode(*ino)?);
+                let uncontested = self.is_uncontested(&table, *ino)?;
+                let plain = uncontested || self.matches_view(&table, *ino)?;
                 all = all && plain && !waits;
-                if !alone {
-                    beside.extend(self.writers_beside(&live, *ino)?);
+                if !uncontested {
+                    copies.extend(self.conflict_copy_writers(&table, *ino)?);
                 }
             }
             // An operation on the main name may also reference the versions of the conflict copies.
-            all = all && beside.is_empty();
-            inos.extend(beside);
+            all = all && copies.is_empty();
+            inos.extend(copies);
             if all {
-                return Ok(live);
+                return Ok(table);
             }
             if n > 0 {
                 // The first commit was not enough: the changes are held back together with a
                 // different dirty file.
-                inos.extend(&live.dirty);
+                inos.extend(&table.dirty);
             }
             for ino in inos {
-                data::settle(&mut live, ino)?;
+                data::mark_flushed(&mut table, ino)?;
             }
-            drop(live);
+            drop(table);
             if self.volume.commit_now().is_err() {
                 // Removing files must work on a full disk.
                 break;
             }
         }
         // The commit failed or the file keeps changing. Fall back to the versions in the inode.
-        self.lock_alone(of)
+        self.lock_as_sole_writer(select_inodes)
     }
 
     /// Returns the inodes with uncommitted writes to files that have conflict copies at an inode's
     /// name.
-    fn writers_beside(&self, live: &Live, ino: Ino) -> Result<Vec<Ino>> {
-        let beside = self.beside(live, live.inode(ino)?)?;
-        let writers = beside.iter().filter_map(|v| live.writer_of(v.id));
+    fn conflict_copy_writers(
+        &self,
+        table: &InodeTable,
+        ino: InodeNumber,
+    ) -> FsResult<Vec<InodeNumber>> {
+        let copies = self.conflict_copies(table, table.inode(ino)?)?;
+        let writers = copies.iter().filter_map(|v| table.writer_of(v.id));
         Ok(writers.filter(|w| *w != ino).collect())
     }
 
     /// Returns whether an inode's file has a single version and no conflict copy.
-    fn is_alone(&self, live: &Live, ino: Ino) -> Result<bool> {
-        let i = live.inode(ino)?;
+    fn is_uncontested(&self, table: &InodeTable, ino: InodeNumber) -> FsResult<bool> {
+        let i = table.inode(ino)?;
         let s = &i.shown;
-        if i.kind == Kind::Dir {
+        if i.kind == FileKind::Dir {
             return Ok(true);
         }
-        if s.role != Role::Main || s.versions.len() > 1 || s.link.len() > 1 {
+        if s.role != EntryRole::Main || s.versions.len() > 1 || s.link_records.len() > 1 {
             return Ok(false);
         }
-        let (src, state) = (self.volume.source(&live.view), &live.view.state);
+        let (src, state) = (self.volume.source(&table.view), &table.view.state);
         let record = state.record(src, i.id())?;
-        if record.is_some_and(|r| r.is_contested()) {
+        if record.is_some_and(|r| r.has_multiple_versions()) {
             return Ok(false);
         }
-        Ok(shown::group(src, state, &s.parents, &s.name)?.len() <= 1)
+        Ok(visible::entries_for_name(src, state, &s.parents, &s.name)?.len() <= 1)
     }
 
     /// Returns whether the view has the inode's versions at the inode's name. If so, changes are
     /// computed from the view; otherwise from the inode.
-    pub(super) fn is_as_shown(&self, live: &Live, ino: Ino) -> Result<bool> {
-        let s = &live.inode(ino)?.shown;
-        if !live.is_settled(ino) {
+    pub(super) fn matches_view(&self, table: &InodeTable, ino: InodeNumber) -> FsResult<bool> {
+        let s = &table.inode(ino)?.shown;
+        if !table.is_metadata_committed(ino) {
             return Ok(false);
         }
-        let (src, state) = (self.volume.source(&live.view), &live.view.state);
-        let now = shown::lookup(src, state, &s.parents, &s.name)?;
-        let same = |n: &Shown| n.versions == s.versions && n.link == s.link;
-        Ok(now.is_some_and(|n| n.dirs == s.dirs && (s.kind == Kind::Dir || same(&n))))
+        let (src, state) = (self.volume.source(&table.view), &table.view.state);
+        let now = visible::lookup(src, state, &s.parents, &s.name)?;
+        let same = |n: &VisibleEntry| n.versions == s.versions && n.link_records == s.link_records;
+        Ok(now.is_some_and(|n| n.dirs == s.dirs && (s.kind == FileKind::Dir || same(&n))))
     }
 
     /// Returns the versions shown as conflict copies of an inode's primary name.
-    fn beside(&self, live: &Live, i: &Inode) -> Result<Vec<Version>> {
-        let (src, state) = (self.volume.source(&live.view), &live.view.state);
-        if i.kind == Kind::Dir || i.shown.role != Role::Main {
+    fn conflict_copies(&self, table: &InodeTable, i: &VolumeInode) -> FsResult<Vec<VersionRef>> {
+        let (src, state) = (self.volume.source(&table.view), &table.view.state);
+        if i.kind == FileKind::Dir || i.shown.role != EntryRole::Main {
             return Ok(Vec::new());
         }
-        let all = shown::group(src, state, &i.shown.parents, &i.shown.name)?;
-        let copies = all.into_iter().filter(|s| s.role != Role::Main);
+        let all = visible::entries_for_name(src, state, &i.shown.parents, &i.shown.name)?;
+        let copies = all.into_iter().filter(|s| s.role != EntryRole::Main);
         // Exclude a conflict copy that an uncommitted rename moved to the main name.
-        let is_own = |v: &Version| {
+        let is_own = |v: &VersionRef| {
             let mut own = i.shown.versions.iter();
             own.any(|o| (o.id, o.content) == (v.id, v.content))
         };
@@ -270,15 +286,19 @@ impl Fs {
     }
 
     /// Returns a file's versions shown as conflict copies of any of the file's names.
-    pub(super) fn beside_other_names(&self, live: &Live, i: &Inode) -> Result<Vec<Version>> {
-        let (src, state) = (self.volume.source(&live.view), &live.view.state);
+    pub(super) fn conflict_copies_of_all_names(
+        &self,
+        table: &InodeTable,
+        i: &VolumeInode,
+    ) -> FsResult<Vec<VersionRef>> {
+        let (src, state) = (self.volume.source(&table.view), &table.view.state);
         let mut out = Vec::new();
         let record = state.record(src, i.id())?;
-        let places = record.map_or(Ok(Vec::new()), |r| state.places(src, &r))?;
+        let places = record.map_or(Ok(Vec::new()), |r| state.name_entries(src, &r))?;
         for place in places {
-            let dirs = shown::unified(src, state, place.parent)?;
-            let all = shown::group(src, state, &dirs, &place.name)?;
-            let copies = all.into_iter().filter(|s| s.role != Role::Main);
+            let dirs = visible::unified_dir_ids(src, state, place.parent)?;
+            let all = visible::entries_for_name(src, state, &dirs, &place.name)?;
+            let copies = all.into_iter().filter(|s| s.role != EntryRole::Main);
             let own = copies.flat_map(|s| s.versions);
             out.extend(own.filter(|v| v.id == i.id() && !i.shown.versions.contains(v)));
         }
@@ -287,12 +307,12 @@ impl Fs {
 
     /// Returns the content and location dots, committed or not, of the files that an inode
     /// represents. Excludes conflict copies.
-    pub(super) fn all_dots(&self, live: &Live, i: &Inode) -> Result<Vec<DotsOf>> {
-        let mut beside = self.beside(live, i)?;
+    pub(super) fn all_dots(&self, table: &InodeTable, i: &VolumeInode) -> FsResult<Vec<FileDots>> {
+        let mut copies = self.conflict_copies(table, i)?;
         if i.has_other_names() {
-            beside.extend(self.beside_other_names(live, i)?);
+            copies.extend(self.conflict_copies_of_all_names(table, i)?);
         }
-        let src = self.volume.source(&live.view);
+        let src = self.volume.source(&table.view);
         let mut ids: Vec<FileId> = i.shown.dirs.clone();
         ids.extend(i.shown.versions.iter().map(|v| v.id));
         ids.sort_unstable();
@@ -302,14 +322,15 @@ impl Fs {
             let own = i.shown.versions.iter().filter(|v| v.id == id);
             let mut content: Vec<Dot> = own.clone().map(|v| v.content).collect();
             let mut location: Vec<Dot> = own.map(|v| v.location).collect();
-            if let Some(r) = live.view.state.record(src, id)? {
+            if let Some(r) = table.view.state.record(src, id)? {
                 // Include only dots written or seen locally. An unseen remote version must survive.
-                let own = |dot: &Dot| dot.branch == live.numbers.branch || i.kind == Kind::Dir;
-                let was = |dot: &Dot, part: fn(&Version) -> Dot| {
-                    let mut before = i.before.iter().filter(|v| v.id == id);
+                let own =
+                    |dot: &Dot| dot.branch == table.counters.branch || i.kind == FileKind::Dir;
+                let was = |dot: &Dot, part: fn(&VersionRef) -> Dot| {
+                    let mut before = i.previous_versions.iter().filter(|v| v.id == id);
                     own(dot) || before.any(|v| part(v) == *dot)
                 };
-                let is_beside = |dot: &Dot| beside.iter().any(|v| v.id == id && v.content == *dot);
+                let is_beside = |dot: &Dot| copies.iter().any(|v| v.id == id && v.content == *dot);
                 let others = r.content.iter().map(|c| c.stamp.dot());
                 content.extend(others.filter(|d| was(d, |v| v.content) && !is_beside(d)));
                 let others = r.location.iter().map(|l| l.stamp.dot());
@@ -324,52 +345,56 @@ impl Fs {
     /// invalidates caches.
     pub(super) fn names_changed(
         &self,
-        mut live: MutexGuard<'_, Live>,
-        names: [(Ino, EntryName); 2],
-        notices: [Option<Stale>; 2],
+        mut table: MutexGuard<'_, InodeTable>,
+        names: [(InodeNumber, EntryName); 2],
+        notices: [Option<CacheInvalidation>; 2],
         now: i64,
     ) {
         for (dir, _) in &names {
-            live.touch_dir(*dir, now);
+            table.touch_dir(*dir, now);
         }
-        drop(live);
+        drop(table);
         self.volume.wake();
-        let entry = |(dir, name)| Stale::Entry { dir, name };
+        let entry = |(dir, name)| CacheInvalidation::Entry { dir, name };
         let notices = notices.into_iter().flatten();
-        self.tell_others(notices.chain(names.map(entry)).collect());
+        self.invalidate_other_mounts(notices.chain(names.map(entry)).collect());
     }
 
     /// Returns the inode number and file id for a name.
-    pub(super) fn leads_to(&self, dir: Ino, name: &EntryName) -> Result<Option<(Ino, FileId)>> {
-        let mut live = self.volume.lock();
-        let ino = live.child(self.volume.cx(), dir, name)?;
-        ino.map_or(Ok(None), |i| Ok(Some((i, live.inode(i)?.id()))))
+    pub(super) fn resolve_ids(
+        &self,
+        dir: InodeNumber,
+        name: &EntryName,
+    ) -> FsResult<Option<(InodeNumber, FileId)>> {
+        let mut table = self.volume.lock();
+        let ino = table.child(self.volume.cx(), dir, name)?;
+        ino.map_or(Ok(None), |i| Ok(Some((i, table.inode(i)?.id()))))
     }
 
     pub(super) fn move_changes(
         &self,
-        live: &mut Live,
-        (ino, target): (Ino, Option<Ino>),
-        (to, new): (Ino, &EntryName),
-    ) -> Result<Vec<Change>> {
-        must_be_in_a_commit(live.inode(ino)?)?;
-        let fresh = live.mint();
-        let dirs = live.inode(to)?.shown.dirs.clone();
-        let known = self.is_as_shown(live, ino)?;
-        if known && target.map_or(Ok(true), |t| self.is_as_shown(live, t))? {
-            let src = self.volume.source(&live.view);
-            let state = &live.view.state;
-            let place = Target {
+        table: &mut InodeTable,
+        (ino, target): (InodeNumber, Option<InodeNumber>),
+        (to, new): (InodeNumber, &EntryName),
+    ) -> FsResult<Vec<RecordChange>> {
+        reject_dirty_conflict_copy(table.inode(ino)?)?;
+        let fresh = table.allocate_file_id();
+        let dirs = table.inode(to)?.shown.dirs.clone();
+        let known = self.matches_view(table, ino)?;
+        if known && target.map_or(Ok(true), |t| self.matches_view(table, t))? {
+            let src = self.volume.source(&table.view);
+            let state = &table.view.state;
+            let place = EntryTarget {
                 dirs: &dirs,
                 name: new,
             };
             let replaced = match target {
-                Some(t) => Some(&live.inode(t)?.shown),
+                Some(t) => Some(&table.inode(t)?.shown),
                 None => None,
             };
-            let shown = &live.inode(ino)?.shown;
+            let shown = &table.inode(ino)?.shown;
             return Ok(intent::rename(
-                Sight { src, state },
+                IntentContext { src, state },
                 shown,
                 place,
                 replaced,
@@ -378,18 +403,18 @@ impl Fs {
         }
         let mut out = Vec::new();
         if let Some(t) = target {
-            out.extend(self.drop_changes(live, t)?);
+            out.extend(self.drop_changes(table, t)?);
         }
-        let i = live.inode(ino)?;
+        let i = table.inode(ino)?;
         let prev = i.shown.parents.first().map(|p| (*p, i.shown.name.clone()));
         let ids: Vec<FileId> = i.shown.versions.iter().map(|v| v.id).collect();
-        let beside = self.beside(live, i)?;
-        let own = match i.shown.link.is_empty() {
-            true => self.all_dots(live, i)?,
+        let copies = self.conflict_copies(table, i)?;
+        let own = match i.shown.link_records.is_empty() {
+            true => self.all_dots(table, i)?,
             false => link::dots_of_name(i),
         };
         for (id, _, base) in own {
-            out.push(Change::Move {
+            out.push(RecordChange::Move {
                 id,
                 base,
                 parent: dirs.first().copied().unwrap_or(FileId::ROOT),
@@ -397,13 +422,13 @@ impl Fs {
                 prev: prev.clone(),
             });
         }
-        for v in beside {
+        for v in copies {
             // Conflict copies of the same file follow the rename.
             let goes = ids.contains(&v.id);
-            out.push(Change::MarkCopy {
+            out.push(RecordChange::MarkCopy {
                 id: v.id,
                 content: v.content,
-                location: if goes { OWN } else { v.location },
+                location: if goes { PENDING_DOT } else { v.location },
             });
         }
         Ok(out)
@@ -412,35 +437,43 @@ impl Fs {
 
 /// Returns whether a name still refers to the same file as `before`. Always true for a directory,
 /// which has no content to lose.
-pub(super) fn is_seen(live: &Live, ino: Ino, before: Option<(Ino, FileId)>) -> bool {
-    let same = |i: &Inode| before.is_some_and(|(b, id)| b == ino || id == i.id());
-    let now = live.inode(ino);
-    now.is_ok_and(|i| i.kind == Kind::Dir || same(i))
+pub(super) fn is_same_file(
+    table: &InodeTable,
+    ino: InodeNumber,
+    before: Option<(InodeNumber, FileId)>,
+) -> bool {
+    let same = |i: &VolumeInode| before.is_some_and(|(b, id)| b == ino || id == i.id());
+    let now = table.inode(ino);
+    now.is_ok_and(|i| i.kind == FileKind::Dir || same(i))
 }
 
 /// Returns whether an unseen version of the same file took the name. Local writes keep the inode,
 /// so a new inode means a remote version.
-pub(super) fn is_newer(live: &Live, ino: Ino, before: Option<(Ino, FileId)>) -> bool {
-    let now = live.inode(ino);
-    let same = |i: &Inode| before.is_some_and(|(b, id)| b != ino && id == i.id());
-    now.is_ok_and(|i| i.kind != Kind::Dir && same(i))
+pub(super) fn is_unseen_version(
+    table: &InodeTable,
+    ino: InodeNumber,
+    before: Option<(InodeNumber, FileId)>,
+) -> bool {
+    let now = table.inode(ino);
+    let same = |i: &VolumeInode| before.is_some_and(|(b, id)| b != ino && id == i.id());
+    now.is_ok_and(|i| i.kind != FileKind::Dir && same(i))
 }
 
 /// Returns the new file id if the changes split the moved entry off as a separate file.
-pub(super) fn born_in(changes: &[Change]) -> Option<FileId> {
+pub(super) fn created_file_id(changes: &[RecordChange]) -> Option<FileId> {
     changes.iter().find_map(|c| match c {
-        Change::Born { id, .. } => Some(*id),
+        RecordChange::Create { id, .. } => Some(*id),
         _ => None,
     })
 }
 
-fn is_dirty_copy(i: &Inode) -> bool {
-    i.shown.role != Role::Main && i.dirty.is_some()
+fn is_dirty_copy(i: &VolumeInode) -> bool {
+    i.shown.role != EntryRole::Main && i.dirty.is_some()
 }
 
 /// Fails for a conflict copy with uncommitted writes. Such a copy can be removed, but not moved or
 /// linked: recovery would attribute the writes to the wrong file.
-pub(super) fn must_be_in_a_commit(i: &Inode) -> Result<()> {
+pub(super) fn reject_dirty_conflict_copy(i: &VolumeInode) -> FsResult<()> {
     if is_dirty_copy(i) {
         return Err(std::io::Error::from(std::io::ErrorKind::ResourceBusy).into());
     }
@@ -448,13 +481,13 @@ pub(super) fn must_be_in_a_commit(i: &Inode) -> Result<()> {
 }
 
 /// Returns whether `dir` is `top` or a descendant of `top`.
-pub(super) fn is_inside(live: &Live, dir: Ino, top: Ino) -> bool {
+pub(super) fn is_inside(table: &InodeTable, dir: InodeNumber, top: InodeNumber) -> bool {
     let mut at = dir;
     for _ in 0..4096 {
         if at == top {
             return true;
         }
-        match live.inodes.get(&at).and_then(|i| i.place.as_ref()) {
+        match table.inodes.get(&at).and_then(|i| i.place.as_ref()) {
             Some((p, _)) => at = *p,
             None => return false,
         }

@@ -3,63 +3,69 @@
 //! Invariant: all steps after the first run under one hold of the table's lock, and the table
 //! changes only after the journal has the entry. Threads: any number of FUSE workers.
 
-use super::names::{RenameMode, born_in, is_inside, is_newer, is_seen};
-use super::{Fs, Result, save};
+use super::names::{RenameMode, created_file_id, is_inside, is_same_file, is_unseen_version};
+use super::{FsResult, VolumeFs, save};
 use crate::base::clock;
 use crate::base::id::FileId;
 use crate::base::name::EntryName;
-use crate::journal::Patch;
-use crate::merge::shown::Shown;
-use crate::record::change::{Change, SetField as Field};
-use crate::record::model::Kind;
+use crate::journal::JournalPatch;
+use crate::merge::visible::VisibleEntry;
+use crate::record::change::{MetadataUpdate as Field, RecordChange};
+use crate::record::model::FileKind;
 use crate::volume::Volume;
 use crate::volume::error::VolumeError;
-use crate::volume::inode::{Child, Ino};
-use crate::volume::live::Live;
+use crate::volume::inode::{ChildEntry, InodeNumber};
+use crate::volume::inode_table::InodeTable;
 
 /// What the new name showed when the request arrived, before any wait for a commit.
 struct TargetAtRequest {
-    file: Option<(Ino, FileId)>,
+    file: Option<(InodeNumber, FileId)>,
     /// Set only if another inode of that file has uncommitted content.
-    shown: Option<Shown>,
+    shown: Option<VisibleEntry>,
 }
 
 /// The names and inodes of one rename.
 struct RenameOperands<'a> {
-    from: (Ino, &'a EntryName),
-    to: (Ino, &'a EntryName),
-    moved: Ino,
+    from: (InodeNumber, &'a EntryName),
+    to: (InodeNumber, &'a EntryName),
+    moved: InodeNumber,
     /// The inode that loses the new name.
-    target: Option<Ino>,
+    target: Option<InodeNumber>,
     /// An inode that came to the new name during the wait, and stays as a conflict copy.
-    latecomer: Option<Ino>,
+    latecomer: Option<InodeNumber>,
 }
 
 /// What a rename means for the identity of the moved file.
 enum RenameEffect {
     /// An editor's save: the moved inode continues `file`, as a version written over `over`.
-    Save { file: Ino, over: Box<Shown> },
+    Save {
+        file: InodeNumber,
+        over: Box<VisibleEntry>,
+    },
     /// A plain move. A moved conflict copy becomes the file `new_id`.
     Move { new_id: Option<FileId> },
 }
 
-impl Fs {
+impl VolumeFs {
     /// Renames a file or directory.
     ///
     /// # Errors
     /// Fails like POSIX `rename`.
     pub fn rename(
         &self,
-        (from, old): (Ino, &[u8]),
-        (to, new): (Ino, &[u8]),
+        (from, old): (InodeNumber, &[u8]),
+        (to, new): (InodeNumber, &[u8]),
         mode: RenameMode,
-    ) -> Result<()> {
+    ) -> FsResult<()> {
         let (old, new) = (EntryName::new(old)?, EntryName::new(new)?);
-        self.may_name(from, &old)?;
-        self.may_name(to, &new)?;
+        self.check_name_writable(from, &old)?;
+        self.check_name_writable(to, &new)?;
         let seen = self.target_at_request(to, &new)?;
-        let mut live = self.lock_plain(|live| {
-            let both = [self.named(live, to, &new)?, self.named(live, from, &old)?];
+        let mut live = self.lock_for_name_change(|live| {
+            let both = [
+                self.resolve_as_primary(live, to, &new)?,
+                self.resolve_as_primary(live, from, &old)?,
+            ];
             Ok(both.into_iter().flatten().collect())
         })?;
         let op = self.find_operands(&mut live, (from, &old), (to, &new), mode, &seen)?;
@@ -70,7 +76,7 @@ impl Fs {
         let now = clock::now_ns();
         let (effect, mut patches) = self.plan_rename(&mut live, &op, seen)?;
         for dir in std::iter::once(from).chain((to != from).then_some(to)) {
-            patches.push(Patch::Meta(Change::Field {
+            patches.push(JournalPatch::Meta(RecordChange::Field {
                 id: live.inode(dir)?.id(),
                 field: Field::SetMtime(now),
             }));
@@ -85,7 +91,7 @@ impl Fs {
         Ok(())
     }
 
-    fn target_at_request(&self, dir: Ino, name: &EntryName) -> Result<TargetAtRequest> {
+    fn target_at_request(&self, dir: InodeNumber, name: &EntryName) -> FsResult<TargetAtRequest> {
         let mut live = self.volume.lock();
         let Some(ino) = live.child(self.volume.cx(), dir, name)? else {
             return Ok(TargetAtRequest {
@@ -94,7 +100,7 @@ impl Fs {
             });
         };
         let inode = live.inode(ino)?;
-        let has_other_writer = live.other_writer(ino).is_some() && live.is_settled(ino);
+        let has_other_writer = live.other_writer(ino).is_some() && live.is_metadata_committed(ino);
         Ok(TargetAtRequest {
             file: Some((ino, inode.id())),
             shown: has_other_writer.then(|| inode.shown.clone()),
@@ -103,22 +109,22 @@ impl Fs {
 
     fn find_operands<'a>(
         &self,
-        live: &mut Live,
-        from: (Ino, &'a EntryName),
-        to: (Ino, &'a EntryName),
+        live: &mut InodeTable,
+        from: (InodeNumber, &'a EntryName),
+        to: (InodeNumber, &'a EntryName),
         mode: RenameMode,
         seen: &TargetAtRequest,
-    ) -> Result<RenameOperands<'a>> {
-        let target = self.named(live, to.0, to.1)?;
+    ) -> FsResult<RenameOperands<'a>> {
+        let target = self.resolve_as_primary(live, to.0, to.1)?;
         let moved = self
-            .named(live, from.0, from.1)?
+            .resolve_as_primary(live, from.0, from.1)?
             .ok_or(VolumeError::NotFound)?;
         if live.inode(to.0)?.removed {
             return Err(VolumeError::NotFound);
         }
-        let is_unseen = |t: Ino| {
-            !is_seen(live, t, seen.file)
-                || (is_newer(live, t, seen.file) && !save::saves(live, moved, t))
+        let is_unseen = |t: InodeNumber| {
+            !is_same_file(live, t, seen.file)
+                || (is_unseen_version(live, t, seen.file) && !save::is_editor_save(live, moved, t))
         };
         let latecomer =
             target.filter(|t| mode == RenameMode::Replace && *t != moved && is_unseen(*t));
@@ -131,18 +137,23 @@ impl Fs {
         })
     }
 
-    fn check_rename(&self, live: &Live, op: &RenameOperands<'_>, mode: RenameMode) -> Result<()> {
+    fn check_rename(
+        &self,
+        live: &InodeTable,
+        op: &RenameOperands<'_>,
+        mode: RenameMode,
+    ) -> FsResult<()> {
         if op.target.is_some() && mode == RenameMode::NoReplace {
             return Err(VolumeError::Exists);
         }
-        let is_dir = live.inode(op.moved)?.kind == Kind::Dir;
+        let is_dir = live.inode(op.moved)?.kind == FileKind::Dir;
         if is_dir && is_inside(live, op.to.0, op.moved) {
             return Err(VolumeError::Invalid("a directory cannot move into itself"));
         }
         let Some(target) = op.target else {
             return Ok(());
         };
-        match (is_dir, live.inode(target)?.kind == Kind::Dir) {
+        match (is_dir, live.inode(target)?.kind == FileKind::Dir) {
             (true, false) => Err(VolumeError::NotDir),
             (false, true) => Err(VolumeError::IsDir),
             (true, true) if !live.list(self.volume.cx(), target)?.is_empty() => {
@@ -154,33 +165,36 @@ impl Fs {
 
     fn plan_rename(
         &self,
-        live: &mut Live,
+        live: &mut InodeTable,
         op: &RenameOperands<'_>,
         seen: TargetAtRequest,
-    ) -> Result<(RenameEffect, Vec<Patch>)> {
-        let Some(file) = op.target.filter(|t| save::saves(live, op.moved, *t)) else {
+    ) -> FsResult<(RenameEffect, Vec<JournalPatch>)> {
+        let Some(file) = op
+            .target
+            .filter(|t| save::is_editor_save(live, op.moved, *t))
+        else {
             let changes = self.move_changes(live, (op.moved, op.target), op.to)?;
-            let new_id = born_in(&changes);
+            let new_id = created_file_id(&changes);
             return Ok((
                 RenameEffect::Move { new_id },
-                changes.into_iter().map(Patch::Meta).collect(),
+                changes.into_iter().map(JournalPatch::Meta).collect(),
             ));
         };
         let over = Box::new(version_saved_over(live, file, op.to, seen)?);
         let mut patches = self.save_patches(live, op.moved, (file, &over))?;
         // Further passthrough writes to the replaced inode are discarded.
-        patches.extend(Volume::unbind(live, file));
+        patches.extend(Volume::take_unbind_patch(live, file));
         Ok((RenameEffect::Save { file, over }, patches))
     }
 
     fn apply_rename(
         &self,
-        live: &mut Live,
+        live: &mut InodeTable,
         op: &RenameOperands<'_>,
         effect: RenameEffect,
         since: u64,
         now: i64,
-    ) -> Result<()> {
+    ) -> FsResult<()> {
         let ((from, old), (to, new), ino) = (op.from, op.to, op.moved);
         if let Some(latecomer) = op.latecomer {
             live.inode_mut(latecomer)?.unbind(to, new);
@@ -191,20 +205,20 @@ impl Fs {
             RenameEffect::Move { new_id } => {
                 match op.target {
                     Some(target) => live.mark_removed(target, now),
-                    None => save::leave(&self.volume, live, ino, op.from, Some(op.to)),
+                    None => save::note_vacated_name(&self.volume, live, ino, op.from, Some(op.to)),
                 }
-                live.moved(ino, to, new.clone(), now);
+                live.mark_moved(ino, to, new.clone(), now);
                 if let Some(id) = new_id {
-                    save::part(live, ino, id)?;
+                    save::split_off_file(live, ino, id)?;
                 }
             }
         }
-        live.set_child(from, old.clone(), Child::Absent { since });
-        live.set_child(to, new.clone(), Child::Bound { ino, since });
-        if live.inode(ino)?.kind == Kind::Dir {
-            live.inode_mut(from)?.subdirs.change(-1);
+        live.set_child(from, old.clone(), ChildEntry::Absent { since });
+        live.set_child(to, new.clone(), ChildEntry::Bound { ino, since });
+        if live.inode(ino)?.kind == FileKind::Dir {
+            live.inode_mut(from)?.subdirs.adjust(-1);
             if op.target.is_none() {
-                live.inode_mut(to)?.subdirs.change(1);
+                live.inode_mut(to)?.subdirs.adjust(1);
             }
         }
         Ok(())
@@ -214,11 +228,11 @@ impl Fs {
 /// Returns the version that a save replaces. A version committed during the wait is not replaced,
 /// because the editor has not seen it: the two versions are merged.
 fn version_saved_over(
-    live: &mut Live,
-    file: Ino,
-    (dir, name): (Ino, &EntryName),
+    live: &mut InodeTable,
+    file: InodeNumber,
+    (dir, name): (InodeNumber, &EntryName),
     seen: TargetAtRequest,
-) -> Result<Shown> {
+) -> FsResult<VisibleEntry> {
     let now = &live.inode(file)?.shown;
     let earlier_inode = seen
         .file

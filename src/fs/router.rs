@@ -1,52 +1,54 @@
 //! Routes each operation to the inode table or to the virtual `.cellfs` directory.
 //!
-//! Invariant: only this module tells the two apart. Every change passes [`Fs::may_change`] or
-//! [`Fs::may_name`], or uses a handle whose open did. Threads: any.
+//! Invariant: only this module tells the two apart. Every change passes [`VolumeFs::check_inode_writable`] or
+//! [`VolumeFs::check_name_writable`], or uses a handle whose open did. Threads: any.
 
 use std::collections::BTreeMap;
 
 use self::InodeRoute::{Table, Virtual};
 use super::holes::seek_without_holes;
-use super::{Access, DirEntry, Fs, Opened, Result, Seek, Stat, own};
+use super::{
+    FsResult, InodeStat, OpenAccess, OpenMode, ReaddirEntry, SeekTarget, VolumeFs, snapshot_dir,
+};
 use crate::base::name::EntryName;
 use crate::record::model::XattrName;
 use crate::volume::error::VolumeError;
-use crate::volume::inode::Ino;
+use crate::volume::inode::InodeNumber;
 
 /// The part of a folder that serves an inode.
 enum InodeRoute<'a> {
     /// The volume's current files.
     Table,
     /// The read-only `.cellfs` directory.
-    Virtual(&'a own::Own),
+    Virtual(&'a snapshot_dir::SnapshotDir),
 }
 
-impl Fs {
-    fn route(&self, ino: Ino) -> InodeRoute<'_> {
-        match own::is_own(ino) {
-            true => Virtual(&self.own),
+impl VolumeFs {
+    fn route(&self, ino: InodeNumber) -> InodeRoute<'_> {
+        match snapshot_dir::is_snapshot_inode(ino) {
+            true => Virtual(&self.snapshot_dir),
             false => Table,
         }
     }
 
     /// Like [`Self::check_writable`], and also rejects inodes under `.cellfs`.
-    pub(super) fn may_change(&self, ino: Ino) -> Result<()> {
+    pub(super) fn check_inode_writable(&self, ino: InodeNumber) -> FsResult<()> {
         match self.route(ino) {
             Virtual(_) => Err(VolumeError::ReadOnly),
-            Table => self.may_write(),
+            Table => self.check_writable(),
         }
     }
 
     /// Like [`Self::check_inode_writable`], for a name in a directory.
-    pub(super) fn may_name(&self, dir: Ino, name: &EntryName) -> Result<()> {
-        if own::is_own_name(dir, name.as_bytes()) {
+    pub(super) fn check_name_writable(&self, dir: InodeNumber, name: &EntryName) -> FsResult<()> {
+        if snapshot_dir::is_snapshot_dir_name(dir, name.as_bytes()) {
             return Err(VolumeError::ReadOnly);
         }
-        self.may_change(dir)
+        self.check_inode_writable(dir)
     }
 
     /// Returns an inode's extended attributes as programs see them.
-    pub(super) fn all_xattrs(&self, ino: Ino) -> Result<BTreeMap<XattrName, Vec<u8>>> {
+    pub(super) fn all_xattrs(&self, ino: InodeNumber) -> FsResult<BTreeMap<XattrName, Vec<u8>>> {
         match self.route(ino) {
             Virtual(tree) => tree.xattrs(ino),
             Table => self.table_xattrs(ino),
@@ -57,7 +59,7 @@ impl Fs {
     ///
     /// # Errors
     /// Fails with `ESTALE` if the inode does not exist.
-    pub fn getattr(&self, ino: Ino) -> Result<Stat> {
+    pub fn getattr(&self, ino: InodeNumber) -> FsResult<InodeStat> {
         match self.route(ino) {
             Virtual(tree) => tree.getattr(ino),
             Table => self.table_getattr(ino),
@@ -69,22 +71,22 @@ impl Fs {
     ///
     /// # Errors
     /// Fails with `NotDir`, or on an object store error.
-    pub fn lookup(&self, dir: Ino, name: &[u8]) -> Result<Option<Stat>> {
+    pub fn lookup(&self, dir: InodeNumber, name: &[u8]) -> FsResult<Option<InodeStat>> {
         match self.route(dir) {
             Virtual(tree) => tree.lookup(dir, name),
-            Table if own::is_own_name(dir, name) => self.own.top(),
+            Table if snapshot_dir::is_snapshot_dir_name(dir, name) => self.snapshot_dir.top(),
             Table => self.table_lookup(dir, name),
         }
     }
 
     /// Returns whether the kernel may cache a directory's entries until invalidated.
     #[must_use]
-    pub fn may_keep(&self, dir: Ino) -> bool {
-        own::Own::may_keep(dir)
+    pub fn may_cache_entries(&self, dir: InodeNumber) -> bool {
+        snapshot_dir::SnapshotDir::may_cache_entries(dir)
     }
 
     /// Drops `n` kernel references to an inode.
-    pub fn forget(&self, ino: Ino, n: u64) {
+    pub fn forget(&self, ino: InodeNumber, n: u64) {
         match self.route(ino) {
             Virtual(tree) => tree.forget(ino),
             Table => self.volume.lock().forget(ino, n),
@@ -95,7 +97,7 @@ impl Fs {
     ///
     /// # Errors
     /// Fails with `Invalid` if the inode is not a symbolic link, or on an object store error.
-    pub fn readlink(&self, ino: Ino) -> Result<Vec<u8>> {
+    pub fn readlink(&self, ino: InodeNumber) -> FsResult<Vec<u8>> {
         match self.route(ino) {
             Virtual(tree) => tree.readlink(ino),
             Table => self.table_readlink(ino),
@@ -106,12 +108,14 @@ impl Fs {
     ///
     /// # Errors
     /// Fails with `NotDir`, or on an object store error.
-    pub fn list(&self, dir: Ino) -> Result<Vec<DirEntry>> {
+    pub fn list(&self, dir: InodeNumber) -> FsResult<Vec<ReaddirEntry>> {
         match self.route(dir) {
             Virtual(tree) => tree.list(dir),
             Table => {
                 let mut entries = self.table_list(dir)?;
-                entries.retain(|entry| !own::is_own_name(dir, entry.name.as_bytes()));
+                entries.retain(|entry| {
+                    !snapshot_dir::is_snapshot_dir_name(dir, entry.name.as_bytes())
+                });
                 Ok(entries)
             }
         }
@@ -121,7 +125,7 @@ impl Fs {
     ///
     /// # Errors
     /// Fails with `ESTALE` if the inode does not exist.
-    pub fn parent(&self, dir: Ino) -> Result<Ino> {
+    pub fn parent(&self, dir: InodeNumber) -> FsResult<InodeNumber> {
         match self.route(dir) {
             Virtual(tree) => tree.parent(dir),
             Table => self.table_parent(dir),
@@ -132,18 +136,20 @@ impl Fs {
     ///
     /// # Errors
     /// Fails with `IsDir` or `ReadOnly`, for a stale inode, or on a journal error.
-    pub fn open_as(&self, ino: Ino, access: Access) -> Result<Opened> {
+    pub fn open_with_access(&self, ino: InodeNumber, access: OpenAccess) -> FsResult<OpenMode> {
         if access.write {
-            self.may_change(ino)?;
+            self.check_inode_writable(ino)?;
         }
         match self.route(ino) {
-            Virtual(tree) => Ok(tree.open(ino)?.map_or(Opened::Bytes, Opened::Text)),
+            Virtual(tree) => Ok(tree
+                .open(ino)?
+                .map_or(OpenMode::Cached, OpenMode::Generated)),
             Table => self.table_open(ino, access),
         }
     }
 
     /// Like [`VolumeFs::release`], using a handle from [`VolumeFs::open`].
-    pub fn release_by(&self, ino: Ino, handle: u64, write: bool) {
+    pub fn release_handle(&self, ino: InodeNumber, handle: u64, write: bool) {
         match self.route(ino) {
             Virtual(tree) => tree.release(ino, handle),
             Table => self.release(ino, write),
@@ -154,7 +160,13 @@ impl Fs {
     ///
     /// # Errors
     /// See [`VolumeFs::read`].
-    pub fn read_by(&self, ino: Ino, handle: u64, at: u64, len: u32) -> Result<Vec<u8>> {
+    pub fn read_handle(
+        &self,
+        ino: InodeNumber,
+        handle: u64,
+        at: u64,
+        len: u32,
+    ) -> FsResult<Vec<u8>> {
         match self.route(ino) {
             Virtual(tree) => tree.read(ino, handle, at, len),
             Table => self.read(ino, at, len),
@@ -163,10 +175,10 @@ impl Fs {
 
     /// Returns whether reading or changing a file may block on fetching content from peers.
     #[must_use]
-    pub fn may_wait(&self, ino: Ino) -> bool {
-        self.volume.is_supplied()
+    pub fn may_need_fetch(&self, ino: InodeNumber) -> bool {
+        self.volume.has_fetcher()
             && match self.route(ino) {
-                Virtual(tree) => tree.may_wait(ino),
+                Virtual(tree) => tree.may_need_fetch(ino),
                 Table => self.table_may_wait(ino),
             }
     }
@@ -175,7 +187,7 @@ impl Fs {
     ///
     /// # Errors
     /// Fails on a journal or I/O error.
-    pub fn fsync(&self, ino: Ino) -> Result<()> {
+    pub fn fsync(&self, ino: InodeNumber) -> FsResult<()> {
         match self.route(ino) {
             Virtual(_) => Ok(()),
             Table => self.table_fsync(ino),
@@ -187,7 +199,7 @@ impl Fs {
     /// # Errors
     /// Fails with `PastEnd` if `at` is not inside the file or no data follows, with `IsDir`, or for
     /// a stale inode.
-    pub fn seek(&self, ino: Ino, handle: u64, what: Seek, at: u64) -> Result<u64> {
+    pub fn seek(&self, ino: InodeNumber, handle: u64, what: SeekTarget, at: u64) -> FsResult<u64> {
         match self.route(ino) {
             Virtual(tree) => seek_without_holes(what, at, tree.len(ino, handle)?),
             Table => self.table_seek(ino, what, at),

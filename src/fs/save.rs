@@ -8,26 +8,26 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::{Fs, Result};
+use super::{FsResult, VolumeFs};
 use crate::base::clock;
 use crate::base::id::{FileId, Oid};
 use crate::base::limit::SMALL_FILE_BYTES_MAX;
 use crate::base::name::EntryName;
 use crate::base::stamp::Dot;
-use crate::journal::Patch;
-use crate::merge::shown::{Role, Shown, Version};
+use crate::journal::JournalPatch;
 use crate::merge::similarity::is_text;
-use crate::record::change::{Change, OWN, SetField as Field};
-use crate::record::model::Kind;
+use crate::merge::visible::{EntryRole, VersionRef, VisibleEntry};
+use crate::record::change::{MetadataUpdate as Field, PENDING_DOT, RecordChange};
+use crate::record::model::FileKind;
 use crate::volume::Volume;
-use crate::volume::inode::{Attr, Data, Dirty, Ino, Inode};
-use crate::volume::live::{Left, Live, null_oid};
-use crate::volume::spill::Spill;
+use crate::volume::inode::{DirtyState, InodeAttr, InodeContent, InodeNumber, VolumeInode};
+use crate::volume::inode_table::{InodeTable, VacatedName, null_oid};
+use crate::volume::overlay_file::OverlayFile;
 
 /// Maximum age of a file that counts as an editor's temporary file.
-const YOUNG_MS: u64 = 60_000;
+const TEMP_FILE_AGE_MS_MAX: u64 = 60_000;
 /// How long a vacated name waits for an editor's new file. The time alone decides nothing: see
-/// [`is_backup_name`], [`Fs::is_mergeable`] and [`crate::merge::separate`].
+/// [`is_backup_name`], [`VolumeFs::is_mergeable`] and [`crate::merge::separate`].
 const RESUME_MS: u64 = 10_000;
 
 /// A removed file above this length is not merged, so continuing its identity gains nothing.
@@ -55,52 +55,52 @@ fn is_backup_name(name: &[u8], to: &[u8]) -> bool {
             .any(is_backup_word)
 }
 
-fn is_plain(i: &Inode) -> bool {
-    i.kind == Kind::File
-        && i.shown.role == Role::Main
-        && i.shown.link.is_empty()
+fn is_plain(i: &VolumeInode) -> bool {
+    i.kind == FileKind::File
+        && i.shown.role == EntryRole::Main
+        && i.shown.link_records.is_empty()
         && i.shown.links == 0
         && !i.has_other_names()
         && !i.removed
 }
 
 /// Returns whether renaming `new` over `old` is an editor save.
-pub(super) fn saves(live: &Live, new: Ino, old: Ino) -> bool {
-    let (Some(n), Some(o)) = (live.inodes.get(&new), live.inodes.get(&old)) else {
+pub(super) fn is_editor_save(table: &InodeTable, new: InodeNumber, old: InodeNumber) -> bool {
+    let (Some(n), Some(o)) = (table.inodes.get(&new), table.inodes.get(&old)) else {
         return false;
     };
-    let young = n.made_ms > 0 && clock::now_ms().saturating_sub(n.made_ms) <= YOUNG_MS;
+    let young =
+        n.created_ms > 0 && clock::now_ms().saturating_sub(n.created_ms) <= TEMP_FILE_AGE_MS_MAX;
     // An uncommitted new file cannot have remote edits, so the id is not worth keeping.
-    let known = !o.born && o.shown.versions.iter().all(|v| v.content != OWN);
-    let large =
-        matches!(n.data, Data::Blob { len, chunked, .. } if chunked || len > SMALL_FILE_BYTES_MAX);
+    let known = !o.is_new && o.shown.versions.iter().all(|v| v.content != PENDING_DOT);
+    let large = matches!(n.data, InodeContent::Blob { len, chunked, .. } if chunked || len > SMALL_FILE_BYTES_MAX);
     is_plain(n) && is_plain(o) && young && known && !(large && o.dirty.is_some())
 }
 
 /// Returns the manifest head of a frozen overlay file, if known.
-fn head_of(live: &Live, i: &Inode, s: &Spill) -> Option<Oid> {
-    let is_clean = i.dirty.is_none() && !i.born && !live.committing.contains(&i.ino);
-    if s.is_sealed() && is_clean && i.shown.kind == Kind::Large {
+fn head_of(table: &InodeTable, i: &VolumeInode, s: &OverlayFile) -> Option<Oid> {
+    let is_clean = i.dirty.is_none() && !i.is_new && !table.committing.contains(&i.ino);
+    if s.is_frozen() && is_clean && i.shown.kind == FileKind::Large {
         return Some(i.shown.blob);
     }
-    s.contained().map(|(_, head)| head)
+    s.container_id().map(|(_, head)| head)
 }
 
-impl Fs {
+impl VolumeFs {
     /// Returns the patches that delete `new` and write the content and attributes of `new` to
     /// `old`, on top of `base`.
     pub(super) fn save_patches(
         &self,
-        live: &Live,
-        new: Ino,
-        (old, over): (Ino, &Shown),
-    ) -> Result<Vec<Patch>> {
-        let (n, o) = (live.inode(new)?, live.inode(old)?);
+        table: &InodeTable,
+        new: InodeNumber,
+        (old, over): (InodeNumber, &VisibleEntry),
+    ) -> FsResult<Vec<JournalPatch>> {
+        let (n, o) = (table.inode(new)?, table.inode(old)?);
         let id = o.id();
-        let ended = self.drop_changes(live, new)?;
-        let mut patches: Vec<Patch> = ended.into_iter().map(Patch::Meta).collect();
+        let ended = self.drop_changes(table, new)?;
+        let mut patches: Vec<JournalPatch> = ended.into_iter().map(JournalPatch::Meta).collect();
         let mtime = n.attr.mtime;
-        let open = |kind, blob| Patch::Open {
+        let open = |kind, blob| JournalPatch::Open {
             id,
             base: over.versions.iter().map(|v| v.content).collect(),
             kind,
@@ -109,34 +109,34 @@ impl Fs {
         // The journal has writes to the old content. Supersede the writes with the actual bytes
         // rather than a blob id.
         let data = match &n.data {
-            Data::Blob { .. } if o.dirty.is_some() => {
+            InodeContent::Blob { .. } if o.dirty.is_some() => {
                 let bytes = self.volume.read(&n.data, 0, u32::MAX)?;
-                Data::Memory(Arc::new(bytes))
+                InodeContent::Memory(Arc::new(bytes))
             }
             other => other.clone(),
         };
         match &data {
-            Data::None => {}
-            Data::Blob { id, chunked, .. } => {
-                let kind = if *chunked { Kind::Large } else { o.kind };
+            InodeContent::None => {}
+            InodeContent::Blob { id, chunked, .. } => {
+                let kind = if *chunked { FileKind::Large } else { o.kind };
                 patches.push(open(kind, *id));
             }
-            Data::Spilled(s) => match head_of(live, n, s) {
+            InodeContent::Overlay(s) => match head_of(table, n, s) {
                 // A container may have no path in the overlay directory, so use the manifest.
                 Some(head) if self.volume.is_stored(&head)? => {
-                    patches.push(open(Kind::Large, head));
+                    patches.push(open(FileKind::Large, head));
                 }
                 _ => {
                     patches.push(open(o.kind, null_oid()));
-                    patches.push(Patch::Spill { id, file: s.number });
+                    patches.push(JournalPatch::Overlay { id, file: s.number });
                 }
             },
-            Data::Memory(bytes) => {
+            InodeContent::Memory(bytes) => {
                 patches.push(open(o.kind, null_oid()));
-                patches.push(Patch::Size { id, len: 0, mtime });
+                patches.push(JournalPatch::Size { id, len: 0, mtime });
                 let data = bytes.as_ref().clone();
                 let at = 0;
-                patches.push(Patch::Bytes {
+                patches.push(JournalPatch::Bytes {
                     id,
                     at,
                     data,
@@ -144,17 +144,17 @@ impl Fs {
                 });
             }
         }
-        let mut fields = self.fields_of(o.attr, n.attr);
-        fields.extend(Field::xattrs(&o.shown.xattrs, &n.shown.xattrs));
+        let mut fields = self.changed_fields(o.attr, n.attr);
+        fields.extend(Field::diff_xattrs(&o.shown.xattrs, &n.shown.xattrs));
         patches.extend(fields.into_iter().map(|field| {
-            let field = Change::Field { id, field };
-            Patch::Meta(field)
+            let field = RecordChange::Field { id, field };
+            JournalPatch::Meta(field)
         }));
         Ok(patches)
     }
 
     /// Returns the field changes that turn the attributes `old` into `new`.
-    fn fields_of(&self, old: Attr, new: Attr) -> Vec<Field> {
+    fn changed_fields(&self, old: InodeAttr, new: InodeAttr) -> Vec<Field> {
         let mut out = vec![Field::SetMode(new.mode), Field::SetMtime(new.mtime)];
         if old.uid.unwrap_or(self.owner.uid) != new.uid.unwrap_or(self.owner.uid) {
             out.push(Field::SetUid(new.uid.unwrap_or(self.owner.uid)));
@@ -168,128 +168,130 @@ impl Fs {
 
 /// Gives inode `new` the file id and name of `old`, with `shown` as the base versions.
 pub(super) fn take_over(
-    live: &mut Live,
-    new: Ino,
-    (old, shown): (Ino, Shown),
+    table: &mut InodeTable,
+    new: InodeNumber,
+    (old, shown): (InodeNumber, VisibleEntry),
     now: i64,
-) -> Result<()> {
-    let o = live.inode(old)?;
+) -> FsResult<()> {
+    let o = table.inode(old)?;
     let (place, id) = (o.place.clone(), o.id());
-    let before = o.before.clone();
-    live.mark_removed(old, now);
-    let taken = live.taken;
-    let i = live.inode_mut(new)?;
+    let before = o.previous_versions.clone();
+    table.mark_removed(old, now);
+    let taken = table.last_taken_entry;
+    let i = table.inode_mut(new)?;
     let was = i.id();
     let dirty = i.dirty;
-    i.before = before;
+    i.previous_versions = before;
     let xattrs = std::mem::take(&mut i.shown.xattrs);
     i.shown = shown;
     i.shown.xattrs = xattrs;
     i.place = place;
-    i.born = false;
+    i.is_new = false;
     i.attr.ctime = now;
-    i.dirty = Some(Dirty {
-        settled: i.writers == 0 || dirty.is_some_and(|d| d.settled),
-        ..dirty.unwrap_or_else(|| Dirty::new(taken)).more()
+    i.dirty = Some(DirtyState {
+        flushed: i.writers == 0 || dirty.is_some_and(|d| d.flushed),
+        ..dirty
+            .unwrap_or_else(|| DirtyState::new(taken))
+            .after_write()
     });
-    live.dirty.insert(new);
-    live.touched.insert(new);
-    live.by_id.remove(&was);
-    live.by_id.insert(id, new);
-    live.writing.insert(id, new);
+    table.dirty.insert(new);
+    table.touched.insert(new);
+    table.by_id.remove(&was);
+    table.by_id.insert(id, new);
+    table.writing.insert(id, new);
     Ok(())
 }
 
 /// A plan to continue a file that recently vacated a name, instead of creating a new file.
 #[derive(Debug, Clone)]
-pub(super) struct Resumed {
+pub(super) struct ResumedFile {
     /// The file.
     pub(super) id: FileId,
     /// The file's last view entry.
-    pub(super) shown: Shown,
+    pub(super) shown: VisibleEntry,
     /// The backup's inode and new file id, if the original was renamed.
-    backup: Option<(Ino, FileId)>,
+    backup: Option<(InodeNumber, FileId)>,
     /// The patches to journal.
-    pub(super) patches: Vec<Patch>,
+    pub(super) patches: Vec<JournalPatch>,
 }
 
 /// Remembers that a file is vacating a name, by an unlink or a rename to `to`.
-pub(super) fn leave(
+pub(super) fn note_vacated_name(
     volume: &Volume,
-    live: &mut Live,
-    ino: Ino,
-    at: (Ino, &EntryName),
-    to: Option<(Ino, &EntryName)>,
+    table: &mut InodeTable,
+    ino: InodeNumber,
+    at: (InodeNumber, &EntryName),
+    to: Option<(InodeNumber, &EntryName)>,
 ) {
-    let Some(i) = live.inodes.get(&ino) else {
+    let Some(i) = table.inodes.get(&ino) else {
         return;
     };
-    let known = !i.born && !live.touched.contains(&ino);
+    let known = !i.is_new && !table.touched.contains(&ino);
     // A rename counts as a backup only if the new name contains the old name, as in `name~`.
     let is_backup = to.is_none_or(|(_, to)| is_backup_name(at.1.as_bytes(), to.as_bytes()));
     let key = (at.0, at.1.clone());
     if known && is_backup && is_plain(i) && i.dirty.is_none() {
-        let record = live.view.state.record(volume.source(&live.view), i.id());
+        let record = table.view.state.record(volume.source(&table.view), i.id());
         let changed = record.ok().flatten().and_then(|r| r.fields.last_change());
-        let left = Left {
+        let vacated = VacatedName {
             shown: i.shown.clone(),
             moved: to.map(|(dir, name)| (dir, name.clone())),
             at_ms: clock::now_ms(),
             attributes_set: changed.map(|stamp| stamp.dot()),
             len: i.data.len(),
         };
-        live.left.put(key, left);
+        table.vacated.put(key, vacated);
     } else {
-        live.left.pop(&key);
+        table.vacated.pop(&key);
     }
 }
 
-impl Fs {
+impl VolumeFs {
     /// Returns the file to continue if the name was vacated recently, as happens when an editor
     /// saves.
-    pub(super) fn resumes(
+    pub(super) fn find_resumable_file(
         &self,
-        live: &mut Live,
-        dir: Ino,
+        table: &mut InodeTable,
+        dir: InodeNumber,
         name: &EntryName,
-    ) -> Result<Option<Resumed>> {
-        let Some(left) = live.left.pop(&(dir, name.clone())) else {
+    ) -> FsResult<Option<ResumedFile>> {
+        let Some(vacated) = table.vacated.pop(&(dir, name.clone())) else {
             return Ok(None);
         };
-        let id = left.shown.id();
-        if clock::now_ms().saturating_sub(left.at_ms) > RESUME_MS {
+        let id = vacated.shown.id();
+        if clock::now_ms().saturating_sub(vacated.at_ms) > RESUME_MS {
             return Ok(None);
         }
-        if left.moved.is_none() && !self.is_mergeable(&left) {
+        if vacated.moved.is_none() && !self.is_mergeable(&vacated) {
             return Ok(None);
         }
         // The old file is still being written, or now has a different name.
-        if live.writer_of(id).is_some() || self.lives_elsewhere(live, &left)? {
+        if table.writer_of(id).is_some() || self.has_name_elsewhere(table, &vacated)? {
             return Ok(None);
         }
         // Content dots come first: if the file must be revived, the content's commit provides the
         // record.
-        let mut base: Vec<Dot> = left.shown.versions.iter().map(|v| v.content).collect();
-        base.extend(left.shown.versions.iter().map(|v| v.location));
-        base.extend(left.attributes_set);
-        base.push(OWN);
+        let mut base: Vec<Dot> = vacated.shown.versions.iter().map(|v| v.content).collect();
+        base.extend(vacated.shown.versions.iter().map(|v| v.location));
+        base.extend(vacated.attributes_set);
+        base.push(PENDING_DOT);
         let mut patches = Vec::new();
         let mut backup = None;
         // The backup gets a new id, which frees the original id for the recreated file.
-        if let Some((to, to_name)) = &left.moved {
-            let Some(ino) = live.child(self.volume.cx(), *to, to_name)? else {
+        if let Some((to, to_name)) = &vacated.moved {
+            let Some(ino) = table.child(self.volume.cx(), *to, to_name)? else {
                 return Ok(None);
             };
-            let i = live.inode(ino)?;
+            let i = table.inode(ino)?;
             let stored = !i.shown.blob.is_null() && self.volume.is_stored(&i.shown.blob)?;
-            let same = i.id() == id && i.shown.blob == left.shown.blob;
+            let same = i.id() == id && i.shown.blob == vacated.shown.blob;
             if !is_plain(i) || i.dirty.is_some() || i.writers > 0 || !stored || !same {
                 return Ok(None);
             }
             base.extend(i.shown.versions.iter().map(|v| v.location));
             let (shown, attr) = (i.shown.clone(), i.attr);
-            let copy = live.mint();
-            patches.push(Patch::Meta(Change::Born {
+            let copy = table.allocate_file_id();
+            patches.push(JournalPatch::Meta(RecordChange::Create {
                 id: copy,
                 parent: shown.parents.first().copied().unwrap_or(FileId::ROOT),
                 name: shown.name.clone(),
@@ -299,113 +301,115 @@ impl Fs {
             let mut fields = vec![Field::SetMode(attr.mode), Field::SetMtime(attr.mtime)];
             fields.extend(attr.uid.map(Field::SetUid));
             fields.extend(attr.gid.map(Field::SetGid));
-            fields.extend(Field::xattrs(&BTreeMap::new(), &shown.xattrs));
+            fields.extend(Field::diff_xattrs(&BTreeMap::new(), &shown.xattrs));
             patches.extend(
                 fields
                     .into_iter()
-                    .map(|field| Patch::Meta(Change::Field { id: copy, field })),
+                    .map(|field| JournalPatch::Meta(RecordChange::Field { id: copy, field })),
             );
             backup = Some((ino, copy));
         }
-        patches.push(Patch::Meta(Change::Move {
+        patches.push(JournalPatch::Meta(RecordChange::Move {
             id,
             base,
-            parent: live.inode(dir)?.id(),
+            parent: table.inode(dir)?.id(),
             name: name.clone(),
             prev: None,
         }));
-        patches.push(Patch::Open {
+        patches.push(JournalPatch::Open {
             id,
-            base: left.shown.versions.iter().map(|v| v.content).collect(),
-            kind: Kind::File,
+            base: vacated.shown.versions.iter().map(|v| v.content).collect(),
+            kind: FileKind::File,
             blob: null_oid(),
         });
         // A newly created file has no extended attributes.
-        let ended = Field::xattrs(&left.shown.xattrs, &BTreeMap::new());
-        let ended = ended.into_iter().map(|field| Change::Field { id, field });
-        patches.extend(ended.map(Patch::Meta));
-        Ok(Some(Resumed {
+        let ended = Field::diff_xattrs(&vacated.shown.xattrs, &BTreeMap::new());
+        let ended = ended
+            .into_iter()
+            .map(|field| RecordChange::Field { id, field });
+        patches.extend(ended.map(JournalPatch::Meta));
+        Ok(Some(ResumedFile {
             id,
-            shown: left.shown,
+            shown: vacated.shown,
             backup,
             patches,
         }))
     }
 }
 
-impl Fs {
+impl VolumeFs {
     /// Returns whether a removed file was text. A photo at a removed photo's name is another photo.
-    fn is_mergeable(&self, left: &Left) -> bool {
-        let data = Data::Blob {
-            id: left.shown.blob,
-            len: left.len,
+    fn is_mergeable(&self, vacated: &VacatedName) -> bool {
+        let data = InodeContent::Blob {
+            id: vacated.shown.blob,
+            len: vacated.len,
             chunked: false,
         };
-        left.shown.kind == Kind::File
-            && left.len <= MERGEABLE_BYTES_MAX
+        vacated.shown.kind == FileKind::File
+            && vacated.len <= MERGEABLE_BYTES_MAX
             // Merged text and the content of a running commit are not in the store yet.
             && self.volume.read(&data, 0, u32::MAX).ok().is_none_or(|bytes| is_text(&bytes))
     }
 
     /// Returns whether the file was renamed remotely or has hard links. A file created under the
     /// old name is then unrelated.
-    fn lives_elsewhere(&self, live: &Live, left: &Left) -> Result<bool> {
-        let (src, state) = (self.volume.source(&live.view), &live.view.state);
-        let Some(record) = state.record(src, left.shown.id())? else {
+    fn has_name_elsewhere(&self, table: &InodeTable, vacated: &VacatedName) -> FsResult<bool> {
+        let (src, state) = (self.volume.source(&table.view), &table.view.state);
+        let Some(record) = state.record(src, vacated.shown.id())? else {
             return Ok(false);
         };
-        let Some(now) = record.place() else {
-            return Ok(record.is_shown());
+        let Some(now) = record.name_entry() else {
+            return Ok(record.is_visible());
         };
-        let was = left.shown.parents.contains(&now.parent) && left.shown.name == now.name;
-        let is_moved = |(dir, name): &(Ino, EntryName)| {
-            let dir = live.inodes.get(dir);
+        let was = vacated.shown.parents.contains(&now.parent) && vacated.shown.name == now.name;
+        let is_moved = |(dir, name): &(InodeNumber, EntryName)| {
+            let dir = table.inodes.get(dir);
             dir.is_some_and(|d| d.shown.dirs.contains(&now.parent)) && *name == now.name
         };
-        let known = was || left.moved.as_ref().is_some_and(is_moved);
-        Ok(!known || record.filled.links > 0)
+        let known = was || vacated.moved.as_ref().is_some_and(is_moved);
+        Ok(!known || record.derived.links > 0)
     }
 }
 
 /// Turns an inode into a new, separate file with the current content.
-pub(super) fn part(live: &mut Live, ino: Ino, id: FileId) -> Result<()> {
-    let i = live.inode_mut(ino)?;
+pub(super) fn split_off_file(table: &mut InodeTable, ino: InodeNumber, id: FileId) -> FsResult<()> {
+    let i = table.inode_mut(ino)?;
     let was = i.id();
-    i.shown.versions = vec![Version {
+    i.shown.versions = vec![VersionRef {
         id,
-        content: OWN,
-        location: OWN,
-        first: true,
+        content: PENDING_DOT,
+        location: PENDING_DOT,
+        is_latest: true,
     }];
-    i.shown.role = Role::Main;
+    i.shown.role = EntryRole::Main;
     i.shown.merged = false;
-    i.before.clear();
-    i.born = true;
-    live.touched.insert(ino);
-    if live.by_id.get(&was) == Some(&ino) {
-        live.by_id.remove(&was);
+    i.previous_versions.clear();
+    i.is_new = true;
+    table.touched.insert(ino);
+    if table.by_id.get(&was) == Some(&ino) {
+        table.by_id.remove(&was);
     }
-    live.by_id.insert(id, ino);
+    table.by_id.insert(id, ino);
     Ok(())
 }
 
 /// Gives a new inode the resumed file's identity, and splits off the backup.
-pub(super) fn resume(live: &mut Live, ino: Ino, r: Resumed) -> Result<()> {
+pub(super) fn resume(table: &mut InodeTable, ino: InodeNumber, r: ResumedFile) -> FsResult<()> {
     if let Some((aside, id)) = r.backup {
-        part(live, aside, id)?;
+        split_off_file(table, aside, id)?;
     }
-    let i = live.inode_mut(ino)?;
+    let i = table.inode_mut(ino)?;
     let (name, parents) = (i.shown.name.clone(), i.shown.parents.clone());
-    i.shown = Shown {
+    i.shown = VisibleEntry {
         name,
         parents,
         xattrs: BTreeMap::new(),
         ..r.shown
     };
     for v in &mut i.shown.versions {
-        v.location = OWN;
+        v.location = PENDING_DOT;
     }
-    i.born = false;
-    live.by_id.insert(r.id, ino);
+    i.is_new = false;
+    table.by_id.insert(r.id, ino);
     Ok(())
 }

@@ -7,62 +7,62 @@ use std::process::Command;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use super::{Caller, Fs, RenameMode, SetAttr};
+use super::{CallerCredentials, RenameMode, SetAttr, VolumeFs};
 use crate::base::id::{NodeId, Oid, VolumeName};
-use crate::record::model::Kind;
-use crate::replicator::exchange::{self, Known};
+use crate::record::model::FileKind;
+use crate::replicator::exchange::{self, HaveSet};
 use crate::store::{closure, incoming};
-use crate::volume::inode::{Ino, ROOT_INO};
+use crate::volume::inode::{InodeNumber, ROOT_INO};
 use crate::volume::large::NEVER;
 use crate::volume::view::HeadInfo;
-use crate::volume::{Identity, Outlet, Volume};
+use crate::volume::{AuthorIdentity, CommitListener, Volume};
 
-mod anything;
 mod attributes;
-mod beside;
-mod direct;
+mod containers;
 mod evict;
 mod failing;
-mod held;
+mod forged_manifests;
 mod identity;
+mod invalidation;
 mod large;
-mod large_more;
-mod liars;
 mod links;
+mod open_handles;
 mod overlay;
-mod past;
+mod passthrough;
 mod posix;
+mod prehash;
 mod racing;
+mod random_ops;
 mod saves;
-mod told;
+mod snapshots;
 
 #[derive(Default)]
-struct Heads(Mutex<Vec<Oid>>);
+struct CommitRecorder(Mutex<Vec<Oid>>);
 
-impl Outlet for Heads {
+impl CommitListener for CommitRecorder {
     fn committed(&self, _: &VolumeName, head: &HeadInfo, _: Option<Vec<u8>>) {
         self.0.lock().unwrap().push(head.id);
     }
 }
 
-const ME: Caller = Caller {
+const ME: CallerCredentials = CallerCredentials {
     uid: 0,
     gid: 0,
     umask: 0,
 };
 
 fn volume(dir: &Path, node: u8) -> Arc<Volume> {
-    let who = Identity {
+    let author = AuthorIdentity {
         node: NodeId([node; 32]),
         name: format!("n{node}"),
     };
-    let (name, outlet) = ("cell".parse().unwrap(), Arc::<Heads>::default());
-    Volume::open_with(dir, name, who, outlet, ABOVE.get()).unwrap()
+    let (name, listener) = ("cell".parse().unwrap(), Arc::<CommitRecorder>::default());
+    Volume::open_with_threshold(dir, name, author, listener, ABOVE.get()).unwrap()
 }
 
 thread_local! {
     /// The large-file threshold for volumes opened by the current test.
-    static ABOVE: Cell<u64> = Cell::new(anything::number("CELLFS_LARGE", NEVER));
+    static ABOVE: Cell<u64> = Cell::new(random_ops::env_number("CELLFS_LARGE", NEVER));
 }
 
 /// Simulates a crash of node `n` and reopens the volume in `dir`.
@@ -75,7 +75,7 @@ fn crash_after(v: &Volume, dir: &Path, n: u8, last: impl FnOnce() + Send + 'stat
     let (from, to) = (dir.to_owned(), dir.with_extension("crashed"));
     let copied = {
         let to = to.clone();
-        v.while_still(move || {
+        v.while_quiescent(move || {
             last();
             Command::new("cp").arg("-a").args([from, to]).status()
         })
@@ -87,11 +87,11 @@ fn crash_after(v: &Volume, dir: &Path, n: u8, last: impl FnOnce() + Send + 'stat
     volume(dir, n)
 }
 
-fn fs(v: &Arc<Volume>) -> Fs {
-    Fs::new(v.clone(), 1, false, ME)
+fn fs(v: &Arc<Volume>) -> VolumeFs {
+    VolumeFs::new(v.clone(), 1, false, ME)
 }
 
-fn walk(f: &Fs, path: &str) -> Ino {
+fn walk(f: &VolumeFs, path: &str) -> InodeNumber {
     let parts = path.split('/').filter(|p| !p.is_empty());
     parts.fold(ROOT_INO, |dir, name| {
         f.lookup(dir, name.as_bytes()).unwrap().expect(path).ino
@@ -103,7 +103,7 @@ fn split(path: &str) -> (&str, &str) {
 }
 
 /// Writes a file like a program: create or truncate, write, close.
-fn put(f: &Fs, path: &str, text: &str) {
+fn put(f: &VolumeFs, path: &str, text: &str) {
     let (dir, name) = split(path);
     let dir = walk(f, dir);
     let ino = match f.lookup(dir, name.as_bytes()).unwrap() {
@@ -117,13 +117,13 @@ fn put(f: &Fs, path: &str, text: &str) {
     f.release(ino, true);
 }
 
-fn get(f: &Fs, path: &str) -> String {
+fn get(f: &VolumeFs, path: &str) -> String {
     let ino = walk(f, path);
     String::from_utf8(f.read(ino, 0, 1 << 20).unwrap()).unwrap()
 }
 
 /// Returns every visible entry with kind, mode, mtime and content.
-fn manifest(f: &Fs) -> BTreeMap<String, (Kind, u32, i64, Vec<u8>)> {
+fn tree_contents(f: &VolumeFs) -> BTreeMap<String, (FileKind, u32, i64, Vec<u8>)> {
     let mut out = BTreeMap::new();
     let mut queue = vec![(String::new(), ROOT_INO)];
     while let Some((path, dir)) = queue.pop() {
@@ -131,11 +131,11 @@ fn manifest(f: &Fs) -> BTreeMap<String, (Kind, u32, i64, Vec<u8>)> {
             let s = f.lookup_entry(dir, &e).unwrap().unwrap();
             let here = format!("{path}/{}", e.name);
             let bytes = match s.kind {
-                Kind::Dir => {
+                FileKind::Dir => {
                     queue.push((here.clone(), s.ino));
                     Vec::new()
                 }
-                Kind::Symlink => f.readlink(s.ino).unwrap(),
+                FileKind::Symlink => f.readlink(s.ino).unwrap(),
                 _ => f.read(s.ino, 0, u32::MAX).unwrap(),
             };
             out.insert(here, (s.kind, s.attr.mode, s.attr.mtime, bytes));
@@ -154,19 +154,22 @@ fn fsck(v: &Volume) {
 }
 
 /// Returns the new large files that have missing chunks.
-fn wanted(v: &Volume) -> Vec<Oid> {
-    let met = v.meet().unwrap().met;
-    met.iter().filter(|m| m.lacks).map(|m| m.head).collect()
+fn incomplete_files(v: &Volume) -> Vec<Oid> {
+    let met = v.take_large_file_changes().unwrap().added;
+    met.iter()
+        .filter(|m| m.is_incomplete)
+        .map(|m| m.head)
+        .collect()
 }
 
 /// Replicates heads, objects and chunks in one direction.
 fn pull(from: &Volume, to: &Volume) {
     pull_records(from, to);
-    for head in wanted(to) {
-        for p in to.lacks(&head, usize::MAX).unwrap() {
+    for head in incomplete_files(to) {
+        for p in to.missing_chunks(&head, usize::MAX).unwrap() {
             // The source may not have the chunks of a third node's version yet.
-            if let Some(bytes) = from.chunks().unwrap().read(&p.piece.id).unwrap() {
-                to.chunks().unwrap().put(&p.piece.id, &bytes).unwrap();
+            if let Some(bytes) = from.chunks().unwrap().read(&p.chunk.id).unwrap() {
+                to.chunks().unwrap().put(&p.chunk.id, &bytes).unwrap();
             }
         }
     }
@@ -175,9 +178,9 @@ fn pull(from: &Volume, to: &Volume) {
 /// Like `pull`, without the chunks.
 fn pull_records(from: &Volume, to: &Volume) {
     let ids = |v: &Volume| -> Vec<Oid> { v.view().heads.iter().map(|h| h.id).collect() };
-    let (want, known) = (ids(from), Known::new(ids(to), to.view().seen()));
+    let (want, known) = (ids(from), HaveSet::new(ids(to), to.view().seen()));
     let mut stream = Vec::new();
-    exchange::give(&**from.repo(), from.cache(), &want, &known, &mut stream).unwrap();
+    exchange::send_missing(&**from.repo(), from.cache(), &want, &known, &mut stream).unwrap();
     if stream.get(8..12) != Some(&[0; 4]) {
         let came = incoming::receive(to.repo(), stream.as_slice()).unwrap();
         came.admit(to.repo(), &want, || Ok(())).unwrap();
@@ -186,7 +189,7 @@ fn pull_records(from: &Volume, to: &Volume) {
 }
 
 #[test]
-fn heads_taken_in_become_durable_without_a_write() {
+fn admitted_heads_become_durable_without_a_write() {
     let dir = tempfile::tempdir().unwrap();
     let (a, b) = (
         volume(&dir.path().join("a"), 1),
@@ -205,7 +208,7 @@ fn heads_taken_in_become_durable_without_a_write() {
 
 /// Every start rewrites the journal, so the heads must survive several restarts.
 #[test]
-fn all_heads_are_known_after_each_start_by_the_journal_alone() {
+fn journal_alone_restores_heads_after_restarts() {
     let dir = tempfile::tempdir().unwrap();
     let home = dir.path().join("a");
     let mut a = volume(&home, 1);
@@ -251,7 +254,7 @@ fn sync(a: &Volume, b: &Volume) {
 }
 
 #[test]
-fn what_is_written_becomes_a_commit_that_git_accepts() {
+fn writes_become_a_valid_git_commit() {
     let dir = tempfile::tempdir().unwrap();
     let v = volume(dir.path(), 1);
     let f = fs(&v);
@@ -284,7 +287,7 @@ fn what_is_written_becomes_a_commit_that_git_accepts() {
 }
 
 #[test]
-fn a_reopened_volume_shows_what_was_written_up_to_the_crash() {
+fn recovery_restores_writes_up_to_the_crash() {
     let dir = tempfile::tempdir().unwrap();
     let v = volume(dir.path(), 1);
     let f = fs(&v);
@@ -305,7 +308,7 @@ fn a_reopened_volume_shows_what_was_written_up_to_the_crash() {
         f.write(big, 0, &vec![7; 200_000]).unwrap();
         f.write(big, 200_000, b"end").unwrap();
         f.fsync(big).unwrap();
-        manifest(&f)
+        tree_contents(&f)
     };
     // Copy the running volume to simulate a crash. Objects are copied after the journal that
     // references the objects. The overlay goes first, because a commit may empty the overlay.
@@ -318,9 +321,9 @@ fn a_reopened_volume_shows_what_was_written_up_to_the_crash() {
         .status();
     assert!(ok.unwrap().success());
     let again = volume(&copy.path().join("v"), 1);
-    let after = manifest(&fs(&again));
+    let after = tree_contents(&fs(&again));
     let strip =
-        |m: BTreeMap<String, (Kind, u32, i64, Vec<u8>)>| -> BTreeMap<String, (Kind, u32, Vec<u8>)> {
+        |m: BTreeMap<String, (FileKind, u32, i64, Vec<u8>)>| -> BTreeMap<String, (FileKind, u32, Vec<u8>)> {
             m.into_iter()
                 .map(|(k, (a, b, _, d))| (k, (a, b, d)))
                 .collect()
@@ -333,7 +336,7 @@ fn a_reopened_volume_shows_what_was_written_up_to_the_crash() {
 
 /// Writes to two files overlap, so some file is always uncommitted.
 #[test]
-fn the_journal_does_not_grow_while_somebody_always_writes() {
+fn journal_is_trimmed_under_continuous_writes() {
     let dir = tempfile::tempdir().unwrap();
     let home = dir.path().join("v");
     let v = volume(&home, 1);
@@ -342,7 +345,7 @@ fn the_journal_does_not_grow_while_somebody_always_writes() {
         put(&f, name, "");
     }
     v.flush_all().unwrap();
-    v.be_still();
+    v.pause_commits();
     let segments = || -> Vec<_> {
         let all = std::fs::read_dir(home.join("journal")).unwrap();
         all.map(|e| e.unwrap().file_name()).collect()
@@ -359,7 +362,7 @@ fn the_journal_does_not_grow_while_somebody_always_writes() {
         let next = open(["b", "a"][turn % 2]);
         f.release(writing, true);
         v.commit_now().unwrap();
-        v.settle().unwrap();
+        v.flush_held().unwrap();
         assert!(v.dirty() > 0, "nothing waits");
         if !segments().iter().any(|s| first.contains(s)) {
             break;
@@ -375,7 +378,7 @@ fn the_journal_does_not_grow_while_somebody_always_writes() {
 }
 
 #[test]
-fn two_nodes_that_wrote_apart_show_the_same_with_both_edits() {
+fn concurrent_edits_converge_without_loss() {
     let (da, db) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (a, b) = (volume(da.path(), 1), volume(db.path(), 2));
     let (fa, fb) = (fs(&a), fs(&b));
@@ -396,7 +399,7 @@ fn two_nodes_that_wrote_apart_show_the_same_with_both_edits() {
         merged.contains("line 3 of a\n") && merged.contains("line 33 of b\n"),
         "{merged}"
     );
-    let (ma, mb) = (manifest(&fa), manifest(&fb));
+    let (ma, mb) = (tree_contents(&fa), tree_contents(&fb));
     assert_eq!(ma, mb);
     assert_eq!(ma.keys().filter(|k| k.contains(".conflict-")).count(), 1);
     // Resolve the conflict on top of the merge.
@@ -409,11 +412,11 @@ fn two_nodes_that_wrote_apart_show_the_same_with_both_edits() {
     fb.unlink(ROOT_INO, copy.trim_start_matches('/').as_bytes())
         .unwrap();
     sync(&a, &b);
-    assert_eq!(manifest(&fa), manifest(&fb));
+    assert_eq!(tree_contents(&fa), tree_contents(&fb));
     assert_eq!(get(&fa, "same"), "settled");
-    assert!(!manifest(&fa).contains_key(&copy));
+    assert!(!tree_contents(&fa).contains_key(&copy));
     for v in [&a, &b] {
-        v.hand_out().unwrap();
+        v.publish_main().unwrap();
         fsck(v);
         v.stop().unwrap();
     }
@@ -446,13 +449,13 @@ fn a_file_held_open_keeps_its_version_and_merges_when_written() {
             "{got}"
         );
     }
-    assert_eq!(manifest(&fa), manifest(&fb));
+    assert_eq!(tree_contents(&fa), tree_contents(&fb));
     a.stop().unwrap();
     b.stop().unwrap();
 }
 
 #[test]
-fn a_directory_removed_there_while_a_file_is_made_here_lives() {
+fn concurrent_create_keeps_a_removed_directory() {
     let (da, db) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (a, b) = (volume(da.path(), 1), volume(db.path(), 2));
     let (fa, fb) = (fs(&a), fs(&b));
@@ -463,14 +466,14 @@ fn a_directory_removed_there_while_a_file_is_made_here_lives() {
     fa.rmdir(ROOT_INO, b"d").unwrap();
     put(&fb, "d/new", "new");
     sync(&a, &b);
-    assert_eq!(manifest(&fa), manifest(&fb));
+    assert_eq!(tree_contents(&fa), tree_contents(&fb));
     assert_eq!(get(&fa, "d/new"), "new");
     a.stop().unwrap();
     b.stop().unwrap();
 }
 
 #[test]
-fn quick_life_and_death_in_one_batch_leaves_nothing() {
+fn short_lived_files_leave_no_trace() {
     let dir = tempfile::tempdir().unwrap();
     let v = volume(dir.path(), 1);
     let f = fs(&v);
@@ -485,23 +488,26 @@ fn quick_life_and_death_in_one_batch_leaves_nothing() {
     }
     assert_eq!(get(&f, "file"), "bytes 49");
     v.flush_all().unwrap();
-    let shown = manifest(&f);
+    let shown = tree_contents(&f);
     assert_eq!(shown.keys().collect::<Vec<_>>(), ["/file"]);
     fsck(&v);
     v.stop().unwrap();
     drop(f);
     drop(v);
     let again = volume(dir.path(), 1);
-    assert_eq!(manifest(&fs(&again)).keys().collect::<Vec<_>>(), ["/file"]);
+    assert_eq!(
+        tree_contents(&fs(&again)).keys().collect::<Vec<_>>(),
+        ["/file"]
+    );
     again.stop().unwrap();
 }
 
 #[test]
-fn errors_are_those_of_posix() {
+fn errno_values_match_posix() {
     let dir = tempfile::tempdir().unwrap();
     let v = volume(dir.path(), 1);
     let f = fs(&v);
-    let no = |r: super::Result<()>| super::errno(&r.unwrap_err());
+    let no = |r: super::FsResult<()>| super::errno(&r.unwrap_err());
     f.mkdir(ROOT_INO, b"d", 0o755, ME).unwrap();
     put(&f, "d/x", "x");
     put(&f, "f", "f");
@@ -519,13 +525,13 @@ fn errors_are_those_of_posix() {
         no(f.mkdir(ROOT_INO, &[b'x'; 256], 0, ME).map(|_| ())),
         libc::ENAMETOOLONG
     );
-    let ro = Fs::new(v.clone(), 2, true, ME);
+    let ro = VolumeFs::new(v.clone(), 2, true, ME);
     assert_eq!(no(ro.unlink(ROOT_INO, b"f")), libc::EROFS);
     v.stop().unwrap();
 }
 
 #[test]
-fn who_went_on_apart_is_sent_what_is_new_and_no_more() {
+fn diverged_peer_receives_only_new_objects() {
     let dir = tempfile::tempdir().unwrap();
     let (a, b) = (
         volume(&dir.path().join("a"), 1),
@@ -544,11 +550,11 @@ fn who_went_on_apart_is_sent_what_is_new_and_no_more() {
         a.flush_all().unwrap();
         b.flush_all().unwrap();
     }
-    let sent = |known: &Known| {
+    let sent = |known: &HaveSet| {
         let mut out = Vec::new();
-        exchange::give(&**a.repo(), a.cache(), &heads(&a), known, &mut out).unwrap()
+        exchange::send_missing(&**a.repo(), a.cache(), &heads(&a), known, &mut out).unwrap()
     };
-    let known = Known::new(heads(&b), b.view().seen());
+    let known = HaveSet::new(heads(&b), b.view().seen());
     let new = closure::missing(&**a.repo(), &heads(&a), &both).unwrap();
     assert_eq!(sent(&known), u32::try_from(new.len()).unwrap());
     // Without the version vector, the whole history is sent.

@@ -2,22 +2,22 @@
 //!
 //! Invariant: nothing here writes to the journal. Threads: any.
 
-use super::{Fs, Result, Stat};
+use super::{FsResult, InodeStat, VolumeFs};
 use crate::base::name::EntryName;
-use crate::record::model::Kind;
-use crate::volume::inode::{Attr, Ino};
-use crate::volume::live::{Live, Stale};
+use crate::record::model::FileKind;
+use crate::volume::inode::{InodeAttr, InodeNumber};
+use crate::volume::inode_table::{CacheInvalidation, InodeTable};
 use crate::volume::name_change::NameChange;
 
-impl Fs {
+impl VolumeFs {
     /// Returns the directory and the name of an inode, if the inode has a name.
     #[must_use]
-    pub fn place_of(&self, ino: Ino) -> Option<(Ino, EntryName)> {
+    pub fn place_of(&self, ino: InodeNumber) -> Option<(InodeNumber, EntryName)> {
         self.volume.lock().inodes.get(&ino)?.place.clone()
     }
 
     /// Looks a name up without counting a reference of the kernel.
-    pub fn peek(&self, dir: Ino, name: &EntryName) -> Option<Stat> {
+    pub fn peek(&self, dir: InodeNumber, name: &EntryName) -> Option<InodeStat> {
         let stat = self.lookup(dir, name.as_bytes()).ok()??;
         self.forget(stat.ino, 1);
         Some(stat)
@@ -26,13 +26,13 @@ impl Fs {
     /// Counts a reference of the kernel to an inode that may have lost its name.
     ///
     /// # Errors
-    /// `Stale`.
-    pub fn lookup_inode(&self, ino: Ino) -> Result<Stat> {
+    /// `CacheInvalidation`.
+    pub fn lookup_inode(&self, ino: InodeNumber) -> FsResult<InodeStat> {
         let mut live = self.volume.lock();
         let inode = live.inode_mut(ino)?;
         inode.lookups += 1;
         let stat = self.stat_of(inode);
-        Ok(Stat {
+        Ok(InodeStat {
             nlink: stat.nlink.max(1),
             ..stat
         })
@@ -40,11 +40,11 @@ impl Fs {
 
     /// Returns the attributes of an empty file or directory with a number that no inode has.
     #[must_use]
-    pub fn placeholder(&self, kind: Kind) -> Stat {
-        Stat {
+    pub fn placeholder(&self, kind: FileKind) -> InodeStat {
+        InodeStat {
             ino: self.volume.lock().fresh_ino(),
             kind,
-            attr: Attr {
+            attr: InodeAttr {
                 mode: 0o700,
                 uid: None,
                 gid: None,
@@ -63,25 +63,25 @@ impl Fs {
     /// Returns whether the kernel may treat an inode as deleted. Such a directory is never given
     /// a name again; if the directory is restored, it gets a new inode.
     #[must_use]
-    pub fn retire_inode(&self, ino: Ino) -> bool {
+    pub fn retire_inode(&self, ino: InodeNumber) -> bool {
         let mut live = self.volume.lock();
         let view = live.view.clone();
         let Some(inode) = live.inodes.get_mut(&ino).filter(|i| i.place.is_none()) else {
             return false;
         };
-        if inode.kind != Kind::Dir {
+        if inode.kind != FileKind::Dir {
             return true;
         }
         let record = view.state.record(self.volume.source(&view), inode.id());
         inode.removed |= inode.children.is_empty()
-            && record.is_ok_and(|r| r.is_none_or(|r| r.place().is_none()));
+            && record.is_ok_and(|r| r.is_none_or(|r| r.name_entry().is_none()));
         inode.removed
     }
 
     /// Lets a program that has just opened a file see all remote growth at once, if the program
     /// writes or is the only reader. Returns whether the kernel's size and pages may be outdated.
     #[must_use]
-    pub fn reveal_growth(&self, ino: Ino, write: bool) -> bool {
+    pub fn reveal_growth(&self, ino: InodeNumber, write: bool) -> bool {
         let holds = self.volume.size_holds();
         let is_alone = || self.volume.lock().inode(ino).is_ok_and(|i| i.opens == 1);
         holds.reveal(self.mount, ino, 0)
@@ -92,29 +92,29 @@ impl Fs {
     /// Returns the notice for other mounts that a name led to `before` and now leads to `after`.
     pub(super) fn name_notice(
         &self,
-        live: &Live,
-        at: (Ino, &EntryName),
-        before: Option<Ino>,
-        after: Option<Ino>,
-    ) -> Option<Stale> {
+        live: &InodeTable,
+        at: (InodeNumber, &EntryName),
+        before: Option<InodeNumber>,
+        after: Option<InodeNumber>,
+    ) -> Option<CacheInvalidation> {
         if !self.volume.has_several_mounts() {
             return None;
         }
-        let shown = |ino: Option<Ino>| Some(&live.inodes.get(&ino?)?.shown);
-        NameChange::between(at, before, shown(before), shown(after)).map(Stale::changed)
+        let shown = |ino: Option<InodeNumber>| Some(&live.inodes.get(&ino?)?.shown);
+        NameChange::between(at, before, shown(before), shown(after)).map(CacheInvalidation::changed)
     }
 
     /// Adds a notice for watchers of other mounts for each file that `stale` lists as changed.
-    pub(super) fn add_write_notices(&self, stale: &mut Vec<Stale>) {
+    pub(super) fn add_write_notices(&self, stale: &mut Vec<CacheInvalidation>) {
         let live = self.volume.lock();
         let inodes = stale.iter().filter_map(|notice| match notice {
-            Stale::Content { ino } => live.inodes.get(ino),
+            CacheInvalidation::Content { ino } => live.inodes.get(ino),
             _ => None,
         });
         // A write sets both times; a change of attributes sets only the change time.
         let changes: Vec<_> = inodes
             .flat_map(|i| NameChange::in_place(i, i.attr.mtime == i.attr.ctime))
             .collect();
-        stale.extend(changes.into_iter().map(Stale::changed));
+        stale.extend(changes.into_iter().map(CacheInvalidation::changed));
     }
 }

@@ -10,19 +10,20 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use fuser::{BackingId, FileHandle, FopenFlags, ReplyOpen};
 
+use crate::base::sync::lock;
 use crate::base::sys;
-use crate::volume::inode::Ino;
+use crate::volume::inode::InodeNumber;
 
 /// The fixed handle value that marks a passthrough open.
-pub(super) const HANDLE: u64 = 2;
+pub(super) const PASSTHROUGH_HANDLE: u64 = 2;
 
 /// A backing file registered with the kernel.
 #[derive(Debug)]
-enum Backing {
+enum BackingFile {
     /// Owned by the current process and closed on drop.
     Own(Arc<BackingId>),
     /// A raw backing id inherited from the previous process.
@@ -31,33 +32,33 @@ enum Backing {
 
 /// A mount's backing files and handle counts, by inode.
 #[derive(Debug, Default)]
-pub(super) struct Backings {
-    works: AtomicBool,
-    open: Mutex<HashMap<Ino, (Backing, u32)>>,
+pub(super) struct BackingRegistry {
+    supported: AtomicBool,
+    open: Mutex<HashMap<InodeNumber, (BackingFile, u32)>>,
     /// The FUSE connection, set in a handover. Needed to close inherited backing ids.
     connection: OnceLock<OwnedFd>,
 }
 
-impl Backings {
+impl BackingRegistry {
     /// Records whether the kernel supports passthrough.
-    pub(super) fn works(&self, works: bool) {
-        self.works.store(works, Ordering::Release);
+    pub(super) fn set_supported(&self, supported: bool) {
+        self.supported.store(supported, Ordering::Release);
     }
 
     /// Whether to try passthrough for an inode. An inode that uses it already has no other choice.
-    pub(super) fn may_work(&self, ino: Ino) -> bool {
-        self.works.load(Ordering::Acquire) || self.lock().contains_key(&ino)
+    pub(super) fn is_supported(&self, ino: InodeNumber) -> bool {
+        self.supported.load(Ordering::Acquire) || self.lock().contains_key(&ino)
     }
 
-    fn lock(&self) -> MutexGuard<'_, HashMap<Ino, (Backing, u32)>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, HashMap<InodeNumber, (BackingFile, u32)>> {
+        lock(&self.open)
     }
 
     /// Replies to an open with passthrough. Returns the unused reply if registering the backing
     /// file fails.
-    pub(super) fn answer(
+    pub(super) fn reply_passthrough(
         &self,
-        ino: Ino,
+        ino: InodeNumber,
         file: &File,
         flags: FopenFlags,
         reply: ReplyOpen,
@@ -69,10 +70,10 @@ impl Backings {
                     let (backing, handles) = known.get_mut();
                     *handles += 1;
                     match backing {
-                        Backing::Own(id) => id.clone(),
-                        Backing::Inherited(number) => {
+                        BackingFile::Own(id) => id.clone(),
+                        BackingFile::Inherited(number) => {
                             let id = Arc::new(sys::known_backing(&reply, *number));
-                            *backing = Backing::Own(id.clone());
+                            *backing = BackingFile::Own(id.clone());
                             id
                         }
                     }
@@ -80,25 +81,29 @@ impl Backings {
                 Entry::Vacant(new) => match reply.open_backing(file) {
                     Ok(id) => {
                         let id = Arc::new(id);
-                        new.insert((Backing::Own(id.clone()), 1));
+                        new.insert((BackingFile::Own(id.clone()), 1));
                         id
                     }
                     Err(e) => return Err((e, reply)),
                 },
             }
         };
-        reply.opened_passthrough(FileHandle(HANDLE), flags | FopenFlags::FOPEN_NOFLUSH, &id);
+        reply.opened_passthrough(
+            FileHandle(PASSTHROUGH_HANDLE),
+            flags | FopenFlags::FOPEN_NOFLUSH,
+            &id,
+        );
         Ok(())
     }
 
     /// Releases a handle. Must run before the file system's release, so the backing file is closed
     /// by then.
-    pub(super) fn release(&self, ino: Ino) {
+    pub(super) fn release(&self, ino: InodeNumber) {
         let mut open = self.lock();
         if let Entry::Occupied(mut known) = open.entry(ino) {
             known.get_mut().1 -= 1;
             if known.get().1 == 0
-                && let (Backing::Inherited(number), _) = known.remove()
+                && let (BackingFile::Inherited(number), _) = known.remove()
                 && let Some(connection) = self.connection.get()
                 && let Err(e) = sys::close_backing(connection.as_fd(), number)
             {
@@ -109,14 +114,14 @@ impl Backings {
 
     /// Returns (inode, backing id, handle count) for the next process. The ids outlive the current
     /// process and stay usable if the handover is aborted. No open or release may run concurrently.
-    pub(super) fn hand_over(&self, connection: OwnedFd) -> Vec<(Ino, u32, u32)> {
+    pub(super) fn hand_over(&self, connection: OwnedFd) -> Vec<(InodeNumber, u32, u32)> {
         let _it_may_be_known = self.connection.set(connection);
         let mut open = self.lock();
         let all = std::mem::take(&mut *open).into_iter();
         let all = all.filter_map(|(ino, (backing, handles))| {
             let number = match backing {
-                Backing::Own(id) => Arc::try_unwrap(id).ok()?.into_raw(),
-                Backing::Inherited(number) => number,
+                BackingFile::Own(id) => Arc::try_unwrap(id).ok()?.into_raw(),
+                BackingFile::Inherited(number) => number,
             };
             Some((ino, number, handles))
         });
@@ -126,14 +131,17 @@ impl Backings {
     }
 
     /// Adopts the backing files of the previous process.
-    pub(super) fn take_over(&self, connection: OwnedFd, all: &[(Ino, u32, u32)]) {
+    pub(super) fn take_over(&self, connection: OwnedFd, all: &[(InodeNumber, u32, u32)]) {
         let _it_is_set_once = self.connection.set(connection);
         self.lock().extend(inherited(all));
     }
 }
 
-fn inherited(all: &[(Ino, u32, u32)]) -> impl Iterator<Item = (Ino, (Backing, u32))> {
-    let each =
-        |(ino, number, handles): &(Ino, u32, u32)| (*ino, (Backing::Inherited(*number), *handles));
+fn inherited(
+    all: &[(InodeNumber, u32, u32)],
+) -> impl Iterator<Item = (InodeNumber, (BackingFile, u32))> {
+    let each = |(ino, number, handles): &(InodeNumber, u32, u32)| {
+        (*ino, (BackingFile::Inherited(*number), *handles))
+    };
     all.iter().map(each)
 }

@@ -6,9 +6,9 @@ use std::sync::atomic::Ordering;
 
 use fuser::{InitFlags, KernelConfig};
 
-use super::Adapter;
+use super::FuseAdapter;
 
-impl Adapter {
+impl FuseAdapter {
     pub(super) fn negotiate_capabilities(&self, config: &mut KernelConfig) {
         // With FUSE_HANDLE_KILLPRIV_V2 the daemon clears set-id bits and capabilities, which saves
         // a getxattr before every write. FUSE_ATOMIC_O_TRUNC is left out: the kernel would drop a
@@ -36,7 +36,7 @@ impl Adapter {
         let offered = config.add_capabilities(InitFlags::FUSE_PASSTHROUGH).is_ok();
         self.shared
             .backings
-            .works(offered && config.set_max_stack_depth(1).is_ok());
+            .set_supported(offered && config.set_max_stack_depth(1).is_ok());
         if config.set_max_background(64).is_err() {
             tracing::debug!("the kernel limits background requests");
         }

@@ -22,15 +22,16 @@ use std::time::{Duration, Instant};
 use fuser::Notifier;
 
 use crate::base::name::EntryName;
-use crate::fs::Fs;
-use crate::volume::inode::Ino;
+use crate::base::sync::lock;
+use crate::fs::VolumeFs;
+use crate::volume::inode::InodeNumber;
 use crate::volume::name_change::NameChange;
 use helper::HelperProcess;
 use replay::EventReplayer;
 use script::ReplayScript;
 
 /// A name in a directory.
-type NameKey = (Ino, EntryName);
+type NameKey = (InodeNumber, EntryName);
 type ChangeBatch = BTreeMap<NameKey, NameChange>;
 
 /// Changes at further names raise no event until the queue has been taken.
@@ -59,7 +60,12 @@ pub(super) struct WatchEvents {
 
 impl WatchEvents {
     /// Starts the thread for the mount at `dir`. The thread runs until [`Self::close`].
-    pub(super) fn start(self: &Arc<Self>, fs: Fs, dir: &Path, kernel: Notifier) -> io::Result<()> {
+    pub(super) fn start(
+        self: &Arc<Self>,
+        fs: VolumeFs,
+        dir: &Path,
+        kernel: Notifier,
+    ) -> io::Result<()> {
         let (events, dir) = (self.clone(), dir.to_owned());
         let run = move || {
             let device = watchers::device_of(&dir);
@@ -81,7 +87,7 @@ impl WatchEvents {
     }
 
     fn lock(&self) -> MutexGuard<'_, ChangeQueue> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.queue)
     }
 
     fn next_batch(&self) -> Option<ChangeBatch> {

@@ -7,33 +7,35 @@
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use crate::base::sync::lock;
+
 #[derive(Debug, Default)]
-struct State {
+struct RequestGateState {
     inside: usize,
     is_closed: bool,
 }
 
 /// Counts requests in progress and can block new requests.
 #[derive(Debug, Default)]
-pub(super) struct Gate {
-    state: Mutex<State>,
+pub(super) struct RequestGate {
+    state: Mutex<RequestGateState>,
     changed: Condvar,
 }
 
 /// Marks a request as in progress until dropped.
 #[derive(Debug)]
-pub(super) struct Inside<'a>(&'a Gate);
+pub(super) struct RequestGateGuard<'a>(&'a RequestGate);
 
-impl Gate {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+impl RequestGate {
+    fn lock(&self) -> MutexGuard<'_, RequestGateState> {
+        lock(&self.state)
     }
 
     /// Starts a request, blocking while the gate is closed.
-    pub(super) fn enter(&self) -> Inside<'_> {
+    pub(super) fn enter(&self) -> RequestGateGuard<'_> {
         let s = self.changed.wait_while(self.lock(), |s| s.is_closed);
         s.unwrap_or_else(PoisonError::into_inner).inside += 1;
-        Inside(self)
+        RequestGateGuard(self)
     }
 
     /// Returns whether no request is in progress.
@@ -43,12 +45,12 @@ impl Gate {
 
     /// Blocks new requests and waits for the current requests. On timeout, reopens the gate and
     /// returns false.
-    pub(super) fn close(&self, patience: Duration) -> bool {
+    pub(super) fn close(&self, timeout: Duration) -> bool {
         let mut s = self.lock();
         s.is_closed = true;
         let waited = self
             .changed
-            .wait_timeout_while(s, patience, |s| s.inside > 0);
+            .wait_timeout_while(s, timeout, |s| s.inside > 0);
         let (mut s, late) = waited.unwrap_or_else(PoisonError::into_inner);
         if late.timed_out() {
             s.is_closed = false;
@@ -64,7 +66,7 @@ impl Gate {
     }
 }
 
-impl Drop for Inside<'_> {
+impl Drop for RequestGateGuard<'_> {
     fn drop(&mut self) {
         let mut s = self.0.lock();
         s.inside -= 1;
@@ -82,8 +84,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_is_inside_a_closed_gate_and_all_get_in_when_it_opens() {
-        let (gate, got_in) = (Arc::new(Gate::default()), Arc::new(AtomicBool::new(false)));
+    fn closed_gate_drains_and_blocks_requests() {
+        let (gate, got_in) = (
+            Arc::new(RequestGate::default()),
+            Arc::new(AtomicBool::new(false)),
+        );
         let first = gate.enter();
         assert!(!gate.close(Duration::from_millis(20)), "somebody is inside");
         drop(gate.enter());

@@ -4,19 +4,25 @@
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use fuser::{FileHandle, FileType, INodeNo, ReplyDirectory, ReplyDirectoryPlus};
 
 use super::open::RECORDS_ACCESS;
 use super::reply::{GENERATION, attr, fail, file_type};
-use super::{Adapter, FOREVER};
-use crate::fs::DirEntry;
+use super::{FOREVER, FuseAdapter};
+use crate::base::sync::lock;
+use crate::fs::ReaddirEntry;
 
-impl Adapter {
+impl FuseAdapter {
     /// Returns the listing for a directory handle. Reading from offset 0 refreshes the listing.
-    fn listing(&self, ino: u64, fh: u64, offset: u64) -> crate::fs::Result<Arc<Vec<DirEntry>>> {
-        let lock = || self.listings.lock().unwrap_or_else(PoisonError::into_inner);
+    fn listing(
+        &self,
+        ino: u64,
+        fh: u64,
+        offset: u64,
+    ) -> crate::fs::FsResult<Arc<Vec<ReaddirEntry>>> {
+        let lock = || lock(&self.listings);
         if offset > 0
             && let Some(l) = lock().get(&fh)
         {

@@ -16,21 +16,21 @@ use rustix::mount::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::notify::Notices;
-use super::{Adapter, Shared, resume};
+use super::notify::KernelInvalidator;
+use super::{FuseAdapter, SharedMountState, resume};
 use crate::base::dead_mount;
 use crate::base::mount_options::MountOptions;
 use crate::base::sys;
-use crate::fs::{Caller, Fs};
-use crate::volume::inode::Ino;
+use crate::fs::{CallerCredentials, VolumeFs};
+use crate::volume::inode::InodeNumber;
 use crate::volume::{MountId, Volume};
 
 /// Number of FUSE worker threads per mount.
 const WORKERS: usize = 4;
 /// How long an attempt to pause a mount blocks new requests while waiting for the current requests.
-const STILL_WITHIN: Duration = Duration::from_millis(500);
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long requests are served between attempts to pause.
-const BREATH: Duration = Duration::from_millis(100);
+const DRAIN_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Why a folder could not be mounted.
 #[derive(Debug, thiserror::Error)]
@@ -51,12 +51,12 @@ pub enum MountError {
 
 /// A mounted volume. Call [`FuseMount::unmount`] to unmount.
 #[derive(Debug)]
-pub struct Mount {
+pub struct FuseMount {
     id: MountId,
     dir: PathBuf,
     volume: Arc<Volume>,
     options: MountOptions,
-    shared: Arc<Shared>,
+    shared: Arc<SharedMountState>,
     /// The `/dev/fuse` descriptor.
     device: RawFd,
     session: Option<BackgroundSession>,
@@ -64,7 +64,7 @@ pub struct Mount {
 
 /// The state that the next process needs to take over a mount.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct HandedMount {
+pub struct MountHandover {
     /// The mount point.
     pub dir: PathBuf,
     options: MountOptions,
@@ -72,10 +72,10 @@ pub struct HandedMount {
     pub device: RawFd,
     offered: u64,
     handles: u64,
-    backings: Vec<(Ino, u32, u32)>,
+    backings: Vec<(InodeNumber, u32, u32)>,
 }
 
-impl Mount {
+impl FuseMount {
     /// Mounts a volume on `dir` and returns once the mount is usable.
     ///
     /// # Errors
@@ -90,7 +90,7 @@ impl Mount {
             return Err(MountError::NoFuse("/dev/fuse does not exist".to_owned()));
         }
         let refused = |e: io::Error| refused(dir, &e);
-        let shared = Arc::new(Shared::default());
+        let shared = Arc::new(SharedMountState::default());
         let (adapter, mut config) = adapter(&volume, id, options, &shared);
         let session = if rustix::process::geteuid().is_root() {
             let source = format!("cellfs:{}", volume.name());
@@ -98,7 +98,7 @@ impl Mount {
             let acl = config.acl;
             Session::from_fd(adapter, device, acl, config)
         } else {
-            config.mount_options = by_helper(format!("cellfs:{}", volume.name()), options);
+            config.mount_options = fusermount_options(format!("cellfs:{}", volume.name()), options);
             // fusermount3 cannot replace a mount atomically.
             if dead_mount::is_dead(dir) {
                 detach(dir).map_err(refused)?;
@@ -106,7 +106,7 @@ impl Mount {
             Session::new(adapter, dir, &config)
         };
         let session = session.map_err(refused)?;
-        Self::begin(session, volume, dir, (id, options), shared)
+        Self::start_session(session, volume, dir, (id, options), shared)
     }
 
     /// Resumes a mount of the previous process on the inherited `device`.
@@ -116,46 +116,46 @@ impl Mount {
     pub fn take_over(
         volume: Arc<Volume>,
         id: MountId,
-        handed: &HandedMount,
+        handover: &MountHandover,
         device: OwnedFd,
     ) -> Result<Self, MountError> {
-        let (dir, options) = (handed.dir.as_path(), handed.options);
+        let (dir, options) = (handover.dir.as_path(), handover.options);
         let refused = |e: io::Error| refused(dir, &e);
-        let shared = Arc::new(Shared::default());
-        shared.handles.store(handed.handles, Ordering::Relaxed);
+        let shared = Arc::new(SharedMountState::default());
+        shared.handles.store(handover.handles, Ordering::Relaxed);
         let (adapter, config) = adapter(&volume, id, options, &shared);
-        let session = resume::session(adapter, &device, handed.offered, config.acl, config);
+        let session = resume::session(adapter, &device, handover.offered, config.acl, config);
         let session = session.map_err(refused)?;
         resume::resend(&device).map_err(refused)?;
-        shared.backings.take_over(device, &handed.backings);
-        Self::begin(session, volume, dir, (id, options), shared)
+        shared.backings.take_over(device, &handover.backings);
+        Self::start_session(session, volume, dir, (id, options), shared)
     }
 
-    fn begin(
-        session: Session<Adapter>,
+    fn start_session(
+        session: Session<FuseAdapter>,
         volume: Arc<Volume>,
         dir: &Path,
         (id, options): (MountId, MountOptions),
-        shared: Arc<Shared>,
+        shared: Arc<SharedMountState>,
     ) -> Result<Self, MountError> {
         let refused = |e: io::Error| refused(dir, &e);
         let device = resume::device_of(&session);
-        shared.door.watch(device);
+        shared.device.enable_polling(device);
         shared.mount.follow(dir, options);
         let session = session.spawn().map_err(refused)?;
-        let notices = Notices::start(
+        let invalidator = KernelInvalidator::start(
             session.notifier(),
             (volume.clone(), id),
             shared.events.clone(),
         )
         .map_err(refused)?;
-        let reader = Fs::new(volume.clone(), id, true, mount_owner());
+        let reader = VolumeFs::new(volume.clone(), id, true, mount_owner());
         shared
             .events
             .start(reader, dir, session.notifier())
             .map_err(refused)?;
         let _it_is_set_once = shared.pages.set(session.notifier());
-        volume.watch(id, Arc::new(notices));
+        volume.watch(id, Arc::new(invalidator));
         Ok(Self {
             id,
             dir: dir.to_owned(),
@@ -176,21 +176,21 @@ impl Mount {
     /// Drains the requests in progress and blocks new requests until [`Self::unpause`]. Returns
     /// false on timeout, typically because a request is waiting for remote content.
     #[must_use]
-    pub fn be_still(&self, patience: Duration) -> bool {
+    pub fn pause(&self, timeout: Duration) -> bool {
         let began = Instant::now();
         self.shared.events.suspend();
-        while !self.shared.gate.close(STILL_WITHIN) {
-            if began.elapsed() > patience {
+        while !self.shared.gate.close(DRAIN_TIMEOUT) {
+            if began.elapsed() > timeout {
                 self.shared.events.resume();
                 return false;
             }
-            std::thread::sleep(BREATH);
+            std::thread::sleep(DRAIN_RETRY_DELAY);
         }
         true
     }
 
     /// Undoes [`Self::pause`].
-    pub fn go_on(&self) {
+    pub fn unpause(&self) {
         self.shared.gate.open();
         self.shared.events.resume();
     }
@@ -199,9 +199,9 @@ impl Mount {
     ///
     /// # Errors
     /// Fails if the process is out of descriptors.
-    pub fn hand_over(&self) -> io::Result<HandedMount> {
+    pub fn hand_over(&self) -> io::Result<MountHandover> {
         let connection = sys::duplicate(self.device)?;
-        Ok(HandedMount {
+        Ok(MountHandover {
             dir: self.dir.clone(),
             options: self.options,
             device: self.device,
@@ -270,8 +270,8 @@ fn refused(dir: &Path, e: &io::Error) -> MountError {
     }
 }
 
-fn mount_owner() -> Caller {
-    Caller {
+fn mount_owner() -> CallerCredentials {
+    CallerCredentials {
         uid: rustix::process::geteuid().as_raw(),
         gid: rustix::process::getegid().as_raw(),
         umask: 0,
@@ -283,11 +283,11 @@ fn adapter(
     volume: &Arc<Volume>,
     id: MountId,
     options: MountOptions,
-    shared: &Arc<Shared>,
-) -> (Adapter, Config) {
+    shared: &Arc<SharedMountState>,
+) -> (FuseAdapter, Config) {
     let owner = mount_owner();
     // The kernel enforces `ro`, and a remount can lift it without telling the node.
-    let fs = Fs::new(volume.clone(), id, false, owner);
+    let fs = VolumeFs::new(volume.clone(), id, false, owner);
     let mut config = Config::default();
     config.n_threads = Some(WORKERS);
     config.clone_fd = true;
@@ -295,7 +295,7 @@ fn adapter(
         true => SessionACL::All,
         false => SessionACL::Owner,
     };
-    (Adapter::new(fs, shared.clone()), config)
+    (FuseAdapter::new(fs, shared.clone()), config)
 }
 
 /// Detaches the mount on `dir`, even if busy or dead.
@@ -322,7 +322,7 @@ pub fn detach(dir: &Path) -> io::Result<()> {
 }
 
 /// Returns the options for mounting through `fusermount3`, as an unprivileged user.
-fn by_helper(source: String, options: MountOptions) -> Vec<MountOption> {
+fn fusermount_options(source: String, options: MountOptions) -> Vec<MountOption> {
     let mut out = vec![
         MountOption::FSName(source),
         MountOption::Subtype("cellfs".to_owned()),

@@ -6,10 +6,11 @@
 use std::fs::File;
 use std::os::fd::AsFd;
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use crate::base::mount_options::MountOptions;
 use crate::base::mount_table::{self, MountEntry};
+use crate::base::sync::lock;
 use crate::base::sys;
 
 #[derive(Debug, Default)]
@@ -43,7 +44,7 @@ impl MountState {
     }
 
     fn current(&self) -> MutexGuard<'_, CachedMountState> {
-        let mut guard = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut guard = lock(&self.0);
         let state = &mut *guard;
         if let Some((table, first)) = &state.source {
             state.is_outdated |= sys::has_priority_event(table.as_fd());

@@ -13,16 +13,17 @@ use std::time::Duration;
 use fuser::{INodeNo, Notifier};
 
 use super::events::{QUEUED_NAMES_MAX, WatchEvents};
-use crate::volume::live::Stale;
+use crate::base::sync::lock;
+use crate::volume::inode_table::CacheInvalidation;
 use crate::volume::name_change::NameChange;
-use crate::volume::{Invalidate, MountId, Volume};
+use crate::volume::{CacheInvalidator, MountId, Volume};
 
 /// Maximum wait for the kernel to process invalidations.
-const SETTLED_WITHIN: Duration = Duration::from_secs(2);
+const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
-struct Waiting {
-    stale: BTreeSet<Stale>,
+struct PendingInvalidations {
+    stale: BTreeSet<CacheInvalidation>,
     /// For watchers, in order; passed on once the kernel has forgotten the old state.
     changes: Vec<NameChange>,
     /// A batch is being sent.
@@ -31,16 +32,16 @@ struct Waiting {
 }
 
 #[derive(Debug, Default)]
-struct Shared {
-    waiting: Mutex<Waiting>,
+struct InvalidationQueue {
+    waiting: Mutex<PendingInvalidations>,
     more: Condvar,
 }
 
 /// Queues invalidations for the notifier thread. Dropping the value stops the thread.
 #[derive(Debug)]
-pub(super) struct Notices(Arc<Shared>);
+pub(super) struct KernelInvalidator(Arc<InvalidationQueue>);
 
-impl Notices {
+impl KernelInvalidator {
     /// Starts the thread.
     pub(super) fn start(
         notifier: Notifier,
@@ -48,7 +49,7 @@ impl Notices {
         events: Arc<WatchEvents>,
     ) -> io::Result<Self> {
         volume.size_holds().add_mount(mount);
-        let shared = Arc::new(Shared::default());
+        let shared = Arc::new(InvalidationQueue::default());
         let theirs = Arc::clone(&shared);
         std::thread::Builder::new()
             .name("fuse-notify".to_owned())
@@ -56,11 +57,11 @@ impl Notices {
                 while let Some((all, changes)) = theirs.next() {
                     let (names, inodes): (Vec<_>, Vec<_>) = all
                         .into_iter()
-                        .partition(|s| matches!(s, Stale::Entry { .. }));
+                        .partition(|s| matches!(s, CacheInvalidation::Entry { .. }));
                     events.between_calls(|| names.iter().for_each(|s| notify(&notifier, s)));
                     for s in inodes {
                         notify(&notifier, &s);
-                        if let Stale::Grown { ino, len, .. } = s {
+                        if let CacheInvalidation::Grown { ino, len, .. } = s {
                             // The padded last page is gone, so the kernel may learn the new size.
                             volume.size_holds().reveal(mount, ino, len);
                             notify(&notifier, &s);
@@ -76,10 +77,10 @@ impl Notices {
     }
 }
 
-impl Shared {
+impl InvalidationQueue {
     /// Waits for the next batch. Returns `None` at shutdown.
-    fn next(&self) -> Option<(BTreeSet<Stale>, Vec<NameChange>)> {
-        let mut w = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+    fn next(&self) -> Option<(BTreeSet<CacheInvalidation>, Vec<NameChange>)> {
+        let mut w = lock(&self.waiting);
         w.busy = false;
         self.more.notify_all();
         while w.stale.is_empty() && w.changes.is_empty() && !w.ended {
@@ -90,30 +91,26 @@ impl Shared {
     }
 }
 
-impl Drop for Notices {
+impl Drop for KernelInvalidator {
     fn drop(&mut self) {
-        let mut w = self
-            .0
-            .waiting
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut w = lock(&self.0.waiting);
         w.ended = true;
         self.0.more.notify_all();
     }
 }
 
-fn notify(n: &Notifier, s: &Stale) {
+fn notify(n: &Notifier, s: &CacheInvalidation) {
     let done = match s {
-        Stale::Entry { dir, name } => {
+        CacheInvalidation::Entry { dir, name } => {
             n.inval_entry(INodeNo(*dir), OsStr::from_bytes(name.as_bytes()))
         }
         // A negative offset leaves the cached pages alone.
-        Stale::Attr { ino } => n.inval_inode(INodeNo(*ino), -1, 0),
-        Stale::Content { ino } => n.inval_inode(INodeNo(*ino), 0, 0),
-        Stale::Grown { ino, from, .. } => {
+        CacheInvalidation::Attr { ino } => n.inval_inode(INodeNo(*ino), -1, 0),
+        CacheInvalidation::Content { ino } => n.inval_inode(INodeNo(*ino), 0, 0),
+        CacheInvalidation::Grown { ino, from, .. } => {
             n.inval_inode(INodeNo(*ino), i64::try_from(*from).unwrap_or(0), 0)
         }
-        Stale::Changed(_) => Ok(()),
+        CacheInvalidation::Changed(_) => Ok(()),
     };
     if let Err(e) = done
         && e.kind() != io::ErrorKind::NotFound
@@ -122,31 +119,23 @@ fn notify(n: &Notifier, s: &Stale) {
     }
 }
 
-impl Invalidate for Notices {
-    fn invalidate(&self, stale: &[Stale]) {
-        let mut w = self
-            .0
-            .waiting
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+impl CacheInvalidator for KernelInvalidator {
+    fn invalidate(&self, stale: &[CacheInvalidation]) {
+        let mut w = lock(&self.0.waiting);
         for notice in stale {
             match notice {
-                Stale::Changed(_) if w.changes.len() >= QUEUED_NAMES_MAX => {}
-                Stale::Changed(change) => w.changes.push((**change).clone()),
+                CacheInvalidation::Changed(_) if w.changes.len() >= QUEUED_NAMES_MAX => {}
+                CacheInvalidation::Changed(change) => w.changes.push((**change).clone()),
                 _ => drop(w.stale.insert(notice.clone())),
             }
         }
         self.0.more.notify_all();
     }
 
-    fn settled(&self) {
-        let w = self
-            .0
-            .waiting
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        let waits = |w: &mut Waiting| !w.ended && (w.busy || !w.stale.is_empty());
-        let waited = self.0.more.wait_timeout_while(w, SETTLED_WITHIN, waits);
+    fn wait_until_applied(&self) {
+        let w = lock(&self.0.waiting);
+        let waits = |w: &mut PendingInvalidations| !w.ended && (w.busy || !w.stale.is_empty());
+        let waited = self.0.more.wait_timeout_while(w, APPLY_TIMEOUT, waits);
         drop(waited.unwrap_or_else(PoisonError::into_inner));
     }
 }

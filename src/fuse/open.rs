@@ -9,9 +9,9 @@ use fuser::{FileHandle, FopenFlags, INodeNo, OpenFlags, ReplyOpen};
 
 use super::reply::fail;
 use super::requester::RequestingThread;
-use super::{Adapter, Shared};
-use crate::fs::{Access, Fs, Opened};
-use crate::volume::spill::Spill;
+use super::{FuseAdapter, SharedMountState};
+use crate::fs::{OpenAccess, OpenMode, VolumeFs};
+use crate::volume::overlay_file::OverlayFile;
 
 /// The handle of an appender that bypasses the page cache.
 pub(super) const UNCACHED_APPEND_HANDLE: u64 = 3;
@@ -28,14 +28,20 @@ pub(super) fn writes(flags: OpenFlags) -> bool {
 
 /// Serves open requests, on any thread.
 #[derive(Debug, Clone)]
-pub(super) struct Opener {
-    pub(super) fs: Fs,
-    pub(super) shared: Arc<Shared>,
+pub(super) struct FuseFileOpener {
+    pub(super) fs: VolumeFs,
+    pub(super) shared: Arc<SharedMountState>,
 }
 
-impl Shared {
+impl SharedMountState {
     /// Whether a read through a handle with these flags has to update the access time.
-    pub(super) fn is_access_due(&self, fs: &Fs, ino: u64, flags: OpenFlags, is_dir: bool) -> bool {
+    pub(super) fn is_access_due(
+        &self,
+        fs: &VolumeFs,
+        ino: u64,
+        flags: OpenFlags,
+        is_dir: bool,
+    ) -> bool {
         flags.0 & (libc::O_NOATIME | libc::O_WRONLY) == 0
             && fs.is_access_due(ino)
             && self.mount.records_access(is_dir)
@@ -44,56 +50,58 @@ impl Shared {
 
 /// Whether a handle has to bypass the page cache. The cache splits a write at page boundaries, and
 /// an append through another folder could land between the parts.
-pub(super) fn appends_uncached(fs: &Fs, flags: i32) -> bool {
+pub(super) fn appends_uncached(fs: &VolumeFs, flags: i32) -> bool {
     flags & (libc::O_ACCMODE | libc::O_APPEND) == libc::O_WRONLY | libc::O_APPEND
         && fs.volume().has_several_mounts()
 }
 
-impl Adapter {
+impl FuseAdapter {
     pub(super) fn serve_open(&self, thread: u32, ino: u64, flags: OpenFlags, reply: ReplyOpen) {
         let (opener, thread) = (self.opener(), RequestingThread::interruptible(thread));
-        let both = flags.0 & libc::O_ACCMODE == libc::O_RDWR;
-        let mut access = Access {
+        let read_write = flags.0 & libc::O_ACCMODE == libc::O_RDWR;
+        let mut access = OpenAccess {
             write: writes(flags),
-            keeps: both || flags.0 & libc::O_APPEND != 0,
-            direct: self.shared.backings.may_work(ino),
+            keeps_content: read_write || flags.0 & libc::O_APPEND != 0,
+            passthrough: self.shared.backings.is_supported(ino),
         };
         // Passthrough needs a copy of all content, which a truncating open would discard.
-        if access.write && access.keeps && access.direct && self.fs.is_chunked(ino) {
-            access.keeps = !thread.truncates().unwrap_or_else(|| self.fs.may_wait(ino));
+        if access.write && access.keeps_content && access.passthrough && self.fs.is_chunked(ino) {
+            access.keeps_content = !thread
+                .truncates()
+                .unwrap_or_else(|| self.fs.may_need_fetch(ino));
         }
-        if !(access.write && access.keeps && access.direct) {
+        if !(access.write && access.keeps_content && access.passthrough) {
             return opener.open_file(ino, flags, access, reply);
         }
-        self.in_turn(thread, ino, move |_, may| match may {
+        self.run_or_defer(thread, ino, move |_, may| match may {
             Ok(()) => opener.open_file(ino, flags, access, reply),
             Err(e) => reply.error(fail("open", ino, &e)),
         });
     }
 }
 
-impl Opener {
-    fn open_file(&self, ino: u64, flags: OpenFlags, access: Access, reply: ReplyOpen) {
+impl FuseFileOpener {
+    fn open_file(&self, ino: u64, flags: OpenFlags, access: OpenAccess, reply: ReplyOpen) {
         let uncached = FopenFlags::FOPEN_DIRECT_IO;
-        let mut opened = self.fs.open_as(ino, access);
+        let mut opened = self.fs.open_with_access(ino, access);
         if opened.is_ok() && self.fs.reveal_growth(ino, access.write) {
             self.shared.invalidate_attributes(ino);
-            if matches!(opened, Ok(Opened::Bytes)) {
-                opened = Ok(Opened::Afresh);
+            if matches!(opened, Ok(OpenMode::Cached)) {
+                opened = Ok(OpenMode::DropCache);
             }
         }
         let (handle, mode) = match opened {
-            Ok(Opened::Bytes | Opened::Afresh) if appends_uncached(&self.fs, flags.0) => {
+            Ok(OpenMode::Cached | OpenMode::DropCache) if appends_uncached(&self.fs, flags.0) => {
                 (UNCACHED_APPEND_HANDLE, uncached)
             }
-            Ok(Opened::Bytes) => self.prepare_cache(ino, flags),
-            Ok(Opened::Afresh) => (0, FopenFlags::empty()),
-            Ok(Opened::Uncached) => (0, uncached),
-            Ok(Opened::Text(handle)) => (handle, uncached),
-            Ok(Opened::Direct(file)) => {
+            Ok(OpenMode::Cached) => self.prepare_cache(ino, flags),
+            Ok(OpenMode::DropCache) => (0, FopenFlags::empty()),
+            Ok(OpenMode::Uncached) => (0, uncached),
+            Ok(OpenMode::Generated(handle)) => (handle, uncached),
+            Ok(OpenMode::Passthrough(file)) => {
                 return self.pass_through(ino, flags, file, FopenFlags::empty(), reply);
             }
-            Ok(Opened::Supervised(file)) => {
+            Ok(OpenMode::Supervised(file)) => {
                 return self.pass_through(ino, flags, file, uncached, reply);
             }
             Err(e) => return reply.error(fail("open", ino, &e)),
@@ -112,7 +120,7 @@ impl Opener {
         let mut is_prefilled = false;
         if may_prefill && let Some(kernel) = self.shared.pages.get() {
             self.fs
-                .offer(ino, |bytes| match kernel.store(INodeNo(ino), 0, bytes) {
+                .prefill_page_cache(ino, |bytes| match kernel.store(INodeNo(ino), 0, bytes) {
                     Ok(()) => is_prefilled = true,
                     Err(e) => tracing::debug!(ino, error = %e, "cannot prefill the page cache"),
                 });
@@ -138,7 +146,7 @@ impl Opener {
         &self,
         ino: u64,
         flags: OpenFlags,
-        overlay: Arc<Spill>,
+        overlay: Arc<OverlayFile>,
         mode: FopenFlags,
         reply: ReplyOpen,
     ) {
@@ -155,13 +163,17 @@ impl Opener {
         if !write && self.shared.is_access_due(&self.fs, ino, flags, false) {
             self.fs.record_access(ino);
         }
-        if let Err((e, reply)) = self.shared.backings.answer(ino, &file, mode, reply) {
+        if let Err((e, reply)) = self
+            .shared
+            .backings
+            .reply_passthrough(ino, &file, mode, reply)
+        {
             tracing::info!(error = %e, "FUSE passthrough is unavailable; serving all I/O through the daemon");
-            self.shared.backings.works(false);
+            self.shared.backings.set_supported(false);
             self.fs.release(ino, write);
-            let access = Access {
+            let access = OpenAccess {
                 write,
-                ..Access::default()
+                ..OpenAccess::default()
             };
             self.open_file(ino, flags, access, reply);
         }

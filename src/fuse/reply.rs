@@ -11,8 +11,8 @@ use fuser::{
 
 use super::FOREVER;
 use crate::base::clock;
-use crate::fs::{Allocate, Caller, Result, Stat, errno};
-use crate::record::model::Kind;
+use crate::fs::{AllocateMode, CallerCredentials, FsResult, InodeStat, errno};
+use crate::record::model::FileKind;
 use crate::volume::error::VolumeError;
 
 pub(super) fn fail(op: &'static str, ino: u64, e: &VolumeError) -> Errno {
@@ -53,21 +53,21 @@ pub(super) fn ns(t: TimeOrNow) -> i64 {
     }
 }
 
-pub(super) fn file_type(kind: Kind) -> FileType {
+pub(super) fn file_type(kind: FileKind) -> FileType {
     match kind {
-        Kind::Dir | Kind::Gitlink => FileType::Directory,
-        Kind::File | Kind::Large => FileType::RegularFile,
-        Kind::Symlink => FileType::Symlink,
-        Kind::Fifo => FileType::NamedPipe,
-        Kind::Socket => FileType::Socket,
-        Kind::CharDevice(_) => FileType::CharDevice,
-        Kind::BlockDevice(_) => FileType::BlockDevice,
+        FileKind::Dir | FileKind::Gitlink => FileType::Directory,
+        FileKind::File | FileKind::Large => FileType::RegularFile,
+        FileKind::Symlink => FileType::Symlink,
+        FileKind::Fifo => FileType::NamedPipe,
+        FileKind::Socket => FileType::Socket,
+        FileKind::CharDevice(_) => FileType::CharDevice,
+        FileKind::BlockDevice(_) => FileType::BlockDevice,
         // Not reached in practice: a hard link reports the kind of the target file.
-        Kind::Link(_) => FileType::RegularFile,
+        FileKind::Link(_) => FileType::RegularFile,
     }
 }
 
-pub(super) fn attr(s: &Stat) -> FileAttr {
+pub(super) fn attr(s: &InodeStat) -> FileAttr {
     FileAttr {
         ino: INodeNo(s.ino),
         size: s.size,
@@ -82,7 +82,7 @@ pub(super) fn attr(s: &Stat) -> FileAttr {
         uid: s.uid,
         gid: s.gid,
         rdev: match s.kind {
-            Kind::CharDevice(n) | Kind::BlockDevice(n) => n,
+            FileKind::CharDevice(n) | FileKind::BlockDevice(n) => n,
             _ => 0,
         },
         blksize: 4096,
@@ -91,21 +91,21 @@ pub(super) fn attr(s: &Stat) -> FileAttr {
 }
 
 /// Translates the mode of `fallocate`.
-pub(super) fn allocation_of(mode: i32) -> Result<Allocate> {
+pub(super) fn allocation_of(mode: i32) -> FsResult<AllocateMode> {
     const PUNCH: i32 = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
     const ZERO_KEEP: i32 = libc::FALLOC_FL_ZERO_RANGE | libc::FALLOC_FL_KEEP_SIZE;
     match mode {
-        0 => Ok(Allocate::Grow),
-        libc::FALLOC_FL_KEEP_SIZE => Ok(Allocate::Keep),
-        PUNCH => Ok(Allocate::Punch),
-        libc::FALLOC_FL_ZERO_RANGE => Ok(Allocate::Zero),
-        ZERO_KEEP => Ok(Allocate::ZeroKeep),
+        0 => Ok(AllocateMode::Grow),
+        libc::FALLOC_FL_KEEP_SIZE => Ok(AllocateMode::Keep),
+        PUNCH => Ok(AllocateMode::Punch),
+        libc::FALLOC_FL_ZERO_RANGE => Ok(AllocateMode::Zero),
+        ZERO_KEEP => Ok(AllocateMode::ZeroKeep),
         _ => Err(VolumeError::Unsupported("this fallocate mode")),
     }
 }
 
-pub(super) fn caller(req: &Request, umask: u32) -> Caller {
-    Caller {
+pub(super) fn caller(req: &Request, umask: u32) -> CallerCredentials {
+    CallerCredentials {
         uid: req.uid(),
         gid: req.gid(),
         umask,
@@ -113,10 +113,10 @@ pub(super) fn caller(req: &Request, umask: u32) -> Caller {
 }
 
 /// The attributes in the reply for a name that does not exist.
-pub(super) const NO_ENTRY: Stat = Stat {
+pub(super) const NO_ENTRY: InodeStat = InodeStat {
     ino: 0,
-    kind: Kind::File,
-    attr: crate::volume::inode::Attr {
+    kind: FileKind::File,
+    attr: crate::volume::inode::InodeAttr {
         mode: 0,
         uid: None,
         gid: None,
@@ -133,14 +133,14 @@ pub(super) const NO_ENTRY: Stat = Stat {
 
 pub(super) const GENERATION: Generation = Generation(0);
 
-pub(super) fn reply_entry(op: &'static str, ino: u64, r: Result<Stat>, reply: ReplyEntry) {
+pub(super) fn reply_entry(op: &'static str, ino: u64, r: FsResult<InodeStat>, reply: ReplyEntry) {
     match r {
         Ok(s) => reply.entry(&FOREVER, &attr(&s), GENERATION),
         Err(e) => reply.error(fail(op, ino, &e)),
     }
 }
 
-pub(super) fn reply_empty(op: &'static str, ino: u64, r: Result<()>, reply: ReplyEmpty) {
+pub(super) fn reply_empty(op: &'static str, ino: u64, r: FsResult<()>, reply: ReplyEmpty) {
     match r {
         Ok(()) => reply.ok(),
         Err(e) => reply.error(fail(op, ino, &e)),

@@ -15,7 +15,7 @@ use std::os::unix::net::UnixStream;
 use fuser::{Config, Session, SessionACL};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
 
-use super::Adapter;
+use super::FuseAdapter;
 use crate::base::sys;
 
 /// The `FUSE_INIT` opcode and protocol version. The message layout is from ABI 7.36.
@@ -34,12 +34,12 @@ pub(super) const OFFERS_RESEND: u64 = 1 << 39;
 /// Creates a session on an initialized connection. `offered` holds the kernel's original capability
 /// flags.
 pub(super) fn session(
-    adapter: Adapter,
+    adapter: FuseAdapter,
     device: &OwnedFd,
     offered: u64,
     acl: SessionACL,
     config: Config,
-) -> io::Result<Session<Adapter>> {
+) -> io::Result<Session<FuseAdapter>> {
     let (ours, theirs) = socketpair(
         AddressFamily::UNIX,
         SocketType::SEQPACKET,
@@ -47,17 +47,19 @@ pub(super) fn session(
         None,
     )?;
     let mut kernel = UnixStream::from(ours);
-    kernel.write_all(&greeting(offered))?;
+    kernel.write_all(&encode_init_request(offered))?;
     let session = Session::from_fd(adapter, theirs, acl, config)?;
     let mut answer = [0; 256];
     if kernel.read(&mut answer)? == 0 {
-        return Err(io::Error::other("the FUSE session did not answer the replayed FUSE_INIT"));
+        return Err(io::Error::other(
+            "the FUSE session did not answer the replayed FUSE_INIT",
+        ));
     }
     sys::replace(session.as_fd(), device.as_fd())?;
     Ok(session)
 }
 
-fn greeting(offered: u64) -> [u8; HEAD_BYTES + INIT_BYTES] {
+fn encode_init_request(offered: u64) -> [u8; HEAD_BYTES + INIT_BYTES] {
     let mut all = [0; HEAD_BYTES + INIT_BYTES];
     let len = u32::try_from(all.len()).unwrap_or(0);
     let halves = offered.to_le_bytes();
@@ -96,14 +98,14 @@ pub fn devices() -> io::Result<Vec<RawFd>> {
     let mut all = Vec::new();
     for e in std::fs::read_dir("/proc/self/fd")? {
         let e = e?;
-        let is_it = std::fs::read_link(e.path()).is_ok_and(|to| to.as_os_str() == "/dev/fuse");
+        let is_fuse = std::fs::read_link(e.path()).is_ok_and(|to| to.as_os_str() == "/dev/fuse");
         let number = e.file_name().to_string_lossy().parse::<RawFd>();
-        all.extend(number.ok().filter(|_| is_it));
+        all.extend(number.ok().filter(|_| is_fuse));
     }
     Ok(all)
 }
 
 /// Returns a session's raw descriptor.
-pub(super) fn device_of(session: &Session<Adapter>) -> RawFd {
+pub(super) fn device_of(session: &Session<FuseAdapter>) -> RawFd {
     session.as_fd().as_raw_fd()
 }

@@ -5,13 +5,14 @@
 //! exit when the queue is empty.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use super::Adapter;
+use super::FuseAdapter;
 use super::requester::RequestingThread;
 use crate::base::interrupt;
-use crate::fs::Fs;
+use crate::base::sync::lock;
+use crate::fs::VolumeFs;
 use crate::volume::error::VolumeError;
 
 /// How often the queue is searched for requests of interrupted programs.
@@ -22,32 +23,33 @@ const THREADS_MAX: usize = 16;
 const QUEUE_MAX: usize = 1024;
 
 /// Answers a request. `false` asks for an error: the queue is full or the program was interrupted.
-type Job = Box<dyn FnOnce(bool) + Send>;
+type DeferredFuseRequest = Box<dyn FnOnce(bool) + Send>;
 
 #[derive(Default)]
-struct State {
+struct DeferredPoolState {
     threads: usize,
-    queue: VecDeque<(RequestingThread, Job)>,
+    queue: VecDeque<(RequestingThread, DeferredFuseRequest)>,
     swept_at: Option<Instant>,
 }
 
 /// A bounded thread pool for blocking requests. See the module documentation.
 #[derive(Default, Clone)]
-pub(super) struct Waiters(Arc<Mutex<State>>);
+pub(super) struct DeferredRequestPool(Arc<Mutex<DeferredPoolState>>);
 
-impl std::fmt::Debug for Waiters {
+impl std::fmt::Debug for DeferredRequestPool {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("DeferredRequestPool").finish_non_exhaustive()
+        f.debug_struct("DeferredRequestPool")
+            .finish_non_exhaustive()
     }
 }
 
-impl Waiters {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+impl DeferredRequestPool {
+    fn lock(&self) -> MutexGuard<'_, DeferredPoolState> {
+        lock(&self.0)
     }
 
     /// Runs `job` on a pool thread.
-    pub(super) fn give(&self, thread: RequestingThread, job: impl FnOnce(bool) + Send + 'static) {
+    pub(super) fn submit(&self, thread: RequestingThread, job: impl FnOnce(bool) + Send + 'static) {
         let mut s = self.lock();
         if s.queue.len() >= QUEUE_MAX {
             drop(s);
@@ -113,16 +115,16 @@ impl Waiters {
     }
 }
 
-impl Adapter {
+impl FuseAdapter {
     /// Runs `answer` inline, or on a separate thread if the request may block on a fetch. If too
     /// many requests are waiting, `answer` receives an error to reply with.
-    pub(super) fn in_turn(
+    pub(super) fn run_or_defer(
         &self,
         thread: RequestingThread,
         ino: u64,
-        answer: impl FnOnce(&Fs, crate::fs::Result<()>) + Send + 'static,
+        answer: impl FnOnce(&VolumeFs, crate::fs::FsResult<()>) + Send + 'static,
     ) {
-        match self.fs.may_wait(ino) {
+        match self.fs.may_need_fetch(ino) {
             true => self.defer(&self.shared.waiters, thread, answer),
             false => answer(&self.fs, Ok(())),
         }
@@ -131,19 +133,19 @@ impl Adapter {
     /// Answers a request on a thread of `pool`.
     pub(super) fn defer(
         &self,
-        pool: &Waiters,
+        pool: &DeferredRequestPool,
         thread: RequestingThread,
-        answer: impl FnOnce(&Fs, crate::fs::Result<()>) + Send + 'static,
+        answer: impl FnOnce(&VolumeFs, crate::fs::FsResult<()>) + Send + 'static,
     ) {
         let (fs, shared) = (self.fs.clone(), self.shared.clone());
-        pool.give(thread, move |may| match may {
+        pool.submit(thread, move |admitted| match admitted {
             true => {
                 let _inside = shared.gate.enter();
                 answer(&fs, Ok(()));
             }
             // A rejection runs inline, on a thread that has already entered the gate.
             false if thread.is_interrupted() => answer(&fs, Err(VolumeError::Interrupted)),
-            false => answer(&fs, Err(VolumeError::TooMany)),
+            false => answer(&fs, Err(VolumeError::TooManyWaiters)),
         });
     }
 }
@@ -156,8 +158,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn so_many_wait_at_once_and_the_others_are_told() {
-        let w = Waiters::default();
+    fn pool_limits_threads_and_rejects_overflow() {
+        let w = DeferredRequestPool::default();
         let (go, wait) = channel::<()>();
         let wait = Arc::new(Mutex::new(wait));
         let (done, all) = sync_channel(2 * QUEUE_MAX);
@@ -166,14 +168,14 @@ mod tests {
         for _ in 0..count {
             let (wait, done) = (wait.clone(), done.clone());
             let (now, most) = (now.clone(), most.clone());
-            w.give(RequestingThread::default(), move |may| {
-                if may {
+            w.submit(RequestingThread::default(), move |admitted| {
+                if admitted {
                     let n = now.fetch_add(1, Ordering::SeqCst) + 1;
                     most.fetch_max(n, Ordering::SeqCst);
                     let _ended = wait.lock().unwrap().recv();
                     now.fetch_sub(1, Ordering::SeqCst);
                 }
-                done.send(may).unwrap();
+                done.send(admitted).unwrap();
             });
         }
         drop(go);
@@ -181,12 +183,12 @@ mod tests {
         let told: Vec<bool> = (0..count)
             .map(|_| all.recv_timeout(soon).unwrap())
             .collect();
-        let refused = told.iter().filter(|may| !**may).count();
+        let refused = told.iter().filter(|admitted| !**admitted).count();
         // The upper bound applies if no thread had taken a job yet.
         assert!((50..=50 + THREADS_MAX).contains(&refused), "{refused}");
         assert!(most.load(Ordering::SeqCst) <= THREADS_MAX);
-        w.give(RequestingThread::default(), move |may| {
-            done.send(may).unwrap()
+        w.submit(RequestingThread::default(), move |admitted| {
+            done.send(admitted).unwrap()
         });
         assert!(all.recv_timeout(soon).unwrap(), "it goes on");
     }

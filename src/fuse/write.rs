@@ -9,8 +9,8 @@ use fuser::{INodeNo, OpenFlags, ReplyWrite, WriteFlags};
 use super::open::UNCACHED_APPEND_HANDLE;
 use super::reply::fail;
 use super::requester::RequestingThread;
-use super::{Adapter, Shared};
-use crate::fs::{Fs, Result};
+use super::{FuseAdapter, SharedMountState};
+use crate::fs::{FsResult, VolumeFs};
 
 /// A write request without its data.
 #[derive(Clone, Copy, Debug)]
@@ -29,7 +29,7 @@ impl WriteRequest {
         self.write_flags.contains(WriteFlags::FUSE_WRITE_CACHE)
     }
 
-    fn apply(self, fs: &Fs, data: &[u8]) -> Result<u32> {
+    fn apply(self, fs: &VolumeFs, data: &[u8]) -> FsResult<u32> {
         match self.flags.0 & libc::O_APPEND != 0 && !self.is_writeback() {
             true => fs.append(self.ino, self.offset, data),
             false => fs.write(self.ino, self.offset, data),
@@ -37,7 +37,7 @@ impl WriteRequest {
     }
 }
 
-impl Shared {
+impl SharedMountState {
     /// Drops the kernel's cached attributes. Never blocks, so it is safe while serving a request.
     pub(super) fn invalidate_attributes(&self, ino: u64) {
         self.invalidate_from(ino, -1);
@@ -52,10 +52,10 @@ impl Shared {
     }
 }
 
-impl Adapter {
+impl FuseAdapter {
     /// Removes a file's capabilities, and its set-id bits if `ids`, from the kernel's cache too.
-    pub(super) fn end_privileges(&self, ino: u64, ids: bool) -> Result<()> {
-        if self.fs.end_privileges(ino, ids)? {
+    pub(super) fn end_privileges(&self, ino: u64, ids: bool) -> FsResult<()> {
+        if self.fs.clear_privileges(ino, ids)? {
             self.shared.invalidate_attributes(ino);
         }
         Ok(())
@@ -63,7 +63,7 @@ impl Adapter {
 
     pub(super) fn serve_write(&self, request: WriteRequest, data: &[u8], reply: ReplyWrite) {
         let ino = request.ino;
-        let finish = move |result: Result<u32>| match result {
+        let finish = move |result: FsResult<u32>| match result {
             Ok(n) => reply.written(n),
             Err(e) => reply.error(fail("write", ino, &e)),
         };
@@ -72,7 +72,7 @@ impl Adapter {
             return finish(Err(e));
         }
         let is_uncached = request.handle == UNCACHED_APPEND_HANDLE && !request.is_writeback();
-        let pool = match (self.fs.may_wait(ino), is_uncached) {
+        let pool = match (self.fs.may_need_fetch(ino), is_uncached) {
             (true, _) => &self.shared.waiters,
             (false, true) => &self.shared.appenders,
             (false, false) => return finish(request.apply(&self.fs, data)),

@@ -10,31 +10,32 @@ use std::sync::{Arc, PoisonError};
 
 use serde::Serialize;
 
-use super::{History, Now, Result};
+use super::{HistoryResult, HistoryTip, VolumeHistory};
 use crate::base::id::FileId;
 use crate::base::name::EntryName;
 use crate::base::path::VolumePath;
 use crate::base::stamp::{Dot, Stamp};
-use crate::merge::shown::{self, Role, Shown};
-use crate::record::Source;
-use crate::record::model::{Kind, Record};
-use crate::record::state::{Placed, State};
-use crate::record::trie::{self, key::Key};
+use crate::base::sync::lock;
+use crate::merge::visible::{self, EntryRole, VisibleEntry};
+use crate::record::RecordStore;
+use crate::record::model::{FileKind, Record};
+use crate::record::state::{NameEntry, RecordState};
+use crate::record::trie::{self, key::TrieKey};
 
 /// A name that several versions claim.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Conflict {
+pub struct PathConflict {
     /// The contested path.
     pub path: VolumePath,
     /// The version shown at the path, or `None` if the main version was removed.
-    pub main: Option<Version>,
+    pub main: Option<PathConflictVersion>,
     /// The versions shown as conflict copies.
-    pub copies: Vec<Version>,
+    pub copies: Vec<PathConflictVersion>,
 }
 
 /// A version involved in a conflict.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Version {
+pub struct PathConflictVersion {
     /// The path where the version is shown.
     pub path: VolumePath,
     /// `file`, `link` or `directory`.
@@ -50,57 +51,61 @@ pub struct Version {
 }
 
 /// Returns a kind's label in command output.
-pub(super) fn kind_name(kind: Kind) -> &'static str {
+pub(super) fn kind_name(kind: FileKind) -> &'static str {
     match kind {
-        Kind::Dir => "directory",
-        Kind::File | Kind::Large => "file",
-        Kind::Symlink => "link",
-        Kind::Gitlink => "submodule",
-        Kind::Fifo => "fifo",
-        Kind::Socket => "socket",
-        Kind::CharDevice(_) => "character device",
-        Kind::BlockDevice(_) => "block device",
-        Kind::Link(_) => "hard link",
+        FileKind::Dir => "directory",
+        FileKind::File | FileKind::Large => "file",
+        FileKind::Symlink => "link",
+        FileKind::Gitlink => "submodule",
+        FileKind::Fifo => "fifo",
+        FileKind::Socket => "socket",
+        FileKind::CharDevice(_) => "character device",
+        FileKind::BlockDevice(_) => "block device",
+        FileKind::Link(_) => "hard link",
     }
 }
 
 /// Returns a directory's path, by following parents up to the root.
-pub(super) fn path_of(src: Source<'_>, state: &State, dir: FileId) -> Result<VolumePath> {
+pub(super) fn path_of(
+    src: RecordStore<'_>,
+    state: &RecordState,
+    dir: FileId,
+) -> HistoryResult<VolumePath> {
     let mut names = Vec::new();
     let mut at = dir;
-    let mut met = BTreeSet::new();
-    while at != FileId::ROOT && met.insert(at) {
-        let Some(place) = state.record(src, at)?.and_then(|r| r.place()) else {
+    let mut visited = BTreeSet::new();
+    while at != FileId::ROOT && visited.insert(at) {
+        let Some(place) = state.record(src, at)?.and_then(|r| r.name_entry()) else {
             break;
         };
         names.push(place.name);
         at = place.parent;
     }
     names.reverse();
-    Ok(VolumePath::of(&names))
+    Ok(VolumePath::from_names(&names))
 }
 
 /// The ids of a directory and a name in the directory.
-type Name = (Vec<FileId>, EntryName);
+type NameInDirs = (Vec<FileId>, EntryName);
 
 /// Returns the names that may have conflict copies.
-fn candidates(src: Source<'_>, state: &State) -> Result<BTreeSet<Name>> {
-    let all = Key::of_id(FileId::ROOT);
+fn candidates(src: RecordStore<'_>, state: &RecordState) -> HistoryResult<BTreeSet<NameInDirs>> {
+    let all = TrieKey::of_id(FileId::ROOT);
     let mut found: BTreeSet<(FileId, EntryName)> = BTreeSet::new();
     trie::visit::<Record>(src, state.ids, &all, 0, &mut |r| {
-        let Some(place) = r.shown_location() else {
+        let Some(place) = r.visible_location() else {
             return;
         };
         let at = place.stamp.dot();
-        let marked = |c: &crate::record::model::Content| c.copy_at.contains(&at);
-        let content = r.shown_content();
-        if r.kind() != Some(Kind::Dir) && (content.len() > 1 || content.iter().any(marked)) {
+        let marked = |c: &crate::record::model::FileVersion| c.copy_at.contains(&at);
+        let content = r.visible_versions();
+        if r.kind() != Some(FileKind::Dir) && (content.len() > 1 || content.iter().any(marked)) {
             found.insert((place.parent, place.name.clone()));
         }
     })?;
-    let mut last: Option<Placed> = None;
-    trie::visit::<Placed>(src, state.names, &all, 0, &mut |p| {
-        let same = |l: &Placed| l.parent == p.parent && l.name == p.name;
+    let mut last: Option<NameEntry> = None;
+    trie::visit::<NameEntry>(src, state.names, &all, 0, &mut |p| {
+        let same = |l: &NameEntry| l.parent == p.parent && l.name == p.name;
         if last.as_ref().is_some_and(same) {
             found.insert((p.parent, p.name.clone()));
         }
@@ -109,8 +114,8 @@ fn candidates(src: Source<'_>, state: &State) -> Result<BTreeSet<Name>> {
     let mut out = BTreeSet::new();
     let mut unified = Vec::new();
     for (parent, name) in found {
-        let dirs = shown::unified(src, state, parent)?;
-        let here = shown::dirs_at(src, state, &dirs, &name)?;
+        let dirs = visible::unified_dir_ids(src, state, parent)?;
+        let here = visible::dirs_at(src, state, &dirs, &name)?;
         if here.len() > 1 {
             unified.push(here);
         }
@@ -118,10 +123,10 @@ fn candidates(src: Source<'_>, state: &State) -> Result<BTreeSet<Name>> {
     }
     // The entries of a merged directory are not adjacent in the trie, so list the directory.
     while let Some(dirs) = unified.pop() {
-        for s in shown::list(src, state, &dirs)? {
+        for s in visible::list(src, state, &dirs)? {
             if s.dirs.len() > 1 {
                 unified.push(s.dirs);
-            } else if let Role::Copy { of } = s.role {
+            } else if let EntryRole::Copy { of } = s.role {
                 out.insert((dirs.clone(), of));
             }
         }
@@ -130,28 +135,36 @@ fn candidates(src: Source<'_>, state: &State) -> Result<BTreeSet<Name>> {
 }
 
 /// Returns the stamp of an entry's latest version.
-pub(super) fn stamp_of(src: Source<'_>, state: &State, s: &Shown) -> Result<Option<Stamp>> {
+pub(super) fn stamp_of(
+    src: RecordStore<'_>,
+    state: &RecordState,
+    s: &VisibleEntry,
+) -> HistoryResult<Option<Stamp>> {
     let Some(v) = s.versions.first() else {
         return Ok(None);
     };
     let record = state.record(src, v.id)?;
-    let all = record.iter().flat_map(Record::shown_content);
+    let all = record.iter().flat_map(Record::visible_versions);
     Ok(all.map(|c| c.stamp).find(|at| at.dot() == v.content))
 }
 
 /// A name and the entries competing for the name.
-pub(super) struct Claimed {
+pub(super) struct ContestedName {
     pub(super) path: VolumePath,
-    pub(super) shown: Vec<Shown>,
+    pub(super) shown: Vec<VisibleEntry>,
     stamps: Vec<Option<Stamp>>,
 }
 
-impl Claimed {
-    pub(super) fn read(src: Source<'_>, state: &State, (dirs, name): &Name) -> Result<Self> {
-        let mut shown = shown::group(src, state, dirs, name)?;
+impl ContestedName {
+    pub(super) fn read(
+        src: RecordStore<'_>,
+        state: &RecordState,
+        (dirs, name): &NameInDirs,
+    ) -> HistoryResult<Self> {
+        let mut shown = visible::entries_for_name(src, state, dirs, name)?;
         // A submodule's link beside its own directory is no conflict.
-        if shown.iter().any(|s| s.kind == Kind::Dir) {
-            shown.retain(|s| s.kind != Kind::Gitlink);
+        if shown.iter().any(|s| s.kind == FileKind::Dir) {
+            shown.retain(|s| s.kind != FileKind::Gitlink);
         }
         let dir = dirs.first().copied().unwrap_or(FileId::ROOT);
         let mut stamps = Vec::with_capacity(shown.len());
@@ -166,15 +179,15 @@ impl Claimed {
     }
 
     pub(super) fn has_copies(&self) -> bool {
-        self.shown.iter().any(|s| s.role != Role::Main)
+        self.shown.iter().any(|s| s.role != EntryRole::Main)
     }
 
     fn into_conflict(
         self,
-        history: &History,
-        now: &Now,
+        history: &VolumeHistory,
+        now: &HistoryTip,
         authors: &BTreeMap<Dot, (String, String)>,
-    ) -> Result<Conflict> {
+    ) -> HistoryResult<PathConflict> {
         let mut main = None;
         let mut copies = Vec::new();
         let dir = self.path.as_bytes();
@@ -187,25 +200,25 @@ impl Claimed {
             let author = stamp.and_then(|at| authors.get(&at.dot()).cloned());
             let (node, name) = author.unwrap_or_default();
             let ms = stamp.map_or(0, |at| at.hlc.wall_ms());
-            let version = Version {
+            let version = PathConflictVersion {
                 path: dir.join(&s.name),
                 kind: kind_name(s.kind),
                 node,
                 name,
                 time: i64::try_from(ms / 1000).unwrap_or(0),
                 size: match s.kind {
-                    Kind::Large => history.large_size(&now.stage, &s.blob)?,
-                    Kind::File | Kind::Symlink => history.size(&now.stage, &s.blob)?,
+                    FileKind::Large => history.large_size(&now.stage, &s.blob)?,
+                    FileKind::File | FileKind::Symlink => history.size(&now.stage, &s.blob)?,
                     _ => 0,
                 },
             };
             match s.role {
-                Role::Main => main = Some(version),
-                Role::Copy { .. } => copies.push(version),
+                EntryRole::Main => main = Some(version),
+                EntryRole::Copy { .. } => copies.push(version),
             }
         }
         copies.sort_by(|a, b| a.path.cmp(&b.path));
-        Ok(Conflict {
+        Ok(PathConflict {
             path: self.path,
             main,
             copies,
@@ -213,12 +226,12 @@ impl Claimed {
     }
 }
 
-impl History {
+impl VolumeHistory {
     /// Returns the current conflicts, sorted by path.
     ///
     /// # Errors
     /// Fails if the records cannot be read.
-    pub fn conflicts(&self, now: &Now) -> Result<Arc<Vec<Conflict>>> {
+    pub fn conflicts(&self, now: &HistoryTip) -> HistoryResult<Arc<Vec<PathConflict>>> {
         {
             let kept = self.caches.conflicts.lock();
             if let Some((state, all)) = &*kept.unwrap_or_else(PoisonError::into_inner)
@@ -230,25 +243,25 @@ impl History {
         let src = self.source(&*now.stage);
         let mut claimed = Vec::new();
         for name in candidates(src, &now.state)? {
-            let c = Claimed::read(src, &now.state, &name)?;
+            let c = ContestedName::read(src, &now.state, &name)?;
             if c.has_copies() {
                 claimed.push(c);
             }
         }
-        let all = Arc::new(self.told(now, claimed)?);
-        let mut kept = self
-            .caches
-            .conflicts
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let all = Arc::new(self.describe_conflicts(now, claimed)?);
+        let mut kept = lock(&self.caches.conflicts);
         *kept = Some((now.state, all.clone()));
         Ok(all)
     }
 
     /// Adds authors, times and sizes to contested names.
-    pub(super) fn told(&self, now: &Now, claimed: Vec<Claimed>) -> Result<Vec<Conflict>> {
+    pub(super) fn describe_conflicts(
+        &self,
+        now: &HistoryTip,
+        claimed: Vec<ContestedName>,
+    ) -> HistoryResult<Vec<PathConflict>> {
         let stamps = claimed.iter().flat_map(|c| c.stamps.iter().flatten());
-        let steps = self.steps_of(&now.heads, &stamps.copied().collect())?;
+        let steps = self.commits_by_stamp(&now.heads, &stamps.copied().collect())?;
         let mut authors = BTreeMap::new();
         for (dot, step) in steps {
             let o = self.origin(&step);

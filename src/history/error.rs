@@ -37,7 +37,7 @@ pub enum HistoryError {
         ids: Vec<String>,
     },
     /// The time is before the first commit.
-    #[error("nothing was written before {}", calendar::show(*.first))]
+    #[error("nothing was written before {}", calendar::format_utc(*.first))]
     BeforeFirst {
         /// When the first commit was made, in seconds since 1970.
         first: i64,
@@ -90,5 +90,5 @@ pub enum HistoryError {
     NotFile(VolumePath),
     /// The path is the reserved name `.cellfs`.
     #[error("{0} is a reserved name")]
-    Own(VolumePath),
+    ReservedName(VolumePath),
 }

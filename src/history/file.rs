@@ -10,19 +10,19 @@ use std::sync::Arc;
 use serde::Serialize;
 
 use super::conflicts::path_of;
-use super::past::{Dir, Past};
-use super::{History, HistoryError, Now, Result, Step};
+use super::snapshot::{SnapshotDirId, VolumeSnapshot};
+use super::{HistoryCommit, HistoryError, HistoryResult, HistoryTip, VolumeHistory};
 use crate::base::id::{FileId, Oid};
 use crate::base::path::VolumePath;
 use crate::base::stamp::{Dot, Stamp};
-use crate::merge::stock::PATH_BIT;
-use crate::record::Source;
-use crate::record::model::{Kind, Record};
-use crate::record::state::State;
+use crate::merge::git_import::PATH_BIT;
+use crate::record::RecordStore;
+use crate::record::model::{FileKind, Record};
+use crate::record::state::RecordState;
 
 /// A commit's effect on a file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Event {
+pub struct FileHistoryEvent {
     /// The content commit, usable with git and cellfs. If the content did not change, the record
     /// commit, usable only with cellfs.
     pub id: String,
@@ -44,7 +44,7 @@ pub struct Event {
 }
 
 /// A file's record and path at a commit, with the dots that determine the record and path.
-struct Sight {
+struct FileAtCommit {
     record: Record,
     path: VolumePath,
     dots: BTreeSet<Dot>,
@@ -52,18 +52,22 @@ struct Sight {
     places: BTreeSet<Dot>,
 }
 
-fn see(src: Source<'_>, state: &State, id: FileId) -> Result<Option<Sight>> {
+fn file_at(
+    src: RecordStore<'_>,
+    state: &RecordState,
+    id: FileId,
+) -> HistoryResult<Option<FileAtCommit>> {
     let Some(record) = state.record(src, id)? else {
         return Ok(None);
     };
-    let Some(place) = record.place() else {
+    let Some(place) = record.name_entry() else {
         return Ok(None);
     };
     let mut places: BTreeSet<Dot> = BTreeSet::new();
     let mut at = Some(record.clone());
-    let mut met = BTreeSet::new();
+    let mut visited = BTreeSet::new();
     while let Some(r) = at.take() {
-        let Some(l) = r.shown_location().filter(|_| met.insert(r.id)) else {
+        let Some(l) = r.visible_location().filter(|_| visited.insert(r.id)) else {
             break;
         };
         places.insert(l.stamp.dot());
@@ -72,11 +76,11 @@ fn see(src: Source<'_>, state: &State, id: FileId) -> Result<Option<Sight>> {
     let f = &record.fields;
     let fields = [f.mode.map(|m| m.stamp), f.mtime.map(|m| m.stamp)];
     let owner = [f.uid.map(|u| u.stamp), f.gid.map(|g| g.stamp)];
-    let content = record.shown_content().iter().map(|c| c.stamp);
+    let content = record.visible_versions().iter().map(|c| c.stamp);
     let stamps = content.chain(fields.into_iter().chain(owner).flatten());
     let mut dots: BTreeSet<Dot> = stamps.map(Stamp::dot).collect();
     dots.extend(&places);
-    Ok(Some(Sight {
+    Ok(Some(FileAtCommit {
         path: path_of(src, state, place.parent)?.join(&place.name),
         record,
         dots,
@@ -85,48 +89,53 @@ fn see(src: Source<'_>, state: &State, id: FileId) -> Result<Option<Sight>> {
 }
 
 /// Walk state for a followed file.
-struct Track {
+struct FollowedFile {
     id: FileId,
     /// The file was absent at the last inspected commit.
-    cold: bool,
+    absent: bool,
     /// Index of the last event if `restored`. The event becomes `created` if nothing older is
     /// found.
-    came: Option<usize>,
+    restored_at: Option<usize>,
     done: bool,
 }
 
-impl History {
+impl VolumeHistory {
     /// Returns the events of the file at `path`, newest first. For a vacant path, follows the last
     /// file at the path.
     ///
     /// # Errors
     /// Fails if the path never existed or is a directory.
-    pub fn file(&self, now: &Now, path: &VolumePath, limit: usize) -> Result<Vec<Event>> {
-        let ids = self.ids_at(now, path)?;
-        let src = self.source(&*now.stage);
+    pub fn file_log(
+        &self,
+        current: &HistoryTip,
+        path: &VolumePath,
+        limit: usize,
+    ) -> HistoryResult<Vec<FileHistoryEvent>> {
+        let ids = self.ids_at(current, path)?;
+        let src = self.source(&*current.stage);
         let mut wanted = BTreeSet::new();
         let mut tracks = Vec::new();
         for id in ids {
-            let seen = see(src, &now.state, id)?;
-            tracks.push(Track {
+            let seen = file_at(src, &current.state, id)?;
+            tracks.push(FollowedFile {
                 id,
-                cold: seen.is_none(),
-                came: None,
+                absent: seen.is_none(),
+                restored_at: None,
                 done: false,
             });
             wanted.extend(seen.into_iter().flat_map(|s| s.dots));
         }
-        let mut out: Vec<Event> = Vec::new();
-        let mut walk = self.walk(&now.heads)?;
+        let mut out: Vec<FileHistoryEvent> = Vec::new();
+        let mut walk = self.walk(&current.heads)?;
         while let Some(step) = walk.next()? {
-            let open = |t: &Track| !t.done && (out.len() < limit || t.came.is_some());
+            let open = |t: &FollowedFile| !t.done && (out.len() < limit || t.restored_at.is_some());
             if !tracks.iter().any(open) {
                 break;
             }
             let named = wanted.contains(&step.stamp.dot());
             for t in tracks.iter_mut().filter(|t| !t.done) {
-                if named || t.cold {
-                    self.look(&step, t, &mut wanted, &mut out)?;
+                if named || t.absent {
+                    self.inspect_commit(&step, t, &mut wanted, &mut out)?;
                 }
                 let minted = t.id.branch & PATH_BIT == 0 && t.id.branch == step.stamp.branch.0;
                 if minted && (step.births < t.id.n || step.stamp.seq == 1) {
@@ -136,7 +145,7 @@ impl History {
             }
         }
         // A file's earliest appearance is a creation.
-        for at in tracks.iter().filter_map(|t| t.came) {
+        for at in tracks.iter().filter_map(|t| t.restored_at) {
             if let Some(w) = out.get_mut(at).and_then(|e| e.what.first_mut()) {
                 *w = "created";
             }
@@ -145,24 +154,24 @@ impl History {
         Ok(out)
     }
 
-    fn look(
+    fn inspect_commit(
         &self,
-        step: &Arc<Step>,
-        t: &mut Track,
+        step: &Arc<HistoryCommit>,
+        t: &mut FollowedFile,
         wanted: &mut BTreeSet<Dot>,
-        out: &mut Vec<Event>,
-    ) -> Result<()> {
+        out: &mut Vec<FileHistoryEvent>,
+    ) -> HistoryResult<()> {
         let stage = self.stage();
         let src = self.source(&*stage);
-        let after = see(src, &step.state, t.id)?;
+        let after = file_at(src, &step.state, t.id)?;
         let mut before = Vec::new();
         let mut last_births = 0;
         for p in &step.frontier {
-            let p = self.step(p)?;
+            let p = self.load_commit(p)?;
             if p.stamp.branch == step.stamp.branch {
                 last_births = p.births;
             }
-            before.push(see(src, &p.state, t.id)?);
+            before.push(file_at(src, &p.state, t.id)?);
         }
         let all_had = !before.is_empty() && before.iter().all(Option::is_some);
         let none_had = before.iter().all(Option::is_none);
@@ -172,45 +181,45 @@ impl History {
         let was = before.iter().flatten().next();
         let (what, path, from) = match &after {
             None if all_had => {
-                t.cold = false;
+                t.absent = false;
                 let Some(was) = was else { return Ok(()) };
                 (vec!["deleted"], was.path.clone(), None)
             }
             None => {
-                t.cold = none_had;
+                t.absent = none_had;
                 return Ok(());
             }
-            Some(now) if none_had => {
-                t.cold = true;
-                wanted.extend(&now.dots);
+            Some(current) if none_had => {
+                t.absent = true;
+                wanted.extend(&current.dots);
                 let minted = t.id.branch & PATH_BIT == 0 && t.id.branch == step.stamp.branch.0;
                 let born = minted && t.id.n > last_births;
                 t.done |= born;
                 (
                     vec![if born { "created" } else { "restored" }],
-                    now.path.clone(),
+                    current.path.clone(),
                     None,
                 )
             }
-            Some(now) => {
-                t.cold = false;
-                wanted.extend(&now.dots);
-                let (what, from) = changed(step.stamp.dot(), now, &before);
+            Some(current) => {
+                t.absent = false;
+                wanted.extend(&current.dots);
+                let (what, from) = classify_changes(step.stamp.dot(), current, &before);
                 if what.is_empty() {
                     return Ok(());
                 }
-                (what, now.path.clone(), from)
+                (what, current.path.clone(), from)
             }
         };
-        t.came = (what == ["restored"]).then_some(out.len());
+        t.restored_at = (what == ["restored"]).then_some(out.len());
         let o = self.origin(step);
-        let id = self.name_of(step)?;
-        let pushed = self.pushed(id);
+        let id = self.display_id(step)?;
+        let pushed = self.pushed_author_and_subject(id);
         let (author, message) = match pushed {
             Some((author, message)) => (author, Some(message)),
             None => (o.name.unwrap_or_default(), None),
         };
-        out.push(Event {
+        out.push(FileHistoryEvent {
             id: id.to_string(),
             time: i64::try_from(o.time_ms / 1000).unwrap_or(0),
             node: o.node.to_string(),
@@ -224,20 +233,22 @@ impl History {
     }
 
     /// Returns the ids of the files currently or most recently at a path.
-    fn ids_at(&self, now: &Now, path: &VolumePath) -> Result<Vec<FileId>> {
-        let ids = |past: &Past| -> Result<Option<Vec<FileId>>> {
+    fn ids_at(&self, current: &HistoryTip, path: &VolumePath) -> HistoryResult<Vec<FileId>> {
+        let ids = |past: &VolumeSnapshot| -> HistoryResult<Option<Vec<FileId>>> {
             let Some(e) = past.find(path)? else {
                 return Ok(None);
             };
             match e.dir {
-                Some(Dir::Ids(_) | Dir::Tree(_)) => Err(HistoryError::NotFile(path.clone())),
+                Some(SnapshotDirId::Ids(_) | SnapshotDirId::Tree(_)) => {
+                    Err(HistoryError::NotFile(path.clone()))
+                }
                 None => Ok(Some(e.id.into_iter().collect())),
             }
         };
-        if let Some(found) = ids(&self.present(now))? {
+        if let Some(found) = ids(&self.current_snapshot(current))? {
             return Ok(found);
         }
-        self.last_with(now, path)?
+        self.last_snapshot_with(current, path)?
             .map(|past| ids(&past))
             .transpose()?
             .flatten()
@@ -245,15 +256,19 @@ impl History {
     }
 
     /// Returns the newest snapshot in which a path exists.
-    pub(super) fn last_with(&self, now: &Now, path: &VolumePath) -> Result<Option<Past>> {
-        let mut walk = self.walk(&now.heads)?;
+    pub(super) fn last_snapshot_with(
+        &self,
+        current: &HistoryTip,
+        path: &VolumePath,
+    ) -> HistoryResult<Option<VolumeSnapshot>> {
+        let mut walk = self.walk(&current.heads)?;
         let mut last: Option<Oid> = None;
         while let Some(step) = walk.next()? {
             // Most commits do not change the name trie.
             if last.replace(step.state.names) == Some(step.state.names) {
                 continue;
             }
-            let past = self.joined(&[step.id])?;
+            let past = self.merged_snapshot(&[step.id])?;
             if past.find(path)?.is_some() {
                 return Ok(Some(past));
             }
@@ -263,30 +278,36 @@ impl History {
 }
 
 /// Classifies a commit's changes to an existing file.
-fn changed(
+fn classify_changes(
     own: Dot,
-    now: &Sight,
-    before: &[Option<Sight>],
+    current: &FileAtCommit,
+    before: &[Option<FileAtCommit>],
 ) -> (Vec<&'static str>, Option<VolumePath>) {
     let mut what = Vec::new();
-    let was: Vec<&Sight> = before.iter().flatten().collect();
+    let was: Vec<&FileAtCommit> = before.iter().flatten().collect();
     let mut from = None;
-    if now.places.contains(&own) && !was.iter().any(|w| w.path == now.path) {
+    if current.places.contains(&own) && !was.iter().any(|w| w.path == current.path) {
         what.push("moved");
         from = was.first().map(|w| w.path.clone());
     }
     let is_new = |blob: &Oid| {
-        let all = was.iter().flat_map(|w| w.record.shown_content());
+        let all = was.iter().flat_map(|w| w.record.visible_versions());
         !all.into_iter().any(|c| c.blob == *blob)
     };
-    let is_dir = now.record.kind() == Some(Kind::Dir);
-    let mut own_content = now.record.content.iter().filter(|c| c.stamp.dot() == own);
-    if !is_dir && own_content.any(|c| is_new(&c.blob) || c.over.len() > 1) {
+    let is_dir = current.record.kind() == Some(FileKind::Dir);
+    let mut own_content = current
+        .record
+        .content
+        .iter()
+        .filter(|c| c.stamp.dot() == own);
+    if !is_dir && own_content.any(|c| is_new(&c.blob) || c.replaces.len() > 1) {
         what.push("edited");
     }
-    let (f, old) = (&now.record.fields, |w: &&Sight| w.record.fields.clone());
+    let (f, old) = (&current.record.fields, |w: &&FileAtCommit| {
+        w.record.fields.clone()
+    });
     let set = |at: Option<Stamp>, differs: bool| at.map(Stamp::dot) == Some(own) && differs;
-    let differs = |other: fn(&crate::record::model::Fields) -> Option<i64>| {
+    let differs = |other: fn(&crate::record::model::FileMetadata) -> Option<i64>| {
         was.iter().all(|w| other(&old(w)) != other(f))
     };
     if set(

@@ -9,23 +9,23 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use serde::Serialize;
 
 use super::conflicts::path_of;
-use super::{History, Now, Result, Step};
+use super::{HistoryCommit, HistoryResult, HistoryTip, VolumeHistory};
 use crate::base::id::{FileId, Oid};
 use crate::base::name::EntryName;
 use crate::base::path::VolumePath;
 use crate::base::stamp::{Dot, Stamp};
-use crate::merge::shown;
-use crate::record::model::{Kind, Record};
-use crate::record::state::State;
-use crate::record::{Source, git_commit, trie};
-use crate::store::objects::Memory;
+use crate::merge::visible;
+use crate::record::model::{FileKind, Record};
+use crate::record::state::RecordState;
+use crate::record::{RecordStore, git_commit, trie};
+use crate::store::objects::MemoryStore;
 
 /// Maximum number of commits inspected.
 const STEPS_MAX: usize = 20_000;
 
 /// The outcome of merging concurrent changes to a path.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Merge {
+pub struct MergeLogEntry {
     /// `text`: edits were combined. `directory`: directories with the same name were united.
     /// `copy`: the losing versions became conflict copies.
     pub what: &'static str,
@@ -34,12 +34,12 @@ pub struct Merge {
     /// When the later of the changes was made, in seconds since 1970.
     pub time: i64,
     /// The changes.
-    pub sides: Vec<Side>,
+    pub sides: Vec<MergeLogSide>,
 }
 
 /// An input of a merge.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Side {
+pub struct MergeLogSide {
     /// The id of the authoring node.
     pub node: String,
     /// The node's name at the time, or empty if unknown.
@@ -54,15 +54,15 @@ pub struct Side {
 
 /// The result of [`VolumeHistory::merges`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Merges {
+pub struct MergeLog {
     /// The merges, newest first.
-    pub merges: Vec<Merge>,
+    pub merges: Vec<MergeLogEntry>,
     /// False if the walk hit the commit limit before finding enough merges.
     pub complete: bool,
 }
 
 /// A merge before authors and paths are resolved.
-struct Found {
+struct DetectedMerge {
     what: &'static str,
     id: FileId,
     at: (FileId, EntryName),
@@ -70,16 +70,16 @@ struct Found {
 }
 
 /// The input states and the result of a merge.
-struct Meeting<'a> {
-    src: Source<'a>,
-    before: Vec<State>,
-    after: State,
+struct MergeComparison<'a> {
+    src: RecordStore<'a>,
+    before: Vec<RecordState>,
+    after: RecordState,
     /// Whether to look for name collisions as well as concurrent versions.
     names: bool,
 }
 
-impl Meeting<'_> {
-    fn found(&self) -> Result<Vec<Found>> {
+impl MergeComparison<'_> {
+    fn detect_merges(&self) -> HistoryResult<Vec<DetectedMerge>> {
         let mut out = Vec::new();
         let mut names: BTreeSet<(FileId, EntryName)> = BTreeSet::new();
         let mut roots: Vec<Oid> = self.before.iter().map(|s| s.ids).collect();
@@ -88,15 +88,15 @@ impl Meeting<'_> {
             let Some((Some(after), before)) = row.split_last() else {
                 return Ok(());
             };
-            let Some(place) = after.place() else {
+            let Some(place) = after.name_entry() else {
                 return Ok(());
             };
-            let had = |b: &Option<&Record>| b.and_then(|b| b.place()).as_ref() == Some(&place);
+            let had = |b: &Option<&Record>| b.and_then(|b| b.name_entry()).as_ref() == Some(&place);
             if self.names && !before.iter().all(had) {
                 names.insert((place.parent, place.name.clone()));
             }
             let stamps = |r: &Record| -> BTreeSet<Stamp> {
-                match &r.filled.text {
+                match &r.derived.text {
                     Some(t) => {
                         let all = r.content.iter().map(|c| c.stamp);
                         all.filter(|s| t.versions.contains(&s.dot())).collect()
@@ -104,11 +104,11 @@ impl Meeting<'_> {
                     None => r.content.iter().map(|c| c.stamp).collect(),
                 }
             };
-            let is_dir = after.kind() == Some(Kind::Dir);
+            let is_dir = after.kind() == Some(FileKind::Dir);
             let now = stamps(after);
-            let text = after.filled.text.is_some();
+            let text = after.derived.text.is_some();
             let fewer = |r: &Record| {
-                stamps(r).len() < now.len() || (r.filled.text.is_some() != text && text)
+                stamps(r).len() < now.len() || (r.derived.text.is_some() != text && text)
             };
             let blobs: BTreeSet<&Oid> = after.content.iter().map(|c| &c.blob).collect();
             if !is_dir
@@ -116,7 +116,7 @@ impl Meeting<'_> {
                 && blobs.len() > 1
                 && before.iter().flatten().all(|r| fewer(r))
             {
-                out.push(Found {
+                out.push(DetectedMerge {
                     what: if text { "text" } else { "copy" },
                     id,
                     at: (place.parent, place.name),
@@ -127,18 +127,22 @@ impl Meeting<'_> {
         })?;
         if self.names {
             for (parent, name) in names {
-                out.extend(self.met(parent, name)?);
+                out.extend(self.detect_name_collision(parent, name)?);
             }
         }
         Ok(out)
     }
 
     /// Detects files that the merge brought to the same name.
-    fn met(&self, parent: FileId, name: EntryName) -> Result<Option<Found>> {
-        let at = |state: &State| -> Result<Vec<FileId>> {
+    fn detect_name_collision(
+        &self,
+        parent: FileId,
+        name: EntryName,
+    ) -> HistoryResult<Option<DetectedMerge>> {
+        let at = |state: &RecordState| -> HistoryResult<Vec<FileId>> {
             let mut out = Vec::new();
-            for dir in shown::unified(self.src, state, parent)? {
-                out.extend(state.placed(self.src, dir, &name)?);
+            for dir in visible::unified_dir_ids(self.src, state, parent)? {
+                out.extend(state.files_at(self.src, dir, &name)?);
             }
             Ok(out)
         };
@@ -158,18 +162,18 @@ impl Meeting<'_> {
             let Some(r) = self.after.record(self.src, *id)? else {
                 continue;
             };
-            let born = r.shown_content().first().map(|c| c.stamp);
-            let came = r.shown_location().map(|l| l.stamp);
+            let born = r.visible_versions().first().map(|c| c.stamp);
+            let came = r.visible_location().map(|l| l.stamp);
             let stamp = born.max(came);
-            if r.kind() == Some(Kind::Dir) {
+            if r.kind() == Some(FileKind::Dir) {
                 dirs.extend(stamp);
             } else {
-                blobs.extend(r.shown_content().iter().map(|c| c.blob));
+                blobs.extend(r.visible_versions().iter().map(|c| c.blob));
                 files.extend(stamp);
             }
         }
         let id = now.first().copied().unwrap_or_default();
-        let found = |what, stamps| Found {
+        let found = |what, stamps| DetectedMerge {
             what,
             id,
             at: (parent, name.clone()),
@@ -184,22 +188,22 @@ impl Meeting<'_> {
     }
 }
 
-impl History {
+impl VolumeHistory {
     /// Returns up to `limit` merges, newest first. `volume` is the name used in the undo commands.
     ///
     /// # Errors
     /// Fails if the records cannot be read.
-    pub fn merges(&self, now: &Now, volume: &str, limit: usize) -> Result<Merges> {
-        let mut met: HashSet<(&'static str, FileId, Vec<Dot>)> = HashSet::new();
-        let mut out: Vec<Merge> = Vec::new();
+    pub fn merges(&self, now: &HistoryTip, volume: &str, limit: usize) -> HistoryResult<MergeLog> {
+        let mut reported: HashSet<(&'static str, FileId, Vec<Dot>)> = HashSet::new();
+        let mut out: Vec<MergeLogEntry> = Vec::new();
         if now.heads.len() > 1 {
-            let found = self.meeting(&now.heads, now.state, &now.stage)?;
-            self.name_all(
+            let found = self.merges_of_heads(&now.heads, now.state, &now.stage)?;
+            self.describe_merges(
                 now,
                 volume,
                 (&now.heads, now.state, &now.stage),
                 found,
-                &mut met,
+                &mut reported,
                 &mut out,
             )?;
         }
@@ -210,52 +214,57 @@ impl History {
             && let Some(step) = walk.next()?
         {
             left -= 1;
-            self.at_step(now, volume, &step, &mut met, &mut out)?;
+            self.collect_merges_at(now, volume, &step, &mut reported, &mut out)?;
         }
         out.sort_by_key(|m| std::cmp::Reverse(m.time));
         let complete = left > 0 || out.len() >= limit;
         out.truncate(limit);
-        Ok(Merges {
+        Ok(MergeLog {
             merges: out,
             complete,
         })
     }
 
-    fn meeting(&self, heads: &[Oid], after: State, stage: &Memory) -> Result<Vec<Found>> {
+    fn merges_of_heads(
+        &self,
+        heads: &[Oid],
+        after: RecordState,
+        stage: &MemoryStore,
+    ) -> HistoryResult<Vec<DetectedMerge>> {
         let mut before = Vec::with_capacity(heads.len());
         for h in heads {
-            before.push(self.step(h)?.state);
+            before.push(self.load_commit(h)?.state);
         }
         let src = self.source(stage);
-        let meeting = Meeting {
+        let comparison = MergeComparison {
             src,
             before,
             after,
             names: true,
         };
-        meeting.found()
+        comparison.detect_merges()
     }
 
-    fn at_step(
+    fn collect_merges_at(
         &self,
-        now: &Now,
+        now: &HistoryTip,
         volume: &str,
-        step: &Step,
-        met: &mut HashSet<(&'static str, FileId, Vec<Dot>)>,
-        out: &mut Vec<Merge>,
-    ) -> Result<()> {
+        step: &HistoryCommit,
+        reported: &mut HashSet<(&'static str, FileId, Vec<Dot>)>,
+        out: &mut Vec<MergeLogEntry>,
+    ) -> HistoryResult<()> {
         let frontier = step.frontier.as_slice();
         if frontier.is_empty() {
             return Ok(());
         }
-        let base = self.joined(frontier)?;
+        let base = self.merged_snapshot(frontier)?;
         let Some(joined) = base.state() else {
             return Ok(());
         };
         let stage = base.stage();
         if frontier.len() > 1 {
-            let found = self.meeting(frontier, joined, stage)?;
-            self.name_all(now, volume, (frontier, joined, stage), found, met, out)?;
+            let found = self.merges_of_heads(frontier, joined, stage)?;
+            self.describe_merges(now, volume, (frontier, joined, stage), found, reported, out)?;
         }
         if joined.ids == step.state.ids {
             return Ok(());
@@ -267,51 +276,51 @@ impl History {
                 .starts_with(b"merge a push"),
             None => false,
         };
-        let meeting = Meeting {
+        let comparison = MergeComparison {
             src: self.source(&**stage),
             before: vec![joined],
             after: step.state,
             names,
         };
-        let found = meeting.found()?;
-        self.name_all(
+        let found = comparison.detect_merges()?;
+        self.describe_merges(
             now,
             volume,
             (&[step.id], step.state, stage),
             found,
-            met,
+            reported,
             out,
         )
     }
 
     /// Appends the unreported merges to `out`, with authors and undo commands.
-    fn name_all(
+    fn describe_merges(
         &self,
-        now: &Now,
+        now: &HistoryTip,
         volume: &str,
-        (heads, state, stage): (&[Oid], State, &Memory),
-        found: Vec<Found>,
-        met: &mut HashSet<(&'static str, FileId, Vec<Dot>)>,
-        out: &mut Vec<Merge>,
-    ) -> Result<()> {
-        let fresh: Vec<Found> = found
+        (heads, state, stage): (&[Oid], RecordState, &MemoryStore),
+        found: Vec<DetectedMerge>,
+        reported: &mut HashSet<(&'static str, FileId, Vec<Dot>)>,
+        out: &mut Vec<MergeLogEntry>,
+    ) -> HistoryResult<()> {
+        let fresh: Vec<DetectedMerge> = found
             .into_iter()
             .filter(|f| {
                 let dots = f.stamps.iter().map(|s| s.dot()).collect();
-                met.insert((f.what, f.id, dots))
+                reported.insert((f.what, f.id, dots))
             })
             .collect();
         let stamps = fresh
             .iter()
             .flat_map(|f| f.stamps.iter().copied())
             .collect();
-        let steps = self.steps_of(heads, &stamps)?;
+        let steps = self.commits_by_stamp(heads, &stamps)?;
         let src = self.source(stage);
         for f in fresh {
             let path = path_of(src, &state, f.at.0)?.join(&f.at.1);
             let sides = self.sides(now, volume, &f, &path, &steps)?;
             let last = f.stamps.last().map_or(0, |s| s.hlc.wall_ms() / 1000);
-            out.push(Merge {
+            out.push(MergeLogEntry {
                 what: f.what,
                 path,
                 time: i64::try_from(last).unwrap_or(0),
@@ -323,15 +332,15 @@ impl History {
 
     fn sides(
         &self,
-        now: &Now,
+        now: &HistoryTip,
         volume: &str,
-        f: &Found,
+        f: &DetectedMerge,
         path: &VolumePath,
-        steps: &BTreeMap<Dot, std::sync::Arc<Step>>,
-    ) -> Result<Vec<Side>> {
+        steps: &BTreeMap<Dot, std::sync::Arc<HistoryCommit>>,
+    ) -> HistoryResult<Vec<MergeLogSide>> {
         // The file may have been renamed since.
         let src = self.source(&*now.stage);
-        let place = now.state.record(src, f.id)?.and_then(|r| r.place());
+        let place = now.state.record(src, f.id)?.and_then(|r| r.name_entry());
         let path = match place {
             Some(p) => path_of(src, &now.state, p.parent)?.join(&p.name),
             None => path.clone(),
@@ -339,9 +348,9 @@ impl History {
         let mut out = Vec::new();
         for step in f.stamps.iter().filter_map(|s| steps.get(&s.dot())) {
             let o = self.origin(step);
-            let commit = self.name_of(step)?.to_string();
+            let commit = self.display_id(step)?.to_string();
             let short: String = commit.chars().take(12).collect();
-            out.push(Side {
+            out.push(MergeLogSide {
                 node: o.node.to_string(),
                 name: o.name.unwrap_or_default(),
                 time: i64::try_from(o.time_ms / 1000).unwrap_or(0),

@@ -4,21 +4,21 @@
 //! name are deleted. A resolution is therefore an ordinary change, which replicates and merges with
 //! concurrent writes. Two concurrent, different resolutions produce a single new conflict.
 
-use super::conflicts::{Claimed, Conflict};
-use super::{History, HistoryError, Keep, Now, Result};
+use super::conflicts::{ContestedName, PathConflict};
+use super::{HistoryError, HistoryResult, HistoryTip, StageBlobFn, VolumeHistory};
 use crate::base::clock;
 use crate::base::id::Oid;
 use crate::base::name::EntryName;
 use crate::base::path::VolumePath;
 use crate::base::stamp::Dot;
-use crate::merge::shown::{self, Role, Shown};
-use crate::record::change::{Change, SetField};
-use crate::record::model::Kind;
+use crate::merge::visible::{self, EntryRole, VisibleEntry};
+use crate::record::change::{MetadataUpdate, RecordChange};
+use crate::record::model::FileKind;
 use crate::store::objects::ObjectKind;
 
 /// The version to keep when resolving a conflict.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Take {
+pub enum ConflictChoice {
     /// The version shown at the path.
     Main,
     /// The conflict copy with the given name.
@@ -29,7 +29,7 @@ pub enum Take {
     Bytes(Oid),
 }
 
-impl std::fmt::Display for Take {
+impl std::fmt::Display for ConflictChoice {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Main => f.write_str("main"),
@@ -40,15 +40,16 @@ impl std::fmt::Display for Take {
     }
 }
 
-impl History {
+impl VolumeHistory {
     /// Describes the conflict at a path.
     ///
     /// # Errors
     /// Fails if the path has no conflict.
-    pub fn conflict(&self, now: &Now, path: &VolumePath) -> Result<Conflict> {
-        let claimed = self.claimed(now, path)?;
-        let mut told = self.told(now, vec![claimed])?;
-        told.pop()
+    pub fn conflict(&self, now: &HistoryTip, path: &VolumePath) -> HistoryResult<PathConflict> {
+        let claimed = self.contested_name(now, path)?;
+        let mut described = self.describe_conflicts(now, vec![claimed])?;
+        described
+            .pop()
             .ok_or_else(|| HistoryError::NoConflict(path.clone()))
     }
 
@@ -56,8 +57,12 @@ impl History {
     ///
     /// # Errors
     /// See [`Self::conflict`].
-    pub fn seen(&self, now: &Now, path: &VolumePath) -> Result<String> {
-        let claimed = self.claimed(now, path)?;
+    pub fn conflict_fingerprint(
+        &self,
+        now: &HistoryTip,
+        path: &VolumePath,
+    ) -> HistoryResult<String> {
+        let claimed = self.contested_name(now, path)?;
         let mut all: Vec<_> = claimed.shown.iter().flat_map(|s| &s.versions).collect();
         all.sort_unstable();
         let mut h = blake3::Hasher::new();
@@ -69,58 +74,63 @@ impl History {
         Ok(h.finalize().to_hex().to_string())
     }
 
-    fn claimed(&self, now: &Now, path: &VolumePath) -> Result<Claimed> {
+    fn contested_name(&self, now: &HistoryTip, path: &VolumePath) -> HistoryResult<ContestedName> {
         let src = self.source(&*now.stage);
         let mut names = path.names();
         let no = || HistoryError::NoConflict(path.clone());
         let name = names.pop().ok_or_else(no)?;
         let mut dirs = vec![crate::base::id::FileId::ROOT];
         for n in &names {
-            let at = shown::lookup(src, &now.state, &dirs, n)?;
+            let at = visible::lookup(src, &now.state, &dirs, n)?;
             dirs = at
-                .filter(|s| s.kind == Kind::Dir)
+                .filter(|s| s.kind == FileKind::Dir)
                 .ok_or_else(|| HistoryError::NotNow(path.clone()))?
                 .dirs;
         }
         let at = (dirs, name);
-        let claimed = Claimed::read(src, &now.state, &at)?;
+        let claimed = ContestedName::read(src, &now.state, &at)?;
         if claimed.has_copies() {
             return Ok(claimed);
         }
-        match shown::lookup(src, &now.state, &at.0, &at.1)?.map(|s| s.role) {
-            Some(Role::Copy { of }) => Err(HistoryError::IsCopy {
+        match visible::lookup(src, &now.state, &at.0, &at.1)?.map(|s| s.role) {
+            Some(EntryRole::Copy { of }) => Err(HistoryError::IsCopy {
                 copy: path.clone(),
-                of: VolumePath::of(&names).join(&of),
+                of: VolumePath::from_names(&names).join(&of),
             }),
-            Some(Role::Main) => Err(no()),
+            Some(EntryRole::Main) => Err(no()),
             None => Err(HistoryError::NotNow(path.clone())),
         }
     }
 
-    fn chosen(&self, now: &Now, claimed: &Claimed, take: &Take) -> Result<Option<Shown>> {
-        let told = || -> Result<Conflict> { self.conflict(now, &claimed.path) };
-        let all = |c: &Conflict| -> Vec<String> {
+    fn find_chosen(
+        &self,
+        now: &HistoryTip,
+        claimed: &ContestedName,
+        take: &ConflictChoice,
+    ) -> HistoryResult<Option<VisibleEntry>> {
+        let described = || -> HistoryResult<PathConflict> { self.conflict(now, &claimed.path) };
+        let all = |c: &PathConflict| -> Vec<String> {
             let main = c.main.iter().map(|_| "main".to_owned());
             let copies = c.copies.iter().map(|v| v.path.to_string());
             main.chain(copies).collect()
         };
-        let none = || -> Result<HistoryError> {
+        let none = || -> HistoryResult<HistoryError> {
             Ok(HistoryError::NoVersion {
                 path: claimed.path.clone(),
                 take: take.to_string(),
-                have: all(&told()?),
+                have: all(&described()?),
             })
         };
         let found = match take {
-            Take::Bytes(_) => return Ok(None),
-            Take::Main => claimed.shown.iter().find(|s| s.role == Role::Main),
-            Take::Copy(name) => claimed
+            ConflictChoice::Bytes(_) => return Ok(None),
+            ConflictChoice::Main => claimed.shown.iter().find(|s| s.role == EntryRole::Main),
+            ConflictChoice::Copy(name) => claimed
                 .shown
                 .iter()
-                .find(|s| s.role != Role::Main && s.name == *name),
-            Take::Node(node) => {
-                let c = told()?;
-                let of = |v: &&super::conflicts::Version| {
+                .find(|s| s.role != EntryRole::Main && s.name == *name),
+            ConflictChoice::Node(node) => {
+                let c = described()?;
+                let of = |v: &&super::conflicts::PathConflictVersion| {
                     v.name == *node || (node.len() >= 4 && v.node.starts_with(node.as_str()))
                 };
                 let hits: Vec<_> = c.main.iter().chain(&c.copies).filter(of).collect();
@@ -153,17 +163,17 @@ impl History {
     /// Fails if there is no conflict, no matching version, or a directory in the way.
     pub fn resolve(
         &self,
-        now: &Now,
+        now: &HistoryTip,
         path: &VolumePath,
-        take: &Take,
-        keep: &mut Keep<'_>,
-    ) -> Result<Vec<Change>> {
-        let claimed = self.claimed(now, path)?;
+        take: &ConflictChoice,
+        keep: &mut StageBlobFn<'_>,
+    ) -> HistoryResult<Vec<RecordChange>> {
+        let claimed = self.contested_name(now, path)?;
         let src = self.source(&*now.stage);
-        let chosen = self.chosen(now, &claimed, take)?;
-        let main = claimed.shown.iter().find(|s| s.role == Role::Main);
-        let is_dir = main.is_some_and(|m| m.kind == Kind::Dir);
-        if is_dir && *take != Take::Main {
+        let chosen = self.find_chosen(now, &claimed, take)?;
+        let main = claimed.shown.iter().find(|s| s.role == EntryRole::Main);
+        let is_dir = main.is_some_and(|m| m.kind == FileKind::Dir);
+        if is_dir && *take != ConflictChoice::Main {
             return Err(HistoryError::IsDirectory(path.clone()));
         }
         // Pick the file id that survives. If a directory keeps the name, every file is dropped.
@@ -173,8 +183,8 @@ impl History {
             let of = main.or(chosen.as_ref()).or_else(|| claimed.shown.first());
             of.and_then(|s| s.versions.first()).map(|v| v.id)
         };
-        let files = claimed.shown.iter().filter(|s| s.kind != Kind::Dir);
-        let versions: Vec<shown::Version> = files.flat_map(|s| s.versions.clone()).collect();
+        let files = claimed.shown.iter().filter(|s| s.kind != FileKind::Dir);
+        let versions: Vec<visible::VersionRef> = files.flat_map(|s| s.versions.clone()).collect();
         let mut out = Vec::new();
         if let Some(id) = keeper {
             let own = versions.iter().filter(|v| v.id == id);
@@ -182,7 +192,7 @@ impl History {
             base.sort_unstable();
             base.dedup();
             let (kind, blob) = match (take, &chosen) {
-                (Take::Bytes(blob), _) => (Kind::File, *blob),
+                (ConflictChoice::Bytes(blob), _) => (FileKind::File, *blob),
                 (_, Some(s)) => (s.kind, s.blob),
                 (_, None) => return Err(HistoryError::NoConflict(path.clone())),
             };
@@ -191,17 +201,17 @@ impl History {
             {
                 keep(&blob, o.data)?;
             }
-            out.push(Change::Write {
+            out.push(RecordChange::Write {
                 id,
                 base,
                 kind,
                 blob,
             });
-            let mut set = |field| out.push(Change::Field { id, field });
+            let mut set = |field| out.push(RecordChange::Field { id, field });
             if let Some(s) = &chosen {
-                set(SetField::SetMode(s.mode));
+                set(MetadataUpdate::SetMode(s.mode));
             }
-            set(SetField::SetMtime(clock::now_ns()));
+            set(MetadataUpdate::SetMtime(clock::now_ns()));
         }
         let mut others: Vec<_> = versions.iter().map(|v| v.id).collect();
         others.sort_unstable();
@@ -210,9 +220,9 @@ impl History {
             let Some(r) = now.state.record(src, id)? else {
                 continue;
             };
-            let content = r.content.iter().chain(&r.filled.content);
-            let location = r.location.iter().chain(r.filled.location.as_deref());
-            out.push(Change::Drop {
+            let content = r.content.iter().chain(&r.derived.content);
+            let location = r.location.iter().chain(r.derived.location.as_deref());
+            out.push(RecordChange::Drop {
                 id,
                 content: content.map(|c| c.stamp.dot()).collect(),
                 location: location.map(|l| l.stamp.dot()).collect(),

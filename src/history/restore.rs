@@ -7,21 +7,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::past::{Dir, Entry, Past};
-use super::{History, HistoryError, Keep, Now, Result};
+use super::snapshot::{SnapshotDirId, SnapshotEntry, VolumeSnapshot};
+use super::{HistoryError, HistoryResult, HistoryTip, StageBlobFn, VolumeHistory};
 use crate::base::id::FileId;
 use crate::base::name::EntryName;
 use crate::base::path::VolumePath;
-use crate::merge::intent::{self, Sight, Target};
-use crate::merge::shown::{self, Role, Shown};
-use crate::record::change::{Change, SetField};
-use crate::record::model::{Kind, Record, XattrName};
+use crate::merge::intent::{self, EntryTarget, IntentContext};
+use crate::merge::visible::{self, EntryRole, VisibleEntry};
+use crate::record::change::{MetadataUpdate, RecordChange};
+use crate::record::model::{FileKind, Record, XattrName};
 
 /// The changes of a restore, with counts for the user.
 #[derive(Debug, Default)]
-pub struct Restore {
+pub struct RestorePlan {
     /// The changes.
-    pub changes: Vec<Change>,
+    pub changes: Vec<RecordChange>,
     /// Number of entries recreated.
     pub made: u64,
     /// Number of existing entries reverted.
@@ -30,7 +30,7 @@ pub struct Restore {
     pub removed: u64,
 }
 
-impl History {
+impl VolumeHistory {
     /// Returns the changes that restore `path` from a snapshot. `mint` allocates file ids, and
     /// `keep` stages blobs for the commit.
     ///
@@ -38,85 +38,95 @@ impl History {
     /// Fails if the snapshot lacks the path, or if a current entry is in the way.
     pub fn restore(
         &self,
-        now: &Now,
+        now: &HistoryTip,
         path: &VolumePath,
-        (past, spec): (&Past, &str),
+        (snapshot, spec): (&VolumeSnapshot, &str),
         mint: &mut dyn FnMut() -> FileId,
-        keep: &mut Keep<'_>,
-    ) -> Result<Restore> {
+        keep: &mut StageBlobFn<'_>,
+    ) -> HistoryResult<RestorePlan> {
         let src = self.source(&*now.stage);
-        let sight = Sight {
+        let sight = IntentContext {
             src,
             state: &now.state,
         };
-        let mut work = Work {
+        let mut planner = RestorePlanner {
             sight,
-            past,
+            snapshot,
             mint,
             keep,
             extra: Vec::new(),
             missing: Vec::new(),
             moved: BTreeSet::new(),
-            out: Restore::default(),
+            out: RestorePlan::default(),
         };
         let mut names = path.names();
         let Some(last) = names.pop() else {
-            let (root, now) = (past.root_entry()?, self.present(now).root_entry()?);
-            work.fields(&[FileId::ROOT], &root, Some(facts(&now)), &now.xattrs);
-            work.compare(&past.root(), &[FileId::ROOT])?;
-            return work.finish();
+            let (root, now) = (
+                snapshot.root_entry()?,
+                self.current_snapshot(now).root_entry()?,
+            );
+            planner.restore_fields(
+                &[FileId::ROOT],
+                &root,
+                Some(snapshot_attrs(&now)),
+                &now.xattrs,
+            );
+            planner.compare(&snapshot.root(), &[FileId::ROOT])?;
+            return planner.finish();
         };
-        if names.is_empty() && last.as_bytes() == crate::base::name::OWN_NAME {
-            return Err(HistoryError::Own(path.clone()));
+        if names.is_empty() && last.as_bytes() == crate::base::name::SNAPSHOT_DIR_NAME {
+            return Err(HistoryError::ReservedName(path.clone()));
         }
-        let then = work.then(path)?.ok_or_else(|| HistoryError::NotThen {
-            path: path.clone(),
-            when: spec.to_owned(),
-        })?;
-        let dirs = work.parents(path, &names)?;
-        let there = shown::lookup(src, &now.state, &dirs, &last)?;
-        match (&there, &then.dir) {
-            (Some(s), None) if s.kind == Kind::Dir => {
+        let old = planner
+            .find_old_entry(path)?
+            .ok_or_else(|| HistoryError::NotThen {
+                path: path.clone(),
+                when: spec.to_owned(),
+            })?;
+        let dirs = planner.ensure_parents(path, &names)?;
+        let current = visible::lookup(src, &now.state, &dirs, &last)?;
+        match (&current, &old.dir) {
+            (Some(s), None) if s.kind == FileKind::Dir => {
                 return Err(HistoryError::IsDirectory(path.clone()));
             }
-            (Some(s), Some(_)) if s.kind != Kind::Dir => {
+            (Some(s), Some(_)) if s.kind != FileKind::Dir => {
                 return Err(HistoryError::NotDirectory(path.clone()));
             }
             _ => {}
         }
-        work.pair(&dirs, &last, &then, there)?;
-        work.finish()
+        planner.restore_recursively(&dirs, &last, &old, current)?;
+        planner.finish()
     }
 }
 
 /// A snapshot entry missing from the view: the directory's ids, the name and the entry.
-type Missing = (Vec<FileId>, EntryName, Entry);
+type EntryToRestore = (Vec<FileId>, EntryName, SnapshotEntry);
 
-struct Work<'a, 'b> {
-    sight: Sight<'a>,
-    past: &'a Past,
+struct RestorePlanner<'a, 'b> {
+    sight: IntentContext<'a>,
+    snapshot: &'a VolumeSnapshot,
     mint: &'b mut dyn FnMut() -> FileId,
-    keep: &'b mut Keep<'b>,
+    keep: &'b mut StageBlobFn<'b>,
     /// Current entries absent from the snapshot.
-    extra: Vec<Shown>,
-    missing: Vec<Missing>,
+    extra: Vec<VisibleEntry>,
+    missing: Vec<EntryToRestore>,
     /// Files already recreated or moved back.
     moved: BTreeSet<FileId>,
-    out: Restore,
+    out: RestorePlan,
 }
 
-impl Work<'_, '_> {
+impl RestorePlanner<'_, '_> {
     /// Returns the snapshot's entry at `path`. Falls back to the old entry of the file now at
     /// `path`.
-    fn then(&self, path: &VolumePath) -> Result<Option<Entry>> {
-        if let Some(e) = self.past.find(path)? {
+    fn find_old_entry(&self, path: &VolumePath) -> HistoryResult<Option<SnapshotEntry>> {
+        if let Some(e) = self.snapshot.find(path)? {
             return Ok(Some(e));
         }
-        let Sight { src, state } = self.sight;
+        let IntentContext { src, state } = self.sight;
         let mut dirs = vec![FileId::ROOT];
-        let mut found: Option<Shown> = None;
+        let mut found: Option<VisibleEntry> = None;
         for name in path.names() {
-            match shown::lookup(src, state, &dirs, &name)? {
+            match visible::lookup(src, state, &dirs, &name)? {
                 Some(s) => {
                     dirs.clone_from(&s.dirs);
                     found = Some(s);
@@ -124,43 +134,47 @@ impl Work<'_, '_> {
                 None => return Ok(None),
             }
         }
-        let (Some(now), Some(then)) = (found, self.past.state()) else {
+        let (Some(now), Some(old)) = (found, self.snapshot.state()) else {
             return Ok(None);
         };
         // The file had a different name in the snapshot.
-        let stage = self.past.stage();
-        let src = crate::record::Source::new(&**stage, src.cache);
-        let Some(place) = then.record(src, now.id())?.and_then(|r| r.place()) else {
+        let stage = self.snapshot.stage();
+        let src = crate::record::RecordStore::new(&**stage, src.cache);
+        let Some(place) = old.record(src, now.id())?.and_then(|r| r.name_entry()) else {
             return Ok(None);
         };
-        let dirs = shown::unified(src, &then, place.parent)?;
-        let all = shown::group(src, &then, &dirs, &place.name)?;
-        let same = |s: &Shown| s.id() == now.id();
-        Ok(all.into_iter().find(same).map(Entry::from))
+        let dirs = visible::unified_dir_ids(src, &old, place.parent)?;
+        let all = visible::entries_for_name(src, &old, &dirs, &place.name)?;
+        let same = |s: &VisibleEntry| s.id() == now.id();
+        Ok(all.into_iter().find(same).map(SnapshotEntry::from))
     }
 
     /// Returns the ids of a path's parent directory, recreating missing ancestors.
-    fn parents(&mut self, path: &VolumePath, names: &[EntryName]) -> Result<Vec<FileId>> {
-        let Sight { src, state } = self.sight;
+    fn ensure_parents(
+        &mut self,
+        path: &VolumePath,
+        names: &[EntryName],
+    ) -> HistoryResult<Vec<FileId>> {
+        let IntentContext { src, state } = self.sight;
         let mut dirs = vec![FileId::ROOT];
-        let mut then = Some(self.past.root());
+        let mut old = Some(self.snapshot.root());
         let mut is_new = false;
         for name in names {
             let now = match is_new {
-                false => shown::lookup(src, state, &dirs, name)?,
+                false => visible::lookup(src, state, &dirs, name)?,
                 true => None,
             };
-            let e = match &then {
-                Some(d) => self.past.lookup(d, name)?,
+            let e = match &old {
+                Some(d) => self.snapshot.lookup(d, name)?,
                 None => None,
             };
-            then = e.as_ref().and_then(|e| e.dir.clone());
+            old = e.as_ref().and_then(|e| e.dir.clone());
             dirs = match (now, e) {
-                (Some(s), _) if s.kind == Kind::Dir => s.dirs,
+                (Some(s), _) if s.kind == FileKind::Dir => s.dirs,
                 (Some(_), _) => return Err(HistoryError::NotDirectory(path.clone())),
                 (None, Some(e)) if e.dir.is_some() => {
                     is_new = true;
-                    vec![self.make(&dirs, name, &e)?]
+                    vec![self.recreate(&dirs, name, &e)?]
                 }
                 (None, _) => return Err(HistoryError::NotNow(path.clone())),
             };
@@ -169,63 +183,63 @@ impl Work<'_, '_> {
     }
 
     /// Recursively compares a snapshot directory with a current directory.
-    fn compare(&mut self, then: &Dir, now: &[FileId]) -> Result<()> {
-        let Sight { src, state } = self.sight;
-        let mut todo = vec![(then.clone(), now.to_vec())];
-        while let Some((then, now)) = todo.pop() {
-            let mut there: BTreeMap<EntryName, Shown> = BTreeMap::new();
-            for s in shown::list(src, state, &now)? {
-                let own =
-                    now.contains(&FileId::ROOT) && s.name.as_bytes() == crate::base::name::OWN_NAME;
-                if s.kind != Kind::Gitlink && !own {
-                    there.insert(s.name.clone(), s);
+    fn compare(&mut self, old: &SnapshotDirId, now: &[FileId]) -> HistoryResult<()> {
+        let IntentContext { src, state } = self.sight;
+        let mut todo = vec![(old.clone(), now.to_vec())];
+        while let Some((old, now)) = todo.pop() {
+            let mut current: BTreeMap<EntryName, VisibleEntry> = BTreeMap::new();
+            for s in visible::list(src, state, &now)? {
+                let own = now.contains(&FileId::ROOT)
+                    && s.name.as_bytes() == crate::base::name::SNAPSHOT_DIR_NAME;
+                if s.kind != FileKind::Gitlink && !own {
+                    current.insert(s.name.clone(), s);
                 }
             }
-            for e in self.past.list(&then)? {
-                let own =
-                    now.contains(&FileId::ROOT) && e.name.as_bytes() == crate::base::name::OWN_NAME;
+            for e in self.snapshot.list(&old)? {
+                let own = now.contains(&FileId::ROOT)
+                    && e.name.as_bytes() == crate::base::name::SNAPSHOT_DIR_NAME;
                 if own {
                     continue;
                 }
-                let s = there.remove(&e.name);
+                let s = current.remove(&e.name);
                 let name = e.name.clone();
-                if let Some(below) = self.pair_one(&now, &name, &e, s)? {
+                if let Some(below) = self.restore_entry(&now, &name, &e, s)? {
                     todo.push(below);
                 }
             }
-            self.extra.extend(there.into_values());
+            self.extra.extend(current.into_values());
         }
         Ok(())
     }
 
-    fn pair(
+    fn restore_recursively(
         &mut self,
         dirs: &[FileId],
         name: &EntryName,
-        e: &Entry,
-        s: Option<Shown>,
-    ) -> Result<()> {
-        if let Some((then, now)) = self.pair_one(dirs, name, e, s)? {
-            self.compare(&then, &now)?;
+        e: &SnapshotEntry,
+        s: Option<VisibleEntry>,
+    ) -> HistoryResult<()> {
+        if let Some((old, now)) = self.restore_entry(dirs, name, e, s)? {
+            self.compare(&old, &now)?;
         }
         Ok(())
     }
 
     /// Compares the old and the current entry at a name. For two directories, returns the pair to
     /// compare next.
-    fn pair_one(
+    fn restore_entry(
         &mut self,
         dirs: &[FileId],
         name: &EntryName,
-        e: &Entry,
-        s: Option<Shown>,
-    ) -> Result<Option<(Dir, Vec<FileId>)>> {
+        e: &SnapshotEntry,
+        s: Option<VisibleEntry>,
+    ) -> HistoryResult<Option<(SnapshotDirId, Vec<FileId>)>> {
         match (s.filter(|s| !self.moved.contains(&s.id())), &e.dir) {
-            (Some(s), Some(dir)) if s.kind == Kind::Dir => {
-                self.fields(&s.dirs, e, Some(facts_now(&s)), &s.xattrs);
+            (Some(s), Some(dir)) if s.kind == FileKind::Dir => {
+                self.restore_fields(&s.dirs, e, Some(current_attrs(&s)), &s.xattrs);
                 return Ok(Some((dir.clone(), s.dirs)));
             }
-            (Some(s), None) if s.kind != Kind::Dir => self.rewrite(&s, e)?,
+            (Some(s), None) if s.kind != FileKind::Dir => self.rewrite(&s, e)?,
             (s, _) => {
                 self.extra.extend(s);
                 self.missing.push((dirs.to_vec(), name.clone(), e.clone()));
@@ -234,53 +248,62 @@ impl Work<'_, '_> {
         Ok(None)
     }
 
-    fn rewrite(&mut self, s: &Shown, e: &Entry) -> Result<()> {
+    fn rewrite(&mut self, s: &VisibleEntry, e: &SnapshotEntry) -> HistoryResult<()> {
         let bytes_differ = (s.kind, s.blob) != (e.kind, e.blob);
         let mut none = None;
         let mut ids: Vec<FileId> = s.versions.iter().map(|v| v.id).collect();
         if bytes_differ {
-            self.hold(e)?;
+            self.stage_blob(e)?;
             let fresh = (self.mint)();
             let made = intent::write(self.sight, s, (e.kind, e.blob), fresh)?;
-            if made.iter().any(|c| matches!(c, Change::Born { .. })) {
+            if made
+                .iter()
+                .any(|c| matches!(c, RecordChange::Create { .. }))
+            {
                 ids = vec![fresh];
-                none = Some(Xattrs::new());
+                none = Some(RestoredXattrs::new());
             }
             self.out.changes.extend(made);
         }
         let before = self.out.changes.len();
         let has = none.as_ref().unwrap_or(&s.xattrs);
-        self.fields(&ids, e, (!bytes_differ).then(|| facts_now(s)), has);
+        self.restore_fields(&ids, e, (!bytes_differ).then(|| current_attrs(s)), has);
         self.out.changed += u64::from(bytes_differ || self.out.changes.len() > before);
         Ok(())
     }
 
     /// Restores the mode, owner, mtime and extended attributes where different from the current
     /// values in `now` and `has`.
-    fn fields(&mut self, ids: &[FileId], e: &Entry, now: Option<Facts>, has: &Xattrs) {
-        let (mode, mtime, uid, gid) = facts(e);
+    fn restore_fields(
+        &mut self,
+        ids: &[FileId],
+        e: &SnapshotEntry,
+        now: Option<RestoredAttrs>,
+        has: &RestoredXattrs,
+    ) {
+        let (mode, mtime, uid, gid) = snapshot_attrs(e);
         let mut set = Vec::new();
         if now.is_none_or(|n| n.0 != mode) {
-            set.push(SetField::SetMode(mode));
+            set.push(MetadataUpdate::SetMode(mode));
         }
         // An entry without an id comes from a git tree, which has no times or owners.
         if e.id.is_some() {
             if now.is_none_or(|n| n.1 != mtime) {
-                set.push(SetField::SetMtime(mtime));
+                set.push(MetadataUpdate::SetMtime(mtime));
             }
             if now.is_none_or(|n| n.2 != uid) {
-                set.extend(uid.map(SetField::SetUid));
+                set.extend(uid.map(MetadataUpdate::SetUid));
             }
             if now.is_none_or(|n| n.3 != gid) {
-                set.extend(gid.map(SetField::SetGid));
+                set.extend(gid.map(MetadataUpdate::SetGid));
             }
-            set.extend(SetField::xattrs(has, &e.xattrs));
+            set.extend(MetadataUpdate::diff_xattrs(has, &e.xattrs));
         }
         let mut ids = ids.to_vec();
         ids.sort_unstable();
         ids.dedup();
         for id in ids {
-            let all = set.iter().map(|field| Change::Field {
+            let all = set.iter().map(|field| RecordChange::Field {
                 id,
                 field: field.clone(),
             });
@@ -289,23 +312,28 @@ impl Work<'_, '_> {
     }
 
     /// Stages an entry's blob if not in the store, as for an old merge result.
-    fn hold(&mut self, e: &Entry) -> Result<()> {
+    fn stage_blob(&mut self, e: &SnapshotEntry) -> HistoryResult<()> {
         let has_bytes = e.kind.has_bytes();
         if has_bytes && !self.sight.src.objs.has(&e.blob)? {
-            (self.keep)(&e.blob, self.past.bytes(&e.blob)?)?;
+            (self.keep)(&e.blob, self.snapshot.bytes(&e.blob)?)?;
         }
         Ok(())
     }
 
     /// Creates a file or an empty directory at a vacant name.
-    fn make(&mut self, dirs: &[FileId], name: &EntryName, e: &Entry) -> Result<FileId> {
-        self.hold(e)?;
-        let Sight { src, state } = self.sight;
-        let mut has = Xattrs::new();
+    fn recreate(
+        &mut self,
+        dirs: &[FileId],
+        name: &EntryName,
+        e: &SnapshotEntry,
+    ) -> HistoryResult<FileId> {
+        self.stage_blob(e)?;
+        let IntentContext { src, state } = self.sight;
+        let mut has = RestoredXattrs::new();
         let mut own = None;
         if let Some(id) = e.id.filter(|id| !self.moved.contains(id)) {
             let record = state.record(src, id)?;
-            if record.as_ref().and_then(Record::place).is_none() {
+            if record.as_ref().and_then(Record::name_entry).is_none() {
                 own = Some(id);
                 let left = record.map(|r| r.fields.xattrs).unwrap_or_default();
                 let left = left.into_iter();
@@ -314,46 +342,46 @@ impl Work<'_, '_> {
         }
         let id = own.unwrap_or_else(|| (self.mint)());
         self.moved.insert(id);
-        let target = Target { dirs, name };
+        let target = EntryTarget { dirs, name };
         let made = intent::create(target, id, (e.kind, e.blob));
         self.out.changes.extend(made);
-        self.fields(&[id], e, None, &has);
+        self.restore_fields(&[id], e, None, &has);
         self.out.made += 1;
         Ok(id)
     }
 
-    fn finish(mut self) -> Result<Restore> {
-        let mut ending = Ending::new();
-        self.end_extra(&mut ending)?;
+    fn finish(mut self) -> HistoryResult<RestorePlan> {
+        let mut deletions = ScheduledDeletions::new();
+        self.schedule_deletions(&mut deletions)?;
         loop {
             let missing = std::mem::take(&mut self.missing);
             if missing.is_empty() {
                 break;
             }
             for (dirs, name, e) in missing {
-                if let Some(s) = home(&ending, &e) {
-                    self.spare(&mut ending, &s)?;
+                if let Some(s) = find_scheduled(&deletions, &e) {
+                    self.cancel_deletion(&mut deletions, &s)?;
                     self.move_back(&dirs, &name, &e, &s)?;
-                    self.end_extra(&mut ending)?;
+                    self.schedule_deletions(&mut deletions)?;
                     continue;
                 }
-                let id = self.make(&dirs, &name, &e)?;
+                let id = self.recreate(&dirs, &name, &e)?;
                 if let Some(dir) = &e.dir {
-                    for below in self.past.list(dir)? {
+                    for below in self.snapshot.list(dir)? {
                         self.missing.push((vec![id], below.name.clone(), below));
                     }
                 }
             }
         }
-        let mut ending: Vec<(u64, Shown)> = ending.into_values().collect();
+        let mut deletions: Vec<(u64, VisibleEntry)> = deletions.into_values().collect();
         // Delete children before parents.
-        ending.sort_by_key(|(n, _)| std::cmp::Reverse(*n));
-        let all: Vec<_> = ending
+        deletions.sort_by_key(|(n, _)| std::cmp::Reverse(*n));
+        let all: Vec<_> = deletions
             .iter()
             .flat_map(|(_, s)| s.versions.clone())
             .collect();
-        for (_, s) in &ending {
-            let made = intent::delete_with(self.sight, s, &all)?;
+        for (_, s) in &deletions {
+            let made = intent::delete_in_batch(self.sight, s, &all)?;
             self.out.changes.extend(made);
             self.out.removed += 1;
         }
@@ -361,44 +389,54 @@ impl Work<'_, '_> {
     }
 
     /// Schedules the extra entries and descendants for deletion, except for entries moved back.
-    fn end_extra(&mut self, ending: &mut Ending) -> Result<()> {
+    fn schedule_deletions(&mut self, deletions: &mut ScheduledDeletions) -> HistoryResult<()> {
         let mut todo = std::mem::take(&mut self.extra);
         while let Some(s) = todo.pop() {
             if self.moved.contains(&s.id()) {
                 continue;
             }
-            if s.kind == Kind::Dir {
-                todo.extend(shown::list(self.sight.src, self.sight.state, &s.dirs)?);
+            if s.kind == FileKind::Dir {
+                todo.extend(visible::list(self.sight.src, self.sight.state, &s.dirs)?);
             }
-            let n = ending.len() as u64;
-            ending.insert(key(&s), (n, s));
+            let n = deletions.len() as u64;
+            deletions.insert(key(&s), (n, s));
         }
         Ok(())
     }
 
     /// Cancels the deletion of a subtree that moves back. The subtree is compared with the snapshot
     /// afterwards.
-    fn spare(&mut self, ending: &mut Ending, s: &Shown) -> Result<()> {
+    fn cancel_deletion(
+        &mut self,
+        deletions: &mut ScheduledDeletions,
+        s: &VisibleEntry,
+    ) -> HistoryResult<()> {
         let mut todo = vec![s.clone()];
         while let Some(s) = todo.pop() {
-            if s.kind == Kind::Dir {
-                todo.extend(shown::list(self.sight.src, self.sight.state, &s.dirs)?);
+            if s.kind == FileKind::Dir {
+                todo.extend(visible::list(self.sight.src, self.sight.state, &s.dirs)?);
             }
-            ending.remove(&key(&s));
+            deletions.remove(&key(&s));
         }
         self.moved.insert(s.id());
         Ok(())
     }
 
-    fn move_back(&mut self, dirs: &[FileId], name: &EntryName, e: &Entry, s: &Shown) -> Result<()> {
+    fn move_back(
+        &mut self,
+        dirs: &[FileId],
+        name: &EntryName,
+        e: &SnapshotEntry,
+        s: &VisibleEntry,
+    ) -> HistoryResult<()> {
         let fresh = (self.mint)();
-        let target = Target { dirs, name };
+        let target = EntryTarget { dirs, name };
         let made = intent::rename(self.sight, s, target, None, fresh)?;
         self.out.changes.extend(made);
         match &e.dir {
             Some(dir) => {
                 self.out.changed += 1;
-                self.fields(&s.dirs, e, Some(facts_now(s)), &s.xattrs);
+                self.restore_fields(&s.dirs, e, Some(current_attrs(s)), &s.xattrs);
                 self.compare(dir, &s.dirs)
             }
             None => {
@@ -412,33 +450,33 @@ impl Work<'_, '_> {
 }
 
 /// Extended attributes.
-type Xattrs = BTreeMap<XattrName, Vec<u8>>;
+type RestoredXattrs = BTreeMap<XattrName, Vec<u8>>;
 
 /// Mode, time, owner and group.
-type Facts = (u32, i64, Option<u32>, Option<u32>);
+type RestoredAttrs = (u32, i64, Option<u32>, Option<u32>);
 
-fn facts(e: &Entry) -> Facts {
+fn snapshot_attrs(e: &SnapshotEntry) -> RestoredAttrs {
     (e.mode & 0o7777, e.mtime, e.uid, e.gid)
 }
 
-fn facts_now(s: &Shown) -> Facts {
+fn current_attrs(s: &VisibleEntry) -> RestoredAttrs {
     (s.mode & 0o7777, s.mtime, s.uid, s.gid)
 }
 
 /// Entries to delete, keyed by file, directory and name, with the order of discovery.
-type Ending = BTreeMap<(FileId, FileId, EntryName), (u64, Shown)>;
+type ScheduledDeletions = BTreeMap<(FileId, FileId, EntryName), (u64, VisibleEntry)>;
 
-fn key(s: &Shown) -> (FileId, FileId, EntryName) {
+fn key(s: &VisibleEntry) -> (FileId, FileId, EntryName) {
     let dir = s.parents.first().copied().unwrap_or(FileId::ROOT);
     (s.id(), dir, s.name.clone())
 }
 
 /// Returns the current entry of a snapshot entry's file, if scheduled for deletion.
-fn home(ending: &Ending, e: &Entry) -> Option<Shown> {
+fn find_scheduled(deletions: &ScheduledDeletions, e: &SnapshotEntry) -> Option<VisibleEntry> {
     let id = e.id?;
     let first = EntryName::new([1]).ok()?;
-    let all = ending.range((id, FileId::ROOT, first)..);
+    let all = deletions.range((id, FileId::ROOT, first)..);
     let mut own = all.take_while(|((i, ..), _)| *i == id).map(|(_, (_, s))| s);
-    own.find(|s| s.role == Role::Main && (s.kind == Kind::Dir) == e.dir.is_some())
+    own.find(|s| s.role == EntryRole::Main && (s.kind == FileKind::Dir) == e.dir.is_some())
         .cloned()
 }

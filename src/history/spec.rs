@@ -4,34 +4,34 @@
 
 use std::sync::Arc;
 
-use super::past::Past;
-use super::timeline::Ancestry;
-use super::{History, HistoryError, Now, Result};
+use super::snapshot::VolumeSnapshot;
+use super::timeline::HistoryAncestry;
+use super::{HistoryError, HistoryResult, HistoryTip, VolumeHistory};
 use crate::base::id::Oid;
 use crate::base::{calendar, clock};
-use crate::merge::join::{self, Head};
+use crate::merge::join::{self, MergeHead};
 use crate::merge::view::{MERGE_HEADER, dot_of};
 use crate::record::commit;
 use crate::record::git_commit;
 use crate::store::closure::peeled_commit;
-use crate::store::objects::{ObjectKind, Objects};
+use crate::store::objects::{ObjectKind, ObjectStore};
 
 /// Maximum number of ids listed for an ambiguous prefix.
 const NAMED_MAX: usize = 5;
 
-impl History {
+impl VolumeHistory {
     /// Resolves a branch, tag, time or commit id prefix. In a ref name, `:` can replace `/`.
     ///
     /// # Errors
     /// Fails if the text is invalid or matches no snapshot.
-    pub fn at(&self, now: &Now, spec: &str) -> Result<Past> {
+    pub fn snapshot_at(&self, now: &HistoryTip, spec: &str) -> HistoryResult<VolumeSnapshot> {
         let default = now
             .state
             .refs(self.source(&*now.stage))?
             .default_branch(&*now.stage)?;
         let is_default = default == format!("refs/heads/{}", spec.replace(':', "/"));
         if is_default || spec == "main" && self.by_ref(spec)?.is_none() {
-            return Ok(self.present(now));
+            return Ok(self.current_snapshot(now));
         }
         if let Some(id) = self.by_ref(spec)? {
             return self.at_commit(now, id, spec);
@@ -56,11 +56,11 @@ impl History {
     }
 
     /// Returns a snapshot of the current view.
-    pub(crate) fn present(&self, now: &Now) -> Past {
-        Past::records(self.clone(), now.state, now.stage.clone())
+    pub(crate) fn current_snapshot(&self, now: &HistoryTip) -> VolumeSnapshot {
+        VolumeSnapshot::records(self.clone(), now.state, now.stage.clone())
     }
 
-    fn by_ref(&self, spec: &str) -> Result<Option<Oid>> {
+    fn by_ref(&self, spec: &str) -> HistoryResult<Option<Oid>> {
         let name = spec.replace(':', "/");
         let odd = name.starts_with('/') || name.split('/').any(|p| matches!(p, "" | "." | ".."));
         if odd || name.contains('\0') {
@@ -74,8 +74,8 @@ impl History {
         Ok(None)
     }
 
-    fn commits_starting(&self, now: &Now, hex: &str) -> Result<Vec<Oid>> {
-        let mut ids = self.repo.starting_with(hex)?;
+    fn commits_starting(&self, now: &HistoryTip, hex: &str) -> HistoryResult<Vec<Oid>> {
+        let mut ids = self.repo.find_by_prefix(hex)?;
         if let Some(view) = now.commit
             && hex.len() >= 4
             && view.to_string().starts_with(&hex.to_ascii_lowercase())
@@ -95,7 +95,7 @@ impl History {
     }
 
     /// Returns the merge of the locally known commits made up to `at`, in milliseconds since 1970.
-    fn at_time(&self, now: &Now, at: i64) -> Result<Past> {
+    fn at_time(&self, now: &HistoryTip, at: i64) -> HistoryResult<VolumeSnapshot> {
         let by = |ms: u64| i64::try_from(ms).is_ok_and(|ms| ms <= at);
         let mut walk = self.walk(&now.heads)?;
         let mut found = Vec::new();
@@ -107,65 +107,71 @@ impl History {
                 found.push(step.id);
             } else {
                 all = false;
-                walk.below(&step)?;
+                walk.push_parents(&step)?;
             }
         }
         if all && !found.is_empty() {
-            return Ok(self.present(now));
+            return Ok(self.current_snapshot(now));
         }
         let first = first.ok_or(HistoryError::Empty)?;
         if found.is_empty() {
             let first = i64::try_from(first).unwrap_or(i64::MAX);
             return Err(HistoryError::BeforeFirst { first });
         }
-        self.joined(&found)
+        self.merged_snapshot(&found)
     }
 
     /// Returns the merged snapshot of the given record commits.
-    pub(super) fn joined(&self, commits: &[Oid]) -> Result<Past> {
+    pub(super) fn merged_snapshot(&self, commits: &[Oid]) -> HistoryResult<VolumeSnapshot> {
         if let [one] = commits {
-            let state = self.step(one)?.state;
-            return Ok(Past::records(self.clone(), state, self.stage()));
+            let state = self.load_commit(one)?.state;
+            return Ok(VolumeSnapshot::records(self.clone(), state, self.stage()));
         }
         let mut heads = Vec::with_capacity(commits.len());
         for id in commits {
-            heads.push(Head::from(&commit::decode(&*self.repo, id)?));
+            heads.push(MergeHead::from(&commit::decode(&*self.repo, id)?));
         }
         let stage = self.stage();
-        let dots = Ancestry::new(self, commits.to_vec());
+        let dots = HistoryAncestry::new(self, commits.to_vec());
         let state = join::join(self.source(&*stage), &dots, &heads)?;
-        Ok(Past::records(self.clone(), state, stage))
+        Ok(VolumeSnapshot::records(self.clone(), state, stage))
     }
 
-    fn at_commit(&self, now: &Now, id: Oid, spec: &str) -> Result<Past> {
-        if let Ok(step) = self.step(&id) {
-            return Ok(Past::records(self.clone(), step.state, self.stage()));
+    fn at_commit(&self, now: &HistoryTip, id: Oid, spec: &str) -> HistoryResult<VolumeSnapshot> {
+        if let Ok(step) = self.load_commit(&id) {
+            return Ok(VolumeSnapshot::records(
+                self.clone(),
+                step.state,
+                self.stage(),
+            ));
         }
-        if let Some(state) = self.described(now, id)? {
-            return self.joined(&[state]);
+        if let Some(state) = self.record_commit_for(now, id)? {
+            return self.merged_snapshot(&[state]);
         }
         if now.commit == Some(id) {
-            return Ok(self.present(now));
+            return Ok(self.current_snapshot(now));
         }
         // A plain git commit that no view has shown, and that has no records.
-        let objs: Arc<dyn Objects> = self.repo.clone();
+        let objs: Arc<dyn ObjectStore> = self.repo.clone();
         let c = git_commit::read(&*objs, &id).map_err(|_| HistoryError::NoSpec(spec.to_owned()))?;
-        Ok(Past::tree(self.clone(), c.tree, c.seconds()))
+        Ok(VolumeSnapshot::tree(self.clone(), c.tree, c.seconds()))
     }
 
     /// Returns the earliest record commit for a content commit. Later metadata-only commits share
     /// the content commit, but an id must always resolve to the same state.
-    fn described(&self, now: &Now, content: Oid) -> Result<Option<Oid>> {
+    fn record_commit_for(&self, now: &HistoryTip, content: Oid) -> HistoryResult<Option<Oid>> {
         let c = git_commit::read(&*now.stage, &content)?;
         // `git commit --amend` copies the header, and changes the committer.
         if let Some(dot) = dot_of(&c).filter(|_| c.author == c.committer) {
-            let found = Ancestry::new(self, now.heads.clone());
-            return Ok(crate::record::draft::Dots::record_commit(&found, dot)?);
+            let found = HistoryAncestry::new(self, now.heads.clone());
+            return Ok(crate::record::draft::DotResolver::record_commit(
+                &found, dot,
+            )?);
         }
         // The commit has no dot, so search for the importing commit. Clocks differ, so time cannot
         // bound the walk.
-        let sealed = c.header(MERGE_HEADER).is_some();
-        if sealed && !self.repo.has(&content)? {
+        let is_derived_merge = c.header(MERGE_HEADER).is_some();
+        if is_derived_merge && !self.repo.has(&content)? {
             return Ok(None);
         }
         let mut last = None;
@@ -173,7 +179,7 @@ impl History {
         while let Some(step) = walk.next()? {
             if step.content == Some(content) {
                 last = Some(step.id);
-                if sealed {
+                if is_derived_merge {
                     break;
                 }
             }

@@ -3,39 +3,39 @@
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashSet, VecDeque};
 use std::sync::Arc;
 
-use super::{History, Result, Step};
+use super::{HistoryCommit, HistoryResult, VolumeHistory};
 use crate::base::id::{NodeId, Oid};
 use crate::base::stamp::{Dot, Stamp};
 use crate::merge::view::{MERGE_HEADER, dot_of};
 use crate::record::commit;
-use crate::record::draft::Dots;
+use crate::record::draft::DotResolver;
 use crate::record::git_commit;
 
 /// Yields commits in descending stamp order, without duplicates.
-pub(super) struct Walk<'a> {
-    history: &'a History,
+pub(super) struct HistoryWalk<'a> {
+    history: &'a VolumeHistory,
     heap: BinaryHeap<(Stamp, Oid)>,
-    met: HashSet<Oid>,
+    visited: HashSet<Oid>,
 }
 
-impl Walk<'_> {
-    pub(super) fn push(&mut self, id: Oid) -> Result<()> {
-        if self.met.insert(id) {
-            let step = self.history.step(&id)?;
+impl HistoryWalk<'_> {
+    pub(super) fn push(&mut self, id: Oid) -> HistoryResult<()> {
+        if self.visited.insert(id) {
+            let step = self.history.load_commit(&id)?;
             self.heap.push((step.stamp, id));
         }
         Ok(())
     }
 
     /// Returns the next commit. The parents are visited only after [`Self::push_parents`].
-    pub(super) fn pop(&mut self) -> Result<Option<Arc<Step>>> {
+    pub(super) fn pop(&mut self) -> HistoryResult<Option<Arc<HistoryCommit>>> {
         let Some((_, id)) = self.heap.pop() else {
             return Ok(None);
         };
-        self.history.step(&id).map(Some)
+        self.history.load_commit(&id).map(Some)
     }
 
-    pub(super) fn below(&mut self, step: &Step) -> Result<()> {
+    pub(super) fn push_parents(&mut self, step: &HistoryCommit) -> HistoryResult<()> {
         for p in &step.frontier {
             self.push(*p)?;
         }
@@ -43,10 +43,10 @@ impl Walk<'_> {
     }
 
     /// Returns the next commit and queues the parents.
-    pub(super) fn next(&mut self) -> Result<Option<Arc<Step>>> {
+    pub(super) fn next(&mut self) -> HistoryResult<Option<Arc<HistoryCommit>>> {
         let step = self.pop()?;
         if let Some(s) = &step {
-            self.below(s)?;
+            self.push_parents(s)?;
         }
         Ok(step)
     }
@@ -54,7 +54,7 @@ impl Walk<'_> {
 
 /// The author and time of a commit.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Origin {
+pub struct CommitOrigin {
     /// The node.
     pub node: NodeId,
     /// The node's name at the time, if recorded.
@@ -63,12 +63,12 @@ pub struct Origin {
     pub time_ms: u64,
 }
 
-impl History {
-    pub(super) fn walk(&self, heads: &[Oid]) -> Result<Walk<'_>> {
-        let mut walk = Walk {
+impl VolumeHistory {
+    pub(super) fn walk(&self, heads: &[Oid]) -> HistoryResult<HistoryWalk<'_>> {
+        let mut walk = HistoryWalk {
             history: self,
             heap: BinaryHeap::new(),
-            met: HashSet::new(),
+            visited: HashSet::new(),
         };
         for h in heads {
             walk.push(*h)?;
@@ -77,7 +77,7 @@ impl History {
     }
 
     /// Returns a commit's author and time.
-    pub(super) fn origin(&self, step: &Step) -> Origin {
+    pub(super) fn origin(&self, step: &HistoryCommit) -> CommitOrigin {
         let name = step.content.and_then(|c| {
             let c = git_commit::read(&*self.repo, &c).ok()?;
             // The author of a pushed commit is a person, not a node.
@@ -85,7 +85,7 @@ impl History {
             let name = c.author.split(|b| *b == b'<').next()?.trim_ascii();
             Some(String::from_utf8_lossy(name).into_owned())
         });
-        Origin {
+        CommitOrigin {
             node: step.node,
             name,
             time_ms: step.stamp.hlc.wall_ms(),
@@ -93,10 +93,10 @@ impl History {
     }
 
     /// Returns the author and subject of a content commit pushed by a git client.
-    pub(super) fn pushed(&self, content: Oid) -> Option<(String, String)> {
+    pub(super) fn pushed_author_and_subject(&self, content: Oid) -> Option<(String, String)> {
         let c = git_commit::read(&*self.repo, &content).ok()?;
         let ours = dot_of(&c).is_some() || c.header(MERGE_HEADER).is_some();
-        if ours || self.step(&content).is_ok() {
+        if ours || self.load_commit(&content).is_ok() {
             return None;
         }
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes.trim_ascii()).into_owned();
@@ -106,12 +106,12 @@ impl History {
 
     /// Returns the id shown to users: the content commit, or the record commit if a parent has the
     /// same content, as after a metadata change.
-    pub(super) fn name_of(&self, step: &Step) -> Result<Oid> {
+    pub(super) fn display_id(&self, step: &HistoryCommit) -> HistoryResult<Oid> {
         let Some(content) = step.content else {
             return Ok(step.id);
         };
         for p in &step.frontier {
-            if self.step(p)?.content == Some(content) {
+            if self.load_commit(p)?.content == Some(content) {
                 return Ok(step.id);
             }
         }
@@ -120,11 +120,11 @@ impl History {
 
     /// Finds the commits with the given stamps in the history of `heads`. Walks back to the
     /// earliest stamp.
-    pub(super) fn steps_of(
+    pub(super) fn commits_by_stamp(
         &self,
         heads: &[Oid],
         stamps: &BTreeSet<Stamp>,
-    ) -> Result<BTreeMap<Dot, Arc<Step>>> {
+    ) -> HistoryResult<BTreeMap<Dot, Arc<HistoryCommit>>> {
         let mut out = BTreeMap::new();
         let Some(first) = stamps.first() else {
             return Ok(out);
@@ -139,7 +139,7 @@ impl History {
             if stamps.contains(&step.stamp) {
                 out.insert(step.stamp.dot(), step.clone());
             }
-            walk.below(&step)?;
+            walk.push_parents(&step)?;
         }
         Ok(out)
     }
@@ -147,21 +147,21 @@ impl History {
 
 /// Resolves dots in the history of a set of heads.
 #[derive(Debug)]
-pub(super) struct Ancestry<'a> {
-    history: &'a History,
+pub(super) struct HistoryAncestry<'a> {
+    history: &'a VolumeHistory,
     heads: Vec<Oid>,
 }
 
-impl<'a> Ancestry<'a> {
-    pub(super) fn new(history: &'a History, heads: Vec<Oid>) -> Self {
+impl<'a> HistoryAncestry<'a> {
+    pub(super) fn new(history: &'a VolumeHistory, heads: Vec<Oid>) -> Self {
         Self { history, heads }
     }
 }
 
-impl Dots for Ancestry<'_> {
-    fn record_commit(&self, dot: Dot) -> crate::record::Result<Option<Oid>> {
+impl DotResolver for HistoryAncestry<'_> {
+    fn record_commit(&self, dot: Dot) -> crate::record::RecordResult<Option<Oid>> {
         let mut queue: VecDeque<Oid> = self.heads.iter().copied().collect();
-        let mut met: HashSet<Oid> = queue.iter().copied().collect();
+        let mut visited: HashSet<Oid> = queue.iter().copied().collect();
         while let Some(id) = queue.pop_front() {
             let c = commit::decode(&*self.history.repo, &id)?;
             if c.head.stamp.dot() == dot {
@@ -169,7 +169,7 @@ impl Dots for Ancestry<'_> {
             }
             // If a commit has not seen the dot, neither have the commit's ancestors.
             if c.head.has_seen(dot) {
-                queue.extend(c.frontier.iter().copied().filter(|p| met.insert(*p)));
+                queue.extend(c.frontier.iter().copied().filter(|p| visited.insert(*p)));
             }
         }
         Ok(None)

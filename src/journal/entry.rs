@@ -4,18 +4,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::base::id::{BranchId, FileId, Oid};
 use crate::base::stamp::{Dot, Stamp};
-use crate::record::change::Change;
-use crate::record::model::{Kind, oid_bytes};
+use crate::record::change::RecordChange;
+use crate::record::model::{FileKind, oid_bytes};
 
 /// The atomic unit of the journal.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Entry {
+pub enum JournalEntry {
     /// A run of the node started, with the given branch.
     Started(BranchId),
     /// The effects of a single file system operation.
-    Op(Vec<Patch>),
+    Op(Vec<JournalPatch>),
     /// A commit is durable: the head record.
-    Committed(Committed),
+    Committed(HeadRecord),
     /// A remote head was admitted. The head's closure is durable.
     Admitted(#[serde(with = "oid_bytes")] Oid),
     /// A pack stream of objects not yet in a pack file.
@@ -24,10 +24,10 @@ pub enum Entry {
 
 /// A change to a file, made through a mount.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Patch {
+pub enum JournalPatch {
     /// A metadata change. [`Dot::default`] is a placeholder for the commit that will hold the
     /// change.
-    Meta(Change),
+    Meta(RecordChange),
     /// Starts a new version of a file. Later patches apply on top of `blob`.
     Open {
         /// The file.
@@ -35,7 +35,7 @@ pub enum Patch {
         /// The versions that the writer saw.
         base: Vec<Dot>,
         /// The file type.
-        kind: Kind,
+        kind: FileKind,
         /// The initial content, or the null id for an empty file.
         #[serde(with = "oid_bytes")]
         blob: Oid,
@@ -62,7 +62,7 @@ pub enum Patch {
         mtime: i64,
     },
     /// The content is in `overlay/<number>` from now on.
-    Spill {
+    Overlay {
         /// The file.
         id: FileId,
         /// The overlay file.
@@ -74,7 +74,7 @@ pub enum Patch {
         /// The file.
         id: FileId,
         /// The kind of `blob`.
-        kind: Kind,
+        kind: FileKind,
         /// The base versions. If the versions' commit never completed, the previous binding
         /// applies.
         base: Vec<Dot>,
@@ -91,7 +91,7 @@ pub enum Patch {
     },
 }
 
-impl Patch {
+impl JournalPatch {
     /// Returns the id of the affected file, if any.
     #[must_use]
     pub fn id(&self) -> Option<FileId> {
@@ -100,7 +100,7 @@ impl Patch {
             Self::Open { id, .. }
             | Self::Bytes { id, .. }
             | Self::Size { id, .. }
-            | Self::Spill { id, .. }
+            | Self::Overlay { id, .. }
             | Self::Bind { id, .. } => Some(*id),
             Self::Unbind { .. } => None,
         }
@@ -109,7 +109,7 @@ impl Patch {
 
 /// The head record: the journal entry that completes a commit.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Committed {
+pub struct HeadRecord {
     /// Branch, sequence number and time.
     pub stamp: Stamp,
     /// The record commit.
@@ -133,9 +133,9 @@ mod whole {
         to.serialize_bytes(b)
     }
 
-    struct Bytes;
+    struct JournalBytesVisitor;
 
-    impl Visitor<'_> for Bytes {
+    impl Visitor<'_> for JournalBytesVisitor {
         type Value = Vec<u8>;
 
         fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -148,6 +148,6 @@ mod whole {
     }
 
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<u8>, D::Error> {
-        from.deserialize_bytes(Bytes)
+        from.deserialize_bytes(JournalBytesVisitor)
     }
 }

@@ -6,15 +6,16 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 
-use super::entry::Entry;
-use super::segment::{self, FRAME_BYTES_MAX, MAGIC, Rest};
+use super::entry::JournalEntry;
+use super::segment::{self, FRAME_BYTES_MAX, MAGIC, SegmentRemainder};
 use crate::base::durable;
+use crate::base::sync::lock;
 
 /// Segment size that triggers rotation. Small in tests, to exercise rotation.
 const SEGMENT_BYTES: u64 = if cfg!(test) { 4 << 10 } else { 64 << 20 };
 /// A sync that extends the file also appends this many zeros. Later syncs then overwrite allocated
 /// blocks, which is much cheaper than extending the file.
-const ROOM_BYTES: usize = 256 << 10;
+const PREALLOCATE_BYTES: usize = 256 << 10;
 /// Subdirectory for damaged segments.
 const DAMAGED_DIR: &str = "damaged";
 
@@ -35,31 +36,31 @@ pub enum JournalError {
 
 /// The contents of the journal at startup.
 #[derive(Debug, Default)]
-pub struct Recovered {
+pub struct RecoveredJournal {
     /// The numbered entries, in order.
-    pub entries: Vec<(u64, Entry)>,
+    pub entries: Vec<(u64, JournalEntry)>,
     /// Size of the incomplete entry left at the end by a crash.
     pub torn_bytes: u64,
     /// The first corruption found. After the damage, `entries` has only the self-contained entries:
     /// objects and heads.
-    pub damage: Option<Damage>,
+    pub damage: Option<JournalDamage>,
 }
 
 /// The first place where the journal is damaged.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Damage {
+pub struct JournalDamage {
     /// The segment.
     pub file: PathBuf,
     /// Offset of the first invalid byte.
     pub offset: u64,
     /// Number of readable operations after the damage, in any segment. The operations may depend on
     /// lost entries, and are not replayed.
-    pub cut: u64,
+    pub skipped_ops: u64,
     /// The directory that receives the damaged and later segments after recovery.
-    pub kept: PathBuf,
+    pub kept_in: PathBuf,
 }
 
-impl std::fmt::Display for Damage {
+impl std::fmt::Display for JournalDamage {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(
             f,
@@ -67,20 +68,20 @@ impl std::fmt::Display for Damage {
              in {}",
             self.file.display(),
             self.offset,
-            self.cut,
-            self.kept.display()
+            self.skipped_ops,
+            self.kept_in.display()
         )
     }
 }
 
 #[derive(Debug)]
-struct Tail {
+struct JournalWriter {
     /// Shared with the thread that syncs, so that a sync never needs a free descriptor.
     file: Arc<File>,
     /// Offset of the end of the last complete frame.
     len: u64,
     /// End of the preallocated zeros. May be less than `len`.
-    room: u64,
+    preallocated: u64,
     /// Number of the next entry.
     next: u64,
     /// First entry numbers of the segments, oldest first. The last segment is active.
@@ -92,7 +93,7 @@ struct Tail {
 }
 
 #[derive(Debug, Default)]
-struct Durable {
+struct JournalSyncState {
     /// Entries below this number are durable.
     upto: u64,
     /// An fsync is in progress.
@@ -103,8 +104,8 @@ struct Durable {
 #[derive(Debug)]
 pub struct Journal {
     dir: PathBuf,
-    tail: Mutex<Tail>,
-    durable: Mutex<Durable>,
+    tail: Mutex<JournalWriter>,
+    durable: Mutex<JournalSyncState>,
     synced: Condvar,
 }
 
@@ -139,22 +140,22 @@ fn damaged_path(dir: &Path, first: u64) -> PathBuf {
 
 /// The combined result of reading the segments.
 #[derive(Debug, Default)]
-struct Replay {
-    found: Recovered,
+struct SegmentScan {
+    found: RecoveredJournal,
     /// Number of the next entry.
     next: u64,
     /// The segments still on disk.
     kept: Vec<u64>,
     /// Length of the valid part of the last segment.
-    good: u64,
+    valid_len: u64,
     damaged: Vec<u64>,
 }
 
 /// Reads the segments with the given first numbers, in ascending order.
-fn replay(dir: &Path, segments: Vec<u64>) -> io::Result<Replay> {
-    let mut r = Replay {
+fn scan_segments(dir: &Path, segments: Vec<u64>) -> io::Result<SegmentScan> {
+    let mut r = SegmentScan {
         next: 1,
-        ..Replay::default()
+        ..SegmentScan::default()
     };
     let last = segments.last().copied();
     let mut upto = 0;
@@ -163,26 +164,29 @@ fn replay(dir: &Path, segments: Vec<u64>) -> io::Result<Replay> {
         let mut bytes = Vec::new();
         File::open(&path)?.read_to_end(&mut bytes)?;
         let s = segment::read(&bytes);
-        if s.rest == Rest::Foreign {
+        if s.rest == SegmentRemainder::UnknownVersion {
             let why = format!("{} was written by another version", path.display());
             return Err(io::Error::new(io::ErrorKind::InvalidData, why));
         }
         let is_next = r.kept.is_empty() || first == r.next;
-        if s.entries.is_empty() && s.rest == Rest::Empty && !(is_next && Some(first) == last) {
+        if s.entries.is_empty()
+            && s.rest == SegmentRemainder::Empty
+            && !(is_next && Some(first) == last)
+        {
             // Left over from a failed rotation, after which the previous segment stayed active.
             fs::remove_file(&path)?;
             durable::sync_dir(dir)?;
             continue;
         }
-        let (good, is_last) = (s.good, Some(first) == last);
-        let (behind, damaged) = match s.rest {
-            Rest::Damaged(entries) => (entries, true),
+        let (valid_len, is_last) = (s.valid_len, Some(first) == last);
+        let (after_damage, damaged) = match s.rest {
+            SegmentRemainder::Damaged(entries) => (entries, true),
             // A segment is synced before rotation, so a torn end in an older segment is damage.
-            Rest::Torn(n) => {
+            SegmentRemainder::Torn(n) => {
                 r.found.torn_bytes += n;
                 (Vec::new(), !is_last)
             }
-            Rest::Empty | Rest::Foreign => (Vec::new(), false),
+            SegmentRemainder::Empty | SegmentRemainder::UnknownVersion => (Vec::new(), false),
         };
         // If earlier entries are missing, the whole segment counts as following the damage.
         let sound = match is_next && r.found.damage.is_none() {
@@ -190,20 +194,20 @@ fn replay(dir: &Path, segments: Vec<u64>) -> io::Result<Replay> {
             false => 0,
         };
         if !is_next || damaged {
-            r.found.damage.get_or_insert_with(|| Damage {
+            r.found.damage.get_or_insert_with(|| JournalDamage {
                 file: path,
-                offset: if is_next { good } else { 0 },
-                cut: 0,
-                kept: dir.join(DAMAGED_DIR),
+                offset: if is_next { valid_len } else { 0 },
+                skipped_ops: 0,
+                kept_in: dir.join(DAMAGED_DIR),
             });
         }
         let mut number = first.max(r.next);
-        for (n, e) in s.entries.into_iter().chain(behind).enumerate() {
-            if let Entry::Committed(c) = &e {
+        for (n, e) in s.entries.into_iter().chain(after_damage).enumerate() {
+            if let JournalEntry::Committed(c) = &e {
                 upto = upto.max(c.upto);
             }
             match (&e, &mut r.found.damage) {
-                (Entry::Op(_), Some(d)) if n >= sound => d.cut += 1,
+                (JournalEntry::Op(_), Some(d)) if n >= sound => d.skipped_ops += 1,
                 _ => r.found.entries.push((number, e)),
             }
             number += 1;
@@ -212,7 +216,7 @@ fn replay(dir: &Path, segments: Vec<u64>) -> io::Result<Replay> {
         if r.found.damage.is_some() {
             r.damaged.push(first);
         }
-        r.good = good;
+        r.valid_len = valid_len;
         r.kept.push(first);
     }
     if r.found.damage.is_some() {
@@ -229,8 +233,8 @@ impl Journal {
     /// # Errors
     /// Fails on an I/O error or an unsupported format version. A torn end is not an error, since
     /// the entry was never acknowledged. Damage is reported in [`RecoveredJournal`].
-    pub fn open(dir: &Path) -> io::Result<(Self, Recovered)> {
-        durable::dirs(dir)?;
+    pub fn open(dir: &Path) -> io::Result<(Self, RecoveredJournal)> {
+        durable::create_dirs(dir)?;
         let mut segments: Vec<u64> = fs::read_dir(dir)?
             .filter_map(|e| {
                 let n = e.ok()?.file_name().into_string().ok()?;
@@ -238,20 +242,20 @@ impl Journal {
             })
             .collect();
         segments.sort_unstable();
-        let Replay {
+        let SegmentScan {
             found,
             next,
             kept: mut segments,
-            mut good,
+            mut valid_len,
             damaged,
-        } = replay(dir, segments)?;
+        } = scan_segments(dir, segments)?;
         let file = match segments.last() {
-            Some(first) if good > 0 && found.damage.is_none() => {
+            Some(first) if valid_len > 0 && found.damage.is_none() => {
                 let mut f = OpenOptions::new()
                     .read(true)
                     .write(true)
                     .open(segment_path(dir, *first))?;
-                f.set_len(good)?;
+                f.set_len(valid_len)?;
                 f.seek(SeekFrom::End(0))?;
                 f.sync_all()?;
                 f
@@ -259,14 +263,14 @@ impl Journal {
             _ => {
                 segments.retain(|k| *k != next);
                 segments.push(next);
-                good = MAGIC.len() as u64;
+                valid_len = MAGIC.len() as u64;
                 create_segment(dir, next)?
             }
         };
-        let tail = Tail {
+        let tail = JournalWriter {
             file: Arc::new(file),
-            len: good,
-            room: good,
+            len: valid_len,
+            preallocated: valid_len,
             next,
             segments,
             damaged,
@@ -276,7 +280,7 @@ impl Journal {
         let journal = Self {
             dir: dir.to_owned(),
             tail: Mutex::new(tail),
-            durable: Mutex::new(Durable {
+            durable: Mutex::new(JournalSyncState {
                 upto: next,
                 busy: false,
             }),
@@ -285,11 +289,9 @@ impl Journal {
         Ok((journal, found))
     }
 
-    fn tail(&self) -> MutexGuard<'_, Tail> {
+    fn tail(&self) -> MutexGuard<'_, JournalWriter> {
         // A panic during an append leaves at most a torn frame beyond `len`.
-        self.tail
-            .lock()
-            .unwrap_or_else(std::sync::PoisonError::into_inner)
+        lock(&self.tail)
     }
 
     /// Appends an entry and returns the entry number. The entry survives a process crash, but needs
@@ -297,7 +299,7 @@ impl Journal {
     ///
     /// # Errors
     /// See [`JournalError`]. The entry is not appended.
-    pub fn append(&self, entry: &Entry) -> Result<u64, JournalError> {
+    pub fn append(&self, entry: &JournalEntry) -> Result<u64, JournalError> {
         let mut t = self.tail();
         if let Some(why) = &t.poison {
             return Err(JournalError::Poisoned(why.clone()));
@@ -326,7 +328,7 @@ impl Journal {
                 t.next += 1;
                 Ok(n)
             }
-            Err(e) => Err(cut_back(&mut t, &e)),
+            Err(e) => Err(undo_failed_append(&mut t, &e)),
         }
     }
 
@@ -347,7 +349,7 @@ impl Journal {
     /// # Errors
     /// Fails if the fsync fails or the journal is poisoned.
     pub fn sync(&self, number: u64) -> Result<(), JournalError> {
-        let lock = |m| -> MutexGuard<'_, Durable> {
+        let lock = |m| -> MutexGuard<'_, JournalSyncState> {
             Mutex::lock(m).unwrap_or_else(std::sync::PoisonError::into_inner)
         };
         let mut d = lock(&self.durable);
@@ -371,7 +373,7 @@ impl Journal {
         drop(d);
         let (file, next) = {
             let mut t = self.tail();
-            make_room(&mut t);
+            preallocate(&mut t);
             (t.file.clone(), t.next)
         };
         let done = file.sync_data();
@@ -413,14 +415,14 @@ impl Journal {
     pub fn trim(
         &self,
         first_needed: u64,
-        opening: impl FnOnce() -> Vec<Entry>,
+        preamble: impl FnOnce() -> Vec<JournalEntry>,
     ) -> Result<(), JournalError> {
         if self.tail().len < SEGMENT_BYTES {
             return Ok(());
         }
         let first = self.begin_segment()?;
         let mut last = first;
-        for e in opening() {
+        for e in preamble() {
             last = self.append(&e)?;
         }
         self.sync(last)?;
@@ -433,10 +435,10 @@ impl Journal {
     ///
     /// # Errors
     /// See [`Journal::append`]. The old segments remain.
-    pub fn renew(&self, opening: Vec<Entry>) -> Result<(), JournalError> {
+    pub fn restart(&self, preamble: Vec<JournalEntry>) -> Result<(), JournalError> {
         let first = self.begin_segment()?;
         let mut last = first;
-        for e in opening {
+        for e in preamble {
             last = self.append(&e)?;
         }
         self.sync(last)?;
@@ -460,15 +462,15 @@ impl Journal {
         }
         t.file = Arc::new(file);
         t.len = MAGIC.len() as u64;
-        t.room = t.len;
+        t.preallocated = t.len;
         t.segments.push(first);
         Ok(first)
     }
 
-    fn keep_aside(&self, old: u64) -> io::Result<()> {
+    fn move_to_damaged(&self, old: u64) -> io::Result<()> {
         let to = damaged_path(&self.dir, old);
         let dir = self.dir.join(DAMAGED_DIR);
-        durable::dirs(&dir)?;
+        durable::create_dirs(&dir)?;
         fs::rename(segment_path(&self.dir, old), to)?;
         durable::sync_dir(&dir)
     }
@@ -481,7 +483,7 @@ impl Journal {
             };
             // Sync after every removal: removals reordered by a crash would leave a gap.
             let gone = match self.tail().damaged.contains(&old) {
-                true => self.keep_aside(old),
+                true => self.move_to_damaged(old),
                 false => fs::remove_file(segment_path(&self.dir, old)),
             };
             let gone = gone.and_then(|()| durable::sync_dir(&self.dir));
@@ -496,12 +498,12 @@ impl Journal {
 
 /// Appends zeros once the preallocated space is used up. A full disk is ignored; any different
 /// error poisons the journal.
-fn make_room(t: &mut Tail) {
-    if t.len <= t.room {
+fn preallocate(t: &mut JournalWriter) {
+    if t.len <= t.preallocated {
         return;
     }
-    t.room = match t.file.write_all_at(&[0; ROOM_BYTES], t.len) {
-        Ok(()) => t.len + ROOM_BYTES as u64,
+    t.preallocated = match t.file.write_all_at(&[0; PREALLOCATE_BYTES], t.len) {
+        Ok(()) => t.len + PREALLOCATE_BYTES as u64,
         Err(e) => {
             tracing::debug!(error = %e, "cannot preallocate journal space");
             if !matches!(classify(&e), JournalError::Full) {
@@ -522,8 +524,8 @@ fn classify(e: &io::Error) -> JournalError {
 
 /// Truncates the partial frame after a failed write. Poisons the journal unless the disk was merely
 /// full.
-fn cut_back(t: &mut Tail, e: &io::Error) -> JournalError {
-    t.room = t.len;
+fn undo_failed_append(t: &mut JournalWriter, e: &io::Error) -> JournalError {
+    t.preallocated = t.len;
     let cut = t
         .file
         .set_len(t.len)
@@ -541,11 +543,11 @@ fn cut_back(t: &mut Tail, e: &io::Error) -> JournalError {
 mod tests {
     use super::*;
     use crate::base::id::FileId;
-    use crate::journal::Patch;
+    use crate::journal::JournalPatch;
     use proptest::prelude::{ProptestConfig, any, proptest};
 
-    fn bytes(n: u64) -> Entry {
-        Entry::Op(vec![Patch::Bytes {
+    fn bytes(n: u64) -> JournalEntry {
+        JournalEntry::Op(vec![JournalPatch::Bytes {
             id: FileId { branch: 1, n },
             at: n,
             data: vec![u8::try_from(n % 251).unwrap(); 10],
@@ -554,7 +556,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_appended_is_recovered_and_numbering_goes_on() {
+    fn entries_are_recovered_and_numbering_continues() {
         let dir = tempfile::tempdir().unwrap();
         let (j, r) = Journal::open(dir.path()).unwrap();
         assert!(r.entries.is_empty());
@@ -570,10 +572,10 @@ mod tests {
     }
 
     #[test]
-    fn segments_turn_over_and_old_ones_go() {
+    fn trim_rotates_and_drops_old_segments() {
         let dir = tempfile::tempdir().unwrap();
         let (j, _) = Journal::open(dir.path()).unwrap();
-        let big = Entry::Op(vec![Patch::Bytes {
+        let big = JournalEntry::Op(vec![JournalPatch::Bytes {
             id: FileId::ROOT,
             at: 0,
             data: vec![1; usize::try_from(SEGMENT_BYTES).unwrap() / 2 + 1],
@@ -589,7 +591,7 @@ mod tests {
     }
 
     #[test]
-    fn room_behind_the_entries_is_no_torn_end() {
+    fn preallocated_zeros_are_not_a_torn_end() {
         let dir = tempfile::tempdir().unwrap();
         let (j, _) = Journal::open(dir.path()).unwrap();
         for n in 1..=3 {
@@ -597,7 +599,7 @@ mod tests {
             j.sync(n).unwrap();
         }
         let path = segment_path(dir.path(), 1);
-        assert!(fs::metadata(&path).unwrap().len() > ROOM_BYTES as u64);
+        assert!(fs::metadata(&path).unwrap().len() > PREALLOCATE_BYTES as u64);
         drop(j);
         let (j, r) = Journal::open(dir.path()).unwrap();
         let want: Vec<_> = (1..=3).map(|n| (n, bytes(n))).collect();
@@ -618,7 +620,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(200))]
         #[test]
-        fn any_cut_and_any_flip_leave_a_prefix(at in any::<proptest::sample::Index>(), flip in 0u8..=255) {
+        fn truncation_or_corruption_leaves_a_prefix(at in any::<proptest::sample::Index>(), flip in 0u8..=255) {
             let dir = tempfile::tempdir().unwrap();
             let (j, _) = Journal::open(dir.path()).unwrap();
             for n in 1..=8 { j.append(&bytes(n)).unwrap(); }

@@ -6,7 +6,7 @@
 //! Invariants: no input causes a panic, and only a frame with a valid checksum yields an entry.
 //! Pure functions; no threads.
 
-use super::entry::Entry;
+use super::entry::JournalEntry;
 
 pub(super) const MAGIC: &[u8; 8] = b"cellfsJ1";
 const _: () = assert!(MAGIC[7] == b'0' + crate::base::format::JOURNAL);
@@ -20,32 +20,32 @@ const KINDS: u8 = 5;
 
 /// The parsed contents of a segment file.
 #[derive(Debug, Default)]
-pub(super) struct Segment {
+pub(super) struct JournalSegment {
     /// The valid entries at the start of the segment.
-    pub(super) entries: Vec<Entry>,
+    pub(super) entries: Vec<JournalEntry>,
     /// Length of the valid prefix in bytes.
-    pub(super) good: u64,
+    pub(super) valid_len: u64,
     /// The remainder after the valid prefix.
-    pub(super) rest: Rest,
+    pub(super) rest: SegmentRemainder,
 }
 
 /// The bytes after the last valid entry of a segment.
 #[derive(Debug, Default, PartialEq)]
-pub(super) enum Rest {
+pub(super) enum SegmentRemainder {
     /// Nothing, or zeros.
     #[default]
     Empty,
     /// An incomplete entry of the given size.
     Torn(u64),
     /// Invalid bytes, followed by the given valid entries.
-    Damaged(Vec<Entry>),
+    Damaged(Vec<JournalEntry>),
     /// The segment has an unsupported format version.
-    Foreign,
+    UnknownVersion,
 }
 
 /// Parses the first frame. Returns the entry, the frame size and the remaining bytes, or `None` for
 /// an invalid frame.
-fn read_frame(bytes: &[u8], longest: u32) -> Option<(Entry, u64, &[u8])> {
+fn read_frame(bytes: &[u8], longest: u32) -> Option<(JournalEntry, u64, &[u8])> {
     let (len, after) = bytes.split_first_chunk::<4>()?;
     let (crc, after) = after.split_first_chunk::<4>()?;
     let len = u32::from_le_bytes(*len);
@@ -62,88 +62,88 @@ fn read_frame(bytes: &[u8], longest: u32) -> Option<(Entry, u64, &[u8])> {
 }
 
 /// Parses consecutive valid frames. Returns the entries, the total size and the remaining bytes.
-fn read_frames(mut rest: &[u8]) -> (Vec<Entry>, u64, &[u8]) {
-    let (mut out, mut good) = (Vec::new(), 0);
+fn read_frames(mut rest: &[u8]) -> (Vec<JournalEntry>, u64, &[u8]) {
+    let (mut out, mut valid_len) = (Vec::new(), 0);
     while let Some((e, size, after)) = read_frame(rest, FRAME_BYTES_MAX) {
         out.push(e);
-        good += size;
+        valid_len += size;
         rest = after;
     }
-    (out, good, rest)
+    (out, valid_len, rest)
 }
 
 /// Reads a segment.
-pub(super) fn read(bytes: &[u8]) -> Segment {
+pub(super) fn read(bytes: &[u8]) -> JournalSegment {
     if bytes.iter().all(|b| *b == 0) {
-        return Segment::default();
+        return JournalSegment::default();
     }
-    let mut good = 0;
+    let mut valid_len = 0;
     let mut entries = Vec::new();
     let mut rest = bytes;
     if let Some(after) = bytes.strip_prefix(MAGIC.as_slice()) {
         let (found, len, behind) = read_frames(after);
-        (entries, good, rest) = (found, MAGIC.len() as u64 + len, behind);
+        (entries, valid_len, rest) = (found, MAGIC.len() as u64 + len, behind);
     } else if let Some(name) = MAGIC.split_last().map(|(_, name)| name)
         && bytes.len() >= MAGIC.len()
         && bytes.starts_with(name)
     {
-        let rest = Rest::Foreign;
-        return Segment {
+        let rest = SegmentRemainder::UnknownVersion;
+        return JournalSegment {
             entries,
-            good,
+            valid_len,
             rest,
         };
     }
     let zeros = rest.iter().rev().take_while(|b| **b == 0).count();
     let written = rest.len() - zeros;
     let rest = if written == 0 {
-        Rest::Empty
+        SegmentRemainder::Empty
     } else {
-        match behind_damage(rest) {
-            Some(entries) => Rest::Damaged(entries),
-            None => Rest::Torn(written as u64),
+        match entries_after_damage(rest) {
+            Some(entries) => SegmentRemainder::Damaged(entries),
+            None => SegmentRemainder::Torn(written as u64),
         }
     };
-    Segment {
+    JournalSegment {
         entries,
-        good,
+        valid_len,
         rest,
     }
 }
 
 /// Searches for valid entries after invalid bytes. Returns `None` if no entry follows, and a
 /// possibly empty list if the search budget runs out.
-fn behind_damage(mut bytes: &[u8]) -> Option<Vec<Entry>> {
+fn entries_after_damage(mut bytes: &[u8]) -> Option<Vec<JournalEntry>> {
     let mut out = Vec::new();
     let mut work = 0;
     loop {
         match next_frame(bytes, &mut work) {
-            Next::At(at) => {
+            FrameSearchResult::At(at) => {
                 let (found, _, rest) = read_frames(bytes.get(at..).unwrap_or_default());
                 out.extend(found);
                 bytes = rest;
             }
-            Next::TooLong => return Some(out),
-            Next::None => return (!out.is_empty()).then_some(out),
+            FrameSearchResult::TooLong => return Some(out),
+            FrameSearchResult::None => return (!out.is_empty()).then_some(out),
         }
     }
 }
 
-enum Next {
+enum FrameSearchResult {
     At(usize),
     None,
     TooLong,
 }
 
 /// Finds the next valid frame after an invalid frame.
-fn next_frame(bytes: &[u8], work: &mut u64) -> Next {
+fn next_frame(bytes: &[u8], work: &mut u64) -> FrameSearchResult {
     // The invalid frame's length field may be intact.
     if let Some(len) = bytes.first_chunk::<4>()
         && let Some(at) = (u32::from_le_bytes(*len) as usize).checked_add(8)
         && let Some(behind) = bytes.get(at..)
         && read_frame(behind, FRAME_BYTES_MAX).is_some()
     {
-        return Next::At(at);
+        return FrameSearchResult::At(at);
     }
     for at in 1..bytes.len() {
         let Some(here) = bytes.get(at..) else { break };
@@ -155,11 +155,11 @@ fn next_frame(bytes: &[u8], work: &mut u64) -> Next {
         }
         *work += u64::from(len);
         if *work > SEARCH_BYTES_MAX {
-            return Next::TooLong;
+            return FrameSearchResult::TooLong;
         }
         if read_frame(here, SOUGHT_BYTES_MAX).is_some() {
-            return Next::At(at);
+            return FrameSearchResult::At(at);
         }
     }
-    Next::None
+    FrameSearchResult::None
 }

@@ -7,11 +7,11 @@ use std::path::Path;
 use proptest::prelude::{ProptestConfig, any, proptest};
 use proptest::sample::Index;
 
-use super::{Committed, Entry, Journal, Patch};
+use super::{HeadRecord, Journal, JournalEntry, JournalPatch};
 use crate::base::id::{BranchId, FileId, Oid};
 use crate::base::stamp::{Dot, Hlc, Stamp};
-use crate::record::change::{Change, SetField};
-use crate::record::model::Kind;
+use crate::record::change::{MetadataUpdate, RecordChange};
+use crate::record::model::FileKind;
 
 fn id(n: u64) -> FileId {
     FileId { branch: 7, n }
@@ -32,16 +32,16 @@ fn noise(seed: u64, len: usize) -> Vec<u8> {
 }
 
 /// Generates entries and patches of varying kinds.
-fn entry(n: u64) -> Entry {
+fn entry(n: u64) -> JournalEntry {
     let dot = Dot {
         branch: BranchId(7),
         seq: n,
     };
     let size = usize::try_from(n).unwrap();
     let patch = match n % 10 {
-        0 => return Entry::Started(BranchId(n)),
+        0 => return JournalEntry::Started(BranchId(n)),
         1 => {
-            return Entry::Committed(Committed {
+            return JournalEntry::Committed(HeadRecord {
                 stamp: Stamp {
                     hlc: Hlc::default(),
                     branch: BranchId(7),
@@ -53,19 +53,19 @@ fn entry(n: u64) -> Entry {
                 held: vec![id(1), id(n)],
             });
         }
-        2 => return Entry::Admitted(oid(n)),
-        3 => return Entry::Objects(noise(n, [40, 3_000, 70_000][size / 10 % 3])),
-        4 => Patch::Meta(Change::Field {
+        2 => return JournalEntry::Admitted(oid(n)),
+        3 => return JournalEntry::Objects(noise(n, [40, 3_000, 70_000][size / 10 % 3])),
+        4 => JournalPatch::Meta(RecordChange::Field {
             id: id(n),
-            field: SetField::SetMtime(i64::try_from(n).unwrap()),
+            field: MetadataUpdate::SetMtime(i64::try_from(n).unwrap()),
         }),
-        5 => Patch::Open {
+        5 => JournalPatch::Open {
             id: id(n),
             base: vec![dot],
-            kind: Kind::File,
+            kind: FileKind::File,
             blob: oid(n),
         },
-        6 | 7 => Patch::Bytes {
+        6 | 7 => JournalPatch::Bytes {
             id: id(n),
             at: n,
             // Long runs of zeros occur, for example when a journal file is itself stored in a
@@ -76,14 +76,14 @@ fn entry(n: u64) -> Entry {
             },
             mtime: 5,
         },
-        8 => Patch::Size {
+        8 => JournalPatch::Size {
             id: id(n),
             len: n,
             mtime: 6,
         },
-        _ => Patch::Spill { id: id(n), file: n },
+        _ => JournalPatch::Overlay { id: id(n), file: n },
     };
-    Entry::Op(vec![patch.clone(), patch])
+    JournalEntry::Op(vec![patch.clone(), patch])
 }
 
 fn logs(dir: &Path) -> BTreeMap<String, Vec<u8>> {
@@ -112,12 +112,12 @@ fn ends(bytes: &[u8]) -> Vec<usize> {
     out
 }
 
-fn is_op(e: &Entry) -> bool {
-    matches!(e, Entry::Op(_))
+fn is_op(e: &JournalEntry) -> bool {
+    matches!(e, JournalEntry::Op(_))
 }
 
 /// Writes three segments. If `synced`, the last segment ends in preallocated zeros.
-fn write(dir: &Path, first: u64, sizes: [u64; 3], synced: bool) -> Vec<Entry> {
+fn write(dir: &Path, first: u64, sizes: [u64; 3], synced: bool) -> Vec<JournalEntry> {
     let (j, _) = Journal::open(dir).unwrap();
     let mut all = Vec::new();
     for (n, size) in sizes.into_iter().enumerate() {
@@ -144,7 +144,7 @@ fn cases() -> u32 {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(cases()))]
     #[test]
-    fn whatever_the_disk_does_what_is_left_is_a_prefix_or_the_damage_is_named(
+    fn corruption_yields_a_prefix_or_a_damage_report(
         first in 0u64..60,
         sizes in [0u64..14, 0u64..14, 1u64..14],
         synced in any::<bool>(),
@@ -195,8 +195,8 @@ proptest! {
             assert!(rest.any(|a| a == e), "an entry that nobody wrote");
         }
         assert!(r.entries.windows(2).all(|w| w[0].0 < w[1].0));
-        let ops: Vec<&Entry> = r.entries.iter().map(|(_, e)| e).filter(|e| is_op(e)).collect();
-        let wrote: Vec<&Entry> = all.iter().filter(|e| is_op(e)).collect();
+        let ops: Vec<&JournalEntry> = r.entries.iter().map(|(_, e)| e).filter(|e| is_op(e)).collect();
+        let wrote: Vec<&JournalEntry> = all.iter().filter(|e| is_op(e)).collect();
         assert_eq!(ops, wrote[..ops.len()]);
 
         let before_it = ends.iter().filter(|e| **e <= at).count();
@@ -207,7 +207,7 @@ proptest! {
         let later = before.range(name.clone()..).skip(1).any(|(_, b)| b.len() > 8);
         match &r.damage {
             None => {
-                let got: Vec<&Entry> = r.entries.iter().map(|(_, e)| e).collect();
+                let got: Vec<&JournalEntry> = r.entries.iter().map(|(_, e)| e).collect();
                 assert_eq!(got, all[..got.len()].iter().collect::<Vec<_>>());
                 assert!(!(is_hit && more && (later || behind > 1) && !is_cut), "damage at {at} of {name} is not told");
                 if !is_hit {
@@ -220,12 +220,12 @@ proptest! {
                 assert!(d.offset <= at as u64 || d.offset == 0, "{d} and not {at}");
                 // The skipped operations are among the lost entries.
                 let lost = all.len() - r.entries.len();
-                assert!(lost as u64 >= d.cut, "{d}");
+                assert!(lost as u64 >= d.skipped_ops, "{d}");
             }
         }
         // The journal stays usable, and the damaged segment is preserved.
         let opening = entry(0);
-        j.renew(vec![opening.clone()]).unwrap();
+        j.restart(vec![opening.clone()]).unwrap();
         if r.damage.is_some() {
             let kept = logs(&dir.join("damaged"));
             assert_eq!(kept.get(&name).map_or(&bytes, |b| b), &bytes);
@@ -240,7 +240,7 @@ proptest! {
 }
 
 #[test]
-fn a_segment_that_could_not_be_begun_costs_nothing() {
+fn failed_rotation_loses_no_entries() {
     let dir = tempfile::tempdir().unwrap();
     let (j, _) = Journal::open(dir.path()).unwrap();
     for n in 1..=4 {
@@ -264,14 +264,14 @@ fn a_segment_that_could_not_be_begun_costs_nothing() {
 }
 
 #[test]
-fn heads_and_objects_behind_damage_are_found_and_numbers_are_not_given_twice() {
+fn heads_and_objects_after_damage_are_recovered() {
     let dir = tempfile::tempdir().unwrap();
     let (j, _) = Journal::open(dir.path()).unwrap();
     let committed = |upto| {
-        let Entry::Committed(c) = entry(1) else {
+        let JournalEntry::Committed(c) = entry(1) else {
             unreachable!()
         };
-        Entry::Committed(Committed { upto, ..c })
+        JournalEntry::Committed(HeadRecord { upto, ..c })
     };
     let all = [
         entry(4),
@@ -291,11 +291,11 @@ fn heads_and_objects_behind_damage_are_found_and_numbers_are_not_given_twice() {
     bytes[at] ^= 1;
     fs::write(&path, &bytes).unwrap();
     let (j, r) = Journal::open(dir.path()).unwrap();
-    let got: Vec<Entry> = r.entries.iter().map(|(_, e)| e.clone()).collect();
+    let got: Vec<JournalEntry> = r.entries.iter().map(|(_, e)| e.clone()).collect();
     assert_eq!(got, [entry(4), entry(3), committed(3)]);
     let d = r.damage.unwrap();
     assert_eq!(
-        (d.file.as_path(), d.offset, d.cut),
+        (d.file.as_path(), d.offset, d.skipped_ops),
         (path.as_path(), ends(&bytes)[0] as u64, 2)
     );
     // The new number must not be covered by the head record.

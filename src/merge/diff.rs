@@ -7,10 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::base::id::FileId;
 use crate::base::name::EntryName;
-use crate::merge::shown::{self, Shown};
-use crate::record::model::{Kind, Record};
-use crate::record::state::{Placed, State};
-use crate::record::{Result, Source, conflict, trie};
+use crate::merge::visible::{self, VisibleEntry};
+use crate::record::model::{FileKind, Record};
+use crate::record::state::{NameEntry, RecordState};
+use crate::record::{RecordResult, RecordStore, conflict, trie};
 
 /// A name with different visible entries in the two states.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -20,14 +20,14 @@ pub struct ChangedName {
     /// The name.
     pub name: EntryName,
     /// The entry in the first state.
-    pub before: Option<Shown>,
+    pub before: Option<VisibleEntry>,
     /// The entry in the second state.
-    pub after: Option<Shown>,
+    pub after: Option<VisibleEntry>,
 }
 
 /// The visible differences between two states.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Changes {
+pub struct StateDiff {
     /// The changed names, sorted by directory and name.
     pub names: Vec<ChangedName>,
     /// Directories with changed metadata, by canonical id in the second state.
@@ -40,12 +40,12 @@ pub struct Changes {
 /// # Errors
 /// Fails if a state cannot be read.
 pub fn diff(
-    src: Source<'_>,
-    a: &State,
-    b: &State,
+    src: RecordStore<'_>,
+    a: &RecordState,
+    b: &RecordState,
     known: &dyn Fn(FileId) -> bool,
-) -> Result<Changes> {
-    let mut differ = Differ {
+) -> RecordResult<StateDiff> {
+    let mut differ = StateDiffer {
         src,
         a,
         b,
@@ -58,19 +58,23 @@ pub fn diff(
     };
     let mut own = BTreeSet::new();
     trie::visit_differing(src, &[a.ids, b.ids], &mut |id, row: &[Option<&Record>]| {
-        let is_dir = |r: &Record| id == FileId::ROOT || r.kind() == Some(Kind::Dir);
+        let is_dir = |r: &Record| id == FileId::ROOT || r.kind() == Some(FileKind::Dir);
         let moves_names = row.iter().flatten().any(|r| is_dir(r));
-        let mut places: Vec<Placed> = row.iter().flatten().filter_map(|r| r.place()).collect();
+        let mut places: Vec<NameEntry> = row
+            .iter()
+            .flatten()
+            .filter_map(|r| r.name_entry())
+            .collect();
         // A change to a file affects every hard link.
         for (r, state) in row.iter().zip([a, b]) {
-            if let Some(r) = r.filter(|r| r.filled.links > 0) {
-                places.extend(state.places(src, r)?);
+            if let Some(r) = r.filter(|r| r.derived.links > 0) {
+                places.extend(state.name_entries(src, r)?);
             }
         }
         for place in places {
             // Files in unknown directories cannot affect names in known directories.
             if moves_names || differ.is_known(place.parent)? {
-                differ.note(place.parent, place.name)?;
+                differ.queue_name(place.parent, place.name)?;
             }
         }
         let [before, after] = row else {
@@ -78,34 +82,34 @@ pub fn diff(
         };
         let after = after.filter(|r| is_dir(r));
         if after.is_some_and(|r| before.map(|b| &b.fields) != Some(&r.fields)) {
-            own.extend(differ.group_of(B, id)?.first());
+            own.extend(differ.dir_ids(B, id)?.first());
         }
         Ok(())
     })?;
     differ.run()?;
-    Ok(Changes {
+    Ok(StateDiff {
         names: differ.out.into_values().collect(),
         dirs: own.into_iter().collect(),
     })
 }
 
 /// Returns the ids of a unified directory, or an empty list if the directory is not visible.
-fn group_of(src: Source<'_>, state: &State, dir: FileId) -> Result<Vec<FileId>> {
+fn dir_ids(src: RecordStore<'_>, state: &RecordState, dir: FileId) -> RecordResult<Vec<FileId>> {
     let record = state.record(src, dir)?;
-    if dir != FileId::ROOT && record.and_then(|r| r.place()).is_none() {
+    if dir != FileId::ROOT && record.and_then(|r| r.name_entry()).is_none() {
         return Ok(Vec::new());
     }
-    shown::unified(src, state, dir)
+    visible::unified_dir_ids(src, state, dir)
 }
 
 /// Indexes of the two states in a [`StateDiffer`].
 const A: usize = 0;
 const B: usize = 1;
 
-struct Differ<'a> {
-    src: Source<'a>,
-    a: &'a State,
-    b: &'a State,
+struct StateDiffer<'a> {
+    src: RecordStore<'a>,
+    a: &'a RecordState,
+    b: &'a RecordState,
     known: &'a dyn Fn(FileId) -> bool,
     /// Cached ids of unified directories, per state.
     groups: [BTreeMap<FileId, Vec<FileId>>; 2],
@@ -116,12 +120,12 @@ struct Differ<'a> {
     out: BTreeMap<(FileId, EntryName), ChangedName>,
 }
 
-impl Differ<'_> {
-    fn group_of(&mut self, state: usize, dir: FileId) -> Result<Vec<FileId>> {
+impl StateDiffer<'_> {
+    fn dir_ids(&mut self, state: usize, dir: FileId) -> RecordResult<Vec<FileId>> {
         if let Some(group) = self.groups.get(state).and_then(|g| g.get(&dir)) {
             return Ok(group.clone());
         }
-        let group = group_of(self.src, if state == A { self.a } else { self.b }, dir)?;
+        let group = dir_ids(self.src, if state == A { self.a } else { self.b }, dir)?;
         if let Some(groups) = self.groups.get_mut(state) {
             groups.insert(dir, group.clone());
         }
@@ -129,15 +133,15 @@ impl Differ<'_> {
     }
 
     /// Returns whether `known` accepts any old or new id of the directory.
-    fn is_known(&mut self, dir: FileId) -> Result<bool> {
-        let (before, after) = (self.group_of(A, dir)?, self.group_of(B, dir)?);
+    fn is_known(&mut self, dir: FileId) -> RecordResult<bool> {
+        let (before, after) = (self.dir_ids(A, dir)?, self.dir_ids(B, dir)?);
         Ok(before.iter().chain(&after).any(|d| (self.known)(*d)))
     }
 
     /// Queues a name under the old and new canonical id of the directory.
-    fn note(&mut self, dir: FileId, name: EntryName) -> Result<()> {
+    fn queue_name(&mut self, dir: FileId, name: EntryName) -> RecordResult<()> {
         for state in [A, B] {
-            if let Some(first) = self.group_of(state, dir)?.first() {
+            if let Some(first) = self.dir_ids(state, dir)?.first() {
                 self.names.entry(*first).or_default().insert(name.clone());
                 self.todo.insert(*first);
             }
@@ -145,7 +149,7 @@ impl Differ<'_> {
         Ok(())
     }
 
-    fn run(&mut self) -> Result<()> {
+    fn run(&mut self) -> RecordResult<()> {
         while let Some(dir) = self.todo.pop_first() {
             if self.done.insert(dir) {
                 self.compare(dir)?;
@@ -154,7 +158,7 @@ impl Differ<'_> {
         Ok(())
     }
 
-    fn compare(&mut self, dir: FileId) -> Result<()> {
+    fn compare(&mut self, dir: FileId) -> RecordResult<()> {
         let stands = |group: Vec<FileId>| {
             if group.first() == Some(&dir) {
                 group
@@ -162,30 +166,31 @@ impl Differ<'_> {
                 Vec::new()
             }
         };
-        let before = stands(self.group_of(A, dir)?);
-        let after = stands(self.group_of(B, dir)?);
+        let before = stands(self.dir_ids(A, dir)?);
+        let after = stands(self.dir_ids(B, dir)?);
         let names = self.names.remove(&dir).unwrap_or_default();
         // Conflict-copy names depend on sibling names, so a change to such a name needs a full
         // listing.
         let simple = !names
             .iter()
-            .any(|n| conflict::parse(n).is_some() || conflict::may_be_cut(n));
+            .any(|n| conflict::parse(n).is_some() || conflict::may_be_truncated(n));
         let (mut old, mut new) = (Vec::new(), Vec::new());
         if before == after && simple {
             for name in &names {
-                old.extend(shown::group(self.src, self.a, &before, name)?);
-                new.extend(shown::group(self.src, self.b, &after, name)?);
+                old.extend(visible::entries_for_name(self.src, self.a, &before, name)?);
+                new.extend(visible::entries_for_name(self.src, self.b, &after, name)?);
             }
         } else {
-            old = shown::list(self.src, self.a, &before)?;
-            new = shown::list(self.src, self.b, &after)?;
+            old = visible::list(self.src, self.a, &before)?;
+            new = visible::list(self.src, self.b, &after)?;
         }
-        self.look_below(&old, B)?;
-        self.look_below(&new, A)?;
+        self.queue_regrouped_dirs(&old, B)?;
+        self.queue_regrouped_dirs(&new, A)?;
         if !before.iter().chain(&after).any(|d| (self.known)(*d)) {
             return Ok(());
         }
-        let mut pairs: BTreeMap<EntryName, (Option<Shown>, Option<Shown>)> = BTreeMap::new();
+        let mut pairs: BTreeMap<EntryName, (Option<VisibleEntry>, Option<VisibleEntry>)> =
+            BTreeMap::new();
         for s in old {
             let name = s.name.clone();
             pairs.entry(name).or_default().0 = Some(s);
@@ -210,10 +215,10 @@ impl Differ<'_> {
 
     /// Queues subdirectories with a different id set in the opposite state. Unification changes a
     /// listing without changing the children's records.
-    fn look_below(&mut self, shown: &[Shown], other: usize) -> Result<()> {
-        for s in shown.iter().filter(|s| s.kind == Kind::Dir) {
+    fn queue_regrouped_dirs(&mut self, shown: &[VisibleEntry], other: usize) -> RecordResult<()> {
+        for s in shown.iter().filter(|s| s.kind == FileKind::Dir) {
             for dir in &s.dirs {
-                let there = self.group_of(other, *dir)?;
+                let there = self.dir_ids(other, *dir)?;
                 // Skip an unknown directory present in a single state. Descendants are either
                 // unknown or already queued as moves.
                 let matters = !there.is_empty() || s.dirs.iter().any(|d| (self.known)(*d));

@@ -7,8 +7,8 @@
 //! aliases are allowed only as regular files passing `git fsck --strict`.
 
 use crate::base::id::Oid;
-use crate::record::model::Kind;
-use crate::record::{Result, Source};
+use crate::record::model::FileKind;
+use crate::record::{RecordResult, RecordStore};
 use crate::store::objects::ObjectKind;
 
 /// Longest line of `.gitattributes` that git accepts.
@@ -20,8 +20,13 @@ const MODULES_BYTES_MAX: usize = 256 << 10;
 ///
 /// # Errors
 /// Fails if the decision depends on an unreadable blob.
-pub fn escape(src: Source<'_>, name: &[u8], kind: Kind, blob: &Oid) -> Result<Vec<u8>> {
-    if is_dot_git(name) || is_escaped(name) || is_unfit(src, name, kind, blob)? {
+pub fn escape(
+    src: RecordStore<'_>,
+    name: &[u8],
+    kind: FileKind,
+    blob: &Oid,
+) -> RecordResult<Vec<u8>> {
+    if is_dot_git(name) || is_escaped(name) || may_fail_fsck(src, name, kind, blob)? {
         let (first, rest) = name.split_first().unwrap_or((&b'%', b""));
         let mut out = format!("%{first:02X}").into_bytes();
         out.extend_from_slice(rest);
@@ -33,7 +38,7 @@ pub fn escape(src: Source<'_>, name: &[u8], kind: Kind, blob: &Oid) -> Result<Ve
 /// Returns the original name for a name in a git tree.
 #[must_use]
 pub fn unescape(name: &[u8]) -> Vec<u8> {
-    match unescaped(name) {
+    match decode_first_byte(name) {
         Some(plain) if is_escaped(name) => plain,
         _ => name.to_vec(),
     }
@@ -42,7 +47,7 @@ pub fn unescape(name: &[u8]) -> Vec<u8> {
 /// Returns whether `name` has the escaped form produced by [`escape`].
 fn is_escaped(name: &[u8]) -> bool {
     let mut name = name.to_vec();
-    while let Some(plain) = unescaped(&name) {
+    while let Some(plain) = decode_first_byte(&name) {
         if is_dot_git(&plain) || is_modules(&plain) || is_attributes(&plain) {
             return true;
         }
@@ -59,7 +64,7 @@ fn is_attributes(name: &[u8]) -> bool {
     is_dot_file(name, b"gitattributes", b"gi7d29")
 }
 
-fn unescaped(name: &[u8]) -> Option<Vec<u8>> {
+fn decode_first_byte(name: &[u8]) -> Option<Vec<u8>> {
     let [b'%', high, low, rest @ ..] = name else {
         return None;
     };
@@ -74,12 +79,17 @@ fn unescaped(name: &[u8]) -> Option<Vec<u8>> {
     Some(out)
 }
 
-fn is_unfit(src: Source<'_>, name: &[u8], kind: Kind, blob: &Oid) -> Result<bool> {
+fn may_fail_fsck(
+    src: RecordStore<'_>,
+    name: &[u8],
+    kind: FileKind,
+    blob: &Oid,
+) -> RecordResult<bool> {
     let (modules, attributes) = (is_modules(name), is_attributes(name));
     if !modules && !attributes {
         return Ok(false);
     }
-    if kind != Kind::File {
+    if kind != FileKind::File {
         return Ok(true);
     }
     let bytes = src.objs.get(blob, ObjectKind::Blob)?;
@@ -118,31 +128,33 @@ fn is_dot_git(name: &[u8]) -> bool {
     let ntfs = parts.into_iter().any(|part| {
         [&b".git"[..], b"git~1"]
             .into_iter()
-            .any(|dot| starts_without_case(part, dot).is_some_and(ends_here))
+            .any(|dot| strip_prefix_ignore_case(part, dot).is_some_and(is_ignored_by_ntfs))
     });
-    ntfs || is_hfs(name, b".git")
+    ntfs || is_hfs_alias(name, b".git")
 }
 
 /// Strips `prefix`, ignoring ASCII case.
-fn starts_without_case<'a>(name: &'a [u8], prefix: &[u8]) -> Option<&'a [u8]> {
+fn strip_prefix_ignore_case<'a>(name: &'a [u8], prefix: &[u8]) -> Option<&'a [u8]> {
     let (head, rest) = name.split_at_checked(prefix.len())?;
     head.eq_ignore_ascii_case(prefix).then_some(rest)
 }
 
 /// Whether NTFS would drop the rest of a name.
-fn ends_here(rest: &[u8]) -> bool {
+fn is_ignored_by_ntfs(rest: &[u8]) -> bool {
     let dropped = rest.iter().take_while(|b| matches!(b, b' ' | b'.')).count();
     matches!(rest.get(dropped), None | Some(b':'))
 }
 
 fn is_dot_file(name: &[u8], plain: &[u8], short: &[u8; 6]) -> bool {
     let dotted = [b".", plain].concat();
-    if is_hfs(name, &dotted) || starts_without_case(name, &dotted).is_some_and(ends_here) {
+    if is_hfs_alias(name, &dotted)
+        || strip_prefix_ignore_case(name, &dotted).is_some_and(is_ignored_by_ntfs)
+    {
         return true;
     }
     let prefix = plain.get(..6).unwrap_or(plain);
-    if let Some([b'~', b'1'..=b'4', rest @ ..]) = starts_without_case(name, prefix)
-        && ends_here(rest)
+    if let Some([b'~', b'1'..=b'4', rest @ ..]) = strip_prefix_ignore_case(name, prefix)
+        && is_ignored_by_ntfs(rest)
     {
         return true;
     }
@@ -159,11 +171,11 @@ fn is_dot_file(name: &[u8], plain: &[u8], short: &[u8; 6]) -> bool {
         Some([b'~', b'1'..=b'9', digits @ ..]) => digits.iter().all(u8::is_ascii_digit),
         _ => false,
     };
-    digits && ends_here(rest)
+    digits && is_ignored_by_ntfs(rest)
 }
 
 /// Returns whether HFS+ treats `name` as `plain`. HFS+ ignores case and some code points.
-fn is_hfs(name: &[u8], plain: &[u8]) -> bool {
+fn is_hfs_alias(name: &[u8], plain: &[u8]) -> bool {
     // Like git, treat invalid UTF-8 as the end of the name.
     let text = match std::str::from_utf8(name) {
         Ok(text) => text,
@@ -181,13 +193,13 @@ fn is_hfs(name: &[u8], plain: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::record::cache::Cache;
-    use crate::store::objects::{Memory, Objects};
+    use crate::record::cache::TrieCache;
+    use crate::store::objects::{MemoryStore, ObjectStore};
 
     #[test]
-    fn what_git_refuses_is_escaped_and_comes_back() {
-        let (objs, cache) = (Memory::default(), Cache::default());
-        let src = Source::new(&objs, &cache);
+    fn rejected_names_are_escaped_reversibly() {
+        let (objs, cache) = (MemoryStore::default(), TrieCache::default());
+        let src = RecordStore::new(&objs, &cache);
         let blob = objs
             .put(ObjectKind::Blob, b"x = 1\n".to_vec())
             .expect("memory");
@@ -204,7 +216,7 @@ mod tests {
             "%252Egit",
         ];
         for name in refused {
-            let out = escape(src, name.as_bytes(), Kind::File, &blob).expect("memory");
+            let out = escape(src, name.as_bytes(), FileKind::File, &blob).expect("memory");
             assert!(out.starts_with(b"%"), "{name}");
             assert_eq!(unescape(&out), name.as_bytes());
         }
@@ -218,9 +230,9 @@ mod tests {
         ];
         for name in refused_links {
             for (kind, escaped) in [
-                (Kind::Symlink, true),
-                (Kind::Dir, true),
-                (Kind::File, false),
+                (FileKind::Symlink, true),
+                (FileKind::Dir, true),
+                (FileKind::File, false),
             ] {
                 let out = escape(src, name.as_bytes(), kind, &blob).expect("memory");
                 assert_eq!(out != name.as_bytes(), escaped, "{name}");
@@ -237,19 +249,19 @@ mod tests {
             "git~2",
             "100%",
         ] {
-            let out = escape(src, name.as_bytes(), Kind::Symlink, &blob).expect("memory");
+            let out = escape(src, name.as_bytes(), FileKind::Symlink, &blob).expect("memory");
             assert_eq!(out, name.as_bytes());
             assert_eq!(unescape(&out), name.as_bytes());
         }
     }
 
     #[test]
-    fn a_file_of_modules_that_looks_like_an_attack_loses_its_name() {
-        let (objs, cache) = (Memory::default(), Cache::default());
-        let src = Source::new(&objs, &cache);
+    fn suspicious_gitmodules_is_escaped() {
+        let (objs, cache) = (MemoryStore::default(), TrieCache::default());
+        let src = RecordStore::new(&objs, &cache);
         let name = |text: &str| {
             let blob = objs.put(ObjectKind::Blob, text.into()).expect("memory");
-            escape(src, b".gitmodules", Kind::File, &blob).expect("memory")
+            escape(src, b".gitmodules", FileKind::File, &blob).expect("memory")
         };
         let fine = "[submodule \"x\"]\n\tpath = x\n\turl = ../x.git\n";
         assert_eq!(name(fine), b".gitmodules");

@@ -5,52 +5,52 @@
 //! conflict copies remain copies, so no different content appears under the name. Conflict copies
 //! next to a written file are never merged into the new content later.
 
-mod names;
+mod hard_links;
 
-pub use names::{keep_own, link};
+pub use hard_links::{assert_primary_name, link};
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::base::id::{FileId, Oid};
 use crate::base::name::EntryName;
 use crate::base::stamp::Dot;
-use crate::merge::shown::{self, Role, Shown, Version};
-use crate::record::change::{Change, OWN, SetField};
-use crate::record::model::{Content, Kind, Record};
-use crate::record::state::State;
-use crate::record::{Result, Source};
+use crate::merge::visible::{self, EntryRole, VersionRef, VisibleEntry};
+use crate::record::change::{MetadataUpdate, PENDING_DOT, RecordChange};
+use crate::record::model::{FileKind, FileVersion, Record};
+use crate::record::state::RecordState;
+use crate::record::{RecordResult, RecordStore};
 
 /// The state seen by the user, with the store holding the state.
 #[derive(Clone, Copy, Debug)]
-pub struct Sight<'a> {
+pub struct IntentContext<'a> {
     /// The record store.
-    pub src: Source<'a>,
+    pub src: RecordStore<'a>,
     /// The state seen by the user.
-    pub state: &'a State,
+    pub state: &'a RecordState,
 }
 
 /// The destination of a create, link or rename.
 #[derive(Clone, Copy, Debug)]
-pub struct Target<'a> {
+pub struct EntryTarget<'a> {
     /// The sorted ids of the unified directory.
     pub dirs: &'a [FileId],
     /// The name.
     pub name: &'a EntryName,
 }
 
-impl Target<'_> {
+impl EntryTarget<'_> {
     fn dir(&self) -> FileId {
         self.dirs.first().copied().unwrap_or(FileId::ROOT)
     }
 }
 
 /// A file type and a content blob.
-pub type Bytes = (Kind, Oid);
+pub type TypedBlob = (FileKind, Oid);
 
 /// Creates a file, link or directory at an unused name.
 #[must_use]
-pub fn create(target: Target<'_>, id: FileId, (kind, blob): Bytes) -> Vec<Change> {
-    vec![Change::Born {
+pub fn create(target: EntryTarget<'_>, id: FileId, (kind, blob): TypedBlob) -> Vec<RecordChange> {
+    vec![RecordChange::Create {
         id,
         parent: target.dir(),
         name: target.name.clone(),
@@ -61,24 +61,29 @@ pub fn create(target: Target<'_>, id: FileId, (kind, blob): Bytes) -> Vec<Change
 
 /// Creates an independent file with the content and metadata of `entry`.
 #[must_use]
-pub fn create_from(target: Target<'_>, id: FileId, shown: &Shown) -> Vec<Change> {
-    let mut fields = attributes_of(shown);
-    fields.push(SetField::SetMtime(shown.mtime));
-    let fields = fields.into_iter().map(|field| Change::Field { id, field });
-    let born = create(target, id, (shown.kind, shown.blob));
+pub fn create_from(target: EntryTarget<'_>, id: FileId, entry: &VisibleEntry) -> Vec<RecordChange> {
+    let mut fields = attributes_of(entry);
+    fields.push(MetadataUpdate::SetMtime(entry.mtime));
+    let fields = fields
+        .into_iter()
+        .map(|field| RecordChange::Field { id, field });
+    let born = create(target, id, (entry.kind, entry.blob));
     born.into_iter().chain(fields).collect()
 }
 
 /// Returns the updates copying the metadata of `entry`, except for the mtime.
 #[must_use]
-pub fn attributes_of(shown: &Shown) -> Vec<SetField> {
-    let mut fields = vec![SetField::SetMode(shown.mode)];
-    fields.extend(shown.uid.map(SetField::SetUid));
-    fields.extend(shown.gid.map(SetField::SetGid));
-    let xattrs = shown.xattrs.iter().map(|(name, value)| SetField::SetXattr {
-        name: name.clone(),
-        value: Some(value.clone()),
-    });
+pub fn attributes_of(entry: &VisibleEntry) -> Vec<MetadataUpdate> {
+    let mut fields = vec![MetadataUpdate::SetMode(entry.mode)];
+    fields.extend(entry.uid.map(MetadataUpdate::SetUid));
+    fields.extend(entry.gid.map(MetadataUpdate::SetGid));
+    let xattrs = entry
+        .xattrs
+        .iter()
+        .map(|(name, value)| MetadataUpdate::SetXattr {
+            name: name.clone(),
+            value: Some(value.clone()),
+        });
     fields.extend(xattrs);
     fields
 }
@@ -89,15 +94,15 @@ pub fn attributes_of(shown: &Shown) -> Vec<SetField> {
 /// # Errors
 /// Fails if the state cannot be read.
 pub fn write(
-    at: Sight<'_>,
-    shown: &Shown,
-    (kind, blob): Bytes,
-    fresh: FileId,
-) -> Result<Vec<Change>> {
-    if (kind, blob) == (shown.kind, shown.blob) {
+    ctx: IntentContext<'_>,
+    entry: &VisibleEntry,
+    (kind, blob): TypedBlob,
+    fresh_id: FileId,
+) -> RecordResult<Vec<RecordChange>> {
+    if (kind, blob) == (entry.kind, entry.blob) {
         return Ok(Vec::new());
     }
-    write_anew(at, shown, (kind, blob), fresh)
+    write_always(ctx, entry, (kind, blob), fresh_id)
 }
 
 /// Like [`write()`], but creates a version even for unchanged content, so later operations can
@@ -105,37 +110,37 @@ pub fn write(
 ///
 /// # Errors
 /// Fails if the state cannot be read.
-pub fn write_anew(
-    at: Sight<'_>,
-    shown: &Shown,
-    (kind, blob): Bytes,
-    fresh: FileId,
-) -> Result<Vec<Change>> {
-    if !shown.link.is_empty() {
-        return names::write_link(at, shown, (kind, blob));
+pub fn write_always(
+    ctx: IntentContext<'_>,
+    entry: &VisibleEntry,
+    (kind, blob): TypedBlob,
+    fresh_id: FileId,
+) -> RecordResult<Vec<RecordChange>> {
+    if !entry.link_records.is_empty() {
+        return hard_links::write_link(ctx, entry, (kind, blob));
     }
-    let keeper = match keeper(at, shown)? {
-        Some(keeper) if !goes_apart(at, shown)? => keeper,
-        _ => return write_apart(at, shown, (kind, blob), fresh),
+    let primary = match primary_version(ctx, entry)? {
+        Some(primary) if !needs_new_file(ctx, entry)? => primary,
+        _ => return write_as_new_file(ctx, entry, (kind, blob), fresh_id),
     };
-    let mut out = end(at, &shown.versions, Some(keeper.id))?;
-    out.push(Change::Write {
-        id: keeper.id,
-        base: dots_of(&shown.versions, keeper.id),
+    let mut out = drop_versions(ctx, &entry.versions, Some(primary.id))?;
+    out.push(RecordChange::Write {
+        id: primary.id,
+        base: dots_of(&entry.versions, primary.id),
         kind,
         blob,
     });
-    let record = at.state.record(at.src, keeper.id)?;
-    let mut location = keeper.location;
-    if let (Role::Copy { .. }, Some(record)) = (&shown.role, &record) {
+    let record = ctx.state.record(ctx.src, primary.id)?;
+    let mut location = primary.location;
+    if let (EntryRole::Copy { .. }, Some(record)) = (&entry.role, &record) {
         // A different file holds the original name. Make the conflict name the file's real name.
-        out.push(relocate(record, place_of(shown), None));
-        location = OWN;
+        out.push(relocate(record, target_of(entry), None));
+        location = PENDING_DOT;
     }
-    out.extend(leave_beside(
+    out.extend(mark_sibling_copies(
         record.as_ref(),
-        keeper.id,
-        &shown.versions,
+        primary.id,
+        &entry.versions,
         location,
     ));
     Ok(out)
@@ -149,11 +154,11 @@ pub fn write_anew(
 ///
 /// # Errors
 /// Fails if the state cannot be read.
-pub fn goes_apart(at: Sight<'_>, shown: &Shown) -> Result<bool> {
-    match (keeper(at, shown)?, &shown.role) {
+pub fn needs_new_file(ctx: IntentContext<'_>, entry: &VisibleEntry) -> RecordResult<bool> {
+    match (primary_version(ctx, entry)?, &entry.role) {
         (None, _) => Ok(true),
-        (Some(_), Role::Main) => Ok(false),
-        (Some(k), Role::Copy { .. }) => parts_merged(at, k.id, &shown.versions),
+        (Some(_), EntryRole::Main) => Ok(false),
+        (Some(k), EntryRole::Copy { .. }) => has_merged_siblings(ctx, k.id, &entry.versions),
     }
 }
 
@@ -161,14 +166,14 @@ pub fn goes_apart(at: Sight<'_>, shown: &Shown) -> Result<bool> {
 ///
 /// # Errors
 /// Fails if the state cannot be read.
-pub fn write_apart(
-    at: Sight<'_>,
-    shown: &Shown,
-    bytes: Bytes,
-    fresh: FileId,
-) -> Result<Vec<Change>> {
-    let mut out = end(at, &shown.versions, None)?;
-    out.extend(create(place_of(shown), fresh, bytes));
+pub fn write_as_new_file(
+    ctx: IntentContext<'_>,
+    entry: &VisibleEntry,
+    bytes: TypedBlob,
+    fresh_id: FileId,
+) -> RecordResult<Vec<RecordChange>> {
+    let mut out = drop_versions(ctx, &entry.versions, None)?;
+    out.extend(create(target_of(entry), fresh_id, bytes));
     Ok(out)
 }
 
@@ -177,25 +182,36 @@ pub fn write_apart(
 ///
 /// # Errors
 /// Fails if the state cannot be read.
-pub fn assert(at: Sight<'_>, shown: &Shown, fresh: FileId) -> Result<Vec<Change>> {
-    let file = match (keeper(at, shown)?, &shown.role) {
-        (Some(keeper), Role::Main) if shown.link.is_empty() && shown.links == 0 => Some(keeper),
+pub fn reassert(
+    ctx: IntentContext<'_>,
+    entry: &VisibleEntry,
+    fresh_id: FileId,
+) -> RecordResult<Vec<RecordChange>> {
+    let file = match (primary_version(ctx, entry)?, &entry.role) {
+        (Some(primary), EntryRole::Main) if entry.link_records.is_empty() && entry.links == 0 => {
+            Some(primary)
+        }
         _ => None,
     };
-    let record = file.map_or(Ok(None), |f| at.state.record(at.src, f.id))?;
+    let record = file.map_or(Ok(None), |f| ctx.state.record(ctx.src, f.id))?;
     let (Some(file), Some(record)) = (file, record) else {
-        let mut out = delete(at, shown)?;
-        out.extend(create_from(place_of(shown), fresh, shown));
+        let mut out = delete(ctx, entry)?;
+        out.extend(create_from(target_of(entry), fresh_id, entry));
         return Ok(out);
     };
-    let write = Change::Write {
+    let write = RecordChange::Write {
         id: file.id,
-        base: dots_of(&shown.versions, file.id),
-        kind: shown.kind,
-        blob: shown.blob,
+        base: dots_of(&entry.versions, file.id),
+        kind: entry.kind,
+        blob: entry.blob,
     };
-    let mut out = vec![relocate(&record, place_of(shown), None), write];
-    out.extend(leave_beside(Some(&record), file.id, &shown.versions, OWN));
+    let mut out = vec![relocate(&record, target_of(entry), None), write];
+    out.extend(mark_sibling_copies(
+        Some(&record),
+        file.id,
+        &entry.versions,
+        PENDING_DOT,
+    ));
     Ok(out)
 }
 
@@ -203,8 +219,8 @@ pub fn assert(at: Sight<'_>, shown: &Shown, fresh: FileId) -> Result<Vec<Change>
 ///
 /// # Errors
 /// Fails if the state cannot be read.
-pub fn delete(at: Sight<'_>, shown: &Shown) -> Result<Vec<Change>> {
-    delete_with(at, shown, &[])
+pub fn delete(ctx: IntentContext<'_>, entry: &VisibleEntry) -> RecordResult<Vec<RecordChange>> {
+    delete_in_batch(ctx, entry, &[])
 }
 
 /// Like [`delete`], as part of a batch. `all` lists the versions deleted by the batch; such
@@ -212,16 +228,20 @@ pub fn delete(at: Sight<'_>, shown: &Shown) -> Result<Vec<Change>> {
 ///
 /// # Errors
 /// Fails if the state cannot be read.
-pub fn delete_with(at: Sight<'_>, shown: &Shown, all: &[Version]) -> Result<Vec<Change>> {
+pub fn delete_in_batch(
+    ctx: IntentContext<'_>,
+    entry: &VisibleEntry,
+    all: &[VersionRef],
+) -> RecordResult<Vec<RecordChange>> {
     let mut out = Vec::new();
-    for id in &shown.dirs {
-        out.extend(at.state.record(at.src, *id)?.map(|r| end_whole(&r)));
+    for id in &entry.dirs {
+        out.extend(ctx.state.record(ctx.src, *id)?.map(|r| drop_or_unlink(&r)));
     }
-    if shown.dirs.is_empty() {
-        out.extend(names::end_name(at, shown, all)?);
+    if entry.dirs.is_empty() {
+        out.extend(hard_links::remove_name(ctx, entry, all)?);
     }
-    if shown.role == Role::Main {
-        out.extend(leave_behind(at, shown, None, all)?);
+    if entry.role == EntryRole::Main {
+        out.extend(mark_remaining_copies(ctx, entry, None, all)?);
     }
     Ok(out)
 }
@@ -232,109 +252,114 @@ pub fn delete_with(at: Sight<'_>, shown: &Shown, all: &[Version]) -> Result<Vec<
 /// # Errors
 /// Fails if the state cannot be read.
 pub fn rename(
-    at: Sight<'_>,
-    shown: &Shown,
-    target: Target<'_>,
-    replaced: Option<&Shown>,
-    fresh: FileId,
-) -> Result<Vec<Change>> {
-    if !shown.dirs.is_empty() {
-        return rename_dir(at, shown, target, replaced);
+    ctx: IntentContext<'_>,
+    entry: &VisibleEntry,
+    target: EntryTarget<'_>,
+    replaced: Option<&VisibleEntry>,
+    fresh_id: FileId,
+) -> RecordResult<Vec<RecordChange>> {
+    if !entry.dirs.is_empty() {
+        return rename_dir(ctx, entry, target, replaced);
     }
-    if !shown.link.is_empty() {
-        return names::rename_link(at, shown, target, replaced);
+    if !entry.link_records.is_empty() {
+        return hard_links::rename_link(ctx, entry, target, replaced);
     }
-    let over: &[Version] = replaced.map_or(&[], |r| &r.versions);
+    let over: &[VersionRef] = replaced.map_or(&[], |r| &r.versions);
     let mut out = Vec::new();
     // Replacing a hard-linked file removes only the name, not the versions.
-    let other_names = replaced.filter(|r| !r.link.is_empty() || r.links > 0);
+    let other_names = replaced.filter(|r| !r.link_records.is_empty() || r.links > 0);
     if let Some(r) = other_names {
-        out.extend(names::end_name(at, r, &[])?);
+        out.extend(hard_links::remove_name(ctx, r, &[])?);
     }
     for id in replaced.iter().flat_map(|r| &r.dirs) {
-        out.extend(at.state.record(at.src, *id)?.map(|r| end_whole(&r)));
+        out.extend(ctx.state.record(ctx.src, *id)?.map(|r| drop_or_unlink(&r)));
     }
-    let over: &[Version] = match replaced {
+    let over: &[VersionRef] = match replaced {
         Some(r) if !r.dirs.is_empty() || other_names.is_some() => &[],
         _ => over,
     };
-    let all: Vec<Version> = shown.versions.iter().chain(over).copied().collect();
+    let all: Vec<VersionRef> = entry.versions.iter().chain(over).copied().collect();
     let at_target = match replaced {
-        Some(r) if !over.is_empty() => keeper(at, r)?,
+        Some(r) if !over.is_empty() => primary_version(ctx, r)?,
         _ => None,
     };
-    match (keeper(at, shown)?, at_target) {
+    match (primary_version(ctx, entry)?, at_target) {
         // Renaming a conflict copy over the original file writes the copy's content to the file.
-        (_, Some(there)) if shown.versions.iter().any(|v| v.id == there.id) => {
+        (_, Some(there)) if entry.versions.iter().any(|v| v.id == there.id) => {
             let id = there.id;
-            out.extend(end(at, &all, Some(id))?);
-            out.push(Change::Write {
+            out.extend(drop_versions(ctx, &all, Some(id))?);
+            out.push(RecordChange::Write {
                 id,
                 base: dots_of(&all, id),
-                kind: shown.kind,
-                blob: shown.blob,
+                kind: entry.kind,
+                blob: entry.blob,
             });
-            let record = at.state.record(at.src, id)?;
-            out.extend(leave_beside(record.as_ref(), id, &all, there.location));
+            let record = ctx.state.record(ctx.src, id)?;
+            out.extend(mark_sibling_copies(
+                record.as_ref(),
+                id,
+                &all,
+                there.location,
+            ));
         }
-        (Some(keeper), _) => {
-            let id = keeper.id;
-            out.extend(end(at, &all, Some(id))?);
-            if let Some(record) = at.state.record(at.src, id)? {
+        (Some(primary), _) => {
+            let id = primary.id;
+            out.extend(drop_versions(ctx, &all, Some(id))?);
+            if let Some(record) = ctx.state.record(ctx.src, id)? {
                 // The target may show a sibling version of the file, deduplicated by equal content.
-                out.extend(end_some(&record, &dots_of(over, id)));
-                let from = (shown.parents.first().copied(), &shown.name);
-                let prev = match (&shown.role, from.0) {
-                    (Role::Main, Some(dir)) => Some((dir, from.1.clone())),
-                    _ => record.place().map(|p| (p.parent, p.name)),
+                out.extend(drop_file_versions(&record, &dots_of(over, id)));
+                let from = (entry.parents.first().copied(), &entry.name);
+                let prev = match (&entry.role, from.0) {
+                    (EntryRole::Main, Some(dir)) => Some((dir, from.1.clone())),
+                    _ => record.name_entry().map(|p| (p.parent, p.name)),
                 };
                 out.push(relocate(&record, target, prev));
-                out.extend(leave_beside(Some(&record), id, &all, OWN));
-                let own = dots_of(&shown.versions, id);
-                if shown.merged && own.len() > 1 {
+                out.extend(mark_sibling_copies(Some(&record), id, &all, PENDING_DOT));
+                let own = dots_of(&entry.versions, id);
+                if entry.merged && own.len() > 1 {
                     // The new path may select a different merge driver, so write the merged content
                     // as a version.
-                    out.push(Change::Write {
+                    out.push(RecordChange::Write {
                         id,
                         base: dots_of(&all, id),
-                        kind: shown.kind,
-                        blob: shown.blob,
+                        kind: entry.kind,
+                        blob: entry.blob,
                     });
                 }
             }
-            if shown.role == Role::Main {
-                out.extend(leave_behind(at, shown, Some(id), over)?);
+            if entry.role == EntryRole::Main {
+                out.extend(mark_remaining_copies(ctx, entry, Some(id), over)?);
             }
         }
         // The entry is only an older version of a file and cannot move alone. Create a new file.
         (None, _) => {
-            out.extend(end(at, &all, None)?);
-            out.extend(create_from(target, fresh, shown));
+            out.extend(drop_versions(ctx, &all, None)?);
+            out.extend(create_from(target, fresh_id, entry));
         }
     }
     Ok(out)
 }
 
 fn rename_dir(
-    at: Sight<'_>,
-    shown: &Shown,
-    target: Target<'_>,
-    replaced: Option<&Shown>,
-) -> Result<Vec<Change>> {
+    ctx: IntentContext<'_>,
+    entry: &VisibleEntry,
+    target: EntryTarget<'_>,
+    replaced: Option<&VisibleEntry>,
+) -> RecordResult<Vec<RecordChange>> {
     let mut out = Vec::new();
     for id in replaced.iter().flat_map(|r| &r.dirs) {
-        if !shown.dirs.contains(id) {
-            out.extend(at.state.record(at.src, *id)?.map(|r| end_whole(&r)));
+        if !entry.dirs.contains(id) {
+            out.extend(ctx.state.record(ctx.src, *id)?.map(|r| drop_or_unlink(&r)));
         }
     }
-    for id in &shown.dirs {
-        let Some(record) = at.state.record(at.src, *id)? else {
+    for id in &entry.dirs {
+        let Some(record) = ctx.state.record(ctx.src, *id)? else {
             continue;
         };
-        let prev = record.place().map(|p| (p.parent, p.name));
+        let prev = record.name_entry().map(|p| (p.parent, p.name));
         out.push(relocate(&record, target, prev));
     }
-    out.extend(leave_behind(at, shown, None, &[])?);
+    out.extend(mark_remaining_copies(ctx, entry, None, &[])?);
     Ok(out)
 }
 
@@ -343,27 +368,32 @@ fn rename_dir(
 ///
 /// # Errors
 /// Fails if the state cannot be read.
-pub fn save_over(at: Sight<'_>, from: &Shown, to: &Shown, fresh: FileId) -> Result<Vec<Change>> {
-    let mut out = write(at, to, (from.kind, from.blob), fresh)?;
-    out.extend(delete_with(at, from, &to.versions)?);
+pub fn save_over(
+    ctx: IntentContext<'_>,
+    from: &VisibleEntry,
+    to: &VisibleEntry,
+    fresh_id: FileId,
+) -> RecordResult<Vec<RecordChange>> {
+    let mut out = write(ctx, to, (from.kind, from.blob), fresh_id)?;
+    out.extend(delete_in_batch(ctx, from, &to.versions)?);
     Ok(out)
 }
 
 /// Sets metadata on every file behind `entry`.
 #[must_use]
-pub fn set_fields(shown: &Shown, fields: &[SetField]) -> Vec<Change> {
-    let ids: BTreeSet<FileId> = shown.versions.iter().map(|v| v.id).collect();
+pub fn set_fields(entry: &VisibleEntry, fields: &[MetadataUpdate]) -> Vec<RecordChange> {
+    let ids: BTreeSet<FileId> = entry.versions.iter().map(|v| v.id).collect();
     let each = ids.into_iter().flat_map(|id| {
         let set = fields.iter().map(move |field| (id, field.clone()));
-        set.map(|(id, field)| Change::Field { id, field })
+        set.map(|(id, field)| RecordChange::Field { id, field })
     });
     each.collect()
 }
 
-fn place_of(shown: &Shown) -> Target<'_> {
-    Target {
-        dirs: &shown.parents,
-        name: &shown.name,
+fn target_of(entry: &VisibleEntry) -> EntryTarget<'_> {
+    EntryTarget {
+        dirs: &entry.parents,
+        name: &entry.name,
     }
 }
 
@@ -371,20 +401,23 @@ fn place_of(shown: &Shown) -> Target<'_> {
 ///
 /// For a main entry, returns the latest version. For a conflict copy, returns a file's latest
 /// version, unless a sibling version of the file holds the original name.
-fn keeper(at: Sight<'_>, shown: &Shown) -> Result<Option<Version>> {
-    let Role::Copy { of } = &shown.role else {
-        return Ok(shown.versions.first().copied());
+fn primary_version(
+    ctx: IntentContext<'_>,
+    entry: &VisibleEntry,
+) -> RecordResult<Option<VersionRef>> {
+    let EntryRole::Copy { of } = &entry.role else {
+        return Ok(entry.versions.first().copied());
     };
-    let Some(first) = shown.versions.iter().find(|v| v.first).copied() else {
+    let Some(first) = entry.versions.iter().find(|v| v.is_latest).copied() else {
         return Ok(None);
     };
-    let main = shown::lookup(at.src, at.state, &shown.parents, of)?;
-    let is_main =
-        main.is_some_and(|m| m.link.is_empty() && m.versions.iter().any(|v| v.id == first.id));
+    let main = visible::lookup(ctx.src, ctx.state, &entry.parents, of)?;
+    let is_main = main
+        .is_some_and(|m| m.link_records.is_empty() && m.versions.iter().any(|v| v.id == first.id));
     Ok((!is_main).then_some(first))
 }
 
-fn dots_of(versions: &[Version], id: FileId) -> Vec<Dot> {
+fn dots_of(versions: &[VersionRef], id: FileId) -> Vec<Dot> {
     let own = versions.iter().filter(|v| v.id == id);
     own.map(|v| v.content)
         .collect::<BTreeSet<Dot>>()
@@ -392,10 +425,14 @@ fn dots_of(versions: &[Version], id: FileId) -> Vec<Dot> {
         .collect()
 }
 
-fn relocate(record: &Record, to: Target<'_>, prev: Option<(FileId, EntryName)>) -> Change {
-    let shown = record.shown_location().map(|l| l.stamp.dot());
-    let all = record.location.iter().map(|l| l.stamp.dot()).chain(shown);
-    Change::Move {
+fn relocate(
+    record: &Record,
+    to: EntryTarget<'_>,
+    prev: Option<(FileId, EntryName)>,
+) -> RecordChange {
+    let entry = record.visible_location().map(|l| l.stamp.dot());
+    let all = record.location.iter().map(|l| l.stamp.dot()).chain(entry);
+    RecordChange::Move {
         id: record.id,
         base: all.collect::<BTreeSet<Dot>>().into_iter().collect(),
         parent: to.dir(),
@@ -405,27 +442,31 @@ fn relocate(record: &Record, to: Target<'_>, prev: Option<(FileId, EntryName)>) 
 }
 
 /// Drops `versions`, skipping the versions of the file `except`.
-fn end(at: Sight<'_>, versions: &[Version], except: Option<FileId>) -> Result<Vec<Change>> {
+fn drop_versions(
+    ctx: IntentContext<'_>,
+    versions: &[VersionRef],
+    except: Option<FileId>,
+) -> RecordResult<Vec<RecordChange>> {
     let ids: BTreeMap<FileId, ()> = versions.iter().map(|v| (v.id, ())).collect();
     let mut out = Vec::new();
     for id in ids.into_keys().filter(|id| Some(*id) != except) {
-        if let Some(record) = at.state.record(at.src, id)? {
+        if let Some(record) = ctx.state.record(ctx.src, id)? {
             let dots = dots_of(versions, id);
-            out.extend(end_some(&record, &dots));
+            out.extend(drop_file_versions(&record, &dots));
             // Mark the remaining versions as copies to prevent new merges. Exempt an existing merge
             // or else the latest unmarked version, the current or future holder of the original
             // name.
-            let place = record.shown_location().map(|l| l.stamp.dot());
-            let place = place.unwrap_or(OWN);
+            let place = record.visible_location().map(|l| l.stamp.dot());
+            let place = place.unwrap_or(PENDING_DOT);
             let stays =
-                |c: &&Content| !dots.contains(&c.stamp.dot()) && !c.copy_at.contains(&place);
-            let mut free = merged_beside(&record, versions);
+                |c: &&FileVersion| !dots.contains(&c.stamp.dot()) && !c.copy_at.contains(&place);
+            let mut free = merged_siblings(&record, versions);
             if free.is_empty() {
                 free.extend(record.content.iter().find(stays).map(|c| c.stamp.dot()));
             }
-            let beside = leave_beside(Some(&record), id, versions, place).into_iter();
+            let beside = mark_sibling_copies(Some(&record), id, versions, place).into_iter();
             out.extend(beside.filter(
-                |c| !matches!(c, Change::MarkCopy { content, .. } if free.contains(content)),
+                |c| !matches!(c, RecordChange::MarkCopy { content, .. } if free.contains(content)),
             ));
         }
     }
@@ -434,33 +475,37 @@ fn end(at: Sight<'_>, versions: &[Version], except: Option<FileId>) -> Result<Ve
 
 /// Returns the file's text-merged versions, or nothing if the merge includes a version in
 /// `acted_on`.
-fn merged_beside(record: &Record, acted_on: &[Version]) -> Vec<Dot> {
+fn merged_siblings(record: &Record, acted_on: &[VersionRef]) -> Vec<Dot> {
     let acted_on = dots_of(acted_on, record.id);
-    let merged = record.filled.text.as_ref().map(|t| t.versions.clone());
+    let merged = record.derived.text.as_ref().map(|t| t.versions.clone());
     merged
         .filter(|m| !m.iter().any(|d| acted_on.contains(d)))
         .unwrap_or_default()
 }
 
 /// Returns whether the file has a text merge not involving `acted_on`.
-fn parts_merged(at: Sight<'_>, id: FileId, acted_on: &[Version]) -> Result<bool> {
-    let record = at.state.record(at.src, id)?;
-    Ok(record.is_some_and(|r| !merged_beside(&r, acted_on).is_empty()))
+fn has_merged_siblings(
+    ctx: IntentContext<'_>,
+    id: FileId,
+    acted_on: &[VersionRef],
+) -> RecordResult<bool> {
+    let record = ctx.state.record(ctx.src, id)?;
+    Ok(record.is_some_and(|r| !merged_siblings(&r, acted_on).is_empty()))
 }
 
 /// Drops the versions `dots`, or the whole file if no version would remain.
-fn end_some(record: &Record, dots: &[Dot]) -> Option<Change> {
+fn drop_file_versions(record: &Record, dots: &[Dot]) -> Option<RecordChange> {
     if dots.is_empty() {
         return None;
     }
     let others = record
-        .shown_content()
+        .visible_versions()
         .iter()
         .any(|c| !dots.contains(&c.stamp.dot()));
     if !others {
-        return Some(end_whole(record));
+        return Some(drop_or_unlink(record));
     }
-    Some(Change::Drop {
+    Some(RecordChange::Drop {
         id: record.id,
         content: dots.to_vec(),
         location: Vec::new(),
@@ -468,14 +513,14 @@ fn end_some(record: &Record, dots: &[Dot]) -> Option<Change> {
 }
 
 /// Deletes a file, or only unlinks the primary name if the file has hard links.
-fn end_whole(record: &Record) -> Change {
+fn drop_or_unlink(record: &Record) -> RecordChange {
     let all = drop_all(record);
     match all {
-        Change::Drop {
+        RecordChange::Drop {
             id,
             content,
             location,
-        } if record.filled.links > 0 => Change::Unlink {
+        } if record.derived.links > 0 => RecordChange::Unlink {
             id,
             content,
             location,
@@ -484,13 +529,13 @@ fn end_whole(record: &Record) -> Change {
     }
 }
 
-fn drop_all(record: &Record) -> Change {
-    let content = record.content.iter().chain(&record.filled.content);
+fn drop_all(record: &Record) -> RecordChange {
+    let content = record.content.iter().chain(&record.derived.content);
     let location = record
         .location
         .iter()
-        .chain(record.filled.location.as_deref());
-    Change::Drop {
+        .chain(record.derived.location.as_deref());
+    RecordChange::Drop {
         id: record.id,
         content: content.map(|c| c.stamp.dot()).collect(),
         location: location.map(|l| l.stamp.dot()).collect(),
@@ -498,19 +543,19 @@ fn drop_all(record: &Record) -> Change {
 }
 
 /// Marks the file's versions outside `acted_on` as permanent conflict copies.
-fn leave_beside(
+fn mark_sibling_copies(
     record: Option<&Record>,
     id: FileId,
-    acted_on: &[Version],
+    acted_on: &[VersionRef],
     location: Dot,
-) -> Vec<Change> {
+) -> Vec<RecordChange> {
     let acted_on = dots_of(acted_on, id);
     let others = record
         .into_iter()
         .flat_map(|r| &r.content)
         .map(|c| c.stamp.dot())
         .filter(|dot| !acted_on.contains(dot));
-    let mark = |content| Change::MarkCopy {
+    let mark = |content| RecordChange::MarkCopy {
         id,
         content,
         location,
@@ -518,27 +563,27 @@ fn leave_beside(
     others.map(mark).collect()
 }
 
-fn writes(change: &Change, file: FileId) -> bool {
-    matches!(change, Change::Write { id, .. } if *id == file)
+fn writes(change: &RecordChange, file: FileId) -> bool {
+    matches!(change, RecordChange::Write { id, .. } if *id == file)
 }
 
 /// Marks the conflict copies of a vacated name as permanent, skipping the file `except` and the
 /// versions in `acted_on`.
-fn leave_behind(
-    at: Sight<'_>,
-    shown: &Shown,
+fn mark_remaining_copies(
+    ctx: IntentContext<'_>,
+    entry: &VisibleEntry,
     except: Option<FileId>,
-    acted_on: &[Version],
-) -> Result<Vec<Change>> {
+    acted_on: &[VersionRef],
+) -> RecordResult<Vec<RecordChange>> {
     let mut out = Vec::new();
-    for other in shown::group(at.src, at.state, &shown.parents, &shown.name)? {
+    for other in visible::entries_for_name(ctx.src, ctx.state, &entry.parents, &entry.name)? {
         let is_acted_on = || other.versions.iter().all(|v| acted_on.contains(v));
-        if other.role == Role::Main || (other.link.is_empty() && is_acted_on()) {
+        if other.role == EntryRole::Main || (other.link_records.is_empty() && is_acted_on()) {
             continue;
         }
-        if !other.link.is_empty() {
-            let names = other.link.iter().filter(|l| Some(l.id) != except);
-            out.extend(names.map(|l| Change::MarkCopy {
+        if !other.link_records.is_empty() {
+            let names = other.link_records.iter().filter(|l| Some(l.id) != except);
+            out.extend(names.map(|l| RecordChange::MarkCopy {
                 id: l.id,
                 content: l.content,
                 location: l.location,
@@ -551,9 +596,9 @@ fn leave_behind(
             if other.merged && dots_of(&other.versions, v.id).len() > 1 {
                 // Marking would undo the text merge, so first write the merged content as a
                 // version.
-                content = OWN;
+                content = PENDING_DOT;
                 if !out.iter().any(|c| writes(c, v.id)) {
-                    out.push(Change::Write {
+                    out.push(RecordChange::Write {
                         id: v.id,
                         base: dots_of(&other.versions, v.id),
                         kind: other.kind,
@@ -561,7 +606,7 @@ fn leave_behind(
                     });
                 }
             }
-            out.push(Change::MarkCopy {
+            out.push(RecordChange::MarkCopy {
                 id: v.id,
                 content,
                 location: v.location,

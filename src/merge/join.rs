@@ -8,48 +8,50 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::base::id::{BranchId, FileId, Oid};
 use crate::base::stamp::{Dot, Stamp};
-use crate::record::commit::{self, Carried, RecordCommit, has_seen};
-use crate::record::draft::{Dots, Draft};
-use crate::record::model::{Content, Fields, Kind, Location, Lww, Record};
-use crate::record::refs::{RefValue, Refs};
-use crate::record::state::State;
-use crate::record::{Result, Source, trie};
+use crate::record::commit::{self, RecordCommit, UnrecordedCommit, has_seen};
+use crate::record::draft::{DotResolver, StateDraft};
+use crate::record::model::{
+    FileKind, FileLocation, FileMetadata, FileVersion, LwwRegister, Record,
+};
+use crate::record::refs::{RefValue, VolumeRefs};
+use crate::record::state::RecordState;
+use crate::record::{RecordResult, RecordStore, trie};
 
 /// The fields of a record commit needed for merging.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Head {
+pub struct MergeHead {
     /// The commit.
     pub commit: Oid,
     /// The dot and time of the commit.
     pub stamp: Stamp,
     /// The state at the commit.
-    pub state: State,
+    pub state: RecordState,
     /// Version vector including the commit, sorted by branch.
     pub seen: Vec<(BranchId, u64)>,
     /// Sorted commits known by content only.
-    pub carried: Vec<Carried>,
+    pub unrecorded: Vec<UnrecordedCommit>,
 }
 
-impl Head {
+impl MergeHead {
     fn has_seen(&self, dot: Dot) -> bool {
         has_seen(&self.seen, dot)
     }
 
     /// Returns whether `other` belongs to a different commit with the same dot. Only a faulty or
     /// malicious member reuses a dot.
-    fn is_twin_of(&self, other: Stamp) -> bool {
+    fn has_duplicate_dot(&self, other: Stamp) -> bool {
         self.stamp.dot() == other.dot() && self.stamp != other
     }
 }
 
-impl From<&RecordCommit> for Head {
+impl From<&RecordCommit> for MergeHead {
     fn from(c: &RecordCommit) -> Self {
         Self {
             commit: c.id,
             stamp: c.head.stamp,
             state: c.state,
             seen: c.head.seen.clone(),
-            carried: c.head.carried.clone(),
+            unrecorded: c.head.unrecorded.clone(),
         }
     }
 }
@@ -57,13 +59,13 @@ impl From<&RecordCommit> for Head {
 /// Returns the frontier: the heads without a descendant among `heads`, deduplicated and sorted by
 /// id.
 #[must_use]
-pub fn maximal(heads: &[Head]) -> Vec<&Head> {
-    let mut by_id: BTreeMap<Oid, &Head> = BTreeMap::new();
+pub fn maximal(heads: &[MergeHead]) -> Vec<&MergeHead> {
+    let mut by_id: BTreeMap<Oid, &MergeHead> = BTreeMap::new();
     for h in heads {
         by_id.insert(h.commit, h);
     }
-    let all: Vec<&Head> = by_id.into_values().collect();
-    let below = |a: &Head, b: &Head| {
+    let all: Vec<&MergeHead> = by_id.into_values().collect();
+    let below = |a: &MergeHead, b: &MergeHead| {
         // Commits with a duplicate dot appear as mutual ancestors. Keep the two sides of such a
         // fork.
         a.commit != b.commit && b.has_seen(a.stamp.dot()) && !a.has_seen(b.stamp.dot())
@@ -78,16 +80,20 @@ pub fn maximal(heads: &[Head]) -> Vec<&Head> {
 ///
 /// # Errors
 /// Fails if a state cannot be read or written.
-pub fn join(src: Source<'_>, dots: &dyn Dots, heads: &[Head]) -> Result<State> {
+pub fn join(
+    src: RecordStore<'_>,
+    dots: &dyn DotResolver,
+    heads: &[MergeHead],
+) -> RecordResult<RecordState> {
     let heads = maximal(heads);
     let [first, rest @ ..] = heads.as_slice() else {
-        return State::empty(src);
+        return RecordState::empty(src);
     };
     if rest.iter().all(|h| h.state == first.state) {
         return Ok(first.state);
     }
-    let heads = Heads::of(src, dots, &heads)?;
-    let mut draft = Draft::new(src, dots, first.state, None)?;
+    let heads = JoinInputs::new(src, dots, &heads)?;
+    let mut draft = StateDraft::new(src, dots, first.state, None)?;
     let roots: Vec<Oid> = heads.all.iter().map(|h| h.state.ids).collect();
     trie::visit_differing(src, &roots, &mut |id, row: &[Option<&Record>]| {
         draft.set(id, Some(join_record(id, &heads, row)))
@@ -99,24 +105,28 @@ pub fn join(src: Source<'_>, dots: &dyn Dots, heads: &[Head]) -> Result<State> {
         }
         *draft.refs_mut()? = join_refs(&heads, &all);
     }
-    draft.settle()?;
+    draft.derive_parts()?;
     draft.finish()
 }
 
 /// The heads being merged.
-struct Heads<'a> {
-    all: Vec<&'a Head>,
+struct JoinInputs<'a> {
+    all: Vec<&'a MergeHead>,
     /// Per head, the sorted dots known by content only. The dot in a content commit is an
     /// unverified claim and counts only if the record commit references the content commit.
-    carried: Vec<Vec<Dot>>,
+    unrecorded: Vec<Vec<Dot>>,
 }
 
-impl<'a> Heads<'a> {
-    fn of(src: Source<'_>, dots: &dyn Dots, all: &[&'a Head]) -> Result<Self> {
-        let mut carried = Vec::with_capacity(all.len());
+impl<'a> JoinInputs<'a> {
+    fn new(
+        src: RecordStore<'_>,
+        dots: &dyn DotResolver,
+        all: &[&'a MergeHead],
+    ) -> RecordResult<Self> {
+        let mut unrecorded = Vec::with_capacity(all.len());
         for h in all {
             let mut own = Vec::new();
-            for c in h.carried.iter().filter(|c| !h.has_seen(c.dot)) {
+            for c in h.unrecorded.iter().filter(|c| !h.has_seen(c.dot)) {
                 if !all.iter().any(|o| o.has_seen(c.dot)) {
                     continue;
                 }
@@ -127,11 +137,11 @@ impl<'a> Heads<'a> {
                 }
             }
             own.sort_unstable();
-            carried.push(own);
+            unrecorded.push(own);
         }
         Ok(Self {
             all: all.to_vec(),
-            carried,
+            unrecorded,
         })
     }
 
@@ -147,11 +157,11 @@ impl<'a> Heads<'a> {
         for part in lists.iter().copied().flatten() {
             parts.entry(stamp(part)).or_insert(part);
         }
-        let heads = || self.all.iter().zip(&self.carried).zip(lists);
+        let heads = || self.all.iter().zip(&self.unrecorded).zip(lists);
         let survives = |at: Stamp, in_git: bool| {
-            heads().all(|((h, carried), list)| {
-                let carried = in_git && carried.binary_search(&at.dot()).is_ok();
-                let seen = carried || h.has_seen(at.dot()) && !h.is_twin_of(at);
+            heads().all(|((h, unrecorded), list)| {
+                let unrecorded = in_git && unrecorded.binary_search(&at.dot()).is_ok();
+                let seen = unrecorded || h.has_seen(at.dot()) && !h.has_duplicate_dot(at);
                 !seen || list.iter().any(|p| stamp(p) == at)
             })
         };
@@ -164,41 +174,42 @@ impl<'a> Heads<'a> {
 }
 
 /// Merges the asserted parts of a record. Derived parts are computed later.
-fn join_record(id: FileId, heads: &Heads<'_>, row: &[Option<&Record>]) -> Record {
+fn join_record(id: FileId, heads: &JoinInputs<'_>, row: &[Option<&Record>]) -> Record {
     let empty = Record::new(id);
     let rows: Vec<&Record> = row.iter().map(|r| r.unwrap_or(&empty)).collect();
-    let contents: Vec<&[Content]> = rows.iter().map(|r| r.content.as_slice()).collect();
-    let locations: Vec<&[Location]> = rows.iter().map(|r| r.location.as_slice()).collect();
+    let contents: Vec<&[FileVersion]> = rows.iter().map(|r| r.content.as_slice()).collect();
+    let locations: Vec<&[FileLocation]> = rows.iter().map(|r| r.location.as_slice()).collect();
     let mut record = Record::new(id);
     // Content commits reveal files, but not the existence of directories.
-    let in_git =
-        |c: &Content| c.kind != Kind::Dir && (c.kind.is_in_git() || c.kind.target().is_some());
+    let in_git = |c: &FileVersion| {
+        c.kind != FileKind::Dir && (c.kind.is_in_git() || c.kind.link_target().is_some())
+    };
     record.content = heads.survivors(&contents, |c| c.stamp, in_git);
     for c in &mut record.content {
         // Marks only grow.
         let same = contents.iter().copied().flatten();
         let same = same.filter(|o| o.stamp == c.stamp);
-        let all = |marks: fn(&Content) -> &[Dot]| -> Vec<Dot> {
+        let all = |marks: fn(&FileVersion) -> &[Dot]| -> Vec<Dot> {
             let all = same.clone().flat_map(marks).copied();
             all.collect::<BTreeSet<Dot>>().into_iter().collect()
         };
         let copy_at = all(|c| &c.copy_at);
-        let gone_from = all(|c| &c.gone_from);
-        (c.copy_at, c.gone_from) = (copy_at, gone_from);
+        let gone_from = all(|c| &c.unlinked_from);
+        (c.copy_at, c.unlinked_from) = (copy_at, gone_from);
     }
     let mut kinds = contents.iter().copied().flatten().peekable();
     let is_file = kinds.peek().is_some() && kinds.all(in_git);
     record.location = heads.survivors(&locations, |l| l.stamp, |_| is_file);
-    record.fields = rows
-        .iter()
-        .fold(Fields::default(), |sum, r| join_fields(&sum, &r.fields));
+    record.fields = rows.iter().fold(FileMetadata::default(), |sum, r| {
+        join_fields(&sum, &r.fields)
+    });
     record
 }
 
 /// Merges metadata, taking the later value per field.
 #[must_use]
-pub fn join_fields(a: &Fields, b: &Fields) -> Fields {
-    Fields {
+pub fn join_fields(a: &FileMetadata, b: &FileMetadata) -> FileMetadata {
+    FileMetadata {
         mode: later(a.mode, b.mode),
         mtime: later(a.mtime, b.mtime),
         uid: later(a.uid, b.uid),
@@ -207,7 +218,7 @@ pub fn join_fields(a: &Fields, b: &Fields) -> Fields {
             a.xattrs.clone()
         } else {
             let names: BTreeSet<_> = a.xattrs.keys().chain(b.xattrs.keys()).collect();
-            let of = |f: &Fields, name| f.xattrs.get(name).cloned();
+            let of = |f: &FileMetadata, name| f.xattrs.get(name).cloned();
             let each = names.into_iter().filter_map(|name| {
                 let value = later(of(a, name), of(b, name))?;
                 Some((name.clone(), value))
@@ -217,7 +228,7 @@ pub fn join_fields(a: &Fields, b: &Fields) -> Fields {
     }
 }
 
-fn later<T: Ord>(a: Option<Lww<T>>, b: Option<Lww<T>>) -> Option<Lww<T>> {
+fn later<T: Ord>(a: Option<LwwRegister<T>>, b: Option<LwwRegister<T>>) -> Option<LwwRegister<T>> {
     match (a, b) {
         (Some(a), Some(b)) => {
             // Equal stamps with different values imply a faulty peer. Break the tie by value to
@@ -229,9 +240,9 @@ fn later<T: Ord>(a: Option<Lww<T>>, b: Option<Lww<T>>) -> Option<Lww<T>> {
     }
 }
 
-fn join_refs(heads: &Heads<'_>, all: &[Refs]) -> Refs {
+fn join_refs(heads: &JoinInputs<'_>, all: &[VolumeRefs]) -> VolumeRefs {
     let names: BTreeSet<&String> = all.iter().flat_map(|r| r.0.keys()).collect();
-    let mut out = Refs::default();
+    let mut out = VolumeRefs::default();
     for name in names {
         let lists: Vec<&[RefValue]> = all
             .iter()

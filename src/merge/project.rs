@@ -10,12 +10,14 @@ use crate::base::id::{FileId, Oid};
 use crate::base::name::EntryName;
 use crate::chunk::{manifest, pointer};
 use crate::merge::escape::escape;
-use crate::merge::shown::{self, Shown};
-use crate::record::git_tree::{self, EXECUTABLE, Edits, FILE, GITLINK, LINK, TREE, TreeEntry};
-use crate::record::model::{Kind, Record};
-use crate::record::state::State;
-use crate::record::{Result, Source, conflict, trie};
-use crate::store::objects::{ObjectKind, Objects, id_of};
+use crate::merge::visible::{self, VisibleEntry};
+use crate::record::git_tree::{
+    self, EXECUTABLE, FILE, GITLINK, GitTreeEdits, LINK, TREE, TreeEntry,
+};
+use crate::record::model::{FileKind, Record};
+use crate::record::state::RecordState;
+use crate::record::{RecordResult, RecordStore, conflict, trie};
+use crate::store::objects::{ObjectKind, ObjectStore, id_of};
 
 /// Maximum tree depth: git's `core.maxTreeDepth` minus a margin.
 const DEPTH_MAX: usize = 2000;
@@ -24,8 +26,12 @@ const DEPTH_MAX: usize = 2000;
 ///
 /// # Errors
 /// Fails if a state cannot be read or a tree cannot be written.
-pub fn project(src: Source<'_>, old: Option<(&State, Oid)>, new: &State) -> Result<Oid> {
-    let mut projector = Projector {
+pub fn project(
+    src: RecordStore<'_>,
+    old: Option<(&RecordState, Oid)>,
+    new: &RecordState,
+) -> RecordResult<Oid> {
+    let mut projector = TreeProjector {
         src,
         new,
         old,
@@ -45,10 +51,10 @@ pub fn project(src: Source<'_>, old: Option<(&State, Oid)>, new: &State) -> Resu
     projector.run()
 }
 
-struct Projector<'a> {
-    src: Source<'a>,
-    new: &'a State,
-    old: Option<(&'a State, Oid)>,
+struct TreeProjector<'a> {
+    src: RecordStore<'a>,
+    new: &'a RecordState,
+    old: Option<(&'a RecordState, Oid)>,
     /// Names whose entries may differ, by directory.
     changed: BTreeMap<FileId, BTreeSet<EntryName>>,
     /// Id of the empty tree.
@@ -56,33 +62,33 @@ struct Projector<'a> {
 }
 
 /// A directory tree under construction.
-struct Frame {
+struct ProjectionFrame {
     /// The name in the parent tree.
     name: Vec<u8>,
     /// The tree to edit, or `None` to build from scratch.
     old: Option<Oid>,
-    entries: Edits,
+    entries: GitTreeEdits,
     /// Subdirectories still to be written.
-    below: Vec<(Vec<u8>, Vec<FileId>)>,
+    subdirs: Vec<(Vec<u8>, Vec<FileId>)>,
 }
 
-impl Projector<'_> {
+impl TreeProjector<'_> {
     /// Marks the old and new names of the changed records, and the names of the ancestors.
-    fn find_changed(&mut self, old: &State) -> Result<()> {
+    fn find_changed(&mut self, old: &RecordState) -> RecordResult<()> {
         let roots = [old.ids, self.new.ids];
         trie::visit_differing(self.src, &roots, &mut |_, row: &[Option<&Record>]| {
             for (r, state) in row.iter().zip([old, self.new]) {
                 // A change to a file affects every hard link.
-                let places = r.map_or(Ok(Vec::new()), |r| state.places(self.src, r))?;
+                let places = r.map_or(Ok(Vec::new()), |r| state.name_entries(self.src, r))?;
                 for place in places {
-                    self.note(place.parent, place.name)?;
+                    self.mark_changed(place.parent, place.name)?;
                 }
             }
             Ok(())
         })
     }
 
-    fn note(&mut self, parent: FileId, name: EntryName) -> Result<()> {
+    fn mark_changed(&mut self, parent: FileId, name: EntryName) -> RecordResult<()> {
         let (mut dir, mut name) = (parent, name);
         loop {
             let names = self.changed.entry(dir).or_default();
@@ -91,14 +97,14 @@ impl Projector<'_> {
             if above_is_noted || dir == FileId::ROOT {
                 return Ok(());
             }
-            let Some(place) = self.new.record(self.src, dir)?.and_then(|r| r.place()) else {
+            let Some(place) = self.new.record(self.src, dir)?.and_then(|r| r.name_entry()) else {
                 return Ok(());
             };
             (dir, name) = (place.parent, place.name);
         }
     }
 
-    fn run(&self) -> Result<Oid> {
+    fn run(&self) -> RecordResult<Oid> {
         let root = vec![FileId::ROOT];
         let mut stack = vec![self.open(Vec::new(), &root)?];
         loop {
@@ -106,8 +112,8 @@ impl Projector<'_> {
             let Some(top) = stack.last_mut() else {
                 return git_tree::put(self.src.objs, Vec::new());
             };
-            if let Some((name, dirs)) = top.below.pop() {
-                match self.kept(&dirs)? {
+            if let Some((name, dirs)) = top.subdirs.pop() {
+                match self.reusable_tree(&dirs)? {
                     Some(kept) => insert_tree(top, name, kept),
                     None if depth < DEPTH_MAX => stack.push(self.open(name, &dirs)?),
                     None => {}
@@ -133,7 +139,7 @@ impl Projector<'_> {
 
     /// Returns the old tree of an unchanged directory: `Some(None)` if empty, `None` if a rebuild
     /// is needed.
-    fn kept(&self, dirs: &[FileId]) -> Result<Option<Option<Oid>>> {
+    fn reusable_tree(&self, dirs: &[FileId]) -> RecordResult<Option<Option<Oid>>> {
         if dirs.iter().any(|d| self.changed.contains_key(d)) {
             return Ok(None);
         }
@@ -141,14 +147,14 @@ impl Projector<'_> {
     }
 
     /// Returns the directory's old tree, provided the directory had the same ids in the old state.
-    fn old_tree(&self, dirs: &[FileId]) -> Result<Option<Option<Oid>>> {
+    fn old_tree(&self, dirs: &[FileId]) -> RecordResult<Option<Option<Oid>>> {
         let (Some((old, root)), Some(first)) = (self.old, dirs.first()) else {
             return Ok(None);
         };
         let mut names = Vec::new();
         let mut at = *first;
         while at != FileId::ROOT && names.len() < DEPTH_MAX {
-            let Some(place) = old.record(self.src, at)?.and_then(|r| r.place()) else {
+            let Some(place) = old.record(self.src, at)?.and_then(|r| r.name_entry()) else {
                 return Ok(None);
             };
             names.push(place.name);
@@ -156,9 +162,9 @@ impl Projector<'_> {
         }
         let (mut group, mut tree) = (vec![FileId::ROOT], Some(root));
         for name in names.iter().rev() {
-            group = shown::dirs_at(self.src, old, &group, name)?;
+            group = visible::dirs_at(self.src, old, &group, name)?;
             let null = Oid::null(gix::hash::Kind::Sha1);
-            let name = escape(self.src, name.as_bytes(), Kind::Dir, &null)?;
+            let name = escape(self.src, name.as_bytes(), FileKind::Dir, &null)?;
             tree = match tree {
                 None => None,
                 Some(tree) => git_tree::find(self.src.objs, &tree, &name)?
@@ -169,12 +175,12 @@ impl Projector<'_> {
         Ok((group == dirs).then_some(tree))
     }
 
-    fn open(&self, name: Vec<u8>, dirs: &[FileId]) -> Result<Frame> {
-        let mut frame = Frame {
+    fn open(&self, name: Vec<u8>, dirs: &[FileId]) -> RecordResult<ProjectionFrame> {
+        let mut frame = ProjectionFrame {
             name,
             old: None,
-            entries: Edits::new(),
-            below: Vec::new(),
+            entries: GitTreeEdits::new(),
+            subdirs: Vec::new(),
         };
         let names: BTreeSet<&EntryName> = dirs
             .iter()
@@ -185,49 +191,59 @@ impl Projector<'_> {
         // name forces a full rebuild of the directory.
         let simple = !names
             .iter()
-            .any(|n| conflict::parse(n).is_some() || conflict::may_be_cut(n));
+            .any(|n| conflict::parse(n).is_some() || conflict::may_be_truncated(n));
         let kept = if simple { self.old_tree(dirs)? } else { None };
         let (Some(kept), Some((old, _))) = (kept, self.old) else {
-            for shown in shown::list(self.src, self.new, dirs)? {
-                self.add(&mut frame, &shown)?;
+            for visible in visible::list(self.src, self.new, dirs)? {
+                self.add(&mut frame, &visible)?;
             }
             return Ok(frame);
         };
         frame.old = kept;
         for name in &names {
-            for shown in shown::group(self.src, old, dirs, name)? {
-                let name = escape(self.src, shown.name.as_bytes(), shown.kind, &shown.blob)?;
+            for visible in visible::entries_for_name(self.src, old, dirs, name)? {
+                let name = escape(
+                    self.src,
+                    visible.name.as_bytes(),
+                    visible.kind,
+                    &visible.blob,
+                )?;
                 frame.entries.insert(name, None);
             }
         }
         for name in &names {
-            for shown in shown::group(self.src, self.new, dirs, name)? {
-                self.add(&mut frame, &shown)?;
+            for visible in visible::entries_for_name(self.src, self.new, dirs, name)? {
+                self.add(&mut frame, &visible)?;
             }
         }
         Ok(frame)
     }
 
-    fn add(&self, frame: &mut Frame, shown: &Shown) -> Result<()> {
-        if !shown.kind.is_in_git() {
+    fn add(&self, frame: &mut ProjectionFrame, visible: &VisibleEntry) -> RecordResult<()> {
+        if !visible.kind.is_in_git() {
             return Ok(());
         }
-        let name = escape(self.src, shown.name.as_bytes(), shown.kind, &shown.blob)?;
-        if shown.kind == Kind::Dir {
-            frame.below.push((name, shown.dirs.clone()));
+        let name = escape(
+            self.src,
+            visible.name.as_bytes(),
+            visible.kind,
+            &visible.blob,
+        )?;
+        if visible.kind == FileKind::Dir {
+            frame.subdirs.push((name, visible.dirs.clone()));
             return Ok(());
         }
         let entry = TreeEntry {
-            mode: mode_of(shown),
+            mode: mode_of(visible),
             name: name.clone(),
-            id: blob_of(self.src.objs, shown)?,
+            id: blob_of(self.src.objs, visible)?,
         };
         frame.entries.insert(name, Some(entry));
         Ok(())
     }
 }
 
-fn insert_tree(frame: &mut Frame, name: Vec<u8>, tree: Option<Oid>) {
+fn insert_tree(frame: &mut ProjectionFrame, name: Vec<u8>, tree: Option<Oid>) {
     if let Some(id) = tree {
         let entry = TreeEntry {
             mode: TREE,
@@ -242,31 +258,31 @@ fn insert_tree(frame: &mut Frame, name: Vec<u8>, tree: Option<Oid>) {
 ///
 /// # Errors
 /// Fails if the store cannot be read or written.
-pub fn blob_of(objs: &dyn Objects, shown: &Shown) -> Result<Oid> {
-    if shown.kind != Kind::Large {
-        return Ok(shown.blob);
+pub fn blob_of(objs: &dyn ObjectStore, visible: &VisibleEntry) -> RecordResult<Oid> {
+    if visible.kind != FileKind::Large {
+        return Ok(visible.blob);
     }
     // Only a faulty member writes an invalid manifest head. Expose the raw blob instead of failing.
-    match manifest::head(&objs.get(&shown.blob, ObjectKind::Blob)?) {
+    match manifest::parse_head(&objs.get(&visible.blob, ObjectKind::Blob)?) {
         Ok(head) => Ok(objs.put(ObjectKind::Blob, pointer::pointer(&head))?),
-        Err(_) => Ok(shown.blob),
+        Err(_) => Ok(visible.blob),
     }
 }
 
 /// Returns the git mode of an entry.
 #[must_use]
-pub fn mode_of(shown: &Shown) -> u32 {
-    match shown.kind {
-        Kind::Dir => TREE,
-        Kind::File | Kind::Large if shown.mode & 0o100 != 0 => EXECUTABLE,
-        Kind::File
-        | Kind::Large
-        | Kind::Fifo
-        | Kind::Socket
-        | Kind::CharDevice(_)
-        | Kind::BlockDevice(_)
-        | Kind::Link(_) => FILE,
-        Kind::Symlink => LINK,
-        Kind::Gitlink => GITLINK,
+pub fn mode_of(visible: &VisibleEntry) -> u32 {
+    match visible.kind {
+        FileKind::Dir => TREE,
+        FileKind::File | FileKind::Large if visible.mode & 0o100 != 0 => EXECUTABLE,
+        FileKind::File
+        | FileKind::Large
+        | FileKind::Fifo
+        | FileKind::Socket
+        | FileKind::CharDevice(_)
+        | FileKind::BlockDevice(_)
+        | FileKind::Link(_) => FILE,
+        FileKind::Symlink => LINK,
+        FileKind::Gitlink => GITLINK,
     }
 }

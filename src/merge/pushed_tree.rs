@@ -3,18 +3,18 @@
 use std::collections::{BTreeMap, HashMap};
 
 use crate::base::id::Oid;
-use crate::record::Result;
+use crate::record::RecordResult;
 use crate::record::git_tree::{self, TreeEntry};
-use crate::store::objects::Objects;
+use crate::store::objects::ObjectStore;
 
 /// Most paths that one push may add by repeating identical subtrees.
 pub const REPEATED_PATHS_MAX: u64 = 2_000_000;
 
 /// Returns the pairs of entries that differ between two directories.
 fn differing_entries(
-    objs: &dyn Objects,
+    objs: &dyn ObjectStore,
     trees: [Option<Oid>; 2],
-) -> Result<Vec<[Option<TreeEntry>; 2]>> {
+) -> RecordResult<Vec<[Option<TreeEntry>; 2]>> {
     let mut rows: BTreeMap<Vec<u8>, [Option<TreeEntry>; 2]> = BTreeMap::new();
     for (side, tree) in trees.iter().enumerate() {
         if let Some(tree) = tree.filter(|id| trees[0] != trees[1] && !id.is_empty_tree()) {
@@ -36,7 +36,7 @@ fn subtree(entry: Option<TreeEntry>) -> Option<Oid> {
 ///
 /// # Errors
 /// If a tree cannot be read.
-pub fn have_same_files(objs: &dyn Objects, a: Oid, b: Oid) -> Result<bool> {
+pub fn have_same_files(objs: &dyn ObjectStore, a: Oid, b: Oid) -> RecordResult<bool> {
     let mut pending = vec![[Some(a), Some(b)]];
     while let Some(trees) = pending.pop() {
         for row in differing_entries(objs, trees)? {
@@ -54,7 +54,7 @@ pub fn have_same_files(objs: &dyn Objects, a: Oid, b: Oid) -> Result<bool> {
 ///
 /// # Errors
 /// If a tree cannot be read.
-pub fn count_repeated_paths(objs: &dyn Objects, old: Oid, new: Oid) -> Result<u64> {
+pub fn count_repeated_paths(objs: &dyn ObjectStore, old: Oid, new: Oid) -> RecordResult<u64> {
     let root = [Some(old), Some(new)];
     let mut totals: HashMap<[Option<Oid>; 2], u64> = HashMap::new();
     let mut distinct = 0;

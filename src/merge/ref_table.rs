@@ -8,11 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::base::id::Oid;
 use crate::base::ref_name::{self, BRANCHES, TAGS};
 use crate::base::stamp::{Dot, Stamp};
-use crate::record::Result;
-use crate::record::change::Change;
+use crate::record::RecordResult;
+use crate::record::change::RecordChange;
 use crate::record::commit_graph::CommitGraph;
 use crate::record::ref_markers::DEFAULT;
-use crate::record::refs::{RefValue, Refs};
+use crate::record::refs::{RefValue, VolumeRefs};
 
 /// Characters of a pushed name that a flattened conflict name keeps.
 const FLAT_NAME_CHARS: usize = 200;
@@ -26,7 +26,7 @@ pub struct VisibleRef {
     pub stamp: Stamp,
     /// The name that was pushed. In a conflict, the name in the table differs.
     pub pushed_as: String,
-    /// The key in [`Refs`] that holds the value.
+    /// The key in [`VolumeRefs`] that holds the value.
     pub stored_as: String,
     /// The stored values that this ref stands for.
     dots: Vec<Dot>,
@@ -40,7 +40,7 @@ pub struct RefTable {
     /// All other refs by their full names.
     pub visible: BTreeMap<String, VisibleRef>,
     /// The replicated values, markers included.
-    pub stored: Refs,
+    pub stored: VolumeRefs,
 }
 
 impl RefTable {
@@ -48,7 +48,7 @@ impl RefTable {
     ///
     /// # Errors
     /// If an object that a ref points to cannot be read.
-    pub fn derive(graph: CommitGraph<'_>, stored: Refs) -> Result<Self> {
+    pub fn derive(graph: CommitGraph<'_>, stored: VolumeRefs) -> RecordResult<Self> {
         let default = stored.default_branch(graph.objs)?;
         let mut candidates = Vec::new();
         for (name, values) in stored
@@ -106,7 +106,7 @@ impl RefTable {
         &self,
         graph: CommitGraph<'_>,
         mut updates: BTreeMap<String, Option<Oid>>,
-    ) -> Result<Vec<Change>> {
+    ) -> RecordResult<Vec<RecordChange>> {
         for (name, copy) in self.conflicts() {
             let Some(new) = updates.get(&copy.pushed_as).copied() else {
                 continue;
@@ -121,13 +121,13 @@ impl RefTable {
         }
         // Removals come first: a change also removes what the same commit stored under its key.
         let old = updates.keys().filter_map(|name| self.visible.get(name));
-        let removals = old.map(|old| Change::Ref {
+        let removals = old.map(|old| RecordChange::Ref {
             name: old.stored_as.clone(),
             base: old.dots.clone(),
             to: None,
         });
         let new = updates.iter().filter(|(_, to)| to.is_some());
-        let additions = new.map(|(name, to)| Change::Ref {
+        let additions = new.map(|(name, to)| RecordChange::Ref {
             name: name.clone(),
             base: Vec::new(),
             to: *to,
@@ -137,7 +137,7 @@ impl RefTable {
 }
 
 /// Returns whether `new` makes the value `old` redundant. Tags never fast-forward.
-fn supersedes(graph: CommitGraph<'_>, name: &str, new: Oid, old: Oid) -> Result<bool> {
+fn supersedes(graph: CommitGraph<'_>, name: &str, new: Oid, old: Oid) -> RecordResult<bool> {
     Ok(new == old
         || !name.starts_with(TAGS)
             && graph.is_commit(new)?
@@ -151,7 +151,7 @@ fn distinct_values(
     name: &str,
     key: &str,
     values: &[RefValue],
-) -> Result<Vec<VisibleRef>> {
+) -> RecordResult<Vec<VisibleRef>> {
     let mut out: Vec<VisibleRef> = Vec::new();
     for value in values {
         let mut is_redundant = out.iter().any(|entry| entry.to == value.to);

@@ -8,10 +8,10 @@ use std::collections::BTreeSet;
 use crate::base::id::{FileId, Oid};
 use crate::base::stamp::Dot;
 use crate::chunk::{manifest, pointer};
-use crate::record::change::Change;
-use crate::record::model::{Content, Kind, Record};
-use crate::record::state::State;
-use crate::record::{Result, Source};
+use crate::record::change::RecordChange;
+use crate::record::model::{FileKind, FileVersion, Record};
+use crate::record::state::RecordState;
+use crate::record::{RecordResult, RecordStore};
 use crate::store::objects::{ObjectKind, id_of};
 
 /// Returns changes that have the pusher's intended effect on both `base` and `now`.
@@ -19,11 +19,11 @@ use crate::store::objects::{ObjectKind, id_of};
 /// # Errors
 /// If a state cannot be read.
 pub fn retarget(
-    src: Source<'_>,
-    base: &State,
-    now: &State,
-    changes: Vec<Change>,
-) -> Result<Vec<Change>> {
+    src: RecordStore<'_>,
+    base: &RecordState,
+    now: &RecordState,
+    changes: Vec<RecordChange>,
+) -> RecordResult<Vec<RecordChange>> {
     if base.ids == now.ids {
         return Ok(changes);
     }
@@ -35,12 +35,12 @@ pub fn retarget(
             continue;
         };
         if let (Some(then), Some(current)) = (base.record(src, id)?, now.record(src, id)?) {
-            if let Some((_, dots)) = change.replaced() {
+            if let Some((_, dots)) = change.replaced_versions_mut() {
                 add_equal_versions(src, &then, &current, dots)?;
             }
             add_equal_places(&then, &current, &mut change);
         }
-        if let Change::Born { parent, .. } | Change::Move { parent, .. } = &change {
+        if let RecordChange::Create { parent, .. } | RecordChange::Move { parent, .. } = &change {
             out.extend(recreate_directories(src, base, now, *parent, &mut checked)?);
         }
         out.push(change);
@@ -49,12 +49,12 @@ pub fn retarget(
 }
 
 /// Returns a version as git sees it: a large file is its pointer.
-fn git_form(src: Source<'_>, version: &Content) -> Result<(Kind, Oid)> {
-    if version.kind == Kind::Large
-        && let Ok(head) = manifest::head(&src.objs.get(&version.blob, ObjectKind::Blob)?)
+fn git_form(src: RecordStore<'_>, version: &FileVersion) -> RecordResult<(FileKind, Oid)> {
+    if version.kind == FileKind::Large
+        && let Ok(head) = manifest::parse_head(&src.objs.get(&version.blob, ObjectKind::Blob)?)
     {
         return Ok((
-            Kind::File,
+            FileKind::File,
             id_of(ObjectKind::Blob, &pointer::pointer(&head)),
         ));
     }
@@ -62,19 +62,19 @@ fn git_form(src: Source<'_>, version: &Content) -> Result<(Kind, Oid)> {
 }
 
 fn add_equal_versions(
-    src: Source<'_>,
+    src: RecordStore<'_>,
     then: &Record,
     current: &Record,
     dots: &mut Vec<Dot>,
-) -> Result<()> {
+) -> RecordResult<()> {
     let named = then
-        .shown_content()
+        .visible_versions()
         .iter()
         .filter(|c| dots.contains(&c.stamp.dot()));
     let meant = named
         .map(|c| git_form(src, c))
-        .collect::<Result<Vec<_>>>()?;
-    for version in current.shown_content() {
+        .collect::<RecordResult<Vec<_>>>()?;
+    for version in current.visible_versions() {
         if !dots.contains(&version.stamp.dot()) && meant.contains(&git_form(src, version)?) {
             dots.push(version.stamp.dot());
         }
@@ -82,9 +82,10 @@ fn add_equal_versions(
     Ok(())
 }
 
-fn add_equal_places(then: &Record, current: &Record, change: &mut Change) {
-    if let Change::Drop { location: dots, .. } | Change::Move { base: dots, .. } = change
-        && let Some(meant) = then.shown_location()
+fn add_equal_places(then: &Record, current: &Record, change: &mut RecordChange) {
+    if let RecordChange::Drop { location: dots, .. } | RecordChange::Move { base: dots, .. } =
+        change
+        && let Some(meant) = then.visible_location()
         && dots.contains(&meant.stamp.dot())
     {
         let places = current.location.iter();
@@ -95,22 +96,22 @@ fn add_equal_places(then: &Record, current: &Record, change: &mut Change) {
 
 /// Recreates `dir` and its parents, outermost first, as far as the folder removed them.
 fn recreate_directories(
-    src: Source<'_>,
-    base: &State,
-    now: &State,
+    src: RecordStore<'_>,
+    base: &RecordState,
+    now: &RecordState,
     mut dir: FileId,
     checked: &mut BTreeSet<FileId>,
-) -> Result<Vec<Change>> {
+) -> RecordResult<Vec<RecordChange>> {
     let mut out = Vec::new();
     while checked.insert(dir)
-        && now.record(src, dir)?.and_then(|r| r.place()).is_none()
-        && let Some(place) = base.record(src, dir)?.and_then(|r| r.place())
+        && now.record(src, dir)?.and_then(|r| r.name_entry()).is_none()
+        && let Some(place) = base.record(src, dir)?.and_then(|r| r.name_entry())
     {
-        out.push(Change::Born {
+        out.push(RecordChange::Create {
             id: dir,
             parent: place.parent,
             name: place.name,
-            kind: Kind::Dir,
+            kind: FileKind::Dir,
             blob: Oid::null(gix::hash::Kind::Sha1),
         });
         dir = place.parent;

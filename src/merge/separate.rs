@@ -11,14 +11,14 @@ use std::collections::BTreeSet;
 
 use crate::base::id::FileId;
 use crate::base::stamp::{Dot, Stamp};
-use crate::merge::intent::{self, Bytes, Sight, Target};
-use crate::merge::shown::{self, Shown};
+use crate::merge::intent::{self, EntryTarget, IntentContext, TypedBlob};
 use crate::merge::similarity::WriteMethod;
-use crate::record::Result;
-use crate::record::change::{Change, SetField};
+use crate::merge::visible::{self, VisibleEntry};
+use crate::record::RecordResult;
+use crate::record::change::{MetadataUpdate, RecordChange};
 use crate::record::commit::RecordCommit;
-use crate::record::model::{Content, Fields, Kind, Location, Record};
-use crate::record::state::State;
+use crate::record::model::{FileKind, FileLocation, FileMetadata, FileVersion, Record};
+use crate::record::state::RecordState;
 
 /// How many earlier versions are searched for the one that a previous plan separated.
 const EARLIER_VERSIONS_MAX: usize = 64;
@@ -29,10 +29,10 @@ pub trait SeparationContext {
     ///
     /// # Errors
     /// If the history cannot be read.
-    fn find_commit(&mut self, dot: Dot) -> Result<Option<RecordCommit>>;
+    fn find_commit(&mut self, dot: Dot) -> RecordResult<Option<RecordCommit>>;
 
     /// Returns whether `new` is an edit of `old`, or `None` if this node lacks the content.
-    fn is_edit(&mut self, old: Bytes, new: Bytes, method: WriteMethod) -> Option<bool>;
+    fn is_edit(&mut self, old: TypedBlob, new: TypedBlob, method: WriteMethod) -> Option<bool>;
 
     /// Returns an unused file id.
     fn mint_id(&mut self) -> FileId;
@@ -41,39 +41,39 @@ pub trait SeparationContext {
 /// A write and a move of one file, whose authors did not know of each other.
 struct MoveWriteRace<'a> {
     record: &'a Record,
-    written: &'a Content,
-    moved: &'a Location,
+    written: &'a FileVersion,
+    moved: &'a FileLocation,
     /// The file as the author of the move saw it.
     at_move: Record,
     /// The place at which the writer expects the written content.
-    writer_place: Location,
+    writer_place: FileLocation,
     /// A state that has the directories above `writer_place`.
-    writer_state: State,
+    writer_state: RecordState,
 }
 
 /// Collects the changes of one commit that separates documents.
 #[derive(Debug)]
 pub struct SeparationPlan<'a, C> {
-    at: Sight<'a>,
+    at: IntentContext<'a>,
     context: C,
     restored_dirs: BTreeSet<FileId>,
-    changes: Vec<Change>,
+    changes: Vec<RecordChange>,
 }
 
 /// Returns the pairs of a version and a move that different branches made.
-pub fn writes_and_moves(record: &Record) -> impl Iterator<Item = (&Content, &Location)> {
+pub fn writes_and_moves(record: &Record) -> impl Iterator<Item = (&FileVersion, &FileLocation)> {
     // Versions that a driver merged are one document, and so are all names of a hard link.
-    let is_separable = record.filled.text.is_none() && record.filled.links == 0;
+    let is_separable = record.derived.text.is_none() && record.derived.links == 0;
     (record.content.iter())
-        .filter(move |c| is_separable && c.kind.plain() == Kind::File)
-        .filter(|c| !c.over.is_empty() && c.copy_at.is_empty())
+        .filter(move |c| is_separable && c.kind.posix_kind() == FileKind::File)
+        .filter(|c| !c.replaces.is_empty() && c.copy_at.is_empty())
         .flat_map(|c| record.location.iter().map(move |l| (c, l)))
         .filter(|(c, l)| l.prev.is_some() && l.stamp.branch != c.stamp.branch)
 }
 
 impl<'a, C: SeparationContext> SeparationPlan<'a, C> {
     /// Starts an empty plan on a state.
-    pub fn new(at: Sight<'a>, context: C) -> Self {
+    pub fn new(at: IntentContext<'a>, context: C) -> Self {
         Self {
             at,
             context,
@@ -83,7 +83,7 @@ impl<'a, C: SeparationContext> SeparationPlan<'a, C> {
     }
 
     /// Returns the planned changes.
-    pub fn into_changes(self) -> Vec<Change> {
+    pub fn into_changes(self) -> Vec<RecordChange> {
         self.changes
     }
 
@@ -94,9 +94,9 @@ impl<'a, C: SeparationContext> SeparationPlan<'a, C> {
     pub fn add_joined(
         &mut self,
         record: &Record,
-        written: &Content,
-        moved: &Location,
-    ) -> Result<bool> {
+        written: &FileVersion,
+        moved: &FileLocation,
+    ) -> RecordResult<bool> {
         if self.has_seen(written.stamp, moved.stamp)?
             || self.has_seen(moved.stamp, written.stamp)?
         {
@@ -115,7 +115,7 @@ impl<'a, C: SeparationContext> SeparationPlan<'a, C> {
             return Ok(false);
         };
         let (Some(writer_place), Some(old)) =
-            (at_write.shown_location().cloned(), content_of(&at_move))
+            (at_write.visible_location().cloned(), content_of(&at_move))
         else {
             return Ok(false);
         };
@@ -153,12 +153,13 @@ impl<'a, C: SeparationContext> SeparationPlan<'a, C> {
     ///
     /// # Errors
     /// If a state cannot be read.
-    pub fn add_local_write(&mut self, opened: &Shown, dot: Dot) -> Result<()> {
+    pub fn add_local_write(&mut self, opened: &VisibleEntry, dot: Dot) -> RecordResult<()> {
         let record = self.at.state.record(self.at.src, opened.id())?;
         let (Some(record), Some(parent)) = (&record, opened.parents.first()) else {
             return Ok(());
         };
-        let is_unseen = |l: &Location| l.name != opened.name || !opened.parents.contains(&l.parent);
+        let is_unseen =
+            |l: &FileLocation| l.name != opened.name || !opened.parents.contains(&l.parent);
         let pair = writes_and_moves(record).find(|(c, l)| c.stamp.dot() == dot && is_unseen(l));
         let Some((written, moved)) = pair.filter(|_| record.location.len() == 1) else {
             return Ok(());
@@ -183,7 +184,7 @@ impl<'a, C: SeparationContext> SeparationPlan<'a, C> {
             .context
             .find_commit(placed)?
             .map_or(*self.at.state, |c| c.state);
-        let writer_place = Location {
+        let writer_place = FileLocation {
             stamp: written.stamp,
             parent: *parent,
             name: opened.name.clone(),
@@ -203,17 +204,17 @@ impl<'a, C: SeparationContext> SeparationPlan<'a, C> {
     }
 
     /// Gives the written content a file of its own, and the moved file its `old` content.
-    fn separate(&mut self, race: &MoveWriteRace<'_>, (kind, blob): Bytes) -> Result<()> {
+    fn separate(&mut self, race: &MoveWriteRace<'_>, (kind, blob): TypedBlob) -> RecordResult<()> {
         self.place_written(race)?;
         let (id, base) = (race.record.id, vec![race.written.stamp.dot()]);
         self.changes.push(match race.record.content.len() {
-            1 => Change::Write {
+            1 => RecordChange::Write {
                 id,
                 base,
                 kind,
                 blob,
             },
-            _ => Change::Drop {
+            _ => RecordChange::Drop {
                 id,
                 content: base,
                 location: Vec::new(),
@@ -225,33 +226,35 @@ impl<'a, C: SeparationContext> SeparationPlan<'a, C> {
         // The attributes that the writer set belong to the new document.
         let (now, then) = (&race.record.fields, &race.at_move.fields);
         let by_writer = |stamp: Stamp| stamp.branch == race.written.stamp.branch;
-        let restored = Fields {
+        let restored = FileMetadata {
             mode: now.mode.filter(|f| by_writer(f.stamp)).and(then.mode),
             mtime: now.mtime.filter(|f| by_writer(f.stamp)).and(then.mtime),
             uid: now.uid.filter(|f| by_writer(f.stamp)).and(then.uid),
             gid: now.gid.filter(|f| by_writer(f.stamp)).and(then.gid),
-            ..Fields::default()
+            ..FileMetadata::default()
         };
         self.set_fields(id, &restored);
         Ok(())
     }
 
-    fn place_written(&mut self, race: &MoveWriteRace<'_>) -> Result<()> {
-        let Sight { src, state } = self.at;
-        let Location { parent, name, .. } = &race.writer_place;
+    fn place_written(&mut self, race: &MoveWriteRace<'_>) -> RecordResult<()> {
+        let IntentContext { src, state } = self.at;
+        let FileLocation { parent, name, .. } = &race.writer_place;
         self.restore_directories(*parent, &race.writer_state)?;
-        let dirs = shown::unified(src, state, *parent)?;
+        let dirs = visible::unified_dir_ids(src, state, *parent)?;
         let content = (race.written.kind, race.written.blob);
         let mut id = self.context.mint_id();
-        match shown::lookup(src, state, &dirs, name)? {
+        match visible::lookup(src, state, &dirs, name)? {
             Some(there) if self.is_separated_earlier(&there, race)? => {
                 self.changes
                     .extend(intent::write(self.at, &there, content, id)?);
                 id = there.id();
             }
-            _ => self
-                .changes
-                .extend(intent::create(Target { dirs: &dirs, name }, id, content)),
+            _ => self.changes.extend(intent::create(
+                EntryTarget { dirs: &dirs, name },
+                id,
+                content,
+            )),
         }
         if let Some((_, at_write)) = self.record_at(race.written.stamp.dot(), race.record.id)? {
             self.set_fields(id, &at_write.fields);
@@ -260,7 +263,11 @@ impl<'a, C: SeparationContext> SeparationPlan<'a, C> {
     }
 
     /// Returns whether `there` holds a version that the writer wrote and has replaced since.
-    fn is_separated_earlier(&mut self, there: &Shown, race: &MoveWriteRace<'_>) -> Result<bool> {
+    fn is_separated_earlier(
+        &mut self,
+        there: &VisibleEntry,
+        race: &MoveWriteRace<'_>,
+    ) -> RecordResult<bool> {
         if there.id() == race.record.id || race.record.content.len() == 1 {
             return Ok(false);
         }
@@ -269,7 +276,7 @@ impl<'a, C: SeparationContext> SeparationPlan<'a, C> {
             if (version.kind, version.blob) == (there.kind, there.blob) {
                 return Ok(true);
             }
-            let Some(dot) = version.over.last().copied() else {
+            let Some(dot) = version.replaces.last().copied() else {
                 break;
             };
             let then = self.record_at(dot, race.record.id)?;
@@ -282,23 +289,23 @@ impl<'a, C: SeparationContext> SeparationPlan<'a, C> {
     }
 
     /// Brings back the writer's directories, which the author of the move may have removed.
-    fn restore_directories(&mut self, mut id: FileId, from: &State) -> Result<()> {
+    fn restore_directories(&mut self, mut id: FileId, from: &RecordState) -> RecordResult<()> {
         let mut missing = Vec::new();
         while id != FileId::ROOT
             && self
                 .at
                 .state
                 .record(self.at.src, id)?
-                .is_none_or(|r| r.place().is_none())
+                .is_none_or(|r| r.name_entry().is_none())
             && self.restored_dirs.insert(id)
             && let Some(dir) = from.record(self.at.src, id)?
-            && let (Some(place), Some(content)) = (dir.place(), content_of(&dir))
+            && let (Some(place), Some(content)) = (dir.name_entry(), content_of(&dir))
         {
             id = place.parent;
             missing.push((dir, place, content));
         }
         for (dir, place, content) in missing.into_iter().rev() {
-            let target = Target {
+            let target = EntryTarget {
                 dirs: &[place.parent],
                 name: &place.name,
             };
@@ -309,7 +316,7 @@ impl<'a, C: SeparationContext> SeparationPlan<'a, C> {
     }
 
     fn repeat_move(&mut self, race: &MoveWriteRace<'_>) {
-        self.changes.push(Change::Move {
+        self.changes.push(RecordChange::Move {
             id: race.record.id,
             base: vec![race.moved.stamp.dot(), race.writer_place.stamp.dot()],
             parent: race.moved.parent,
@@ -318,28 +325,31 @@ impl<'a, C: SeparationContext> SeparationPlan<'a, C> {
         });
     }
 
-    fn set_fields(&mut self, id: FileId, fields: &Fields) {
+    fn set_fields(&mut self, id: FileId, fields: &FileMetadata) {
         let plain = [
-            fields.mode.map(|f| SetField::SetMode(f.value)),
-            fields.mtime.map(|f| SetField::SetMtime(f.value)),
-            fields.uid.map(|f| SetField::SetUid(f.value)),
-            fields.gid.map(|f| SetField::SetGid(f.value)),
+            fields.mode.map(|f| MetadataUpdate::SetMode(f.value)),
+            fields.mtime.map(|f| MetadataUpdate::SetMtime(f.value)),
+            fields.uid.map(|f| MetadataUpdate::SetUid(f.value)),
+            fields.gid.map(|f| MetadataUpdate::SetGid(f.value)),
         ];
-        let xattrs = fields.xattrs.iter().map(|(name, f)| SetField::SetXattr {
-            name: name.clone(),
-            value: f.value.clone(),
-        });
+        let xattrs = fields
+            .xattrs
+            .iter()
+            .map(|(name, f)| MetadataUpdate::SetXattr {
+                name: name.clone(),
+                value: f.value.clone(),
+            });
         let all = plain.into_iter().flatten().chain(xattrs);
         self.changes
-            .extend(all.map(|field| Change::Field { id, field }));
+            .extend(all.map(|field| RecordChange::Field { id, field }));
     }
 
-    fn is_same_place(&self, a: &Location, b: &Location) -> Result<bool> {
+    fn is_same_place(&self, a: &FileLocation, b: &FileLocation) -> RecordResult<bool> {
         Ok(a.name == b.name
-            && shown::unified(self.at.src, self.at.state, a.parent)?.contains(&b.parent))
+            && visible::unified_dir_ids(self.at.src, self.at.state, a.parent)?.contains(&b.parent))
     }
 
-    fn has_seen(&mut self, commit: Stamp, other: Stamp) -> Result<bool> {
+    fn has_seen(&mut self, commit: Stamp, other: Stamp) -> RecordResult<bool> {
         // A commit is later than all commits it has seen, which saves the walk to an old commit.
         if commit < other {
             return Ok(false);
@@ -348,7 +358,7 @@ impl<'a, C: SeparationContext> SeparationPlan<'a, C> {
         Ok(found.is_some_and(|c| c.head.has_seen(other.dot())))
     }
 
-    fn record_at(&mut self, dot: Dot, id: FileId) -> Result<Option<(State, Record)>> {
+    fn record_at(&mut self, dot: Dot, id: FileId) -> RecordResult<Option<(RecordState, Record)>> {
         let Some(RecordCommit { state, .. }) = self.context.find_commit(dot)? else {
             return Ok(None);
         };
@@ -356,6 +366,6 @@ impl<'a, C: SeparationContext> SeparationPlan<'a, C> {
     }
 }
 
-fn content_of(record: &Record) -> Option<Bytes> {
-    record.shown_content().first().map(|c| (c.kind, c.blob))
+fn content_of(record: &Record) -> Option<TypedBlob> {
+    record.visible_versions().first().map(|c| (c.kind, c.blob))
 }

@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 use std::hash::Hash;
 
-use crate::chunk::Piece;
+use crate::chunk::ChunkRef;
 
 /// Binary content is compared in blocks of at least this length: shorter matches are headers.
 const BLOCK_BYTES_MIN: usize = 32;
@@ -51,7 +51,7 @@ pub fn is_edit(old: &[u8], new: &[u8], method: WriteMethod) -> bool {
 
 /// Returns whether the large file with the chunks `new` is an edit of the one with `old`.
 #[must_use]
-pub fn is_chunked_edit(old: &[Piece], new: &[Piece]) -> bool {
+pub fn is_chunked_edit(old: &[ChunkRef], new: &[ChunkRef]) -> bool {
     share_half(old.iter(), new.iter(), |piece| piece.len as usize)
 }
 

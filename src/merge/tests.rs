@@ -1,6 +1,5 @@
 //! Example tests for the merge rules, and property tests on random histories.
 
-mod carried;
 mod cases;
 mod cost;
 mod derived;
@@ -8,4 +7,5 @@ mod examples;
 mod history;
 mod laws;
 mod links;
+mod unrecorded;
 mod world;

@@ -10,10 +10,10 @@ use crate::base::id::{BranchId, FileId, Oid};
 use crate::base::limit;
 use crate::base::name::EntryName;
 use crate::base::stamp::Dot;
-use crate::record::change::Change;
+use crate::record::change::RecordChange;
 use crate::record::git_commit::{self, EMAIL, GitCommit, NAME, identity};
-use crate::record::{RecordError, Result};
-use crate::store::objects::Objects;
+use crate::record::{RecordError, RecordResult};
+use crate::store::objects::ObjectStore;
 
 /// Header marking a derived merge commit. The value is the version of the merge rules.
 pub const MERGE_HEADER: &str = "cellfs-merge";
@@ -37,7 +37,11 @@ const MERGE_MESSAGE: &[u8] = b"Merge\n";
 ///
 /// # Errors
 /// Fails if a commit cannot be read or written.
-pub fn view(objs: &dyn Objects, contents: &[Oid], tree: Oid) -> Result<Option<Oid>> {
+pub fn view_commit(
+    objs: &dyn ObjectStore,
+    contents: &[Oid],
+    tree: Oid,
+) -> RecordResult<Option<Oid>> {
     let parents: BTreeSet<Oid> = contents.iter().copied().collect();
     if parents.len() < 2 {
         return Ok(parents.first().copied());
@@ -46,12 +50,12 @@ pub fn view(objs: &dyn Objects, contents: &[Oid], tree: Oid) -> Result<Option<Oi
     for p in &parents {
         seconds = git_commit::read(objs, p)?.seconds().max(seconds);
     }
-    let who = identity(NAME, EMAIL, seconds);
+    let signature = identity(NAME, EMAIL, seconds);
     let commit = GitCommit {
         tree,
         parents: parents.into_iter().collect(),
-        author: who.clone(),
-        committer: who,
+        author: signature.clone(),
+        committer: signature,
         extra: vec![(MERGE_HEADER.into(), MERGE_VERSION.into())],
         message: MERGE_MESSAGE.to_vec(),
     };
@@ -60,7 +64,7 @@ pub fn view(objs: &dyn Objects, contents: &[Oid], tree: Oid) -> Result<Option<Oi
 
 /// The inputs for a content commit of local changes.
 #[derive(Clone, Debug)]
-pub struct NewContent<'a> {
+pub struct NewContentCommit<'a> {
     /// The projection of the state.
     pub tree: Oid,
     /// The frontier's content commits, or the frontier's view commit.
@@ -83,9 +87,12 @@ pub struct NewContent<'a> {
 ///
 /// # Errors
 /// Fails if the store cannot be written.
-pub fn mint(objs: &dyn Objects, new: NewContent<'_>) -> Result<Oid> {
+pub fn write_content_commit(
+    objs: &dyn ObjectStore,
+    new: NewContentCommit<'_>,
+) -> RecordResult<Oid> {
     let parents: BTreeSet<Oid> = new.parents.into_iter().collect();
-    let who = identity(new.name, new.email, new.seconds);
+    let signature = identity(new.name, new.email, new.seconds);
     // A NUL would end the message for git and is an error to fsck.
     let mut message = new.message.replace('\0', "").into_bytes();
     if !message.ends_with(b"\n") {
@@ -103,8 +110,8 @@ pub fn mint(objs: &dyn Objects, new: NewContent<'_>) -> Result<Oid> {
     let commit = GitCommit {
         tree: new.tree,
         parents: parents.into_iter().collect(),
-        author: who.clone(),
-        committer: who,
+        author: signature.clone(),
+        committer: signature,
         extra,
         message,
     };
@@ -114,18 +121,18 @@ pub fn mint(objs: &dyn Objects, new: NewContent<'_>) -> Result<Oid> {
 /// Returns the location hash and id of the files created or moved by `changes`. Lets a node without
 /// the records identify the files.
 #[must_use]
-pub fn placed_by(changes: &[Change]) -> Vec<(u32, FileId)> {
+pub fn placed_files(changes: &[RecordChange]) -> Vec<(u32, FileId)> {
     let placed = changes.iter().filter_map(|c| match c {
-        Change::Born {
+        RecordChange::Create {
             id,
             parent,
             name,
             kind,
             ..
-        } if kind.is_in_git() => Some((place_hash(*parent, name), *id)),
-        Change::Move {
+        } if kind.is_in_git() => Some((location_hash(*parent, name), *id)),
+        RecordChange::Move {
             id, parent, name, ..
-        } => Some((place_hash(*parent, name), *id)),
+        } => Some((location_hash(*parent, name), *id)),
         _ => None,
     });
     placed.take(limit::NAMED_IDS_MAX + 1).collect()
@@ -133,7 +140,7 @@ pub fn placed_by(changes: &[Change]) -> Vec<(u32, FileId)> {
 
 /// Hashes a directory id and a name. See [`placed_files`].
 #[must_use]
-pub fn place_hash(parent: FileId, name: &EntryName) -> u32 {
+pub fn location_hash(parent: FileId, name: &EntryName) -> u32 {
     let mut hasher = blake3::Hasher::new();
     hasher.update(&parent.as_u128().to_be_bytes());
     hasher.update(name.as_bytes());
@@ -143,10 +150,10 @@ pub fn place_hash(parent: FileId, name: &EntryName) -> u32 {
 }
 
 /// Location hash, file number, and the branch if different from the commit's branch.
-type Id = (u32, u64, Option<u64>);
+type IdsHeaderEntry = (u32, u64, Option<u64>);
 
-fn encode_ids(branch: BranchId, placed: &[(u32, FileId)]) -> Result<Vec<u8>> {
-    let ids: Vec<Id> = placed
+fn encode_ids(branch: BranchId, placed: &[(u32, FileId)]) -> RecordResult<Vec<u8>> {
+    let ids: Vec<IdsHeaderEntry> = placed
         .iter()
         .map(|(hash, id)| (*hash, id.n, (id.branch != branch.0).then_some(id.branch)))
         .collect();
@@ -162,8 +169,8 @@ pub fn ids_of(commit: &GitCommit) -> Vec<(u32, FileId)> {
         return Vec::new();
     };
     let bytes = data_encoding::BASE64_NOPAD.decode(text);
-    let ids: Option<Vec<Id>> = bytes.ok().and_then(|b| postcard::from_bytes(&b).ok());
-    let id = |(hash, n, branch): Id| {
+    let ids: Option<Vec<IdsHeaderEntry>> = bytes.ok().and_then(|b| postcard::from_bytes(&b).ok());
+    let id = |(hash, n, branch): IdsHeaderEntry| {
         let branch = branch.unwrap_or(dot.branch.0);
         (hash, FileId { branch, n })
     };
@@ -185,16 +192,16 @@ pub fn dot_of(commit: &GitCommit) -> Option<Dot> {
 mod tests {
     use super::*;
     use crate::record::git_tree;
-    use crate::store::objects::Memory;
+    use crate::store::objects::MemoryStore;
 
     #[test]
-    fn a_view_has_the_same_bytes_in_any_order_and_one_head_is_its_own_view() {
-        let objs = Memory::default();
+    fn view_commit_is_order_independent() {
+        let objs = MemoryStore::default();
         let id = |branch, n| FileId { branch, n };
         let tree = git_tree::put(&objs, Vec::new()).expect("memory");
         let made: Vec<Oid> = (1..4)
             .map(|seq| {
-                let new = NewContent {
+                let new = NewContentCommit {
                     tree,
                     parents: Vec::new(),
                     dot: Dot {
@@ -207,7 +214,7 @@ mod tests {
                     message: "m",
                     placed: vec![(7, id(5, seq)), (8, id(6, 1))],
                 };
-                mint(&objs, new).expect("memory")
+                write_content_commit(&objs, new).expect("memory")
             })
             .collect();
         let dots = made
@@ -217,15 +224,17 @@ mod tests {
         let named = ids_of(&git_commit::read(&objs, &made[2]).expect("a commit"));
         assert_eq!(named, [(7, id(5, 3)), (8, id(6, 1))]);
         let back: Vec<Oid> = made.iter().rev().chain(&made).copied().collect();
-        let one = view(&objs, &made, tree).expect("memory").expect("a view");
-        assert_eq!(view(&objs, &back, tree).expect("memory"), Some(one));
+        let one = view_commit(&objs, &made, tree)
+            .expect("memory")
+            .expect("a view");
+        assert_eq!(view_commit(&objs, &back, tree).expect("memory"), Some(one));
         let commit = git_commit::read(&objs, &one).expect("a commit");
         assert_eq!(commit.seconds(), 103);
         assert_eq!(commit.header(MERGE_HEADER), Some(MERGE_VERSION.as_bytes()));
         assert_eq!(
-            view(&objs, &made[..1], tree).expect("memory"),
+            view_commit(&objs, &made[..1], tree).expect("memory"),
             Some(made[0])
         );
-        assert_eq!(view(&objs, &[], tree).expect("memory"), None);
+        assert_eq!(view_commit(&objs, &[], tree).expect("memory"), None);
     }
 }

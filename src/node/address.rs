@@ -6,7 +6,7 @@
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
-use crate::control::failure::{Answer, Failure};
+use crate::control::failure::{CommandError, CommandResult};
 
 /// Returns `host:port` for a URL. `open` is true if remote machines may use the port.
 pub(super) fn authority(listen: SocketAddr, open: bool, own: &[SocketAddr]) -> String {
@@ -17,9 +17,10 @@ pub(super) fn authority(listen: SocketAddr, open: bool, own: &[SocketAddr]) -> S
     let ip = if !listen.ip().is_unspecified() {
         listen.ip()
     } else if open {
-        let told = own.iter().map(|a| a.ip());
-        told.into_iter()
-            .find(|ip| may_be_reached(*ip))
+        let advertised = own.iter().map(|a| a.ip());
+        advertised
+            .into_iter()
+            .find(|ip| is_routable(*ip))
             .unwrap_or_else(loopback)
     } else {
         loopback()
@@ -27,7 +28,7 @@ pub(super) fn authority(listen: SocketAddr, open: bool, own: &[SocketAddr]) -> S
     SocketAddr::new(ip, listen.port()).to_string()
 }
 
-fn may_be_reached(ip: IpAddr) -> bool {
+fn is_routable(ip: IpAddr) -> bool {
     let local = match ip {
         IpAddr::V4(ip) => ip.is_link_local(),
         IpAddr::V6(ip) => ip.is_unicast_link_local(),
@@ -39,9 +40,9 @@ fn may_be_reached(ip: IpAddr) -> bool {
 ///
 /// # Errors
 /// Fails if the host is not valid in a URL.
-pub(super) fn given(host: &str, port: u16) -> Answer<String> {
+pub(super) fn parse_host(host: &str, port: u16) -> CommandResult<String> {
     let wrong = || {
-        Failure::usage(format!("--host {host}: not a host")).hint(
+        CommandError::usage(format!("--host {host}: not a host")).hint(
             "for example: --host files.example.org, --host 192.0.2.7, --host [2001:db8::7]:443",
         )
     };
@@ -68,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn others_get_an_address_that_they_can_use() {
+    fn remote_clients_get_a_routable_address() {
         let own: Vec<SocketAddr> = ["[fe80::1]:5", "169.254.0.1:5", "192.0.2.7:5", "127.0.0.1:5"]
             .iter()
             .map(|a| a.parse().unwrap())
@@ -86,7 +87,7 @@ mod tests {
 
     #[test]
     fn a_given_host_may_have_a_port() {
-        let ok = |h| given(h, 5).unwrap();
+        let ok = |h| parse_host(h, 5).unwrap();
         assert_eq!(ok("files.example.org"), "files.example.org:5");
         assert_eq!(ok("files.example.org:443"), "files.example.org:443");
         assert_eq!(ok("2001:db8::7"), "[2001:db8::7]:5");
@@ -94,7 +95,7 @@ mod tests {
         assert_eq!(ok("[2001:db8::7]:443"), "[2001:db8::7]:443");
         assert_eq!(ok("192.0.2.7:443"), "192.0.2.7:443");
         for bad in ["", "a b", "a/b", "a:b", "user@host", ":443", "a:1:2"] {
-            assert!(given(bad, 5).is_err(), "{bad}");
+            assert!(parse_host(bad, 5).is_err(), "{bad}");
         }
     }
 }

@@ -2,10 +2,9 @@
 //!
 //! The functions block on the repository. A failed check never fails the command.
 
-use std::sync::PoisonError;
-
 use super::NodeInner;
-use crate::control::wire::Conflict;
+use crate::base::sync::lock;
+use crate::control::wire::ConflictReport;
 use crate::volume::Volume;
 use crate::volume::attribute_scan::{WARNINGS_MAX, check_merge_encoding};
 
@@ -13,10 +12,7 @@ impl NodeInner {
     /// Describes the mistakes in the `.gitattributes` files of a volume.
     pub(super) fn attribute_warnings(&self, volume: &Volume) -> Vec<String> {
         let (name, view) = (volume.name(), volume.view());
-        let mut scanners = self
-            .attribute_scanners
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut scanners = lock(&self.attribute_scanners);
         let found = scanners.entry(name.clone()).or_default().scan(&view);
         let found =
             found.inspect_err(|error| tracing::debug!(%error, "cannot check .gitattributes"));
@@ -28,7 +24,11 @@ impl NodeInner {
     }
 
     /// Describes the mistakes and file encodings that can be the cause of conflicts.
-    pub(super) fn conflict_warnings(&self, volume: &Volume, conflicts: &[Conflict]) -> Vec<String> {
+    pub(super) fn conflict_warnings(
+        &self,
+        volume: &Volume,
+        conflicts: &[ConflictReport],
+    ) -> Vec<String> {
         let mut warnings = self.attribute_warnings(volume);
         for conflict in conflicts.iter().take(WARNINGS_MAX) {
             if let Ok(Some(why)) = check_merge_encoding(volume, conflict.path.as_bytes()) {

@@ -17,7 +17,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -26,82 +26,82 @@ use tokio::time::timeout;
 
 use super::NodeInner;
 use crate::base::id::{NodeId, Oid, VolumeName};
+use crate::base::sync::lock;
 use crate::base::{durable, format};
-use crate::chunk::manifest::{Cursor, NodeKind};
-use crate::copies::wire::{self, Ask, Told, What};
-use crate::copies::{Copies, Input, Output, Why};
-use crate::peers::{Peers, RecvStream, SendStream};
-use crate::store::objects::{ObjectKind, Objects};
+use crate::chunk::manifest::{ManifestCursor, ManifestNodeKind};
+use crate::copies::wire::{self, CopyRequest, CopyRequestKind, CopyStatus};
+use crate::copies::{CopyInput, CopyOutput, DropRefusal, PromiseMachine};
+use crate::peers::{PeerNetwork, RecvStream, SendStream};
+use crate::store::objects::{ObjectKind, ObjectStore};
 use crate::volume::{Volume, VolumeResult};
 
 const TICK: Duration = Duration::from_secs(1);
 /// Timeout for a promise. The peer may have to hash the whole file first.
-const ANSWER: Duration = Duration::from_secs(600);
+const PROMISE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Timeout for requests that need no hashing.
-const WORD: Duration = Duration::from_secs(10);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a successful verification of a file stays valid.
-const SOUND_FOR: Duration = Duration::from_secs(6 * 3600);
+const VERIFIED_TTL: Duration = Duration::from_secs(6 * 3600);
 /// Maximum number of cached verification results.
-const SOUND_MAX: usize = 4096;
+const VERIFIED_MAX: usize = 4096;
 
 /// Identifies a large file by volume and manifest head.
-type File = (VolumeName, Oid);
-type Kept = BTreeMap<File, BTreeMap<NodeId, u64>>;
+type CopyKey = (VolumeName, Oid);
+type StoredPromises = BTreeMap<CopyKey, BTreeMap<NodeId, u64>>;
 
 /// The user-facing reason why a local copy cannot be dropped.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub(super) struct Stays(pub(super) String);
+pub(super) struct DropCopyError(pub(super) String);
 
 /// Tasks waiting for an output of the state machine.
 #[derive(Debug, Default)]
-struct Waiting {
+struct PromiseWaiters {
     /// Peer requests for a promise or for the status of an attempt.
-    peers: HashMap<(NodeId, File, u64), oneshot::Sender<bool>>,
+    peers: HashMap<(NodeId, CopyKey, u64), oneshot::Sender<bool>>,
     /// Local attempts to drop a copy.
-    own: HashMap<u64, oneshot::Sender<Result<(), Why>>>,
+    own: HashMap<u64, oneshot::Sender<Result<(), DropRefusal>>>,
 }
 
 /// The promise state machine with persistence and a verification cache.
 #[derive(Debug)]
-pub(super) struct Promises {
+pub(super) struct PromiseService {
     path: PathBuf,
-    machine: Mutex<Copies<File>>,
-    waiting: Mutex<Waiting>,
-    sound: Mutex<HashMap<File, Instant>>,
-    began: Instant,
-}
-
-fn lock<T>(m: &Mutex<T>) -> MutexGuard<'_, T> {
-    m.lock().unwrap_or_else(PoisonError::into_inner)
+    machine: Mutex<PromiseMachine<CopyKey>>,
+    waiting: Mutex<PromiseWaiters>,
+    verified: Mutex<HashMap<CopyKey, Instant>>,
+    started: Instant,
 }
 
 /// While the guard is held, no promise is made and no drop attempt starts.
-pub(super) struct Still<'a>(MutexGuard<'a, Copies<File>>);
+pub(super) struct PromiseGuard<'a>(MutexGuard<'a, PromiseMachine<CopyKey>>);
 
-impl Still<'_> {
+impl PromiseGuard<'_> {
     /// Returns whether a peer relies on the local copy, or a drop attempt is running.
     pub(super) fn is_bound(&self, volume: &VolumeName, head: &Oid) -> bool {
         let file = (volume.clone(), *head);
-        self.0.is_on(&file) || !self.0.promised_to(&file).is_empty()
+        self.0.has_attempt(&file) || !self.0.promised_to(&file).is_empty()
     }
 }
 
-fn read(path: &Path) -> io::Result<Kept> {
+fn load_promises(path: &Path) -> io::Result<StoredPromises> {
     let bytes = match std::fs::read(path) {
         Ok(bytes) => bytes,
-        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Kept::new()),
+        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(StoredPromises::new()),
         Err(e) => return Err(e),
     };
     let parsed = match bytes.split_first() {
-        Some((&format::PROMISES, body)) => postcard::from_bytes::<Vec<Line>>(body).ok(),
+        Some((&format::PROMISES, body)) => postcard::from_bytes::<Vec<PromiseRecord>>(body).ok(),
         _ => None,
     };
     let Some(lines) = parsed else {
-        let why = format!("{} is damaged or has an unsupported version", path.display());
+        let why = format!(
+            "{} is damaged or has an unsupported version",
+            path.display()
+        );
         return Err(io::Error::other(why));
     };
-    let mut out = Kept::new();
+    let mut out = StoredPromises::new();
     for (volume, head, node, attempt) in lines {
         let of = out.entry((volume, Oid::from(head))).or_default();
         of.insert(NodeId(node), attempt);
@@ -109,14 +109,14 @@ fn read(path: &Path) -> io::Result<Kept> {
     Ok(out)
 }
 
-type Line = (VolumeName, [u8; 20], [u8; 32], u64);
+type PromiseRecord = (VolumeName, [u8; 20], [u8; 32], u64);
 
 fn raw(head: &Oid) -> [u8; 20] {
     <[u8; 20]>::try_from(head.as_slice()).unwrap_or([0; 20])
 }
 
-fn write(path: &Path, promises: &Kept) -> io::Result<()> {
-    let mut lines: Vec<Line> = Vec::new();
+fn save_promises(path: &Path, promises: &StoredPromises) -> io::Result<()> {
+    let mut lines: Vec<PromiseRecord> = Vec::new();
     for ((volume, head), all) in promises {
         lines.extend(
             all.iter()
@@ -127,42 +127,46 @@ fn write(path: &Path, promises: &Kept) -> io::Result<()> {
     durable::replace(path, &bytes, 0o600)
 }
 
-impl Promises {
+impl PromiseService {
     pub(super) fn open(path: PathBuf) -> io::Result<Self> {
-        let kept = read(&path)?;
+        let kept = load_promises(&path)?;
         Ok(Self {
             path,
-            machine: Mutex::new(Copies::new(kept)),
+            machine: Mutex::new(PromiseMachine::new(kept)),
             waiting: Mutex::default(),
-            sound: Mutex::default(),
-            began: Instant::now(),
+            verified: Mutex::default(),
+            started: Instant::now(),
         })
     }
 
-    pub(super) fn still(&self) -> Still<'_> {
-        Still(lock(&self.machine))
+    pub(super) fn lock_promises(&self) -> PromiseGuard<'_> {
+        PromiseGuard(lock(&self.machine))
     }
 
     fn now(&self) -> u64 {
-        u64::try_from(self.began.elapsed().as_millis()).unwrap_or(u64::MAX / 2)
+        u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX / 2)
     }
 
     /// Feeds an input to the state machine. New promises are durable on return. Blocking.
-    fn handle(&self, input: Input<File>) -> Vec<Output<File>> {
+    fn handle(&self, input: CopyInput<CopyKey>) -> Vec<CopyOutput<CopyKey>> {
         let mut machine = lock(&self.machine);
-        self.handle_in(&mut machine, input)
+        self.handle_locked(&mut machine, input)
     }
 
-    fn handle_in(&self, machine: &mut Copies<File>, input: Input<File>) -> Vec<Output<File>> {
+    fn handle_locked(
+        &self,
+        machine: &mut PromiseMachine<CopyKey>,
+        input: CopyInput<CopyKey>,
+    ) -> Vec<CopyOutput<CopyKey>> {
         let mut out = machine.handle(input, self.now());
-        if out.iter().any(|o| matches!(o, Output::Note))
-            && let Err(e) = write(&self.path, machine.promises())
+        if out.iter().any(|o| matches!(o, CopyOutput::Persist))
+            && let Err(e) = save_promises(&self.path, machine.promises())
         {
             tracing::warn!(error = %e, "cannot save promises; refusing the request");
             // Refuse, so no peer relies on the unsaved promise. A release or a later inquiry clears
             // the promise from memory.
             for o in &mut out {
-                if let Output::Answer { promised, .. } = o {
+                if let CopyOutput::Answer { promised, .. } = o {
                     *promised = false;
                 }
             }
@@ -170,16 +174,16 @@ impl Promises {
         out
     }
 
-    fn is_sound(&self, file: &File) -> bool {
-        let at = lock(&self.sound).get(file).copied();
-        at.is_some_and(|at| at.elapsed() < SOUND_FOR)
+    fn is_verified(&self, file: &CopyKey) -> bool {
+        let at = lock(&self.verified).get(file).copied();
+        at.is_some_and(|at| at.elapsed() < VERIFIED_TTL)
     }
 
-    fn found_sound(&self, file: &File) {
-        let mut all = lock(&self.sound);
-        if all.len() >= SOUND_MAX {
-            all.retain(|_, at| at.elapsed() < SOUND_FOR);
-            if all.len() >= SOUND_MAX {
+    fn mark_verified(&self, file: &CopyKey) {
+        let mut all = lock(&self.verified);
+        if all.len() >= VERIFIED_MAX {
+            all.retain(|_, at| at.elapsed() < VERIFIED_TTL);
+            if all.len() >= VERIFIED_MAX {
                 all.clear();
             }
         }
@@ -188,24 +192,24 @@ impl Promises {
 }
 
 /// Returns whether the local copy is complete, durable and intact. Reads the whole file. Blocking.
-fn check(v: &Volume, head: &Oid) -> VolumeResult<bool> {
+fn verify_copy(v: &Volume, head: &Oid) -> VolumeResult<bool> {
     let chunks = v.chunks()?;
-    let list = v.large_head(head)?;
+    let list = v.manifest_head(head)?;
     chunks.flush()?;
-    let mut cursor = Cursor::new(&list, 0);
+    let mut cursor = ManifestCursor::new(&list, 0);
     let repo = v.repo();
     let mut get = |id: &Oid, kind| {
         repo.get(
             id,
             match kind {
-                NodeKind::Blob => ObjectKind::Blob,
-                NodeKind::Tree => ObjectKind::Tree,
+                ManifestNodeKind::Blob => ObjectKind::Blob,
+                ManifestNodeKind::Tree => ObjectKind::Tree,
             },
         )
     };
     while let Some(p) = cursor.next(&mut get)? {
-        match chunks.read(&p.piece.id) {
-            Ok(Some(bytes)) if bytes.len() == p.piece.len as usize => {}
+        match chunks.read(&p.chunk.id) {
+            Ok(Some(bytes)) if bytes.len() == p.chunk.len as usize => {}
             Ok(_) | Err(crate::chunk::store::ChunkError::Damaged(_)) => return Ok(false),
             Err(e) => return Err(e.into()),
         }
@@ -214,11 +218,16 @@ fn check(v: &Volume, head: &Oid) -> VolumeResult<bool> {
 }
 
 /// Sends a request to a peer and reads up to `max_bytes` of the reply.
-async fn question(peers: &Peers, peer: NodeId, ask: &Ask, most: usize) -> io::Result<Vec<u8>> {
+async fn send_request(
+    peers: &PeerNetwork,
+    peer: NodeId,
+    ask: &CopyRequest,
+    max_bytes: usize,
+) -> io::Result<Vec<u8>> {
     let (mut to, mut from) = peers.request(peer).await.map_err(io::Error::other)?;
     to.write_all(&ask.encode()).await?;
     to.finish();
-    from.read_all(most).await
+    from.read_all(max_bytes).await
 }
 
 /// Drives the state machine's timers and ends promises to former members, until the node stops.
@@ -238,44 +247,50 @@ pub(super) async fn run(node: Arc<NodeInner>) {
             all.filter(|n| !peers.is_member(*n)).collect()
         };
         for peer in gone {
-            node.tell(Input::Gone(peer)).await;
+            node.handle_copy_input(CopyInput::Gone(peer)).await;
         }
-        node.tell(Input::Tick).await;
+        node.handle_copy_input(CopyInput::Tick).await;
     }
 }
 
 impl NodeInner {
     /// Feeds an input to the state machine and executes the outputs.
-    async fn tell(&self, input: Input<File>) {
+    async fn handle_copy_input(&self, input: CopyInput<CopyKey>) {
         let work = self.blocking(move |n| Ok(n.copies.handle(input)));
         match work.await {
-            Ok(out) => self.carry_out(out),
+            Ok(out) => self.execute_copy_outputs(out),
             Err(e) => tracing::debug!(error = %e, "promise event dropped during shutdown"),
         }
     }
 
-    fn carry_out(&self, out: Vec<Output<File>>) {
+    fn execute_copy_outputs(&self, out: Vec<CopyOutput<CopyKey>>) {
         for o in out {
-            self.carry_out_one(o);
+            self.execute_copy_output(o);
         }
     }
 
-    fn carry_out_one(&self, output: Output<File>) {
+    fn execute_copy_output(&self, output: CopyOutput<CopyKey>) {
         let Some(me) = self.me.upgrade() else { return };
         match output {
             // `handle_locked` has already saved the promises.
-            Output::Note => {}
-            Output::Ask {
+            CopyOutput::Persist => {}
+            CopyOutput::Ask {
                 peer,
                 file,
                 attempt,
             } => {
                 tokio::spawn(async move {
                     let promised = me
-                        .ask_one(peer, &file, attempt, What::Promise, ANSWER)
+                        .ask_about_copy(
+                            peer,
+                            &file,
+                            attempt,
+                            CopyRequestKind::Promise,
+                            PROMISE_TIMEOUT,
+                        )
                         .await;
                     let promised = promised.unwrap_or(false);
-                    me.tell(Input::Answered {
+                    me.handle_copy_input(CopyInput::Answered {
                         peer,
                         file,
                         attempt,
@@ -284,25 +299,25 @@ impl NodeInner {
                     .await;
                 });
             }
-            Output::Check {
+            CopyOutput::Check {
                 peer,
                 file,
                 attempt,
             } => {
                 tokio::spawn(async move {
-                    let work = me.blocking(move |n| Ok(n.check_and_tell(peer, file, attempt)));
+                    let work = me.blocking(move |n| Ok(n.verify_for_promise(peer, file, attempt)));
                     if let Ok(out) = work.await {
-                        me.carry_out(out);
+                        me.execute_copy_outputs(out);
                     }
                 });
             }
-            Output::Answer {
+            CopyOutput::Answer {
                 peer,
                 file,
                 attempt,
                 promised: yes,
             }
-            | Output::On {
+            | CopyOutput::ReportAttempt {
                 peer,
                 file,
                 attempt,
@@ -316,12 +331,12 @@ impl NodeInner {
                     let _ = waits.send(yes);
                 }
             }
-            Output::Go { file, attempt } => {
+            CopyOutput::Proceed { file, attempt } => {
                 tokio::spawn(async move {
                     let f = file.clone();
                     let work = me.blocking(move |n| {
                         let v = n.volume(&f.0);
-                        if let Some(Err(e)) = v.map(|v| v.give_away(&[f.1])) {
+                        if let Some(Err(e)) = v.map(|v| v.mark_cached(&[f.1])) {
                             tracing::warn!(volume = %f.0, head = %f.1, error = %e, "cannot save the drop; the copy is retained again after a restart");
                         }
                         Ok(())
@@ -329,33 +344,50 @@ impl NodeInner {
                     let done = work.await;
                     let waits = lock(&me.copies.waiting).own.remove(&attempt);
                     // Release the peers' promises only after the local copy is marked as cached.
-                    me.tell(Input::Done { file, attempt }).await;
+                    me.handle_copy_input(CopyInput::Done { file, attempt })
+                        .await;
                     if let (Some(waits), Ok(())) = (waits, done) {
                         let _ = waits.send(Ok(()));
                     }
                 });
             }
-            Output::Release {
+            CopyOutput::Release {
                 peer,
                 file,
                 attempt,
             } => {
                 tokio::spawn(async move {
-                    let told = me.ask_one(peer, &file, attempt, What::Release, WORD).await;
+                    let told = me
+                        .ask_about_copy(
+                            peer,
+                            &file,
+                            attempt,
+                            CopyRequestKind::Release,
+                            REPLY_TIMEOUT,
+                        )
+                        .await;
                     if told.is_none() {
                         tracing::debug!(peer = %peer.short(), "release not delivered; the peer will inquire later");
                     }
                 });
             }
-            Output::Inquire {
+            CopyOutput::Inquire {
                 peer,
                 file,
                 attempt,
             } => {
                 tokio::spawn(async move {
-                    let on = me.ask_one(peer, &file, attempt, What::Inquire, WORD).await;
+                    let on = me
+                        .ask_about_copy(
+                            peer,
+                            &file,
+                            attempt,
+                            CopyRequestKind::Inquire,
+                            REPLY_TIMEOUT,
+                        )
+                        .await;
                     if let Some(on) = on {
-                        me.tell(Input::IsOn {
+                        me.handle_copy_input(CopyInput::AttemptStatus {
                             peer,
                             file,
                             attempt,
@@ -365,7 +397,7 @@ impl NodeInner {
                     }
                 });
             }
-            Output::Kept { attempt, why, .. } => {
+            CopyOutput::Kept { attempt, why, .. } => {
                 let waits = lock(&self.copies.waiting).own.remove(&attempt);
                 if let Some(waits) = waits {
                     let _ = waits.send(Err(why));
@@ -376,18 +408,23 @@ impl NodeInner {
 
     /// Verifies a file for a peer's promise request and passes the result to the state machine.
     /// Blocking.
-    fn check_and_tell(&self, peer: NodeId, file: File, attempt: u64) -> Vec<Output<File>> {
+    fn verify_for_promise(
+        &self,
+        peer: NodeId,
+        file: CopyKey,
+        attempt: u64,
+    ) -> Vec<CopyOutput<CopyKey>> {
         let v = self.volume(&file.0);
-        let counts = |v: &Volume| !v.is_away(&file.1);
-        let mut sound = v.as_deref().is_some_and(counts);
+        let is_retained = |v: &Volume| !v.is_cached_only(&file.1);
+        let mut sound = v.as_deref().is_some_and(is_retained);
         if let Some(v) = v
             .as_deref()
-            .filter(|_| sound && !self.copies.is_sound(&file))
+            .filter(|_| sound && !self.copies.is_verified(&file))
         {
-            let checked = check(v, &file.1);
+            let checked = verify_copy(v, &file.1);
             sound = *checked.as_ref().unwrap_or(&false);
             match checked {
-                Ok(true) => self.copies.found_sound(&file),
+                Ok(true) => self.copies.mark_verified(&file),
                 Ok(false) => {}
                 Err(e) => {
                     tracing::info!(volume = %file.0, head = %file.1, error = %e, "promise refused: cannot verify the file");
@@ -398,44 +435,44 @@ impl NodeInner {
         // drop can start.
         let mut machine = lock(&self.copies.machine);
         let is_here = |v: &Volume| {
-            let lacks = v.lacks(&file.1, 1);
-            counts(v) && lacks.is_ok_and(|l| l.is_empty())
+            let lacks = v.missing_chunks(&file.1, 1);
+            is_retained(v) && lacks.is_ok_and(|l| l.is_empty())
         };
-        let noted = |v: &Volume| v.count_in(&[file.1]).is_ok();
+        let noted = |v: &Volume| v.mark_retained_unless_cached(&[file.1]).is_ok();
         let sound = sound && v.as_deref().is_some_and(|v| is_here(v) && noted(v));
-        let input = Input::Checked {
+        let input = CopyInput::Checked {
             peer,
             file,
             attempt,
             sound,
         };
-        self.copies.handle_in(&mut machine, input)
+        self.copies.handle_locked(&mut machine, input)
     }
 
     /// Asks a peer a yes/no question. Returns `None` without a valid reply.
-    async fn ask_one(
+    async fn ask_about_copy(
         &self,
         peer: NodeId,
-        file: &File,
+        file: &CopyKey,
         attempt: u64,
-        what: What,
-        patience: Duration,
+        kind: CopyRequestKind,
+        time_limit: Duration,
     ) -> Option<bool> {
-        let ask = Ask {
+        let ask = CopyRequest {
             volume: file.0.clone(),
             head: raw(&file.1),
             attempt,
-            what,
+            kind,
         };
-        let asked = question(self.peers()?, peer, &ask, 1);
-        let bytes = timeout(patience, asked).await.ok()?.ok()?;
+        let asked = send_request(self.peers()?, peer, &ask, 1);
+        let bytes = timeout(time_limit, asked).await.ok()?.ok()?;
         wire::decode_answer(&bytes).ok()
     }
 
     /// Asks members to retain a file, and marks the local copy as cached once enough members have
     /// promised.
-    pub(super) async fn let_go(&self, v: &Arc<Volume>, head: Oid) -> Result<(), Stays> {
-        let stays = |why: &str| Stays(why.to_owned());
+    pub(super) async fn drop_copy(&self, v: &Arc<Volume>, head: Oid) -> Result<(), DropCopyError> {
+        let stays = |why: &str| DropCopyError(why.to_owned());
         let peers = self.peers().ok_or_else(|| stays("the node is starting"))?;
         let peers: Vec<NodeId> = peers.connected().into_iter().map(|(n, _)| n).collect();
         let mut random = [0; 8];
@@ -443,8 +480,8 @@ impl NodeInner {
         let attempt = u64::from_le_bytes(random);
         let (tell, told) = oneshot::channel();
         lock(&self.copies.waiting).own.insert(attempt, tell);
-        let until = self.copies.now() + u64::try_from(ANSWER.as_millis()).unwrap_or(0);
-        self.tell(Input::LetGo {
+        let until = self.copies.now() + u64::try_from(PROMISE_TIMEOUT.as_millis()).unwrap_or(0);
+        self.handle_copy_input(CopyInput::StartDrop {
             file: (v.name().clone(), head),
             attempt,
             wanted: self.options.copies,
@@ -454,18 +491,18 @@ impl NodeInner {
         .await;
         match told.await {
             Ok(Ok(())) => Ok(()),
-            Ok(Err(why)) => Err(self.said(&why)),
+            Ok(Err(why)) => Err(self.explain_refusal(&why)),
             Err(_) => Err(stays("the node is shutting down")),
         }
     }
 
-    fn said(&self, why: &Why) -> Stays {
-        Stays(match why {
-            Why::Promised(node) => {
+    fn explain_refusal(&self, why: &DropRefusal) -> DropCopyError {
+        DropCopyError(match why {
+            DropRefusal::Promised(node) => {
                 let name = self.name_of(*node);
                 format!("node {name} is dropping its copy and relies on this one")
             }
-            Why::Under(promised, wanted) => {
+            DropRefusal::TooFewPromises(promised, wanted) => {
                 let nodes = if *promised == 1 {
                     "node has"
                 } else {
@@ -473,8 +510,10 @@ impl NodeInner {
                 };
                 format!("{promised} other {nodes} promised to keep a copy; {wanted} must")
             }
-            Why::Busy => "the file is already being dropped".to_owned(),
-            Why::TooMany => "too many files are being dropped; the node will retry".to_owned(),
+            DropRefusal::Busy => "the file is already being dropped".to_owned(),
+            DropRefusal::TooMany => {
+                "too many files are being dropped; the node will retry".to_owned()
+            }
         })
     }
 
@@ -488,28 +527,32 @@ impl NodeInner {
     }
 
     /// Asks a peer how much of a file the peer holds.
-    pub(super) async fn told_by(&self, peer: NodeId, file: &File) -> Option<Told> {
-        let ask = Ask {
+    pub(super) async fn peer_copy_status(
+        &self,
+        peer: NodeId,
+        file: &CopyKey,
+    ) -> Option<CopyStatus> {
+        let ask = CopyRequest {
             volume: file.0.clone(),
             head: raw(&file.1),
             attempt: 0,
-            what: What::Tell,
+            kind: CopyRequestKind::Status,
         };
-        let asked = question(self.peers()?, peer, &ask, wire::TOLD_BYTES_MAX);
-        let bytes = timeout(WORD, asked).await.ok()?.ok()?;
-        Told::decode(&bytes).ok()
+        let asked = send_request(self.peers()?, peer, &ask, wire::STATUS_BYTES_MAX);
+        let bytes = timeout(REPLY_TIMEOUT, asked).await.ok()?.ok()?;
+        CopyStatus::decode(&bytes).ok()
     }
 
     /// Returns how much of a file is stored locally. Blocking.
-    pub(super) fn told(&self, file: &File) -> Option<Told> {
+    pub(super) fn local_copy_status(&self, file: &CopyKey) -> Option<CopyStatus> {
         let v = self.volume(&file.0)?;
-        let len = v.large_head(&file.1).ok()?.len;
-        let lacks = v.lacks(&file.1, usize::MAX).ok()?;
-        let lacking: u64 = lacks.iter().map(|p| u64::from(p.piece.len)).sum();
-        Some(Told {
-            keeps: lacking == 0 && !v.is_away(&file.1),
+        let len = v.manifest_head(&file.1).ok()?.len;
+        let lacks = v.missing_chunks(&file.1, usize::MAX).ok()?;
+        let lacking: u64 = lacks.iter().map(|p| u64::from(p.chunk.len)).sum();
+        Some(CopyStatus {
+            retained: lacking == 0 && !v.is_cached_only(&file.1),
             len,
-            here: len.saturating_sub(lacking),
+            stored: len.saturating_sub(lacking),
         })
     }
 }
@@ -528,40 +571,40 @@ pub(super) async fn serve(
     }
     let mut bytes = vec![wire::KIND_COPY; len];
     let rest = bytes.get_mut(1..).unwrap_or_default();
-    timeout(WORD, request.read_exact(rest)).await??;
-    let ask = Ask::decode(&bytes).map_err(io::Error::other)?;
+    timeout(REPLY_TIMEOUT, request.read_exact(rest)).await??;
+    let ask = CopyRequest::decode(&bytes).map_err(io::Error::other)?;
     let file = (ask.volume, Oid::from(ask.head));
     let attempt = ask.attempt;
-    let input = match ask.what {
-        What::Tell => {
-            let told = node.blocking(move |n| Ok(n.told(&file))).await;
+    let input = match ask.kind {
+        CopyRequestKind::Status => {
+            let told = node.blocking(move |n| Ok(n.local_copy_status(&file))).await;
             let told = told.map_err(|f| io::Error::other(f.what))?;
-            let told = told.unwrap_or(Told {
-                keeps: false,
+            let told = told.unwrap_or(CopyStatus {
+                retained: false,
                 len: 0,
-                here: 0,
+                stored: 0,
             });
-            timeout(WORD, reply.write_all(&told.encode())).await??;
+            timeout(REPLY_TIMEOUT, reply.write_all(&told.encode())).await??;
             reply.finish();
             return Ok(());
         }
-        What::Release => {
-            node.tell(Input::Released {
+        CopyRequestKind::Release => {
+            node.handle_copy_input(CopyInput::Released {
                 peer,
                 file,
                 attempt,
             })
             .await;
-            timeout(WORD, reply.write_all(&wire::encode_answer(true))).await??;
+            timeout(REPLY_TIMEOUT, reply.write_all(&wire::encode_answer(true))).await??;
             reply.finish();
             return Ok(());
         }
-        What::Promise => Input::Asked {
+        CopyRequestKind::Promise => CopyInput::Asked {
             peer,
             file: file.clone(),
             attempt,
         },
-        What::Inquire => Input::Inquired {
+        CopyRequestKind::Inquire => CopyInput::Inquired {
             peer,
             file: file.clone(),
             attempt,
@@ -570,11 +613,11 @@ pub(super) async fn serve(
     let (tell, told) = oneshot::channel();
     let key = (peer, file, attempt);
     lock(&node.copies.waiting).peers.insert(key.clone(), tell);
-    node.tell(input).await;
-    let yes = timeout(ANSWER, told).await;
+    node.handle_copy_input(input).await;
+    let yes = timeout(PROMISE_TIMEOUT, told).await;
     lock(&node.copies.waiting).peers.remove(&key);
     let yes = matches!(yes, Ok(Ok(true)));
-    timeout(WORD, reply.write_all(&wire::encode_answer(yes))).await??;
+    timeout(REPLY_TIMEOUT, reply.write_all(&wire::encode_answer(yes))).await??;
     reply.finish();
     Ok(())
 }

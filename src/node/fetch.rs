@@ -10,16 +10,16 @@ use std::sync::Arc;
 use tokio_util::io::SyncIoBridge;
 
 use super::NodeInner;
-use super::fetching::{Answer, Fetching};
-use super::request_wire::{Want, read_ids, send_request};
+use super::fetching::{FetchHandle, FetchReader};
+use super::request_wire::{ClosureRequest, read_ids, send_request};
 use crate::base::id::VolumeName;
-use crate::replicator::HeadNotice;
-use crate::replicator::exchange::{self, ExchangeError, Judged, Known, raw};
-use crate::replicator::machine::Wanted;
+use crate::replicator::HeadAnnouncement;
+use crate::replicator::exchange::{self, ExchangeError, HaveSet, VerifiedHeads, oid_to_bytes};
+use crate::replicator::machine::WantedHead;
 use crate::store::incoming::{self, IncomingError};
-use crate::store::objects::Objects;
+use crate::store::objects::ObjectStore;
 use crate::volume::Volume;
-use crate::volume::chain::Disk;
+use crate::volume::chain::CommitStorage;
 
 /// Why a fetch failed.
 #[derive(Debug, thiserror::Error)]
@@ -44,7 +44,7 @@ pub(super) enum FetchError {
 
 impl FetchError {
     /// Returns whether the response lacked required objects.
-    fn is_of_what_came(&self) -> bool {
+    fn is_incomplete_response(&self) -> bool {
         let incomplete = matches!(self, Self::Incoming(IncomingError::Objects(_)));
         incomplete || matches!(self, Self::Exchange(_))
     }
@@ -55,8 +55,8 @@ impl FetchError {
 pub(super) async fn fetch(
     node: &Arc<NodeInner>,
     name: &VolumeName,
-    want: Vec<Wanted>,
-    under_way: &Arc<Fetching>,
+    want: Vec<WantedHead>,
+    under_way: &Arc<FetchHandle>,
 ) -> Result<(), FetchError> {
     let opened = match node.volume(name) {
         Some(v) => Ok(v),
@@ -79,43 +79,43 @@ pub(super) async fn fetch(
         Err(_) => {}
     }
     // Even a failed fetch may have admitted some heads.
-    node.looks.ask(name);
+    node.scans.request(name);
     done
 }
 
 async fn fetch_into(
     node: &Arc<NodeInner>,
     volume: &Arc<Volume>,
-    want: Vec<Wanted>,
-    under_way: &Arc<Fetching>,
+    want: Vec<WantedHead>,
+    under_way: &Arc<FetchHandle>,
 ) -> Result<(), FetchError> {
     let (v, noted) = (Arc::clone(volume), Arc::clone(under_way));
-    let rest = tokio::task::spawn_blocking(move || unpack(&v, want, &noted))
+    let rest = tokio::task::spawn_blocking(move || admit_inline_packs(&v, want, &noted))
         .await
         .map_err(|e| FetchError::Node(e.to_string()))??;
     if rest.is_empty() {
         return Ok(());
     }
-    ask(node, Arc::clone(volume), rest, under_way).await
+    fetch_from_peer(node, Arc::clone(volume), rest, under_way).await
 }
 
 /// Admits the heads announced with a usable pack. Returns the remaining heads.
-fn unpack(
+fn admit_inline_packs(
     volume: &Volume,
-    want: Vec<Wanted>,
-    under_way: &Fetching,
-) -> Result<Vec<HeadNotice>, FetchError> {
+    want: Vec<WantedHead>,
+    under_way: &FetchHandle,
+) -> Result<Vec<HeadAnnouncement>, FetchError> {
     let mut here = Vec::new();
     let mut rest = Vec::new();
-    for Wanted { head, pack } in want {
+    for WantedHead { head, pack } in want {
         let Some(pack) = pack else {
             rest.push(head);
             continue;
         };
-        match take(volume, pack, &head) {
+        match store_inline_pack(volume, pack, &head) {
             Ok(judged) => {
-                here.extend(judged.good);
-                under_way.found_false(judged.lies);
+                here.extend(judged.valid);
+                under_way.record_false_announcements(judged.refuted);
             }
             Err(e) => {
                 // Usually the parents have not arrived yet.
@@ -131,61 +131,68 @@ fn unpack(
 }
 
 /// Stores a small pack that completes the closure of `head`.
-fn take(volume: &Volume, pack: Vec<u8>, head: &HeadNotice) -> Result<Judged, FetchError> {
+fn store_inline_pack(
+    volume: &Volume,
+    pack: Vec<u8>,
+    head: &HeadAnnouncement,
+) -> Result<VerifiedHeads, FetchError> {
     let repo = &**volume.repo();
     if repo.has(&head.id).unwrap_or(false) {
-        return Ok(exchange::judge(repo, volume.cache(), &[head])?);
+        return Ok(exchange::verify_heads(repo, volume.cache(), &[head])?);
     }
-    let (objects, judged) = exchange::believe(&pack, repo, volume.cache(), &[head])?;
+    let (objects, judged) = exchange::verify_pack(&pack, repo, volume.cache(), &[head])?;
     volume.hold(pack, objects)?;
     Ok(judged)
 }
 
 /// Receives and stores a pack that completes the closure of `heads`.
-fn receive(
+fn receive_pack(
     volume: &Volume,
     from: impl Read,
-    heads: &[&HeadNotice],
-    under_way: &Fetching,
-) -> Result<Judged, FetchError> {
+    heads: &[&HeadAnnouncement],
+    under_way: &FetchHandle,
+) -> Result<VerifiedHeads, FetchError> {
     let repo = volume.repo();
-    under_way.promised();
-    let came = incoming::receive_watched(repo, from, &under_way.pack)?;
-    under_way.is_here();
-    let judged = exchange::judge(&came.with(repo), volume.cache(), heads)?;
+    under_way.mark_heads_confirmed();
+    let came = incoming::receive_with_progress(repo, from, &under_way.pack)?;
+    under_way.mark_received();
+    let judged = exchange::verify_heads(&came.layered_over(repo), volume.cache(), heads)?;
     let held_lasts = || volume.sync(volume.last()).map_err(io::Error::other);
     came.admit(repo, &judged.roots, held_lasts)?;
     Ok(judged)
 }
 
 /// Fetches the closure of the wanted heads from a peer and admits the heads.
-async fn ask(
+async fn fetch_from_peer(
     node: &NodeInner,
     volume: Arc<Volume>,
-    want: Vec<HeadNotice>,
-    under_way: &Arc<Fetching>,
+    want: Vec<HeadAnnouncement>,
+    under_way: &Arc<FetchHandle>,
 ) -> Result<(), FetchError> {
     let view = volume.view();
-    let have = Known::new(view.heads.iter().map(|h| h.id), view.seen());
+    let have = HaveSet::new(view.heads.iter().map(|h| h.id), view.seen());
     let plain = have.without_seen();
-    match (ask_with(node, &volume, &want, have, under_way).await, plain) {
-        (Err(e), Some(plain)) if e.is_of_what_came() => {
+    match (
+        request_closure(node, &volume, &want, have, under_way).await,
+        plain,
+    ) {
+        (Err(e), Some(plain)) if e.is_incomplete_response() => {
             tracing::debug!(error = %e, "incomplete response; retrying with head ids only");
             // Sequence numbers mislead the peer if two commits share a dot. Retry with head ids
             // only.
-            under_way.again();
-            ask_with(node, &volume, &want, plain, under_way).await
+            under_way.reset();
+            request_closure(node, &volume, &want, plain, under_way).await
         }
         (done, _) => done,
     }
 }
 
-async fn ask_with(
+async fn request_closure(
     node: &NodeInner,
     volume: &Arc<Volume>,
-    want: &[HeadNotice],
-    have: Known,
-    under_way: &Arc<Fetching>,
+    want: &[HeadAnnouncement],
+    have: HaveSet,
+    under_way: &Arc<FetchHandle>,
 ) -> Result<(), FetchError> {
     let (volume, want) = (Arc::clone(volume), want.to_vec());
     let peers = node
@@ -193,13 +200,13 @@ async fn ask_with(
         .ok_or_else(|| FetchError::Node("no peers yet".to_owned()))?;
     let (to, answer) = tokio::select! {
         opened = peers.request(under_way.from) => opened?,
-        () = under_way.given_up() => return Err(FetchError::GivenUp),
+        () = under_way.cancelled() => return Err(FetchError::GivenUp),
     };
-    let answer = Answer::new(answer, under_way.clone());
+    let answer = FetchReader::new(answer, under_way.clone());
     let under_way = under_way.clone();
-    let request = Want {
+    let request = ClosureRequest {
         volume: volume.name().clone(),
-        want: want.iter().map(|w| raw(&w.id)).collect(),
+        want: want.iter().map(|w| oid_to_bytes(&w.id)).collect(),
         have,
     };
     let work = tokio::task::spawn_blocking(move || {
@@ -212,15 +219,15 @@ async fn ask_with(
             return Err(FetchError::NotHere);
         }
         let repo = &**volume.repo();
-        let (heads, missing) = exchange::promised(repo, &ids, &want)?;
+        let (heads, missing) = exchange::match_offered_heads(repo, &ids, &want)?;
         let judged = if missing {
-            receive(&volume, answer, &heads, &under_way)?
+            receive_pack(&volume, answer, &heads, &under_way)?
         } else {
-            exchange::judge(repo, volume.cache(), &heads)?
+            exchange::verify_heads(repo, volume.cache(), &heads)?
         };
-        under_way.is_here();
-        under_way.found_false(judged.lies);
-        volume.admit(judged.good)?;
+        under_way.mark_received();
+        under_way.record_false_announcements(judged.refuted);
+        volume.admit(judged.valid)?;
         Ok(())
     });
     work.await.map_err(|e| FetchError::Node(e.to_string()))?

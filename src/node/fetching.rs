@@ -7,7 +7,7 @@ use std::future::Future;
 use std::io;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
@@ -15,81 +15,82 @@ use tokio::io::{AsyncRead, ReadBuf};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 use crate::base::id::NodeId;
+use crate::base::sync::lock;
 use crate::control::wire::SyncProgress;
-use crate::replicator::HeadNotice;
-use crate::store::incoming::Progress;
+use crate::replicator::HeadAnnouncement;
+use crate::store::incoming::PackProgress;
 
 /// Time a peer may spend enumerating objects after naming the heads to be sent.
-const COUNTING: Duration = Duration::from_secs(600);
+const ENUMERATION_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A running fetch, shared by the fetch task, the replicator task and status requests.
 #[derive(Debug)]
-pub(super) struct Fetching {
+pub(super) struct FetchHandle {
     /// The peer serving the fetch.
     pub(super) from: NodeId,
     /// Progress of the incoming pack.
-    pub(super) pack: Progress,
+    pub(super) pack: PackProgress,
     bytes: AtomicU64,
-    began: Instant,
+    started: Instant,
     /// The peer has named the heads to be sent.
-    promised: AtomicBool,
+    heads_confirmed: AtomicBool,
     /// The pack has arrived and is being verified and stored.
-    here: AtomicBool,
-    given_up: CancellationToken,
+    received: AtomicBool,
+    cancel_token: CancellationToken,
     /// Head announcements contradicted by the fetched commits.
-    lies: Mutex<Vec<HeadNotice>>,
+    false_announcements: Mutex<Vec<HeadAnnouncement>>,
 }
 
-impl Fetching {
+impl FetchHandle {
     pub(super) fn new(from: NodeId) -> Self {
         Self {
             from,
-            pack: Progress::default(),
+            pack: PackProgress::default(),
             bytes: AtomicU64::new(0),
-            began: Instant::now(),
-            promised: AtomicBool::new(false),
-            here: AtomicBool::new(false),
-            given_up: CancellationToken::new(),
-            lies: Mutex::default(),
+            started: Instant::now(),
+            heads_confirmed: AtomicBool::new(false),
+            received: AtomicBool::new(false),
+            cancel_token: CancellationToken::new(),
+            false_announcements: Mutex::default(),
         }
     }
 
     /// Records head announcements contradicted by the fetched commits.
-    pub(super) fn found_false(&self, lies: Vec<HeadNotice>) {
-        let mut all = self.lies.lock().unwrap_or_else(PoisonError::into_inner);
+    pub(super) fn record_false_announcements(&self, lies: Vec<HeadAnnouncement>) {
+        let mut all = lock(&self.false_announcements);
         all.extend(lies);
     }
 
     /// Takes the false announcements recorded so far.
-    pub(super) fn lies(&self) -> Vec<HeadNotice> {
-        std::mem::take(&mut *self.lies.lock().unwrap_or_else(PoisonError::into_inner))
+    pub(super) fn take_false_announcements(&self) -> Vec<HeadAnnouncement> {
+        std::mem::take(&mut *lock(&self.false_announcements))
     }
 
     /// Cancels the fetch. The next read fails.
-    pub(super) fn give_up(&self) {
-        self.given_up.cancel();
+    pub(super) fn cancel(&self) {
+        self.cancel_token.cancel();
     }
 
     /// Waits until the fetch is cancelled.
-    pub(super) async fn given_up(&self) {
-        self.given_up.cancelled().await;
+    pub(super) async fn cancelled(&self) {
+        self.cancel_token.cancelled().await;
     }
 
     /// Resets the progress before the request is repeated.
-    pub(super) fn again(&self) {
-        self.promised.store(false, Ordering::Relaxed);
-        self.here.store(false, Ordering::Relaxed);
-        self.pack.restart();
+    pub(super) fn reset(&self) {
+        self.heads_confirmed.store(false, Ordering::Relaxed);
+        self.received.store(false, Ordering::Relaxed);
+        self.pack.reset();
     }
 
     /// Records that the peer has named the heads. The pack follows.
-    pub(super) fn promised(&self) {
-        self.promised.store(true, Ordering::Relaxed);
+    pub(super) fn mark_heads_confirmed(&self) {
+        self.heads_confirmed.store(true, Ordering::Relaxed);
     }
 
     /// Records that no more data is expected from the peer.
-    pub(super) fn is_here(&self) {
-        self.here.store(true, Ordering::Relaxed);
+    pub(super) fn mark_received(&self) {
+        self.received.store(true, Ordering::Relaxed);
     }
 
     fn bytes(&self) -> u64 {
@@ -101,11 +102,11 @@ impl Fetching {
         let before = std::mem::replace(bytes, self.bytes());
         let (done, total) = self.pack.objects();
         let all_came = total > 0 && done == total;
-        let counting = self.promised.load(Ordering::Relaxed) && total == 0;
+        let counting = self.heads_confirmed.load(Ordering::Relaxed) && total == 0;
         *bytes != before
-            || self.here.load(Ordering::Relaxed)
+            || self.received.load(Ordering::Relaxed)
             || all_came
-            || (counting && self.began.elapsed() < COUNTING)
+            || (counting && self.started.elapsed() < ENUMERATION_TIMEOUT)
     }
 
     /// Returns the progress for `cellfs status`.
@@ -121,15 +122,15 @@ impl Fetching {
 }
 
 /// Reads a peer's response, counting bytes. Reads fail once the fetch is cancelled.
-pub(super) struct Answer<R> {
+pub(super) struct FetchReader<R> {
     inner: R,
-    fetch: Arc<Fetching>,
+    fetch: Arc<FetchHandle>,
     ended: Pin<Box<WaitForCancellationFutureOwned>>,
 }
 
-impl<R> Answer<R> {
-    pub(super) fn new(inner: R, fetch: Arc<Fetching>) -> Self {
-        let ended = Box::pin(fetch.given_up.clone().cancelled_owned());
+impl<R> FetchReader<R> {
+    pub(super) fn new(inner: R, fetch: Arc<FetchHandle>) -> Self {
+        let ended = Box::pin(fetch.cancel_token.clone().cancelled_owned());
         Self {
             inner,
             fetch,
@@ -138,7 +139,7 @@ impl<R> Answer<R> {
     }
 }
 
-impl<R: AsyncRead + Unpin> AsyncRead for Answer<R> {
+impl<R: AsyncRead + Unpin> AsyncRead for FetchReader<R> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -162,10 +163,10 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     #[tokio::test]
-    async fn a_given_up_fetch_stops_waiting_for_its_peer() {
+    async fn cancelled_fetch_stops_waiting_for_the_peer() {
         let (mut peer, here) = tokio::io::duplex(64);
-        let fetch = Arc::new(Fetching::new(NodeId([1; 32])));
-        let mut answer = Answer::new(here, fetch.clone());
+        let fetch = Arc::new(FetchHandle::new(NodeId([1; 32])));
+        let mut answer = FetchReader::new(here, fetch.clone());
         peer.write_all(b"12345").await.unwrap();
         let mut seen = 0;
         assert!(!fetch.is_alive_since(&mut seen));
@@ -174,23 +175,23 @@ mod tests {
         assert_eq!(fetch.progress().bytes_done, 5);
         let waits = tokio::spawn(async move { answer.read_exact(&mut [0; 1]).await });
         tokio::task::yield_now().await;
-        fetch.give_up();
+        fetch.cancel();
         let why = waits.await.unwrap().expect_err("nothing was sent");
         assert_eq!(why.kind(), io::ErrorKind::TimedOut);
     }
 
     #[test]
     fn only_waiting_for_bytes_is_silence() {
-        let fetch = Fetching::new(NodeId([1; 32]));
+        let fetch = FetchHandle::new(NodeId([1; 32]));
         let mut seen = 0;
         assert!(!fetch.is_alive_since(&mut seen), "asked");
-        fetch.promised();
+        fetch.mark_heads_confirmed();
         assert!(fetch.is_alive_since(&mut seen), "the peer counts");
-        fetch.pack.expect(2);
+        fetch.pack.set_total(2);
         assert!(!fetch.is_alive_since(&mut seen), "the pack has begun");
-        fetch.pack.came();
+        fetch.pack.count_object();
         assert!(!fetch.is_alive_since(&mut seen));
-        fetch.pack.came();
+        fetch.pack.count_object();
         assert!(fetch.is_alive_since(&mut seen), "the pack is being synced");
     }
 }

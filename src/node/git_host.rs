@@ -10,12 +10,14 @@ use async_trait::async_trait;
 use super::NodeInner;
 use crate::base::id::VolumeName;
 use crate::base::ref_update::{FetchReport, PushAdvertisement};
-use crate::doors::git::{Access, FetchRequest, FetchVerdict, GitHost, GitRefusal, RefUpdate};
+use crate::gateways::git::{
+    FetchRequest, FetchVerdict, GitHost, GitRefusal, RequestedRefUpdate, TokenAccess,
+};
 use crate::volume::{Volume, VolumeResult};
 
 /// Gives the git and git-lfs gateways access to the node's volumes.
 #[derive(Debug)]
-pub(super) struct Host(pub(super) Arc<NodeInner>);
+pub(super) struct GatewayBackend(pub(super) Arc<NodeInner>);
 
 fn failed(e: impl std::fmt::Display) -> GitRefusal {
     GitRefusal::Failed(e.to_string())
@@ -28,7 +30,7 @@ fn screen_fetch(volume: &Volume, fetch: &FetchRequest) -> VolumeResult<FetchVerd
         |unexported: &HashSet<_>| !fetch.wants.iter().any(|id| unexported.contains(id));
     if !is_allowed(&unexported) {
         // The client may have the id from another node, ahead of this node's refs.
-        volume.hand_out()?;
+        volume.publish_main()?;
         unexported = HashSet::from_iter(volume.unexported_objects(named)?);
     }
     let have = fetch.haves.iter().find(|id| !unexported.contains(*id));
@@ -41,8 +43,8 @@ fn screen_fetch(volume: &Volume, fetch: &FetchRequest) -> VolumeResult<FetchVerd
 }
 
 #[async_trait]
-impl GitHost for Host {
-    async fn access(&self, token: &str) -> Access {
+impl GitHost for GatewayBackend {
+    async fn access(&self, token: &str) -> TokenAccess {
         self.0.tokens.access(token)
     }
 
@@ -65,12 +67,12 @@ impl GitHost for Host {
         Ok(v.repo().path().to_owned())
     }
 
-    async fn hand_out(&self, name: &VolumeName) -> Result<(), GitRefusal> {
+    async fn publish_main(&self, name: &VolumeName) -> Result<(), GitRefusal> {
         let v = self
             .0
             .volume(name)
             .ok_or_else(|| GitRefusal::NotFound(name.clone()))?;
-        tokio::task::spawn_blocking(move || v.hand_out())
+        tokio::task::spawn_blocking(move || v.publish_main())
             .await
             .map_err(failed)?
             .map_err(failed)?;
@@ -113,7 +115,7 @@ impl GitHost for Host {
     async fn push(
         &self,
         name: &VolumeName,
-        updates: Vec<RefUpdate>,
+        updates: Vec<RequestedRefUpdate>,
         atomic: bool,
     ) -> Vec<Result<(), String>> {
         let count = updates.len();

@@ -6,7 +6,7 @@ use std::fs;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -15,24 +15,26 @@ use super::NodeInner;
 use crate::base::id::Oid;
 use crate::base::name::EntryName;
 use crate::base::path::VolumePath;
-use crate::control::failure::{Answer, Failure};
+use crate::base::sync::lock;
+use crate::control::failure::{CommandError, CommandResult};
 use crate::control::wire::{
-    Changed, Checkout, Conflict, Conflicts, ConflictsOf, DiffOf, Differing, LogEntry, LogOf,
-    Merges, MergesOf, PathOf, ResolveOf, RestoreOf, Take,
+    ChangeReport, ConflictCheckout, ConflictPage, ConflictReport, ConflictsRequest, DiffExport,
+    DiffRequest, LogEntry, LogRequest, MergesRequest, MergesResponse, PathRequest,
+    RequestedResolution, ResolveRequest, RestoreRequest,
 };
-use crate::fs::now_of;
-use crate::history::past::{Dir, Entry, Past};
-use crate::history::{History, HistoryError, resolve};
-use crate::record::model::Kind;
-use crate::store::objects::{ObjectKind, Objects};
-use crate::volume::{Amendment, Volume};
+use crate::fs::history_tip;
+use crate::history::snapshot::{SnapshotDirId, SnapshotEntry, VolumeSnapshot};
+use crate::history::{HistoryError, VolumeHistory, resolve};
+use crate::record::model::FileKind;
+use crate::store::objects::{ObjectKind, ObjectStore};
+use crate::volume::{ChangeRequest, Volume};
 
 /// Maximum number of conflicts per response.
 const CONFLICTS_MAX: usize = 500;
 /// Maximum number of differing files per diff.
 const DIFFERING_MAX: usize = 1_000;
 
-impl From<HistoryError> for Failure {
+impl From<HistoryError> for CommandError {
     fn from(e: HistoryError) -> Self {
         const LOG: &str = "cellfs log lists what was changed, and when";
         let f = Self::failed(&e);
@@ -65,35 +67,32 @@ impl From<HistoryError> for Failure {
                 f.hint(format!("move the blocking entry: mv {} OTHER", word(p)))
             }
             HistoryError::NotFile(p) => f.hint(format!("cellfs log {}", word(p))),
-            HistoryError::Own(_) => f.hint("copy the files you need with cp"),
+            HistoryError::ReservedName(_) => f.hint("copy the files you need with cp"),
             _ => f,
         }
     }
 }
 
 /// Converts between two types with the same JSON representation.
-fn same<T: Serialize, U: DeserializeOwned>(value: &T) -> Answer<U> {
-    let value = serde_json::to_value(value).map_err(Failure::bug)?;
-    serde_json::from_value(value).map_err(Failure::bug)
+fn convert_via_json<T: Serialize, U: DeserializeOwned>(value: &T) -> CommandResult<U> {
+    let value = serde_json::to_value(value).map_err(CommandError::bug)?;
+    serde_json::from_value(value).map_err(CommandError::bug)
 }
 
-fn text(e: impl std::fmt::Display) -> Failure {
-    Failure::failed(e)
+fn to_failure(e: impl std::fmt::Display) -> CommandError {
+    CommandError::failed(e)
 }
 
 impl NodeInner {
-    fn history(&self, v: &Volume) -> History {
-        let mut all = self
-            .histories
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+    fn history(&self, v: &Volume) -> VolumeHistory {
+        let mut all = lock(&self.histories);
         all.entry(v.name().clone())
-            .or_insert_with(|| History::new(v.repo().clone()))
+            .or_insert_with(|| VolumeHistory::new(v.repo().clone()))
             .clone()
     }
 
     /// Returns a map from node id to node name.
-    fn names(&self) -> BTreeMap<String, String> {
+    fn member_names(&self) -> BTreeMap<String, String> {
         let all = self.peers().map(|p| p.members()).unwrap_or_default();
         all.into_iter()
             .filter(|m| !m.name.is_empty())
@@ -102,15 +101,17 @@ impl NodeInner {
     }
 
     /// Creates a temporary directory. The client must remove the directory.
-    fn scratch(&self) -> Answer<PathBuf> {
-        let all = self.state().join("tmp");
-        fs::create_dir_all(&all).map_err(text)?;
-        let dir = tempfile::Builder::new().tempdir_in(&all).map_err(text)?;
+    fn create_scratch_dir(&self) -> CommandResult<PathBuf> {
+        let all = self.state_dir().join("tmp");
+        fs::create_dir_all(&all).map_err(to_failure)?;
+        let dir = tempfile::Builder::new()
+            .tempdir_in(&all)
+            .map_err(to_failure)?;
         Ok(dir.keep())
     }
 
     pub(super) fn clear_scratch(&self) {
-        let dir = self.state().join("tmp");
+        let dir = self.state_dir().join("tmp");
         if let Err(e) = fs::remove_dir_all(&dir)
             && e.kind() != std::io::ErrorKind::NotFound
         {
@@ -118,9 +119,9 @@ impl NodeInner {
         }
     }
 
-    pub(super) fn conflicts(&self, what: &ConflictsOf) -> Answer<Conflicts> {
-        let v = self.known(what.volume.clone())?;
-        let all = self.history(&v).conflicts(&now_of(&v.view()))?;
+    pub(super) fn conflicts(&self, what: &ConflictsRequest) -> CommandResult<ConflictPage> {
+        let v = self.require_volume(what.volume.clone())?;
+        let all = self.history(&v).conflicts(&history_tip(&v.view()))?;
         let below = |p: &VolumePath| {
             let (p, top) = (p.as_bytes(), what.below.as_bytes());
             top.is_empty()
@@ -129,10 +130,10 @@ impl NodeInner {
         };
         let hits: Vec<_> = all.iter().filter(|c| below(&c.path)).collect();
         let skip = usize::try_from(what.skip).unwrap_or(usize::MAX);
-        let names = self.names();
+        let names = self.member_names();
         let mut out = Vec::new();
         for c in hits.iter().skip(skip).take(CONFLICTS_MAX) {
-            out.push(named(same(c)?, &names));
+            out.push(with_current_names(convert_via_json(c)?, &names));
         }
         // Conflicts between refs follow those between files.
         let refs = match what.below.is_root() {
@@ -143,8 +144,8 @@ impl NodeInner {
             .iter()
             .skip(skip.saturating_sub(hits.len()))
             .take(CONFLICTS_MAX - out.len());
-        out.extend(page.map(|c| named(c.clone(), &names)));
-        Ok(Conflicts {
+        out.extend(page.map(|c| with_current_names(c.clone(), &names)));
+        Ok(ConflictPage {
             warnings: if skip == 0 {
                 self.conflict_warnings(&v, &out)
             } else {
@@ -155,103 +156,108 @@ impl NodeInner {
         })
     }
 
-    pub(super) fn resolve(&self, what: ResolveOf) -> Answer<Changed> {
-        let v = self.known(what.of.volume.clone())?;
+    pub(super) fn resolve(&self, what: ResolveRequest) -> CommandResult<ChangeReport> {
+        let v = self.require_volume(what.of.volume.clone())?;
         let history = self.history(&v);
         let path = what.of.path.clone();
-        let names = self.names();
+        let names = self.member_names();
         // `--take` refers to members by current name.
         let take = match &what.take {
-            Take::Main => Some(resolve::Take::Main),
-            Take::Copy(p) => {
+            RequestedResolution::Main => Some(resolve::ConflictChoice::Main),
+            RequestedResolution::Copy(p) => {
                 let name = p.names().pop();
-                Some(resolve::Take::Copy(name.ok_or_else(|| {
-                    Failure::usage("--take needs the name of a copy").hint("cellfs conflicts")
+                Some(resolve::ConflictChoice::Copy(name.ok_or_else(|| {
+                    CommandError::usage("--take needs the name of a copy").hint("cellfs conflicts")
                 })?))
             }
-            Take::Node(n) => {
+            RequestedResolution::Node(n) => {
                 let by_name = names.iter().find(|(_, name)| *name == n);
-                Some(resolve::Take::Node(
+                Some(resolve::ConflictChoice::Node(
                     by_name.map_or_else(|| n.clone(), |(id, _)| id.clone()),
                 ))
             }
-            Take::Edited { .. } => None,
+            RequestedResolution::Edited { .. } => None,
         };
         let edited = match &what.take {
-            Take::Edited { file, seen } => {
-                if !file.starts_with(self.state().join("tmp")) {
-                    return Err(Failure::usage("the edited file is outside the node's temporary directory"));
+            RequestedResolution::Edited { file, seen } => {
+                if !file.starts_with(self.state_dir().join("tmp")) {
+                    return Err(CommandError::usage(
+                        "the edited file is outside the node's temporary directory",
+                    ));
                 }
-                Some((fs::read(file).map_err(text)?, seen.clone()))
+                Some((fs::read(file).map_err(to_failure)?, seen.clone()))
             }
             _ => None,
         };
         let at = path.clone();
-        let made = v.amend(move |view, stage, _| {
-            let now = now_of(view);
+        let made = v.apply_changes(move |view, stage, _| {
+            let now = history_tip(view);
             let take = match (take, edited) {
                 (Some(take), _) => take,
                 (None, Some((bytes, seen))) => {
                     // Refuse the edit if the conflict's versions changed since the checkout.
-                    if history.seen(&now, &at)? != seen {
-                        return Err(Failure::failed(format!(
+                    if history.conflict_fingerprint(&now, &at)? != seen {
+                        return Err(CommandError::failed(format!(
                             "{at} was changed while you edited it"
                         ))
                         .hint("your text is kept; edit again: cellfs resolve --edit"));
                     }
-                    resolve::Take::Bytes(stage.put(ObjectKind::Blob, bytes).map_err(text)?)
+                    resolve::ConflictChoice::Bytes(
+                        stage.put(ObjectKind::Blob, bytes).map_err(to_failure)?,
+                    )
                 }
-                (None, None) => return Err(Failure::bug("nothing to take")),
+                (None, None) => return Err(CommandError::bug("nothing to take")),
             };
             let mut keep = |_: &Oid, bytes: Arc<Vec<u8>>| {
                 stage.put(ObjectKind::Blob, bytes.as_ref().clone())?;
                 Ok(())
             };
             let changes = history.resolve(&now, &at, &take, &mut keep)?;
-            Ok(Amendment {
+            Ok(ChangeRequest {
                 changes,
                 message: format!("resolve {at}"),
-                told: (),
+                output: (),
             })
         });
-        let ((), commit) = made.map_err(text)??;
-        Ok(Changed {
+        let ((), commit) = made.map_err(to_failure)??;
+        Ok(ChangeReport {
             path,
             commit: commit.map(|c| c.to_string()),
             changed: 1,
-            ..Changed::default()
+            ..ChangeReport::default()
         })
     }
 
-    pub(super) fn checkout(&self, what: &PathOf) -> Answer<Checkout> {
-        let v = self.known(what.volume.clone())?;
+    pub(super) fn checkout(&self, what: &PathRequest) -> CommandResult<ConflictCheckout> {
+        let v = self.require_volume(what.volume.clone())?;
         let history = self.history(&v);
-        let now = now_of(&v.view());
-        let conflict: Conflict = same(&history.conflict(&now, &what.path)?)?;
-        let conflict = named(conflict, &self.names());
-        let seen = history.seen(&now, &what.path)?;
-        let past = history.at(&now, "main")?;
-        let dir = self.scratch()?;
+        let now = history_tip(&v.view());
+        let conflict: ConflictReport = convert_via_json(&history.conflict(&now, &what.path)?)?;
+        let conflict = with_current_names(conflict, &self.member_names());
+        let seen = history.conflict_fingerprint(&now, &what.path)?;
+        let past = history.snapshot_at(&now, "main")?;
+        let dir = self.create_scratch_dir()?;
         let mut files = Vec::new();
         for (n, version) in conflict.main.iter().chain(&conflict.copies).enumerate() {
             let e = past.find(&version.path)?;
-            let e = e.ok_or_else(|| Failure::failed("the file changed during the checkout"))?;
+            let e =
+                e.ok_or_else(|| CommandError::failed("the file changed during the checkout"))?;
             let file = dir.join(format!("version-{n}"));
             match e.dir {
                 Some(_) => fs::write(&file, b""),
-                None if e.kind == Kind::Large => {
-                    let to = fs::File::create(&file).map_err(text)?;
-                    v.write_out(&e.blob, &to).map_err(text)?;
+                None if e.kind == FileKind::Large => {
+                    let to = fs::File::create(&file).map_err(to_failure)?;
+                    v.fetch_and_copy(&e.blob, &to).map_err(to_failure)?;
                     Ok(())
                 }
                 None => fs::write(&file, past.bytes(&e.blob)?.as_slice()),
             }
-            .map_err(text)?;
+            .map_err(to_failure)?;
             files.push(file);
         }
         let result = dir.join("result");
-        fs::write(&result, b"").map_err(text)?;
-        Ok(Checkout {
+        fs::write(&result, b"").map_err(to_failure)?;
+        Ok(ConflictCheckout {
             conflict,
             dir,
             files,
@@ -260,25 +266,28 @@ impl NodeInner {
         })
     }
 
-    pub(super) fn merges(&self, what: &MergesOf) -> Answer<Merges> {
-        let v = self.known(what.volume.clone())?;
+    pub(super) fn merges(&self, what: &MergesRequest) -> CommandResult<MergesResponse> {
+        let v = self.require_volume(what.volume.clone())?;
         let limit = usize::try_from(what.limit).unwrap_or(usize::MAX);
         let found = self
             .history(&v)
-            .merges(&now_of(&v.view()), v.name().as_str(), limit)?;
-        let mut found: Merges = same(&found)?;
-        let names = self.names();
+            .merges(&history_tip(&v.view()), v.name().as_str(), limit)?;
+        let mut found: MergesResponse = convert_via_json(&found)?;
+        let names = self.member_names();
         for s in found.merges.iter_mut().flat_map(|m| &mut m.sides) {
-            rename(&mut s.name, &s.node, &names);
+            use_current_name(&mut s.name, &s.node, &names);
         }
         Ok(found)
     }
 
-    pub(super) fn diff(&self, what: &DiffOf) -> Answer<Differing> {
-        let v = self.known(what.of.volume.clone())?;
+    pub(super) fn diff(&self, what: &DiffRequest) -> CommandResult<DiffExport> {
+        let v = self.require_volume(what.of.volume.clone())?;
         let history = self.history(&v);
-        let now = now_of(&v.view());
-        let (a, b) = (history.at(&now, &what.a)?, history.at(&now, &what.b)?);
+        let now = history_tip(&v.view());
+        let (a, b) = (
+            history.snapshot_at(&now, &what.a)?,
+            history.snapshot_at(&now, &what.b)?,
+        );
         let path = &what.of.path;
         let (x, y) = (a.find(path)?, b.find(path)?);
         if x.is_none() && y.is_none() {
@@ -288,32 +297,32 @@ impl NodeInner {
             }
             .into());
         }
-        let paths = differing(path, (&a, x), (&b, y))?;
-        let dir = self.scratch()?;
+        let paths = diff_entries(path, (&a, x), (&b, y))?;
+        let dir = self.create_scratch_dir()?;
         for (path, x, y) in &paths {
             for (side, past, e) in [("a", &a, x), ("b", &b, y)] {
                 if let Some(e) = e {
                     let to = dir.join(side).join(OsStr::from_bytes(path.as_bytes()));
-                    write_out(&to, past, e)?;
+                    export_entry(&to, past, e)?;
                 }
             }
         }
-        Ok(Differing {
+        Ok(DiffExport {
             dir,
             paths: paths.into_iter().map(|(p, ..)| p).collect(),
         })
     }
 
-    pub(super) fn restore(&self, what: RestoreOf) -> Answer<Changed> {
-        let v = self.known(what.of.volume.clone())?;
+    pub(super) fn restore(&self, what: RestoreRequest) -> CommandResult<ChangeReport> {
+        let v = self.require_volume(what.of.volume.clone())?;
         let history = self.history(&v);
         let path = what.of.path.clone();
         // Resolve the time before committing pending writes, so `1s` means a second before the
         // command.
-        let past = history.at(&now_of(&v.view()), &what.at)?;
+        let past = history.snapshot_at(&history_tip(&v.view()), &what.at)?;
         let (at, spec) = (path.clone(), what.at);
-        let made = v.amend(move |view, stage, mint| {
-            let now = now_of(view);
+        let made = v.apply_changes(move |view, stage, mint| {
+            let now = history_tip(view);
             let mut keep = |_: &Oid, bytes: Arc<Vec<u8>>| {
                 stage.put(ObjectKind::Blob, bytes.as_ref().clone())?;
                 Ok(())
@@ -324,14 +333,14 @@ impl NodeInner {
             } else {
                 at.to_string()
             };
-            Ok::<_, Failure>(Amendment {
+            Ok::<_, CommandError>(ChangeRequest {
                 message: format!("restore {shown} as of {spec}"),
-                told: (done.made, done.changed, done.removed),
+                output: (done.made, done.changed, done.removed),
                 changes: done.changes,
             })
         });
-        let ((made, changed, removed), commit) = made.map_err(text)??;
-        Ok(Changed {
+        let ((made, changed, removed), commit) = made.map_err(to_failure)??;
+        Ok(ChangeReport {
             path,
             commit: commit.map(|c| c.to_string()),
             made,
@@ -341,22 +350,25 @@ impl NodeInner {
     }
 
     /// Returns the history of a file, or `None` if the path is a directory.
-    pub(super) fn file_log(&self, what: &LogOf) -> Answer<Option<Vec<LogEntry>>> {
-        let v = self.known(what.volume.clone())?;
+    pub(super) fn file_log(&self, what: &LogRequest) -> CommandResult<Option<Vec<LogEntry>>> {
+        let v = self.require_volume(what.volume.clone())?;
         let Some(path) = what.path.as_ref().filter(|p| !p.is_root()) else {
             return Ok(None);
         };
         let limit = usize::try_from(what.limit).unwrap_or(usize::MAX);
-        let events = match self.history(&v).file(&now_of(&v.view()), path, limit) {
+        let events = match self
+            .history(&v)
+            .file_log(&history_tip(&v.view()), path, limit)
+        {
             Ok(events) => events,
             Err(HistoryError::NotFile(_)) => return Ok(None),
             Err(e) => return Err(e.into()),
         };
-        let names = self.names();
-        let entry = |e: crate::history::file::Event| {
+        let names = self.member_names();
+        let entry = |e: crate::history::file::FileHistoryEvent| {
             let mut author = e.author;
             if e.message.is_none() {
-                rename(&mut author, &e.node, &names);
+                use_current_name(&mut author, &e.node, &names);
             }
             let mut summary = e.what.join(", ");
             if let Some(from) = &e.from {
@@ -381,7 +393,7 @@ impl NodeInner {
 }
 
 /// Replaces the name recorded in a commit with the member's current name, if known.
-fn rename(name: &mut String, node: &str, names: &BTreeMap<String, String>) {
+fn use_current_name(name: &mut String, node: &str, names: &BTreeMap<String, String>) {
     if let Some(n) = names.get(node) {
         name.clone_from(n);
     } else if name.is_empty() {
@@ -389,28 +401,30 @@ fn rename(name: &mut String, node: &str, names: &BTreeMap<String, String>) {
     }
 }
 
-fn named(mut c: Conflict, names: &BTreeMap<String, String>) -> Conflict {
+fn with_current_names(mut c: ConflictReport, names: &BTreeMap<String, String>) -> ConflictReport {
     for v in c.main.iter_mut().chain(&mut c.copies) {
-        rename(&mut v.name, &v.node, names);
+        use_current_name(&mut v.name, &v.node, names);
     }
     c
 }
 
 /// A differing path with the old and the new entry.
-type Pair = (VolumePath, Option<Entry>, Option<Entry>);
+type DiffPair = (VolumePath, Option<SnapshotEntry>, Option<SnapshotEntry>);
 
 /// Returns the files and symlinks that differ between two states of a path.
-fn differing(
+fn diff_entries(
     path: &VolumePath,
-    (a, x): (&Past, Option<Entry>),
-    (b, y): (&Past, Option<Entry>),
-) -> Answer<Vec<Pair>> {
+    (a, x): (&VolumeSnapshot, Option<SnapshotEntry>),
+    (b, y): (&VolumeSnapshot, Option<SnapshotEntry>),
+) -> CommandResult<Vec<DiffPair>> {
     let mut out = Vec::new();
     let mut todo = vec![(path.clone(), x, y)];
     while let Some((path, x, y)) = todo.pop() {
-        let dir = |e: &Option<Entry>| e.as_ref().and_then(|e| e.dir.clone());
+        let dir = |e: &Option<SnapshotEntry>| e.as_ref().and_then(|e| e.dir.clone());
         if dir(&x).is_some() || dir(&y).is_some() {
-            let list = |past: &Past, d: Option<Dir>| -> Answer<BTreeMap<EntryName, Entry>> {
+            let list = |past: &VolumeSnapshot,
+                        d: Option<SnapshotDirId>|
+             -> CommandResult<BTreeMap<EntryName, SnapshotEntry>> {
                 let all = d.map(|d| past.list(&d)).transpose()?.unwrap_or_default();
                 Ok(all.into_iter().map(|e| (e.name.clone(), e)).collect())
             };
@@ -423,9 +437,9 @@ fn differing(
                 todo.push((path.join(&name), Some(e), None));
             }
         }
-        let file = |e: Option<Entry>| e.filter(|e| e.dir.is_none());
+        let file = |e: Option<SnapshotEntry>| e.filter(|e| e.dir.is_none());
         let (x, y) = (file(x), file(y));
-        let facts = |e: &Option<Entry>| {
+        let facts = |e: &Option<SnapshotEntry>| {
             let e = e.as_ref()?;
             Some((e.kind, e.blob, e.mode & 0o100))
         };
@@ -434,30 +448,34 @@ fn differing(
         }
         if out.len() > DIFFERING_MAX {
             let what = format!("more than {DIFFERING_MAX} files differ");
-            return Err(Failure::failed(what).hint("compare a subdirectory instead"));
+            return Err(CommandError::failed(what).hint("compare a subdirectory instead"));
         }
     }
     out.sort_by(|a, b| a.0.cmp(&b.0));
     Ok(out)
 }
 
-fn write_out(to: &Path, past: &Past, e: &Entry) -> Answer<()> {
+fn export_entry(to: &Path, past: &VolumeSnapshot, e: &SnapshotEntry) -> CommandResult<()> {
     if let Some(above) = to.parent() {
-        fs::create_dir_all(above).map_err(text)?;
+        fs::create_dir_all(above).map_err(to_failure)?;
     }
     // A large file is exported as a git-lfs pointer, because a line diff of the content is useless.
     let bytes = past.git_bytes(e)?;
-    if e.kind == Kind::Symlink {
-        return symlink(OsStr::from_bytes(&bytes), to).map_err(text);
+    if e.kind == FileKind::Symlink {
+        return symlink(OsStr::from_bytes(&bytes), to).map_err(to_failure);
     }
-    fs::write(to, bytes.as_slice()).map_err(text)?;
+    fs::write(to, bytes.as_slice()).map_err(to_failure)?;
     let mode = if e.mode & 0o100 == 0 { 0o644 } else { 0o755 };
-    fs::set_permissions(to, fs::Permissions::from_mode(mode)).map_err(text)
+    fs::set_permissions(to, fs::Permissions::from_mode(mode)).map_err(to_failure)
 }
 
 /// Lists the commits leading to the view, newest first. Runs `git log`, to reuse git's path
 /// filtering.
-pub(super) async fn log(v: &Volume, path: Option<VolumePath>, limit: u32) -> Answer<Vec<LogEntry>> {
+pub(super) async fn log(
+    v: &Volume,
+    path: Option<VolumePath>,
+    limit: u32,
+) -> CommandResult<Vec<LogEntry>> {
     let heads: Vec<String> = v
         .view()
         .heads
@@ -482,10 +500,10 @@ pub(super) async fn log(v: &Volume, path: Option<VolumePath>, limit: u32) -> Ans
         git.arg(OsStr::from_bytes(&spec));
     }
     let out = git.output().await.map_err(|e| {
-        Failure::failed(format!("git cannot be run: {e}")).hint("apt-get install git")
+        CommandError::failed(format!("git cannot be run: {e}")).hint("apt-get install git")
     })?;
     if !out.status.success() {
-        return Err(Failure::failed(
+        return Err(CommandError::failed(
             String::from_utf8_lossy(&out.stderr).trim().to_owned(),
         ));
     }

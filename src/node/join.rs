@@ -3,14 +3,15 @@
 //! A node that was told to join never founds a cell. The node retries while no member answers,
 //! until `--join-timeout`. A refusal ends the wait once the other targets have been tried.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use super::join_target::JoinTarget;
-use crate::config::Options;
-use crate::control::failure::{Answer, Failure};
-use crate::control::readiness::Readiness;
-use crate::peers::{Cell, Config, PeersError};
+use crate::base::sync::lock;
+use crate::config::NodeOptions;
+use crate::control::failure::{CommandError, CommandResult};
+use crate::control::readiness::ReadinessReporter;
+use crate::peers::{CellMembership, PeerConfig, PeersError};
 
 /// The pause after no target answered.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -18,16 +19,16 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const PROGRESS_EVERY: Duration = Duration::from_secs(10);
 
 /// Loads, joins or founds the cell. The flag is true if the node has just joined.
-pub(super) async fn membership(
-    options: &Options,
-    config: &Config,
-    readiness: &Readiness,
-) -> Answer<(Cell, bool)> {
-    match Cell::load(&config.key, &config.state_dir) {
+pub(super) async fn load_or_join_cell(
+    options: &NodeOptions,
+    config: &PeerConfig,
+    readiness: &ReadinessReporter,
+) -> CommandResult<(CellMembership, bool)> {
+    match CellMembership::load(&config.key, &config.state_dir) {
         Ok(cell) => return Ok((cell, false)),
         Err(PeersError::NoCell) if options.join.is_empty() => {
             return Ok((
-                Cell::found(&config.key, &config.state_dir, &config.name)?,
+                CellMembership::found(&config.key, &config.state_dir, &config.name)?,
                 false,
             ));
         }
@@ -50,10 +51,10 @@ pub(super) async fn membership(
 
 async fn join_with_retries(
     targets: &[JoinTarget],
-    options: &Options,
-    config: &Config,
-    readiness: &Readiness,
-) -> Answer<Cell> {
+    options: &NodeOptions,
+    config: &PeerConfig,
+    readiness: &ReadinessReporter,
+) -> CommandResult<CellMembership> {
     // A host beside a ticket is one more address at which to redeem that ticket.
     let ticket = targets.iter().find_map(JoinTarget::ticket);
     let token = options
@@ -67,10 +68,10 @@ async fn join_with_retries(
         for target in targets {
             let outcome = match (target, &token) {
                 (JoinTarget::Ticket(ticket), _) => {
-                    Cell::join_with_ticket(config, &ticket.to_string()).await
+                    CellMembership::join_with_ticket(config, &ticket.to_string()).await
                 }
                 (JoinTarget::Host(host), Some(token)) => {
-                    Cell::join_with_token(config, host, token).await
+                    CellMembership::join_with_token(config, host, token).await
                 }
                 (JoinTarget::Host(host), None) => match join_by_code(host, config, readiness).await
                 {
@@ -93,7 +94,7 @@ async fn join_with_retries(
         }
         let (waited_s, why) = (started.elapsed().as_secs(), silent.join("; "));
         if waited_s >= limit_s {
-            return Err(Failure::failed(format!("no member answered in {waited_s} s: {why}"))
+            return Err(CommandError::failed(format!("no member answered in {waited_s} s: {why}"))
                 .hint("add the address of another member with --join HOST, or wait longer with --join-timeout 1h"));
         }
         if Instant::now() >= next_progress {
@@ -109,29 +110,26 @@ async fn join_with_retries(
 /// Joins by comparing a pairing code. The outer error means that the user did not confirm.
 async fn join_by_code(
     host: &str,
-    config: &Config,
-    readiness: &Readiness,
-) -> Answer<Result<Cell, PeersError>> {
+    config: &PeerConfig,
+    readiness: &ReadinessReporter,
+) -> CommandResult<Result<CellMembership, PeersError>> {
     let r = readiness.clone();
     let refused = Arc::new(Mutex::new(None));
     let why = refused.clone();
-    let confirm: crate::peers::Confirm = Box::new(move |code| {
+    let confirm: crate::peers::ConfirmPairing = Box::new(move |code| {
         Box::pin(async move {
             let asked = tokio::task::spawn_blocking(move || r.confirm(&code)).await;
             match asked {
                 Ok(Ok(())) => true,
                 Ok(Err(f)) => {
-                    *why.lock().unwrap_or_else(PoisonError::into_inner) = Some(f);
+                    *lock(&why) = Some(f);
                     false
                 }
                 Err(_) => false,
             }
         })
     });
-    let done = Cell::join_with_code(config, host, confirm).await;
-    let said = refused
-        .lock()
-        .unwrap_or_else(PoisonError::into_inner)
-        .take();
+    let done = CellMembership::join_with_code(config, host, confirm).await;
+    let said = lock(&refused).take();
     said.map_or(Ok(done), Err)
 }

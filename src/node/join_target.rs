@@ -1,22 +1,22 @@
 //! Parses the values of `--join`. No error message repeats a ticket or a token.
 
 use crate::base::pasted;
-use crate::control::failure::{Answer, Failure};
-use crate::peers::Ticket;
+use crate::control::failure::{CommandError, CommandResult};
+use crate::peers::InviteTicket;
 
 /// One value of `--join`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum JoinTarget {
-    Ticket(Ticket),
+    Ticket(InviteTicket),
     /// `HOST:PORT`.
     Host(String),
 }
 
 impl JoinTarget {
     /// Parses a ticket, a host, or the URL of a node.
-    pub(super) fn parse(text: &str) -> Answer<Self> {
+    pub(super) fn parse(text: &str) -> CommandResult<Self> {
         if pasted::is_secret(text) {
-            let ticket = text.parse().map(Self::Ticket).map_err(Failure::failed);
+            let ticket = text.parse().map(Self::Ticket).map_err(CommandError::failed);
             return ticket.map_err(|f| f.hint("use --join TICKET, or --join HOST --token TOKEN"));
         }
         let mut host = text.trim_matches(pasted::is_padding);
@@ -43,7 +43,7 @@ impl JoinTarget {
                 "--join {:?} is neither a ticket nor HOST or HOST:PORT",
                 pasted::redact(text)
             );
-            return Err(Failure::failed(what).hint(
+            return Err(CommandError::failed(what).hint(
                 "separate several hosts with commas; `cellfs invite` on a member prints a ticket",
             ));
         }
@@ -51,7 +51,7 @@ impl JoinTarget {
     }
 
     /// Parses all values, and returns the valid targets and the failures separately.
-    pub(super) fn parse_all(texts: &[String]) -> (Vec<Self>, Vec<Failure>) {
+    pub(super) fn parse_all(texts: &[String]) -> (Vec<Self>, Vec<CommandError>) {
         let (mut targets, mut failures) = (Vec::new(), Vec::new());
         for text in texts {
             match Self::parse(text) {
@@ -63,7 +63,7 @@ impl JoinTarget {
     }
 
     /// The ticket, if this target is one.
-    pub(super) fn ticket(&self) -> Option<&Ticket> {
+    pub(super) fn ticket(&self) -> Option<&InviteTicket> {
         match self {
             Self::Ticket(ticket) => Some(ticket),
             Self::Host(_) => None,

@@ -7,11 +7,11 @@
 //! Invariant: a scan starts after every scan request, although requests are coalesced. Tasks: a
 //! single task, running scans on blocking threads.
 
-pub(super) mod desk;
+pub(super) mod eviction;
 pub(super) mod rules;
 pub(super) mod scrub;
+pub(super) mod state;
 pub(super) mod tags;
-pub(super) mod tidy;
 
 use std::collections::{BTreeSet, HashMap};
 use std::ops::Range;
@@ -21,22 +21,23 @@ use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
 use super::NodeInner;
-use super::transfer::{Library, Transfers};
 use crate::base::id::{Oid, VolumeName};
-use crate::chunk::store::Chunks;
-use crate::store::objects::Objects;
-use crate::volume::error::Lacking;
-use crate::volume::large::{Meeting, Supply};
+use crate::base::sync::lock;
+use crate::chunk::store::ChunkStore;
+use crate::store::objects::ObjectStore;
+use crate::transfer::{TransferService, TransferStorage};
+use crate::volume::error::ContentUnavailable;
+use crate::volume::large::{ContentFetcher, LargeFileChanges};
 use crate::volume::{Volume, VolumeResult};
 
 /// Delay before retrying a failed scan.
-const AGAIN: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Gives the transfer service access to the node's volumes.
-pub(super) struct Volumes(pub(super) Weak<NodeInner>);
+pub(super) struct NodeVolumes(pub(super) Weak<NodeInner>);
 
-impl Library for Volumes {
-    fn chunks(&self, volume: &VolumeName) -> Option<Arc<Chunks>> {
+impl TransferStorage for NodeVolumes {
+    fn chunks(&self, volume: &VolumeName) -> Option<Arc<ChunkStore>> {
         let v = self.0.upgrade()?.volume(volume)?;
         let opened = v.chunks();
         opened
@@ -44,75 +45,80 @@ impl Library for Volumes {
             .ok()
     }
 
-    fn objects(&self, volume: &VolumeName) -> Option<Arc<dyn Objects>> {
+    fn objects(&self, volume: &VolumeName) -> Option<Arc<dyn ObjectStore>> {
         let v = self.0.upgrade()?.volume(volume)?;
-        let repo: Arc<dyn Objects> = v.repo().clone();
+        let repo: Arc<dyn ObjectStore> = v.repo().clone();
         Some(repo)
     }
 
-    fn is_whole(&self, volume: &VolumeName, head: &Oid) {
+    fn on_complete(&self, volume: &VolumeName, head: &Oid) {
         let v = self.0.upgrade().and_then(|n| n.volume(volume));
-        if let Some(Err(e)) = v.map(|v| v.count_in(&[*head])) {
+        if let Some(Err(e)) = v.map(|v| v.mark_retained_unless_cached(&[*head])) {
             tracing::warn!(%volume, %head, error = %e, "cannot mark the file as retained");
         }
     }
 
-    fn replaces(&self, volume: &VolumeName, old: &Oid, new: &Oid) {
+    fn on_superseded(&self, volume: &VolumeName, old: &Oid, new: &Oid) {
         let v = self.0.upgrade().and_then(|n| n.volume(volume));
-        if let Some(Err(e)) = v.map(|v| v.give_up_version(old, new)) {
+        if let Some(Err(e)) = v.map(|v| v.dissolve_if_mostly_shared(old, new)) {
             tracing::warn!(%volume, %old, error = %e, "cannot release the container of an older version");
         }
     }
 
     fn is_cached(&self, volume: &VolumeName, head: &Oid) -> bool {
         let v = self.0.upgrade().and_then(|n| n.volume(volume));
-        v.is_some_and(|v| v.is_away(head))
+        v.is_some_and(|v| v.is_cached_only(head))
     }
 }
 
 /// Fetches a volume's missing content from peers.
-pub(super) struct FromPeers {
+pub(super) struct PeerContentFetcher {
     pub(super) node: Weak<NodeInner>,
     pub(super) volume: VolumeName,
-    pub(super) transfers: Transfers,
+    pub(super) transfers: TransferService,
 }
 
-impl Supply for FromPeers {
-    fn fetch(&self, head: Oid, range: Range<u64>, deadline: Instant) -> Result<(), Lacking> {
+impl ContentFetcher for PeerContentFetcher {
+    fn fetch(
+        &self,
+        head: Oid,
+        range: Range<u64>,
+        deadline: Instant,
+    ) -> Result<(), ContentUnavailable> {
         // A read can arrive before the background scan has seen the file. Scan first, so the
         // transfer can use the previous version as a delta base.
         if let Some(node) = self.node.upgrade()
             && let Some(v) = node.volume(&self.volume)
-            && let Ok(one) = node.looks.looking.try_lock()
-            && node.look(&v, &one).is_err()
+            && let Ok(guard) = node.scans.scan_lock.try_lock()
+            && node.scan_locked(&v, &guard).is_err()
         {
-            node.looks.ask(&self.volume);
+            node.scans.request(&self.volume);
         }
         let came = self.transfers.fetch(&self.volume, head, range, deadline);
-        came.map_err(|e| Lacking(e.0))
+        came.map_err(|e| ContentUnavailable(e.0))
     }
 }
 
 /// The volumes waiting for a scan.
 #[derive(Debug, Default)]
-pub(super) struct Looks {
+pub(super) struct ScanQueue {
     volumes: Mutex<BTreeSet<VolumeName>>,
-    asked: Notify,
+    requested: Notify,
     /// Held for the duration of a scan.
-    looking: Mutex<()>,
+    scan_lock: Mutex<()>,
 }
 
-impl Looks {
+impl ScanQueue {
     /// Requests a scan after a volume's view has changed.
-    pub(super) fn ask(&self, volume: &VolumeName) {
-        let mut all = self.volumes.lock().unwrap_or_else(PoisonError::into_inner);
+    pub(super) fn request(&self, volume: &VolumeName) {
+        let mut all = lock(&self.volumes);
         all.insert(volume.clone());
         drop(all);
-        self.asked.notify_one();
+        self.requested.notify_one();
     }
 
     fn next(&self) -> Option<VolumeName> {
-        let mut all = self.volumes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = lock(&self.volumes);
         all.pop_first()
     }
 }
@@ -122,19 +128,19 @@ pub(super) async fn run(node: Arc<NodeInner>) {
     loop {
         tokio::select! {
             () = node.stop.cancelled() => return,
-            () = node.looks.asked.notified() => {}
+            () = node.scans.requested.notified() => {}
         }
-        while let Some(name) = node.looks.next() {
+        while let Some(name) = node.scans.next() {
             let Some(v) = node.volume(&name) else {
                 continue;
             };
             let n = node.clone();
-            let looked = tokio::task::spawn_blocking(move || {
-                let one = n.looks.looking.lock();
-                n.look(&v, &one.unwrap_or_else(PoisonError::into_inner))
+            let scanned = tokio::task::spawn_blocking(move || {
+                let guard = n.scans.scan_lock.lock();
+                n.scan_locked(&v, &guard.unwrap_or_else(PoisonError::into_inner))
             });
-            let looked = looked.await;
-            let why = match looked {
+            let scanned = scanned.await;
+            let why = match scanned {
                 Ok(Ok(())) => continue,
                 Ok(Err(e)) => e.to_string(),
                 Err(e) => e.to_string(),
@@ -142,8 +148,8 @@ pub(super) async fn run(node: Arc<NodeInner>) {
             tracing::warn!(volume = %name, error = why, "large-file scan failed; retrying");
             let n = node.clone();
             tokio::spawn(async move {
-                tokio::time::sleep(AGAIN).await;
-                n.looks.ask(&name);
+                tokio::time::sleep(RETRY_DELAY).await;
+                n.scans.request(&name);
             });
         }
     }
@@ -151,54 +157,54 @@ pub(super) async fn run(node: Arc<NodeInner>) {
 
 impl NodeInner {
     /// Scans a volume immediately. Blocking.
-    pub(super) fn look_now(&self, v: &Arc<Volume>) -> VolumeResult<()> {
-        let one = self.looks.looking.lock();
-        self.look(v, &one.unwrap_or_else(PoisonError::into_inner))
+    pub(super) fn scan_now(&self, v: &Arc<Volume>) -> VolumeResult<()> {
+        let guard = self.scans.scan_lock.lock();
+        self.scan_locked(v, &guard.unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Scans a volume under the scan lock, so a second caller finds the downloads already started.
-    fn look(&self, v: &Arc<Volume>, _one: &MutexGuard<'_, ()>) -> VolumeResult<()> {
-        let met = v.meet()?;
-        let done = self.wish(v, &met);
+    fn scan_locked(&self, v: &Arc<Volume>, _guard: &MutexGuard<'_, ()>) -> VolumeResult<()> {
+        let met = v.take_large_file_changes()?;
+        let done = self.apply_retention(v, &met);
         if done.is_err() {
             // The changes are consumed, so the next scan must visit every file.
-            v.meet_anew();
+            v.reset_large_file_changes();
         }
         done
     }
 
-    fn wish(&self, v: &Arc<Volume>, m: &Meeting) -> VolumeResult<()> {
-        let w = self.wishes(v, m)?;
+    fn apply_retention(&self, v: &Arc<Volume>, m: &LargeFileChanges) -> VolumeResult<()> {
+        let w = self.plan_retention(v, m)?;
         // git-lfs requests files by the SHA-256 in the pointer.
-        let heads = m.met.iter().map(|m| m.head);
-        let noted = self.shelf(v).and_then(|s| s.note(heads));
+        let heads = m.added.iter().map(|m| m.head);
+        let noted = self.large_file_index(v).and_then(|s| s.insert_heads(heads));
         if let Err(e) = noted {
             tracing::warn!(volume = %v.name(), error = %e, "cannot index large files for git-lfs");
         }
         let back: Vec<Oid> = w.wanted.iter().map(|(h, _)| *h).collect();
-        v.take_back(&back)?;
-        let met: HashMap<Oid, bool> = m.met.iter().map(|m| (m.head, m.lacks)).collect();
-        let (mut lacking, mut whole) = (Vec::new(), Vec::new());
+        v.unmark_cached(&back)?;
+        let met: HashMap<Oid, bool> = m.added.iter().map(|m| (m.head, m.is_incomplete)).collect();
+        let (mut incomplete, mut whole) = (Vec::new(), Vec::new());
         for (head, over) in w.wanted {
             let lacks = match met.get(&head) {
                 Some(lacks) => *lacks,
-                None => !v.lacks(&head, 1)?.is_empty(),
+                None => !v.missing_chunks(&head, 1)?.is_empty(),
             };
             match lacks {
-                true => lacking.push((head, over)),
+                true => incomplete.push((head, over)),
                 false => whole.push(head),
             }
         }
-        let met = m.met.iter().filter(|m| !m.lacks);
+        let met = m.added.iter().filter(|m| !m.is_incomplete);
         whole.extend(met.map(|m| m.head));
-        v.count_in(&whole)?;
-        if !lacking.is_empty() {
-            self.transfers.keep(v.name(), lacking);
+        v.mark_retained_unless_cached(&whole)?;
+        if !incomplete.is_empty() {
+            self.transfers.keep(v.name(), incomplete);
         }
         if !w.unwanted.is_empty() {
             self.transfers.unkeep(v.name(), w.unwanted.clone());
-            self.forgo(v, &w.unwanted)?;
-            self.tidying.notify_one();
+            self.mark_incomplete_as_cached(v, &w.unwanted)?;
+            self.eviction_needed.notify_one();
         }
         Ok(())
     }

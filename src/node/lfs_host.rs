@@ -9,12 +9,12 @@ use async_trait::async_trait;
 use futures::StreamExt;
 use tempfile::TempPath;
 
-use super::git_host::Host;
-use super::shelf::{self, Found, Shelf, ShelfError};
+use super::git_host::GatewayBackend;
+use super::large_file_index::{self, LargeFileIndex, LargeFileIndexError, LocalAvailability};
 use crate::base::id::VolumeName;
 use crate::chunk::Sha256;
-use crate::doors::git::Access;
-use crate::doors::lfs::{LfsHost, LfsId, LfsRefusal, Presence, Source};
+use crate::gateways::git::TokenAccess;
+use crate::gateways::lfs::{LfsHost, LfsId, LfsObjectReader, LfsPresence, LfsRefusal};
 use crate::volume::Volume;
 
 /// Hashing budget in bytes per upload batch. The client must upload the files left unverified.
@@ -29,17 +29,17 @@ fn failed(e: impl std::fmt::Display) -> LfsRefusal {
     LfsRefusal::Failed(e.to_string())
 }
 
-impl From<ShelfError> for LfsRefusal {
-    fn from(e: ShelfError) -> Self {
+impl From<LargeFileIndexError> for LfsRefusal {
+    fn from(e: LargeFileIndexError) -> Self {
         match e {
-            ShelfError::Wrong(sha256) => Self::Wrong(LfsId(sha256.0)),
+            LargeFileIndexError::HashMismatch(sha256) => Self::HashMismatch(LfsId(sha256.0)),
             e if e.is_full() => Self::Full,
             e => failed(e),
         }
     }
 }
 
-impl Host {
+impl GatewayBackend {
     fn volume(&self, name: &VolumeName) -> Result<Arc<Volume>, LfsRefusal> {
         let v = self.0.volume(name);
         v.ok_or_else(|| LfsRefusal::NotFound(name.clone()))
@@ -74,20 +74,20 @@ impl Host {
     }
 
     /// Runs `work` with the volume's large-file index on a blocking thread.
-    async fn shelved<T: Send + 'static>(
+    async fn with_index<T: Send + 'static>(
         &self,
         name: &VolumeName,
-        work: impl FnOnce(&Arc<Shelf>) -> Result<T, ShelfError> + Send + 'static,
+        work: impl FnOnce(&Arc<LargeFileIndex>) -> Result<T, LargeFileIndexError> + Send + 'static,
     ) -> Result<T, LfsRefusal> {
         let (node, volume) = (self.0.clone(), self.volume(name)?);
-        let done = tokio::task::spawn_blocking(move || work(&node.shelf(&volume)?));
+        let done = tokio::task::spawn_blocking(move || work(&node.large_file_index(&volume)?));
         Ok(done.await.map_err(failed)??)
     }
 }
 
 #[async_trait]
-impl LfsHost for Host {
-    async fn access(&self, token: &str) -> Access {
+impl LfsHost for GatewayBackend {
+    async fn access(&self, token: &str) -> TokenAccess {
         self.0.tokens.access(token)
     }
 
@@ -104,7 +104,7 @@ impl LfsHost for Host {
             }
             found => found?,
         };
-        Ok(shelf::dir_of(&volume))
+        Ok(large_file_index::lfs_dir(&volume))
     }
 
     async fn presence(
@@ -112,21 +112,21 @@ impl LfsHost for Host {
         name: &VolumeName,
         ids: Vec<LfsId>,
         proven: bool,
-    ) -> Result<Vec<Presence>, LfsRefusal> {
-        let near = self.has_peers();
-        self.shelved(name, move |shelf| {
+    ) -> Result<Vec<LfsPresence>, LfsRefusal> {
+        let has_peers = self.has_peers();
+        self.with_index(name, move |index| {
             let mut left = HASHED_BYTES_MAX;
             let find = |id: &LfsId| {
                 let sha256 = Sha256(id.0);
                 let found = match proven {
-                    true => shelf.find_proven(&sha256, &mut left)?,
-                    false => shelf.find(&sha256)?,
+                    true => index.find_verified(&sha256, &mut left)?,
+                    false => index.find(&sha256)?,
                 };
                 Ok(match found {
-                    Found::Whole(len) => Presence::Here(len),
-                    Found::Partly(len) if near => Presence::Near(len),
-                    Found::Partly(len) => Presence::Partly(len),
-                    Found::Nothing => Presence::Absent,
+                    LocalAvailability::Complete(len) => LfsPresence::Complete(len),
+                    LocalAvailability::Partial(len) if has_peers => LfsPresence::Fetchable(len),
+                    LocalAvailability::Partial(len) => LfsPresence::Partial(len),
+                    LocalAvailability::Unknown => LfsPresence::Absent,
                 })
             };
             ids.iter().map(find).collect()
@@ -138,42 +138,51 @@ impl LfsHost for Host {
         &self,
         name: &VolumeName,
         ids: Vec<LfsId>,
-    ) -> Result<Vec<Presence>, LfsRefusal> {
+    ) -> Result<Vec<LfsPresence>, LfsRefusal> {
         let unexported = self.prepare_download(name, &ids).await?;
         let mut found = self.presence(name, ids.clone(), false).await?;
         for (id, presence) in ids.iter().zip(&mut found) {
             if unexported.contains(&Sha256(id.0)) {
-                *presence = Presence::Absent;
+                *presence = LfsPresence::Absent;
             }
         }
         Ok(found)
     }
 
-    async fn open(&self, name: &VolumeName, id: LfsId) -> Result<Box<dyn Source>, LfsRefusal> {
+    async fn open(
+        &self,
+        name: &VolumeName,
+        id: LfsId,
+    ) -> Result<Box<dyn LfsObjectReader>, LfsRefusal> {
         if !self.prepare_download(name, &[id]).await?.is_empty() {
             return Err(LfsRefusal::Absent(id));
         }
-        let near = self.has_peers();
-        let opened = self.shelved(name, move |shelf| {
+        let has_peers = self.has_peers();
+        let opened = self.with_index(name, move |index| {
             let sha256 = Sha256(id.0);
-            let found = match shelf.source(&sha256, near)? {
+            let found = match index.source(&sha256, has_peers)? {
                 // Probe the first byte, so unavailable content fails before the response starts.
                 Some(mut source) => source.read(0, 1).is_ok().then_some(source),
                 None => None,
             };
             Ok(match found {
                 Some(source) => Ok(source),
-                None => Err(shelf.find(&sha256)?),
+                None => Err(index.find(&sha256)?),
             })
         });
         opened.await?.map_err(|found| match found {
-            Found::Partly(_) => LfsRefusal::Partly(id),
+            LocalAvailability::Partial(_) => LfsRefusal::Partial(id),
             _ => LfsRefusal::Absent(id),
         })
     }
 
-    async fn take(&self, name: &VolumeName, id: LfsId, file: TempPath) -> Result<(), LfsRefusal> {
-        self.shelved(name, move |shelf| shelf.take(&Sha256(id.0), file))
+    async fn store_upload(
+        &self,
+        name: &VolumeName,
+        id: LfsId,
+        file: TempPath,
+    ) -> Result<(), LfsRefusal> {
+        self.with_index(name, move |index| index.store_upload(&Sha256(id.0), file))
             .await
     }
 }

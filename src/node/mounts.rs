@@ -1,17 +1,18 @@
 //! Mounting and unmounting the node's folders.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
 
 use super::NodeInner;
 use crate::base::id::VolumeName;
 use crate::base::mount_options::MountOptions;
-use crate::control::failure::{Answer, Failure};
-use crate::fuse::{Mount, MountError};
+use crate::base::sync::lock;
+use crate::control::failure::{CommandError, CommandResult};
+use crate::fuse::{FuseMount, MountError};
 use crate::volume::Volume;
 
-impl From<MountError> for Failure {
+impl From<MountError> for CommandError {
     fn from(e: MountError) -> Self {
         let f = Self::failed(&e);
         match e {
@@ -30,56 +31,59 @@ impl NodeInner {
         dir: &Path,
         name: &VolumeName,
         mut options: MountOptions,
-    ) -> Answer<()> {
+    ) -> CommandResult<()> {
         options.read_only |= self.options.read_only;
         // A mount's threads outlive `umount` for a moment, and `umount -l` while files are open.
         self.retain_mounts(|m| m.is_alive() && (m.dir() != dir || m.is_attached()));
         if self.leaving.load(Ordering::SeqCst) {
-            return Err(Failure::failed("this node is leaving the cell"));
+            return Err(CommandError::failed("this node is leaving the cell"));
         }
         {
-            let mounts = self.mounts.lock().unwrap_or_else(PoisonError::into_inner);
+            let mounts = lock(&self.mounts);
             if mounts.iter().any(|m| m.dir() == dir) {
                 return Err(
-                    Failure::failed(format!("{} is mounted already", dir.display()))
+                    CommandError::failed(format!("{} is mounted already", dir.display()))
                         .hint(format!("cellfs umount {}", dir.display())),
                 );
             }
         }
         let v: Arc<Volume> = self.open_volume(name)?;
-        let m = Mount::new(v, dir, self.mount_number(), options)?;
+        let m = FuseMount::new(v, dir, self.next_mount_number(), options)?;
         std::fs::metadata(dir)
-            .map_err(|e| Failure::failed(format!("{} does not answer: {e}", dir.display())))?;
-        let mut mounts = self.mounts.lock().unwrap_or_else(PoisonError::into_inner);
+            .map_err(|e| CommandError::failed(format!("{} does not answer: {e}", dir.display())))?;
+        let mut mounts = lock(&self.mounts);
         mounts.push(m);
         Ok(())
     }
 
     /// Unmounts a folder and commits pending writes. Blocking.
-    pub(super) fn unmount(&self, dir: &Path) -> Answer<()> {
+    pub(super) fn unmount(&self, dir: &Path) -> CommandResult<()> {
         let found = {
-            let mut mounts = self.mounts.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut mounts = lock(&self.mounts);
             let at = mounts.iter().position(|m| m.dir() == dir);
             at.map(|i| mounts.remove(i))
         };
         let m = found.ok_or_else(|| {
-            Failure::failed(format!("{} is not mounted by this node", dir.display()))
+            CommandError::failed(format!("{} is not mounted by this node", dir.display()))
                 .hint("cellfs status")
         })?;
         let v = m.volume().clone();
         m.unmount()
-            .map_err(|e| Failure::failed(format!("{}: {e}", dir.display())))?;
-        v.flush_all()
-            .map_err(|e| Failure::failed(format!("cannot commit pending writes; they remain in the journal: {e}")))
+            .map_err(|e| CommandError::failed(format!("{}: {e}", dir.display())))?;
+        v.flush_all().map_err(|e| {
+            CommandError::failed(format!(
+                "cannot commit pending writes; they remain in the journal: {e}"
+            ))
+        })
     }
 
     /// Removes mounts that were unmounted externally.
-    pub(super) fn forget_ended(&self) {
-        self.retain_mounts(Mount::is_alive);
+    pub(super) fn prune_dead_mounts(&self) {
+        self.retain_mounts(FuseMount::is_alive);
     }
 
-    fn retain_mounts(&self, keep: impl Fn(&Mount) -> bool) {
-        let mut mounts = self.mounts.lock().unwrap_or_else(PoisonError::into_inner);
+    fn retain_mounts(&self, keep: impl Fn(&FuseMount) -> bool) {
+        let mut mounts = lock(&self.mounts);
         let (alive, ended): (Vec<_>, Vec<_>) = mounts.drain(..).partition(keep);
         *mounts = alive;
         drop(mounts);
@@ -93,7 +97,7 @@ impl NodeInner {
     /// Unmounts every folder.
     pub(super) fn unmount_all(&self) {
         let all = {
-            let mut mounts = self.mounts.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut mounts = lock(&self.mounts);
             std::mem::take(&mut *mounts)
         };
         for m in all {

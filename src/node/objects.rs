@@ -22,48 +22,48 @@ use tokio::io::AsyncWriteExt;
 
 pub(super) use self::find::{KIND_FIND, serve};
 use super::NodeInner;
-use super::shelf::{Shelf, ShelfError};
+use super::large_file_index::{LargeFileIndex, LargeFileIndexError};
 use crate::base::cid::Cid;
 use crate::base::id::Oid;
 use crate::chunk::Sha256;
-use crate::control::failure::{Answer, Failure};
-use crate::control::flow::Flow;
-use crate::control::wire::{AddTo, Added, Object, ObjectOf};
-use crate::doors::lfs::Source;
-use crate::store::objects::{self, Objects, id_of};
+use crate::control::byte_stream::ByteStream;
+use crate::control::failure::{CommandError, CommandResult};
+use crate::control::wire::{AddRequest, AddResponse, ObjectQuery, ObjectStat};
+use crate::gateways::lfs::LfsObjectReader;
+use crate::store::objects::{self, ObjectStore, id_of};
 use crate::volume::Volume;
 
 /// Bytes per read.
 const STEP_BYTES: usize = 256 << 10;
 
-fn full() -> Failure {
-    Failure::failed("the disk of the node is full")
+fn disk_full_error() -> CommandError {
+    CommandError::failed("the disk of the node is full")
         .hint("free space on the disk of the state directory: cellfs status names it")
 }
 
-impl From<ShelfError> for Failure {
-    fn from(e: ShelfError) -> Self {
+impl From<LargeFileIndexError> for CommandError {
+    fn from(e: LargeFileIndexError) -> Self {
         if e.is_full() {
-            return full();
+            return disk_full_error();
         }
         Self::failed(e)
     }
 }
 
-fn while_adding(e: io::Error) -> Failure {
-    ShelfError::Io("store the incoming file", e).into()
+fn while_adding(e: io::Error) -> CommandError {
+    LargeFileIndexError::Io("store the incoming file", e).into()
 }
 
 /// Streams the content of a file.
-struct Reading {
+struct FileContentStream {
     /// `None` while a blocking thread reads from the source.
-    source: Option<Box<dyn Source>>,
+    source: Option<Box<dyn LfsObjectReader>>,
     at: u64,
 }
 
 #[async_trait]
-impl Flow for Reading {
-    async fn next(&mut self) -> Answer<Option<Bytes>> {
+impl ByteStream for FileContentStream {
+    async fn next(&mut self) -> CommandResult<Option<Bytes>> {
         let Some(mut source) = self.source.take() else {
             return Ok(None);
         };
@@ -76,10 +76,13 @@ impl Flow for Reading {
             };
             (source, left, read)
         });
-        let (source, left, read) = work.await.map_err(Failure::bug)?;
-        let bytes = read.map_err(|e| Failure::failed(format!("cannot read the content: {e}")))?;
+        let (source, left, read) = work.await.map_err(CommandError::bug)?;
+        let bytes =
+            read.map_err(|e| CommandError::failed(format!("cannot read the content: {e}")))?;
         if bytes.is_empty() && left > 0 {
-            return Err(Failure::failed("the content is shorter than its recorded length"));
+            return Err(CommandError::failed(
+                "the content is shorter than its recorded length",
+            ));
         }
         self.source = Some(source);
         self.at += bytes.len() as u64;
@@ -88,141 +91,162 @@ impl Flow for Reading {
 }
 
 /// Streams a single in-memory buffer.
-struct Once(Option<Bytes>);
+struct BufferStream(Option<Bytes>);
 
 #[async_trait]
-impl Flow for Once {
-    async fn next(&mut self) -> Answer<Option<Bytes>> {
+impl ByteStream for BufferStream {
+    async fn next(&mut self) -> CommandResult<Option<Bytes>> {
         Ok(self.0.take().filter(|b| !b.is_empty()))
     }
 }
 
-fn nowhere(id: &Cid, volume: &Volume, why: &str) -> Failure {
+fn not_found_error(id: &Cid, volume: &Volume, why: &str) -> CommandError {
     let volume = volume.name();
-    Failure::failed(format!(
+    CommandError::failed(format!(
         "{id} is not in volume {volume} of this node; {why}"
     ))
     .hint("cellfs members shows who is connected")
 }
 
 /// Reads and verifies a local git object.
-fn git_object(volume: &Volume, id: &Oid) -> Answer<Option<objects::Object>> {
-    let found = volume.repo().find(id).map_err(Failure::failed)?;
+fn git_object(volume: &Volume, id: &Oid) -> CommandResult<Option<objects::GitObject>> {
+    let found = volume.repo().find(id).map_err(CommandError::failed)?;
     match found {
         Some(o) if id_of(o.kind, &o.data) != *id => {
             let why = format!("git object {id} is damaged on this node");
-            Err(Failure::failed(why).hint("git fsck in the volume's repository tells more"))
+            Err(CommandError::failed(why).hint("git fsck in the volume's repository tells more"))
         }
         found => Ok(found),
     }
 }
 
 impl NodeInner {
-    async fn shelf_of(&self, volume: &Arc<Volume>) -> Answer<Arc<Shelf>> {
+    async fn open_large_file_index(
+        &self,
+        volume: &Arc<Volume>,
+    ) -> CommandResult<Arc<LargeFileIndex>> {
         let v = volume.clone();
-        self.blocking(move |n| Ok(n.shelf(&v)?)).await
+        self.blocking(move |n| Ok(n.large_file_index(&v)?)).await
     }
 
-    /// See [`crate::control::node::Node::add`].
-    pub(super) async fn add(&self, what: AddTo, bytes: &mut dyn Flow) -> Answer<Added> {
-        let volume = self.known(what.volume)?;
+    /// See [`crate::control::node::ControlApi::add`].
+    pub(super) async fn add(
+        &self,
+        what: AddRequest,
+        bytes: &mut dyn ByteStream,
+    ) -> CommandResult<AddResponse> {
+        let volume = self.require_volume(what.volume)?;
         if self.leaving.load(Ordering::SeqCst) {
-            return Err(Failure::failed("this node is leaving the cell"));
+            return Err(CommandError::failed("this node is leaving the cell"));
         }
-        let shelf = self.shelf_of(&volume).await?;
-        let s = shelf.clone();
-        let coming = self.blocking(move |_| Ok(s.begin()?)).await?;
-        let (file, path) = coming.into_parts();
+        let index = self.open_large_file_index(&volume).await?;
+        let s = index.clone();
+        let upload = self.blocking(move |_| Ok(s.create_temp_file()?)).await?;
+        let (file, path) = upload.into_parts();
         let mut file = tokio::fs::File::from_std(file);
         while let Some(part) = bytes.next().await? {
             file.write_all(&part).await.map_err(while_adding)?;
         }
         file.flush().await.map_err(while_adding)?;
         drop(file);
-        let (sha256, length) = self.blocking(move |_| Ok(shelf.add(path)?)).await?;
+        let (sha256, length) = self.blocking(move |_| Ok(index.add(path)?)).await?;
         let id = Cid::File(sha256.0);
-        Ok(Added { id, length })
+        Ok(AddResponse { id, length })
     }
 
-    /// See [`crate::control::node::Node::get`].
-    pub(super) async fn get(&self, what: ObjectOf) -> Answer<(u64, Box<dyn Flow>)> {
-        let volume = self.known(what.volume)?;
+    /// See [`crate::control::node::ControlApi::get`].
+    pub(super) async fn get(&self, what: ObjectQuery) -> CommandResult<(u64, Box<dyn ByteStream>)> {
+        let volume = self.require_volume(what.volume)?;
         match what.id {
             Cid::File(sha256) => {
-                let source = self.file(&volume, Sha256(sha256)).await?;
+                let source = self.open_by_sha256(&volume, Sha256(sha256)).await?;
                 let length = source.len();
                 let source = Some(source);
-                Ok((length, Box::new(Reading { source, at: 0 })))
+                Ok((length, Box::new(FileContentStream { source, at: 0 })))
             }
             Cid::Git(id) => {
-                let found = self.git(&volume, id).await?.0;
-                let bytes = Bytes::from_owner(Whole(found.data));
-                Ok((bytes.len() as u64, Box::new(Once(Some(bytes)))))
+                let found = self.find_git_object(&volume, id).await?.0;
+                let bytes = Bytes::from_owner(SharedObjectBytes(found.data));
+                Ok((bytes.len() as u64, Box::new(BufferStream(Some(bytes)))))
             }
         }
     }
 
     /// Opens a file by SHA-256, fetching from members if necessary.
-    async fn file(&self, volume: &Arc<Volume>, sha256: Sha256) -> Answer<Box<dyn Source>> {
-        let shelf = self.shelf_of(volume).await?;
-        let s = shelf.clone();
-        let here = self.blocking(move |_| Ok(known(&s, &sha256)?));
+    async fn open_by_sha256(
+        &self,
+        volume: &Arc<Volume>,
+        sha256: Sha256,
+    ) -> CommandResult<Box<dyn LfsObjectReader>> {
+        let index = self.open_large_file_index(volume).await?;
+        let s = index.clone();
+        let here = self.blocking(move |_| Ok(open_indexed(&s, &sha256)?));
         let before = match here.await? {
             Some(Ok(source)) => return Ok(source),
             Some(Err(e)) => format!("{e}; "),
             None => String::new(),
         };
         let v = volume.clone();
-        let take = move |given| {
-            let head = find::take_manifest(&v, sha256, given)?;
-            shelf.check_in(&head).map_err(|e| e.to_string())?;
-            Ok(shelf.listed(&head))
+        let take = move |response| {
+            let head = find::receive_manifest(&v, sha256, response)?;
+            index.fetch_and_verify(&head).map_err(|e| e.to_string())?;
+            Ok(index.open_chunked(&head))
         };
         let id = Cid::File(sha256.0);
-        let brought = self.ask_members(volume, id, take).await;
-        brought.map_err(|why| nowhere(&id, volume, &format!("{before}{why}")))
+        let fetched = self.ask_members(volume, id, take).await;
+        fetched.map_err(|why| not_found_error(&id, volume, &format!("{before}{why}")))
     }
 
     /// Gets the manifest of a file from the connected members unless it is known here, so that the
     /// file's chunks can be fetched. The content is checked against the SHA-256 when it is read.
-    pub(super) async fn learn_manifest(&self, volume: &Arc<Volume>, sha256: Sha256) -> Answer<()> {
-        let shelf = self.shelf_of(volume).await?;
-        if shelf.head(&sha256).is_some() {
+    pub(super) async fn learn_manifest(
+        &self,
+        volume: &Arc<Volume>,
+        sha256: Sha256,
+    ) -> CommandResult<()> {
+        let index = self.open_large_file_index(volume).await?;
+        if index.head(&sha256).is_some() {
             return Ok(());
         }
         let (id, v) = (Cid::File(sha256.0), volume.clone());
-        let take = move |given| {
-            let head = find::take_manifest(&v, sha256, given)?;
+        let take = move |response| {
+            let head = find::receive_manifest(&v, sha256, response)?;
             let head = id_of(objects::ObjectKind::Blob, &head.encode());
-            shelf.note(std::iter::once(head)).map_err(|e| e.to_string())
+            index
+                .insert_heads(std::iter::once(head))
+                .map_err(|e| e.to_string())
         };
         let learned = self.ask_members(volume, id, take).await;
-        learned.map_err(|why| nowhere(&id, volume, &why))
+        learned.map_err(|why| not_found_error(&id, volume, &why))
     }
 
     /// Returns a git object, and whether the object is stored locally.
-    async fn git(&self, volume: &Arc<Volume>, id: Oid) -> Answer<(objects::Object, bool)> {
+    async fn find_git_object(
+        &self,
+        volume: &Arc<Volume>,
+        id: Oid,
+    ) -> CommandResult<(objects::GitObject, bool)> {
         let v = volume.clone();
         let here = self.blocking(move |_| git_object(&v, &id));
         if let Some(o) = here.await? {
             return Ok((o, true));
         }
-        let take = move |given| find::take_object(&id, given);
-        let brought = self.ask_members(volume, Cid::Git(id), take).await;
-        let object = brought.map_err(|why| nowhere(&Cid::Git(id), volume, &why))?;
+        let take = move |response| find::receive_object(&id, response);
+        let fetched = self.ask_members(volume, Cid::Git(id), take).await;
+        let object = fetched.map_err(|why| not_found_error(&Cid::Git(id), volume, &why))?;
         Ok((object, false))
     }
 
-    /// See [`crate::control::node::Node::object`].
-    pub(super) async fn object(&self, what: ObjectOf) -> Answer<Object> {
-        let volume = self.known(what.volume)?;
+    /// See [`crate::control::node::ControlApi::object`].
+    pub(super) async fn object(&self, what: ObjectQuery) -> CommandResult<ObjectStat> {
+        let volume = self.require_volume(what.volume)?;
         let id = what.id;
         let sha256 = match id {
             Cid::File(sha256) => Sha256(sha256),
             Cid::Git(git) => {
-                let (o, is_here) = self.git(&volume, git).await?;
+                let (o, is_here) = self.find_git_object(&volume, git).await?;
                 let length = o.data.len() as u64;
-                return Ok(Object {
+                return Ok(ObjectStat {
                     id,
                     kind: o.kind.to_string(),
                     length,
@@ -232,47 +256,52 @@ impl NodeInner {
                 });
             }
         };
-        let shelf = self.shelf_of(&volume).await?;
-        let head = match shelf.head(&sha256) {
+        let index = self.open_large_file_index(&volume).await?;
+        let head = match index.head(&sha256) {
             Some(head) => head,
             None => {
                 let v = volume.clone();
-                let take = move |given| find::take_manifest(&v, sha256, given);
+                let take = move |response| find::receive_manifest(&v, sha256, response);
                 let told = self.ask_members(&volume, id, take).await;
-                told.map_err(|why| nowhere(&id, &volume, &why))?
+                told.map_err(|why| not_found_error(&id, &volume, &why))?
             }
         };
-        let part = self.blocking(move |_| Ok(shelf.part(&head)?)).await?;
-        Ok(Object {
+        let part = self
+            .blocking(move |_| Ok(index.count_local_chunks(&head)?))
+            .await?;
+        Ok(ObjectStat {
             id,
             kind: "file".to_owned(),
             length: head.len,
-            length_here: part.bytes_here,
-            pieces: Some(part.pieces),
-            pieces_here: Some(part.pieces_here),
+            length_here: part.local_bytes,
+            pieces: Some(part.chunks),
+            pieces_here: Some(part.local_chunks),
         })
     }
 }
 
 /// Opens an indexed file. Returns `None` if no manifest is known, and an inner error if the content
 /// is unavailable.
-fn known(shelf: &Arc<Shelf>, sha256: &Sha256) -> Result<Option<Known>, ShelfError> {
-    if let Some(source) = shelf.source(sha256, false)? {
+fn open_indexed(
+    index: &Arc<LargeFileIndex>,
+    sha256: &Sha256,
+) -> Result<Option<IndexedOpenResult>, LargeFileIndexError> {
+    if let Some(source) = index.source(sha256, false)? {
         return Ok(Some(Ok(source)));
     }
-    let Some(head) = shelf.choose(sha256)? else {
+    let Some(head) = index.select_manifest(sha256)? else {
         return Ok(None);
     };
-    let begun = shelf.begin_to_bring(&head);
-    Ok(Some(begun.map(|()| shelf.listed(&head))))
+    let begun = index.probe_peers(&head);
+    Ok(Some(begun.map(|()| index.open_chunked(&head))))
 }
 
-type Known = Result<Box<dyn Source>, ShelfError>;
+type IndexedOpenResult = Result<Box<dyn LfsObjectReader>, LargeFileIndexError>;
 
 /// Adapts a shared buffer for `Bytes::from_owner`.
-struct Whole(Arc<Vec<u8>>);
+struct SharedObjectBytes(Arc<Vec<u8>>);
 
-impl AsRef<[u8]> for Whole {
+impl AsRef<[u8]> for SharedObjectBytes {
     fn as_ref(&self) -> &[u8] {
         &self.0
     }

@@ -6,10 +6,10 @@
 use std::collections::{BTreeMap, HashMap};
 
 use super::NodeInner;
-use super::replicate::{GOSSIP_KEY, gossiped};
+use super::replicate::{GOSSIP_KEY, decode_gossiped_heads};
 use crate::base::id::NodeId;
 use crate::record::commit;
-use crate::replicator::{GOSSIPED_HEADS_MAX, HeadNotice};
+use crate::replicator::{GOSSIPED_HEADS_MAX, HeadAnnouncement};
 use crate::volume::view::View;
 
 impl NodeInner {
@@ -30,7 +30,7 @@ impl NodeInner {
                     .map_or("", String::as_str);
                 let lag = *by_report
                     .entry(report)
-                    .or_insert_with(|| missing_commits(&view, &gossiped(report)));
+                    .or_insert_with(|| missing_commits(&view, &decode_gossiped_heads(report)));
                 *total = total.saturating_add(lag.unwrap_or(0));
                 lag.is_some()
             });
@@ -40,7 +40,7 @@ impl NodeInner {
 }
 
 /// Counts the commits of `view` that `heads` do not contain; `None` if a head is not here yet.
-fn missing_commits(view: &View, heads: &[HeadNotice]) -> Option<u64> {
+fn missing_commits(view: &View, heads: &[HeadAnnouncement]) -> Option<u64> {
     // A full list may have been cut off, and the omitted heads would look like a lag.
     if heads.len() >= GOSSIPED_HEADS_MAX && view.heads.len() > heads.len() {
         return None;

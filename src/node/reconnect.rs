@@ -4,7 +4,7 @@
 //! member must be able to start offline, so unreachable addresses are retried by a background
 //! task. Only a refusal that waiting cannot cure fails the command.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt};
@@ -12,8 +12,9 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use super::NodeInner;
 use super::join_target::JoinTarget;
 use crate::base::id::NodeId;
-use crate::control::failure::{Answer, Failure};
-use crate::peers::{MemberState, NodeAddr, Peers, PeersError, Refusal, fetch_node_info};
+use crate::base::sync::lock;
+use crate::control::failure::{CommandError, CommandResult};
+use crate::peers::{MemberState, NodeAddr, PeerNetwork, PeerRefusal, PeersError, fetch_node_info};
 
 /// The first pause of the background task; the pause doubles up to [`RETRY_PAUSE_MAX`].
 const RETRY_PAUSE_MIN: Duration = Duration::from_secs(1);
@@ -29,8 +30,8 @@ enum ContactAddress {
 
 impl NodeInner {
     /// Contacts the members that `join` names, and returns notes for the user.
-    pub(super) async fn reconnect(&self, join: &[String]) -> Answer<Vec<String>> {
-        let peers = self.the_peers()?;
+    pub(super) async fn reconnect(&self, join: &[String]) -> CommandResult<Vec<String>> {
+        let peers = self.require_peers()?;
         let (targets, failures) = JoinTarget::parse_all(join);
         if targets
             .iter()
@@ -61,15 +62,17 @@ impl NodeInner {
         for error in errors {
             match error {
                 // An old address in the configuration must not stop a node that has found its cell.
-                PeersError::Refused(Refusal::OtherCell) if peers.connected().is_empty() => {
+                PeersError::Refused(PeerRefusal::OtherCell) if peers.connected().is_empty() => {
                     return Err(self.other_cell_failure());
                 }
                 PeersError::Refused(
-                    why @ (Refusal::Forgotten | Refusal::VoidCertificate | Refusal::Left),
+                    why @ (PeerRefusal::Forgotten
+                    | PeerRefusal::VoidCertificate
+                    | PeerRefusal::Left),
                 ) => {
-                    return Err(Failure::refused(why).hint(format!(
+                    return Err(CommandError::refused(why).hint(format!(
                         "stop the node, remove node.key and cell/ from {}, and repeat this command; the files are kept",
-                        self.state().display()
+                        self.state_dir().display()
                     )));
                 }
                 _ => notes.push(format!(
@@ -95,22 +98,19 @@ impl NodeInner {
             .collect()
     }
 
-    fn other_cell_failure(&self) -> Failure {
-        Failure::failed(format!(
+    fn other_cell_failure(&self) -> CommandError {
+        CommandError::failed(format!(
             "--join names another cell than the one in {}",
-            self.state().display()
+            self.state_dir().display()
         ))
         .hint("use another state directory with --state DIR, or first run `cellfs leave`")
     }
 
     /// Replaces the background task, so that repeated commands do not add up.
-    fn retry_in_background(&self, peers: &Arc<Peers>, addresses: Vec<ContactAddress>) {
+    fn retry_in_background(&self, peers: &Arc<PeerNetwork>, addresses: Vec<ContactAddress>) {
         let (peers, stop) = (peers.clone(), self.stop.child_token());
         let guard = stop.clone().drop_guard();
-        *self
-            .reconnecting
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = Some(guard);
+        *lock(&self.reconnecting) = Some(guard);
         tokio::spawn(async move {
             let retries =
                 futures::future::join_all(addresses.iter().map(|a| keep_contact(&peers, a)));
@@ -133,7 +133,7 @@ fn contact_addresses(targets: Vec<JoinTarget>) -> Vec<ContactAddress> {
 }
 
 /// Connects to the node at an address and returns its id, which can be this node's own id.
-async fn contact(peers: &Peers, address: &ContactAddress) -> Result<NodeId, PeersError> {
+async fn contact(peers: &PeerNetwork, address: &ContactAddress) -> Result<NodeId, PeersError> {
     let to = match address {
         ContactAddress::Node(to) => to.clone(),
         ContactAddress::Host(host) => {
@@ -151,7 +151,7 @@ async fn contact(peers: &Peers, address: &ContactAddress) -> Result<NodeId, Peer
 }
 
 /// Contacts an address whenever the member that may be there has no connection.
-async fn keep_contact(peers: &Peers, address: &ContactAddress) {
+async fn keep_contact(peers: &PeerNetwork, address: &ContactAddress) {
     let mut expected = match address {
         ContactAddress::Node(to) => Some(to.node).filter(|node| peers.is_member(*node)),
         ContactAddress::Host(_) => None,

@@ -1,45 +1,48 @@
 //! Drives the replication state machine: feeds in events and executes the effects.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
 use super::NodeInner;
-use super::fetching::Fetching;
+use super::fetching::FetchHandle;
 use crate::base::id::{NodeId, VolumeName};
-use crate::peers::{self, Peers, STATE_VALUE_BYTES_MAX, verify};
-use crate::replicator::HeadNotice;
-use crate::replicator::machine::{Cell, Effect, Event, Frontier, Machine};
+use crate::base::sync::lock;
+use crate::peers::{self, PeerNetwork, STATE_VALUE_BYTES_MAX, verify};
+use crate::replicator::HeadAnnouncement;
+use crate::replicator::machine::{
+    MembershipOracle, ReplicationEffect, ReplicationEvent, ReplicationMachine, VolumeFrontier,
+};
 use crate::volume::view::{HeadInfo, View};
 
 /// Capacity of the replicator's queue. Senders block when the queue is full.
-pub(super) const MESSAGES: usize = 1024;
+pub(super) const QUEUE_CAPACITY: usize = 1024;
 /// Prefix of the gossip keys holding a volume's heads.
 pub(super) const GOSSIP_KEY: &str = "h/";
 /// Interval for checking retry timers.
 const TICK: Duration = Duration::from_millis(50);
 /// Interval for rereading the whole gossip state, in case an event was lost.
-const SWEEP: Duration = Duration::from_secs(2);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval for checking fetches for progress.
-const ALIVE: Duration = Duration::from_secs(1);
+const LIVENESS_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval for finding heads that need a cover commit.
-const COVER: Duration = Duration::from_millis(500);
+const COVER_INTERVAL: Duration = Duration::from_millis(500);
 /// The timers above keep running for this long after the last message or event.
 const ACTIVE_FOR: Duration = Duration::from_secs(5);
-/// Replaces [`COVER`] on an idle node.
+/// Replaces [`COVER_INTERVAL`] on an idle node.
 const IDLE_COVER: Duration = Duration::from_secs(5);
-/// Replaces [`SWEEP`] on an idle node.
+/// Replaces [`SWEEP_INTERVAL`] on an idle node.
 const IDLE_SWEEP: Duration = Duration::from_secs(60);
 /// Format version of flooded and gossiped head announcements.
 const VERSION: u8 = 1;
 
 /// The payload flooded once a commit is durable.
 #[derive(Serialize, Deserialize)]
-struct Announcement {
-    head: HeadNotice,
+struct CommitBroadcast {
+    head: HeadAnnouncement,
     /// A pack of the commit's new objects, if small. Saves a round trip for a peer that has the
     /// parents. Verified like a fetched pack.
     pack: Option<Vec<u8>>,
@@ -47,22 +50,22 @@ struct Announcement {
 
 /// A message from the node to the replicator task.
 #[derive(Debug)]
-pub(super) enum Message {
+pub(super) enum ReplicatorMessage {
     /// A local commit is durable. Includes the pack, if small.
     Committed(VolumeName, HeadInfo, Option<Vec<u8>>),
     /// A volume was opened. Includes the head announcements saved by the last run.
-    Opened(VolumeName, Vec<HeadNotice>),
+    Opened(VolumeName, Vec<HeadAnnouncement>),
     /// A fetch ended.
     Fetched {
         volume: VolumeName,
         number: u64,
-        fetch: Arc<Fetching>,
+        fetch: Arc<FetchHandle>,
         ok: bool,
     },
 }
 
-fn frontier(volume: VolumeName, view: &View) -> Frontier {
-    Frontier {
+fn frontier(volume: VolumeName, view: &View) -> VolumeFrontier {
+    VolumeFrontier {
         volume,
         seen: view.seen(),
         heads: view.heads.iter().map(|h| (h.node, h.id)).collect(),
@@ -70,9 +73,9 @@ fn frontier(volume: VolumeName, view: &View) -> Frontier {
 }
 
 /// Membership and signature checks for the replicator.
-struct Members<'a>(&'a Peers);
+struct PeerMembership<'a>(&'a PeerNetwork);
 
-impl Cell for Members<'_> {
+impl MembershipOracle for PeerMembership<'_> {
     fn me(&self) -> NodeId {
         self.0.node()
     }
@@ -81,7 +84,7 @@ impl Cell for Members<'_> {
         self.0.is_member(node)
     }
 
-    fn is_signed(&self, head: &HeadNotice) -> bool {
+    fn is_signed(&self, head: &HeadAnnouncement) -> bool {
         let signature = <[u8; 64]>::try_from(head.signature.as_slice());
         signature.is_ok_and(|s| verify(head.node, &head.signed_bytes(&self.0.cell()), &s))
     }
@@ -90,20 +93,27 @@ impl Cell for Members<'_> {
 /// Runs until the node stops.
 pub(super) async fn run(
     node: Arc<NodeInner>,
-    mut messages: mpsc::Receiver<Message>,
-    mut events: mpsc::Receiver<peers::Event>,
+    mut messages: mpsc::Receiver<ReplicatorMessage>,
+    mut events: mpsc::Receiver<peers::PeerEvent>,
 ) {
     let mut seed = [0; 8];
     if getrandom::fill(&mut seed).is_err() {
         tracing::warn!("no randomness; peers are chosen in a fixed order");
     }
-    let mut r = Runner {
+    let mut r = ReplicationDriver {
         node: &node,
-        core: Machine::new(u64::from_le_bytes(seed)),
+        machine: ReplicationMachine::new(u64::from_le_bytes(seed)),
         seen_alive: BTreeMap::new(),
-        began: Instant::now(),
+        started: Instant::now(),
     };
-    let periods = [ALIVE, COVER, TICK, SWEEP, IDLE_COVER, IDLE_SWEEP];
+    let periods = [
+        LIVENESS_INTERVAL,
+        COVER_INTERVAL,
+        TICK,
+        SWEEP_INTERVAL,
+        IDLE_COVER,
+        IDLE_SWEEP,
+    ];
     let [
         mut alive,
         mut cover,
@@ -121,20 +131,20 @@ pub(super) async fn run(
             () = node.stop.cancelled() => return,
             m = messages.recv() => {
                 let Some(m) = m else { return };
-                r.message(m);
+                r.handle_message(m);
                 last_input = Instant::now();
             }
             e = events.recv() => {
                 let Some(e) = e else { return };
-                r.event(e);
+                r.handle_peer_event(e);
                 last_input = Instant::now();
             }
-            _ = tick.tick(), if is_fetching => r.give(Event::Tick),
-            _ = alive.tick(), if is_fetching => r.look_at_fetches(),
+            _ = tick.tick(), if is_fetching => r.dispatch(ReplicationEvent::Tick),
+            _ = alive.tick(), if is_fetching => r.report_active_fetches(),
             _ = sweep.tick(), if is_active => r.sweep(),
-            _ = cover.tick(), if is_active => r.cover(),
+            _ = cover.tick(), if is_active => r.check_orphaned_heads(),
             _ = idle_sweep.tick(), if !is_active => r.sweep(),
-            _ = idle_cover.tick(), if !is_active => r.cover(),
+            _ = idle_cover.tick(), if !is_active => r.check_orphaned_heads(),
         }
     }
 }
@@ -146,66 +156,66 @@ fn pausable_timer(period: Duration) -> tokio::time::Interval {
     timer
 }
 
-struct Runner<'a> {
+struct ReplicationDriver<'a> {
     node: &'a Arc<NodeInner>,
-    core: Machine,
+    machine: ReplicationMachine,
     /// Bytes received per fetch at the last liveness check.
     seen_alive: BTreeMap<VolumeName, u64>,
-    began: Instant,
+    started: Instant,
 }
 
-impl Runner<'_> {
+impl ReplicationDriver<'_> {
     fn now(&self) -> u64 {
-        u64::try_from(self.began.elapsed().as_millis()).unwrap_or(u64::MAX)
+        u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
     /// Whether a fetch is running or a head is still wanted.
     fn is_fetching(&self) -> bool {
-        !self.core.is_up_to_date() || !self.node.fetches().is_empty()
+        !self.machine.is_up_to_date() || !self.node.fetches().is_empty()
     }
 
-    fn give(&mut self, event: Event) {
+    fn dispatch(&mut self, event: ReplicationEvent) {
         let Some(p) = self.node.peers() else { return };
         let now = self.now();
-        for effect in self.core.handle(event, &Members(p), now) {
-            self.carry_out(p, effect);
+        for effect in self.machine.handle(event, &PeerMembership(p), now) {
+            self.execute(p, effect);
         }
     }
 
     /// Publishes how far each volume is behind. A sweep has one event for each volume and peer,
     /// so this runs once after the sweep, not after each event.
     fn publish_backlog(&self) {
-        let mut behind = self
-            .node
-            .behind
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut behind = lock(&self.node.behind);
         for v in self.node.all_volumes() {
-            behind.insert(v.name().clone(), self.core.behind(v.name()));
+            behind.insert(v.name().clone(), self.machine.behind(v.name()));
         }
     }
 
-    fn message(&mut self, m: Message) {
+    fn handle_message(&mut self, m: ReplicatorMessage) {
         match m {
-            Message::Committed(volume, head, pack) => {
+            ReplicatorMessage::Committed(volume, head, pack) => {
                 // A restore can bring back large files whose content is no longer stored locally.
-                self.node.looks.ask(&volume);
-                let notice = self.notice(volume, &head);
-                self.give(Event::Committed(notice, pack));
+                self.node.scans.request(&volume);
+                let announcement = self.sign_announcement(volume, &head);
+                self.dispatch(ReplicationEvent::Committed(announcement, pack));
             }
-            Message::Opened(name, kept) => {
+            ReplicatorMessage::Opened(name, kept) => {
                 let Some(v) = self.node.volume(&name) else {
                     return;
                 };
                 let view = v.view();
                 let own = view.heads.iter().filter(|h| h.node == self.node.id());
-                let mut notices: Vec<HeadNotice> =
-                    own.map(|h| self.notice(name.clone(), h)).collect();
-                notices.extend(kept);
+                let mut announcements: Vec<HeadAnnouncement> = own
+                    .map(|h| self.sign_announcement(name.clone(), h))
+                    .collect();
+                announcements.extend(kept);
                 let shown = frontier(name, &view);
-                self.give(Event::Opened { shown, notices });
+                self.dispatch(ReplicationEvent::Opened {
+                    shown,
+                    announcements,
+                });
             }
-            Message::Fetched {
+            ReplicatorMessage::Fetched {
                 volume,
                 number,
                 fetch,
@@ -219,31 +229,31 @@ impl Runner<'_> {
                     fetches.remove(&volume);
                 }
                 drop(fetches);
-                let lies = fetch.lies();
-                self.give(Event::Fetched {
+                let refuted = fetch.take_false_announcements();
+                self.dispatch(ReplicationEvent::Fetched {
                     fetch: number,
                     shown,
                     ok,
-                    lies,
+                    refuted,
                 });
             }
         }
     }
 
     /// Reports active fetches to the state machine.
-    fn look_at_fetches(&mut self) {
+    fn report_active_fetches(&mut self) {
         let fetches = self.node.fetches().clone();
         self.seen_alive.retain(|v, _| fetches.contains_key(v));
         for (volume, fetch) in fetches {
             let seen = self.seen_alive.entry(volume.clone()).or_default();
             if fetch.is_alive_since(seen) {
-                self.give(Event::Alive(volume));
+                self.dispatch(ReplicationEvent::Alive(volume));
             }
         }
     }
 
-    fn notice(&self, volume: VolumeName, h: &HeadInfo) -> HeadNotice {
-        let mut n = HeadNotice {
+    fn sign_announcement(&self, volume: VolumeName, h: &HeadInfo) -> HeadAnnouncement {
+        let mut n = HeadAnnouncement {
             volume,
             node: h.node,
             branch: h.stamp.branch,
@@ -257,34 +267,30 @@ impl Runner<'_> {
         n
     }
 
-    fn event(&mut self, e: peers::Event) {
+    fn handle_peer_event(&mut self, e: peers::PeerEvent) {
         match e {
-            peers::Event::Up { node, .. } => {
-                self.give(Event::Up(node));
+            peers::PeerEvent::Up { node, .. } => {
+                self.dispatch(ReplicationEvent::Up(node));
                 self.sweep();
             }
-            peers::Event::Down { node } => self.give(Event::Down(node)),
-            peers::Event::Announce { author, payload } => {
-                if let Some(Announcement { head, pack }) = decode(&payload) {
+            peers::PeerEvent::Down { node } => self.dispatch(ReplicationEvent::Down(node)),
+            peers::PeerEvent::Announce { author, payload } => {
+                if let Some(CommitBroadcast { head, pack }) = decode(&payload) {
                     let from = author;
-                    self.give(Event::Announced { from, head, pack });
+                    self.dispatch(ReplicationEvent::Announced { from, head, pack });
                 }
             }
-            peers::Event::State { node, key, value } => {
+            peers::PeerEvent::State { node, key, value } => {
                 if let Some(value) = value {
-                    self.state(node, &key, &value);
+                    self.handle_gossip(node, &key, &value);
                 }
             }
-            peers::Event::Skew { node, seconds } => {
-                let mut s = self
-                    .node
-                    .skews
-                    .lock()
-                    .unwrap_or_else(PoisonError::into_inner);
+            peers::PeerEvent::Skew { node, seconds } => {
+                let mut s = lock(&self.node.clock_skews);
                 s.insert(node, seconds);
             }
-            peers::Event::Lagged { .. } => self.sweep(),
-            peers::Event::Left { node, .. } if node == self.node.id() => {
+            peers::PeerEvent::Lagged { .. } => self.sweep(),
+            peers::PeerEvent::Left { node, .. } if node == self.node.id() => {
                 tracing::error!("this node is no longer a member of the cell");
             }
             other => tracing::debug!(?other, "cell"),
@@ -296,43 +302,43 @@ impl Runner<'_> {
         let Some(p) = self.node.peers() else { return };
         for (node, keys) in p.states() {
             for (key, value) in keys {
-                self.state(node, &key, &value);
+                self.handle_gossip(node, &key, &value);
             }
         }
     }
 
-    fn state(&mut self, node: NodeId, key: &str, value: &str) {
+    fn handle_gossip(&mut self, node: NodeId, key: &str, value: &str) {
         if !key.starts_with(GOSSIP_KEY) || node == self.node.id() {
             return;
         }
-        let (from, heads) = (node, gossiped(value));
-        self.give(Event::Gossiped { from, heads });
+        let (from, heads) = (node, decode_gossiped_heads(value));
+        self.dispatch(ReplicationEvent::Gossiped { from, heads });
     }
 
     /// Asks the state machine to find heads that need a cover commit.
-    fn cover(&mut self) {
+    fn check_orphaned_heads(&mut self) {
         let Some(p) = self.node.peers() else { return };
         let me = self.node.id();
-        let place = p.connected().iter().filter(|(n, _)| *n < me).count();
+        let rank = p.connected().iter().filter(|(n, _)| *n < me).count();
         let volumes = self.node.all_volumes();
         let shown = volumes
             .iter()
             .map(|v| frontier(v.name().clone(), &v.view()));
         let shown = shown.collect();
-        self.give(Event::Look { shown, place });
+        self.dispatch(ReplicationEvent::CheckHeads { shown, rank });
     }
 
-    fn carry_out(&mut self, p: &Peers, effect: Effect) {
+    fn execute(&mut self, p: &PeerNetwork, effect: ReplicationEffect) {
         match effect {
-            Effect::Announce { head, pack } => {
-                if let Some(b) = encode(&Announcement { head, pack })
+            ReplicationEffect::Announce { head, pack } => {
+                if let Some(b) = encode(&CommitBroadcast { head, pack })
                     && let Err(e) = p.announce(b)
                 {
                     tracing::warn!(error = %e, "cannot announce a head");
                 }
             }
-            Effect::Gossip { volume, mut heads } => {
-                self.node.save_notices(&volume, &heads);
+            ReplicationEffect::Gossip { volume, mut heads } => {
+                self.node.save_announcements(&volume, &heads);
                 // Peers learn of omitted heads through the heads gossiped by other nodes.
                 while let Some(b) = encode(&heads) {
                     let text = data_encoding::BASE64.encode(&b);
@@ -345,13 +351,13 @@ impl Runner<'_> {
                     heads.pop();
                 }
             }
-            Effect::GiveUp(volume) => {
+            ReplicationEffect::CancelFetch(volume) => {
                 if let Some(fetch) = self.node.fetches().remove(&volume) {
                     tracing::info!(%volume, from = %fetch.from.short(), "a fetch was given up");
-                    fetch.give_up();
+                    fetch.cancel();
                 }
             }
-            Effect::Cover {
+            ReplicationEffect::Cover {
                 volume,
                 heads,
                 orphans,
@@ -364,14 +370,14 @@ impl Runner<'_> {
                     Err(e) => tracing::warn!(%volume, error = %e, "cannot create a cover commit"),
                 });
             }
-            Effect::Fetch {
+            ReplicationEffect::Fetch {
                 fetch: number,
                 volume,
                 from,
                 want,
             } => {
                 let node = Arc::clone(self.node);
-                let fetch = Arc::new(Fetching::new(from));
+                let fetch = Arc::new(FetchHandle::new(from));
                 self.node.fetches().insert(volume.clone(), fetch.clone());
                 tokio::spawn(async move {
                     let ok = match super::fetch::fetch(&node, &volume, want, &fetch).await {
@@ -381,13 +387,13 @@ impl Runner<'_> {
                             false
                         }
                     };
-                    let m = Message::Fetched {
+                    let m = ReplicatorMessage::Fetched {
                         volume,
                         number,
                         fetch,
                         ok,
                     };
-                    if node.core.send(m).await.is_err() {
+                    if node.replicator.send(m).await.is_err() {
                         tracing::debug!("fetch finished after the replicator stopped");
                     }
                 });
@@ -397,9 +403,9 @@ impl Runner<'_> {
 }
 
 /// Decodes the head announcements in a gossip value.
-pub(super) fn gossiped(value: &str) -> Vec<HeadNotice> {
+pub(super) fn decode_gossiped_heads(value: &str) -> Vec<HeadAnnouncement> {
     let bytes = data_encoding::BASE64.decode(value.as_bytes());
-    let heads = bytes.ok().and_then(|b| decode::<Vec<HeadNotice>>(&b));
+    let heads = bytes.ok().and_then(|b| decode::<Vec<HeadAnnouncement>>(&b));
     heads.unwrap_or_default()
 }
 

@@ -14,8 +14,8 @@ use serde::{Deserialize, Serialize};
 use super::objects::KIND_FIND;
 use crate::base::id::{Oid, VolumeName};
 use crate::copies::wire::KIND_COPY;
-use crate::replicator::exchange::Known;
-use crate::swarm::wire::{KIND_HELD, KIND_PIECE};
+use crate::replicator::exchange::HaveSet;
+use crate::transfer::scheduler::wire::{KIND_AVAILABILITY, KIND_CHUNK};
 
 const KIND_GIT_OBJECTS: u8 = 2;
 /// Maximum request size.
@@ -39,7 +39,7 @@ impl PeerRequestKind {
     pub(super) fn from_byte(byte: u8) -> Option<Self> {
         match byte {
             KIND_GIT_OBJECTS => Some(Self::GitObjects),
-            KIND_HELD | KIND_PIECE => Some(Self::Chunks),
+            KIND_AVAILABILITY | KIND_CHUNK => Some(Self::Chunks),
             KIND_FIND => Some(Self::ContentById),
             KIND_COPY => Some(Self::Copies),
             _ => None,
@@ -49,13 +49,13 @@ impl PeerRequestKind {
 
 /// Requests the objects that `want` reaches and `have` does not.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Want {
+pub(super) struct ClosureRequest {
     pub(super) volume: VolumeName,
     pub(super) want: Vec<[u8; 20]>,
-    pub(super) have: Known,
+    pub(super) have: HaveSet,
 }
 
-pub(super) fn send_request(to: &mut dyn Write, request: &Want) -> io::Result<()> {
+pub(super) fn send_request(to: &mut dyn Write, request: &ClosureRequest) -> io::Result<()> {
     let body = postcard::to_extend(request, vec![KIND_GIT_OBJECTS]).map_err(io::Error::other)?;
     let len = u32::try_from(body.len()).map_err(io::Error::other)?;
     to.write_all(&len.to_le_bytes())?;
@@ -79,7 +79,7 @@ pub(super) fn read_ids(from: &mut dyn Read, most: usize) -> io::Result<Vec<Oid>>
 }
 
 /// Reads the body of a request for git objects. `len` includes the kind byte.
-pub(super) fn read_request(len: u32, from: &mut dyn Read) -> io::Result<Want> {
+pub(super) fn read_request(len: u32, from: &mut dyn Read) -> io::Result<ClosureRequest> {
     if len == 0 || len > REQUEST_BYTES_MAX {
         return Err(io::Error::other("invalid request length"));
     }

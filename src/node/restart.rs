@@ -21,56 +21,57 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::NodeInner;
-use crate::base::format::HANDED;
+use crate::base::format::HANDOVER;
 use crate::base::id::VolumeName;
+use crate::base::sync::lock;
 use crate::base::sys;
-use crate::config::Options;
-use crate::control::failure::{Answer, Failure};
+use crate::config::NodeOptions;
+use crate::control::failure::{CommandError, CommandResult};
 use crate::control::restart::TAKES_OVER;
-use crate::fuse::{HandedMount, Mount, devices};
-use crate::volume::handed::Frozen;
+use crate::fuse::{FuseMount, MountHandover, devices};
+use crate::volume::handover::FrozenVolume;
 
 /// Name of the handover file in the state directory.
-const FILE: &str = "handed";
+const HANDOVER_FILE: &str = "handed";
 /// How long to wait for requests blocked on large-file content.
-const PATIENCE: Duration = Duration::from_secs(45);
+const PAUSE_TIMEOUT: Duration = Duration::from_secs(45);
 
 #[derive(Debug, Serialize, Deserialize)]
-struct Record {
+struct NodeHandover {
     /// The bound address. The port is reused if the configured port is 0.
     listen: SocketAddr,
     volumes: BTreeSet<VolumeName>,
-    mounts: Vec<(VolumeName, HandedMount)>,
+    mounts: Vec<(VolumeName, MountHandover)>,
     /// Every FUSE descriptor, since any descriptor may have unanswered requests.
     devices: Vec<RawFd>,
 }
 
 /// A prepared restart. The volumes stay frozen until the value is dropped.
 #[derive(Debug)]
-pub(super) struct Next {
+pub(super) struct PendingRestart {
     program: PathBuf,
     devices: Vec<RawFd>,
-    _volumes: Vec<Frozen>,
+    _volumes: Vec<FrozenVolume>,
 }
 
 /// State inherited from the previous process.
 #[derive(Debug, Default)]
-pub(super) struct Before {
+pub(super) struct InheritedState {
     volumes: Mutex<BTreeSet<VolumeName>>,
-    mounts: Mutex<Mounts>,
+    mounts: Mutex<InheritedMounts>,
 }
 
 #[derive(Debug, Default)]
-struct Mounts {
-    all: Vec<(VolumeName, HandedMount)>,
+struct InheritedMounts {
+    all: Vec<(VolumeName, MountHandover)>,
     devices: BTreeMap<RawFd, OwnedFd>,
 }
 
-impl Before {
+impl InheritedState {
     /// Reads and deletes the handover file, and adopts the previous port. Ignores the file unless
     /// the process was started by a restart.
-    pub(super) fn read(options: &mut Options) -> Self {
-        let path = options.state.join(FILE);
+    pub(super) fn read(options: &mut NodeOptions) -> Self {
+        let path = options.state.join(HANDOVER_FILE);
         let bytes = std::fs::read(&path);
         if bytes.is_ok()
             && let Err(e) = std::fs::remove_file(&path)
@@ -81,8 +82,8 @@ impl Before {
             return Self::default();
         }
         let record = bytes.map_err(|e| e.to_string());
-        let record =
-            record.and_then(|b| postcard::from_bytes::<Record>(&b).map_err(|e| e.to_string()));
+        let record = record
+            .and_then(|b| postcard::from_bytes::<NodeHandover>(&b).map_err(|e| e.to_string()));
         match record {
             Ok(r) => {
                 if options.listen.port() == 0 {
@@ -90,7 +91,7 @@ impl Before {
                 }
                 // Take ownership before the descriptor numbers can be reused.
                 let own = |n: &RawFd| Some((*n, sys::inherit(*n).ok()?));
-                let mounts = Mounts {
+                let mounts = InheritedMounts {
                     all: r.mounts,
                     devices: r.devices.iter().filter_map(own).collect(),
                 };
@@ -107,17 +108,17 @@ impl Before {
     }
 
     /// Returns whether a volume was handed over. True at most once per volume.
-    pub(super) fn has(&self, volume: &VolumeName) -> bool {
-        let mut all = self.volumes.lock().unwrap_or_else(PoisonError::into_inner);
+    pub(super) fn take_volume(&self, volume: &VolumeName) -> bool {
+        let mut all = lock(&self.volumes);
         all.remove(volume)
     }
 }
 
 /// Checks that `program` supports the current handover format.
-fn check(program: &Path) -> Answer<()> {
+fn check_compatible(program: &Path) -> CommandResult<()> {
     let name = program.display();
     let cannot = |why: String| {
-        Failure::failed(format!("{name} cannot take over: {why}")).hint(
+        CommandError::failed(format!("{name} cannot take over: {why}")).hint(
             "stop this node and start the new version; programs lose their open files: cellfs \
              umount --all",
         )
@@ -126,55 +127,58 @@ fn check(program: &Path) -> Answer<()> {
         .args(["version", "--json"])
         .output()
         .map_err(|e| cannot(e.to_string()))?;
-    let said: serde_json::Value =
-        serde_json::from_slice(&out.stdout).map_err(|_| cannot("it is not a cellfs binary".to_owned()))?;
+    let said: serde_json::Value = serde_json::from_slice(&out.stdout)
+        .map_err(|_| cannot("it is not a cellfs binary".to_owned()))?;
     match said.pointer("/disk/handed").and_then(|n| n.as_u64()) {
-        Some(n) if n == u64::from(HANDED) => Ok(()),
+        Some(n) if n == u64::from(HANDOVER) => Ok(()),
         _ => Err(cannot("its handover format is incompatible".to_owned())),
     }
 }
 
 impl NodeInner {
     /// Pauses the mounts, freezes the volumes and writes the handover state. Blocking.
-    pub(super) fn prepare_restart(&self, program: PathBuf) -> Answer<()> {
-        check(&program)?;
+    pub(super) fn prepare_restart(&self, program: PathBuf) -> CommandResult<()> {
+        check_compatible(&program)?;
         if self.leaving.load(Ordering::SeqCst) || self.stop.is_cancelled() {
-            return Err(Failure::failed("the node is shutting down"));
+            return Err(CommandError::failed("the node is shutting down"));
         }
-        self.forget_ended();
-        let mounts = self.mounts.lock().unwrap_or_else(PoisonError::into_inner);
-        if !mounts.iter().all(Mount::can_be_handed_over) {
-            return Err(Failure::failed(
+        self.prune_dead_mounts();
+        let mounts = lock(&self.mounts);
+        if !mounts.iter().all(FuseMount::can_be_handed_over) {
+            return Err(CommandError::failed(
                 "this kernel cannot keep folders mounted during a restart: Linux 6.9 is required",
             )
             .hint("programs lose their open files: cellfs umount --all, then mount again"));
         }
-        let mut still = Still(Vec::new());
+        let mut paused = PausedMounts(Vec::new());
         for m in mounts.iter() {
-            if !m.be_still(PATIENCE) {
-                return Err(Failure::failed(format!(
+            if !m.pause(PAUSE_TIMEOUT) {
+                return Err(CommandError::failed(format!(
                     "a program waits for bytes of a large file in {}",
                     m.dir().display()
                 ))
                 .hint("cellfs status names what is missing; try again later"));
             }
-            still.0.push(m);
+            paused.0.push(m);
         }
         let mut volumes = Vec::new();
         for v in self.all_volumes() {
             volumes.push(v.freeze().map_err(|e| {
-                Failure::failed(format!("volume {}: cannot commit pending writes: {e}", v.name()))
-                    .hint("cellfs status")
+                CommandError::failed(format!(
+                    "volume {}: cannot commit pending writes: {e}",
+                    v.name()
+                ))
+                .hint("cellfs status")
             })?);
         }
         let failed =
-            |e: std::io::Error| Failure::failed(format!("cannot prepare the handover: {e}"));
+            |e: std::io::Error| CommandError::failed(format!("cannot prepare the handover: {e}"));
         let devices = devices().map_err(failed)?;
         let mut handed = Vec::new();
         for m in mounts.iter() {
             handed.push((m.volume().name().clone(), m.hand_over().map_err(failed)?));
         }
-        let record = Record {
+        let record = NodeHandover {
             listen: self.options.listen,
             volumes: self
                 .all_volumes()
@@ -184,24 +188,24 @@ impl NodeInner {
             mounts: handed,
             devices: devices.clone(),
         };
-        let bytes = postcard::to_stdvec(&record).map_err(Failure::bug)?;
-        std::fs::write(self.state().join(FILE), bytes).map_err(failed)?;
+        let bytes = postcard::to_stdvec(&record).map_err(CommandError::bug)?;
+        std::fs::write(self.state_dir().join(HANDOVER_FILE), bytes).map_err(failed)?;
         // The handover is complete: keep the mounts paused when the guard drops.
-        still.0.clear();
-        let next = Next {
+        paused.0.clear();
+        let next = PendingRestart {
             program,
             devices,
             _volumes: volumes,
         };
-        *self.next.lock().unwrap_or_else(PoisonError::into_inner) = Some(next);
+        *lock(&self.pending_restart) = Some(next);
         self.stop.cancel();
         Ok(())
     }
 
     /// Resumes serving the previous process's mounts. Blocking.
     pub(super) fn take_over_mounts(&self) {
-        let Mounts { all, mut devices } = {
-            let before = self.before.mounts.lock();
+        let InheritedMounts { all, mut devices } = {
+            let before = self.inherited.mounts.lock();
             std::mem::take(&mut *before.unwrap_or_else(PoisonError::into_inner))
         };
         for (name, handed) in all {
@@ -209,11 +213,12 @@ impl NodeInner {
                 continue;
             };
             let done = self.open_volume(&name).and_then(|v| {
-                Mount::take_over(v, self.mount_number(), &handed, device).map_err(Failure::from)
+                FuseMount::take_over(v, self.next_mount_number(), &handed, device)
+                    .map_err(CommandError::from)
             });
             match done {
                 Ok(m) => {
-                    let mut mounts = self.mounts.lock().unwrap_or_else(PoisonError::into_inner);
+                    let mut mounts = lock(&self.mounts);
                     mounts.push(m);
                 }
                 Err(e) => {
@@ -227,18 +232,18 @@ impl NodeInner {
 }
 
 /// Paused mounts, resumed on drop.
-struct Still<'a>(Vec<&'a Mount>);
+struct PausedMounts<'a>(Vec<&'a FuseMount>);
 
-impl Drop for Still<'_> {
+impl Drop for PausedMounts<'_> {
     fn drop(&mut self) {
-        self.0.iter().for_each(|m| m.go_on());
+        self.0.iter().for_each(|m| m.unpause());
     }
 }
 
 /// Replaces the process with the new binary. Returns only on failure.
-pub(super) fn become_next(next: &Next, started_in: &Path) -> Failure {
+pub(super) fn exec_successor(next: &PendingRestart, started_in: &Path) -> CommandError {
     for number in &next.devices {
-        if let Err(e) = sys::bequeath(*number) {
+        if let Err(e) = sys::clear_cloexec(*number) {
             tracing::warn!(error = %e, "cannot hand over a descriptor");
         }
     }
@@ -247,5 +252,5 @@ pub(super) fn become_next(next: &Next, started_in: &Path) -> Failure {
         .env(TAKES_OVER, std::process::id().to_string())
         .current_dir(started_in)
         .exec();
-    Failure::failed(format!("{}: {error}", next.program.display()))
+    CommandError::failed(format!("{}: {error}", next.program.display()))
 }

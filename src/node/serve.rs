@@ -12,30 +12,31 @@ use tokio::sync::Semaphore;
 use tokio_util::io::SyncIoBridge;
 
 use super::request_wire::{PeerRequestKind, read_request};
-use super::{NodeInner, copies, objects, transfer};
+use super::{NodeInner, copies, objects};
 use crate::base::id::{NodeId, Oid};
-use crate::peers::{Handler, RecvStream, SendStream};
+use crate::peers::{PeerRequestHandler, RecvStream, SendStream};
 use crate::replicator::exchange;
 use crate::store::incoming::IncomingError;
+use crate::transfer;
 
 /// Timeout for the header of a request.
-const FIRST_WORD: Duration = Duration::from_secs(10);
+const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of requests served concurrently. Further requests wait.
-const SERVED_AT_ONCE: usize = 8;
+const CONCURRENT_REQUESTS: usize = 8;
 
-static PLACES: Semaphore = Semaphore::const_new(SERVED_AT_ONCE);
+static SERVE_PERMITS: Semaphore = Semaphore::const_new(CONCURRENT_REQUESTS);
 
 /// Routes incoming requests from members by request kind.
 #[derive(Debug)]
-pub(super) struct Server(pub(super) std::sync::Weak<NodeInner>);
+pub(super) struct PeerRequestRouter(pub(super) std::sync::Weak<NodeInner>);
 
 #[async_trait]
-impl Handler for Server {
+impl PeerRequestHandler for PeerRequestRouter {
     async fn serve(&self, peer: NodeId, mut request: RecvStream, reply: SendStream) {
         let Some(node) = self.0.upgrade() else { return };
         let begin =
             async { io::Result::Ok((request.read_u32_le().await?, request.read_u8().await?)) };
-        let Ok(Ok((len, kind))) = tokio::time::timeout(FIRST_WORD, begin).await else {
+        let Ok(Ok((len, kind))) = tokio::time::timeout(HEADER_TIMEOUT, begin).await else {
             return;
         };
         if let Err(error) = route_request(node, peer, (len, kind), request, reply).await {
@@ -58,12 +59,12 @@ async fn route_request(
         }
         Some(PeerRequestKind::Copies) => copies::serve(node, peer, len, request, reply).await?,
         Some(PeerRequestKind::ContentById) => {
-            let _permit = PLACES.acquire().await.map_err(io::Error::other)?;
+            let _permit = SERVE_PERMITS.acquire().await.map_err(io::Error::other)?;
             objects::serve(node, len, request, reply).await?;
         }
         Some(PeerRequestKind::GitObjects) => {
-            let _permit = PLACES.acquire().await.map_err(io::Error::other)?;
-            let task = tokio::task::spawn_blocking(move || answer(&node, len, request, reply));
+            let _permit = SERVE_PERMITS.acquire().await.map_err(io::Error::other)?;
+            let task = tokio::task::spawn_blocking(move || serve_fetch(&node, len, request, reply));
             let objects = task.await??;
             tracing::debug!(peer = %peer.short(), objects, "served");
         }
@@ -76,13 +77,18 @@ async fn route_request(
     Ok(())
 }
 
-fn answer(node: &NodeInner, len: u32, request: RecvStream, reply: SendStream) -> io::Result<u32> {
+fn serve_fetch(
+    node: &NodeInner,
+    len: u32,
+    request: RecvStream,
+    reply: SendStream,
+) -> io::Result<u32> {
     let request = read_request(len, &mut SyncIoBridge::new(request))?;
     let mut to = io::BufWriter::with_capacity(64 << 10, SyncIoBridge::new(reply));
     let want: Vec<Oid> = request.want.iter().map(|b| Oid::from(*b)).collect();
     let volume = node.volume(&request.volume);
     let want = match &volume {
-        Some(v) => exchange::held_of(&**v.repo(), &want),
+        Some(v) => exchange::filter_present(&**v.repo(), &want),
         None => Vec::new(),
     };
     let count = u32::try_from(want.len()).map_err(io::Error::other)?;
@@ -94,7 +100,8 @@ fn answer(node: &NodeInner, len: u32, request: RecvStream, reply: SendStream) ->
     to.flush()?;
     let sent = match volume {
         Some(v) if !want.is_empty() => {
-            let sent = exchange::give(&**v.repo(), v.cache(), &want, &request.have, &mut to);
+            let sent =
+                exchange::send_missing(&**v.repo(), v.cache(), &want, &request.have, &mut to);
             let warning = match &sent {
                 Err(IncomingError::Objects(cause)) => {
                     Some(format!("cannot send changes to other nodes: {cause}"))

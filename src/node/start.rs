@@ -2,99 +2,100 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, OnceLock, RwLock};
 use std::time::{Duration, Instant};
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use super::answers::Answers;
-use super::copies::{self, Promises};
-use super::git_host::Host;
-use super::keep::tags::Tags;
-use super::keep::{self, Volumes};
+use super::copies::{self, PromiseService};
+use super::git_host::GatewayBackend;
+use super::handlers::NodeHandlers;
+use super::keep::tags::NodeTags;
+use super::keep::{self, NodeVolumes};
 use super::replicate;
-use super::restart::{self, Before};
-use super::serve::Server;
-use super::tokens::Tokens;
-use super::transfer::{Inbox, Transfers};
+use super::restart::{self, InheritedState};
+use super::serve::PeerRequestRouter;
+use super::tokens::AccessTokens;
 use super::{NodeInner, VolumeName};
-use crate::config::Options;
-use crate::control::failure::{Answer, Failure};
+use crate::base::sync::lock;
+use crate::config::NodeOptions;
+use crate::control::failure::{CommandError, CommandResult};
 use crate::control::lock::StateLock;
-use crate::control::readiness::Readiness;
-use crate::control::server::Server as ControlServer;
-use crate::doors::git::GitDoor;
-use crate::doors::http::{self, Site};
-use crate::doors::lfs::LfsDoor;
-use crate::peers::{Cell, Config, NodeKey, Peers};
+use crate::control::readiness::ReadinessReporter;
+use crate::control::server::ControlServer;
+use crate::gateways::git::GitGateway;
+use crate::gateways::http::{self, HttpSite};
+use crate::gateways::lfs::LfsGateway;
+use crate::peers::{CellMembership, NodeKey, PeerConfig, PeerNetwork};
+use crate::transfer::{TransferInbox, TransferService};
 
 /// How long a newly joined node waits for the initial sync before reporting readiness.
-const FIRST_SYNC: Duration = Duration::from_secs(20);
+const FIRST_SYNC_TIMEOUT: Duration = Duration::from_secs(20);
 /// If no head is announced within this time, the cell is assumed to be empty.
-const FIRST_WORD: Duration = Duration::from_secs(3);
+const FIRST_HEAD_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for notifying peers of a restart.
-const GOODBYE: Duration = Duration::from_secs(1);
+const GOODBYE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for unmounting and committing at shutdown.
-const DRAIN: Duration = Duration::from_secs(30);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs a node until shutdown.
 ///
 /// # Errors
 /// Fails if the node cannot start. The error is also reported through `readiness`.
-pub fn run(options: Options, readiness: Readiness) -> Answer<()> {
+pub fn run(options: NodeOptions, readiness: ReadinessReporter) -> CommandResult<()> {
     let done = run_inner(options, &readiness);
     if let Err(f) = &done
-        && !readiness.is_told()
+        && !readiness.is_reported()
     {
         readiness.failed(f.clone());
     }
     done
 }
 
-fn run_inner(options: Options, readiness: &Readiness) -> Answer<()> {
-    let lock = StateLock::take(&options.state)?;
+fn run_inner(options: NodeOptions, readiness: &ReadinessReporter) -> CommandResult<()> {
+    let lock = StateLock::acquire(&options.state)?;
     let mut options = options;
-    let before = Before::read(&mut options);
+    let inherited = InheritedState::read(&mut options);
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
         .thread_name("cellfs-io")
         .build()
-        .map_err(Failure::bug)?;
-    let done = runtime.block_on(serve(options, before, readiness, &lock));
+        .map_err(CommandError::bug)?;
+    let done = runtime.block_on(serve(options, inherited, readiness, &lock));
     runtime.shutdown_timeout(Duration::from_secs(2));
     done
 }
 
 async fn serve(
-    mut options: Options,
-    before: Before,
-    readiness: &Readiness,
+    mut options: NodeOptions,
+    inherited: InheritedState,
+    readiness: &ReadinessReporter,
     lock: &StateLock,
-) -> Answer<()> {
+) -> CommandResult<()> {
     let key = NodeKey::load_or_create(&options.state.join("node.key"))?;
     let port = HttpPort::bind(&options).await?;
     // With port 0, peers use the UDP port of the number that TCP got.
-    options.listen = port.listener.local_addr().map_err(Failure::bug)?;
-    let config = Config::new(
+    options.listen = port.listener.local_addr().map_err(CommandError::bug)?;
+    let config = PeerConfig::new(
         key.clone(),
         options.state.clone(),
         options.listen,
         &options.name,
     );
-    let (cell, joined) = super::join::membership(&options, &config, readiness).await?;
-    let (core, messages) = mpsc::channel(replicate::MESSAGES);
-    let (node, inbox) = build_node(options, key, before, core)?;
+    let (cell, joined) = super::join::load_or_join_cell(&options, &config, readiness).await?;
+    let (core, messages) = mpsc::channel(replicate::QUEUE_CAPACITY);
+    let (node, inbox) = build_node(options, key, inherited, core)?;
     let tasks = NodeTasks::spawn(&node, config, cell, messages, inbox).await?;
     // Install the signal handlers before reporting readiness or mounting, so a signal cannot leave
     // a dead mount.
-    let signals = Signals::catch()?;
-    let result = match start_rest(&node, lock, port, joined, readiness).await {
+    let signals = ShutdownSignals::catch()?;
+    let result = match start_services(&node, lock, port, joined, readiness).await {
         Ok(()) => {
             signals.wait(&node).await;
-            go_on(&node, &tasks.peers).await
+            restart_if_requested(&node, &tasks.peers).await
         }
         Err(f) => Err(f),
     };
@@ -112,7 +113,7 @@ struct HttpPort {
 }
 
 impl HttpPort {
-    async fn bind(options: &Options) -> Answer<Self> {
+    async fn bind(options: &NodeOptions) -> CommandResult<Self> {
         let tls = match &options.tls {
             Some(files) => Some(http::load_tls(&files.cert, &files.key)?),
             None => None,
@@ -124,27 +125,29 @@ impl HttpPort {
 
 /// Loads the node's own state files and builds the node, without starting any task.
 fn build_node(
-    options: Options,
+    options: NodeOptions,
     key: NodeKey,
-    before: Before,
-    core: mpsc::Sender<replicate::Message>,
-) -> Answer<(Arc<NodeInner>, Inbox)> {
-    let tokens = Tokens::load_or_create(&options.state.join("tokens")).map_err(Failure::failed)?;
-    let state = |what, e| Failure::failed(format!("{what} cannot be read: {e}"));
-    let tags = Tags::open(options.state.join("tags")).map_err(|e| state("the node's tags", e))?;
-    let copies = Promises::open(options.state.join("promises"));
+    inherited: InheritedState,
+    core: mpsc::Sender<replicate::ReplicatorMessage>,
+) -> CommandResult<(Arc<NodeInner>, TransferInbox)> {
+    let tokens = AccessTokens::load_or_create(&options.state.join("tokens"))
+        .map_err(CommandError::failed)?;
+    let state = |what, e| CommandError::failed(format!("{what} cannot be read: {e}"));
+    let tags =
+        NodeTags::open(options.state.join("tags")).map_err(|e| state("the node's tags", e))?;
+    let copies = PromiseService::open(options.state.join("promises"));
     let copies = copies.map_err(|e| state("the node's promises", e))?;
     let mut inbox = None;
     let node = Arc::new_cyclic(|me| NodeInner {
         transfers: {
-            let (transfers, i) = Transfers::new(Arc::new(Volumes(me.clone())));
+            let (transfers, i) = TransferService::new(Arc::new(NodeVolumes(me.clone())));
             inbox = Some(i);
             transfers
         },
-        looks: keep::Looks::default(),
-        desks: keep::desk::Desks::default(),
+        scans: keep::ScanQueue::default(),
+        retention: keep::state::RetentionStates::default(),
         tags,
-        tidying: tokio::sync::Notify::new(),
+        eviction_needed: tokio::sync::Notify::new(),
         copies,
         options,
         key,
@@ -154,18 +157,18 @@ fn build_node(
         open_failures: Mutex::default(),
         mounts: Mutex::default(),
         next_mount: 1.into(),
-        core,
+        replicator: core,
         tokens,
         behind: Mutex::default(),
         fetches: Mutex::default(),
-        skews: Mutex::new(BTreeMap::new()),
-        shelves: Mutex::default(),
+        clock_skews: Mutex::new(BTreeMap::new()),
+        large_file_indexes: Mutex::default(),
         histories: Mutex::default(),
         leaving: AtomicBool::new(false),
         attribute_scanners: Mutex::default(),
         reconnecting: Mutex::default(),
-        before,
-        next: Mutex::default(),
+        inherited,
+        pending_restart: Mutex::default(),
         stop: CancellationToken::new(),
         me: me.clone(),
     });
@@ -174,7 +177,7 @@ fn build_node(
 
 /// The background tasks that the shutdown has to stop or await.
 struct NodeTasks {
-    peers: Arc<Peers>,
+    peers: Arc<PeerNetwork>,
     replicator: tokio::task::JoinHandle<()>,
     transfers: tokio::task::JoinHandle<()>,
 }
@@ -183,24 +186,24 @@ impl NodeTasks {
     /// Opens the UDP port and starts all background tasks.
     async fn spawn(
         node: &Arc<NodeInner>,
-        config: Config,
-        cell: Cell,
-        messages: mpsc::Receiver<replicate::Message>,
-        inbox: Inbox,
-    ) -> Answer<Self> {
-        let handler = Arc::new(Server(Arc::downgrade(node)));
-        let (peers, events) = Peers::start(config, cell, handler).await?;
+        config: PeerConfig,
+        cell: CellMembership,
+        messages: mpsc::Receiver<replicate::ReplicatorMessage>,
+        inbox: TransferInbox,
+    ) -> CommandResult<Self> {
+        let handler = Arc::new(PeerRequestRouter(Arc::downgrade(node)));
+        let (peers, events) = PeerNetwork::start(config, cell, handler).await?;
         if node.peers.set(peers.clone()).is_err() {
-            return Err(Failure::bug("peers were started twice"));
+            return Err(CommandError::bug("peers were started twice"));
         }
         let replicator = tokio::spawn(replicate::run(node.clone(), messages, events));
         let (transfers, to, end) = (node.transfers.clone(), peers.clone(), node.stop.clone());
         let transfers = tokio::spawn(async move { transfers.run(to, inbox, end).await });
         tokio::spawn(keep::run(node.clone()));
-        tokio::spawn(keep::tidy::run(node.clone()));
+        tokio::spawn(keep::eviction::run(node.clone()));
         tokio::spawn(keep::scrub::run(node.clone()));
         tokio::spawn(copies::run(node.clone()));
-        node.tell_tags()?;
+        node.publish_tags()?;
         Ok(Self {
             peers,
             replicator,
@@ -210,7 +213,7 @@ impl NodeTasks {
 }
 
 /// Applies `--join` on a node that was a member before this start.
-async fn reconnect_at_start(node: &NodeInner, readiness: &Readiness) -> Answer<()> {
+async fn reconnect_at_start(node: &NodeInner, readiness: &ReadinessReporter) -> CommandResult<()> {
     match node.reconnect(&node.options.join).await {
         Ok(notes) => notes.into_iter().for_each(|note| readiness.note(note)),
         // After `cellfs restart` programs are using the folders, so the node must keep running.
@@ -221,13 +224,13 @@ async fn reconnect_at_start(node: &NodeInner, readiness: &Readiness) -> Answer<(
 }
 
 /// Opens the volumes, starts the servers, mounts the folder, and reports that the node is ready.
-async fn start_rest(
+async fn start_services(
     node: &Arc<NodeInner>,
     lock: &StateLock,
     port: HttpPort,
     joined: bool,
-    readiness: &Readiness,
-) -> Answer<()> {
+    readiness: &ReadinessReporter,
+) -> CommandResult<()> {
     let (dir, volume) = (node.options.dir.clone(), node.options.volume.clone());
     node.clear_scratch();
     open_all(node, &volume).await?;
@@ -238,7 +241,7 @@ async fn start_rest(
     })
     .await?;
     for v in node.all_volumes() {
-        if v.waits_for_room() {
+        if v.is_waiting_for_space() {
             readiness.note(format!(
                 "volume {}: the disk is full: reads work, but nothing is written until there is \
                  room",
@@ -246,21 +249,24 @@ async fn start_rest(
             ));
         }
     }
-    let exe = std::env::current_exe().map_err(Failure::bug)?;
-    let host = Arc::new(Host(node.clone()));
-    let git = GitDoor::open(host.clone(), &node.state().join("git-door"), &exe)
-        .map_err(|e| Failure::failed(format!("cannot start the git gateway: {e}")).hint("apt-get install git"))?;
-    let site = Site {
-        pages: Arc::new(Answers(node.clone())),
-        door: Arc::new(LfsDoor::before(Arc::new(git), host)),
-        lanes: Some(Arc::new(Answers(node.clone()))),
+    let exe = std::env::current_exe().map_err(CommandError::bug)?;
+    let host = Arc::new(GatewayBackend(node.clone()));
+    let git =
+        GitGateway::open(host.clone(), &node.state_dir().join("git-door"), &exe).map_err(|e| {
+            CommandError::failed(format!("cannot start the git gateway: {e}"))
+                .hint("apt-get install git")
+        })?;
+    let site = HttpSite {
+        endpoints: Arc::new(NodeHandlers(node.clone())),
+        gateway: Arc::new(LfsGateway::new(Arc::new(git), host)),
+        bulk_connections: Some(Arc::new(NodeHandlers(node.clone()))),
         tls: port.tls,
         plain_http: node.options.plain_http,
     };
     tokio::spawn(http::serve(port.listener, site, node.stop.clone()));
-    let control =
-        ControlServer::bind(lock).map_err(|e| Failure::failed(format!("control socket: {e}")))?;
-    tokio::spawn(control.run(Arc::new(Answers(node.clone())), node.stop.clone()));
+    let control = ControlServer::bind(lock)
+        .map_err(|e| CommandError::failed(format!("control socket: {e}")))?;
+    tokio::spawn(control.run(Arc::new(NodeHandlers(node.clone())), node.stop.clone()));
     if joined {
         first_sync(node, &volume, readiness).await;
     } else {
@@ -271,33 +277,36 @@ async fn start_rest(
         node.blocking(move |n| n.mount(&dir, &v, n.options.mount))
             .await?;
     }
-    readiness.ready(node.facts(dir, &volume).await);
+    readiness.ready(node.ready_info(dir, &volume).await);
     Ok(())
 }
 
 /// Executes a prepared restart. Returns if no restart is pending or `exec` fails.
-async fn go_on(node: &Arc<NodeInner>, peers: &Arc<Peers>) -> Answer<()> {
+async fn restart_if_requested(
+    node: &Arc<NodeInner>,
+    peers: &Arc<PeerNetwork>,
+) -> CommandResult<()> {
     let next = {
-        let mut next = node.next.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut next = lock(&node.pending_restart);
         next.take()
     };
     let Some(next) = next else { return Ok(()) };
     // Notified peers reconnect immediately. The delay also lets the `restart` command receive its
     // reply.
-    let told = tokio::time::timeout(GOODBYE, peers.shutdown()).await;
-    if told.is_err() {
+    let notified = tokio::time::timeout(GOODBYE_TIMEOUT, peers.shutdown()).await;
+    if notified.is_err() {
         tracing::debug!("timed out notifying peers");
     }
-    Err(restart::become_next(&next, &node.options.started_in))
+    Err(restart::exec_successor(&next, &node.options.started_in))
 }
 
 /// Opens the volumes on disk and the volume to mount.
-async fn open_all(node: &Arc<NodeInner>, volume: &VolumeName) -> Answer<()> {
+async fn open_all(node: &Arc<NodeInner>, volume: &VolumeName) -> CommandResult<()> {
     let dir = node.volumes_dir();
-    crate::base::durable::dirs(&dir).map_err(Failure::failed)?;
+    crate::base::durable::create_dirs(&dir).map_err(CommandError::failed)?;
     let mut names = vec![volume.clone()];
-    for e in std::fs::read_dir(&dir).map_err(Failure::failed)? {
-        let name = e.map_err(Failure::failed)?.file_name();
+    for e in std::fs::read_dir(&dir).map_err(CommandError::failed)? {
+        let name = e.map_err(CommandError::failed)?.file_name();
         if let Some(n) = name.to_str().and_then(|n| n.parse::<VolumeName>().ok()) {
             names.push(n);
         }
@@ -312,17 +321,17 @@ async fn open_all(node: &Arc<NodeInner>, volume: &VolumeName) -> Answer<()> {
 }
 
 /// Waits for the initial sync, so the folder is not empty when mounted.
-async fn first_sync(node: &Arc<NodeInner>, volume: &VolumeName, readiness: &Readiness) {
+async fn first_sync(node: &Arc<NodeInner>, volume: &VolumeName, readiness: &ReadinessReporter) {
     let began = Instant::now();
-    while began.elapsed() < FIRST_SYNC && !node.stop.is_cancelled() {
+    while began.elapsed() < FIRST_SYNC_TIMEOUT && !node.stop.is_cancelled() {
         let shown = node
             .volume(volume)
             .is_some_and(|v| !v.view().heads.is_empty());
         let behind = {
-            let b = node.behind.lock().unwrap_or_else(PoisonError::into_inner);
+            let b = lock(&node.behind);
             b.get(volume).copied().unwrap_or(0)
         };
-        if behind == 0 && (shown || began.elapsed() > FIRST_WORD) {
+        if behind == 0 && (shown || began.elapsed() > FIRST_HEAD_TIMEOUT) {
             return;
         }
         let fetch = node.fetches().get(volume).cloned();
@@ -333,21 +342,21 @@ async fn first_sync(node: &Arc<NodeInner>, volume: &VolumeName, readiness: &Read
         readiness.note(format!(
             "the initial sync is incomplete after {} s and continues in the background: cellfs \
              status",
-            FIRST_SYNC.as_secs()
+            FIRST_SYNC_TIMEOUT.as_secs()
         ));
     }
 }
 
-struct Signals {
+struct ShutdownSignals {
     term: Signal,
     int: Signal,
 }
 
-impl Signals {
-    fn catch() -> Answer<Self> {
+impl ShutdownSignals {
+    fn catch() -> CommandResult<Self> {
         Ok(Self {
-            term: signal(SignalKind::terminate()).map_err(Failure::bug)?,
-            int: signal(SignalKind::interrupt()).map_err(Failure::bug)?,
+            term: signal(SignalKind::terminate()).map_err(CommandError::bug)?,
+            int: signal(SignalKind::interrupt()).map_err(CommandError::bug)?,
         })
     }
 
@@ -361,7 +370,11 @@ impl Signals {
 }
 
 /// Detaches mounts, commits journals and notifies peers.
-async fn drain(node: &Arc<NodeInner>, peers: &Arc<Peers>, replicator: tokio::task::JoinHandle<()>) {
+async fn drain(
+    node: &Arc<NodeInner>,
+    peers: &Arc<PeerNetwork>,
+    replicator: tokio::task::JoinHandle<()>,
+) {
     let work = node.blocking(|n| {
         n.unmount_all();
         for v in n.all_volumes() {
@@ -371,7 +384,7 @@ async fn drain(node: &Arc<NodeInner>, peers: &Arc<Peers>, replicator: tokio::tas
         }
         Ok(())
     });
-    if tokio::time::timeout(DRAIN, work).await.is_err() {
+    if tokio::time::timeout(DRAIN_TIMEOUT, work).await.is_err() {
         tracing::error!("draining took too long; uncommitted writes remain in the journal");
     }
     // Give the last announcements time to leave before closing connections.

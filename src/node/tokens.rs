@@ -5,21 +5,21 @@ use std::io;
 use std::path::Path;
 
 use crate::base::{durable, text_file};
-use crate::doors::git::Access;
+use crate::gateways::git::TokenAccess;
 
 /// The tokens granting read and push access over HTTP.
-pub(super) struct Tokens {
+pub(super) struct AccessTokens {
     pub(super) read: String,
     pub(super) write: String,
 }
 
-fn draw() -> io::Result<String> {
+fn generate_token() -> io::Result<String> {
     let mut b = [0; 20];
     getrandom::fill(&mut b).map_err(|e| io::Error::other(e.to_string()))?;
     Ok(data_encoding::BASE32_NOPAD.encode(&b).to_ascii_lowercase())
 }
 
-impl Tokens {
+impl AccessTokens {
     /// Loads the tokens, or generates and saves new tokens.
     pub(super) fn load_or_create(path: &Path) -> io::Result<Self> {
         if let Ok(text) = text_file::read(path)
@@ -36,8 +36,8 @@ impl Tokens {
             tracing::warn!(path = %path.display(), "the file does not hold two tokens of 32 characters and is replaced; `cellfs url` prints the new URL");
         }
         let t = Self {
-            read: draw()?,
-            write: draw()?,
+            read: generate_token()?,
+            write: generate_token()?,
         };
         let text = format!("{}\n{}\n", t.read, t.write);
         durable::replace(path, text.as_bytes(), 0o600)?;
@@ -45,14 +45,14 @@ impl Tokens {
     }
 
     /// Returns the access granted by a token. Compares hashes to avoid a timing side channel.
-    pub(super) fn access(&self, token: &str) -> Access {
+    pub(super) fn access(&self, token: &str) -> TokenAccess {
         let h = blake3::hash(token.as_bytes());
         if h == blake3::hash(self.write.as_bytes()) {
-            Access::Write
+            TokenAccess::Write
         } else if h == blake3::hash(self.read.as_bytes()) {
-            Access::Read
+            TokenAccess::Read
         } else {
-            Access::None
+            TokenAccess::None
         }
     }
 }

@@ -4,15 +4,16 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 
 use super::{NodeInner, VOLUMES_MAX};
 use crate::base::id::VolumeName;
 use crate::base::path::VolumePath;
 use crate::base::ref_name::{BRANCHES, TAGS};
 use crate::base::stamp::Stamp;
-use crate::control::failure::{Answer, Failure};
-use crate::control::wire::{Conflict, DefaultBranchRequest, Version, VolumeSummary};
+use crate::base::sync::lock;
+use crate::control::failure::{CommandError, CommandResult};
+use crate::control::wire::{ConflictReport, DefaultBranchRequest, VersionReport, VolumeSummary};
 use crate::volume::Volume;
 
 // Each volume gossips its heads under one key. Membership and tags need keys too.
@@ -21,13 +22,11 @@ const _: () = assert!(VOLUMES_MAX + 256 <= crate::peers::STATE_KEYS_MAX);
 impl NodeInner {
     /// Returns the volumes that could not be opened, each with a message for `cellfs status`.
     pub(super) fn open_failures(&self) -> MutexGuard<'_, BTreeMap<VolumeName, String>> {
-        self.open_failures
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        lock(&self.open_failures)
     }
 
     /// Opens or creates a volume, and remembers a failure.
-    pub(super) fn open_volume(&self, name: &VolumeName) -> Answer<Arc<Volume>> {
+    pub(super) fn open_volume(&self, name: &VolumeName) -> CommandResult<Arc<Volume>> {
         let result = self.try_open_volume(name);
         let dir = self.volumes_dir().join(name.as_str());
         match &result {
@@ -44,7 +43,7 @@ impl NodeInner {
         result
     }
 
-    pub(super) fn list_volumes(&self) -> Answer<Vec<VolumeSummary>> {
+    pub(super) fn list_volumes(&self) -> CommandResult<Vec<VolumeSummary>> {
         let mut all: Vec<_> = self.all_volumes().iter().map(|v| summarize(v)).collect();
         all.extend(
             self.open_failures()
@@ -59,20 +58,23 @@ impl NodeInner {
         Ok(all)
     }
 
-    pub(super) fn default_branch(&self, request: DefaultBranchRequest) -> Answer<VolumeSummary> {
-        let volume = self.known(request.volume)?;
+    pub(super) fn default_branch(
+        &self,
+        request: DefaultBranchRequest,
+    ) -> CommandResult<VolumeSummary> {
+        let volume = self.require_volume(request.volume)?;
         if let Some(branch) = request.branch {
             if self.leaving.load(Ordering::SeqCst) {
                 return Err(
-                    Failure::failed("this node is leaving the cell").hint("use another node")
+                    CommandError::failed("this node is leaving the cell").hint("use another node")
                 );
             }
             let name = volume.name();
             volume
                 .set_default_branch(&branch)
-                .map_err(Failure::failed)?
+                .map_err(CommandError::failed)?
                 .map_err(|why| {
-                    Failure::failed(format!(
+                    CommandError::failed(format!(
                         "cannot make {branch} the default branch of volume {name}: {why}"
                     ))
                     .hint(format!(
@@ -99,15 +101,15 @@ fn summarize(volume: &Volume) -> VolumeSummary {
 }
 
 /// Lists the refs with conflict names in the form of file conflicts. The paths are full ref names.
-pub(super) fn ref_conflicts(volume: &Volume) -> Answer<Vec<Conflict>> {
+pub(super) fn ref_conflicts(volume: &Volume) -> CommandResult<Vec<ConflictReport>> {
     let view = volume.view();
-    let table = volume.ref_table(&view).map_err(Failure::failed)?;
+    let table = volume.ref_table(&view).map_err(CommandError::failed)?;
     let mut authors = BTreeMap::new();
     let mut version = |name: &str, stamp: Stamp| {
         let author = authors
             .entry(stamp.branch)
             .or_insert_with(|| volume.author_of(&view, stamp));
-        Version {
+        VersionReport {
             path: VolumePath::new(name.as_bytes()).unwrap_or_default(),
             kind: if name.starts_with(TAGS) {
                 "tag"
@@ -117,20 +119,22 @@ pub(super) fn ref_conflicts(volume: &Volume) -> Answer<Vec<Conflict>> {
             .to_owned(),
             node: author.map(|node| node.to_string()).unwrap_or_default(),
             time: i64::try_from(stamp.hlc.wall_ms() / 1000).unwrap_or(i64::MAX),
-            ..Version::default()
+            ..VersionReport::default()
         }
     };
     let mut conflicts = BTreeMap::new();
     for (name, entry) in table.conflicts() {
         let (copy, pushed_as) = (version(name, entry.stamp), &entry.pushed_as);
-        let conflict = conflicts.entry(pushed_as).or_insert_with(|| Conflict {
-            path: VolumePath::new(pushed_as.as_bytes()).unwrap_or_else(|_| copy.path.clone()),
-            main: table
-                .visible
-                .get(pushed_as)
-                .map(|main| version(pushed_as, main.stamp)),
-            copies: Vec::new(),
-        });
+        let conflict = conflicts
+            .entry(pushed_as)
+            .or_insert_with(|| ConflictReport {
+                path: VolumePath::new(pushed_as.as_bytes()).unwrap_or_else(|_| copy.path.clone()),
+                main: table
+                    .visible
+                    .get(pushed_as)
+                    .map(|main| version(pushed_as, main.stamp)),
+                copies: Vec::new(),
+            });
         conflict.copies.push(copy);
     }
     Ok(conflicts.into_values().collect())

@@ -10,64 +10,72 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 
-use super::core::Core;
-use super::dial::Slot;
-use super::error::{PeersError, Refusal};
-use super::events::Event;
+use super::core::PeerContext;
+use super::dial::HandshakePermit;
+use super::error::{PeerRefusal, PeersError};
+use super::events::PeerEvent;
 use super::grant::{
-    ANSWER_BYTES_MAX, Answer, Confirmed, EXPORTER_LABEL, Offer, Passed, WISH_BYTES_MAX, Way, Wish,
+    EXPORTER_LABEL, ForwardedJoin, JoinMethod, JoinRequest, JoinResponse, PairingConfirmation,
+    PairingOffer, REQUEST_BYTES_MAX, RESPONSE_BYTES_MAX,
 };
-use super::hello::{HELLO_TIMEOUT, Said, read_preamble};
-use super::link::Ask;
-use super::locks::lock;
-use super::pending::{self, PENDING_TIME, Waiting};
-use super::roll::Standing;
+use super::hello::{HELLO_TIMEOUT, HandshakeAbort, read_preamble};
+use super::link::LinkRequestKind;
+use super::membership_log::MemberStatus;
+use super::pending::{self, PENDING_TIME, PendingJoiner};
 use super::statement::{CHAIN_MAX, NODE_NAME_BYTES_MAX};
 use super::ticket::{ADDRS_MAX, TokenName};
-use super::transport::{Close, Conn, RecvStream, SendStream};
+use super::transport::{CloseReason, QuicConnection, RecvStream, SendStream};
 use super::wire::{read_frame, write_frame};
 use super::{cell, proxy};
 use crate::base::id::NodeId;
+use crate::base::sync::lock;
 
 /// Timeout for the issuer's response to a forwarded request.
-const PASS_TIMEOUT: Duration = Duration::from_secs(10);
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time allowed for the joiner to read the response.
-const FAREWELL: Duration = Duration::from_secs(10);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Serves an incoming join connection.
-pub(crate) async fn answer(core: Arc<Core>, conn: Conn, addr: Option<SocketAddr>, slot: Slot) {
+pub(crate) async fn serve_join(
+    core: Arc<PeerContext>,
+    conn: QuicConnection,
+    addr: Option<SocketAddr>,
+    slot: HandshakePermit,
+) {
     let addr = addr.unwrap_or_else(|| SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)));
-    let heard = timeout(HELLO_TIMEOUT, listen(&core, &conn)).await;
-    let (wish, mut send, recv) = match heard {
+    let heard = timeout(HELLO_TIMEOUT, read_join_request(&core, &conn)).await;
+    let (request, mut send, recv) = match heard {
         Ok(Ok(heard)) => heard,
-        Ok(Err(Said::Refuse(why))) => return conn.refuse(&why),
-        Ok(Err(Said::Lost(why))) => {
+        Ok(Err(HandshakeAbort::Refuse(why))) => return conn.refuse(&why),
+        Ok(Err(HandshakeAbort::Lost(why))) => {
             tracing::debug!(?addr, why, "a join broke off");
-            return conn.close(Close::Protocol);
+            return conn.close(CloseReason::Protocol);
         }
-        Err(_) => return conn.close(Close::Protocol),
+        Err(_) => return conn.close(CloseReason::Protocol),
     };
-    let answer = match &wish.way {
-        Way::Token { name, .. } => match conn.exporter(EXPORTER_LABEL) {
+    let answer = match &request.method {
+        JoinMethod::Token { name, .. } => match conn.exporter(EXPORTER_LABEL) {
             Ok(exporter) => {
                 let name = *name;
                 let joiner = conn.node();
-                let passed = Passed {
+                let forwarded = ForwardedJoin {
                     joiner,
                     exporter,
-                    wish,
+                    request,
                 };
-                by_token(&core, name, passed).await
+                by_token(&core, name, forwarded).await
             }
-            Err(_) => Answer::refuse(Refusal::Internal),
+            Err(_) => JoinResponse::refuse(PeerRefusal::Internal),
         },
-        Way::Signed { name, signature } => {
-            proxy::redeem_signed(&core, &conn, &wish, name, signature).await
+        JoinMethod::Signed { name, signature } => {
+            proxy::redeem_signed(&core, &conn, &request, name, signature).await
         }
-        Way::Code => match by_code(&core, &conn, &wish, addr, &mut send, recv, slot).await {
-            Some(answer) => answer,
-            None => return conn.close(Close::Done),
-        },
+        JoinMethod::Code => {
+            match by_code(&core, &conn, &request, addr, &mut send, recv, slot).await {
+                Some(answer) => answer,
+                None => return conn.close(CloseReason::Done),
+            }
+        }
     };
     if let Err(why) = &answer.outcome {
         tracing::info!(%addr, joiner = ?conn.node(), ?why, "a join was refused");
@@ -75,86 +83,98 @@ pub(crate) async fn answer(core: Arc<Core>, conn: Conn, addr: Option<SocketAddr>
     if write_frame(&mut send, &answer).await.is_ok() {
         send.finish();
         // The joiner closes the connection after reading the response.
-        let _ = timeout(FAREWELL, conn.ended()).await;
+        let _ = timeout(CLOSE_TIMEOUT, conn.ended()).await;
     }
-    conn.close(Close::Done);
+    conn.close(CloseReason::Done);
 }
 
-async fn listen(core: &Core, conn: &Conn) -> Result<(Wish, SendStream, RecvStream), Said> {
+async fn read_join_request(
+    core: &PeerContext,
+    conn: &QuicConnection,
+) -> Result<(JoinRequest, SendStream, RecvStream), HandshakeAbort> {
     let (send, mut recv) = conn.accept_bi().await.map_err(super::hello::lost)?;
     read_preamble(&mut recv, core.config.protocol).await?;
-    let mut wish: Wish = read_frame(&mut recv, WISH_BYTES_MAX)
+    let mut request: JoinRequest = read_frame(&mut recv, REQUEST_BYTES_MAX)
         .await
-        .map_err(|_| Said::Refuse(Refusal::Malformed))?;
-    wish.addrs.truncate(ADDRS_MAX);
-    wish.name
-        .truncate(wish.name.floor_char_boundary(NODE_NAME_BYTES_MAX));
-    Ok((wish, send, recv))
+        .map_err(|_| HandshakeAbort::Refuse(PeerRefusal::Malformed))?;
+    request.addrs.truncate(ADDRS_MAX);
+    request
+        .name
+        .truncate(request.name.floor_char_boundary(NODE_NAME_BYTES_MAX));
+    Ok((request, send, recv))
 }
 
 /// Redeems a token locally, or forwards the request to the token's issuer.
-async fn by_token(core: &Arc<Core>, name: TokenName, passed: Passed) -> Answer {
-    if name.is_of(core.me) {
-        return proxy::redeem(core, core.me, passed).await;
+async fn by_token(
+    core: &Arc<PeerContext>,
+    name: TokenName,
+    forwarded: ForwardedJoin,
+) -> JoinResponse {
+    if name.names_issuer(core.me) {
+        return proxy::redeem(core, core.me, forwarded).await;
     }
-    let issuer = core.with_roll(|r| {
-        let mut all = r.standings().keys().copied();
-        all.find(|n| name.is_of(*n) && r.is_member(*n))
+    let issuer = core.with_log(|r| {
+        let mut all = r.statuses().keys().copied();
+        all.find(|n| name.names_issuer(*n) && r.is_member(*n))
     });
     let Some(link) = issuer.and_then(|n| core.link(n)) else {
-        return Answer::refuse(Refusal::IssuerUnreachable);
+        return JoinResponse::refuse(PeerRefusal::IssuerUnreachable);
     };
     let asked = async {
-        let (mut send, mut recv) = link.ask(Ask::Join).await?;
-        write_frame(&mut send, &passed).await?;
+        let (mut send, mut recv) = link.open_request(LinkRequestKind::Join).await?;
+        write_frame(&mut send, &forwarded).await?;
         send.finish();
-        read_frame::<Answer>(&mut recv, ANSWER_BYTES_MAX).await
+        read_frame::<JoinResponse>(&mut recv, RESPONSE_BYTES_MAX).await
     };
-    match timeout(PASS_TIMEOUT, asked).await {
+    match timeout(FORWARD_TIMEOUT, asked).await {
         Ok(Ok(answer)) => answer,
-        _ => Answer::refuse(Refusal::IssuerUnreachable),
+        _ => JoinResponse::refuse(PeerRefusal::IssuerUnreachable),
     }
 }
 
 /// Lists the joiner as pending and waits until the users on the two sides confirm the code. Returns
 /// `None` if no response remains to be sent.
 async fn by_code(
-    core: &Arc<Core>,
-    conn: &Conn,
-    wish: &Wish,
+    core: &Arc<PeerContext>,
+    conn: &QuicConnection,
+    request: &JoinRequest,
     addr: SocketAddr,
     send: &mut SendStream,
     mut recv: RecvStream,
-    slot: Slot,
-) -> Option<Answer> {
+    slot: HandshakePermit,
+) -> Option<JoinResponse> {
     let joiner = conn.node();
     let tag = pending::cell_tag(core.cell);
-    let name = cell::good_name(&wish.name, joiner);
+    let name = cell::sanitize_name(&request.name, joiner);
     let forgotten =
-        core.with_roll(|r| matches!(r.standing(joiner), Some(Standing::Forgotten { .. })));
+        core.with_log(|r| matches!(r.status(joiner), Some(MemberStatus::Forgotten { .. })));
     let offered = if forgotten {
-        Err(Refusal::Forgotten)
+        Err(PeerRefusal::Forgotten)
     } else {
         let code = || pending::code(joiner, core.me, &tag);
-        lock(&core.pending).offer(joiner, name, addr, code)
+        lock(&core.pending).register(joiner, name, addr, code)
     };
     let waiting = match offered {
         Ok(waiting) => waiting,
         Err(why) => {
             tracing::info!(%addr, ?joiner, ?why, "a join was refused");
-            write_frame(send, &Err::<Offer, _>(why)).await.ok()?;
-            let _ = timeout(FAREWELL, conn.ended()).await;
+            write_frame(send, &Err::<PairingOffer, _>(why)).await.ok()?;
+            let _ = timeout(CLOSE_TIMEOUT, conn.ended()).await;
             return None;
         }
     };
     publish(core, joiner, &waiting);
-    let offer = Offer { cell_tag: tag };
-    write_frame(send, &Ok::<_, Refusal>(offer)).await.ok()?;
+    let offer = PairingOffer { cell_tag: tag };
+    write_frame(send, &Ok::<_, PeerRefusal>(offer)).await.ok()?;
     // From here on the pending list limits connections, to a single connection per node.
     drop(slot);
     let agreed = async {
-        let confirmed = async { read_frame::<Confirmed>(&mut recv, 64).await.map_err(drop) };
-        let admitted = admitted(core, joiner, waiting.visit);
+        let confirmed = async {
+            read_frame::<PairingConfirmation>(&mut recv, 64)
+                .await
+                .map_err(drop)
+        };
+        let admitted = wait_for_admission(core, joiner, waiting.visit);
         tokio::try_join!(confirmed, admitted).is_ok()
     };
     let agreed = tokio::select! {
@@ -163,18 +183,18 @@ async fn by_code(
         () = core.stopped() => return None,
     };
     if !agreed {
-        return Some(Answer::refuse(Refusal::NotAdmitted));
+        return Some(JoinResponse::refuse(PeerRefusal::NotAdmitted));
     }
-    core.note_addrs(joiner, None, &wish.addrs);
+    core.record_addrs(joiner, None, &request.addrs);
     let outcome = Ok(proxy::grant(core));
-    Some(Answer {
+    Some(JoinResponse {
         outcome,
         proof: None,
     })
 }
 
 /// Waits until the joiner is a member. Fails if the entry expires or the joiner reconnects.
-async fn admitted(core: &Core, joiner: NodeId, visit: u64) -> Result<(), ()> {
+async fn wait_for_admission(core: &PeerContext, joiner: NodeId, visit: u64) -> Result<(), ()> {
     let mut changes = core.changes.subscribe();
     loop {
         if core.is_member(joiner) {
@@ -191,16 +211,16 @@ async fn admitted(core: &Core, joiner: NodeId, visit: u64) -> Result<(), ()> {
 }
 
 /// Gossips a pending joiner to the members.
-fn publish(core: &Core, joiner: NodeId, waiting: &Waiting) {
+fn publish(core: &PeerContext, joiner: NodeId, waiting: &PendingJoiner) {
     core.gossip
         .set_own(&pending_key(joiner), Some(pending::to_text(waiting)));
-    core.events.tell(Event::Pending);
+    core.events.emit(PeerEvent::Pending);
     // Wake the task of the joiner's previous connection, so the task exits.
-    core.changed();
+    core.notify_changed();
 }
 
 /// Removes admitted and expired nodes from the pending list.
-pub(crate) fn tidy_pending(core: &Core) {
+pub(crate) fn prune_pending(core: &PeerContext) {
     let mut gone = lock(&core.pending).expire();
     for (node, _) in lock(&core.pending).list() {
         if core.is_member(node) {
@@ -212,7 +232,7 @@ pub(crate) fn tidy_pending(core: &Core) {
         core.gossip.set_own(&pending_key(*node), None);
     }
     if !gone.is_empty() {
-        core.events.tell(Event::Pending);
+        core.events.emit(PeerEvent::Pending);
     }
 }
 
@@ -221,7 +241,7 @@ fn pending_key(joiner: NodeId) -> String {
 }
 
 /// Lists the cell's pending nodes as (joiner, contacted member, code, address, name).
-pub(crate) fn all_pending(core: &Core) -> Vec<(NodeId, NodeId, String, SocketAddr, String)> {
+pub(crate) fn all_pending(core: &PeerContext) -> Vec<(NodeId, NodeId, String, SocketAddr, String)> {
     let mut all: Vec<_> = lock(&core.pending)
         .list()
         .into_iter()
@@ -238,9 +258,9 @@ pub(crate) fn all_pending(core: &Core) -> Vec<(NodeId, NodeId, String, SocketAdd
 }
 
 /// Admits the node waiting with the pairing code at any member.
-pub(crate) async fn admit(core: &Arc<Core>, text: &str) -> Result<NodeId, PeersError> {
+pub(crate) async fn admit(core: &Arc<PeerContext>, text: &str) -> Result<NodeId, PeersError> {
     let unknown = || PeersError::NoSuchCode(text.trim().to_owned());
-    let code = pending::tidy_code(text).ok_or_else(unknown)?;
+    let code = pending::normalize_code(text).ok_or_else(unknown)?;
     let tag = pending::cell_tag(core.cell);
     // Recompute the code instead of trusting the gossiped value.
     let (joiner, name) = all_pending(core)
@@ -249,12 +269,12 @@ pub(crate) async fn admit(core: &Arc<Core>, text: &str) -> Result<NodeId, PeersE
         .find(|(joiner, member, ..)| pending::code(*joiner, *member, &tag) == code)
         .map(|(joiner, _, _, _, name)| (joiner, name))
         .ok_or_else(unknown)?;
-    if !core.with_roll(|r| r.depth(core.me).is_some_and(|d| d < CHAIN_MAX)) {
-        return Err(Refusal::ChainTooLong.into());
+    if !core.with_log(|r| r.depth(core.me).is_some_and(|d| d < CHAIN_MAX)) {
+        return Err(PeerRefusal::ChainTooLong.into());
     }
     let statement = cell::certificate(core.key(), core.cell, joiner, &name)?;
-    core.learn(vec![statement], None);
+    core.add_statements(vec![statement], None);
     core.save().await?;
-    tidy_pending(core);
+    prune_pending(core);
     Ok(joiner)
 }

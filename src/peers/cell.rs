@@ -11,11 +11,13 @@ use std::path::{Path, PathBuf};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::error::{PeersError, Refusal};
+use super::error::{PeerRefusal, PeersError};
 use super::files;
 use super::key::{self, NodeKey};
-use super::roll::{Roll, Standing};
-use super::statement::{Body, Certificate, NODE_NAME_BYTES_MAX, Statement, is_good_name};
+use super::membership_log::{MemberStatus, MembershipLog};
+use super::statement::{
+    MemberCertificate, NODE_NAME_BYTES_MAX, SignedStatement, StatementBody, is_valid_name,
+};
 use super::ticket::ADDRS_MAX;
 use super::wire;
 use crate::base::clock;
@@ -28,22 +30,22 @@ const FILE_BYTES_MAX: usize = 64 << 20;
 const BOOK_NODES_MAX: usize = 16_384;
 
 /// The last known addresses per member.
-pub(crate) type Book = BTreeMap<NodeId, Vec<SocketAddr>>;
+pub(crate) type AddressBook = BTreeMap<NodeId, Vec<SocketAddr>>;
 
 /// The node's membership, loaded from disk or obtained by joining.
 #[derive(Debug, Clone)]
-pub struct Cell {
+pub struct CellMembership {
     pub(crate) me: NodeId,
-    pub(crate) roll: Roll,
-    pub(crate) book: Book,
-    pub(crate) paths: Paths,
+    pub(crate) log: MembershipLog,
+    pub(crate) book: AddressBook,
+    pub(crate) paths: CellPaths,
 }
 
 /// Files of `<state>/cell/`.
 #[derive(Debug, Clone)]
-pub(crate) struct Paths(PathBuf);
+pub(crate) struct CellPaths(PathBuf);
 
-impl Paths {
+impl CellPaths {
     pub(crate) fn new(state_dir: &Path) -> Self {
         Self(state_dir.join("cell"))
     }
@@ -71,24 +73,24 @@ impl Paths {
 #[derive(Serialize, Deserialize)]
 struct StoredLog {
     cell: NodeId,
-    statements: Vec<Statement>,
+    statements: Vec<SignedStatement>,
 }
 
-impl Cell {
+impl CellMembership {
     /// Founds a cell, with the public key as the cell id.
     ///
     /// # Errors
     /// Fails if the directory already holds a membership or cannot be written.
     pub fn found(key: &NodeKey, state_dir: &Path, name: &str) -> Result<Self, PeersError> {
-        Self::refuse_member(key, state_dir)?;
-        let mut roll = Roll::new(key.node());
+        Self::ensure_not_member(key, state_dir)?;
+        let mut log = MembershipLog::new(key.node());
         let root = certificate(key, key.node(), key.node(), name)?;
-        roll.add(vec![root])?;
+        log.add(vec![root])?;
         let cell = Self {
             me: key.node(),
-            roll,
-            book: Book::new(),
-            paths: Paths::new(state_dir),
+            log,
+            book: AddressBook::new(),
+            paths: CellPaths::new(state_dir),
         };
         cell.store()?;
         Ok(cell)
@@ -101,33 +103,29 @@ impl Cell {
     /// node left the cell or was forgotten.
     pub fn load(key: &NodeKey, state_dir: &Path) -> Result<Self, PeersError> {
         let cell = Self::read(key, state_dir)?.ok_or(PeersError::NoCell)?;
-        match cell.roll.standing(key.node()) {
-            Some(Standing::Member { .. }) => Ok(cell),
-            Some(Standing::Forgotten { .. }) => Err(Refusal::Forgotten.into()),
-            Some(Standing::Left { .. })
-                if !cell
-                    .roll
-                    .standings()
-                    .keys()
-                    .any(|n| cell.roll.is_member(*n)) =>
+        match cell.log.status(key.node()) {
+            Some(MemberStatus::Member { .. }) => Ok(cell),
+            Some(MemberStatus::Forgotten { .. }) => Err(PeerRefusal::Forgotten.into()),
+            Some(MemberStatus::Left { .. })
+                if !cell.log.statuses().keys().any(|n| cell.log.is_member(*n)) =>
             {
                 Err(PeersError::CellEnded(cell.paths.dir().to_owned()))
             }
-            Some(Standing::Left { .. }) => Err(Refusal::Left.into()),
-            None => Err(Refusal::VoidCertificate.into()),
+            Some(MemberStatus::Left { .. }) => Err(PeerRefusal::Left.into()),
+            None => Err(PeerRefusal::VoidCertificate.into()),
         }
     }
 
     /// The cell's id: the founder's public key.
     #[must_use]
     pub fn id(&self) -> NodeId {
-        self.roll.cell()
+        self.log.cell()
     }
 
     /// Fails if the state directory holds an active membership.
-    pub(crate) fn refuse_member(key: &NodeKey, state_dir: &Path) -> Result<(), PeersError> {
+    pub(crate) fn ensure_not_member(key: &NodeKey, state_dir: &Path) -> Result<(), PeersError> {
         match Self::read(key, state_dir)? {
-            Some(cell) if cell.roll.is_member(key.node()) => {
+            Some(cell) if cell.log.is_member(key.node()) => {
                 Err(PeersError::AlreadyMember(cell.id()))
             }
             _ => Ok(()),
@@ -135,16 +133,16 @@ impl Cell {
     }
 
     fn read(key: &NodeKey, state_dir: &Path) -> Result<Option<Self>, PeersError> {
-        let paths = Paths::new(state_dir);
+        let paths = CellPaths::new(state_dir);
         let Some(stored) = read_checked::<StoredLog>(&paths.log())? else {
             return Ok(None);
         };
-        let mut roll = Roll::new(stored.cell);
-        roll.add_own(stored.statements)?;
+        let mut log = MembershipLog::new(stored.cell);
+        log.add_trusted(stored.statements)?;
         let book = read_checked(&paths.book())?.unwrap_or_default();
         Ok(Some(Self {
             me: key.node(),
-            roll,
+            log,
             book,
             paths,
         }))
@@ -156,7 +154,7 @@ impl Cell {
         // Verifiers of an earlier membership may belong to another cell.
         let _usually_absent = std::fs::remove_file(self.paths.verifiers());
         files::replace(&self.paths.book(), &book_bytes(&self.book))?;
-        files::replace(&self.paths.log(), &log_bytes(&self.roll))
+        files::replace(&self.paths.log(), &log_bytes(&self.log))
     }
 }
 
@@ -166,7 +164,7 @@ pub(crate) fn certificate(
     cell: NodeId,
     subject: NodeId,
     name: &str,
-) -> Result<Statement, PeersError> {
+) -> Result<SignedStatement, PeersError> {
     let serial = u64::from_le_bytes(key::random()?);
     Ok(certificate_with_serial(issuer, cell, subject, name, serial))
 }
@@ -178,25 +176,25 @@ pub(crate) fn certificate_with_serial(
     subject: NodeId,
     name: &str,
     serial: u64,
-) -> Statement {
-    let body = Body::Certificate(Certificate {
+) -> SignedStatement {
+    let body = StatementBody::Certificate(MemberCertificate {
         cell,
         subject,
         issuer: issuer.node(),
         serial,
         time_ms: clock::now_ms(),
-        name: good_name(name, subject),
+        name: sanitize_name(name, subject),
     });
-    Statement::sign(issuer, &body)
+    SignedStatement::sign(issuer, &body)
 }
 
 /// Strips control characters and truncates the name. Falls back to the short node id.
-pub(crate) fn good_name(name: &str, node: NodeId) -> String {
+pub(crate) fn sanitize_name(name: &str, node: NodeId) -> String {
     let mut name: String = name.chars().filter(|c| !c.is_control()).collect();
     while name.len() > NODE_NAME_BYTES_MAX {
         name.pop();
     }
-    if is_good_name(&name) {
+    if is_valid_name(&name) {
         name
     } else {
         node.short()
@@ -204,16 +202,16 @@ pub(crate) fn good_name(name: &str, node: NodeId) -> String {
 }
 
 /// Encodes the membership log for storage.
-pub(crate) fn log_bytes(roll: &Roll) -> Vec<u8> {
+pub(crate) fn log_bytes(log: &MembershipLog) -> Vec<u8> {
     checked_bytes(&StoredLog {
-        cell: roll.cell(),
-        statements: roll.statements().map(|(_, s)| s.clone()).collect(),
+        cell: log.cell(),
+        statements: log.statements().map(|(_, s)| s.clone()).collect(),
     })
 }
 
 /// Encodes the address book for storage.
-pub(crate) fn book_bytes(book: &Book) -> Vec<u8> {
-    let bounded: Book = book
+pub(crate) fn book_bytes(book: &AddressBook) -> Vec<u8> {
+    let bounded: AddressBook = book
         .iter()
         .take(BOOK_NODES_MAX)
         .map(|(n, a)| (*n, a.iter().take(ADDRS_MAX).copied().collect()))
@@ -243,7 +241,7 @@ pub(crate) fn read_checked<T: DeserializeOwned>(path: &Path) -> Result<Option<T>
 }
 
 /// Returns and saves a new generation: above the previous generation and at least the Unix time.
-pub(crate) fn next_generation(paths: &Paths) -> Result<u64, PeersError> {
+pub(crate) fn next_generation(paths: &CellPaths) -> Result<u64, PeersError> {
     let path = paths.generation();
     let last: u64 = read_checked(&path)?.unwrap_or(0);
     let next = last.saturating_add(1).max(clock::now_ms() / 1000);
@@ -264,17 +262,17 @@ mod tests {
     #[test]
     fn a_cell_is_founded_once_and_read_back() {
         let dir = tempfile::tempdir().unwrap();
-        let key = NodeKey::draw().unwrap();
+        let key = NodeKey::generate().unwrap();
         assert!(matches!(
-            Cell::load(&key, dir.path()),
+            CellMembership::load(&key, dir.path()),
             Err(PeersError::NoCell)
         ));
-        let cell = Cell::found(&key, dir.path(), "one").unwrap();
-        let again = Cell::load(&key, dir.path()).unwrap();
+        let cell = CellMembership::found(&key, dir.path(), "one").unwrap();
+        let again = CellMembership::load(&key, dir.path()).unwrap();
         assert_eq!(again.id(), cell.id());
-        assert_eq!(again.roll.digest(), cell.roll.digest());
+        assert_eq!(again.log.digest(), cell.log.digest());
         assert!(matches!(
-            Cell::found(&key, dir.path(), "one"),
+            CellMembership::found(&key, dir.path(), "one"),
             Err(PeersError::AlreadyMember(_))
         ));
         let a = next_generation(&cell.paths).unwrap();
@@ -284,15 +282,15 @@ mod tests {
         let mut bytes = std::fs::read(&log).unwrap();
         bytes[40] ^= 1;
         std::fs::write(&log, bytes).unwrap();
-        let error = Cell::load(&key, dir.path()).unwrap_err();
+        let error = CellMembership::load(&key, dir.path()).unwrap_err();
         assert!(error.to_string().contains("damaged"), "{error}");
     }
 
     #[test]
-    fn names_are_made_showable() {
+    fn names_are_sanitized() {
         let node = NodeId([3; 32]);
-        assert_eq!(good_name("a\nb", node), "ab");
-        assert_eq!(good_name("", node), node.short());
-        assert_eq!(good_name(&"é".repeat(60), node).len(), 64);
+        assert_eq!(sanitize_name("a\nb", node), "ab");
+        assert_eq!(sanitize_name("", node), node.short());
+        assert_eq!(sanitize_name(&"é".repeat(60), node).len(), 64);
     }
 }

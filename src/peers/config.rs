@@ -9,7 +9,7 @@ use super::key::NodeKey;
 
 /// Settings for starting the peer network.
 #[derive(Debug, Clone)]
-pub struct Config {
+pub struct PeerConfig {
     /// The node's key.
     pub key: NodeKey,
     /// The node's state directory. The module owns the `cell/` subdirectory.
@@ -26,7 +26,7 @@ pub struct Config {
     pub protocol: u16,
 }
 
-impl Config {
+impl PeerConfig {
     /// Creates a configuration with the defaults: gossip every 500 ms, and advertise the local
     /// addresses.
     #[must_use]

@@ -17,59 +17,59 @@ use tokio::task::{AbortHandle, JoinHandle};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::cell::{self, Book, Cell, Paths};
-use super::config::Config;
-use super::error::{PeersError, Refusal};
-use super::events::{Event, Events};
+use super::bulk_connections::TlsIdentity;
+use super::cell::{self, AddressBook, CellMembership, CellPaths};
+use super::config::PeerConfig;
+use super::error::{PeerRefusal, PeersError};
+use super::events::{PeerEvent, PeerEventSender};
 use super::files;
-use super::flood::{self, Flood};
-use super::gossip::Gossip;
-use super::handler::Handler;
-use super::hello::{Greeter, Hello, judge};
-use super::invites::Invites;
+use super::flood::{self, FloodFilter};
+use super::gossip::GossipState;
+use super::handler::PeerRequestHandler;
+use super::hello::{HelloMessage, PeerHandshake, check_membership};
+use super::invites::InviteLedger;
 use super::key::NodeKey;
-use super::lanes::Badge;
-use super::link::{Control, Link};
-use super::locks::lock;
-use super::pending::Pending;
-use super::roll::{Roll, Standing};
-use super::statement::{Statement, StatementId};
+use super::link::{LinkControlFrame, PeerLink};
+use super::membership_log::{MemberStatus, MembershipLog};
+use super::pending::PendingJoiners;
+use super::statement::{SignedStatement, StatementId};
 use super::ticket::ADDRS_MAX;
-use super::transport::{Close, Transport};
+use super::transport::{CloseReason, QuicTransport};
 use super::verifier::VerifierSet;
 use crate::base::clock;
 use crate::base::id::NodeId;
+use crate::base::sync::lock;
 
 /// Clock skew above this many seconds is reported.
 const SKEW_REPORT_S: i64 = 300;
 /// Delay before saving the log, to coalesce bursts of changes.
-const KEEP_PAUSE: Duration = Duration::from_millis(50);
+const SAVE_DELAY: Duration = Duration::from_millis(50);
 
 /// State shared by the peer tasks.
-pub(crate) struct Core {
-    pub(crate) config: Config,
+pub(crate) struct PeerContext {
+    pub(crate) config: PeerConfig,
     pub(crate) me: NodeId,
     pub(crate) cell: NodeId,
     pub(crate) generation: u64,
-    pub(crate) transport: Transport,
-    pub(crate) gossip: Gossip,
-    pub(crate) invites: tokio::sync::Mutex<Invites>,
+    pub(crate) transport: QuicTransport,
+    pub(crate) gossip: GossipState,
+    pub(crate) invites: tokio::sync::Mutex<InviteLedger>,
     pub(crate) verifiers: Mutex<VerifierSet>,
     /// Why each member last refused this node; cleared when a link to that member comes up.
-    pub(crate) refusals: Mutex<BTreeMap<NodeId, Refusal>>,
-    pub(crate) pending: Mutex<Pending>,
-    pub(crate) events: Events,
+    pub(crate) refusals: Mutex<BTreeMap<NodeId, PeerRefusal>>,
+    pub(crate) pending: Mutex<PendingJoiners>,
+    pub(crate) events: PeerEventSender,
     /// The identity for bulk connections. `None` disables bulk connections.
-    pub(crate) badge: Option<Badge>,
-    handler: Arc<dyn Handler>,
-    paths: Paths,
-    roll: Mutex<Roll>,
-    book: Mutex<Book>,
-    links: Mutex<BTreeMap<NodeId, Arc<Link>>>,
-    flood: Mutex<Flood>,
+    pub(crate) tls_identity: Option<TlsIdentity>,
+    handler: Arc<dyn PeerRequestHandler>,
+    paths: CellPaths,
+    log: Mutex<MembershipLog>,
+    book: Mutex<AddressBook>,
+    links: Mutex<BTreeMap<NodeId, Arc<PeerLink>>>,
+    flood: Mutex<FloodFilter>,
     announced: AtomicU64,
     /// Nodes deliberately neither dialled nor accepted.
-    cut: Mutex<HashSet<NodeId>>,
+    blocked: Mutex<HashSet<NodeId>>,
     /// Counts changes of links, members and addresses. Watched by the diallers.
     pub(crate) changes: watch::Sender<u64>,
     unsaved: Notify,
@@ -78,39 +78,39 @@ pub(crate) struct Core {
     tasks: TaskTracker,
 }
 
-impl Core {
+impl PeerContext {
     pub(crate) fn new(
-        config: Config,
-        cell: Cell,
-        transport: Transport,
-        handler: Arc<dyn Handler>,
-        events: Events,
+        config: PeerConfig,
+        cell: CellMembership,
+        transport: QuicTransport,
+        handler: Arc<dyn PeerRequestHandler>,
+        events: PeerEventSender,
     ) -> Result<Self, PeersError> {
         let generation = cell::next_generation(&cell.paths)?;
         let verifiers = cell::read_checked(&cell.paths.verifiers())
             .inspect_err(|error| tracing::warn!(%error, "peers will resend the ticket verifiers"));
-        let badge = Badge::new(&config.key);
-        let badge = badge.inspect_err(|error| tracing::error!(%error, "no key for TLS"));
+        let identity = TlsIdentity::new(&config.key);
+        let identity = identity.inspect_err(|error| tracing::error!(%error, "no key for TLS"));
         Ok(Self {
             me: cell.me,
             cell: cell.id(),
             generation,
             transport,
-            gossip: Gossip::default(),
-            invites: tokio::sync::Mutex::new(Invites::load(cell.paths.invites())?),
+            gossip: GossipState::default(),
+            invites: tokio::sync::Mutex::new(InviteLedger::load(cell.paths.invites())?),
             verifiers: Mutex::new(verifiers.ok().flatten().unwrap_or_default()),
             refusals: Mutex::default(),
             pending: Mutex::default(),
             events,
-            badge: badge.ok(),
+            tls_identity: identity.ok(),
             handler,
             paths: cell.paths,
-            roll: Mutex::new(cell.roll),
+            log: Mutex::new(cell.log),
             book: Mutex::new(cell.book),
             links: Mutex::default(),
             flood: Mutex::default(),
             announced: AtomicU64::new(0),
-            cut: Mutex::default(),
+            blocked: Mutex::default(),
             changes: watch::channel(0).0,
             unsaved: Notify::new(),
             disk: tokio::sync::Mutex::new(()),
@@ -154,7 +154,7 @@ impl Core {
     }
 
     /// Stops the tasks, saves the state and closes the port.
-    pub(crate) async fn shut(&self) {
+    pub(crate) async fn shutdown(&self) {
         self.stop.cancel();
         self.tasks.close();
         let _ = tokio::time::timeout(Duration::from_secs(3), self.tasks.wait()).await;
@@ -164,7 +164,7 @@ impl Core {
         self.transport.close().await;
     }
 
-    pub(crate) fn handler(&self) -> &Arc<dyn Handler> {
+    pub(crate) fn handler(&self) -> &Arc<dyn PeerRequestHandler> {
         &self.handler
     }
 
@@ -173,33 +173,33 @@ impl Core {
     }
 
     /// Wakes the tasks watching links, members, addresses or pending joiners.
-    pub(crate) fn changed(&self) {
+    pub(crate) fn notify_changed(&self) {
         self.changes.send_modify(|n| *n += 1);
     }
 
     // The log.
 
     /// Calls `read` with the locked membership log.
-    pub(crate) fn with_roll<T>(&self, read: impl FnOnce(&Roll) -> T) -> T {
-        read(&lock(&self.roll))
+    pub(crate) fn with_log<T>(&self, read: impl FnOnce(&MembershipLog) -> T) -> T {
+        read(&lock(&self.log))
     }
 
     /// Whether a node is a member.
     pub(crate) fn is_member(&self, node: NodeId) -> bool {
-        lock(&self.roll).is_member(node)
+        lock(&self.log).is_member(node)
     }
 
     /// Adds statements to the log, forwards the new statements, emits events and closes links to
     /// non-members.
-    pub(crate) fn learn(&self, statements: Vec<Statement>, from: Option<NodeId>) {
+    pub(crate) fn add_statements(&self, statements: Vec<SignedStatement>, from: Option<NodeId>) {
         let (added, before, after) = {
-            let mut roll = lock(&self.roll);
-            let before = roll.standings().clone();
-            let added = roll.add(statements).unwrap_or_else(|error| {
+            let mut log = lock(&self.log);
+            let before = log.statuses().clone();
+            let added = log.add(statements).unwrap_or_else(|error| {
                 tracing::error!(%error, "statements were dropped");
                 Vec::new()
             });
-            (added, before, roll.standings().clone())
+            (added, before, log.statuses().clone())
         };
         if added.is_empty() {
             return;
@@ -210,41 +210,41 @@ impl Core {
             }
         }
         self.unsaved.notify_one();
-        self.tell_standings(&before, &after);
-        lock(&self.flood).retain(|n| matches!(after.get(&n), Some(Standing::Member { .. })));
+        self.emit_membership_changes(&before, &after);
+        lock(&self.flood).retain(|n| matches!(after.get(&n), Some(MemberStatus::Member { .. })));
         for link in self.links() {
             match after.get(&link.node) {
-                Some(Standing::Member { .. }) => {}
-                Some(Standing::Forgotten { .. }) => link.conn.refuse(&Refusal::Forgotten),
-                Some(Standing::Left { .. }) => link.conn.close(Close::NotMember),
-                None => link.conn.refuse(&Refusal::VoidCertificate),
+                Some(MemberStatus::Member { .. }) => {}
+                Some(MemberStatus::Forgotten { .. }) => link.conn.refuse(&PeerRefusal::Forgotten),
+                Some(MemberStatus::Left { .. }) => link.conn.close(CloseReason::NotMember),
+                None => link.conn.refuse(&PeerRefusal::VoidCertificate),
             }
         }
-        self.gossip.know(after.keys().copied());
-        self.changed();
+        self.gossip.set_known_nodes(after.keys().copied());
+        self.notify_changed();
     }
 
-    fn tell_standings(
+    fn emit_membership_changes(
         &self,
-        before: &BTreeMap<NodeId, Standing>,
-        after: &BTreeMap<NodeId, Standing>,
+        before: &BTreeMap<NodeId, MemberStatus>,
+        after: &BTreeMap<NodeId, MemberStatus>,
     ) {
-        let was = |n: &NodeId| matches!(before.get(n), Some(Standing::Member { .. }));
-        for (&node, standing) in after {
-            let (graceful, reason) = match standing {
-                Standing::Member { name, .. } => {
+        let was = |n: &NodeId| matches!(before.get(n), Some(MemberStatus::Member { .. }));
+        for (&node, status) in after {
+            let (graceful, reason) = match status {
+                MemberStatus::Member { name, .. } => {
                     if !was(&node) {
                         let name = name.clone();
-                        self.events.tell(Event::Joined { node, name });
+                        self.events.emit(PeerEvent::Joined { node, name });
                     }
                     continue;
                 }
-                Standing::Left { .. } => (true, "it left the cell"),
-                Standing::Forgotten { .. } => (false, "it was forgotten"),
+                MemberStatus::Left { .. } => (true, "it left the cell"),
+                MemberStatus::Forgotten { .. } => (false, "it was forgotten"),
             };
             if was(&node) {
                 let reason = reason.to_owned();
-                self.events.tell(Event::Left {
+                self.events.emit(PeerEvent::Left {
                     node,
                     graceful,
                     reason,
@@ -252,7 +252,7 @@ impl Core {
             }
         }
         for &node in before.keys().filter(|n| was(n) && !after.contains_key(n)) {
-            self.events.tell(Event::Left {
+            self.events.emit(PeerEvent::Left {
                 node,
                 graceful: false,
                 reason: "it was admitted by a forgotten node".to_owned(),
@@ -263,33 +263,33 @@ impl Core {
     /// Writes log and addresses.
     pub(crate) async fn save(&self) -> Result<(), PeersError> {
         let _one_at_a_time = self.disk.lock().await;
-        let log = cell::log_bytes(&lock(&self.roll));
+        let log = cell::log_bytes(&lock(&self.log));
         let book = cell::book_bytes(&lock(&self.book));
-        files::replace_soon(self.paths.log(), log).await?;
-        files::replace_soon(self.paths.book(), book).await
+        files::replace_async(self.paths.log(), log).await?;
+        files::replace_async(self.paths.book(), book).await
     }
 
     /// Writes the ticket verifiers.
     pub(crate) async fn save_verifiers(&self) -> Result<(), PeersError> {
         let _one_at_a_time = self.disk.lock().await;
         let bytes = cell::checked_bytes(&*lock(&self.verifiers));
-        files::replace_soon(self.paths.verifiers(), bytes).await
+        files::replace_async(self.paths.verifiers(), bytes).await
     }
 
     /// Records and reports that a member refuses this node.
-    pub(crate) fn note_refusal(&self, node: NodeId, reason: Refusal) {
+    pub(crate) fn note_refusal(&self, node: NodeId, reason: PeerRefusal) {
         lock(&self.refusals).insert(node, reason.clone());
-        self.events.tell(Event::Refused { node, reason });
+        self.events.emit(PeerEvent::Refused { node, reason });
     }
 
     /// Saves the log and the address book after every change, until shutdown.
-    pub(crate) async fn keep(self: Arc<Self>) {
+    pub(crate) async fn save_on_change(self: Arc<Self>) {
         loop {
             tokio::select! {
                 () = self.unsaved.notified() => {}
                 () = self.stopped() => return,
             }
-            tokio::time::sleep(KEEP_PAUSE).await;
+            tokio::time::sleep(SAVE_DELAY).await;
             if let Err(error) = self.save().await {
                 tracing::error!(%error, "could not store the membership");
             }
@@ -297,18 +297,18 @@ impl Core {
     }
 
     /// Asks a peer for the statements missing locally.
-    pub(crate) fn ask_log(&self, link: &Link, ask: bool) {
-        let ids = self.with_roll(|r| r.statements().map(|(id, _)| half(id)).collect());
-        link.send_control(Control::Have { ids, ask });
+    pub(crate) fn request_log(&self, link: &PeerLink, ask: bool) {
+        let ids = self.with_log(|r| r.statements().map(|(id, _)| id_prefix(id)).collect());
+        link.send_control(LinkControlFrame::Have { ids, ask });
     }
 
     /// Answers [`Self::request_log`].
-    pub(crate) fn answer_have(&self, link: &Link, theirs: &[[u8; 16]], ask: bool) {
+    pub(crate) fn answer_have(&self, link: &PeerLink, theirs: &[[u8; 16]], ask: bool) {
         let theirs: HashSet<_> = theirs.iter().collect();
-        let (missing, common, all) = self.with_roll(|r| {
+        let (missing, common, all) = self.with_log(|r| {
             let missing: Vec<_> = r
                 .statements()
-                .filter(|(id, _)| !theirs.contains(&half(id)))
+                .filter(|(id, _)| !theirs.contains(&id_prefix(id)))
                 .map(|(_, s)| s.clone())
                 .collect();
             let all = r.statements().count();
@@ -318,35 +318,35 @@ impl Core {
         tracing::debug!(peer = ?link.node, lacks = missing.len(), has = all, "compared logs");
         link.send_statements(missing);
         if ask && theirs.len() > common {
-            self.ask_log(link, false);
+            self.request_log(link, false);
         }
     }
 
     // Links.
 
     /// Returns the current links.
-    pub(crate) fn links(&self) -> Vec<Arc<Link>> {
+    pub(crate) fn links(&self) -> Vec<Arc<PeerLink>> {
         lock(&self.links).values().cloned().collect()
     }
 
     /// The link to a node.
-    pub(crate) fn link(&self, node: NodeId) -> Option<Arc<Link>> {
+    pub(crate) fn link(&self, node: NodeId) -> Option<Arc<PeerLink>> {
         lock(&self.links).get(&node).cloned()
     }
 
     /// Returns the link to a node, if the node is a member and not blocked.
-    pub(crate) fn linked(&self, node: NodeId) -> Option<Arc<Link>> {
-        let may = self.is_member(node) && !self.is_cut(node);
+    pub(crate) fn member_link(&self, node: NodeId) -> Option<Arc<PeerLink>> {
+        let may = self.is_member(node) && !self.is_blocked(node);
         self.link(node).filter(|_| may)
     }
 
     /// Registers an authenticated connection as the node's link. Returns false if an existing link
     /// takes precedence.
-    pub(crate) fn raise(&self, link: &Arc<Link>, hello: &Hello) -> bool {
+    pub(crate) fn register_link(&self, link: &Arc<PeerLink>, hello: &HelloMessage) -> bool {
         let old = {
             let mut links = lock(&self.links);
             if let Some(old) = links.get(&link.node)
-                && !link.beats(old, self.me)
+                && !link.supersedes(old, self.me)
             {
                 return false;
             }
@@ -355,36 +355,36 @@ impl Core {
         link.conn.trust();
         lock(&self.refusals).remove(&link.node);
         if let Some(old) = &old {
-            old.conn.close(Close::Duplicate);
+            old.conn.close(CloseReason::Duplicate);
         }
         let (node, addr) = (link.node, link.conn.addr());
-        self.note_addrs(node, addr, &hello.addrs);
+        self.record_addrs(node, addr, &hello.addrs);
         // Replacing a duplicate connection to the same process emits no events.
         if old.as_ref().is_none_or(|o| o.boot != link.boot) {
             if old.is_some() {
-                self.events.tell(Event::Down { node });
+                self.events.emit(PeerEvent::Down { node });
             }
-            self.events.tell(Event::Up { node, addr });
+            self.events.emit(PeerEvent::Up { node, addr });
             let seconds = link.skew_ms / 1000;
             if seconds.abs() > SKEW_REPORT_S {
                 tracing::warn!(peer = ?node, seconds, "clocks differ");
-                self.events.tell(Event::Skew { node, seconds });
+                self.events.emit(PeerEvent::Skew { node, seconds });
             }
         }
-        self.learn(hello.chain.clone(), Some(node));
+        self.add_statements(hello.chain.clone(), Some(node));
         if !self.is_member(node) {
             // The node was forgotten after the handshake.
-            link.conn.refuse(&Refusal::Forgotten);
+            link.conn.refuse(&PeerRefusal::Forgotten);
         }
-        if hello.digest != self.with_roll(Roll::digest) {
-            self.ask_log(link, true);
+        if hello.digest != self.with_log(MembershipLog::digest) {
+            self.request_log(link, true);
         }
-        self.changed();
+        self.notify_changed();
         true
     }
 
     /// Unregisters a link after the connection has ended.
-    pub(crate) fn drop_link(&self, link: &Arc<Link>) {
+    pub(crate) fn drop_link(&self, link: &Arc<PeerLink>) {
         let gone = {
             let mut links = lock(&self.links);
             let current = links.get(&link.node).is_some_and(|l| Arc::ptr_eq(l, link));
@@ -392,57 +392,57 @@ impl Core {
         };
         if gone {
             let node = link.node;
-            self.events.tell(Event::Down { node });
-            self.changed();
+            self.events.emit(PeerEvent::Down { node });
+            self.notify_changed();
         }
     }
 
     /// Blocks or unblocks connections to a node.
-    pub(crate) fn set_cut(&self, node: NodeId, on: bool) {
-        let mut cut = lock(&self.cut);
+    pub(crate) fn set_blocked(&self, node: NodeId, on: bool) {
+        let mut blocked = lock(&self.blocked);
         if on {
-            cut.insert(node);
+            blocked.insert(node);
         } else {
-            cut.remove(&node);
+            blocked.remove(&node);
         }
-        drop(cut);
+        drop(blocked);
         if on && let Some(link) = self.link(node) {
-            link.conn.close(Close::Shutdown);
+            link.conn.close(CloseReason::Shutdown);
         }
-        self.changed();
+        self.notify_changed();
     }
 
     /// Returns whether the node is blocked.
-    pub(crate) fn is_cut(&self, node: NodeId) -> bool {
-        lock(&self.cut).contains(&node)
+    pub(crate) fn is_blocked(&self, node: NodeId) -> bool {
+        lock(&self.blocked).contains(&node)
     }
 
     /// Runs the membership handshake on a new connection.
-    pub(crate) async fn greet(
+    pub(crate) async fn handshake(
         &self,
-        conn: &super::transport::Conn,
+        conn: &super::transport::QuicConnection,
         dialled: bool,
-    ) -> Result<super::hello::Met, super::hello::Unmet> {
+    ) -> Result<super::hello::CompletedHandshake, super::hello::HandshakeError> {
         let hello = {
-            let roll = lock(&self.roll);
-            Hello {
+            let log = lock(&self.log);
+            HelloMessage {
                 cell: self.cell,
-                chain: roll.chain(self.me),
+                chain: log.chain(self.me),
                 addrs: self.own_addrs(),
                 boot: self.generation,
-                digest: roll.digest(),
+                digest: log.digest(),
                 release: env!("CARGO_PKG_VERSION").to_owned(),
                 wall_ms: clock::now_ms(),
             }
         };
-        let greeter = Greeter {
+        let greeter = PeerHandshake {
             version: self.config.protocol,
             hello,
-            judge: &|node, hello| {
-                if self.is_cut(node) {
-                    return Err(Refusal::Busy);
+            authorize: &|node, hello| {
+                if self.is_blocked(node) {
+                    return Err(PeerRefusal::Busy);
                 }
-                self.with_roll(|r| judge(r, node, hello))
+                self.with_log(|r| check_membership(r, node, hello))
             },
         };
         if dialled {
@@ -470,9 +470,14 @@ impl Core {
     }
 
     /// Records a node's observed address, followed by the advertised addresses.
-    pub(crate) fn note_addrs(&self, node: NodeId, seen: Option<SocketAddr>, said: &[SocketAddr]) {
+    pub(crate) fn record_addrs(
+        &self,
+        node: NodeId,
+        seen: Option<SocketAddr>,
+        advertised: &[SocketAddr],
+    ) {
         let mut addrs: Vec<SocketAddr> = Vec::new();
-        for addr in seen.iter().chain(said) {
+        for addr in seen.iter().chain(advertised) {
             if addrs.len() < ADDRS_MAX && !addrs.contains(addr) && addr.port() != 0 {
                 addrs.push(*addr);
             }
@@ -483,7 +488,7 @@ impl Core {
         let old = lock(&self.book).insert(node, addrs.clone());
         if old.as_ref() != Some(&addrs) {
             self.unsaved.notify_one();
-            self.changed();
+            self.notify_changed();
         }
     }
 
@@ -494,24 +499,24 @@ impl Core {
         let number = self.announced.fetch_add(1, Ordering::AcqRel);
         let bytes = flood::sign(self.key(), self.cell, self.generation, number, payload);
         // Mark the announcement as seen, so an echo is ignored.
-        let _ = lock(&self.flood).hear(&bytes, self.cell, |_| true);
-        self.spread(Bytes::from(bytes), None, None);
+        let _ = lock(&self.flood).accept(&bytes, self.cell, |_| true);
+        self.forward_announcement(Bytes::from(bytes), None, None);
     }
 
     /// Verifies, forwards and delivers an announcement from a peer.
-    pub(crate) fn hear(&self, bytes: &[u8], from: Option<NodeId>) {
-        let heard = lock(&self.flood).hear(bytes, self.cell, |n| self.is_member(n));
+    pub(crate) fn receive_announcement(&self, bytes: &[u8], from: Option<NodeId>) {
+        let heard = lock(&self.flood).accept(bytes, self.cell, |n| self.is_member(n));
         let Some(heard) = heard else {
             return;
         };
-        self.spread(Bytes::copy_from_slice(bytes), from, Some(heard.author));
-        self.events.tell(Event::Announce {
+        self.forward_announcement(Bytes::copy_from_slice(bytes), from, Some(heard.author));
+        self.events.emit(PeerEvent::Announce {
             author: heard.author,
             payload: heard.payload,
         });
     }
 
-    fn spread(&self, bytes: Bytes, from: Option<NodeId>, author: Option<NodeId>) {
+    fn forward_announcement(&self, bytes: Bytes, from: Option<NodeId>, author: Option<NodeId>) {
         // The links are sorted by id. Skip the sender and the author only after choosing, to keep
         // the ring intact.
         let peers: Vec<_> = self
@@ -520,7 +525,7 @@ impl Core {
             .map(|l| (l.conn.rtt().map_or(u128::MAX, |d| d.as_micros()), l))
             .collect();
         let place = peers.partition_point(|(_, l)| l.node < self.me);
-        for link in flood::choose(&peers, place, peers.len() + 1) {
+        for link in flood::choose_recipients(&peers, place, peers.len() + 1) {
             if Some(link.node) == from || Some(link.node) == author {
                 continue;
             }
@@ -529,6 +534,6 @@ impl Core {
     }
 }
 
-fn half(id: &StatementId) -> [u8; 16] {
+fn id_prefix(id: &StatementId) -> [u8; 16] {
     id.first_chunk().copied().unwrap_or_default()
 }

@@ -13,17 +13,17 @@ use std::time::{Duration, Instant};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{sleep, timeout};
 
-use super::core::Core;
-use super::error::{PeersError, Refusal};
-use super::hello::{HELLO_TIMEOUT, Unmet};
+use super::core::PeerContext;
+use super::error::{PeerRefusal, PeersError};
+use super::hello::{HELLO_TIMEOUT, HandshakeError};
 use super::join::unreachable;
-use super::key::dice;
-use super::link::Link;
-use super::locks::lock;
+use super::key::random_below;
+use super::link::PeerLink;
 use super::ticket::NodeAddr;
-use super::transport::{ALPN_PEER, Close, Conn, Ended, Incoming};
+use super::transport::{ALPN_PEER, CloseReason, ConnectionEnd, IncomingConnection, QuicConnection};
 use super::{admit, hello, session};
 use crate::base::id::NodeId;
+use crate::base::sync::lock;
 
 /// Dials in flight.
 const DIALS_AT_ONCE: usize = 16;
@@ -32,18 +32,18 @@ const BACKOFF_MIN: Duration = Duration::from_millis(100);
 /// The longest pause between dials.
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
 /// Maximum number of unauthenticated connections.
-const STRANGERS_MAX: usize = 256;
+const UNAUTHENTICATED_MAX: usize = 256;
 /// Maximum number of unauthenticated connections per IP address.
-const STRANGERS_PER_ADDR_MAX: usize = 128;
+const UNAUTHENTICATED_PER_ADDR_MAX: usize = 128;
 /// Number of unauthenticated connections accepted without address validation.
-const STRANGERS_EASY: usize = 64;
+const UNVALIDATED_MAX: usize = 64;
 /// The node with the larger id delays the first dial, to avoid duplicate connections.
-const COURTESY: Duration = Duration::from_millis(150);
+const TIE_BREAK_DELAY: Duration = Duration::from_millis(150);
 
 /// Accepts connections until the port closes.
-pub(crate) async fn accept(core: Arc<Core>) {
-    let slots = Arc::new(Semaphore::new(STRANGERS_MAX));
-    let crowd = Crowd::default();
+pub(crate) async fn accept(core: Arc<PeerContext>) {
+    let slots = Arc::new(Semaphore::new(UNAUTHENTICATED_MAX));
+    let per_address = AddressLimiter::default();
     loop {
         let incoming = tokio::select! {
             incoming = core.transport.accept() => incoming,
@@ -52,7 +52,7 @@ pub(crate) async fn accept(core: Arc<Core>) {
         let Some(incoming) = incoming else {
             return;
         };
-        let incoming = if slots.available_permits() < STRANGERS_MAX - STRANGERS_EASY {
+        let incoming = if slots.available_permits() < UNAUTHENTICATED_MAX - UNVALIDATED_MAX {
             match incoming.validated() {
                 Some(incoming) => incoming,
                 None => continue,
@@ -60,60 +60,64 @@ pub(crate) async fn accept(core: Arc<Core>) {
         } else {
             incoming
         };
-        let place = crowd.place(incoming.addr().map(|a| a.ip()));
+        let place = per_address.acquire(incoming.addr().map(|a| a.ip()));
         let slot = Arc::clone(&slots).try_acquire_owned();
         let (Some(place), Ok(slot)) = (place, slot) else {
             incoming.refuse();
             continue;
         };
-        let slot = Slot {
+        let slot = HandshakePermit {
             _place: place,
             _slot: slot,
         };
         let task_core = Arc::clone(&core);
-        core.spawn(async move { answer(task_core, incoming, slot).await });
+        core.spawn(async move { handle_incoming(task_core, incoming, slot).await });
     }
 }
 
 /// The permit for an unauthenticated connection, released on drop.
-pub(crate) struct Slot {
-    _place: Place,
+pub(crate) struct HandshakePermit {
+    _place: AddressPermit,
     _slot: OwnedSemaphorePermit,
 }
 
 /// Counts unauthenticated connections per IP address, so a single address cannot take every permit.
 #[derive(Debug, Default, Clone)]
-struct Crowd(Arc<Mutex<HashMap<IpAddr, usize>>>);
+struct AddressLimiter(Arc<Mutex<HashMap<IpAddr, usize>>>);
 
 /// A connection counted against an IP address.
-struct Place(Crowd, IpAddr);
+struct AddressPermit(AddressLimiter, IpAddr);
 
-impl Crowd {
-    fn place(&self, ip: Option<IpAddr>) -> Option<Place> {
+impl AddressLimiter {
+    fn acquire(&self, ip: Option<IpAddr>) -> Option<AddressPermit> {
         let ip = ip.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
-        let mut crowd = lock(&self.0);
-        let count = crowd.entry(ip).or_default();
-        if *count >= STRANGERS_PER_ADDR_MAX {
+        let mut per_address = lock(&self.0);
+        let count = per_address.entry(ip).or_default();
+        if *count >= UNAUTHENTICATED_PER_ADDR_MAX {
             return None;
         }
         *count += 1;
-        Some(Place(self.clone(), ip))
+        Some(AddressPermit(self.clone(), ip))
     }
 }
 
-impl Drop for Place {
+impl Drop for AddressPermit {
     fn drop(&mut self) {
-        let mut crowd = lock(&self.0.0);
-        if let Some(count) = crowd.get_mut(&self.1) {
+        let mut per_address = lock(&self.0.0);
+        if let Some(count) = per_address.get_mut(&self.1) {
             *count -= 1;
             if *count == 0 {
-                crowd.remove(&self.1);
+                per_address.remove(&self.1);
             }
         }
     }
 }
 
-async fn answer(core: Arc<Core>, incoming: Incoming, slot: Slot) {
+async fn handle_incoming(
+    core: Arc<PeerContext>,
+    incoming: IncomingConnection,
+    slot: HandshakePermit,
+) {
     let addr = incoming.addr();
     let conn = match timeout(HELLO_TIMEOUT, incoming.accept()).await {
         Ok(Ok(conn)) => conn,
@@ -121,18 +125,18 @@ async fn answer(core: Arc<Core>, incoming: Incoming, slot: Slot) {
         Err(_) => return tracing::debug!(?addr, "a handshake took too long"),
     };
     if conn.is_join() {
-        return admit::answer(core, conn, addr, slot).await;
+        return admit::serve_join(core, conn, addr, slot).await;
     }
-    match core.greet(&conn, false).await {
-        Ok(met) => {
+    match core.handshake(&conn, false).await {
+        Ok(handshake) => {
             drop(slot);
-            let _ = serve(core, conn, met).await;
+            let _ = run_link(core, conn, handshake).await;
         }
         // Log routine refusals only at debug level, so arbitrary clients cannot flood the log.
-        Err(Unmet::Refusing(reason))
+        Err(HandshakeError::Refusing(reason))
             if !matches!(
                 reason,
-                Refusal::Malformed | Refusal::NotMember | Refusal::Busy
+                PeerRefusal::Malformed | PeerRefusal::NotMember | PeerRefusal::Busy
             ) =>
         {
             tracing::info!(?addr, peer = ?conn.node(), %reason, "a node was refused");
@@ -143,18 +147,22 @@ async fn answer(core: Arc<Core>, incoming: Incoming, slot: Slot) {
 
 /// Runs an authenticated connection as a link until closed. Returns false if an existing link takes
 /// precedence.
-async fn serve(core: Arc<Core>, conn: Conn, met: hello::Met) -> bool {
-    let hello = met.hello.clone();
-    let (link, queues, control) = Link::new(conn, met);
-    if !core.raise(&link, &hello) {
-        link.conn.close(Close::Duplicate);
+async fn run_link(
+    core: Arc<PeerContext>,
+    conn: QuicConnection,
+    handshake: hello::CompletedHandshake,
+) -> bool {
+    let hello = handshake.hello.clone();
+    let (link, queues, control) = PeerLink::new(conn, handshake);
+    if !core.register_link(&link, &hello) {
+        link.conn.close(CloseReason::Duplicate);
         return false;
     }
-    core.gossip.meet(link.node);
+    core.gossip.on_connected(link.node);
     let ended = session::run(Arc::clone(&core), Arc::clone(&link), queues, control).await;
     tracing::debug!(peer = ?link.node, ?ended, "link ended");
     core.drop_link(&link);
-    if let Ended::Refused(reason) = ended {
+    if let ConnectionEnd::Refused(reason) = ended {
         core.note_refusal(link.node, reason);
     }
     true
@@ -163,38 +171,38 @@ async fn serve(core: Arc<Core>, conn: Conn, met: hello::Met) -> bool {
 /// Dials a member once at addresses that the user gave, independently of its dialler.
 ///
 /// The addresses may be outdated, so they enter the address book only after the handshake.
-pub(crate) async fn connect(core: &Arc<Core>, to: &NodeAddr) -> Result<(), PeersError> {
-    let is_there = |link: Arc<Link>| link.conn.addr().is_some_and(|a| to.addrs.contains(&a));
+pub(crate) async fn connect(core: &Arc<PeerContext>, to: &NodeAddr) -> Result<(), PeersError> {
+    let is_there = |link: Arc<PeerLink>| link.conn.addr().is_some_and(|a| to.addrs.contains(&a));
     if core.link(to.node).is_some_and(is_there) {
         return Ok(());
     }
     let conn = core.transport.dial(to.node, &to.addrs, ALPN_PEER).await;
     let conn = conn.map_err(|why| unreachable(to, why))?;
-    match core.greet(&conn, true).await {
-        Ok(met) => {
+    match core.handshake(&conn, true).await {
+        Ok(handshake) => {
             // The new connection can lose against a dead link; the dialler then needs the address.
-            core.note_addrs(to.node, conn.addr(), &met.hello.addrs);
+            core.record_addrs(to.node, conn.addr(), &handshake.hello.addrs);
             let task_core = Arc::clone(core);
             core.spawn(async move {
-                serve(task_core, conn, met).await;
+                run_link(task_core, conn, handshake).await;
             });
             Ok(())
         }
-        Err(Unmet::Duplicate) => Ok(()),
-        Err(Unmet::Refused(reason)) => Err(reason.into()),
-        Err(Unmet::Refusing(_)) => Err(PeersError::NoSuchMember(to.node)),
-        Err(Unmet::Failed(why)) => Err(unreachable(to, why)),
+        Err(HandshakeError::Duplicate) => Ok(()),
+        Err(HandshakeError::Refused(reason)) => Err(reason.into()),
+        Err(HandshakeError::Refusing(_)) => Err(PeersError::NoSuchMember(to.node)),
+        Err(HandshakeError::Failed(why)) => Err(unreachable(to, why)),
     }
 }
 
 /// Keeps one dialler per member.
-pub(crate) async fn keep_dialling(core: Arc<Core>) {
+pub(crate) async fn keep_dialling(core: Arc<PeerContext>) {
     let slots = Arc::new(Semaphore::new(DIALS_AT_ONCE));
     let dialled: Arc<Mutex<HashSet<NodeId>>> = Arc::default();
     let mut changes = core.changes.subscribe();
     loop {
-        let members: Vec<NodeId> = core.with_roll(|r| {
-            let all = r.standings().keys().copied();
+        let members: Vec<NodeId> = core.with_log(|r| {
+            let all = r.statuses().keys().copied();
             all.filter(|n| *n != core.me && r.is_member(*n)).collect()
         });
         for node in members {
@@ -207,7 +215,7 @@ pub(crate) async fn keep_dialling(core: Arc<Core>) {
                 dialler(&task_core, node, slots).await;
                 lock(&dialled).remove(&node);
                 // The node may have rejoined meanwhile.
-                task_core.changed();
+                task_core.notify_changed();
             });
         }
         tokio::select! {
@@ -217,16 +225,16 @@ pub(crate) async fn keep_dialling(core: Arc<Core>) {
     }
 }
 
-async fn dialler(core: &Arc<Core>, node: NodeId, slots: Arc<Semaphore>) {
+async fn dialler(core: &Arc<PeerContext>, node: NodeId, slots: Arc<Semaphore>) {
     if core.me > node {
-        sleep(COURTESY).await;
+        sleep(TIE_BREAK_DELAY).await;
     }
     let mut backoff = BACKOFF_MIN;
     let mut refused = None;
     let mut changes = core.changes.subscribe();
     while !core.is_stopped() && core.is_member(node) {
         let addrs = core.addrs_of(node);
-        if core.link(node).is_some() || addrs.is_empty() || core.is_cut(node) {
+        if core.link(node).is_some() || addrs.is_empty() || core.is_blocked(node) {
             backoff = BACKOFF_MIN;
             tokio::select! {
                 _ = changes.changed() => {}
@@ -245,7 +253,7 @@ async fn dialler(core: &Arc<Core>, node: NodeId, slots: Arc<Semaphore>) {
             () = core.stopped() => return,
         };
         match conn {
-            Ok(conn) => dialled(core, conn, &mut refused).await,
+            Ok(conn) => handle_outgoing(core, conn, &mut refused).await,
             Err(error) => tracing::debug!(peer = ?node, error, "could not dial"),
         }
         // Reset the backoff after a long-lived connection.
@@ -260,16 +268,20 @@ async fn dialler(core: &Arc<Core>, node: NodeId, slots: Arc<Semaphore>) {
     }
 }
 
-async fn dialled(core: &Arc<Core>, conn: Conn, refused: &mut Option<Refusal>) {
+async fn handle_outgoing(
+    core: &Arc<PeerContext>,
+    conn: QuicConnection,
+    refused: &mut Option<PeerRefusal>,
+) {
     let node = conn.node();
-    match core.greet(&conn, true).await {
-        Ok(met) => {
+    match core.handshake(&conn, true).await {
+        Ok(handshake) => {
             *refused = None;
-            let _ = serve(Arc::clone(core), conn, met).await;
+            let _ = run_link(Arc::clone(core), conn, handshake).await;
         }
         // Report a repeated refusal only once.
-        Err(Unmet::Refused(reason))
-            if reason != Refusal::Busy && refused.as_ref() != Some(&reason) =>
+        Err(HandshakeError::Refused(reason))
+            if reason != PeerRefusal::Busy && refused.as_ref() != Some(&reason) =>
         {
             *refused = Some(reason.clone());
             tracing::warn!(peer = ?node, %reason, "a member refuses this node");
@@ -281,5 +293,5 @@ async fn dialled(core: &Arc<Core>, conn: Conn, refused: &mut Option<Refusal>) {
 
 fn jittered(pause: Duration) -> Duration {
     let ms = u64::try_from(pause.as_millis()).unwrap_or(u64::MAX);
-    Duration::from_millis(ms / 2 + dice(ms / 2 + 1))
+    Duration::from_millis(ms / 2 + random_below(ms / 2 + 1))
 }

@@ -13,7 +13,7 @@ use crate::base::id::NodeId;
 /// Why a node was refused. Sent over the wire, so the variant order is fixed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[non_exhaustive]
-pub enum Refusal {
+pub enum PeerRefusal {
     /// The nodes speak different versions of the protocol.
     #[error(
         "protocol version mismatch: the other node speaks version {theirs}, this one speaks version {ours}; install the same release of cellfs on both"
@@ -136,7 +136,7 @@ pub enum PeersError {
     CellEnded(PathBuf),
     /// The other node refused.
     #[error("{0}")]
-    Refused(#[from] Refusal),
+    Refused(#[from] PeerRefusal),
     /// The remote node did not respond.
     #[error(
         "could not reach {what}: {why}; check that the node runs there and that its port is open for UDP and TCP"
@@ -213,7 +213,7 @@ impl PeersError {
     pub fn is_temporary(&self) -> bool {
         matches!(
             self,
-            Self::Unreachable { .. } | Self::Refused(Refusal::Busy)
+            Self::Unreachable { .. } | Self::Refused(PeerRefusal::Busy)
         )
     }
 

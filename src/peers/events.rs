@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::sync::mpsc;
 
-use super::error::Refusal;
+use super::error::PeerRefusal;
 use crate::base::id::NodeId;
 
 /// Capacity of the event queue.
@@ -18,7 +18,7 @@ pub const EVENTS_MAX: usize = 4096;
 /// A change in the cell.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Event {
+pub enum PeerEvent {
     /// A connection was established.
     Up {
         /// The connected node.
@@ -87,7 +87,7 @@ pub enum Event {
         /// The refusing member.
         node: NodeId,
         /// The reason given.
-        reason: Refusal,
+        reason: PeerRefusal,
     },
     /// Events were dropped because the queue was full.
     Lagged {
@@ -98,23 +98,23 @@ pub enum Event {
 
 /// The sending end of the event queue.
 #[derive(Debug)]
-pub(crate) struct Events {
-    to: mpsc::Sender<Event>,
+pub(crate) struct PeerEventSender {
+    to: mpsc::Sender<PeerEvent>,
     missed: AtomicU64,
 }
 
-impl Events {
+impl PeerEventSender {
     /// Creates the event queue.
-    pub(crate) fn new() -> (Self, mpsc::Receiver<Event>) {
+    pub(crate) fn new() -> (Self, mpsc::Receiver<PeerEvent>) {
         let (to, from) = mpsc::channel(EVENTS_MAX);
         let missed = AtomicU64::new(0);
         (Self { to, missed }, from)
     }
 
     /// Queues an event, or counts the event as missed if the queue is full.
-    pub(crate) fn tell(&self, event: Event) {
+    pub(crate) fn emit(&self, event: PeerEvent) {
         let missed = self.missed.swap(0, Ordering::AcqRel);
-        if missed > 0 && self.to.try_send(Event::Lagged { missed }).is_err() {
+        if missed > 0 && self.to.try_send(PeerEvent::Lagged { missed }).is_err() {
             self.missed.fetch_add(missed + 1, Ordering::AcqRel);
             return;
         }
@@ -129,16 +129,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slow_owner_learns_that_it_missed_something() {
-        let (events, mut from) = Events::new();
+    fn slow_consumer_receives_lagged() {
+        let (events, mut from) = PeerEventSender::new();
         for _ in 0..EVENTS_MAX + 3 {
-            events.tell(Event::Pending);
+            events.emit(PeerEvent::Pending);
         }
         for _ in 0..EVENTS_MAX {
-            assert_eq!(from.try_recv(), Ok(Event::Pending));
+            assert_eq!(from.try_recv(), Ok(PeerEvent::Pending));
         }
-        events.tell(Event::Pending);
-        assert_eq!(from.try_recv(), Ok(Event::Lagged { missed: 3 }));
-        assert_eq!(from.try_recv(), Ok(Event::Pending));
+        events.emit(PeerEvent::Pending);
+        assert_eq!(from.try_recv(), Ok(PeerEvent::Lagged { missed: 3 }));
+        assert_eq!(from.try_recv(), Ok(PeerEvent::Pending));
     }
 }

@@ -13,7 +13,7 @@ use crate::base::durable;
 
 /// Creates a directory and missing parents with mode 0700.
 pub(crate) fn private_dir(path: &Path) -> Result<(), PeersError> {
-    durable::dirs_with(path, 0o700).map_err(|e| PeersError::file("create", path, e))
+    durable::create_dirs_with_mode(path, 0o700).map_err(|e| PeersError::file("create", path, e))
 }
 
 /// Replaces a file: writes a temporary file, fsyncs, renames, and fsyncs the directory.
@@ -22,7 +22,7 @@ pub(crate) fn replace(path: &Path, bytes: &[u8]) -> Result<(), PeersError> {
 }
 
 /// [`replace`] on a blocking thread.
-pub(crate) async fn replace_soon(path: PathBuf, bytes: Vec<u8>) -> Result<(), PeersError> {
+pub(crate) async fn replace_async(path: PathBuf, bytes: Vec<u8>) -> Result<(), PeersError> {
     tokio::task::spawn_blocking(move || replace(&path, &bytes))
         .await
         .map_err(|_| PeersError::Stopping)?

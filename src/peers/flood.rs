@@ -9,7 +9,7 @@ use std::collections::HashMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::key::{self, NodeKey, dice};
+use super::key::{self, NodeKey, random_below};
 use super::wire;
 use crate::base::id::NodeId;
 
@@ -24,7 +24,7 @@ const DOMAIN: &[u8] = b"cellfs announcement v1\0";
 
 /// The signed part of an announcement.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-struct Body {
+struct FloodBody {
     cell: NodeId,
     author: NodeId,
     /// Generation of the author's start.
@@ -35,14 +35,14 @@ struct Body {
 
 /// The wire form of an announcement.
 #[derive(Debug, Serialize, Deserialize)]
-struct Signed {
+struct SignedFloodMessage {
     body: Vec<u8>,
     signature: ([u8; 32], [u8; 32]),
 }
 
 /// A verified announcement.
 #[derive(Debug)]
-pub(crate) struct Heard {
+pub(crate) struct VerifiedFloodMessage {
     pub(crate) author: NodeId,
     pub(crate) payload: Vec<u8>,
 }
@@ -55,7 +55,7 @@ pub(crate) fn sign(
     number: u64,
     payload: Vec<u8>,
 ) -> Vec<u8> {
-    let body = wire::encode(&Body {
+    let body = wire::encode(&FloodBody {
         cell,
         author: key.node(),
         epoch,
@@ -67,7 +67,7 @@ pub(crate) fn sign(
     for (to, from) in low.iter_mut().chain(high.iter_mut()).zip(signature) {
         *to = from;
     }
-    wire::encode(&Signed {
+    wire::encode(&SignedFloodMessage {
         body,
         signature: (low, high),
     })
@@ -75,13 +75,13 @@ pub(crate) fn sign(
 
 /// The sequence numbers seen in an author's current epoch.
 #[derive(Debug, Clone)]
-struct Window {
+struct ReplayWindow {
     epoch: u64,
     newest: u64,
     bits: [u64; WORDS],
 }
 
-impl Window {
+impl ReplayWindow {
     /// Whether the number is new.
     fn is_new(&self, epoch: u64, number: u64) -> bool {
         if epoch != self.epoch {
@@ -90,7 +90,7 @@ impl Window {
         number > self.newest || (self.newest - number < WINDOW && !self.bit(number))
     }
 
-    fn note(&mut self, epoch: u64, number: u64) {
+    fn mark_seen(&mut self, epoch: u64, number: u64) {
         if epoch > self.epoch {
             *self = Self {
                 epoch,
@@ -126,19 +126,19 @@ impl Window {
 
 /// The replay window per author.
 #[derive(Debug, Default)]
-pub(crate) struct Flood(HashMap<NodeId, Window>);
+pub(crate) struct FloodFilter(HashMap<NodeId, ReplayWindow>);
 
-impl Flood {
+impl FloodFilter {
     /// Accepts an announcement that is well formed, for `cell`, signed by a member and not yet
     /// seen. Marks the announcement as seen.
-    pub(crate) fn hear(
+    pub(crate) fn accept(
         &mut self,
         bytes: &[u8],
         cell: NodeId,
         is_member: impl Fn(NodeId) -> bool,
-    ) -> Option<Heard> {
-        let signed: Signed = wire::decode(bytes).ok()?;
-        let body: Body = wire::decode(&signed.body).ok()?;
+    ) -> Option<VerifiedFloodMessage> {
+        let signed: SignedFloodMessage = wire::decode(bytes).ok()?;
+        let body: FloodBody = wire::decode(&signed.body).ok()?;
         let fits = body.cell == cell && body.payload.len() <= ANNOUNCE_BYTES_MAX;
         let window = self.0.get(&body.author);
         let fresh = window.is_none_or(|w| w.is_new(body.epoch, body.number));
@@ -148,13 +148,13 @@ impl Flood {
         }
         self.0
             .entry(body.author)
-            .or_insert(Window {
+            .or_insert(ReplayWindow {
                 epoch: body.epoch,
                 newest: body.number,
                 bits: [0; WORDS],
             })
-            .note(body.epoch, body.number);
-        Some(Heard {
+            .mark_seen(body.epoch, body.number);
+        Some(VerifiedFloodMessage {
             author: body.author,
             payload: body.payload,
         })
@@ -166,7 +166,7 @@ impl Flood {
     }
 }
 
-fn is_signed(signed: &Signed, author: NodeId) -> bool {
+fn is_signed(signed: &SignedFloodMessage, author: NodeId) -> bool {
     let mut signature = [0; 64];
     let halves = signed.signature.0.iter().chain(&signed.signature.1);
     for (to, from) in signature.iter_mut().zip(halves) {
@@ -193,7 +193,11 @@ pub(crate) fn fanout(nodes: usize) -> usize {
 ///
 /// The ring guarantees delivery in a full mesh. A purely random choice would miss one node in
 /// e^fanout.
-pub(crate) fn choose<T: Clone>(peers: &[(u128, T)], place: usize, nodes: usize) -> Vec<T> {
+pub(crate) fn choose_recipients<T: Clone>(
+    peers: &[(u128, T)],
+    place: usize,
+    nodes: usize,
+) -> Vec<T> {
     let want = fanout(nodes);
     let count = peers.len();
     if count <= want {
@@ -206,7 +210,7 @@ pub(crate) fn choose<T: Clone>(peers: &[(u128, T)], place: usize, nodes: usize) 
     let mut far = rest.split_off((want - chosen.len()).div_ceil(2).min(rest.len()));
     chosen.append(&mut rest);
     while chosen.len() < want && !far.is_empty() {
-        let at = usize::try_from(dice(far.len() as u64)).unwrap_or(0);
+        let at = usize::try_from(random_below(far.len() as u64)).unwrap_or(0);
         chosen.push(far.swap_remove(at));
     }
     let peer = |at: usize| peers.get(at).map(|(_, p)| p.clone());
@@ -218,43 +222,43 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_announcement_is_heard_once_in_any_order() {
+    fn announcements_are_delivered_once_in_any_order() {
         let key = NodeKey::from_seed([1; 32]);
         let cell = key.node();
-        let mut flood = Flood::default();
+        let mut flood = FloodFilter::default();
         let bytes: Vec<_> = (0..100).map(|n| sign(&key, cell, 1, n, vec![7])).collect();
         let mut heard = 0;
         for step in [7, 3, 1] {
             for at in (0..100).step_by(step).rev() {
-                heard += usize::from(flood.hear(&bytes[at], cell, |_| true).is_some());
+                heard += usize::from(flood.accept(&bytes[at], cell, |_| true).is_some());
             }
         }
         assert_eq!(heard, 100);
         // A new epoch resets the window and ends the old epoch.
         assert!(
             flood
-                .hear(&sign(&key, cell, 2, 0, vec![]), cell, |_| true)
+                .accept(&sign(&key, cell, 2, 0, vec![]), cell, |_| true)
                 .is_some()
         );
         assert!(
             flood
-                .hear(&sign(&key, cell, 1, 500, vec![]), cell, |_| true)
+                .accept(&sign(&key, cell, 1, 500, vec![]), cell, |_| true)
                 .is_none()
         );
         // Far ahead, then too far behind.
         assert!(
             flood
-                .hear(&sign(&key, cell, 2, 9_000, vec![]), cell, |_| true)
+                .accept(&sign(&key, cell, 2, 9_000, vec![]), cell, |_| true)
                 .is_some()
         );
         assert!(
             flood
-                .hear(&sign(&key, cell, 2, 8_500, vec![]), cell, |_| true)
+                .accept(&sign(&key, cell, 2, 8_500, vec![]), cell, |_| true)
                 .is_some()
         );
         assert!(
             flood
-                .hear(&sign(&key, cell, 2, 1, vec![]), cell, |_| true)
+                .accept(&sign(&key, cell, 2, 1, vec![]), cell, |_| true)
                 .is_none()
         );
     }
@@ -263,16 +267,16 @@ mod tests {
     fn forged_and_foreign_announcements_are_dropped() {
         let (key, other) = (NodeKey::from_seed([1; 32]), NodeKey::from_seed([2; 32]));
         let cell = key.node();
-        let mut flood = Flood::default();
+        let mut flood = FloodFilter::default();
         let good = sign(&key, cell, 1, 1, vec![1, 2, 3]);
-        assert!(flood.hear(&good, other.node(), |_| true).is_none());
-        assert!(flood.hear(&good, cell, |_| false).is_none());
+        assert!(flood.accept(&good, other.node(), |_| true).is_none());
+        assert!(flood.accept(&good, cell, |_| false).is_none());
         for at in 0..good.len() {
             let mut bad = good.clone();
             bad[at] ^= 1;
-            assert!(flood.hear(&bad, cell, |_| true).is_none(), "byte {at}");
+            assert!(flood.accept(&bad, cell, |_| true).is_none(), "byte {at}");
         }
-        assert!(flood.hear(&good, cell, |_| true).is_some());
+        assert!(flood.accept(&good, cell, |_| true).is_some());
     }
 
     #[test]
@@ -281,15 +285,15 @@ mod tests {
         assert_eq!(fanout(64), 5);
         assert_eq!(fanout(1000), 9);
         let peers: Vec<_> = (0..50_u128).map(|n| (n, n)).collect();
-        let chosen = choose(&peers, 30, 51);
+        let chosen = choose_recipients(&peers, 30, 51);
         assert_eq!(chosen.len(), 5);
         assert!(chosen.starts_with(&[30, 29, 0, 1]));
-        assert!(choose(&peers, 50, 51).starts_with(&[0, 49]));
-        assert_eq!(choose(&peers[..3], 1, 4).len(), 3);
+        assert!(choose_recipients(&peers, 50, 51).starts_with(&[0, 49]));
+        assert_eq!(choose_recipients(&peers[..3], 1, 4).len(), 3);
     }
 
     #[test]
-    fn nobody_is_missed_where_all_are_connected() {
+    fn flood_reaches_every_node_in_a_full_mesh() {
         for nodes in [2_usize, 7, 12, 64, 300] {
             let rtt = |a: usize, b: usize| ((a * 7919 + b * 104_729) % 1000) as u128;
             let mut told = vec![false; nodes];
@@ -298,7 +302,7 @@ mod tests {
             while let Some(at) = queue.pop() {
                 let others = (0..nodes).filter(|o| *o != at);
                 let peers: Vec<_> = others.map(|o| (rtt(at, o), o)).collect();
-                for next in choose(&peers, at, nodes) {
+                for next in choose_recipients(&peers, at, nodes) {
                     if !std::mem::replace(&mut told[next], true) {
                         queue.push(next);
                     }

@@ -17,8 +17,8 @@ use chitchat::{ChitchatHandle, ChitchatMessage};
 use tokio::sync::{Notify, mpsc};
 
 use super::error::PeersError;
-use super::locks::lock;
 use crate::base::id::NodeId;
+use crate::base::sync::lock;
 
 /// Longest key of a state.
 pub const STATE_KEY_BYTES_MAX: usize = 256;
@@ -27,7 +27,7 @@ pub const STATE_VALUE_BYTES_MAX: usize = 4 << 10;
 /// Maximum number of keys per node.
 pub const STATE_KEYS_MAX: usize = 1536;
 /// Prefix of the keys reserved for the `peers` module.
-pub(crate) const KEY_OWN: &str = "peers/";
+pub(crate) const RESERVED_PREFIX: &str = "peers/";
 /// Addresses of the node, separated by commas.
 pub(crate) const KEY_ADDRS: &str = "peers/addr";
 /// Digest of the node's log.
@@ -43,7 +43,7 @@ pub(crate) const KEY_PENDING: &str = "peers/pending/";
 
 /// The last known state of a remote node.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Seen {
+pub(super) struct RemoteGossipState {
     pub(super) generation: u64,
     pub(super) version: u64,
     pub(super) values: BTreeMap<String, String>,
@@ -51,9 +51,9 @@ pub(super) struct Seen {
 
 /// The local and remote gossip state.
 #[derive(Default)]
-pub(crate) struct Gossip {
+pub(crate) struct GossipState {
     pub(super) own: Mutex<BTreeMap<String, String>>,
-    pub(super) seen: Mutex<BTreeMap<NodeId, Seen>>,
+    pub(super) seen: Mutex<BTreeMap<NodeId, RemoteGossipState>>,
     pub(super) alive: Mutex<BTreeSet<NodeId>>,
     pub(super) directory: Mutex<HashMap<SocketAddr, NodeId>>,
     pub(super) inbox: Mutex<Option<mpsc::Sender<(SocketAddr, ChitchatMessage)>>>,
@@ -63,7 +63,7 @@ pub(crate) struct Gossip {
 }
 
 /// Returns the synthetic address identifying a node to chitchat.
-pub(super) fn synthetic(node: NodeId) -> SocketAddr {
+pub(super) fn synthetic_addr(node: NodeId) -> SocketAddr {
     let hash = blake3::derive_key("cellfs 2026 gossip address", &node.0);
     let mut ip = [0xfd; 16];
     for (to, from) in ip.iter_mut().skip(1).zip(hash) {
@@ -72,10 +72,10 @@ pub(super) fn synthetic(node: NodeId) -> SocketAddr {
     SocketAddr::new(Ipv6Addr::from(ip).into(), 1)
 }
 
-impl Gossip {
+impl GossipState {
     /// Replaces the set of known nodes with the nodes of the membership log.
-    pub(crate) fn know(&self, nodes: impl Iterator<Item = NodeId>) {
-        *lock(&self.directory) = nodes.map(|n| (synthetic(n), n)).collect();
+    pub(crate) fn set_known_nodes(&self, nodes: impl Iterator<Item = NodeId>) {
+        *lock(&self.directory) = nodes.map(|n| (synthetic_addr(n), n)).collect();
         self.wake.notify_one();
     }
 
@@ -95,7 +95,7 @@ impl Gossip {
     /// Sets or deletes an application key, enforcing the limits.
     pub(crate) fn set(&self, key: &str, value: Option<String>) -> Result<(), PeersError> {
         let too_large = |what, bytes, max| Err(PeersError::TooLarge { what, bytes, max });
-        if key.is_empty() || key.len() > STATE_KEY_BYTES_MAX || key.starts_with(KEY_OWN) {
+        if key.is_empty() || key.len() > STATE_KEY_BYTES_MAX || key.starts_with(RESERVED_PREFIX) {
             return too_large("a key of the state", key.len(), STATE_KEY_BYTES_MAX);
         }
         let bytes = value.as_ref().map_or(0, String::len);
@@ -113,7 +113,9 @@ impl Gossip {
     /// Returns the local and remote states, without reserved keys.
     pub(crate) fn states(&self, me: NodeId) -> BTreeMap<NodeId, BTreeMap<String, String>> {
         let public = |values: &BTreeMap<String, String>| {
-            let own = values.iter().filter(|(k, _)| !k.starts_with(KEY_OWN));
+            let own = values
+                .iter()
+                .filter(|(k, _)| !k.starts_with(RESERVED_PREFIX));
             own.map(|(k, v)| (k.clone(), v.clone())).collect()
         };
         let mut all: BTreeMap<_, _> = lock(&self.seen)
@@ -148,7 +150,7 @@ impl Gossip {
     }
 
     /// Starts a gossip round with a newly connected peer.
-    pub(crate) fn meet(&self, node: NodeId) {
+    pub(crate) fn on_connected(&self, node: NodeId) {
         self.push(&[node]);
         self.wake.notify_one();
     }
@@ -165,7 +167,7 @@ impl Gossip {
         let handle = lock(&self.handle).clone();
         for node in nodes {
             if let Some(handle) = &handle {
-                let _ = handle.gossip(synthetic(*node));
+                let _ = handle.gossip(synthetic_addr(*node));
             }
         }
     }

@@ -20,14 +20,16 @@ use data_encoding::BASE64URL_NOPAD;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, sleep_until};
 
-use super::core::Core;
+use super::core::PeerContext;
 use super::error::PeersError;
-use super::events::Event;
-use super::gossip::{KEY_ADDRS, KEY_LEAVING, KEY_OWN, KEY_PENDING, Seen, synthetic};
+use super::events::PeerEvent;
+use super::gossip::{
+    KEY_ADDRS, KEY_LEAVING, KEY_PENDING, RESERVED_PREFIX, RemoteGossipState, synthetic_addr,
+};
 use super::gossip_pace::{GossipPace, HeartbeatLog, PUSH_PEERS};
-use super::key::dice;
-use super::locks::lock;
+use super::key::random_below;
 use crate::base::id::NodeId;
+use crate::base::sync::lock;
 
 /// The interval of chitchat's own timer.
 const COLLECT_INTERVAL: Duration = Duration::from_secs(120);
@@ -45,11 +47,11 @@ fn short_name(node: NodeId) -> String {
 }
 
 /// Passes a message from a link to chitchat.
-pub(crate) fn receive(core: &Core, from: NodeId, bytes: &[u8]) {
+pub(crate) fn receive(core: &PeerContext, from: NodeId, bytes: &[u8]) {
     match ChitchatMessage::deserialize(&mut &*bytes) {
         Ok(message) => {
             if let Some(inbox) = &*lock(&core.gossip.inbox) {
-                let _ = inbox.try_send((synthetic(from), message));
+                let _ = inbox.try_send((synthetic_addr(from), message));
             }
         }
         Err(error) => tracing::debug!(peer = ?from, %error, "malformed gossip message"),
@@ -57,17 +59,17 @@ pub(crate) fn receive(core: &Core, from: NodeId, bytes: &[u8]) {
 }
 
 /// A chitchat transport over the peer links.
-struct Wire(Weak<Core>);
+struct GossipTransport(Weak<PeerContext>);
 
 #[async_trait]
-impl Transport for Wire {
+impl Transport for GossipTransport {
     async fn open(&self, _: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
         let (to, inbox) = mpsc::channel(INBOX_MAX);
         if let Some(core) = self.0.upgrade() {
             *lock(&core.gossip.inbox) = Some(to);
         }
         let core = Weak::clone(&self.0);
-        Ok(Box::new(Ends {
+        Ok(Box::new(GossipSocket {
             core,
             inbox,
             delivered_delta: false,
@@ -75,15 +77,15 @@ impl Transport for Wire {
     }
 }
 
-struct Ends {
-    core: Weak<Core>,
+struct GossipSocket {
+    core: Weak<PeerContext>,
     inbox: mpsc::Receiver<(SocketAddr, ChitchatMessage)>,
     /// Whether the last message handed to chitchat changed any state.
     delivered_delta: bool,
 }
 
 #[async_trait]
-impl Socket for Ends {
+impl Socket for GossipSocket {
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
         if let Some(core) = self.core.upgrade() {
             let node = lock(&core.gossip.directory).get(&to).copied();
@@ -118,7 +120,7 @@ impl Socket for Ends {
 }
 
 /// Runs chitchat, restarting the loop after a failure.
-pub(crate) async fn supervise(core: Arc<Core>) {
+pub(crate) async fn supervise(core: Arc<PeerContext>) {
     let mut generation = core.generation;
     while !core.is_stopped() {
         match start(&core, generation).await {
@@ -146,8 +148,8 @@ pub(crate) async fn supervise(core: Arc<Core>) {
     }
 }
 
-async fn start(core: &Arc<Core>, generation: u64) -> Result<ChitchatHandle, PeersError> {
-    let addr = synthetic(core.me);
+async fn start(core: &Arc<PeerContext>, generation: u64) -> Result<ChitchatHandle, PeersError> {
+    let addr = synthetic_addr(core.me);
     let config = ChitchatConfig {
         chitchat_id: ChitchatId::new(short_name(core.me), generation, addr),
         cluster_id: core.cell.short(),
@@ -167,13 +169,13 @@ async fn start(core: &Arc<Core>, generation: u64) -> Result<ChitchatHandle, Peer
         extra_liveness_predicate: None,
     };
     let own: Vec<_> = lock(&core.gossip.own).clone().into_iter().collect();
-    spawn_chitchat(config, own, &Wire(Arc::downgrade(core)))
+    spawn_chitchat(config, own, &GossipTransport(Arc::downgrade(core)))
         .await
         .map_err(|e| PeersError::Gossip(e.to_string()))
 }
 
 /// Feeds the local state to chitchat and emits events for remote changes.
-pub(crate) async fn observe(core: Arc<Core>) {
+pub(crate) async fn observe(core: Arc<PeerContext>) {
     let gossip = &core.gossip;
     let mut pace = GossipPace::new(core.config.gossip_interval, Instant::now());
     let mut heartbeats = HeartbeatLog::default();
@@ -194,9 +196,9 @@ pub(crate) async fn observe(core: Arc<Core>) {
         };
         let chitchat = handle.chitchat();
         let mut chitchat = chitchat.lock().await;
-        let pushed = feed(&core, &mut chitchat);
-        let changed = read(&core, &chitchat);
-        let alive = live(&core, &chitchat, &mut heartbeats);
+        let pushed = sync_own_state(&core, &mut chitchat);
+        let changed = read_changes(&core, &chitchat);
+        let alive = live_members(&core, &chitchat, &mut heartbeats);
         drop(chitchat);
         if pushed {
             start_rounds(&core, PUSH_PEERS);
@@ -204,23 +206,25 @@ pub(crate) async fn observe(core: Arc<Core>) {
         if pushed || !changed.is_empty() || alive != *lock(&gossip.alive) {
             pace.note_change(Instant::now());
         }
-        tell_changes(&core, changed);
-        tell_alive(&core, alive);
+        emit_changes(&core, changed);
+        emit_liveness_changes(&core, alive);
     }
 }
 
 /// Starts a round with each of `count` random linked peers.
-fn start_rounds(core: &Core, count: usize) {
+fn start_rounds(core: &PeerContext, count: usize) {
     let mut peers: Vec<NodeId> = core.links().iter().map(|l| l.node).collect();
     let mut chosen = Vec::new();
     while chosen.len() < count && !peers.is_empty() {
-        chosen.push(peers.swap_remove(usize::try_from(dice(peers.len() as u64)).unwrap_or(0)));
+        chosen.push(
+            peers.swap_remove(usize::try_from(random_below(peers.len() as u64)).unwrap_or(0)),
+        );
     }
     core.gossip.push(&chosen);
 }
 
 /// Copies the local state into chitchat. Returns whether anything changed.
-fn feed(core: &Core, chitchat: &mut Chitchat) -> bool {
+fn sync_own_state(core: &PeerContext, chitchat: &mut Chitchat) -> bool {
     let own = lock(&core.gossip.own).clone();
     let state = chitchat.self_node_state();
     let before = state.max_version();
@@ -239,14 +243,14 @@ fn feed(core: &Core, chitchat: &mut Chitchat) -> bool {
 }
 
 /// Changed keys as (node, key, new value).
-type Changes = Vec<(NodeId, String, Option<String>)>;
+type GossipChanges = Vec<(NodeId, String, Option<String>)>;
 
 /// Updates `seen` from chitchat and returns the changes.
-fn read(core: &Core, chitchat: &Chitchat) -> Changes {
+fn read_changes(core: &PeerContext, chitchat: &Chitchat) -> GossipChanges {
     let directory = lock(&core.gossip.directory).clone();
     let mut seen = lock(&core.gossip.seen);
     seen.retain(|n, _| core.is_member(*n));
-    let mut changes = Changes::new();
+    let mut changes = GossipChanges::new();
     for (id, state) in chitchat.node_states() {
         let Some(&node) = directory.get(&id.gossip_advertise_addr) else {
             continue;
@@ -272,7 +276,7 @@ fn read(core: &Core, chitchat: &Chitchat) -> Changes {
         for key in old.values.keys().filter(|k| !values.contains_key(*k)) {
             changes.push((node, key.clone(), None));
         }
-        *old = Seen {
+        *old = RemoteGossipState {
             generation: id.generation_id,
             version,
             values,
@@ -282,7 +286,11 @@ fn read(core: &Core, chitchat: &Chitchat) -> Changes {
 }
 
 /// Returns the members alive according to a link or to gossip.
-fn live(core: &Core, chitchat: &Chitchat, heartbeats: &mut HeartbeatLog) -> BTreeSet<NodeId> {
+fn live_members(
+    core: &PeerContext,
+    chitchat: &Chitchat,
+    heartbeats: &mut HeartbeatLog,
+) -> BTreeSet<NodeId> {
     let directory = lock(&core.gossip.directory).clone();
     let seen = lock(&core.gossip.seen);
     let leaving = |n: &NodeId| {
@@ -305,7 +313,7 @@ fn live(core: &Core, chitchat: &Chitchat, heartbeats: &mut HeartbeatLog) -> BTre
         .collect()
 }
 
-fn tell_changes(core: &Core, changes: Changes) {
+fn emit_changes(core: &PeerContext, changes: GossipChanges) {
     for (node, key, value) in changes {
         if key == KEY_ADDRS {
             let said: Vec<SocketAddr> = value
@@ -313,21 +321,21 @@ fn tell_changes(core: &Core, changes: Changes) {
                 .flat_map(|v| v.split(',').filter_map(|a| a.parse().ok()))
                 .collect();
             let seen = core.link(node).and_then(|l| l.conn.addr());
-            core.note_addrs(node, seen, &said);
+            core.record_addrs(node, seen, &said);
         } else if key.starts_with(KEY_PENDING) {
-            core.events.tell(Event::Pending);
-        } else if !key.starts_with(KEY_OWN) {
-            core.events.tell(Event::State { node, key, value });
+            core.events.emit(PeerEvent::Pending);
+        } else if !key.starts_with(RESERVED_PREFIX) {
+            core.events.emit(PeerEvent::State { node, key, value });
         }
     }
 }
 
-fn tell_alive(core: &Core, now: BTreeSet<NodeId>) {
+fn emit_liveness_changes(core: &PeerContext, now: BTreeSet<NodeId>) {
     let before = std::mem::replace(&mut *lock(&core.gossip.alive), now.clone());
     for &node in now.difference(&before) {
-        core.events.tell(Event::Alive { node });
+        core.events.emit(PeerEvent::Alive { node });
     }
     for &node in before.difference(&now) {
-        core.events.tell(Event::Lost { node });
+        core.events.emit(PeerEvent::Lost { node });
     }
 }

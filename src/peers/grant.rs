@@ -8,16 +8,16 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-use super::error::Refusal;
-use super::statement::Statement;
-use super::ticket::{NodeAddr, Token, TokenName};
+use super::error::PeerRefusal;
+use super::statement::SignedStatement;
+use super::ticket::{InviteToken, NodeAddr, TokenName};
 use super::wire;
 use crate::base::id::NodeId;
 
 /// Maximum size of a join request.
-pub(crate) const WISH_BYTES_MAX: usize = 8 << 10;
+pub(crate) const REQUEST_BYTES_MAX: usize = 8 << 10;
 /// Maximum size of a join response, which carries the whole log.
-pub(crate) const ANSWER_BYTES_MAX: usize = 48 << 20;
+pub(crate) const RESPONSE_BYTES_MAX: usize = 48 << 20;
 /// Maximum number of members with addresses in a grant.
 pub(crate) const GRANT_NODES_MAX: usize = 64;
 /// TLS exporter label for deriving the session secret.
@@ -25,7 +25,7 @@ pub(crate) const EXPORTER_LABEL: &[u8] = b"cellfs join v1";
 
 /// How the joiner authenticates.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) enum Way {
+pub(crate) enum JoinMethod {
     /// The joiner proves knowledge of a token.
     Token {
         name: TokenName,
@@ -46,8 +46,8 @@ pub(crate) enum Way {
 
 /// The joiner's request.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Wish {
-    pub(crate) way: Way,
+pub(crate) struct JoinRequest {
+    pub(crate) method: JoinMethod,
     /// The joiner's display name.
     pub(crate) name: String,
     /// The joiner's advertised addresses.
@@ -56,41 +56,41 @@ pub(crate) struct Wish {
 
 /// A join request forwarded to the token's issuer.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Passed {
+pub(crate) struct ForwardedJoin {
     pub(crate) joiner: NodeId,
     pub(crate) exporter: [u8; 32],
-    pub(crate) wish: Wish,
+    pub(crate) request: JoinRequest,
 }
 
 /// The response to [`JoinMethod::Code`], with the input for computing the code.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Offer {
+pub(crate) struct PairingOffer {
     pub(crate) cell_tag: [u8; 32],
 }
 
 /// The joiner's user confirmed the code.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Confirmed;
+pub(crate) struct PairingConfirmation;
 
 /// The data given to an admitted node.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Grant {
+pub(crate) struct JoinGrant {
     pub(crate) cell: NodeId,
-    pub(crate) log: Vec<Statement>,
+    pub(crate) log: Vec<SignedStatement>,
     pub(crate) nodes: Vec<NodeAddr>,
 }
 
 /// The final message of a join.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Answer {
-    pub(crate) outcome: Result<Grant, Refusal>,
+pub(crate) struct JoinResponse {
+    pub(crate) outcome: Result<JoinGrant, PeerRefusal>,
     /// The issuer's proof of the token over the outcome.
     pub(crate) proof: Option<[u8; 32]>,
 }
 
-impl Answer {
+impl JoinResponse {
     /// Creates a refusal without a token proof.
-    pub(crate) fn refuse(why: Refusal) -> Self {
+    pub(crate) fn refuse(why: PeerRefusal) -> Self {
         Self {
             outcome: Err(why),
             proof: None,
@@ -99,7 +99,7 @@ impl Answer {
 
     /// Creates a response with the issuer's proof.
     pub(crate) fn proved(
-        outcome: Result<Grant, Refusal>,
+        outcome: Result<JoinGrant, PeerRefusal>,
         key: &[u8; 32],
         exporter: &[u8; 32],
         joiner: NodeId,
@@ -111,7 +111,7 @@ impl Answer {
 
 /// Computes the joiner's proof for a session with `member`.
 pub(crate) fn joiner_proof(
-    token: &Token,
+    token: &InviteToken,
     exporter: &[u8; 32],
     joiner: NodeId,
     member: NodeId,
@@ -127,13 +127,16 @@ pub(crate) fn issuer_proof(
     key: &[u8; 32],
     exporter: &[u8; 32],
     joiner: NodeId,
-    outcome: &Result<Grant, Refusal>,
+    outcome: &Result<JoinGrant, PeerRefusal>,
 ) -> [u8; 32] {
-    let said = blake3::hash(&wire::encode(outcome));
-    mac(key, &[b"issuer", exporter, &joiner.0, said.as_bytes()])
+    let outcome_hash = blake3::hash(&wire::encode(outcome));
+    mac(
+        key,
+        &[b"issuer", exporter, &joiner.0, outcome_hash.as_bytes()],
+    )
 }
 
-/// The bytes that a joiner signs for [`Way::Signed`]; they are valid for one TLS session only.
+/// The bytes that a joiner signs for [`JoinMethod::Signed`]; they are valid for one TLS session only.
 pub(crate) fn session_challenge(exporter: &[u8; 32], joiner: NodeId, member: NodeId) -> Vec<u8> {
     [
         &b"cellfs join signature v1\0"[..],
@@ -145,7 +148,7 @@ pub(crate) fn session_challenge(exporter: &[u8; 32], joiner: NodeId, member: Nod
 }
 
 /// Compares two proofs in constant time.
-pub(crate) fn is_same(a: &[u8; 32], b: &[u8; 32]) -> bool {
+pub(crate) fn constant_time_eq(a: &[u8; 32], b: &[u8; 32]) -> bool {
     blake3::Hash::from_bytes(*a) == blake3::Hash::from_bytes(*b)
 }
 

@@ -7,8 +7,8 @@ use crate::base::id::NodeId;
 
 /// The application's handler for requests from members.
 #[async_trait]
-pub trait Handler: Send + Sync + 'static {
-    /// Serves a request that a member opened with `Peers::request`. Ends the reply with
+pub trait PeerRequestHandler: Send + Sync + 'static {
+    /// Serves a request that a member opened with `PeerNetwork::request`. Ends the reply with
     /// [`SendStream::finish`] or `shutdown`; a reply dropped before is seen as broken off. What is
     /// written is sure to be on its way after a flush, or the end.
     async fn serve(&self, peer: NodeId, request: RecvStream, reply: SendStream);

@@ -10,11 +10,11 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
-use super::error::Refusal;
-use super::roll::{Roll, Standing};
-use super::statement::{CHAIN_MAX, Statement};
+use super::error::PeerRefusal;
+use super::membership_log::{MemberStatus, MembershipLog};
+use super::statement::{CHAIN_MAX, SignedStatement};
 use super::ticket::ADDRS_MAX;
-use super::transport::{Close, Conn, Ended, RecvStream, SendStream};
+use super::transport::{CloseReason, ConnectionEnd, QuicConnection, RecvStream, SendStream};
 use super::wire::{read_frame, write_frame};
 use crate::base::clock;
 use crate::base::id::NodeId;
@@ -30,17 +30,17 @@ const MAGIC: [u8; 6] = *b"cellfs";
 
 /// The first frame on a connection. The format must never change.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Preamble {
+pub(crate) struct ProtocolPreamble {
     magic: [u8; 6],
     version: u16,
 }
 
 /// The sender's identity and proof of membership.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Hello {
+pub(crate) struct HelloMessage {
     pub(crate) cell: NodeId,
     /// The certificate chain from the sender up to the founder.
-    pub(crate) chain: Vec<Statement>,
+    pub(crate) chain: Vec<SignedStatement>,
     /// The sender's advertised addresses.
     pub(crate) addrs: Vec<SocketAddr>,
     /// The sender's generation. A connection from a newer generation replaces an existing link.
@@ -55,14 +55,14 @@ pub(crate) struct Hello {
 
 /// The dialler's final message, accepting the acceptor's certificate.
 #[derive(Debug, Serialize, Deserialize)]
-struct Ready {
+struct HelloAck {
     wall_ms: u64,
 }
 
 /// The result of a successful handshake.
 #[derive(Debug)]
-pub(crate) struct Met {
-    pub(crate) hello: Hello,
+pub(crate) struct CompletedHandshake {
+    pub(crate) hello: HelloMessage,
     /// The remote clock minus the local clock.
     pub(crate) skew_ms: i64,
     pub(crate) control: (SendStream, RecvStream),
@@ -70,11 +70,11 @@ pub(crate) struct Met {
 
 /// Why a handshake failed.
 #[derive(Debug)]
-pub(crate) enum Unmet {
+pub(crate) enum HandshakeError {
     /// The peer refused the local node.
-    Refused(Refusal),
+    Refused(PeerRefusal),
     /// The local node refused the peer.
-    Refusing(Refusal),
+    Refusing(PeerRefusal),
     /// An existing connection to the peer takes precedence.
     Duplicate,
     /// The connection failed.
@@ -82,105 +82,125 @@ pub(crate) enum Unmet {
 }
 
 /// The local side of the handshake.
-pub(crate) struct Greeter<'a> {
+pub(crate) struct PeerHandshake<'a> {
     pub(crate) version: u16,
-    pub(crate) hello: Hello,
-    pub(crate) judge: &'a (dyn Fn(NodeId, &Hello) -> Result<(), Refusal> + Send + Sync),
+    pub(crate) hello: HelloMessage,
+    pub(crate) authorize:
+        &'a (dyn Fn(NodeId, &HelloMessage) -> Result<(), PeerRefusal> + Send + Sync),
 }
 
-impl Greeter<'_> {
+impl PeerHandshake<'_> {
     /// Runs the handshake on an outgoing connection.
-    pub(crate) async fn dialled(self, conn: &Conn) -> Result<Met, Unmet> {
+    pub(crate) async fn dialled(
+        self,
+        conn: &QuicConnection,
+    ) -> Result<CompletedHandshake, HandshakeError> {
         self.run(conn, true).await
     }
 
     /// Runs the handshake on an incoming connection.
-    pub(crate) async fn accepted(self, conn: &Conn) -> Result<Met, Unmet> {
+    pub(crate) async fn accepted(
+        self,
+        conn: &QuicConnection,
+    ) -> Result<CompletedHandshake, HandshakeError> {
         self.run(conn, false).await
     }
 
-    async fn run(self, conn: &Conn, dialled: bool) -> Result<Met, Unmet> {
+    async fn run(
+        self,
+        conn: &QuicConnection,
+        dialled: bool,
+    ) -> Result<CompletedHandshake, HandshakeError> {
         let done = timeout(HELLO_TIMEOUT, async {
             if dialled {
-                self.speak_first(conn).await
+                self.run_as_dialler(conn).await
             } else {
-                self.listen_first(conn).await
+                self.run_as_acceptor(conn).await
             }
         });
         let failed = match done.await {
             Ok(Ok(met)) => return Ok(met),
-            Ok(Err(Said::Refuse(why))) => {
+            Ok(Err(HandshakeAbort::Refuse(why))) => {
                 conn.refuse(&why);
-                return Err(Unmet::Refusing(why));
+                return Err(HandshakeError::Refusing(why));
             }
-            Ok(Err(Said::Lost(why))) => why,
+            Ok(Err(HandshakeAbort::Lost(why))) => why,
             Err(_) => "the handshake timed out".to_owned(),
         };
-        Err(unmet(conn, failed).await)
+        Err(diagnose_failure(conn, failed).await)
     }
 
-    async fn speak_first(&self, conn: &Conn) -> Result<Met, Said> {
+    async fn run_as_dialler(
+        &self,
+        conn: &QuicConnection,
+    ) -> Result<CompletedHandshake, HandshakeAbort> {
         let (mut send, mut recv) = conn.open_bi().await.map_err(lost)?;
         let asked = Instant::now();
         write_preamble(&mut send, self.version).await?;
         write_frame(&mut send, &self.hello).await.map_err(lost)?;
-        let hello: Hello = read_frame(&mut recv, HELLO_BYTES_MAX).await.map_err(lost)?;
+        let hello: HelloMessage = read_frame(&mut recv, HELLO_BYTES_MAX).await.map_err(lost)?;
         let skew_ms = skew(hello.wall_ms, asked);
-        (self.judge)(conn.node(), &hello).map_err(Said::Refuse)?;
+        (self.authorize)(conn.node(), &hello).map_err(HandshakeAbort::Refuse)?;
         let wall_ms = clock::now_ms();
-        write_frame(&mut send, &Ready { wall_ms })
+        write_frame(&mut send, &HelloAck { wall_ms })
             .await
             .map_err(lost)?;
-        Ok(met(hello, skew_ms, (send, recv)))
+        Ok(complete_handshake(hello, skew_ms, (send, recv)))
     }
 
-    async fn listen_first(&self, conn: &Conn) -> Result<Met, Said> {
+    async fn run_as_acceptor(
+        &self,
+        conn: &QuicConnection,
+    ) -> Result<CompletedHandshake, HandshakeAbort> {
         let (mut send, mut recv) = conn.accept_bi().await.map_err(lost)?;
         read_preamble(&mut recv, self.version).await?;
-        let hello: Hello = read_frame(&mut recv, HELLO_BYTES_MAX)
+        let hello: HelloMessage = read_frame(&mut recv, HELLO_BYTES_MAX)
             .await
-            .map_err(|_| Said::Refuse(Refusal::Malformed))?;
-        (self.judge)(conn.node(), &hello).map_err(Said::Refuse)?;
+            .map_err(|_| HandshakeAbort::Refuse(PeerRefusal::Malformed))?;
+        (self.authorize)(conn.node(), &hello).map_err(HandshakeAbort::Refuse)?;
         let asked = Instant::now();
-        let mine = Hello {
+        let mine = HelloMessage {
             wall_ms: clock::now_ms(),
             ..self.hello.clone()
         };
         write_frame(&mut send, &mine).await.map_err(lost)?;
-        let ready: Ready = read_frame(&mut recv, HELLO_BYTES_MAX).await.map_err(lost)?;
+        let ready: HelloAck = read_frame(&mut recv, HELLO_BYTES_MAX).await.map_err(lost)?;
         let skew_ms = skew(ready.wall_ms, asked);
-        Ok(met(hello, skew_ms, (send, recv)))
+        Ok(complete_handshake(hello, skew_ms, (send, recv)))
     }
 }
 
 /// Why the local side aborts a handshake.
-pub(crate) enum Said {
-    Refuse(Refusal),
+pub(crate) enum HandshakeAbort {
+    Refuse(PeerRefusal),
     Lost(String),
 }
 
-pub(crate) fn lost(e: impl ToString) -> Said {
-    Said::Lost(e.to_string())
+pub(crate) fn lost(e: impl ToString) -> HandshakeAbort {
+    HandshakeAbort::Lost(e.to_string())
 }
 
-pub(crate) async fn write_preamble(send: &mut SendStream, version: u16) -> Result<(), Said> {
+pub(crate) async fn write_preamble(
+    send: &mut SendStream,
+    version: u16,
+) -> Result<(), HandshakeAbort> {
     let magic = MAGIC;
-    write_frame(send, &Preamble { magic, version })
+    write_frame(send, &ProtocolPreamble { magic, version })
         .await
         .map_err(lost)
 }
 
 /// Reads the first frame and compares versions.
-pub(crate) async fn read_preamble(recv: &mut RecvStream, ours: u16) -> Result<(), Said> {
-    let first: Preamble = read_frame(recv, 64)
+pub(crate) async fn read_preamble(recv: &mut RecvStream, ours: u16) -> Result<(), HandshakeAbort> {
+    let first: ProtocolPreamble = read_frame(recv, 64)
         .await
-        .map_err(|_| Said::Refuse(Refusal::Malformed))?;
+        .map_err(|_| HandshakeAbort::Refuse(PeerRefusal::Malformed))?;
     if first.magic != MAGIC {
-        return Err(Said::Refuse(Refusal::Malformed));
+        return Err(HandshakeAbort::Refuse(PeerRefusal::Malformed));
     }
     if first.version != ours {
         // The fields are named from the receiver's point of view.
-        return Err(Said::Refuse(Refusal::Version {
+        return Err(HandshakeAbort::Refuse(PeerRefusal::Version {
             theirs: ours,
             ours: first.version,
         }));
@@ -189,21 +209,25 @@ pub(crate) async fn read_preamble(recv: &mut RecvStream, ours: u16) -> Result<()
 }
 
 /// Explains a failed connection by the peer's close reason, or else by the local error `seen`.
-pub(crate) async fn unmet(conn: &Conn, seen: String) -> Unmet {
+pub(crate) async fn diagnose_failure(conn: &QuicConnection, seen: String) -> HandshakeError {
     let grace = Duration::from_millis(300);
     match timeout(grace, conn.ended()).await {
-        Ok(Ended::Refused(why)) => Unmet::Refused(why),
-        Ok(Ended::Closed(Close::Duplicate)) => Unmet::Duplicate,
-        Ok(Ended::Closed(why)) => Unmet::Failed(format!("{seen} ({why:?})")),
-        Ok(Ended::Failed(why)) => Unmet::Failed(why),
+        Ok(ConnectionEnd::Refused(why)) => HandshakeError::Refused(why),
+        Ok(ConnectionEnd::Closed(CloseReason::Duplicate)) => HandshakeError::Duplicate,
+        Ok(ConnectionEnd::Closed(why)) => HandshakeError::Failed(format!("{seen} ({why:?})")),
+        Ok(ConnectionEnd::Failed(why)) => HandshakeError::Failed(why),
         Err(_) => {
-            conn.close(Close::Protocol);
-            Unmet::Failed(seen)
+            conn.close(CloseReason::Protocol);
+            HandshakeError::Failed(seen)
         }
     }
 }
 
-fn met(mut hello: Hello, skew_ms: i64, control: (SendStream, RecvStream)) -> Met {
+fn complete_handshake(
+    mut hello: HelloMessage,
+    skew_ms: i64,
+    control: (SendStream, RecvStream),
+) -> CompletedHandshake {
     hello.addrs.truncate(ADDRS_MAX);
     hello.release = hello
         .release
@@ -211,7 +235,7 @@ fn met(mut hello: Hello, skew_ms: i64, control: (SendStream, RecvStream)) -> Met
         .filter(|c| !c.is_control())
         .take(40)
         .collect();
-    Met {
+    CompletedHandshake {
         hello,
         skew_ms,
         control,
@@ -229,20 +253,24 @@ fn skew(theirs_ms: u64, asked: Instant) -> i64 {
 }
 
 /// Checks the sender's membership against the local log.
-pub(crate) fn judge(roll: &Roll, node: NodeId, hello: &Hello) -> Result<(), Refusal> {
-    if hello.cell != roll.cell() {
-        return Err(Refusal::OtherCell);
+pub(crate) fn check_membership(
+    log: &MembershipLog,
+    node: NodeId,
+    hello: &HelloMessage,
+) -> Result<(), PeerRefusal> {
+    if hello.cell != log.cell() {
+        return Err(PeerRefusal::OtherCell);
     }
     // Check the length first, to bound the signature checks caused by an unauthenticated node.
     if hello.chain.len() > CHAIN_MAX + 1 {
-        return Err(Refusal::NotMember);
+        return Err(PeerRefusal::NotMember);
     }
-    match roll.standing_with(node, &hello.chain) {
-        Some(Standing::Member { .. }) => Ok(()),
-        Some(Standing::Forgotten { .. }) => Err(Refusal::Forgotten),
-        Some(Standing::Left { .. }) => Err(Refusal::Left),
-        None if roll.is_signed_chain(node, &hello.chain) => Err(Refusal::VoidCertificate),
-        None => Err(Refusal::NotMember),
+    match log.status_with(node, &hello.chain) {
+        Some(MemberStatus::Member { .. }) => Ok(()),
+        Some(MemberStatus::Forgotten { .. }) => Err(PeerRefusal::Forgotten),
+        Some(MemberStatus::Left { .. }) => Err(PeerRefusal::Left),
+        None if log.is_signed_chain(node, &hello.chain) => Err(PeerRefusal::VoidCertificate),
+        None => Err(PeerRefusal::NotMember),
     }
 }
 

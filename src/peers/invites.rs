@@ -10,9 +10,9 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 
 use super::cell::{checked_bytes, read_checked};
-use super::error::{PeersError, Refusal};
+use super::error::{PeerRefusal, PeersError};
 use super::files;
-use super::ticket::{Token, TokenName};
+use super::ticket::{InviteToken, TokenName};
 use super::verifier::TicketTerms;
 use crate::base::id::NodeId;
 
@@ -24,8 +24,8 @@ const USES_MAX: u32 = 10_000;
 const REMEMBER_S: u64 = 30 * 24 * 3600;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-struct Invite {
-    token: Token,
+struct IssuedInvite {
+    token: InviteToken,
     expires_s: u64,
     uses: u32,
     redeemed_by: Vec<NodeId>,
@@ -33,18 +33,18 @@ struct Invite {
 
 /// The tickets issued by the local node.
 #[derive(Debug)]
-pub(crate) struct Invites {
+pub(crate) struct InviteLedger {
     path: PathBuf,
     /// The file naming the default ticket, printed at mount time.
     shown_path: PathBuf,
     shown: Option<TokenName>,
-    by_name: BTreeMap<TokenName, Invite>,
+    by_name: BTreeMap<TokenName, IssuedInvite>,
 }
 
-impl Invites {
+impl InviteLedger {
     /// Reads the ledger.
     pub(crate) fn load(path: PathBuf) -> Result<Self, PeersError> {
-        let list: Vec<Invite> = read_checked(&path)?.unwrap_or_default();
+        let list: Vec<IssuedInvite> = read_checked(&path)?.unwrap_or_default();
         let by_name = list.into_iter().map(|i| (i.token.public(), i)).collect();
         let shown_path = path.with_file_name("shown");
         // Ignore errors: at worst a new default ticket is issued.
@@ -58,28 +58,31 @@ impl Invites {
     }
 
     /// Returns the default ticket's token and expiry, if unused and valid until `until_s`.
-    pub(crate) fn shown(&self, until_s: u64) -> Option<(Token, u64)> {
+    pub(crate) fn default_ticket(&self, until_s: u64) -> Option<(InviteToken, u64)> {
         let invite = self.by_name.get(&self.shown?)?;
         let good = invite.redeemed_by.is_empty() && invite.expires_s >= until_s;
         good.then_some((invite.token, invite.expires_s))
     }
 
     /// Sets the default ticket. Earlier default tickets stay valid.
-    pub(crate) async fn show(&mut self, token: Token) -> Result<(), PeersError> {
+    pub(crate) async fn set_default_ticket(
+        &mut self,
+        token: InviteToken,
+    ) -> Result<(), PeersError> {
         let name = token.public();
         self.shown = Some(name);
-        files::replace_soon(self.shown_path.clone(), checked_bytes(&name)).await
+        files::replace_async(self.shown_path.clone(), checked_bytes(&name)).await
     }
 
     /// Writes a new ticket into the ledger.
     pub(crate) async fn issue(
         &mut self,
-        token: Token,
+        token: InviteToken,
         uses: u32,
         expires_s: u64,
         now_s: u64,
     ) -> Result<(), PeersError> {
-        let invite = Invite {
+        let invite = IssuedInvite {
             token,
             expires_s,
             uses: uses.clamp(1, USES_MAX),
@@ -103,7 +106,7 @@ impl Invites {
     }
 
     /// Looks up a token by public name. The caller must still verify the joiner's proof.
-    pub(crate) fn token(&self, name: &TokenName) -> Option<Token> {
+    pub(crate) fn token(&self, name: &TokenName) -> Option<InviteToken> {
         self.by_name.get(name).map(|i| i.token)
     }
 
@@ -135,16 +138,16 @@ impl Invites {
         name: &TokenName,
         by: NodeId,
         now_s: u64,
-    ) -> Result<(), Refusal> {
-        let invite = self.by_name.get_mut(name).ok_or(Refusal::TokenWrong)?;
+    ) -> Result<(), PeerRefusal> {
+        let invite = self.by_name.get_mut(name).ok_or(PeerRefusal::TokenWrong)?;
         if invite.redeemed_by.contains(&by) {
             return Ok(());
         }
         if now_s >= invite.expires_s {
-            return Err(Refusal::TicketExpired);
+            return Err(PeerRefusal::TicketExpired);
         }
         if invite.redeemed_by.len() >= usize::try_from(invite.uses).unwrap_or(0) {
-            return Err(Refusal::TicketUsedUp);
+            return Err(PeerRefusal::TicketUsedUp);
         }
         invite.redeemed_by.push(by);
         if let Err(error) = self.store().await {
@@ -152,14 +155,14 @@ impl Invites {
             if let Some(invite) = self.by_name.get_mut(name) {
                 invite.redeemed_by.retain(|n| *n != by);
             }
-            return Err(Refusal::Internal);
+            return Err(PeerRefusal::Internal);
         }
         Ok(())
     }
 
     async fn store(&self) -> Result<(), PeersError> {
-        let list: Vec<&Invite> = self.by_name.values().collect();
-        files::replace_soon(self.path.clone(), checked_bytes(&list)).await
+        let list: Vec<&IssuedInvite> = self.by_name.values().collect();
+        files::replace_async(self.path.clone(), checked_bytes(&list)).await
     }
 }
 
@@ -171,40 +174,50 @@ mod tests {
     async fn uses_are_counted_across_restarts() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("invites");
-        let token = Token::draw(NodeId([1; 32])).unwrap();
+        let token = InviteToken::generate(NodeId([1; 32])).unwrap();
         let name = token.public();
         let (a, b, c) = (NodeId([2; 32]), NodeId([3; 32]), NodeId([4; 32]));
-        let mut ledger = Invites::load(path.clone()).unwrap();
+        let mut ledger = InviteLedger::load(path.clone()).unwrap();
         ledger.issue(token, 2, 100, 10).await.unwrap();
         ledger.spend(&name, a, 20).await.unwrap();
         ledger.spend(&name, a, 200).await.unwrap();
-        let mut ledger = Invites::load(path).unwrap();
+        let mut ledger = InviteLedger::load(path).unwrap();
         assert_eq!(
             ledger.spend(&name, b, 100).await,
-            Err(Refusal::TicketExpired)
+            Err(PeerRefusal::TicketExpired)
         );
         ledger.spend(&name, b, 99).await.unwrap();
-        assert_eq!(ledger.spend(&name, c, 99).await, Err(Refusal::TicketUsedUp));
+        assert_eq!(
+            ledger.spend(&name, c, 99).await,
+            Err(PeerRefusal::TicketUsedUp)
+        );
         assert_eq!(ledger.token(&name), Some(token));
-        let other = Token::draw(NodeId([1; 32])).unwrap().public();
-        assert_eq!(ledger.spend(&other, c, 1).await, Err(Refusal::TokenWrong));
+        let other = InviteToken::generate(NodeId([1; 32])).unwrap().public();
+        assert_eq!(
+            ledger.spend(&other, c, 1).await,
+            Err(PeerRefusal::TokenWrong)
+        );
     }
 
     #[tokio::test]
-    async fn a_ticket_is_shown_again_until_it_is_used_or_old() {
+    async fn default_ticket_is_reused_until_redeemed_or_old() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("invites");
-        let token = Token::draw(NodeId([1; 32])).unwrap();
-        let mut ledger = Invites::load(path.clone()).unwrap();
-        assert_eq!(ledger.shown(0), None);
+        let token = InviteToken::generate(NodeId([1; 32])).unwrap();
+        let mut ledger = InviteLedger::load(path.clone()).unwrap();
+        assert_eq!(ledger.default_ticket(0), None);
         ledger.issue(token, 1, 100, 10).await.unwrap();
-        assert_eq!(ledger.shown(0), None, "a requested ticket is not the default");
-        ledger.show(token).await.unwrap();
-        let mut ledger = Invites::load(path).unwrap();
-        assert_eq!(ledger.shown(100), Some((token, 100)));
-        assert_eq!(ledger.shown(101), None);
+        assert_eq!(
+            ledger.default_ticket(0),
+            None,
+            "a requested ticket is not the default"
+        );
+        ledger.set_default_ticket(token).await.unwrap();
+        let mut ledger = InviteLedger::load(path).unwrap();
+        assert_eq!(ledger.default_ticket(100), Some((token, 100)));
+        assert_eq!(ledger.default_ticket(101), None);
         let (name, by) = (token.public(), NodeId([2; 32]));
         ledger.spend(&name, by, 20).await.unwrap();
-        assert_eq!(ledger.shown(0), None);
+        assert_eq!(ledger.default_ticket(0), None);
     }
 }

@@ -9,49 +9,54 @@ use std::time::{Duration, Instant};
 use futures::future::BoxFuture;
 use tokio::time::{sleep, timeout};
 
-use super::cell::{Book, Cell, Paths};
-use super::config::Config;
-use super::error::{PeersError, Refusal};
+use super::cell::{AddressBook, CellMembership, CellPaths};
+use super::config::PeerConfig;
+use super::error::{PeerRefusal, PeersError};
 use super::grant::{
-    ANSWER_BYTES_MAX, Answer, Confirmed, EXPORTER_LABEL, Grant, Offer, WISH_BYTES_MAX, Way, Wish,
-    is_same, issuer_proof, joiner_proof, session_challenge,
+    EXPORTER_LABEL, JoinGrant, JoinMethod, JoinRequest, JoinResponse, PairingConfirmation,
+    PairingOffer, REQUEST_BYTES_MAX, RESPONSE_BYTES_MAX, constant_time_eq, issuer_proof,
+    joiner_proof, session_challenge,
 };
-use super::hello::{self, Unmet};
+use super::hello::{self, HandshakeError};
+use super::membership_log::MembershipLog;
 use super::nodeinfo::fetch_node_info;
 use super::pending::{self, PENDING_TIME};
-use super::roll::Roll;
-use super::ticket::{NodeAddr, Ticket, Token};
-use super::transport::{ALPN_JOIN, Close, Conn, RecvStream, SendStream, Transport};
+use super::ticket::{InviteTicket, InviteToken, NodeAddr};
+use super::transport::{
+    ALPN_JOIN, CloseReason, QuicConnection, QuicTransport, RecvStream, SendStream,
+};
 use super::wire::{read_frame, write_frame};
 use crate::base::id::NodeId;
 
 /// A dial failing within this window is retried after `DIAL_PAUSE`.
-const DIAL_AGAIN: Duration = Duration::from_secs(2);
+const DIAL_RETRY_WINDOW: Duration = Duration::from_secs(2);
 const DIAL_PAUSE: Duration = Duration::from_millis(300);
 /// Timeout for the response to a token, including forwarding to the issuer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Asks the joiner's user whether the pairing code matches the code shown by the member.
-pub type Confirm = Box<dyn FnOnce(String) -> BoxFuture<'static, bool> + Send>;
+pub type ConfirmPairing = Box<dyn FnOnce(String) -> BoxFuture<'static, bool> + Send>;
 
-impl Cell {
+impl CellMembership {
     /// Joins with a full ticket, trying the ticket's nodes in order.
     ///
     /// # Errors
     /// Fails if the ticket is malformed, no node responds, or the join is refused.
-    pub async fn join_with_ticket(config: &Config, ticket: &str) -> Result<Self, PeersError> {
-        let ticket: Ticket = ticket.parse()?;
-        Self::refuse_member(&config.key, &config.state_dir)?;
-        let door = Door::open(config).await?;
+    pub async fn join_with_ticket(config: &PeerConfig, ticket: &str) -> Result<Self, PeersError> {
+        let ticket: InviteTicket = ticket.parse()?;
+        Self::ensure_not_member(&config.key, &config.state_dir)?;
+        let client = JoinClient::open(config).await?;
         let mut last = PeersError::BadTicket("it names no node");
         for node in &ticket.nodes {
-            let asked = door.by_token(node, &ticket.token, Some(ticket.cell)).await;
+            let asked = client
+                .by_token(node, &ticket.token, Some(ticket.cell))
+                .await;
             match asked {
-                Ok((grant, from)) => return door.store(&grant, &from).await,
+                Ok((grant, from)) => return client.store(&grant, &from).await,
                 // Another node may still reach the issuer.
                 Err(
                     e @ (PeersError::Unreachable { .. }
-                    | PeersError::Refused(Refusal::IssuerUnreachable | Refusal::Busy)),
+                    | PeersError::Refused(PeerRefusal::IssuerUnreachable | PeerRefusal::Busy)),
                 ) => {
                     // A member that answered explains more than one that is down.
                     if !matches!(
@@ -61,10 +66,10 @@ impl Cell {
                         last = e;
                     }
                 }
-                Err(e) => return door.fail(e).await,
+                Err(e) => return client.fail(e).await,
             }
         }
-        door.fail(last).await
+        client.fail(last).await
     }
 
     /// Joins at `host:port` with the token part of a ticket.
@@ -72,17 +77,17 @@ impl Cell {
     /// # Errors
     /// As [`Self::join_with_ticket`].
     pub async fn join_with_token(
-        config: &Config,
+        config: &PeerConfig,
         host: &str,
         token: &str,
     ) -> Result<Self, PeersError> {
-        let token: Token = token.parse()?;
-        Self::refuse_member(&config.key, &config.state_dir)?;
-        let node = find(config, host).await?;
-        let door = Door::open(config).await?;
-        match door.by_token(&node, &token, None).await {
-            Ok((grant, from)) => door.store(&grant, &from).await,
-            Err(e) => door.fail(e).await,
+        let token: InviteToken = token.parse()?;
+        Self::ensure_not_member(&config.key, &config.state_dir)?;
+        let node = discover_node(config, host).await?;
+        let client = JoinClient::open(config).await?;
+        match client.by_token(&node, &token, None).await {
+            Ok((grant, from)) => client.store(&grant, &from).await,
+            Err(e) => client.fail(e).await,
         }
     }
 
@@ -92,25 +97,25 @@ impl Cell {
     /// # Errors
     /// As [`Self::join_with_ticket`]; also when the code is not confirmed or not admitted.
     pub async fn join_with_code(
-        config: &Config,
+        config: &PeerConfig,
         host: &str,
-        confirm: Confirm,
+        confirm: ConfirmPairing,
     ) -> Result<Self, PeersError> {
-        Self::refuse_member(&config.key, &config.state_dir)?;
-        let node = find(config, host).await?;
-        let door = Door::open(config).await?;
-        match door.by_code(&node, confirm).await {
-            Ok((grant, from)) => door.store(&grant, &from).await,
-            Err(e) => door.fail(e).await,
+        Self::ensure_not_member(&config.key, &config.state_dir)?;
+        let node = discover_node(config, host).await?;
+        let client = JoinClient::open(config).await?;
+        match client.by_code(&node, confirm).await {
+            Ok((grant, from)) => client.store(&grant, &from).await,
+            Err(e) => client.fail(e).await,
         }
     }
 }
 
 /// Identifies the node at a host. Fails on a protocol mismatch before any secret is used.
-async fn find(config: &Config, host: &str) -> Result<NodeAddr, PeersError> {
+async fn discover_node(config: &PeerConfig, host: &str) -> Result<NodeAddr, PeersError> {
     let found = fetch_node_info(host).await?;
     if found.protocol != config.protocol {
-        return Err(PeersError::Refused(Refusal::Version {
+        return Err(PeersError::Refused(PeerRefusal::Version {
             theirs: found.protocol,
             ours: config.protocol,
         }));
@@ -129,19 +134,19 @@ enum TokenProof {
 }
 
 /// A temporary endpoint for joining, closed before the node starts.
-struct Door<'a> {
-    config: &'a Config,
-    transport: Transport,
+struct JoinClient<'a> {
+    config: &'a PeerConfig,
+    transport: QuicTransport,
 }
 
-impl<'a> Door<'a> {
-    async fn open(config: &'a Config) -> Result<Self, PeersError> {
+impl<'a> JoinClient<'a> {
+    async fn open(config: &'a PeerConfig) -> Result<Self, PeersError> {
         let ip = match config.listen.ip() {
             ip if ip.is_loopback() => ip,
             IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
             IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
         };
-        let transport = Transport::bind(&config.key, SocketAddr::new(ip, 0)).await?;
+        let transport = QuicTransport::bind(&config.key, SocketAddr::new(ip, 0)).await?;
         Ok(Self { config, transport })
     }
 
@@ -152,15 +157,15 @@ impl<'a> Door<'a> {
 
     /// Verifies that the grant makes the joiner and the contacted node members, then stores the
     /// membership.
-    async fn store(self, grant: &Grant, from: &NodeAddr) -> Result<Cell, PeersError> {
+    async fn store(self, grant: &JoinGrant, from: &NodeAddr) -> Result<CellMembership, PeersError> {
         self.transport.close().await;
         let me = self.config.key.node();
-        let mut roll = Roll::new(grant.cell);
-        roll.add(grant.log.clone())?;
-        if !roll.is_member(me) || !roll.is_member(from.node) {
-            return Err(Refusal::NotMember.into());
+        let mut log = MembershipLog::new(grant.cell);
+        log.add(grant.log.clone())?;
+        if !log.is_member(me) || !log.is_member(from.node) {
+            return Err(PeerRefusal::NotMember.into());
         }
-        let mut book: Book = grant
+        let mut book: AddressBook = grant
             .nodes
             .iter()
             .map(|n| (n.node, n.clone().bounded().addrs))
@@ -170,10 +175,10 @@ impl<'a> Door<'a> {
         known.retain(|a| !from.addrs.contains(a));
         *known = [&from.addrs[..], known].concat();
         book.remove(&me);
-        let paths = Paths::new(&self.config.state_dir);
-        let cell = Cell {
+        let paths = CellPaths::new(&self.config.state_dir);
+        let cell = CellMembership {
             me,
-            roll,
+            log,
             book,
             paths,
         };
@@ -186,13 +191,15 @@ impl<'a> Door<'a> {
 
     /// Dials a member, retrying early failures. A slow or busy member may abandon the handshake
     /// first. Retrying is safe, since no request was sent yet.
-    async fn dial(&self, to: &NodeAddr) -> Result<(Conn, NodeAddr), PeersError> {
+    async fn dial(&self, to: &NodeAddr) -> Result<(QuicConnection, NodeAddr), PeersError> {
         let begin = Instant::now();
         let conn = loop {
             let dialled = self.transport.dial(to.node, &to.addrs, ALPN_JOIN);
             match dialled.await {
                 Ok(conn) => break conn,
-                Err(why) if begin.elapsed() >= DIAL_AGAIN => return Err(unreachable(to, why)),
+                Err(why) if begin.elapsed() >= DIAL_RETRY_WINDOW => {
+                    return Err(unreachable(to, why));
+                }
                 Err(why) => tracing::debug!(why, "dialled again"),
             }
             sleep(DIAL_PAUSE).await;
@@ -202,7 +209,11 @@ impl<'a> Door<'a> {
         Ok((conn, NodeAddr { node, addrs }))
     }
 
-    async fn wish(&self, conn: &Conn, way: Way) -> Result<(SendStream, RecvStream), String> {
+    async fn send_request(
+        &self,
+        conn: &QuicConnection,
+        method: JoinMethod,
+    ) -> Result<(SendStream, RecvStream), String> {
         let (mut send, recv) = conn.open_bi().await.map_err(|e| e.to_string())?;
         if hello::write_preamble(&mut send, self.config.protocol)
             .await
@@ -210,12 +221,12 @@ impl<'a> Door<'a> {
         {
             return Err("it closed the connection".to_owned());
         }
-        let wish = Wish {
-            way,
+        let request = JoinRequest {
+            method,
             name: self.config.name.clone(),
             addrs: self.config.advertise.clone(),
         };
-        write_frame(&mut send, &wish)
+        write_frame(&mut send, &request)
             .await
             .map_err(|e| e.to_string())?;
         Ok((send, recv))
@@ -224,14 +235,14 @@ impl<'a> Door<'a> {
     async fn by_token(
         &self,
         to: &NodeAddr,
-        token: &Token,
+        token: &InviteToken,
         cell: Option<NodeId>,
-    ) -> Result<(Grant, NodeAddr), PeersError> {
+    ) -> Result<(JoinGrant, NodeAddr), PeersError> {
         match self
             .prove_token(to, token, cell, TokenProof::ForIssuer)
             .await
         {
-            Err(PeersError::Refused(Refusal::IssuerUnreachable)) => {}
+            Err(PeersError::Refused(PeerRefusal::IssuerUnreachable)) => {}
             outcome => return outcome,
         }
         match self
@@ -239,7 +250,9 @@ impl<'a> Door<'a> {
             .await
         {
             // The member runs the first release, in which only the issuer redeems a ticket.
-            Err(PeersError::Refused(Refusal::Malformed)) => Err(Refusal::IssuerUnreachable.into()),
+            Err(PeersError::Refused(PeerRefusal::Malformed)) => {
+                Err(PeerRefusal::IssuerUnreachable.into())
+            }
             outcome => outcome,
         }
     }
@@ -247,40 +260,40 @@ impl<'a> Door<'a> {
     async fn prove_token(
         &self,
         to: &NodeAddr,
-        token: &Token,
+        token: &InviteToken,
         cell: Option<NodeId>,
         kind: TokenProof,
-    ) -> Result<(Grant, NodeAddr), PeersError> {
+    ) -> Result<(JoinGrant, NodeAddr), PeersError> {
         let (conn, from) = self.dial(to).await?;
         let me = self.config.key.node();
         let exporter = conn
             .exporter(EXPORTER_LABEL)
             .map_err(|why| unreachable(to, why))?;
         let name = token.public();
-        let (way, answer_key) = match kind {
+        let (method, answer_key) = match kind {
             TokenProof::ForIssuer => {
                 let proof = joiner_proof(token, &exporter, me, to.node);
-                (Way::Token { name, proof, cell }, token.proof_key())
+                (JoinMethod::Token { name, proof, cell }, token.proof_key())
             }
             TokenProof::ForAnyMember => {
                 let challenge = session_challenge(&exporter, me, to.node);
                 let signature = token.signing_key().sign(&challenge).to_vec();
-                (Way::Signed { name, signature }, token.answer_key())
+                (JoinMethod::Signed { name, signature }, token.answer_key())
             }
         };
         let asked = async {
-            let (_send, mut recv) = self.wish(&conn, way).await?;
-            let answer = read_frame::<Answer>(&mut recv, ANSWER_BYTES_MAX).await;
+            let (_send, mut recv) = self.send_request(&conn, method).await?;
+            let answer = read_frame::<JoinResponse>(&mut recv, RESPONSE_BYTES_MAX).await;
             answer.map_err(|e| e.to_string())
         };
         let answer = match timeout(ANSWER_TIMEOUT, asked).await {
             Ok(Ok(answer)) => answer,
-            Ok(Err(why)) => return Err(broken(&conn, to, why).await),
+            Ok(Err(why)) => return Err(connection_error(&conn, to, why).await),
             Err(_) => return Err(unreachable(to, "it does not answer".to_owned())),
         };
-        conn.close(Close::Done);
+        conn.close(CloseReason::Done);
         let proved = answer.proof.is_some_and(|proof| {
-            is_same(
+            constant_time_eq(
                 &proof,
                 &issuer_proof(&answer_key, &exporter, me, &answer.outcome),
             )
@@ -291,7 +304,7 @@ impl<'a> Door<'a> {
             Err(why) => return Err(why.into()),
         };
         if cell.is_some_and(|c| c != grant.cell) {
-            return Err(Refusal::OtherCell.into());
+            return Err(PeerRefusal::OtherCell.into());
         }
         Ok((grant, from))
     }
@@ -299,48 +312,49 @@ impl<'a> Door<'a> {
     async fn by_code(
         &self,
         to: &NodeAddr,
-        confirm: Confirm,
-    ) -> Result<(Grant, NodeAddr), PeersError> {
+        confirm: ConfirmPairing,
+    ) -> Result<(JoinGrant, NodeAddr), PeersError> {
         let (conn, from) = self.dial(to).await?;
         let asked = async {
-            let (send, mut recv) = self.wish(&conn, Way::Code).await?;
-            let offer = read_frame::<Result<Offer, Refusal>>(&mut recv, WISH_BYTES_MAX).await;
+            let (send, mut recv) = self.send_request(&conn, JoinMethod::Code).await?;
+            let offer =
+                read_frame::<Result<PairingOffer, PeerRefusal>>(&mut recv, REQUEST_BYTES_MAX).await;
             Ok((send, recv, offer.map_err(|e| e.to_string())?))
         };
         let (mut send, mut recv, offer) = match timeout(ANSWER_TIMEOUT, asked).await {
             Ok(Ok(asked)) => asked,
-            Ok(Err(why)) => return Err(broken(&conn, to, why).await),
+            Ok(Err(why)) => return Err(connection_error(&conn, to, why).await),
             Err(_) => return Err(unreachable(to, "it does not answer".to_owned())),
         };
         let tag = match offer {
             Ok(offer) => offer.cell_tag,
             Err(why) => {
-                conn.close(Close::Done);
+                conn.close(CloseReason::Done);
                 return Err(why.into());
             }
         };
         let code = pending::code(self.config.key.node(), to.node, &tag);
         if !confirm(code).await {
-            conn.close(Close::Done);
+            conn.close(CloseReason::Done);
             return Err(PeersError::NotConfirmed);
         }
-        if let Err(e) = write_frame(&mut send, &Confirmed).await {
-            return Err(broken(&conn, to, e.to_string()).await);
+        if let Err(e) = write_frame(&mut send, &PairingConfirmation).await {
+            return Err(connection_error(&conn, to, e.to_string()).await);
         }
         let answer = timeout(
             PENDING_TIME,
-            read_frame::<Answer>(&mut recv, ANSWER_BYTES_MAX),
+            read_frame::<JoinResponse>(&mut recv, RESPONSE_BYTES_MAX),
         );
         let answer = match answer.await {
             Ok(Ok(answer)) => answer,
-            Ok(Err(e)) => return Err(broken(&conn, to, e.to_string()).await),
-            Err(_) => return Err(Refusal::NotAdmitted.into()),
+            Ok(Err(e)) => return Err(connection_error(&conn, to, e.to_string()).await),
+            Err(_) => return Err(PeerRefusal::NotAdmitted.into()),
         };
-        conn.close(Close::Done);
+        conn.close(CloseReason::Done);
         let grant = answer.outcome?;
         // The compared code commits to the cell id.
         if pending::cell_tag(grant.cell) != tag {
-            return Err(Refusal::OtherCell.into());
+            return Err(PeerRefusal::OtherCell.into());
         }
         Ok((grant, from))
     }
@@ -355,10 +369,12 @@ pub(super) fn unreachable(to: &NodeAddr, why: String) -> PeersError {
 }
 
 /// Builds the error for a broken connection, preferring the peer's close reason.
-async fn broken(conn: &Conn, to: &NodeAddr, why: String) -> PeersError {
-    match hello::unmet(conn, why).await {
-        Unmet::Refused(why) => why.into(),
-        Unmet::Failed(why) => unreachable(to, why),
-        Unmet::Refusing(_) | Unmet::Duplicate => unreachable(to, "it closed".to_owned()),
+async fn connection_error(conn: &QuicConnection, to: &NodeAddr, why: String) -> PeersError {
+    match hello::diagnose_failure(conn, why).await {
+        HandshakeError::Refused(why) => why.into(),
+        HandshakeError::Failed(why) => unreachable(to, why),
+        HandshakeError::Refusing(_) | HandshakeError::Duplicate => {
+            unreachable(to, "it closed".to_owned())
+        }
     }
 }

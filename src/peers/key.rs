@@ -36,7 +36,7 @@ impl NodeKey {
         if let Some(key) = Self::load(path)? {
             return Ok(key);
         }
-        let key = Self::draw()?;
+        let key = Self::generate()?;
         if let Some(dir) = path.parent() {
             files::private_dir(dir)?;
         }
@@ -65,7 +65,7 @@ impl NodeKey {
     ///
     /// # Errors
     /// Fails if the system's random source fails.
-    pub fn draw() -> Result<Self, PeersError> {
+    pub fn generate() -> Result<Self, PeersError> {
         Ok(Self::from_seed(random()?))
     }
 
@@ -116,7 +116,7 @@ pub(crate) fn random<const N: usize>() -> Result<[u8; N], PeersError> {
 }
 
 /// Returns a random number below `below`, for jitter and sampling. Not for secrets.
-pub(crate) fn dice(below: u64) -> u64 {
+pub(crate) fn random_below(below: u64) -> u64 {
     random::<8>().map_or(0, |b| u64::from_le_bytes(b) % below.max(1))
 }
 

@@ -11,29 +11,29 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
 
-use super::core::Core;
-use super::lanes::exchange::{self, Exchange, Lane};
-use super::lanes::{LANES_MAX, Lanes, PAUSE_MIN};
-use super::link::Link;
-use super::locks::lock;
+use super::bulk_connections::exchange::{self, BulkConnection, BulkExchange};
+use super::bulk_connections::{BulkPool, DIALLED_MAX, PAUSE_MIN};
+use super::core::PeerContext;
+use super::link::PeerLink;
+use crate::base::sync::lock;
 
 /// Members with a longer round-trip time are reached over the link, because a bulk connection idles
 /// for a round trip per request.
-const NEAR: Duration = Duration::from_millis(10);
+const RTT_MAX: Duration = Duration::from_millis(10);
 /// Timeout per address, including the handshake.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The longest pause.
 const PAUSE_MAX: Duration = Duration::from_secs(300);
 
-impl Lanes {
+impl BulkPool {
     /// Borrows a connection for a request, if available. A non-urgent request waits for a busy
     /// connection.
-    pub(crate) async fn take(
-        core: &Arc<Core>,
-        link: &Arc<Link>,
+    pub(crate) async fn acquire(
+        core: &Arc<PeerContext>,
+        link: &Arc<PeerLink>,
         is_urgent: bool,
-    ) -> Option<Arc<Exchange>> {
-        let lanes = &link.lanes;
+    ) -> Option<Arc<BulkExchange>> {
+        let lanes = &link.bulk;
         loop {
             let freed = lanes.freed.notified();
             let mut freed = std::pin::pin!(freed);
@@ -41,15 +41,15 @@ impl Lanes {
             freed.as_mut().enable();
             lanes.dial_if_needed(core, link);
             {
-                let mut ours = lock(&lanes.ours);
-                if ours.is_over {
+                let mut ours = lock(&lanes.outgoing);
+                if ours.is_closed {
                     return None;
                 }
                 if let Some(lane) = ours.take(is_urgent) {
                     let home = Arc::downgrade(lanes);
-                    let exchange = Exchange::begin(lane, move |lane| {
+                    let exchange = BulkExchange::begin(lane, move |lane| {
                         if let Some(lanes) = home.upgrade() {
-                            lanes.back(lane, is_urgent);
+                            lanes.release(lane, is_urgent);
                         }
                     });
                     ours.busy.push(Arc::downgrade(&exchange));
@@ -63,14 +63,14 @@ impl Lanes {
         }
     }
 
-    fn dial_if_needed(&self, core: &Arc<Core>, link: &Arc<Link>) {
+    fn dial_if_needed(&self, core: &Arc<PeerContext>, link: &Arc<PeerLink>) {
         {
-            let mut ours = lock(&self.ours);
-            let may = !ours.is_dialling && !ours.is_over && ours.open < LANES_MAX;
+            let mut ours = lock(&self.outgoing);
+            let may = !ours.is_dialling && !ours.is_closed && ours.open < DIALLED_MAX;
             if !may || ours.try_at > Instant::now() {
                 return;
             }
-            if link.conn.rtt().is_none_or(|rtt| rtt > NEAR) {
+            if link.conn.rtt().is_none_or(|rtt| rtt > RTT_MAX) {
                 ours.try_at = Instant::now() + PAUSE_MIN;
                 return;
             }
@@ -79,7 +79,7 @@ impl Lanes {
         let (task_core, link) = (core.clone(), link.clone());
         core.spawn(async move {
             tokio::select! {
-                () = link.lanes.dial(&task_core, &link) => {}
+                () = link.bulk.dial(&task_core, &link) => {}
                 _ = link.conn.ended() => {}
                 () = task_core.stopped() => {}
             }
@@ -87,17 +87,17 @@ impl Lanes {
     }
 
     /// Dials until the pool is full or a dial fails.
-    async fn dial(&self, core: &Core, link: &Link) {
+    async fn dial(&self, core: &PeerContext, link: &PeerLink) {
         loop {
             let dialled = dial(core, link).await;
-            let mut ours = lock(&self.ours);
+            let mut ours = lock(&self.outgoing);
             match dialled {
-                Ok(lane) if !ours.is_over => {
+                Ok(lane) if !ours.is_closed => {
                     ours.idle.push((lane, Instant::now()));
                     ours.open += 1;
                     ours.pause = PAUSE_MIN;
                     self.freed.notify_one();
-                    if ours.open < LANES_MAX {
+                    if ours.open < DIALLED_MAX {
                         continue;
                     }
                 }
@@ -115,7 +115,7 @@ impl Lanes {
 }
 
 /// Returns a member's candidate addresses: the link's address, then the advertised addresses.
-fn addrs(core: &Core, link: &Link) -> Vec<SocketAddr> {
+fn addrs(core: &PeerContext, link: &PeerLink) -> Vec<SocketAddr> {
     let mut all: Vec<SocketAddr> = link.conn.addr().into_iter().collect();
     for addr in core.addrs_of(link.node) {
         if !all.contains(&addr) {
@@ -125,8 +125,8 @@ fn addrs(core: &Core, link: &Link) -> Vec<SocketAddr> {
     all
 }
 
-async fn dial(core: &Core, link: &Link) -> io::Result<Lane> {
-    let badge = core.badge.as_ref();
+async fn dial(core: &PeerContext, link: &PeerLink) -> io::Result<BulkConnection> {
+    let badge = core.tls_identity.as_ref();
     let badge = badge.ok_or_else(|| io::Error::other("no key for TLS"))?;
     let config = badge.client(link.node).map_err(io::Error::other)?;
     let tls = TlsConnector::from(Arc::new(config));
@@ -135,13 +135,15 @@ async fn dial(core: &Core, link: &Link) -> io::Result<Lane> {
         let lane = async {
             let socket = TcpStream::connect(addr).await?;
             let name = ServerName::IpAddress(addr.ip().into());
-            let stream = tls.connect(name, exchange::wire(socket)?).await?;
-            let mut lane = Lane::new(stream.into());
+            let stream = tls
+                .connect(name, exchange::configure_socket(socket)?)
+                .await?;
+            let mut lane = BulkConnection::new(stream.into());
             #[cfg(test)]
-            (lane.sent = link.lanes.sent.clone());
+            (lane.sent = link.bulk.sent.clone());
             // In TLS 1.3 the client finishes before the server has checked the client's key, so
             // wait for confirmation.
-            lane.is_welcome().await?;
+            lane.wait_for_welcome().await?;
             io::Result::Ok(lane)
         };
         match timeout(DIAL_TIMEOUT, lane).await {
@@ -154,7 +156,7 @@ async fn dial(core: &Core, link: &Link) -> io::Result<Lane> {
 }
 
 #[cfg(test)]
-impl super::Peers {
+impl super::PeerNetwork {
     /// Accepts bulk connections on the TCP port matching the UDP port, like a real node. Returns
     /// false if the port is taken.
     pub(crate) async fn open_tcp(&self) -> bool {
@@ -172,7 +174,7 @@ impl super::Peers {
                     let hello = tokio_rustls::rustls::server::Acceptor::default();
                     let begun = tokio_rustls::LazyConfigAcceptor::new(hello, socket).await;
                     if let Ok(begun) = begun {
-                        super::lane_serve::answer(&core, begun).await;
+                        super::lane_serve::accept(&core, begun).await;
                     }
                 });
             }
@@ -181,10 +183,10 @@ impl super::Peers {
     }
 
     /// Breaks the outgoing bulk connections. Returns the bytes sent over bulk connections.
-    pub(crate) fn break_lanes(&self) -> u64 {
+    pub(crate) fn break_bulk_connections(&self) -> u64 {
         let links = self.core.links();
-        links.iter().for_each(|l| l.lanes.hang_up());
-        let sent = |l: &Arc<Link>| l.lanes.sent.load(std::sync::atomic::Ordering::Relaxed);
+        links.iter().for_each(|l| l.bulk.hang_up());
+        let sent = |l: &Arc<PeerLink>| l.bulk.sent.load(std::sync::atomic::Ordering::Relaxed);
         links.iter().map(sent).sum()
     }
 }

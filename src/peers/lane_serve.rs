@@ -12,10 +12,10 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::timeout;
 use tokio_rustls::server::StartHandshake;
 
-use super::core::Core;
-use super::lanes::exchange::{self, Exchange, HangsUp, Lane};
-use super::lanes::keys::node_of;
-use super::link::Link;
+use super::bulk_connections::exchange::{self, BulkConnection, BulkExchange, HangUpGuard};
+use super::bulk_connections::keys::node_of;
+use super::core::PeerContext;
+use super::link::PeerLink;
 use super::transport::{RecvStream, SendStream};
 
 /// Timeout for the TLS handshake.
@@ -23,12 +23,12 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The server's idle timeout, longer than the client's.
 const IDLE_SERVED_MAX: Duration = Duration::from_secs(60);
 /// Timeout for sending the end of a response and reading the end of the request.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(20);
+const COMPLETION_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Accepts a bulk connection and returns after the handshake.
-pub(crate) async fn answer(core: &Arc<Core>, begun: StartHandshake<TcpStream>) {
+pub(crate) async fn accept(core: &Arc<PeerContext>, begun: StartHandshake<TcpStream>) {
     let addr = begun.io.peer_addr().ok();
-    match timeout(HANDSHAKE_TIMEOUT, greet(core, begun)).await {
+    match timeout(HANDSHAKE_TIMEOUT, handshake(core, begun)).await {
         Ok(Ok((link, lane, place))) => {
             let task_core = core.clone();
             core.spawn(async move {
@@ -47,46 +47,49 @@ pub(crate) async fn answer(core: &Arc<Core>, begun: StartHandshake<TcpStream>) {
     }
 }
 
-async fn greet(
-    core: &Arc<Core>,
+async fn handshake(
+    core: &Arc<PeerContext>,
     begun: StartHandshake<TcpStream>,
-) -> io::Result<(Arc<Link>, Lane, OwnedSemaphorePermit)> {
-    let badge = core.badge.as_ref();
+) -> io::Result<(Arc<PeerLink>, BulkConnection, OwnedSemaphorePermit)> {
+    let badge = core.tls_identity.as_ref();
     let badge = badge.ok_or_else(|| io::Error::other("no key for TLS"))?;
     let judge = Arc::downgrade(core);
-    let config =
-        badge.server(move |node| judge.upgrade().is_some_and(|c| c.linked(node).is_some()));
+    let config = badge.server(move |node| {
+        judge
+            .upgrade()
+            .is_some_and(|c| c.member_link(node).is_some())
+    });
     let config = Arc::new(config.map_err(io::Error::other)?);
-    let begun = StartHandshake::from_parts(begun.accepted, exchange::wire(begun.io)?);
+    let begun = StartHandshake::from_parts(begun.accepted, exchange::configure_socket(begun.io)?);
     let stream = begun.into_stream(config).await?;
     let keys = stream.get_ref().1.peer_certificates();
     let node = keys.and_then(|k| k.first()).and_then(node_of);
-    let link = node.and_then(|n| core.linked(n));
+    let link = node.and_then(|n| core.member_link(n));
     let link = link.ok_or_else(|| io::Error::other("the peer is no longer connected"))?;
-    let place = link.lanes.served.clone().try_acquire_owned();
+    let place = link.bulk.served.clone().try_acquire_owned();
     let place = place.map_err(|_| io::Error::other("the peer has too many bulk connections"))?;
-    let mut lane = Lane::new(stream.into());
+    let mut lane = BulkConnection::new(stream.into());
     #[cfg(test)]
-    (lane.sent = link.lanes.sent.clone());
-    lane.welcome().await?;
+    (lane.sent = link.bulk.sent.clone());
+    lane.send_welcome().await?;
     Ok((link, lane, place))
 }
 
-async fn serve(core: &Core, link: &Link, mut lane: Lane) -> io::Result<()> {
+async fn serve(core: &PeerContext, link: &PeerLink, mut lane: BulkConnection) -> io::Result<()> {
     loop {
-        timeout(IDLE_SERVED_MAX, lane.begun()).await??;
+        timeout(IDLE_SERVED_MAX, lane.wait_for_request()).await??;
         let (home, back) = oneshot::channel();
-        let exchange = Exchange::begin(lane, move |lane| {
+        let exchange = BulkExchange::begin(lane, move |lane| {
             // The receiver is gone if the link has ended.
             let _ends_with_it = home.send(lane);
         });
-        let _ends_when_this_does = HangsUp(Arc::downgrade(&exchange));
+        let _ends_when_this_does = HangUpGuard(Arc::downgrade(&exchange));
         let (reply, request) = (
-            SendStream::lane(exchange.clone()),
-            RecvStream::lane(exchange),
+            SendStream::bulk(exchange.clone()),
+            RecvStream::bulk(exchange),
         );
         core.handler().serve(link.node, request, reply).await;
         lane = back.await.map_err(io::Error::other)?;
-        timeout(SETTLE_TIMEOUT, lane.settle()).await??;
+        timeout(COMPLETION_TIMEOUT, lane.complete_exchange()).await??;
     }
 }

@@ -12,10 +12,10 @@ use serde::{Deserialize, Serialize};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
 
-use super::hello::Met;
-use super::lanes::Lanes;
-use super::statement::Statement;
-use super::transport::{Conn, RecvStream, SendStream};
+use super::bulk_connections::BulkPool;
+use super::hello::CompletedHandshake;
+use super::statement::SignedStatement;
+use super::transport::{QuicConnection, RecvStream, SendStream};
 use crate::base::id::NodeId;
 
 /// Capacity of the control frame queue. Overflow is dropped.
@@ -29,9 +29,9 @@ const STATEMENTS_FRAME_BYTES: usize = 1 << 20;
 
 /// A frame on the control stream.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) enum Control {
+pub(crate) enum LinkControlFrame {
     /// Statements the peer may lack.
-    Statements(Vec<Statement>),
+    Statements(Vec<SignedStatement>),
     /// The id prefixes of the sender's statements. The receiver replies with the unlisted
     /// statements. If `ask` is set and the receiver lacks statements, the receiver also sends a
     /// `Have`.
@@ -40,9 +40,9 @@ pub(crate) enum Control {
 
 /// First byte of a bidirectional stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Ask {
+pub(crate) enum LinkRequestKind {
     /// A request for the application's handler.
-    Owner = 1,
+    Application = 1,
     /// A forwarded join request.
     Join = 2,
     /// An exchange of ticket verifiers.
@@ -51,53 +51,56 @@ pub(crate) enum Ask {
 
 /// A live connection to a member.
 #[derive(Debug)]
-pub(crate) struct Link {
+pub(crate) struct PeerLink {
     pub(crate) node: NodeId,
-    pub(crate) conn: Conn,
+    pub(crate) conn: QuicConnection,
     pub(crate) boot: u64,
     pub(crate) skew_ms: i64,
     pub(crate) release: String,
-    pub(crate) lanes: Arc<Lanes>,
-    control: mpsc::Sender<Control>,
+    pub(crate) bulk: Arc<BulkPool>,
+    control: mpsc::Sender<LinkControlFrame>,
     gossip: mpsc::Sender<Bytes>,
     announce: mpsc::Sender<Bytes>,
 }
 
 /// The receiving ends of a link's queues.
-pub(crate) struct Queues {
-    pub(super) control: mpsc::Receiver<Control>,
+pub(crate) struct LinkQueues {
+    pub(super) control: mpsc::Receiver<LinkControlFrame>,
     pub(super) gossip: mpsc::Receiver<Bytes>,
     pub(super) announce: mpsc::Receiver<Bytes>,
 }
 
-impl Link {
+impl PeerLink {
     /// Creates a link over an authenticated connection. Also returns the queues and the control
     /// stream.
-    pub(crate) fn new(conn: Conn, met: Met) -> (Arc<Self>, Queues, (SendStream, RecvStream)) {
+    pub(crate) fn new(
+        conn: QuicConnection,
+        handshake: CompletedHandshake,
+    ) -> (Arc<Self>, LinkQueues, (SendStream, RecvStream)) {
         let (control, control_from) = mpsc::channel(CONTROL_QUEUE_MAX);
         let (gossip, gossip_from) = mpsc::channel(GOSSIP_QUEUE_MAX);
         let (announce, announce_from) = mpsc::channel(ANNOUNCE_QUEUE_MAX);
         let link = Self {
             node: conn.node(),
             conn,
-            boot: met.hello.boot,
-            skew_ms: met.skew_ms,
-            release: met.hello.release,
-            lanes: Arc::default(),
+            boot: handshake.hello.boot,
+            skew_ms: handshake.skew_ms,
+            release: handshake.hello.release,
+            bulk: Arc::default(),
             control,
             gossip,
             announce,
         };
-        let queues = Queues {
+        let queues = LinkQueues {
             control: control_from,
             gossip: gossip_from,
             announce: announce_from,
         };
-        (Arc::new(link), queues, met.control)
+        (Arc::new(link), queues, handshake.control)
     }
 
     /// Returns whether the connection takes precedence over `old`.
-    pub(crate) fn beats(&self, old: &Self, me: NodeId) -> bool {
+    pub(crate) fn supersedes(&self, old: &Self, me: NodeId) -> bool {
         let dialler = |l: &Self| if l.conn.is_dialler() { me } else { l.node };
         match self.boot.cmp(&old.boot) {
             std::cmp::Ordering::Equal => dialler(self) <= dialler(old),
@@ -106,24 +109,24 @@ impl Link {
     }
 
     /// Queues a control frame.
-    pub(crate) fn send_control(&self, frame: Control) {
+    pub(crate) fn send_control(&self, frame: LinkControlFrame) {
         let _ = self.control.try_send(frame);
     }
 
     /// Queues statements, in frames of bounded size.
-    pub(crate) fn send_statements(&self, statements: Vec<Statement>) {
+    pub(crate) fn send_statements(&self, statements: Vec<SignedStatement>) {
         let mut frame = Vec::new();
         let mut bytes = 0;
         for statement in statements {
             bytes += statement.len();
             frame.push(statement);
             if bytes > STATEMENTS_FRAME_BYTES {
-                self.send_control(Control::Statements(std::mem::take(&mut frame)));
+                self.send_control(LinkControlFrame::Statements(std::mem::take(&mut frame)));
                 bytes = 0;
             }
         }
         if !frame.is_empty() {
-            self.send_control(Control::Statements(frame));
+            self.send_control(LinkControlFrame::Statements(frame));
         }
     }
 
@@ -138,7 +141,10 @@ impl Link {
     }
 
     /// Opens a bidirectional stream of the given kind.
-    pub(crate) async fn ask(&self, kind: Ask) -> std::io::Result<(SendStream, RecvStream)> {
+    pub(crate) async fn open_request(
+        &self,
+        kind: LinkRequestKind,
+    ) -> std::io::Result<(SendStream, RecvStream)> {
         let (mut send, recv) = self.conn.open_bi().await?;
         send.write_all(&[kind as u8]).await?;
         Ok((send, recv))

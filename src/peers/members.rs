@@ -11,22 +11,22 @@ use std::time::Duration;
 use data_encoding::HEXLOWER;
 use tokio::time::sleep;
 
-use super::admit::{all_pending, tidy_pending};
-use super::core::Core;
+use super::admit::{all_pending, prune_pending};
+use super::bulk_connections::IDLE_MAX;
+use super::core::PeerContext;
 use super::gossip::{KEY_ADDRS, KEY_LOG, KEY_NAME, KEY_VERIFIERS};
 use super::gossip_pace::PUSH_PEERS;
-use super::key::dice;
-use super::lanes::IDLE_MAX;
-use super::locks::lock;
-use super::roll::{Roll, Standing};
+use super::key::random_below;
+use super::membership_log::{MemberStatus, MembershipLog};
 use super::statement::NODE_NAME_BYTES_MAX;
 use super::verifier_sync;
 use crate::base::id::NodeId;
+use crate::base::sync::lock;
 
 /// Housekeeping waits this much longer while links, members and tickets do not change.
 const IDLE_PAUSE: Duration = Duration::from_secs(8);
 /// Pause between rounds of housekeeping.
-const HOUSE_PAUSE: Duration = Duration::from_secs(2);
+const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A node's state in the member list.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -52,7 +52,7 @@ pub enum MemberState {
 
 /// A line of `cellfs members`.
 #[derive(Debug, Clone)]
-pub struct Member {
+pub struct MemberInfo {
     /// The node's id.
     pub node: NodeId,
     /// The node's display name.
@@ -76,15 +76,15 @@ pub struct Member {
 }
 
 /// Lists the nodes of the log by id, followed by pending joiners.
-pub(crate) fn list(core: &Core) -> Vec<Member> {
-    let standings = core.with_roll(|r| r.standings().clone());
-    let surplus = core.with_roll(Roll::surplus_members);
-    let mut all: Vec<Member> = standings
+pub(crate) fn list(core: &PeerContext) -> Vec<MemberInfo> {
+    let statuses = core.with_log(|r| r.statuses().clone());
+    let surplus = core.with_log(MembershipLog::surplus_members);
+    let mut all: Vec<MemberInfo> = statuses
         .into_iter()
-        .map(|(node, standing)| line(core, node, standing, surplus.contains(&node)))
+        .map(|(node, status)| member_info(core, node, status, surplus.contains(&node)))
         .collect();
     for (node, at, code, addr, name) in all_pending(core) {
-        all.push(Member {
+        all.push(MemberInfo {
             node,
             name,
             state: MemberState::Pending { code, at },
@@ -100,14 +100,19 @@ pub(crate) fn list(core: &Core) -> Vec<Member> {
     all
 }
 
-fn line(core: &Core, node: NodeId, standing: Standing, surplus: bool) -> Member {
+fn member_info(
+    core: &PeerContext,
+    node: NodeId,
+    status: MemberStatus,
+    surplus: bool,
+) -> MemberInfo {
     let us = node == core.me;
     let link = core.link(node);
-    let (name, since_ms, state) = match standing {
-        Standing::Forgotten { name, since_ms } => (name, since_ms, MemberState::Forgotten),
-        Standing::Left { name, since_ms } => (name, since_ms, MemberState::Left),
-        Standing::Member { name, since_ms, .. } if us => (name, since_ms, MemberState::Us),
-        Standing::Member { name, since_ms, .. } => {
+    let (name, since_ms, state) = match status {
+        MemberStatus::Forgotten { name, since_ms } => (name, since_ms, MemberState::Forgotten),
+        MemberStatus::Left { name, since_ms } => (name, since_ms, MemberState::Left),
+        MemberStatus::Member { name, since_ms, .. } if us => (name, since_ms, MemberState::Us),
+        MemberStatus::Member { name, since_ms, .. } => {
             if link.is_some() || core.gossip.is_alive(node) {
                 (name, since_ms, MemberState::Alive)
             } else {
@@ -134,7 +139,7 @@ fn line(core: &Core, node: NodeId, standing: Standing, surplus: bool) -> Member 
     };
     let rtt = link.as_ref().and_then(|l| l.conn.rtt());
     let ours = || env!("CARGO_PKG_VERSION").to_owned();
-    Member {
+    MemberInfo {
         node,
         name,
         state,
@@ -153,7 +158,7 @@ fn line(core: &Core, node: NodeId, standing: Standing, surplus: bool) -> Member 
 }
 
 /// Gossips the local addresses and the log digest.
-pub(crate) fn publish(core: &Core) {
+pub(crate) fn publish(core: &PeerContext) {
     let addrs: Vec<String> = core.own_addrs().iter().map(ToString::to_string).collect();
     core.gossip.set_own(KEY_ADDRS, Some(addrs.join(",")));
     core.gossip.set_own(KEY_LOG, Some(digest(core)));
@@ -165,12 +170,12 @@ pub(crate) fn publish(core: &Core) {
     }
 }
 
-fn digest(core: &Core) -> String {
-    HEXLOWER.encode(&core.with_roll(Roll::digest))
+fn digest(core: &PeerContext) -> String {
+    HEXLOWER.encode(&core.with_log(MembershipLog::digest))
 }
 
 /// Periodically republishes state and syncs logs, to recover from lost messages.
-pub(crate) async fn keep_house(core: Arc<Core>) {
+pub(crate) async fn run_housekeeping(core: Arc<PeerContext>) {
     let mut changes = core.changes.subscribe();
     loop {
         tokio::select! {
@@ -179,20 +184,20 @@ pub(crate) async fn keep_house(core: Arc<Core>) {
             () = core.stopped() => return,
         }
         tokio::select! {
-            () = sleep(HOUSE_PAUSE) => {}
+            () = sleep(HOUSEKEEPING_INTERVAL) => {}
             () = core.stopped() => return,
         }
         verifier_sync::merge(&core, Vec::new()).await;
         publish(&core);
-        tidy_pending(&core);
+        prune_pending(&core);
         let ours = digest(&core);
         let verifiers = lock(&core.verifiers).digest();
         let mut differing = Vec::new();
         for link in core.links() {
-            link.lanes.tidy(IDLE_MAX);
+            link.bulk.close_idle(IDLE_MAX);
             let theirs = core.gossip.value(link.node, KEY_LOG);
             if theirs.is_some_and(|t| t != ours) {
-                core.ask_log(&link, true);
+                core.request_log(&link, true);
             }
             if core
                 .gossip
@@ -204,7 +209,7 @@ pub(crate) async fn keep_house(core: Arc<Core>) {
         }
         // After a new ticket all digests differ briefly, although the issuer has told every peer.
         for _ in 0..differing.len().min(PUSH_PEERS) {
-            let index = usize::try_from(dice(differing.len() as u64)).unwrap_or(0);
+            let index = usize::try_from(random_below(differing.len() as u64)).unwrap_or(0);
             core.spawn(verifier_sync::send_to(
                 core.clone(),
                 differing.swap_remove(index),

@@ -37,7 +37,7 @@ pub struct NodeInfo {
 
 /// A node found at a host.
 #[derive(Debug, Clone)]
-pub struct Found {
+pub struct DiscoveredNode {
     /// The node's id.
     pub node: NodeId,
     /// The responding address, followed by the advertised addresses.
@@ -50,7 +50,7 @@ pub struct Found {
 ///
 /// # Errors
 /// Fails on a timeout or if the server is not a cellfs node.
-pub async fn fetch_node_info(host: &str) -> Result<Found, PeersError> {
+pub async fn fetch_node_info(host: &str) -> Result<DiscoveredNode, PeersError> {
     let unreachable = |why: String| PeersError::Unreachable {
         what: host.to_owned(),
         why,
@@ -61,7 +61,7 @@ pub async fn fetch_node_info(host: &str) -> Result<Found, PeersError> {
         .map_err(unreachable)
 }
 
-async fn fetch(host: &str) -> Result<Found, String> {
+async fn fetch(host: &str) -> Result<DiscoveredNode, String> {
     let addrs: Vec<_> = lookup_host(host)
         .await
         .map_err(|e| e.to_string())?
@@ -71,7 +71,7 @@ async fn fetch(host: &str) -> Result<Found, String> {
     // All at once: an address that drops packets must not use up the time of the others.
     let mut answers: FuturesUnordered<_> = addrs
         .into_iter()
-        .map(|addr| async move { found(addr, &ask(host, addr).await?) })
+        .map(|addr| async move { to_discovered_node(addr, &request_info(host, addr).await?) })
         .collect();
     while let Some(answer) = answers.next().await {
         match answer {
@@ -82,7 +82,7 @@ async fn fetch(host: &str) -> Result<Found, String> {
     Err(last)
 }
 
-async fn ask(host: &str, addr: SocketAddr) -> Result<NodeInfo, String> {
+async fn request_info(host: &str, addr: SocketAddr) -> Result<NodeInfo, String> {
     let mut stream = TcpStream::connect(addr).await.map_err(|e| e.to_string())?;
     let request = format!(
         "GET /v1/node HTTP/1.1\r\nHost: {host}\r\nAccept: application/json\r\nConnection: close\r\n\r\n"
@@ -94,7 +94,7 @@ async fn ask(host: &str, addr: SocketAddr) -> Result<NodeInfo, String> {
     let mut bytes = Vec::new();
     let mut limited = stream.take(INFO_BYTES_MAX);
     loop {
-        if let Some(body) = body(&bytes)? {
+        if let Some(body) = parse_body(&bytes)? {
             return serde_json::from_slice(body)
                 .map_err(|_| "it does not answer as a cellfs node".to_owned());
         }
@@ -108,7 +108,7 @@ async fn ask(host: &str, addr: SocketAddr) -> Result<NodeInfo, String> {
 /// Returns the body of a response with a `Content-Length`, or `None` if the response is incomplete.
 ///
 /// Implements only the subset of HTTP/1.1 needed here.
-fn body(bytes: &[u8]) -> Result<Option<&[u8]>, String> {
+fn parse_body(bytes: &[u8]) -> Result<Option<&[u8]>, String> {
     let Some(end) = bytes.windows(4).position(|w| w == b"\r\n\r\n") else {
         return Ok(None);
     };
@@ -128,7 +128,7 @@ fn body(bytes: &[u8]) -> Result<Option<&[u8]>, String> {
     Ok(rest.get(..length))
 }
 
-fn found(answered: SocketAddr, info: &NodeInfo) -> Result<Found, String> {
+fn to_discovered_node(answered: SocketAddr, info: &NodeInfo) -> Result<DiscoveredNode, String> {
     let node = info.node.parse().map_err(|_| "its node id is malformed")?;
     let mut addrs = vec![answered];
     for addr in &info.addresses {
@@ -136,7 +136,7 @@ fn found(answered: SocketAddr, info: &NodeInfo) -> Result<Found, String> {
             addrs.push(*addr);
         }
     }
-    Ok(Found {
+    Ok(DiscoveredNode {
         node,
         addrs,
         protocol: info.protocol,
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_is_found_and_a_stranger_is_not() {
+    async fn discovery_accepts_only_cellfs_nodes() {
         let node = NodeId([5; 32]);
         let json = serde_json::to_string(&NodeInfo {
             node: node.to_string(),
@@ -196,11 +196,11 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_answer_panics(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
-            let _ = body(&bytes);
+        fn arbitrary_responses_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
+            let _ = parse_body(&bytes);
             let mut framed = b"HTTP/1.1 200 OK\r\n".to_vec();
             framed.extend(bytes);
-            let _ = body(&framed);
+            let _ = parse_body(&framed);
         }
     }
 }

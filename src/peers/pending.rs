@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use data_encoding::BASE32_NOPAD;
 
-use super::error::Refusal;
+use super::error::PeerRefusal;
 use crate::base::id::NodeId;
 
 /// Maximum number of pending joiners per IP address.
@@ -49,7 +49,7 @@ pub(crate) fn code(joiner: NodeId, member: NodeId, tag: &[u8; 32]) -> String {
 }
 
 /// Normalizes user input to the format of [`code`]. Returns `None` for an invalid code.
-pub(crate) fn tidy_code(text: &str) -> Option<String> {
+pub(crate) fn normalize_code(text: &str) -> Option<String> {
     let letters: Vec<char> = text
         .to_lowercase()
         .chars()
@@ -65,7 +65,7 @@ pub(crate) fn tidy_code(text: &str) -> Option<String> {
 
 /// A joiner waiting at the local node.
 #[derive(Debug, Clone)]
-pub(crate) struct Waiting {
+pub(crate) struct PendingJoiner {
     pub(crate) code: String,
     pub(crate) name: String,
     pub(crate) addr: SocketAddr,
@@ -76,17 +76,17 @@ pub(crate) struct Waiting {
 
 /// The joiners waiting at the local node.
 #[derive(Debug, Default)]
-pub(crate) struct Pending(BTreeMap<NodeId, Waiting>);
+pub(crate) struct PendingJoiners(BTreeMap<NodeId, PendingJoiner>);
 
-impl Pending {
+impl PendingJoiners {
     /// Adds or updates a joiner. Calls `code` only for a new joiner.
-    pub(crate) fn offer(
+    pub(crate) fn register(
         &mut self,
         node: NodeId,
         name: String,
         addr: SocketAddr,
         code: impl FnOnce() -> String,
-    ) -> Result<Waiting, Refusal> {
+    ) -> Result<PendingJoiner, PeerRefusal> {
         // Only housekeeping removes expired entries, because it also withdraws them from gossip.
         if let Some(known) = self.0.get_mut(&node) {
             if known.since.elapsed() >= PENDING_TIME {
@@ -98,9 +98,9 @@ impl Pending {
         }
         let same = |ip: IpAddr| self.0.values().filter(|w| w.addr.ip() == ip).count();
         if self.0.len() >= PENDING_MAX || same(addr.ip()) >= PENDING_PER_ADDR_MAX {
-            return Err(Refusal::PendingFull);
+            return Err(PeerRefusal::PendingFull);
         }
-        let waiting = Waiting {
+        let waiting = PendingJoiner {
             code: code(),
             name,
             addr,
@@ -136,20 +136,20 @@ impl Pending {
     }
 
     /// Lists the pending joiners.
-    pub(crate) fn list(&self) -> Vec<(NodeId, Waiting)> {
+    pub(crate) fn list(&self) -> Vec<(NodeId, PendingJoiner)> {
         self.0.iter().map(|(n, w)| (*n, w.clone())).collect()
     }
 }
 
 /// Formats a joiner for gossip: `code address name`.
-pub(crate) fn to_text(waiting: &Waiting) -> String {
+pub(crate) fn to_text(waiting: &PendingJoiner) -> String {
     format!("{} {} {}", waiting.code, waiting.addr, waiting.name)
 }
 
 /// Parses the output of [`to_text`].
 pub(crate) fn from_text(text: &str) -> Option<(String, SocketAddr, String)> {
     let mut parts = text.splitn(3, ' ');
-    let code = tidy_code(parts.next()?)?;
+    let code = normalize_code(parts.next()?)?;
     let addr = parts.next()?.parse().ok()?;
     Some((code, addr, parts.next()?.to_owned()))
 }
@@ -163,36 +163,36 @@ mod tests {
     }
 
     #[test]
-    fn codes_depend_on_all_three_and_survive_typing() {
+    fn code_depends_on_every_input_and_is_normalized() {
         let tag = cell_tag(node(9));
         let one = code(node(1), node(2), &tag);
         assert_eq!(one, code(node(1), node(2), &tag));
         assert_ne!(one, code(node(2), node(1), &tag));
         assert_ne!(one, code(node(1), node(2), &cell_tag(node(8))));
         let typed = one.replace('-', " ").to_uppercase();
-        assert_eq!(tidy_code(&typed), Some(one.clone()));
-        assert_eq!(tidy_code(&one[1..]), None);
-        assert_eq!(tidy_code("{}"), None);
+        assert_eq!(normalize_code(&typed), Some(one.clone()));
+        assert_eq!(normalize_code(&one[1..]), None);
+        assert_eq!(normalize_code("{}"), None);
     }
 
     #[test]
     fn the_list_is_bounded_per_address_and_in_total() {
-        let mut pending = Pending::default();
+        let mut pending = PendingJoiners::default();
         let addr = |n: u8| SocketAddr::from(([10, 0, 0, n], 1));
         let mut offer = |n: u8, a: u8| {
-            pending.offer(node(n), format!("n {n}"), addr(a), || {
+            pending.register(node(n), format!("n {n}"), addr(a), || {
                 code(node(n), node(0), &[0; 32])
             })
         };
         for n in 0..3 {
             assert!(offer(n, 1).is_ok());
         }
-        assert_eq!(offer(3, 1).unwrap_err(), Refusal::PendingFull);
+        assert_eq!(offer(3, 1).unwrap_err(), PeerRefusal::PendingFull);
         assert_eq!(offer(1, 1).unwrap().visit, 2);
         for n in 3..64 {
             assert!(offer(n, n).is_ok());
         }
-        assert_eq!(offer(64, 99).unwrap_err(), Refusal::PendingFull);
+        assert_eq!(offer(64, 99).unwrap_err(), PeerRefusal::PendingFull);
         assert!(pending.is_waiting(node(1), 2) && !pending.is_waiting(node(1), 1));
         for (_, waiting) in pending.list().iter().take(3) {
             let (code, addr, name) = from_text(&to_text(waiting)).unwrap();

@@ -2,7 +2,7 @@
 //!
 //! Invariant: a use is on disk before its certificate leaves this node, and each member counts all
 //! uses in its membership log. Members that are separated can together exceed the uses of a
-//! ticket; `Roll::surplus_members` then names the extra nodes.
+//! ticket; `MembershipLog::surplus_members` then names the extra nodes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,84 +10,88 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 use super::cell;
-use super::core::Core;
-use super::error::Refusal;
+use super::core::PeerContext;
+use super::error::PeerRefusal;
 use super::grant::{
-    Answer, EXPORTER_LABEL, GRANT_NODES_MAX, Grant, Passed, WISH_BYTES_MAX, Way, Wish, is_same,
-    joiner_proof, session_challenge,
+    EXPORTER_LABEL, ForwardedJoin, GRANT_NODES_MAX, JoinGrant, JoinMethod, JoinRequest,
+    JoinResponse, REQUEST_BYTES_MAX, constant_time_eq, joiner_proof, session_challenge,
 };
-use super::invites::Invites;
+use super::invites::InviteLedger;
 use super::key;
-use super::locks::lock;
-use super::roll::{Roll, Standing};
+use super::membership_log::{MemberStatus, MembershipLog};
 use super::statement::CHAIN_MAX;
 use super::ticket::{NodeAddr, TokenName};
-use super::transport::{Conn, RecvStream, SendStream};
+use super::transport::{QuicConnection, RecvStream, SendStream};
 use super::verifier::TicketTerms;
 use super::wire::{read_frame, write_frame};
 use crate::base::clock;
 use crate::base::id::NodeId;
+use crate::base::sync::lock;
 
 /// Timeout for reading a forwarded request.
-const PASSED_TIMEOUT: Duration = Duration::from_secs(5);
+const FORWARDED_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Redeems a token for a joiner connected to the member `via`.
-pub(crate) async fn redeem_for(
-    core: &Arc<Core>,
+pub(crate) async fn serve_forwarded_join(
+    core: &Arc<PeerContext>,
     via: NodeId,
     mut recv: RecvStream,
     mut send: SendStream,
 ) {
-    let read = read_frame::<Passed>(&mut recv, WISH_BYTES_MAX);
-    let Ok(Ok(passed)) = timeout(PASSED_TIMEOUT, read).await else {
+    let read = read_frame::<ForwardedJoin>(&mut recv, REQUEST_BYTES_MAX);
+    let Ok(Ok(forwarded)) = timeout(FORWARDED_TIMEOUT, read).await else {
         return;
     };
-    let answer = redeem(core, via, passed).await;
+    let answer = redeem(core, via, forwarded).await;
     if write_frame(&mut send, &answer).await.is_ok() {
         send.finish();
     }
 }
 
 /// Redeems a locally issued token.
-pub(crate) async fn redeem(core: &Arc<Core>, via: NodeId, passed: Passed) -> Answer {
-    let Passed {
+pub(crate) async fn redeem(
+    core: &Arc<PeerContext>,
+    via: NodeId,
+    forwarded: ForwardedJoin,
+) -> JoinResponse {
+    let ForwardedJoin {
         joiner,
         exporter,
-        wish,
-    } = passed;
-    let Way::Token { name, proof, cell } = wish.way else {
-        return Answer::refuse(Refusal::Malformed);
+        request,
+    } = forwarded;
+    let JoinMethod::Token { name, proof, cell } = request.method else {
+        return JoinResponse::refuse(PeerRefusal::Malformed);
     };
     // Serialize redemptions, so concurrent requests from a joiner yield a single certificate.
     let mut invites = core.invites.lock().await;
     let (Some(token), Some(terms)) = (invites.token(&name), invites.terms(&name, core.me)) else {
-        return Answer::refuse(Refusal::TokenWrong);
+        return JoinResponse::refuse(PeerRefusal::TokenWrong);
     };
-    if !is_same(&proof, &joiner_proof(&token, &exporter, joiner, via)) {
-        return Answer::refuse(Refusal::TokenWrong);
+    if !constant_time_eq(&proof, &joiner_proof(&token, &exporter, joiner, via)) {
+        return JoinResponse::refuse(PeerRefusal::TokenWrong);
     }
     // The joiner has proved the token and may now learn the specific reason for a refusal.
     let outcome = if cell.is_some_and(|c| c != core.cell) {
-        Err(Refusal::OtherCell)
+        Err(PeerRefusal::OtherCell)
     } else {
-        let_in(core, &mut invites, &terms, joiner, &wish.name).await
+        admit_joiner(core, &mut invites, &terms, joiner, &request.name).await
     };
     if outcome.is_ok() {
-        core.note_addrs(joiner, None, &wish.addrs);
+        core.record_addrs(joiner, None, &request.addrs);
     }
-    Answer::proved(outcome, &token.proof_key(), &exporter, joiner)
+    JoinResponse::proved(outcome, &token.proof_key(), &exporter, joiner)
 }
 
 /// Redeems the ticket of an unreachable issuer, using the ticket's verifier.
 pub(crate) async fn redeem_signed(
-    core: &Arc<Core>,
-    conn: &Conn,
-    wish: &Wish,
+    core: &Arc<PeerContext>,
+    conn: &QuicConnection,
+    request: &JoinRequest,
     name: &TokenName,
     signature: &[u8],
-) -> Answer {
+) -> JoinResponse {
     let Ok(exporter) = conn.exporter(EXPORTER_LABEL) else {
-        return Answer::refuse(Refusal::Internal);
+        return JoinResponse::refuse(PeerRefusal::Internal);
     };
     let joiner = conn.node();
     let challenge = session_challenge(&exporter, joiner, core.me);
@@ -96,66 +100,66 @@ pub(crate) async fn redeem_signed(
     };
     let terms = lock(&core.verifiers).terms(name);
     let Some(terms) = terms.filter(|terms| core.is_member(terms.issuer) && is_proved(terms)) else {
-        return Answer::refuse(Refusal::IssuerUnreachable);
+        return JoinResponse::refuse(PeerRefusal::IssuerUnreachable);
     };
     // A connected issuer counts the uses exactly, so the joiner must try that way again.
     if core.link(terms.issuer).is_some() {
-        return Answer::refuse(Refusal::Busy);
+        return JoinResponse::refuse(PeerRefusal::Busy);
     }
     let mut invites = core.invites.lock().await;
-    let outcome = let_in(core, &mut invites, &terms, joiner, &wish.name).await;
+    let outcome = admit_joiner(core, &mut invites, &terms, joiner, &request.name).await;
     if outcome.is_ok() {
-        core.note_addrs(joiner, None, &wish.addrs);
+        core.record_addrs(joiner, None, &request.addrs);
     }
-    Answer::proved(outcome, &terms.answer_key, &exporter, joiner)
+    JoinResponse::proved(outcome, &terms.answer_key, &exporter, joiner)
 }
 
-async fn let_in(
-    core: &Arc<Core>,
-    invites: &mut Invites,
+async fn admit_joiner(
+    core: &Arc<PeerContext>,
+    invites: &mut InviteLedger,
     terms: &TicketTerms,
     joiner: NodeId,
     name: &str,
-) -> Result<Grant, Refusal> {
-    let (standing, depth) = core.with_roll(|r| (r.standing(joiner).cloned(), r.depth(core.me)));
-    match standing {
-        Some(Standing::Forgotten { .. }) => return Err(Refusal::Forgotten),
-        Some(Standing::Member { .. }) => return Ok(grant(core)),
-        Some(Standing::Left { .. }) | None => {}
+) -> Result<JoinGrant, PeerRefusal> {
+    let (status, depth) = core.with_log(|r| (r.status(joiner).cloned(), r.depth(core.me)));
+    match status {
+        Some(MemberStatus::Forgotten { .. }) => return Err(PeerRefusal::Forgotten),
+        Some(MemberStatus::Member { .. }) => return Ok(grant(core)),
+        Some(MemberStatus::Left { .. }) | None => {}
     }
     if !core.is_member(core.me) {
-        return Err(Refusal::VoidCertificate);
+        return Err(PeerRefusal::VoidCertificate);
     }
     if depth.is_none_or(|d| d >= CHAIN_MAX) {
-        return Err(Refusal::ChainTooLong);
+        return Err(PeerRefusal::ChainTooLong);
     }
     let now_s = clock::now_ms() / 1000;
-    let users = core.with_roll(|r| r.ticket_users(terms.serial()));
+    let users = core.with_log(|r| r.ticket_users(terms.serial()));
     if now_s >= terms.expires_s {
-        return Err(Refusal::TicketExpired);
+        return Err(PeerRefusal::TicketExpired);
     }
     if !users.contains(&joiner) && users.len() as u64 >= u64::from(terms.uses) {
-        return Err(Refusal::TicketUsedUp);
+        return Err(PeerRefusal::TicketUsedUp);
     }
     if terms.issuer == core.me {
         invites.spend(&terms.name, joiner, now_s).await?;
     }
     let failed = |error| {
         tracing::error!(%error, "could not admit a node");
-        Refusal::Internal
+        PeerRefusal::Internal
     };
     let statement =
         cell::certificate_with_serial(core.key(), core.cell, joiner, name, terms.serial());
-    core.learn(vec![statement], None);
+    core.add_statements(vec![statement], None);
     core.save().await.map_err(failed)?;
     Ok(grant(core))
 }
 
 /// Collects the membership log and the addresses for a new member.
-pub(crate) fn grant(core: &Core) -> Grant {
-    let (log, members) = core.with_roll(|r: &Roll| {
+pub(crate) fn grant(core: &PeerContext) -> JoinGrant {
+    let (log, members) = core.with_log(|r: &MembershipLog| {
         let log = r.statements().map(|(_, s)| s.clone()).collect();
-        let members: Vec<NodeId> = r.standings().keys().copied().collect();
+        let members: Vec<NodeId> = r.statuses().keys().copied().collect();
         (log, members)
     });
     let mut nodes = vec![NodeAddr {
@@ -171,7 +175,7 @@ pub(crate) fn grant(core: &Core) -> Grant {
             nodes.push(NodeAddr { node, addrs });
         }
     }
-    Grant {
+    JoinGrant {
         cell: core.cell,
         log,
         nodes,

@@ -2,14 +2,14 @@
 
 use super::*;
 use crate::peers::key::NodeKey;
-use crate::peers::statement::Leave;
+use crate::peers::statement::LeaveStatement;
 
 fn key(n: u8) -> NodeKey {
     NodeKey::from_seed([n; 32])
 }
 
-fn certify(cell: &NodeKey, issuer: &NodeKey, subject: &NodeKey) -> Statement {
-    let body = Body::Certificate(Certificate {
+fn certify(cell: &NodeKey, issuer: &NodeKey, subject: &NodeKey) -> SignedStatement {
+    let body = StatementBody::Certificate(MemberCertificate {
         cell: cell.node(),
         subject: subject.node(),
         issuer: issuer.node(),
@@ -17,11 +17,16 @@ fn certify(cell: &NodeKey, issuer: &NodeKey, subject: &NodeKey) -> Statement {
         time_ms: 5,
         name: "n".to_owned(),
     });
-    Statement::sign(issuer, &body)
+    SignedStatement::sign(issuer, &body)
 }
 
-fn forget(cell: &NodeKey, by: &NodeKey, subject: &NodeKey, keep: &[&Statement]) -> Statement {
-    let body = Body::Forget(Forget {
+fn forget(
+    cell: &NodeKey,
+    by: &NodeKey,
+    subject: &NodeKey,
+    keep: &[&SignedStatement],
+) -> SignedStatement {
+    let body = StatementBody::Forget(ForgetStatement {
         cell: cell.node(),
         subject: subject.node(),
         by: by.node(),
@@ -29,14 +34,14 @@ fn forget(cell: &NodeKey, by: &NodeKey, subject: &NodeKey, keep: &[&Statement]) 
         heads: vec![1],
         keep: keep.iter().map(|s| s.id()).collect(),
     });
-    Statement::sign(by, &body)
+    SignedStatement::sign(by, &body)
 }
 
 /// Builds a log and checks that the arrival order does not matter.
-fn roll(cell: &NodeKey, statements: &[Statement]) -> Roll {
-    let mut forward = Roll::new(cell.node());
+fn build_log(cell: &NodeKey, statements: &[SignedStatement]) -> MembershipLog {
+    let mut forward = MembershipLog::new(cell.node());
     forward.add(statements.to_vec()).unwrap();
-    let mut backward = Roll::new(cell.node());
+    let mut backward = MembershipLog::new(cell.node());
     for s in statements.iter().rev() {
         backward.add(vec![s.clone()]).unwrap();
     }
@@ -45,31 +50,27 @@ fn roll(cell: &NodeKey, statements: &[Statement]) -> Roll {
         backward.add(vec![s.clone()]).unwrap();
     }
     assert_eq!(forward.digest(), backward.digest());
-    assert_eq!(forward.standings(), backward.standings());
+    assert_eq!(forward.statuses(), backward.statuses());
     forward
 }
 
 #[test]
-fn certificates_of_a_forgotten_node_that_the_revoker_did_not_know_are_void() {
+fn forget_voids_certificates_unknown_to_the_revoker() {
     let (a, b, c, d, e) = (key(1), key(2), key(3), key(4), key(5));
     let ab = certify(&a, &a, &b);
     let bc = certify(&a, &b, &c);
     let bd = certify(&a, &b, &d);
     let de = certify(&a, &d, &e);
     let gone = forget(&a, &a, &b, &[&bc]);
-    let r = roll(&a, &[certify(&a, &a, &a), ab, bc, bd.clone(), de, gone]);
+    let r = build_log(&a, &[certify(&a, &a, &a), ab, bc, bd.clone(), de, gone]);
     assert!(r.is_member(a.node()) && r.is_member(c.node()));
     assert!(matches!(
-        r.standing(b.node()),
-        Some(Standing::Forgotten { .. })
+        r.status(b.node()),
+        Some(MemberStatus::Forgotten { .. })
     ));
-    assert_eq!(r.standing(d.node()), None);
-    assert_eq!(
-        r.standing(e.node()),
-        None,
-        "its issuer's certificate is void"
-    );
-    assert_eq!(r.standing_with(d.node(), &[bd]), None);
+    assert_eq!(r.status(d.node()), None);
+    assert_eq!(r.status(e.node()), None, "its issuer's certificate is void");
+    assert_eq!(r.status_with(d.node(), &[bd]), None);
     assert_eq!(r.forgotten_heads(b.node()), vec![vec![1]]);
     // A second revocation can keep additional certificates.
     let mut more = r;
@@ -79,20 +80,20 @@ fn certificates_of_a_forgotten_node_that_the_revoker_did_not_know_are_void() {
 }
 
 #[test]
-fn who_is_nearer_to_the_founder_wins_a_quarrel() {
+fn node_nearer_the_founder_wins_mutual_forget() {
     let (a, b, c) = (key(1), key(2), key(3));
     let certs = [certify(&a, &a, &b), certify(&a, &b, &c)];
     let mut all = certs.to_vec();
     all.push(forget(&a, &c, &b, &[]));
     all.push(forget(&a, &b, &c, &[]));
-    let r = roll(&a, &all);
+    let r = build_log(&a, &all);
     assert!(r.is_member(b.node()));
     assert!(!r.is_member(c.node()));
     // The founder can undo a compromised node's statements by forgetting the node.
     let mut all = certs.to_vec();
     all.push(forget(&a, &b, &c, &[]));
     all.push(forget(&a, &a, &b, &[&certs[1]]));
-    let r = roll(&a, &all);
+    let r = build_log(&a, &all);
     assert!(r.is_member(c.node()) && !r.is_member(b.node()));
 }
 
@@ -100,9 +101,9 @@ fn who_is_nearer_to_the_founder_wins_a_quarrel() {
 fn a_node_leaves_and_comes_back() {
     let (a, b, c) = (key(1), key(2), key(3));
     let ab = certify(&a, &a, &b);
-    let bye = Statement::sign(
+    let bye = SignedStatement::sign(
         &b,
-        &Body::Leave(Leave {
+        &StatementBody::Leave(LeaveStatement {
             cell: a.node(),
             subject: b.node(),
             time_ms: 7,
@@ -112,12 +113,15 @@ fn a_node_leaves_and_comes_back() {
     );
     let late = certify(&a, &b, &c);
     let mut all = vec![ab, bye, late];
-    let r = roll(&a, &all);
-    assert!(matches!(r.standing(b.node()), Some(Standing::Left { .. })));
-    assert_eq!(r.standing(c.node()), None, "issued after leaving");
-    all.push(Statement::sign(
+    let r = build_log(&a, &all);
+    assert!(matches!(
+        r.status(b.node()),
+        Some(MemberStatus::Left { .. })
+    ));
+    assert_eq!(r.status(c.node()), None, "issued after leaving");
+    all.push(SignedStatement::sign(
         &a,
-        &Body::Certificate(Certificate {
+        &StatementBody::Certificate(MemberCertificate {
             cell: a.node(),
             subject: b.node(),
             issuer: a.node(),
@@ -126,19 +130,19 @@ fn a_node_leaves_and_comes_back() {
             name: "b".to_owned(),
         }),
     ));
-    let r = roll(&a, &all);
+    let r = build_log(&a, &all);
     assert!(r.is_member(b.node()) && r.is_member(c.node()));
     assert_eq!(r.chain(c.node()).len(), 2);
 }
 
 #[test]
-fn strangers_and_forgers_do_not_enter() {
+fn unauthorized_and_forged_statements_are_dropped() {
     let (a, b, x, y) = (key(1), key(2), key(8), key(9));
-    let mut r = Roll::new(a.node());
+    let mut r = MembershipLog::new(a.node());
     // Signed by a stranger, for another cell, or by the wrong key.
-    let forged = Statement::sign(
+    let forged = SignedStatement::sign(
         &x,
-        &Body::Certificate(Certificate {
+        &StatementBody::Certificate(MemberCertificate {
             cell: a.node(),
             subject: x.node(),
             issuer: a.node(),
@@ -161,14 +165,14 @@ fn strangers_and_forgers_do_not_enter() {
 fn a_leaving_node_cannot_end_the_certificate_of_another_node() {
     let (a, b) = (key(1), key(2));
     let (aa, ab) = (certify(&a, &a, &a), certify(&a, &a, &b));
-    let body = Body::Leave(Leave {
+    let body = StatementBody::Leave(LeaveStatement {
         cell: a.node(),
         subject: b.node(),
         time_ms: 9,
         ends: vec![aa.id(), ab.id()],
         keep: Vec::new(),
     });
-    let r = roll(&a, &[aa, ab, Statement::sign(&b, &body)]);
+    let r = build_log(&a, &[aa, ab, SignedStatement::sign(&b, &body)]);
     assert!(r.is_member(a.node()) && !r.is_member(b.node()));
 }
 
@@ -177,7 +181,7 @@ fn a_full_log_reports_the_revocation_that_it_accepted() {
     let (a, b) = (key(1), key(2));
     let ab = certify(&a, &a, &b);
     let filler = (ab.clone(), ab.body().unwrap());
-    let mut r = roll(&a, &[certify(&a, &a, &a), ab]);
+    let mut r = build_log(&a, &[certify(&a, &a, &a), ab]);
     for n in 0..STATEMENTS_MAX - STATEMENTS_RESERVED {
         r.statements
             .insert(*blake3::hash(&n.to_le_bytes()).as_bytes(), filler.clone());

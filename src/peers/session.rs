@@ -11,10 +11,10 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout;
 
-use super::core::Core;
+use super::core::PeerContext;
 use super::flood::ANNOUNCE_BYTES_MAX;
-use super::link::{Control, Link, Queues};
-use super::transport::{Close, Ended, RecvStream, SendStream};
+use super::link::{LinkControlFrame, LinkQueues, PeerLink};
+use super::transport::{CloseReason, ConnectionEnd, RecvStream, SendStream};
 use super::wire::{read_frame, write_frame};
 use super::{gossip_tasks, proxy, verifier_sync};
 use crate::base::id::NodeId;
@@ -30,18 +30,18 @@ const MESSAGE_BYTES_MAX: usize = ANNOUNCE_BYTES_MAX + 4096;
 
 /// First byte of a message stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum LinkMessageKind {
     Gossip = 1,
     Announce = 2,
 }
 
 /// Runs a link until the connection ends, and returns the reason.
 pub(crate) async fn run(
-    core: Arc<Core>,
-    link: Arc<Link>,
-    queues: Queues,
+    core: Arc<PeerContext>,
+    link: Arc<PeerLink>,
+    queues: LinkQueues,
     control: (SendStream, RecvStream),
-) -> Ended {
+) -> ConnectionEnd {
     let (control_send, control_recv) = control;
     let tasks = [
         core.spawn(verifier_sync::send_to(Arc::clone(&core), Arc::clone(&link))),
@@ -62,18 +62,18 @@ pub(crate) async fn run(
     let ended = tokio::select! {
         ended = link.conn.ended() => ended,
         () = core.stopped() => {
-            link.conn.close(Close::Shutdown);
-            Ended::Closed(Close::Shutdown)
+            link.conn.close(CloseReason::Shutdown);
+            ConnectionEnd::Closed(CloseReason::Shutdown)
         }
     };
-    link.lanes.end();
+    link.bulk.close();
     for task in tasks {
         task.abort();
     }
     ended
 }
 
-async fn write_control(mut send: SendStream, mut queue: mpsc::Receiver<Control>) {
+async fn write_control(mut send: SendStream, mut queue: mpsc::Receiver<LinkControlFrame>) {
     while let Some(frame) = queue.recv().await {
         if write_frame(&mut send, &frame).await.is_err() {
             return;
@@ -81,14 +81,16 @@ async fn write_control(mut send: SendStream, mut queue: mpsc::Receiver<Control>)
     }
 }
 
-async fn read_control(core: Arc<Core>, link: Arc<Link>, mut recv: RecvStream) {
+async fn read_control(core: Arc<PeerContext>, link: Arc<PeerLink>, mut recv: RecvStream) {
     loop {
-        match read_frame::<Control>(&mut recv, CONTROL_BYTES_MAX).await {
-            Ok(Control::Statements(statements)) => core.learn(statements, Some(link.node)),
-            Ok(Control::Have { ids, ask }) => core.answer_have(&link, &ids, ask),
+        match read_frame::<LinkControlFrame>(&mut recv, CONTROL_BYTES_MAX).await {
+            Ok(LinkControlFrame::Statements(statements)) => {
+                core.add_statements(statements, Some(link.node))
+            }
+            Ok(LinkControlFrame::Have { ids, ask }) => core.answer_have(&link, &ids, ask),
             Err(error) => {
                 tracing::debug!(peer = ?link.node, %error, "control stream ended");
-                link.conn.close(Close::Protocol);
+                link.conn.close(CloseReason::Protocol);
                 return;
             }
         }
@@ -96,15 +98,15 @@ async fn read_control(core: Arc<Core>, link: Arc<Link>, mut recv: RecvStream) {
 }
 
 async fn write_messages(
-    link: Arc<Link>,
+    link: Arc<PeerLink>,
     mut gossip: mpsc::Receiver<Bytes>,
     mut announce: mpsc::Receiver<Bytes>,
 ) {
     loop {
         let (kind, message) = tokio::select! {
             biased;
-            Some(m) = announce.recv() => (Kind::Announce, m),
-            Some(m) = gossip.recv() => (Kind::Gossip, m),
+            Some(m) = announce.recv() => (LinkMessageKind::Announce, m),
+            Some(m) = gossip.recv() => (LinkMessageKind::Gossip, m),
             else => return,
         };
         let written = async {
@@ -121,7 +123,7 @@ async fn write_messages(
     }
 }
 
-async fn accept_messages(core: Arc<Core>, link: Arc<Link>) {
+async fn accept_messages(core: Arc<PeerContext>, link: Arc<PeerLink>) {
     let slots = Arc::new(Semaphore::new(MESSAGES_AT_ONCE));
     while let Ok(slot) = Arc::clone(&slots).acquire_owned().await {
         let Ok(mut recv) = link.conn.accept_uni().await else {
@@ -131,7 +133,7 @@ async fn accept_messages(core: Arc<Core>, link: Arc<Link>) {
         let task = async move {
             let read = timeout(MESSAGE_TIMEOUT, recv.read_all(MESSAGE_BYTES_MAX)).await;
             if let Ok(Ok(bytes)) = read {
-                message(&core, node, &bytes);
+                dispatch_message(&core, node, &bytes);
             }
             drop(slot);
         };
@@ -139,15 +141,15 @@ async fn accept_messages(core: Arc<Core>, link: Arc<Link>) {
     }
 }
 
-fn message(core: &Arc<Core>, from: NodeId, bytes: &[u8]) {
+fn dispatch_message(core: &Arc<PeerContext>, from: NodeId, bytes: &[u8]) {
     match bytes.split_first() {
         Some((1, body)) => gossip_tasks::receive(core, from, body),
-        Some((2, body)) => core.hear(body, Some(from)),
+        Some((2, body)) => core.receive_announcement(body, Some(from)),
         _ => tracing::debug!(peer = ?from, "a message of unknown kind"),
     }
 }
 
-async fn accept_requests(core: Arc<Core>, link: Arc<Link>) {
+async fn accept_requests(core: Arc<PeerContext>, link: Arc<PeerLink>) {
     // QUIC bounds the number of requests open at a time.
     while let Ok((send, mut recv)) = link.conn.accept_bi().await {
         let (core, node) = (Arc::clone(&core), link.node);
@@ -155,7 +157,7 @@ async fn accept_requests(core: Arc<Core>, link: Arc<Link>) {
             let kind = timeout(MESSAGE_TIMEOUT, recv.read_u8()).await;
             match kind {
                 Ok(Ok(1)) => core.handler().serve(node, recv, send).await,
-                Ok(Ok(2)) => proxy::redeem_for(&core, node, recv, send).await,
+                Ok(Ok(2)) => proxy::serve_forwarded_join(&core, node, recv, send).await,
                 Ok(Ok(3)) => {
                     if let Err(error) = verifier_sync::receive(&core, recv, send).await {
                         tracing::debug!(peer = ?node, %error, "ticket verifiers did not arrive");
@@ -168,7 +170,7 @@ async fn accept_requests(core: Arc<Core>, link: Arc<Link>) {
     }
 }
 
-impl Link {
+impl PeerLink {
     /// Runs a task that ends with the connection.
     fn spawn_on(self: Arc<Self>, task: impl Future<Output = ()> + Send + 'static) {
         tokio::spawn(async move {

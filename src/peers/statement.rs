@@ -27,18 +27,18 @@ pub(crate) type StatementId = [u8; 32];
 
 /// The content of a statement.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Body {
+pub(crate) enum StatementBody {
     /// `issuer` admits `subject`. The founder's first certificate is self-signed.
-    Certificate(Certificate),
+    Certificate(MemberCertificate),
     /// `by` revokes the membership of `subject`.
-    Forget(Forget),
+    Forget(ForgetStatement),
     /// `subject` leaves voluntarily.
-    Leave(Leave),
+    Leave(LeaveStatement),
 }
 
 /// A certificate of membership.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Certificate {
+pub(crate) struct MemberCertificate {
     pub(crate) cell: NodeId,
     pub(crate) subject: NodeId,
     pub(crate) issuer: NodeId,
@@ -51,7 +51,7 @@ pub(crate) struct Certificate {
 
 /// A revocation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Forget {
+pub(crate) struct ForgetStatement {
     pub(crate) cell: NodeId,
     pub(crate) subject: NodeId,
     pub(crate) by: NodeId,
@@ -64,7 +64,7 @@ pub(crate) struct Forget {
 
 /// A voluntary departure.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Leave {
+pub(crate) struct LeaveStatement {
     pub(crate) cell: NodeId,
     pub(crate) subject: NodeId,
     pub(crate) time_ms: u64,
@@ -74,7 +74,7 @@ pub(crate) struct Leave {
     pub(crate) keep: Vec<StatementId>,
 }
 
-impl Body {
+impl StatementBody {
     /// Returns the cell id.
     pub(crate) fn cell(&self) -> NodeId {
         match self {
@@ -95,7 +95,7 @@ impl Body {
 
     fn is_bounded(&self) -> bool {
         match self {
-            Self::Certificate(c) => is_good_name(&c.name),
+            Self::Certificate(c) => is_valid_name(&c.name),
             Self::Forget(f) => {
                 f.heads.len() <= HEADS_BYTES_MAX && f.keep.len() <= KEEP_MAX && f.by != f.subject
             }
@@ -105,20 +105,20 @@ impl Body {
 }
 
 /// Returns whether a node name is valid: 1 to 64 bytes without control characters.
-pub(crate) fn is_good_name(name: &str) -> bool {
+pub(crate) fn is_valid_name(name: &str) -> bool {
     !name.is_empty() && name.len() <= NODE_NAME_BYTES_MAX && !name.chars().any(char::is_control)
 }
 
 /// The wire and storage form of a statement.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Statement {
+pub(crate) struct SignedStatement {
     body: Vec<u8>,
     signature: ([u8; 32], [u8; 32]),
 }
 
-impl Statement {
+impl SignedStatement {
     /// Signs a body. The key must be the body's signer.
-    pub(crate) fn sign(key: &NodeKey, body: &Body) -> Self {
+    pub(crate) fn sign(key: &NodeKey, body: &StatementBody) -> Self {
         let body = wire::encode(body);
         let signature = key.sign(&to_sign(&body));
         let (mut low, mut high) = ([0; 32], [0; 32]);
@@ -137,16 +137,16 @@ impl Statement {
     }
 
     /// Returns the parsed body, if well formed and within the limits.
-    pub(crate) fn body(&self) -> Option<Body> {
+    pub(crate) fn body(&self) -> Option<StatementBody> {
         if self.body.len() > STATEMENT_BYTES_MAX {
             return None;
         }
-        let body: Body = wire::decode(&self.body).ok()?;
+        let body: StatementBody = wire::decode(&self.body).ok()?;
         body.is_bounded().then_some(body)
     }
 
     /// Returns the parsed body, if the signature is valid.
-    pub(crate) fn verified(&self) -> Option<Body> {
+    pub(crate) fn verified(&self) -> Option<StatementBody> {
         let body = self.body()?;
         let mut signature = [0; 64];
         for (to, from) in signature

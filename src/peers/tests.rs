@@ -2,10 +2,10 @@
 //!
 //! The only timing assertions are generous deadlines.
 
+mod admission;
+mod bulk_connections;
 mod flow;
 mod garbage;
-mod gates;
-mod lanes;
 mod measure;
 mod state;
 mod tickets;
@@ -20,19 +20,19 @@ use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
-use super::locks::lock;
 use super::*;
+use crate::base::sync::lock;
 
 /// Timeout for awaited conditions.
 const DEADLINE: Duration = Duration::from_secs(90);
 const HOUR: Duration = Duration::from_secs(3600);
 
 /// Replies with the reversed request. Aborts the reply midway for `BREAK_OFF`.
-struct Mirror;
+struct ReversingHandler;
 const BREAK_OFF: &[u8] = b"break off";
 
 #[async_trait]
-impl Handler for Mirror {
+impl PeerRequestHandler for ReversingHandler {
     async fn serve(&self, _: NodeId, mut request: RecvStream, mut reply: SendStream) {
         let mut bytes = Vec::new();
         if request.read_to_end(&mut bytes).await.is_ok() {
@@ -48,33 +48,34 @@ impl Handler for Mirror {
 }
 
 /// A running node with a temporary state directory.
-struct Node {
-    config: Config,
-    peers: Arc<Peers>,
-    events: Arc<Mutex<Vec<Event>>>,
+struct PeerTestNode {
+    config: PeerConfig,
+    peers: Arc<PeerNetwork>,
+    events: Arc<Mutex<Vec<PeerEvent>>>,
     dir: TempDir,
 }
 
-fn config(dir: &TempDir, name: &str) -> Config {
+fn config(dir: &TempDir, name: &str) -> PeerConfig {
     let key = NodeKey::load_or_create(&dir.path().join("node.key")).unwrap();
     let listen = "127.0.0.1:0".parse().unwrap();
-    let mut config = Config::new(key, dir.path().to_path_buf(), listen, name);
+    let mut config = PeerConfig::new(key, dir.path().to_path_buf(), listen, name);
     config.gossip_interval = Duration::from_millis(100);
     config
 }
 
-impl Node {
+impl PeerTestNode {
     async fn found(name: &str) -> Self {
         let dir = TempDir::new().unwrap();
         let config = config(&dir, name);
-        let cell = Cell::found(&config.key, dir.path(), name).unwrap();
+        let cell = CellMembership::found(&config.key, dir.path(), name).unwrap();
         Self::start(dir, config, cell).await
     }
 
-    async fn start(dir: TempDir, config: Config, cell: Cell) -> Self {
-        let (peers, mut from) = Peers::start(config.clone(), cell, Arc::new(Mirror))
-            .await
-            .unwrap();
+    async fn start(dir: TempDir, config: PeerConfig, cell: CellMembership) -> Self {
+        let (peers, mut from) =
+            PeerNetwork::start(config.clone(), cell, Arc::new(ReversingHandler))
+                .await
+                .unwrap();
         let events = Arc::new(Mutex::new(Vec::new()));
         let to = Arc::clone(&events);
         tokio::spawn(async move {
@@ -91,22 +92,22 @@ impl Node {
     }
 
     /// Joins with a ticket and starts the new node.
-    async fn join(name: &str, ticket: &Ticket) -> Self {
+    async fn join(name: &str, ticket: &InviteTicket) -> Self {
         let dir = TempDir::new().unwrap();
         let config = config(&dir, name);
-        let cell = Cell::join_with_ticket(&config, &ticket.to_string())
+        let cell = CellMembership::join_with_ticket(&config, &ticket.to_string())
             .await
             .unwrap();
         Self::start(dir, config, cell).await
     }
 
     /// Tries to join a new node with the ticket text.
-    async fn try_join(ticket: &str) -> Result<Cell, PeersError> {
+    async fn try_join(ticket: &str) -> Result<CellMembership, PeersError> {
         let dir = TempDir::new().unwrap();
-        Cell::join_with_ticket(&config(&dir, "try"), ticket).await
+        CellMembership::join_with_ticket(&config(&dir, "try"), ticket).await
     }
 
-    async fn ticket(&self, uses: u32) -> Ticket {
+    async fn ticket(&self, uses: u32) -> InviteTicket {
         self.peers.invite(uses, HOUR, &[]).await.unwrap()
     }
 
@@ -117,7 +118,7 @@ impl Node {
         } = self;
         peers.shutdown().await;
         drop(peers);
-        let cell = Cell::load(&config.key, dir.path()).unwrap();
+        let cell = CellMembership::load(&config.key, dir.path()).unwrap();
         Self::start(dir, config, cell).await
     }
 
@@ -137,12 +138,12 @@ impl Node {
             .map(|m| m.state)
     }
 
-    fn saw(&self, wanted: impl Fn(&Event) -> bool) -> usize {
+    fn saw(&self, wanted: impl Fn(&PeerEvent) -> bool) -> usize {
         lock(&self.events).iter().filter(|e| wanted(e)).count()
     }
 
     fn heard(&self, author: &Self, payload: &[u8]) -> usize {
-        self.saw(|e| matches!(e, Event::Announce { author: a, payload: p } if *a == author.id() && p == payload))
+        self.saw(|e| matches!(e, PeerEvent::Announce { author: a, payload: p } if *a == author.id() && p == payload))
     }
 
     fn value(&self, of: &Self, key: &str) -> Option<String> {
@@ -150,7 +151,7 @@ impl Node {
     }
 
     /// Serves `GET /v1/node` for this node.
-    async fn door(&self) -> SocketAddr {
+    async fn info_server(&self) -> SocketAddr {
         serve_info(self.peers.node_info()).await
     }
 }
@@ -191,7 +192,7 @@ async fn within<T>(task: impl Future<Output = T>) -> Option<T> {
 }
 
 /// Sends a request to `to` and returns the response.
-async fn ask(from: &Node, to: &Node, bytes: &[u8]) -> Vec<u8> {
+async fn ask(from: &PeerTestNode, to: &PeerTestNode, bytes: &[u8]) -> Vec<u8> {
     let (mut send, mut recv) = from.peers.request(to.id()).await.unwrap();
     send.write_all(bytes).await.unwrap();
     send.shutdown().await.unwrap();

@@ -32,21 +32,21 @@ const ISSUER_HINT_BYTES: usize = 8;
 
 /// The secret of an invitation: 128 random bits and an issuer hint.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Token {
+pub struct InviteToken {
     /// The first bytes of the issuer's node id.
     issuer: [u8; ISSUER_HINT_BYTES],
     secret: [u8; 16],
 }
 
-impl fmt::Debug for Token {
+impl fmt::Debug for InviteToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Token(..)")
     }
 }
 
-impl Token {
+impl InviteToken {
     /// Generates a random token for `issuer`.
-    pub(crate) fn draw(issuer: NodeId) -> Result<Self, PeersError> {
+    pub(crate) fn generate(issuer: NodeId) -> Result<Self, PeersError> {
         Ok(Self {
             issuer: hint(issuer),
             secret: key::random()?,
@@ -81,20 +81,20 @@ impl Token {
     }
 }
 
-impl fmt::Display for Token {
+impl fmt::Display for InviteToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let bytes = [&self.issuer[..], &self.secret].concat();
         f.write_str(&BASE32_NOPAD.encode(&bytes).to_lowercase())
     }
 }
 
-impl FromStr for Token {
+impl FromStr for InviteToken {
     type Err = PeersError;
 
     fn from_str(s: &str) -> Result<Self, PeersError> {
         let s = pasted::clean(s);
         if s.starts_with(PREFIX) {
-            return Ok(s.parse::<Ticket>()?.token);
+            return Ok(s.parse::<InviteTicket>()?.token);
         }
         let bytes = BASE32_NOPAD
             .decode(s.to_uppercase().as_bytes())
@@ -118,7 +118,7 @@ pub(crate) struct TokenName {
 
 impl TokenName {
     /// Returns whether the issuer hint matches `node`.
-    pub(crate) fn is_of(&self, node: NodeId) -> bool {
+    pub(crate) fn names_issuer(&self, node: NodeId) -> bool {
         self.issuer == hint(node)
     }
 }
@@ -150,7 +150,7 @@ impl NodeAddr {
 
 /// An invitation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ticket {
+pub struct InviteTicket {
     /// The cell.
     pub cell: NodeId,
     /// The node that made the ticket.
@@ -158,13 +158,13 @@ pub struct Ticket {
     /// One to three nodes to ask, the issuer first.
     pub nodes: Vec<NodeAddr>,
     /// The secret.
-    pub token: Token,
+    pub token: InviteToken,
     /// When it expires, in seconds since 1970 by the issuer's clock. For display: the
     /// member that redeems the ticket checks the expiry.
     pub expires_s: u64,
 }
 
-impl fmt::Display for Ticket {
+impl fmt::Display for InviteTicket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut bytes = wire::encode(self);
         let check = blake3::hash(&bytes);
@@ -173,7 +173,7 @@ impl fmt::Display for Ticket {
     }
 }
 
-impl FromStr for Ticket {
+impl FromStr for InviteTicket {
     type Err = PeersError;
 
     fn from_str(s: &str) -> Result<Self, PeersError> {
@@ -208,16 +208,16 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn ticket() -> Ticket {
+    fn ticket() -> InviteTicket {
         let issuer = NodeId([7; 32]);
-        Ticket {
+        InviteTicket {
             cell: NodeId([1; 32]),
             issuer,
             nodes: vec![NodeAddr {
                 node: issuer,
                 addrs: vec!["127.0.0.1:1".parse().unwrap(), "[::1]:2".parse().unwrap()],
             }],
-            token: Token::draw(issuer).unwrap(),
+            token: InviteToken::generate(issuer).unwrap(),
             expires_s: 9,
         }
     }
@@ -227,11 +227,11 @@ mod tests {
         let t = ticket();
         let line = t.to_string();
         assert!(line.starts_with(PREFIX) && !line.contains(char::is_whitespace));
-        assert_eq!(line.parse::<Ticket>().unwrap(), t);
+        assert_eq!(line.parse::<InviteTicket>().unwrap(), t);
         let token = t.token.to_string();
-        assert_eq!(token.parse::<Token>().unwrap(), t.token);
+        assert_eq!(token.parse::<InviteToken>().unwrap(), t.token);
         let name = t.token.public();
-        assert!(name.is_of(t.issuer) && !name.is_of(t.cell));
+        assert!(name.names_issuer(t.issuer) && !name.names_issuer(t.cell));
         assert!(
             !line.contains(&token[13..]),
             "the token is not legible in it"
@@ -242,18 +242,18 @@ mod tests {
     fn a_damaged_line_is_not_a_ticket() {
         let line = ticket().to_string();
         for cut in [0, 5, 7, 20, line.len() - 1] {
-            assert!(line[..cut].parse::<Ticket>().is_err(), "{cut}");
+            assert!(line[..cut].parse::<InviteTicket>().is_err(), "{cut}");
         }
         let swapped = line.replacen('a', "b", 1);
-        assert!(swapped == line || swapped.parse::<Ticket>().is_err());
+        assert!(swapped == line || swapped.parse::<InviteTicket>().is_err());
     }
 
     proptest! {
         #[test]
-        fn no_text_panics(s in ".{0,80}") {
-            let _ = s.parse::<Ticket>();
-            let _ = s.parse::<Token>();
-            let _ = format!("{PREFIX}{s}").parse::<Ticket>();
+        fn arbitrary_text_does_not_panic(s in ".{0,80}") {
+            let _ = s.parse::<InviteTicket>();
+            let _ = s.parse::<InviteToken>();
+            let _ = format!("{PREFIX}{s}").parse::<InviteTicket>();
         }
     }
 }

@@ -20,9 +20,9 @@ use iroh::{Endpoint, EndpointAddr, EndpointId, RelayMode, SecretKey, TransportAd
 use noq_proto::congestion::CubicConfig;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
-use super::error::{PeersError, Refusal};
+use super::bulk_connections::BulkExchange;
+use super::error::{PeerRefusal, PeersError};
 use super::key::NodeKey;
-use super::lanes::Exchange;
 use super::ticket::ADDRS_MAX;
 use super::wire;
 use crate::base::id::NodeId;
@@ -40,7 +40,7 @@ const FIRST_RTT: Duration = Duration::from_millis(100);
 /// chunk of a large file takes up to two more round trips.
 const FIRST_WINDOW_BYTES: u64 = 32 * 1_452;
 /// Receive window before the peer has proved membership.
-const STRANGER_WINDOW_BYTES: u32 = 128 << 10;
+const UNTRUSTED_WINDOW_BYTES: u32 = 128 << 10;
 /// Receive window per connection to a member.
 const MEMBER_WINDOW_BYTES: u32 = 48 << 20;
 /// The QUIC library closes a connection when a stream has more than 1,024 gaps. A window of 2 MiB
@@ -61,7 +61,7 @@ const DIALLER_KEEP_ALIVE: Duration = Duration::from_millis(4_850);
 
 /// Why a connection is closed. Sent as the QUIC error code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Close {
+pub(crate) enum CloseReason {
     /// The exchange is complete.
     Done,
     /// The close frame carries a [`PeerRefusal`].
@@ -76,7 +76,7 @@ pub(crate) enum Close {
     Protocol,
 }
 
-impl Close {
+impl CloseReason {
     const ALL: [Self; 6] = [
         Self::Done,
         Self::Refused,
@@ -91,7 +91,7 @@ impl Close {
         VarInt::from_u32(u32::try_from(at).unwrap_or(0))
     }
 
-    fn of(code: VarInt) -> Option<Self> {
+    fn from_code(code: VarInt) -> Option<Self> {
         let at = usize::try_from(code.into_inner()).ok()?;
         Self::ALL.get(at).copied()
     }
@@ -99,11 +99,11 @@ impl Close {
 
 /// How a connection ended, from the local point of view.
 #[derive(Debug, Clone)]
-pub(crate) enum Ended {
+pub(crate) enum ConnectionEnd {
     /// The peer refused the local node.
-    Refused(Refusal),
+    Refused(PeerRefusal),
     /// The peer closed the connection.
-    Closed(Close),
+    Closed(CloseReason),
     /// A timeout, a transport error or a local close.
     Failed(String),
 }
@@ -116,7 +116,7 @@ fn quic_config(keep_alive: Duration) -> QuicTransportConfig {
         .congestion_controller_factory(Arc::new(congestion))
         .max_concurrent_bidi_streams(VarInt::from_u32(1))
         .max_concurrent_uni_streams(VarInt::from_u32(0))
-        .receive_window(VarInt::from_u32(STRANGER_WINDOW_BYTES))
+        .receive_window(VarInt::from_u32(UNTRUSTED_WINDOW_BYTES))
         .stream_receive_window(VarInt::from_u32(STREAM_WINDOW_BYTES))
         .send_window(SEND_WINDOW_BYTES)
         .datagram_receive_buffer_size(None)
@@ -130,12 +130,12 @@ fn quic_config(keep_alive: Duration) -> QuicTransportConfig {
 
 /// The node's QUIC endpoint.
 #[derive(Debug, Clone)]
-pub(crate) struct Transport {
+pub(crate) struct QuicTransport {
     endpoint: Endpoint,
     listen: SocketAddr,
 }
 
-impl Transport {
+impl QuicTransport {
     /// Opens the port.
     pub(crate) async fn bind(key: &NodeKey, listen: SocketAddr) -> Result<Self, PeersError> {
         let failed = |why: String| PeersError::Bind { addr: listen, why };
@@ -192,7 +192,7 @@ impl Transport {
         node: NodeId,
         addrs: &[SocketAddr],
         alpn: &[u8],
-    ) -> Result<Conn, String> {
+    ) -> Result<QuicConnection, String> {
         let id = EndpointId::from_bytes(&node.0).map_err(|e| e.to_string())?;
         let to = EndpointAddr::new(id).with_addrs(addrs.iter().map(|a| TransportAddr::Ip(*a)));
         let options = ConnectOptions::new().with_transport_config(quic_config(DIALLER_KEEP_ALIVE));
@@ -204,14 +204,14 @@ impl Transport {
                 .map_err(|e| format!("{e:#}"))
         };
         match tokio::time::timeout(DIAL_TIMEOUT, connect).await {
-            Ok(connected) => connected.map(Conn),
+            Ok(connected) => connected.map(QuicConnection),
             Err(_) => Err(format!("no answer in {} s", DIAL_TIMEOUT.as_secs())),
         }
     }
 
     /// Waits for the next connection attempt. Returns `None` after [`Self::close`].
-    pub(crate) async fn accept(&self) -> Option<Incoming> {
-        self.endpoint.accept().await.map(Incoming)
+    pub(crate) async fn accept(&self) -> Option<IncomingConnection> {
+        self.endpoint.accept().await.map(IncomingConnection)
     }
 
     /// Closes the port after sending pending data.
@@ -221,9 +221,9 @@ impl Transport {
 }
 
 /// An unauthenticated connection attempt.
-pub(crate) struct Incoming(QuicIncoming);
+pub(crate) struct IncomingConnection(QuicIncoming);
 
-impl Incoming {
+impl IncomingConnection {
     /// Refuses the attempt with a single packet.
     pub(crate) fn refuse(self) {
         self.0.refuse();
@@ -249,17 +249,20 @@ impl Incoming {
     }
 
     /// Completes the TLS handshake.
-    pub(crate) async fn accept(self) -> Result<Conn, String> {
+    pub(crate) async fn accept(self) -> Result<QuicConnection, String> {
         let accepting = self.0.accept().map_err(|e| e.to_string())?;
-        accepting.await.map(Conn).map_err(|e| format!("{e:#}"))
+        accepting
+            .await
+            .map(QuicConnection)
+            .map_err(|e| format!("{e:#}"))
     }
 }
 
 /// A connection to a node with an authenticated key. Cheap to clone.
 #[derive(Debug, Clone)]
-pub(crate) struct Conn(iroh::endpoint::Connection);
+pub(crate) struct QuicConnection(iroh::endpoint::Connection);
 
-impl Conn {
+impl QuicConnection {
     /// Returns the peer's node id.
     pub(crate) fn node(&self) -> NodeId {
         NodeId(*self.0.remote_id().as_bytes())
@@ -346,26 +349,29 @@ impl Conn {
     }
 
     /// Closes the connection.
-    pub(crate) fn close(&self, why: Close) {
+    pub(crate) fn close(&self, why: CloseReason) {
         self.0.close(why.code(), b"");
     }
 
     /// Closes the connection with a refusal.
-    pub(crate) fn refuse(&self, why: &Refusal) {
-        self.0.close(Close::Refused.code(), &wire::encode(why));
+    pub(crate) fn refuse(&self, why: &PeerRefusal) {
+        self.0
+            .close(CloseReason::Refused.code(), &wire::encode(why));
     }
 
     /// Waits for the end of the connection.
-    pub(crate) async fn ended(&self) -> Ended {
+    pub(crate) async fn ended(&self) -> ConnectionEnd {
         match self.0.closed().await {
-            ConnectionError::ApplicationClosed(close) => match Close::of(close.error_code) {
-                Some(Close::Refused) => {
-                    Ended::Refused(wire::decode(&close.reason).unwrap_or(Refusal::Malformed))
+            ConnectionError::ApplicationClosed(close) => {
+                match CloseReason::from_code(close.error_code) {
+                    Some(CloseReason::Refused) => ConnectionEnd::Refused(
+                        wire::decode(&close.reason).unwrap_or(PeerRefusal::Malformed),
+                    ),
+                    Some(why) => ConnectionEnd::Closed(why),
+                    None => ConnectionEnd::Failed(close.to_string()),
                 }
-                Some(why) => Ended::Closed(why),
-                None => Ended::Failed(close.to_string()),
-            },
-            other => Ended::Failed(other.to_string()),
+            }
+            other => ConnectionEnd::Failed(other.to_string()),
         }
     }
 }
@@ -374,28 +380,28 @@ impl Conn {
 /// stream, so the reader never mistakes truncated data for complete data.
 #[derive(Debug)]
 pub struct SendStream {
-    inner: Sends,
+    inner: SendStreamKind,
     finished: bool,
 }
 
 #[derive(Debug)]
-enum Sends {
+enum SendStreamKind {
     Quic(iroh::endpoint::SendStream),
-    Lane(Arc<Exchange>),
+    Bulk(Arc<BulkExchange>),
 }
 
 impl SendStream {
     fn new(inner: iroh::endpoint::SendStream) -> Self {
         Self {
-            inner: Sends::Quic(inner),
+            inner: SendStreamKind::Quic(inner),
             finished: false,
         }
     }
 
     /// Creates the writing half of a bulk exchange.
-    pub(crate) fn lane(exchange: Arc<Exchange>) -> Self {
+    pub(crate) fn bulk(exchange: Arc<BulkExchange>) -> Self {
         Self {
-            inner: Sends::Lane(exchange),
+            inner: SendStreamKind::Bulk(exchange),
             finished: false,
         }
     }
@@ -403,7 +409,7 @@ impl SendStream {
     /// Sets the send priority within the connection. Higher values go first, and the default is 0.
     /// Has no effect on a bulk connection.
     pub fn set_priority(&self, priority: i32) {
-        if let Sends::Quic(inner) = &self.inner {
+        if let SendStreamKind::Quic(inner) = &self.inner {
             let _a_closed_stream_sends_nothing = inner.set_priority(priority);
         }
     }
@@ -412,10 +418,10 @@ impl SendStream {
     pub fn finish(&mut self) {
         self.finished = true;
         match &mut self.inner {
-            Sends::Quic(inner) => {
+            SendStreamKind::Quic(inner) => {
                 let _ = inner.finish();
             }
-            Sends::Lane(exchange) => exchange.finish(),
+            SendStreamKind::Bulk(exchange) => exchange.finish(),
         }
     }
 }
@@ -427,23 +433,23 @@ impl AsyncWrite for SendStream {
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
         match &mut self.inner {
-            Sends::Quic(inner) => AsyncWrite::poll_write(Pin::new(inner), cx, buf),
-            Sends::Lane(exchange) => exchange.poll_write(cx, buf),
+            SendStreamKind::Quic(inner) => AsyncWrite::poll_write(Pin::new(inner), cx, buf),
+            SendStreamKind::Bulk(exchange) => exchange.poll_write(cx, buf),
         }
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match &mut self.inner {
-            Sends::Quic(inner) => AsyncWrite::poll_flush(Pin::new(inner), cx),
-            Sends::Lane(exchange) => exchange.poll_flush(cx),
+            SendStreamKind::Quic(inner) => AsyncWrite::poll_flush(Pin::new(inner), cx),
+            SendStreamKind::Bulk(exchange) => exchange.poll_flush(cx),
         }
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.finished = true;
         match &mut self.inner {
-            Sends::Quic(inner) => AsyncWrite::poll_shutdown(Pin::new(inner), cx),
-            Sends::Lane(exchange) => {
+            SendStreamKind::Quic(inner) => AsyncWrite::poll_shutdown(Pin::new(inner), cx),
+            SendStreamKind::Bulk(exchange) => {
                 exchange.finish();
                 Poll::Ready(Ok(()))
             }
@@ -457,43 +463,43 @@ impl Drop for SendStream {
             return;
         }
         match &mut self.inner {
-            Sends::Quic(inner) => {
-                let _ = inner.reset(Close::Done.code());
+            SendStreamKind::Quic(inner) => {
+                let _ = inner.reset(CloseReason::Done.code());
             }
-            Sends::Lane(exchange) => exchange.hang_up(),
+            SendStreamKind::Bulk(exchange) => exchange.hang_up(),
         }
     }
 }
 
 /// The reading half of a stream. Dropping the half early tells the writer to stop.
 #[derive(Debug)]
-pub struct RecvStream(Receives);
+pub struct RecvStream(RecvStreamKind);
 
 #[derive(Debug)]
-enum Receives {
+enum RecvStreamKind {
     Quic(iroh::endpoint::RecvStream),
-    Lane(Arc<Exchange>),
+    Bulk(Arc<BulkExchange>),
 }
 
 impl RecvStream {
     fn new(inner: iroh::endpoint::RecvStream) -> Self {
-        Self(Receives::Quic(inner))
+        Self(RecvStreamKind::Quic(inner))
     }
 
     /// Creates the reading half of a bulk exchange.
-    pub(crate) fn lane(exchange: Arc<Exchange>) -> Self {
-        Self(Receives::Lane(exchange))
+    pub(crate) fn bulk(exchange: Arc<BulkExchange>) -> Self {
+        Self(RecvStreamKind::Bulk(exchange))
     }
 
     /// Returns whether the stream uses a bulk connection, which can fail independently of the link.
     #[must_use]
-    pub fn is_lane(&self) -> bool {
-        matches!(self.0, Receives::Lane(_))
+    pub fn is_bulk(&self) -> bool {
+        matches!(self.0, RecvStreamKind::Bulk(_))
     }
 
     /// Reads the whole stream, of at most `max` bytes.
     pub(crate) async fn read_all(&mut self, max: usize) -> io::Result<Vec<u8>> {
-        if let Receives::Quic(inner) = &mut self.0 {
+        if let RecvStreamKind::Quic(inner) = &mut self.0 {
             return inner.read_to_end(max).await.map_err(io::Error::other);
         }
         let mut bytes = Vec::new();
@@ -513,8 +519,8 @@ impl AsyncRead for RecvStream {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         match &mut self.0 {
-            Receives::Quic(inner) => AsyncRead::poll_read(Pin::new(inner), cx, buf),
-            Receives::Lane(exchange) => exchange.poll_read(cx, buf),
+            RecvStreamKind::Quic(inner) => AsyncRead::poll_read(Pin::new(inner), cx, buf),
+            RecvStreamKind::Bulk(exchange) => exchange.poll_read(cx, buf),
         }
     }
 }

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, HashSet};
 use serde::{Deserialize, Serialize};
 
 use super::key::{self, NodeKey};
-use super::ticket::{Token, TokenName};
+use super::ticket::{InviteToken, TokenName};
 use super::wire;
 use crate::base::id::NodeId;
 
@@ -31,7 +31,7 @@ pub(crate) struct TicketTerms {
 
 impl TicketTerms {
     /// Derives the terms of a ticket from its token.
-    pub(crate) fn new(issuer: NodeId, token: &Token, uses: u32, expires_s: u64) -> Self {
+    pub(crate) fn new(issuer: NodeId, token: &InviteToken, uses: u32, expires_s: u64) -> Self {
         Self {
             issuer,
             name: token.public(),
@@ -84,7 +84,7 @@ impl TicketVerifier {
     /// Whether the node that the token names signed these terms for this cell.
     pub(crate) fn is_authentic(&self, cell: NodeId) -> bool {
         let terms = &self.terms;
-        terms.name.is_of(terms.issuer)
+        terms.name.names_issuer(terms.issuer)
             && <&[u8; 64]>::try_from(self.signature.as_slice())
                 .is_ok_and(|s| key::verify(terms.issuer, &terms.signed_bytes(cell), s))
     }
@@ -153,7 +153,7 @@ mod tests {
     fn only_the_issuer_can_make_or_change_a_verifier() {
         let [issuer, other] = [1, 2].map(|n| NodeKey::from_seed([n; 32]));
         let cell = issuer.node();
-        let token = Token::draw(issuer.node()).unwrap();
+        let token = InviteToken::generate(issuer.node()).unwrap();
         let terms = TicketTerms::new(issuer.node(), &token, 3, 100);
         assert_eq!(allowed_uses(terms.serial()), 3);
         let mut verifier = TicketVerifier::sign(terms, &issuer, cell);

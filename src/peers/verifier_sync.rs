@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use super::core::Core;
-use super::link::{Ask, Link};
-use super::locks::lock;
+use super::core::PeerContext;
+use super::link::{LinkRequestKind, PeerLink};
 use super::transport::{RecvStream, SendStream};
 use super::verifier::{TicketTerms, TicketVerifier};
-use super::wire::{WireError, read_frame, write_frame};
+use super::wire::{PeerFrameError, read_frame, write_frame};
 use crate::base::clock;
+use crate::base::sync::lock;
 
 /// Large enough for a full set of verifiers.
 const FRAME_BYTES_MAX: usize = 1 << 20;
@@ -22,7 +22,7 @@ const FRAME_BYTES_MAX: usize = 1 << 20;
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Signs and keeps the verifiers of this node's own tickets.
-pub(crate) async fn add_own(core: &Core, tickets: impl IntoIterator<Item = TicketTerms>) {
+pub(crate) async fn add_own(core: &PeerContext, tickets: impl IntoIterator<Item = TicketTerms>) {
     let signed = tickets
         .into_iter()
         .map(|terms| TicketVerifier::sign(terms, core.key(), core.cell));
@@ -30,18 +30,18 @@ pub(crate) async fn add_own(core: &Core, tickets: impl IntoIterator<Item = Ticke
 }
 
 /// Adds authentic verifiers, drops expired ones, and stores the set if it changed.
-pub(crate) async fn merge(core: &Core, verifiers: Vec<TicketVerifier>) {
+pub(crate) async fn merge(core: &PeerContext, verifiers: Vec<TicketVerifier>) {
     if !lock(&core.verifiers).merge(verifiers, clock::now_ms() / 1000) {
         return;
     }
-    core.changed();
+    core.notify_changed();
     if let Err(error) = core.save_verifiers().await {
         tracing::warn!(%error, "cannot store ticket verifiers; peers send them again after a restart");
     }
 }
 
 /// Runs [`send_to`] for all links.
-pub(crate) async fn send_to_all(core: Arc<Core>) {
+pub(crate) async fn send_to_all(core: Arc<PeerContext>) {
     let sends = core
         .links()
         .into_iter()
@@ -50,9 +50,9 @@ pub(crate) async fn send_to_all(core: Arc<Core>) {
 }
 
 /// Sends a peer the verifiers that it lacks, and waits until the peer has stored them.
-pub(crate) async fn send_to(core: Arc<Core>, link: Arc<Link>) {
+pub(crate) async fn send_to(core: Arc<PeerContext>, link: Arc<PeerLink>) {
     let exchange = async {
-        let (mut send, mut recv) = link.ask(Ask::Verifiers).await?;
+        let (mut send, mut recv) = link.open_request(LinkRequestKind::Verifiers).await?;
         let known = read_frame(&mut recv, FRAME_BYTES_MAX).await?;
         let missing = lock(&core.verifiers).missing_from(&known);
         write_frame(&mut send, &missing).await?;
@@ -65,10 +65,10 @@ pub(crate) async fn send_to(core: Arc<Core>, link: Arc<Link>) {
 
 /// Serves the other end of [`send_to`].
 pub(crate) async fn receive(
-    core: &Core,
+    core: &PeerContext,
     mut recv: RecvStream,
     mut send: SendStream,
-) -> Result<(), WireError> {
+) -> Result<(), PeerFrameError> {
     let known = lock(&core.verifiers).short_ids();
     write_frame(&mut send, &known).await?;
     let mut verifiers: Vec<TicketVerifier> = read_frame(&mut recv, FRAME_BYTES_MAX).await?;

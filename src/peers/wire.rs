@@ -14,7 +14,7 @@ const READ_STEP_BYTES: usize = 64 << 10;
 
 /// Why a frame could not be read or written.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum WireError {
+pub(crate) enum PeerFrameError {
     #[error("the stream ended or failed: {0}")]
     Io(#[from] std::io::Error),
     #[error("frame version {0} is unknown")]
@@ -36,14 +36,14 @@ pub(crate) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
 }
 
 /// Decodes the output of [`encode`]. Trailing bytes are an error.
-pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
-    let (&version, body) = bytes.split_first().ok_or(WireError::Body)?;
+pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, PeerFrameError> {
+    let (&version, body) = bytes.split_first().ok_or(PeerFrameError::Body)?;
     if version != FRAME_VERSION {
-        return Err(WireError::Version(version));
+        return Err(PeerFrameError::Version(version));
     }
     match postcard::take_from_bytes(body) {
         Ok((value, [])) => Ok(value),
-        _ => Err(WireError::Body),
+        _ => Err(PeerFrameError::Body),
     }
 }
 
@@ -51,9 +51,9 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> 
 pub(crate) async fn write_frame<T: Serialize>(
     to: &mut (impl AsyncWrite + Unpin),
     value: &T,
-) -> Result<(), WireError> {
+) -> Result<(), PeerFrameError> {
     let bytes = encode(value);
-    let len = u32::try_from(bytes.len()).map_err(|_| WireError::TooLong(bytes.len()))?;
+    let len = u32::try_from(bytes.len()).map_err(|_| PeerFrameError::TooLong(bytes.len()))?;
     let mut framed = Vec::with_capacity(bytes.len() + 4);
     framed.extend_from_slice(&len.to_le_bytes());
     framed.extend_from_slice(&bytes);
@@ -66,18 +66,18 @@ pub(crate) async fn write_frame<T: Serialize>(
 pub(crate) async fn read_frame<T: DeserializeOwned>(
     from: &mut (impl AsyncRead + Unpin),
     max: usize,
-) -> Result<T, WireError> {
+) -> Result<T, PeerFrameError> {
     let mut len = [0; 4];
     from.read_exact(&mut len).await?;
     let len = usize::try_from(u32::from_le_bytes(len)).unwrap_or(usize::MAX);
     if len > max {
-        return Err(WireError::TooLong(len));
+        return Err(PeerFrameError::TooLong(len));
     }
     let mut bytes = Vec::with_capacity(len.min(READ_STEP_BYTES));
     while bytes.len() < len {
         let start = bytes.len();
         bytes.resize(len.min(start + READ_STEP_BYTES), 0);
-        let rest = bytes.get_mut(start..).ok_or(WireError::Body)?;
+        let rest = bytes.get_mut(start..).ok_or(PeerFrameError::Body)?;
         from.read_exact(rest).await?;
     }
     decode(&bytes)
@@ -106,6 +106,6 @@ mod tests {
         let back: (String, u64) = read_frame(&mut bytes.as_slice(), 100).await.unwrap();
         assert_eq!(back, ("abc".to_owned(), 7));
         let long: Result<(String, u64), _> = read_frame(&mut bytes.as_slice(), 4).await;
-        assert!(matches!(long, Err(WireError::TooLong(_))));
+        assert!(matches!(long, Err(PeerFrameError::TooLong(_))));
     }
 }

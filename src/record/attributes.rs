@@ -11,33 +11,33 @@ use crate::base::id::FileId;
 use crate::base::name::EntryName;
 use crate::base::stamp::Stamp;
 use crate::driver::attributes::{self, FILE_NAME};
-use crate::driver::{BYTES_MAX, Driver};
-use crate::record::Result;
-use crate::record::draft::Draft;
-use crate::record::model::{Kind, Record};
-use crate::record::state::Placed;
+use crate::driver::{BYTES_MAX, MergeDriver};
+use crate::record::RecordResult;
+use crate::record::draft::StateDraft;
+use crate::record::model::{FileKind, Record};
+use crate::record::state::NameEntry;
 use crate::store::objects::ObjectKind;
 
 /// Files nested deeper use the default driver.
 const DEPTH_MAX: usize = 4096;
 
 /// Returns whether the entry is a `.gitattributes` file.
-pub fn names_drivers(place: &Placed) -> bool {
+pub fn is_attributes_file(place: &NameEntry) -> bool {
     place.name.as_bytes() == FILE_NAME.as_bytes()
 }
 
-impl Draft<'_> {
+impl StateDraft<'_> {
     /// Returns the driver for the record's visible path.
-    pub(crate) fn driver_of(&mut self, record: &Record) -> Result<Driver> {
-        let Some(place) = record.place().filter(|p| !names_drivers(p)) else {
-            return Ok(Driver::default());
+    pub(crate) fn driver_of(&mut self, record: &Record) -> RecordResult<MergeDriver> {
+        let Some(place) = record.name_entry().filter(|p| !is_attributes_file(p)) else {
+            return Ok(MergeDriver::default());
         };
         let mut names = vec![place.name];
         let mut at = place.parent;
         while at != FileId::ROOT {
-            let above = self.record(at)?.and_then(|r| r.place());
+            let above = self.record(at)?.and_then(|r| r.name_entry());
             let Some(above) = above.filter(|_| names.len() < DEPTH_MAX) else {
-                return Ok(Driver::default());
+                return Ok(MergeDriver::default());
             };
             names.push(above.name);
             at = above.parent;
@@ -60,19 +60,19 @@ impl Draft<'_> {
     }
 
     /// Returns the records at `name` in a unified directory with the ids `dirs`.
-    fn placed_at(&self, dirs: &[FileId], name: &EntryName) -> Result<Vec<Record>> {
+    fn records_at_name(&self, dirs: &[FileId], name: &EntryName) -> RecordResult<Vec<Record>> {
         let mut out = Vec::new();
         for dir in dirs {
-            for id in self.placed(*dir, name)? {
+            for id in self.files_at(*dir, name)? {
                 out.extend(self.record(id)?);
             }
         }
         Ok(out)
     }
 
-    fn dirs_at(&self, dirs: &[FileId], name: &EntryName) -> Result<Vec<FileId>> {
-        let all = self.placed_at(dirs, name)?;
-        let dirs = all.iter().filter(|r| r.kind() == Some(Kind::Dir));
+    fn dirs_at(&self, dirs: &[FileId], name: &EntryName) -> RecordResult<Vec<FileId>> {
+        let all = self.records_at_name(dirs, name)?;
+        let dirs = all.iter().filter(|r| r.kind() == Some(FileKind::Dir));
         let mut ids: Vec<FileId> = dirs.map(|r| r.id).collect();
         ids.sort_unstable();
         ids.dedup();
@@ -80,18 +80,18 @@ impl Draft<'_> {
     }
 
     /// Returns the content of the directory's visible `.gitattributes`, if any.
-    fn attributes_in(&mut self, dirs: &[FileId]) -> Result<Option<Arc<Vec<u8>>>> {
+    fn attributes_in(&mut self, dirs: &[FileId]) -> RecordResult<Option<Arc<Vec<u8>>>> {
         if let Some(known) = self.attributes.get(dirs) {
             return Ok(known.clone());
         }
         let Ok(name) = EntryName::new(FILE_NAME) else {
             return Ok(None);
         };
-        let all = self.placed_at(dirs, &name)?;
+        let all = self.records_at_name(dirs, &name)?;
         let mut bytes = None;
-        if all.iter().all(|r| r.kind() != Some(Kind::Dir)) {
+        if all.iter().all(|r| r.kind() != Some(FileKind::Dir)) {
             let best = all.iter().filter_map(latest).max();
-            if let Some((_, _, _, Kind::File, blob)) = best {
+            if let Some((_, _, _, FileKind::File, blob)) = best {
                 let read = self.src.objs.get(&blob, ObjectKind::Blob)?;
                 bytes = Some(read).filter(|b| b.len() <= BYTES_MAX);
             }
@@ -101,13 +101,13 @@ impl Draft<'_> {
     }
 }
 
-type Ranked = (Stamp, Stamp, FileId, Kind, crate::base::id::Oid);
+type VersionRank = (Stamp, Stamp, FileId, FileKind, crate::base::id::Oid);
 
 /// Returns the file's highest-ranked version not marked as a conflict copy.
-fn latest(record: &Record) -> Option<Ranked> {
-    let place = record.shown_location()?;
-    let text = record.filled.text.as_ref();
-    let free = record.shown_content().iter();
+fn latest(record: &Record) -> Option<VersionRank> {
+    let place = record.visible_location()?;
+    let text = record.derived.text.as_ref();
+    let free = record.visible_versions().iter();
     let free = free.filter(|c| !c.copy_at.contains(&place.stamp.dot()));
     free.map(|c| {
         let merged = text.filter(|t| t.versions.contains(&c.stamp.dot()));

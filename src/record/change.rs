@@ -15,25 +15,25 @@ use serde::{Deserialize, Serialize};
 use crate::base::id::{BranchId, FileId, Oid};
 use crate::base::name::EntryName;
 use crate::base::stamp::Dot;
-use crate::record::model::{Kind, XattrName, maybe_oid_bytes, oid_bytes};
+use crate::record::model::{FileKind, XattrName, maybe_oid_bytes, oid_bytes};
 
-pub use crate::record::author::apply;
+pub use crate::record::applier::apply;
 
 /// Placeholder for the dot of the commit containing the change.
 ///
 /// A second write or move of a file in a batch implicitly replaces the first.
 /// [`RecordChange::Drop`] removes parts from the same batch only if listed, by placeholder or by
 /// actual dot.
-pub const OWN: Dot = Dot {
+pub const PENDING_DOT: Dot = Dot {
     branch: BranchId(0),
     seq: 0,
 };
 
 /// A single operation on a state.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
-pub enum Change {
+pub enum RecordChange {
     /// Creates a file.
-    Born {
+    Create {
         /// The new id, assigned by the author.
         id: FileId,
         /// The parent directory.
@@ -41,7 +41,7 @@ pub enum Change {
         /// The entry name.
         name: EntryName,
         /// The file type.
-        kind: Kind,
+        kind: FileKind,
         /// The content, or the null id for a directory.
         #[serde(with = "oid_bytes")]
         blob: Oid,
@@ -53,7 +53,7 @@ pub enum Change {
         /// The replaced versions.
         base: Vec<Dot>,
         /// The new file type.
-        kind: Kind,
+        kind: FileKind,
         /// The new content.
         #[serde(with = "oid_bytes")]
         blob: Oid,
@@ -106,7 +106,7 @@ pub enum Change {
         /// The file.
         id: FileId,
         /// The value.
-        field: SetField,
+        field: MetadataUpdate,
     },
     /// Updates or deletes a branch or tag.
     Ref {
@@ -122,7 +122,7 @@ pub enum Change {
 
 /// An update of a metadata field.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
-pub enum SetField {
+pub enum MetadataUpdate {
     /// Permission bits.
     SetMode(u32),
     /// Modification time, nanoseconds since 1970.
@@ -140,10 +140,10 @@ pub enum SetField {
     },
 }
 
-impl SetField {
+impl MetadataUpdate {
     /// Returns the updates turning the extended attributes `old` into `new`.
     #[must_use]
-    pub fn xattrs(
+    pub fn diff_xattrs(
         old: &BTreeMap<XattrName, Vec<u8>>,
         new: &BTreeMap<XattrName, Vec<u8>>,
     ) -> Vec<Self> {
@@ -161,12 +161,12 @@ impl SetField {
     }
 }
 
-impl Change {
+impl RecordChange {
     /// Returns the affected file, or `None` for a ref change.
     #[must_use]
     pub fn id(&self) -> Option<FileId> {
         match self {
-            Self::Born { id, .. }
+            Self::Create { id, .. }
             | Self::Write { id, .. }
             | Self::Move { id, .. }
             | Self::Drop { id, .. }
@@ -181,16 +181,16 @@ impl Change {
     #[must_use]
     pub fn blob(&self) -> Option<Oid> {
         match self {
-            Self::Born { blob, .. } | Self::Write { blob, .. } => Some(*blob),
+            Self::Create { blob, .. } | Self::Write { blob, .. } => Some(*blob),
             _ => None,
         }
     }
 
     /// Returns the file type of a create or write.
     #[must_use]
-    pub fn kind(&self) -> Option<Kind> {
+    pub fn kind(&self) -> Option<FileKind> {
         match self {
-            Self::Born { kind, .. } | Self::Write { kind, .. } => Some(*kind),
+            Self::Create { kind, .. } | Self::Write { kind, .. } => Some(*kind),
             _ => None,
         }
     }
@@ -218,13 +218,13 @@ impl Change {
                 *content = f(*content);
                 *location = f(*location);
             }
-            Self::Born { .. } | Self::Field { .. } => {}
+            Self::Create { .. } | Self::Field { .. } => {}
         }
         self
     }
 
     /// Returns the file and the versions replaced or removed by the change.
-    pub fn replaced(&mut self) -> Option<(FileId, &mut Vec<Dot>)> {
+    pub fn replaced_versions_mut(&mut self) -> Option<(FileId, &mut Vec<Dot>)> {
         match self {
             Self::Write { id, base, .. } => Some((*id, base)),
             Self::Drop { id, content, .. } | Self::Unlink { id, content, .. } => {

@@ -17,9 +17,9 @@ use crate::base::stamp::{Dot, Stamp};
 use crate::record::git_commit::{EMAIL, GitCommit, NAME, identity, read};
 use crate::record::git_tree::{self, FILE, TREE, TreeEntry};
 use crate::record::model::{maybe_oid_bytes, oid_bytes};
-use crate::record::state::State;
-use crate::record::{RecordError, Result, trie};
-use crate::store::objects::{ObjectKind, Objects};
+use crate::record::state::RecordState;
+use crate::record::{RecordError, RecordResult, trie};
+use crate::store::objects::{ObjectKind, ObjectStore};
 
 const VERSION: u8 = crate::base::format::RECORDS;
 const MESSAGE: &[u8] = b"record\n";
@@ -28,7 +28,7 @@ const KEEP_MESSAGE: &[u8] = b"keep\n";
 /// A commit received through git without the matching record commit. See
 /// [`RecordHeader::unrecorded`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Debug)]
-pub struct Carried {
+pub struct UnrecordedCommit {
     /// The dot of the record commit, taken from the content commit's header.
     pub dot: Dot,
     /// The content commit.
@@ -38,7 +38,7 @@ pub struct Carried {
 
 /// The metadata of a record commit, stored in the `head` blob.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
-pub struct Head {
+pub struct RecordHeader {
     /// The dot and time of the commit.
     pub stamp: Stamp,
     /// The authoring node.
@@ -47,17 +47,17 @@ pub struct Head {
     #[serde(with = "maybe_oid_bytes")]
     pub content: Option<Oid>,
     /// Number of files created on the branch so far. Determines the next file id.
-    pub births: u64,
+    pub files_created: u64,
     /// Version vector: the latest known commit per branch, including the current commit. Sorted by
     /// branch.
     pub seen: Vec<(BranchId, u64)>,
     /// Sorted commits pushed through git before the matching records arrived.
-    pub carried: Vec<Carried>,
+    pub unrecorded: Vec<UnrecordedCommit>,
     /// How many of the commit's parents are record commits.
     pub frontier: u32,
 }
 
-impl Head {
+impl RecordHeader {
     /// Returns whether the commit's history includes `dot`.
     #[must_use]
     pub fn has_seen(&self, dot: Dot) -> bool {
@@ -88,16 +88,16 @@ pub fn join_seen<'a>(
 /// Merges lists of unrecorded commits, omitting commits covered by `seen`. Keeps the latest
 /// [`limit::UNRECORDED_COMMITS_MAX`].
 #[must_use]
-pub fn join_carried<'a>(
-    lists: impl IntoIterator<Item = &'a [Carried]>,
+pub fn join_unrecorded<'a>(
+    lists: impl IntoIterator<Item = &'a [UnrecordedCommit]>,
     seen: &[(BranchId, u64)],
-) -> Vec<Carried> {
-    let all: BTreeSet<Carried> = lists.into_iter().flatten().copied().collect();
-    let mut out: Vec<Carried> = all.into_iter().collect();
+) -> Vec<UnrecordedCommit> {
+    let all: BTreeSet<UnrecordedCommit> = lists.into_iter().flatten().copied().collect();
+    let mut out: Vec<UnrecordedCommit> = all.into_iter().collect();
     out.retain(|c| !has_seen(seen, c.dot));
-    if out.len() > limit::CARRIED_COMMITS_MAX {
+    if out.len() > limit::UNRECORDED_COMMITS_MAX {
         out.sort_unstable_by_key(|c| std::cmp::Reverse((c.dot.seq, *c)));
-        out.truncate(limit::CARRIED_COMMITS_MAX);
+        out.truncate(limit::UNRECORDED_COMMITS_MAX);
         out.sort_unstable();
     }
     out
@@ -105,11 +105,11 @@ pub fn join_carried<'a>(
 
 /// The inputs for a new record commit.
 #[derive(Clone, Debug)]
-pub struct NewCommit {
+pub struct NewRecordCommit {
     /// The header. [`encode`] sets the header's `frontier` count.
-    pub head: Head,
+    pub head: RecordHeader,
     /// The resulting state.
-    pub state: State,
+    pub state: RecordState,
     /// The parent record commits.
     pub frontier: Vec<Oid>,
     /// Tips of the changed refs.
@@ -122,9 +122,9 @@ pub struct RecordCommit {
     /// The commit id.
     pub id: Oid,
     /// The header.
-    pub head: Head,
+    pub head: RecordHeader,
     /// The state at the commit.
-    pub state: State,
+    pub state: RecordState,
     /// The parent record commits.
     pub frontier: Vec<Oid>,
     /// Keep-alive parents: ref tips or keep-commits.
@@ -135,8 +135,8 @@ pub struct RecordCommit {
 ///
 /// # Errors
 /// Fails if the frontier exceeds the parent limit or the store fails.
-pub fn encode(objs: &dyn Objects, new: NewCommit) -> Result<Oid> {
-    let NewCommit {
+pub fn encode(objs: &dyn ObjectStore, new: NewRecordCommit) -> RecordResult<Oid> {
+    let NewRecordCommit {
         mut head,
         state,
         mut frontier,
@@ -166,7 +166,7 @@ pub fn encode(objs: &dyn Objects, new: NewCommit) -> Result<Oid> {
         name: name.into(),
         id,
     };
-    let mode = |id: &Oid| -> Result<u32> {
+    let mode = |id: &Oid| -> RecordResult<u32> {
         let is_tree = objs.find(id)?.is_some_and(|o| o.kind == ObjectKind::Tree);
         Ok(if is_tree { TREE } else { FILE })
     };
@@ -182,32 +182,32 @@ pub fn encode(objs: &dyn Objects, new: NewCommit) -> Result<Oid> {
     let mut parents = frontier;
     parents.extend(head.content);
     parents.extend(tips);
-    plain(tree, parents, seconds, MESSAGE).put(objs)
+    internal_commit(tree, parents, seconds, MESSAGE).put(objs)
 }
 
-fn plain(tree: Oid, parents: Vec<Oid>, seconds: i64, message: &[u8]) -> GitCommit {
-    let who = identity(NAME, EMAIL, seconds);
+fn internal_commit(tree: Oid, parents: Vec<Oid>, seconds: i64, message: &[u8]) -> GitCommit {
+    let signature = identity(NAME, EMAIL, seconds);
     GitCommit {
         tree,
         parents,
-        author: who.clone(),
-        committer: who,
+        author: signature.clone(),
+        committer: signature,
         extra: Vec::new(),
         message: message.to_vec(),
     }
 }
 
-fn seconds(head: &Head) -> i64 {
+fn seconds(head: &RecordHeader) -> i64 {
     i64::try_from(head.stamp.hlc.wall_ms() / 1000).unwrap_or(i64::MAX)
 }
 
 /// Writes a chain of keep-commits, making any number of tips reachable from a single commit.
-fn keep_chain(objs: &dyn Objects, tips: &[Oid], seconds: i64) -> Result<Oid> {
+fn keep_chain(objs: &dyn ObjectStore, tips: &[Oid], seconds: i64) -> RecordResult<Oid> {
     let tree = git_tree::put(objs, Vec::new())?;
     let mut last: Option<Oid> = None;
     for group in tips.chunks(limit::PARENTS_MAX - 1) {
         let parents = group.iter().copied().chain(last).collect();
-        last = Some(plain(tree, parents, seconds, KEEP_MESSAGE).put(objs)?);
+        last = Some(internal_commit(tree, parents, seconds, KEEP_MESSAGE).put(objs)?);
     }
     Ok(last.unwrap_or(tree))
 }
@@ -218,11 +218,11 @@ fn keep_chain(objs: &dyn Objects, tips: &[Oid], seconds: i64) -> Result<Oid> {
 /// # Errors
 /// Fails if the store cannot be written.
 pub fn keep_alive(
-    objs: &dyn Objects,
+    objs: &dyn ObjectStore,
     blobs: BTreeSet<Oid>,
     trees: BTreeSet<Oid>,
     head: Stamp,
-) -> Result<Oid> {
+) -> RecordResult<Oid> {
     let entry = |mode| {
         move |id: Oid| TreeEntry {
             mode,
@@ -234,18 +234,22 @@ pub fn keep_alive(
     let all = blobs.chain(trees.into_iter().map(entry(TREE)));
     let tree = git_tree::put(objs, all.collect())?;
     let seconds = i64::try_from(head.hlc.wall_ms() / 1000).unwrap_or(i64::MAX);
-    plain(tree, Vec::new(), seconds, KEEP_MESSAGE).put(objs)
+    internal_commit(tree, Vec::new(), seconds, KEEP_MESSAGE).put(objs)
 }
 
 /// Returns the state of a record commit without validating the header.
 ///
 /// # Errors
 /// Fails if the commit or the tree is missing or malformed.
-pub fn state_of(objs: &dyn Objects, id: &Oid) -> Result<State> {
-    Ok(parts(objs, *id, &read(objs, id)?)?.0)
+pub fn state_of(objs: &dyn ObjectStore, id: &Oid) -> RecordResult<RecordState> {
+    Ok(read_root_tree(objs, *id, &read(objs, id)?)?.0)
 }
 
-fn parts(objs: &dyn Objects, id: Oid, commit: &GitCommit) -> Result<(State, Oid)> {
+fn read_root_tree(
+    objs: &dyn ObjectStore,
+    id: Oid,
+    commit: &GitCommit,
+) -> RecordResult<(RecordState, Oid)> {
     let bad = |why| RecordError::Commit { id, why };
     let entries = git_tree::read(objs, &commit.tree)?;
     let [head, ids, names, refs] = entries.as_slice() else {
@@ -263,7 +267,7 @@ fn parts(objs: &dyn Objects, id: Oid, commit: &GitCommit) -> Result<(State, Oid)
             return Err(bad("the tree has unexpected entries"));
         }
     }
-    let state = State {
+    let state = RecordState {
         ids: ids.id,
         names: names.id,
         refs: refs.id,
@@ -275,17 +279,17 @@ fn parts(objs: &dyn Objects, id: Oid, commit: &GitCommit) -> Result<(State, Oid)
 ///
 /// # Errors
 /// Fails if the commit is missing or deviates from the format of [`encode`].
-pub fn decode(objs: &dyn Objects, id: &Oid) -> Result<RecordCommit> {
+pub fn decode(objs: &dyn ObjectStore, id: &Oid) -> RecordResult<RecordCommit> {
     let bad = |why| RecordError::Commit { id: *id, why };
     let commit = read(objs, id)?;
-    let (state, head_id) = parts(objs, *id, &commit)?;
+    let (state, head_id) = read_root_tree(objs, *id, &commit)?;
     let blob = objs.get(&head_id, ObjectKind::Blob)?;
     let Some((&VERSION, body)) = blob.split_first() else {
         return Err(bad(
             "another version of cellfs wrote it, in a format that this one does not read (see `cellfs version`)",
         ));
     };
-    let (head, rest): (Head, _) =
+    let (head, rest): (RecordHeader, _) =
         postcard::take_from_bytes(body).map_err(|_| bad("its head does not parse"))?;
     if !rest.is_empty() {
         return Err(bad("the head blob has trailing bytes"));
@@ -305,7 +309,7 @@ pub fn decode(objs: &dyn Objects, id: &Oid) -> Result<RecordCommit> {
             .strip_prefix(&[content])
             .ok_or_else(|| bad("its content commit is not among its parents"))?,
     };
-    let expected = plain(commit.tree, commit.parents.clone(), seconds(&head), MESSAGE);
+    let expected = internal_commit(commit.tree, commit.parents.clone(), seconds(&head), MESSAGE);
     if commit != expected || commit.parents.len() > limit::PARENTS_MAX {
         return Err(bad("its headers are not those of a record commit"));
     }
@@ -318,11 +322,11 @@ pub fn decode(objs: &dyn Objects, id: &Oid) -> Result<RecordCommit> {
     })
 }
 
-fn check_head(head: &Head) -> std::result::Result<(), &'static str> {
+fn check_head(head: &RecordHeader) -> std::result::Result<(), &'static str> {
     if head.stamp.seq == 0 {
         return Err("the sequence number is 0");
     }
-    if !head.seen.is_sorted_by(|a, b| a.0 < b.0) || !head.carried.is_sorted_by(|a, b| a < b) {
+    if !head.seen.is_sorted_by(|a, b| a.0 < b.0) || !head.unrecorded.is_sorted_by(|a, b| a < b) {
         return Err("the version vector or the list of unrecorded commits is not sorted");
     }
     if !head.seen.contains(&(head.stamp.branch, head.stamp.seq)) {
@@ -335,10 +339,10 @@ fn check_head(head: &Head) -> std::result::Result<(), &'static str> {
 ///
 /// # Errors
 /// Reports the first missing or malformed object.
-pub fn check_state(src: crate::record::Source<'_>, state: &State) -> Result<()> {
-    let all = trie::key::Key::of_id(crate::base::id::FileId::ROOT);
+pub fn check_state(src: crate::record::RecordStore<'_>, state: &RecordState) -> RecordResult<()> {
+    let all = trie::key::TrieKey::of_id(crate::base::id::FileId::ROOT);
     trie::visit::<crate::record::model::Record>(src, state.ids, &all, 0, &mut |_| {})?;
-    trie::visit::<crate::record::state::Placed>(src, state.names, &all, 0, &mut |_| {})?;
+    trie::visit::<crate::record::state::NameEntry>(src, state.names, &all, 0, &mut |_| {})?;
     state.refs(src).map(drop)
 }
 
@@ -346,13 +350,13 @@ pub fn check_state(src: crate::record::Source<'_>, state: &State) -> Result<()> 
 mod tests {
     use super::*;
     use crate::base::stamp::Hlc;
-    use crate::record::{Source, cache::Cache};
-    use crate::store::objects::Memory;
+    use crate::record::{RecordStore, cache::TrieCache};
+    use crate::store::objects::MemoryStore;
 
-    fn new(objs: &Memory, frontier: Vec<Oid>, tips: Vec<Oid>) -> NewCommit {
+    fn new(objs: &MemoryStore, frontier: Vec<Oid>, tips: Vec<Oid>) -> NewRecordCommit {
         let branch = BranchId(7);
-        NewCommit {
-            head: Head {
+        NewRecordCommit {
+            head: RecordHeader {
                 stamp: Stamp {
                     hlc: Hlc::default().tick(5_000),
                     branch,
@@ -360,12 +364,13 @@ mod tests {
                 },
                 node: NodeId([9; 32]),
                 content: Some(Oid::from([8; 20])),
-                births: 3,
+                files_created: 3,
                 seen: vec![(branch, 2)],
-                carried: Vec::new(),
+                unrecorded: Vec::new(),
                 frontier: 0,
             },
-            state: State::empty(Source::new(objs, &Cache::default())).expect("memory"),
+            state: RecordState::empty(RecordStore::new(objs, &TrieCache::default()))
+                .expect("memory"),
             frontier,
             tips,
         }
@@ -376,21 +381,21 @@ mod tests {
     }
 
     #[test]
-    fn a_record_commit_is_read_back_whole() {
-        let objs = Memory::default();
+    fn record_commit_round_trips() {
+        let objs = MemoryStore::default();
         let id = encode(&objs, new(&objs, oids(3), oids(2))).expect("encodes");
         let back = decode(&objs, &id).expect("decodes");
         assert_eq!(back.frontier.len(), 3);
         assert!(back.frontier.is_sorted());
         assert_eq!(back.tips.len(), 2);
-        assert_eq!(back.head.births, 3);
+        assert_eq!(back.head.files_created, 3);
         assert_eq!(state_of(&objs, &id).expect("reads"), back.state);
         assert!(back.head.has_seen(back.head.stamp.dot()));
     }
 
     #[test]
-    fn many_tips_hang_on_a_chain() {
-        let objs = Memory::default();
+    fn excess_tips_use_a_keep_commit_chain() {
+        let objs = MemoryStore::default();
         let id = encode(&objs, new(&objs, oids(3), oids(200))).expect("encodes");
         let back = decode(&objs, &id).expect("decodes");
         let mut kept = 0;
@@ -410,8 +415,8 @@ mod tests {
     }
 
     #[test]
-    fn a_commit_that_contradicts_itself_is_refused() {
-        let objs = Memory::default();
+    fn inconsistent_commit_is_rejected() {
+        let objs = MemoryStore::default();
         let id = encode(&objs, new(&objs, oids(3), oids(2))).expect("encodes");
         let good = read(&objs, &id).expect("reads");
         let spoil: [fn(&mut GitCommit); 5] = [

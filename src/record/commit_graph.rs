@@ -4,11 +4,12 @@
 //! walk can stop early. The graph's lock is taken before the caches of the object store.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use crate::base::id::Oid;
-use crate::record::{Result, git_commit};
-use crate::store::objects::{ObjectKind, Objects};
+use crate::base::sync::lock;
+use crate::record::{RecordResult, git_commit};
+use crate::store::objects::{ObjectKind, ObjectStore};
 
 /// What the graph keeps of one commit.
 #[derive(Debug, Clone)]
@@ -29,7 +30,7 @@ pub struct GraphCache(Mutex<HashMap<Oid, GraphNode>>);
 #[derive(Clone, Copy)]
 pub struct CommitGraph<'a> {
     /// The store.
-    pub objs: &'a dyn Objects,
+    pub objs: &'a dyn ObjectStore,
     /// The cache.
     pub cache: &'a GraphCache,
 }
@@ -45,7 +46,7 @@ impl CommitGraph<'_> {
     ///
     /// # Errors
     /// If the store fails.
-    pub fn is_commit(self, id: Oid) -> Result<bool> {
+    pub fn is_commit(self, id: Oid) -> RecordResult<bool> {
         Ok(self
             .objs
             .find(&id)?
@@ -56,8 +57,8 @@ impl CommitGraph<'_> {
     ///
     /// # Errors
     /// If the commit or an ancestor cannot be read.
-    pub fn node(self, id: Oid) -> Result<GraphNode> {
-        let mut nodes = self.cache.0.lock().unwrap_or_else(PoisonError::into_inner);
+    pub fn node(self, id: Oid) -> RecordResult<GraphNode> {
+        let mut nodes = lock(&self.cache.0);
         let mut stack: Vec<(Oid, Option<GraphNode>)> = Vec::new();
         loop {
             if let Some(node) = nodes.get(&id) {
@@ -91,7 +92,7 @@ impl CommitGraph<'_> {
     ///
     /// # Errors
     /// If a commit cannot be read.
-    pub fn range(self, from: &[Oid], hidden: &[Oid]) -> Result<Vec<Oid>> {
+    pub fn range(self, from: &[Oid], hidden: &[Oid]) -> RecordResult<Vec<Oid>> {
         let mut out = Vec::new();
         let mut queues = [BTreeMap::new(), BTreeMap::new()];
         let enqueue = |queue: &mut BTreeMap<(u64, Oid), Arc<[Oid]>>, ids: &[Oid]| {
@@ -99,7 +100,7 @@ impl CommitGraph<'_> {
                 let node = self.node(*id)?;
                 queue.insert((node.generation, *id), node.parents);
             }
-            Result::Ok(())
+            RecordResult::Ok(())
         };
         let [wanted, unwanted] = &mut queues;
         enqueue(wanted, from)?;
@@ -121,7 +122,7 @@ impl CommitGraph<'_> {
     ///
     /// # Errors
     /// If a commit cannot be read.
-    pub fn contains(self, tip: Oid, commits: &[Oid]) -> Result<bool> {
+    pub fn contains(self, tip: Oid, commits: &[Oid]) -> RecordResult<bool> {
         Ok(self.range(commits, &[tip])?.is_empty())
     }
 
@@ -129,7 +130,7 @@ impl CommitGraph<'_> {
     ///
     /// # Errors
     /// If a commit cannot be read.
-    pub fn independent(self, commits: &[Oid]) -> Result<Vec<Oid>> {
+    pub fn independent(self, commits: &[Oid]) -> RecordResult<Vec<Oid>> {
         let mut parents = Vec::new();
         for id in commits {
             parents.extend_from_slice(&self.node(*id)?.parents);

@@ -9,7 +9,7 @@ use crate::base::name::EntryName;
 
 const MARK: &[u8] = b".conflict-";
 /// Default number of hex digits. Name collisions use more digits.
-pub const HEX: usize = 8;
+pub const HEX_DIGITS: usize = 8;
 /// A longer extension counts as part of the stem.
 const EXTENSION_MAX: usize = 32;
 
@@ -22,14 +22,14 @@ pub fn name(of: &EntryName, hex: &str) -> EntryName {
         *at > 0 && (1..=EXTENSION_MAX).contains(&extension)
     });
     let (stem, extension) = plain.split_at(dot.unwrap_or(plain.len()));
-    let room = NAME_BYTES_MAX.saturating_sub(MARK.len() + hex.len() + extension.len());
-    let bytes = [shorten(stem, room), MARK, hex.as_bytes(), extension].concat();
+    let max_len = NAME_BYTES_MAX.saturating_sub(MARK.len() + hex.len() + extension.len());
+    let bytes = [shorten(stem, max_len), MARK, hex.as_bytes(), extension].concat();
     EntryName::new(bytes).unwrap_or_else(|_| of.clone())
 }
 
 /// Truncates `stem` at a UTF-8 character boundary.
-fn shorten(stem: &[u8], room: usize) -> &[u8] {
-    let mut end = stem.len().min(room);
+fn shorten(stem: &[u8], max_len: usize) -> &[u8] {
+    let mut end = stem.len().min(max_len);
     while end < stem.len() && end > 0 && stem.get(end).is_some_and(|b| b & 0xC0 == 0x80) {
         end -= 1;
     }
@@ -53,7 +53,7 @@ pub fn parse(name: &EntryName) -> Option<(Vec<u8>, String)> {
         [b'.', tail @ ..] => !tail.is_empty() && !tail.contains(&b'.'),
         _ => false,
     };
-    if stem.is_empty() || digits < HEX || !fits {
+    if stem.is_empty() || digits < HEX_DIGITS || !fits {
         return None;
     }
     let hex = String::from_utf8(hex.to_vec()).ok()?;
@@ -62,15 +62,15 @@ pub fn parse(name: &EntryName) -> Option<(Vec<u8>, String)> {
 
 /// Returns whether the original name may have been truncated to fit the suffix.
 #[must_use]
-pub fn may_be_cut(name: &EntryName) -> bool {
+pub fn may_be_truncated(name: &EntryName) -> bool {
     name.as_bytes().len() + 4 > NAME_BYTES_MAX
 }
 
 /// Returns the name in the root directory for a file with an unknown or unusable location.
 #[must_use]
-pub fn lost(id: FileId, was: Option<&EntryName>) -> EntryName {
+pub fn orphan_name(id: FileId, was: Option<&EntryName>) -> EntryName {
     let hash = blake3::hash(&id.as_u128().to_be_bytes()).to_hex();
-    let hex = hash.as_str().get(..HEX).unwrap_or("00000000");
+    let hex = hash.as_str().get(..HEX_DIGITS).unwrap_or("00000000");
     match was {
         Some(was) => name(was, hex),
         None => EntryName::new(format!("lost.conflict-{hex}"))
@@ -100,12 +100,12 @@ mod tests {
             assert_eq!(name(&entry(plain), "01234567"), entry(copy));
         }
         let cut = name(&entry(&long), "01234567");
-        assert!(cut.as_bytes().len() <= 255 && may_be_cut(&cut));
+        assert!(cut.as_bytes().len() <= 255 && may_be_truncated(&cut));
         assert!(std::str::from_utf8(cut.as_bytes()).is_ok());
     }
 
     #[test]
-    fn the_plain_name_is_read_from_a_copy() {
+    fn original_name_is_parsed_from_a_copy_name() {
         for plain in ["a.txt", "a.tar.gz", "a", ".rc", "a.b.c.d", "a."] {
             let copy = name(&entry(plain), "0123456789");
             let parsed = parse(&copy).expect("a copy");
@@ -117,8 +117,8 @@ mod tests {
     }
 
     #[test]
-    fn the_lost_have_a_name() {
-        assert!(parse(&lost(FileId::ROOT, None)).is_some());
-        assert!(parse(&lost(FileId::ROOT, Some(&entry("x.c")))).is_some());
+    fn orphans_get_a_conflict_name() {
+        assert!(parse(&orphan_name(FileId::ROOT, None)).is_some());
+        assert!(parse(&orphan_name(FileId::ROOT, Some(&entry("x.c")))).is_some());
     }
 }

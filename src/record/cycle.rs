@@ -8,20 +8,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::base::id::FileId;
-use crate::record::Result;
-use crate::record::draft::Draft;
-use crate::record::fill::at_root;
-use crate::record::model::{Location, Record};
+use crate::record::RecordResult;
+use crate::record::draft::StateDraft;
+use crate::record::fill::orphan_location;
+use crate::record::model::{FileLocation, Record};
 
-impl Draft<'_> {
-    pub(crate) fn break_cycles(&mut self) -> Result<()> {
+impl StateDraft<'_> {
+    pub(crate) fn break_cycles(&mut self) -> RecordResult<()> {
         loop {
             let cycles = self.find_cycles()?;
             if cycles.is_empty() {
                 return Ok(());
             }
             for cycle in cycles {
-                if let Some(id) = self.youngest(&cycle)? {
+                if let Some(id) = self.latest_moved(&cycle)? {
                     self.fall_back(id)?;
                 }
             }
@@ -29,13 +29,13 @@ impl Draft<'_> {
     }
 
     /// Finds the cycles among the visible locations. Every cycle contains a moved directory.
-    fn find_cycles(&self) -> Result<Vec<Vec<FileId>>> {
+    fn find_cycles(&self) -> RecordResult<Vec<Vec<FileId>>> {
         let mut done: BTreeSet<FileId> = BTreeSet::new();
         let mut cycles = Vec::new();
         for start in &self.moved {
-            let (mut path, round) = self.climb(*start, &done)?;
+            let (mut path, cycle_start) = self.walk_ancestors(*start, &done)?;
             done.extend(path.iter().copied());
-            if let Some(at) = round {
+            if let Some(at) = cycle_start {
                 cycles.push(path.split_off(at));
             }
         }
@@ -44,11 +44,11 @@ impl Draft<'_> {
 
     /// Walks up from `start` to the root or to a directory in `done`. Returns the path and the
     /// start index of a cycle, if any.
-    fn climb(
+    fn walk_ancestors(
         &self,
         start: FileId,
         done: &BTreeSet<FileId>,
-    ) -> Result<(Vec<FileId>, Option<usize>)> {
+    ) -> RecordResult<(Vec<FileId>, Option<usize>)> {
         let mut path: Vec<FileId> = Vec::new();
         let mut index: BTreeMap<FileId, usize> = BTreeMap::new();
         let mut at = start;
@@ -58,7 +58,7 @@ impl Draft<'_> {
             }
             index.insert(at, path.len());
             path.push(at);
-            match self.record(at)?.and_then(|r| r.place()) {
+            match self.record(at)?.and_then(|r| r.name_entry()) {
                 Some(place) => at = place.parent,
                 None => break,
             }
@@ -66,26 +66,27 @@ impl Draft<'_> {
         Ok((path, None))
     }
 
-    fn youngest(&self, cycle: &[FileId]) -> Result<Option<FileId>> {
+    fn latest_moved(&self, cycle: &[FileId]) -> RecordResult<Option<FileId>> {
         let mut best = None;
         for id in cycle {
             let record = self.record(*id)?;
-            let shown = record.as_ref().and_then(Record::shown_location);
+            let shown = record.as_ref().and_then(Record::visible_location);
             best = best.max(shown.map(|l| (l.stamp, *id)));
         }
         Ok(best.map(|(_, id)| id))
     }
 
-    fn fall_back(&mut self, id: FileId) -> Result<()> {
+    fn fall_back(&mut self, id: FileId) -> RecordResult<()> {
         let Some(mut record) = self.record(id)? else {
             return Ok(());
         };
         let times = self.fallbacks.entry(id).or_insert(0);
         *times += 1;
-        let place = candidate(&record, *times);
-        let mut parents: BTreeSet<FileId> = record.place().map(|p| p.parent).into_iter().collect();
+        let place = fallback_location(&record, *times);
+        let mut parents: BTreeSet<FileId> =
+            record.name_entry().map(|p| p.parent).into_iter().collect();
         parents.extend(place.as_ref().map(|l| l.parent));
-        record.filled.location = place.map(Box::new);
+        record.derived.location = place.map(Box::new);
         self.displaced.insert(id);
         self.set(id, Some(record))?;
         self.keep_for_children(parents)
@@ -93,21 +94,21 @@ impl Draft<'_> {
 }
 
 /// Returns the location to use after `times` fallbacks.
-fn candidate(record: &Record, times: usize) -> Option<Location> {
+fn fallback_location(record: &Record, times: usize) -> Option<FileLocation> {
     if let Some(next) = record.location.get(times) {
         return Some(next.clone());
     }
-    let shown = record.shown_location()?;
+    let shown = record.visible_location()?;
     let Some(first) = record.location.first() else {
-        return Some(at_root(record.id, shown.stamp, Some(shown)));
+        return Some(orphan_location(record.id, shown.stamp, Some(shown)));
     };
     match &first.prev {
-        Some((parent, name)) if times == record.location.len() => Some(Location {
+        Some((parent, name)) if times == record.location.len() => Some(FileLocation {
             stamp: first.stamp,
             parent: *parent,
             name: name.clone(),
             prev: None,
         }),
-        _ => Some(at_root(record.id, first.stamp, Some(first))),
+        _ => Some(orphan_location(record.id, first.stamp, Some(first))),
     }
 }

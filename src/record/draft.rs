@@ -15,37 +15,37 @@ use std::sync::Arc;
 use crate::base::id::{FileId, Oid};
 use crate::base::name::EntryName;
 use crate::base::stamp::{Dot, Stamp};
-use crate::record::attributes::names_drivers;
-use crate::record::model::{Kind, Record};
-use crate::record::refs::{self, Refs};
-use crate::record::state::{CONTESTED, DISPLACED, Placed, State, listed};
-use crate::record::trie::{self, Edit};
-use crate::record::{Result, Source, commit};
+use crate::record::attributes::is_attributes_file;
+use crate::record::model::{FileKind, Record};
+use crate::record::refs::{self, VolumeRefs};
+use crate::record::state::{DISPLACED, MULTI_VERSION, NameEntry, RecordState, read_list};
+use crate::record::trie::{self, TrieEdit};
+use crate::record::{RecordResult, RecordStore, commit};
 
 /// Resolves dots to record commits, for deriving missing parts from past states.
-pub trait Dots {
+pub trait DotResolver {
     /// Returns the record commit for `dot`, if known locally.
     ///
     /// # Errors
     /// Fails if the store cannot be read.
-    fn record_commit(&self, dot: Dot) -> Result<Option<Oid>>;
+    fn record_commit(&self, dot: Dot) -> RecordResult<Option<Oid>>;
 }
 
 /// Resolves no dots. Sufficient for the first state of a volume.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct NoDots;
+pub struct EmptyDotResolver;
 
-impl Dots for NoDots {
-    fn record_commit(&self, _: Dot) -> Result<Option<Oid>> {
+impl DotResolver for EmptyDotResolver {
+    fn record_commit(&self, _: Dot) -> RecordResult<Option<Oid>> {
         Ok(None)
     }
 }
 
 /// A state under modification. See the module documentation.
-pub struct Draft<'a> {
-    pub(crate) src: Source<'a>,
-    dots: &'a dyn Dots,
-    pub(crate) base: State,
+pub struct StateDraft<'a> {
+    pub(crate) src: RecordStore<'a>,
+    dots: &'a dyn DotResolver,
+    pub(crate) base: RecordState,
     /// The dot of the commit under construction. Resolves to the base state.
     own: Option<Dot>,
     records: BTreeMap<FileId, Option<Record>>,
@@ -59,13 +59,13 @@ pub struct Draft<'a> {
     pub(crate) relinked: BTreeSet<FileId>,
     /// Number of cycle fallbacks per directory.
     pub(crate) fallbacks: BTreeMap<FileId, usize>,
-    states: HashMap<Dot, Option<State>>,
+    states: HashMap<Dot, Option<RecordState>>,
     /// Cached content of the merged `.gitattributes` files, keyed by directory ids.
     pub(crate) attributes: HashMap<Vec<FileId>, Option<Arc<Vec<u8>>>>,
-    refs: Option<Refs>,
+    refs: Option<VolumeRefs>,
 }
 
-impl std::fmt::Debug for Draft<'_> {
+impl std::fmt::Debug for StateDraft<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("StateDraft")
             .field("base", &self.base)
@@ -74,13 +74,18 @@ impl std::fmt::Debug for Draft<'_> {
     }
 }
 
-impl<'a> Draft<'a> {
+impl<'a> StateDraft<'a> {
     /// Starts a draft from `base`. `own` is the commit under construction, if any.
     ///
     /// # Errors
     /// Fails if the base cannot be read.
-    pub fn new(src: Source<'a>, dots: &'a dyn Dots, base: State, own: Option<Dot>) -> Result<Self> {
-        let before: BTreeSet<FileId> = listed(src, &base, DISPLACED)?.into_iter().collect();
+    pub fn new(
+        src: RecordStore<'a>,
+        dots: &'a dyn DotResolver,
+        base: RecordState,
+        own: Option<Dot>,
+    ) -> RecordResult<Self> {
+        let before: BTreeSet<FileId> = read_list(src, &base, DISPLACED)?.into_iter().collect();
         Ok(Self {
             src,
             dots,
@@ -104,7 +109,7 @@ impl<'a> Draft<'a> {
     ///
     /// # Errors
     /// Fails if the base cannot be read.
-    pub fn record(&self, id: FileId) -> Result<Option<Record>> {
+    pub fn record(&self, id: FileId) -> RecordResult<Option<Record>> {
         match self.records.get(&id) {
             Some(r) => Ok(r.clone()),
             None => self.base.record(self.src, id),
@@ -115,7 +120,7 @@ impl<'a> Draft<'a> {
     ///
     /// # Errors
     /// Fails if the base cannot be read.
-    pub fn record_or_new(&self, id: FileId) -> Result<Record> {
+    pub fn record_or_new(&self, id: FileId) -> RecordResult<Record> {
         Ok(self.record(id)?.unwrap_or_else(|| Record::new(id)))
     }
 
@@ -125,8 +130,8 @@ impl<'a> Draft<'a> {
     }
 
     /// Returns the file's name entry in the base state.
-    pub(crate) fn base_place(&self, id: FileId) -> Result<Option<Placed>> {
-        Ok(self.base.record(self.src, id)?.and_then(|r| r.place()))
+    pub(crate) fn base_name_entry(&self, id: FileId) -> RecordResult<Option<NameEntry>> {
+        Ok(self.base.record(self.src, id)?.and_then(|r| r.name_entry()))
     }
 
     /// Replaces the record of a file, sorting the versions and locations and updating the name
@@ -134,7 +139,7 @@ impl<'a> Draft<'a> {
     ///
     /// # Errors
     /// Fails if the base cannot be read.
-    pub fn set(&mut self, id: FileId, record: Option<Record>) -> Result<()> {
+    pub fn set(&mut self, id: FileId, record: Option<Record>) -> RecordResult<()> {
         let old = self.record(id)?;
         let record = record.map(|mut r| {
             r.content.sort_by_key(|c| Reverse(c.stamp));
@@ -144,15 +149,15 @@ impl<'a> Draft<'a> {
             r
         });
         let (from, to) = (
-            old.as_ref().and_then(Record::place),
-            record.as_ref().and_then(Record::place),
+            old.as_ref().and_then(Record::name_entry),
+            record.as_ref().and_then(Record::name_entry),
         );
         if from != to {
             if let Some(p) = from {
                 toggle(&mut self.removed, &mut self.added, p);
             }
             if let Some(p) = to {
-                if record.as_ref().and_then(Record::kind) == Some(Kind::Dir) {
+                if record.as_ref().and_then(Record::kind) == Some(FileKind::Dir) {
                     self.moved.insert(id);
                 }
                 toggle(&mut self.added, &mut self.removed, p);
@@ -171,10 +176,18 @@ impl<'a> Draft<'a> {
                 toggle(&mut self.added, &mut self.removed, p);
             }
         }
-        let contested = |r: &Option<Record>| r.as_ref().is_some_and(Record::is_contested);
+        let contested = |r: &Option<Record>| r.as_ref().is_some_and(Record::has_multiple_versions);
         match (contested(&old), contested(&record)) {
-            (false, true) => toggle(&mut self.added, &mut self.removed, mark(CONTESTED, id)),
-            (true, false) => toggle(&mut self.removed, &mut self.added, mark(CONTESTED, id)),
+            (false, true) => toggle(
+                &mut self.added,
+                &mut self.removed,
+                list_entry(MULTI_VERSION, id),
+            ),
+            (true, false) => toggle(
+                &mut self.removed,
+                &mut self.added,
+                list_entry(MULTI_VERSION, id),
+            ),
             _ => {}
         }
         self.records.insert(id, record);
@@ -182,10 +195,10 @@ impl<'a> Draft<'a> {
     }
 
     /// Returns the files currently at `name` in `dir`.
-    pub(crate) fn placed(&self, dir: FileId, name: &EntryName) -> Result<Vec<FileId>> {
+    pub(crate) fn files_at(&self, dir: FileId, name: &EntryName) -> RecordResult<Vec<FileId>> {
         let gone = self.removed.get(&dir);
         let is_gone = |id: &FileId| gone.is_some_and(|g| g.contains(&(name.clone(), *id)));
-        let mut out = self.base.placed(self.src, dir, name)?;
+        let mut out = self.base.files_at(self.src, dir, name)?;
         out.retain(|id| !is_gone(id));
         let new = self.added.get(&dir).into_iter().flatten();
         out.extend(new.filter(|(n, _)| n == name).map(|(_, id)| *id));
@@ -196,11 +209,11 @@ impl<'a> Draft<'a> {
     ///
     /// # Errors
     /// Fails if the base cannot be read.
-    pub fn children(&self, dir: FileId) -> Result<Vec<FileId>> {
+    pub fn children(&self, dir: FileId) -> RecordResult<Vec<FileId>> {
         let gone = self.removed.get(&dir);
         let mut out: Vec<FileId> = self
             .base
-            .placed_in(self.src, dir)?
+            .children(self.src, dir)?
             .into_iter()
             .filter(|p| !gone.is_some_and(|g| g.contains(p)))
             .map(|(_, id)| id)
@@ -210,7 +223,7 @@ impl<'a> Draft<'a> {
     }
 
     /// Returns the state at commit `stamp`, if known locally.
-    pub(crate) fn state_at(&mut self, stamp: Stamp) -> Result<Option<State>> {
+    pub(crate) fn state_at(&mut self, stamp: Stamp) -> RecordResult<Option<RecordState>> {
         let dot = stamp.dot();
         if self.own == Some(dot) {
             return Ok(Some(self.base));
@@ -227,7 +240,7 @@ impl<'a> Draft<'a> {
     }
 
     /// Returns the record of a file at commit `stamp`.
-    pub(crate) fn record_at(&mut self, stamp: Stamp, id: FileId) -> Result<Option<Record>> {
+    pub(crate) fn record_at(&mut self, stamp: Stamp, id: FileId) -> RecordResult<Option<Record>> {
         match self.state_at(stamp)? {
             Some(state) => state.record(self.src, id),
             None => Ok(None),
@@ -238,7 +251,7 @@ impl<'a> Draft<'a> {
     ///
     /// # Errors
     /// Fails if the base cannot be read.
-    pub fn refs_mut(&mut self) -> Result<&mut Refs> {
+    pub fn refs_mut(&mut self) -> RecordResult<&mut VolumeRefs> {
         let refs = match self.refs.take() {
             Some(refs) => refs,
             None => self.base.refs(self.src)?,
@@ -250,7 +263,7 @@ impl<'a> Draft<'a> {
     ///
     /// # Errors
     /// Fails if a state cannot be read.
-    pub fn settle(&mut self) -> Result<()> {
+    pub fn derive_parts(&mut self) -> RecordResult<()> {
         let mut ids = self.changed_ids();
         ids.extend(std::mem::take(&mut self.displaced));
         ids.sort_unstable();
@@ -260,54 +273,58 @@ impl<'a> Draft<'a> {
         for id in ids {
             let now = self.record(id)?;
             // A record without asserted content may turn out to be a hard link.
-            if now.is_some_and(|r| r.content.is_empty() && r.has_dots()) {
-                self.refill(id)?;
+            if now.is_some_and(|r| r.content.is_empty() && r.is_asserted()) {
+                self.derive_missing_parts(id)?;
             }
-            let target = self.record(id)?.and_then(|r| r.kind()?.target());
+            let target = self.record(id)?.and_then(|r| r.kind()?.link_target());
             let was = self
                 .base
                 .record(self.src, id)?
-                .and_then(|r| r.kind()?.target());
+                .and_then(|r| r.kind()?.link_target());
             if target.is_some() || was.is_some() {
-                self.refill(id)?;
+                self.derive_missing_parts(id)?;
                 rest.extend(target.into_iter().chain(was));
             }
             rest.insert(id);
         }
         let ids: Vec<FileId> = rest.into_iter().collect();
         // Collect the old and new parents: an unasserted directory exists only while non-empty.
-        let mut without: BTreeSet<FileId> = BTreeSet::new();
+        let mut maybe_unasserted: BTreeSet<FileId> = BTreeSet::new();
         for id in &ids {
-            self.refill(*id)?;
-            without.extend(self.base_place(*id)?.map(|p| p.parent));
+            self.derive_missing_parts(*id)?;
+            maybe_unasserted.extend(self.base_name_entry(*id)?.map(|p| p.parent));
             let now = self.record(*id)?;
-            if !now.as_ref().is_some_and(Record::has_dots) {
-                without.insert(*id);
+            if !now.as_ref().is_some_and(Record::is_asserted) {
+                maybe_unasserted.insert(*id);
             }
-            without.extend(now.and_then(|r| r.place()).map(|p| p.parent));
+            maybe_unasserted.extend(now.and_then(|r| r.name_entry()).map(|p| p.parent));
         }
-        self.keep_for_children(without)?;
+        self.keep_for_children(maybe_unasserted)?;
         self.break_cycles()?;
         self.merge_texts(ids)
     }
 
     /// Merges multi-version files, `.gitattributes` first. Also revisits unchanged files if the
     /// merge drivers may have changed.
-    fn merge_texts(&mut self, ids: Vec<FileId>) -> Result<()> {
+    fn merge_texts(&mut self, ids: Vec<FileId>) -> RecordResult<()> {
         let mut paths_changed = !self.moved.is_empty();
         let mut todo: BTreeSet<FileId> = BTreeSet::new();
         for id in ids {
-            let now = self.record(id)?.and_then(|r| r.place());
-            let is_first = now.as_ref().is_some_and(names_drivers);
-            if is_first {
+            let now = self.record(id)?.and_then(|r| r.name_entry());
+            let is_attributes = now.as_ref().is_some_and(is_attributes_file);
+            if is_attributes {
                 self.merge_text(id)?;
             } else {
                 todo.insert(id);
             }
-            paths_changed |= is_first || self.base_place(id)?.as_ref().is_some_and(names_drivers);
+            paths_changed |= is_attributes
+                || self
+                    .base_name_entry(id)?
+                    .as_ref()
+                    .is_some_and(is_attributes_file);
         }
         if paths_changed {
-            todo.extend(self.children(CONTESTED)?);
+            todo.extend(self.children(MULTI_VERSION)?);
         }
         for id in todo {
             self.merge_text(id)?;
@@ -319,54 +336,57 @@ impl<'a> Draft<'a> {
     ///
     /// # Errors
     /// Fails if the store cannot be read or written.
-    pub fn finish(self) -> Result<State> {
+    pub fn finish(self) -> RecordResult<RecordState> {
         let src = self.src;
         let records = self.records.into_iter().map(|(id, r)| match r {
-            Some(r) if r.has_dots() || r.is_shown() || id == FileId::ROOT => Edit::Put(r),
-            _ => Edit::Remove(id),
+            Some(r) if r.is_asserted() || r.is_visible() || id == FileId::ROOT => TrieEdit::Put(r),
+            _ => TrieEdit::Remove(id),
         });
         let ids = trie::edit(src, self.base.ids, records)?;
-        let mut places: Vec<Edit<Placed>> = Vec::new();
-        let placed = |parent, (name, id)| Placed { parent, name, id };
+        let mut places: Vec<TrieEdit<NameEntry>> = Vec::new();
+        let placed = |parent, (name, id)| NameEntry { parent, name, id };
         for (parent, gone) in self.removed {
-            places.extend(gone.into_iter().map(|p| Edit::Remove(placed(parent, p))));
+            places.extend(
+                gone.into_iter()
+                    .map(|p| TrieEdit::Remove(placed(parent, p))),
+            );
         }
         for (parent, new) in self.added {
-            places.extend(new.into_iter().map(|p| Edit::Put(placed(parent, p))));
+            places.extend(new.into_iter().map(|p| TrieEdit::Put(placed(parent, p))));
         }
         let (before, now) = (&self.displaced_before, &self.displaced);
         places.extend(
             before
                 .difference(now)
-                .map(|id| Edit::Remove(mark(DISPLACED, *id))),
+                .map(|id| TrieEdit::Remove(list_entry(DISPLACED, *id))),
         );
         places.extend(
             now.difference(before)
-                .map(|id| Edit::Put(mark(DISPLACED, *id))),
+                .map(|id| TrieEdit::Put(list_entry(DISPLACED, *id))),
         );
         let names = trie::edit(src, self.base.names, places)?;
         let refs = match &self.refs {
             Some(r) => refs::put(src.objs, r)?,
             None => self.base.refs,
         };
-        Ok(State { ids, names, refs })
+        Ok(RecordState { ids, names, refs })
     }
 }
 
 /// Returns the entry for file `id` in the pseudo-directory `list`.
-pub(crate) fn mark(list: FileId, id: FileId) -> Placed {
+pub(crate) fn list_entry(list: FileId, id: FileId) -> NameEntry {
     let name = EntryName::new(format!("{:032x}", id.as_u128()));
-    Placed {
+    NameEntry {
         parent: list,
         name: name.unwrap_or_else(|_| unreachable!("digits are a name")),
         id,
     }
 }
 
-type Places = BTreeMap<FileId, BTreeSet<(EntryName, FileId)>>;
+type NameEntriesByParent = BTreeMap<FileId, BTreeSet<(EntryName, FileId)>>;
 
 /// Cancels the entry in `opposite` if present, otherwise adds the entry to `note`.
-fn toggle(note: &mut Places, opposite: &mut Places, place: Placed) {
+fn toggle(note: &mut NameEntriesByParent, opposite: &mut NameEntriesByParent, place: NameEntry) {
     let pair = (place.name, place.id);
     let undone = opposite
         .get_mut(&place.parent)

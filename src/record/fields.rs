@@ -5,10 +5,10 @@
 //! real change that another node made in the meantime. Pure. Threads: any.
 
 use crate::base::stamp::Stamp;
-use crate::record::change::SetField;
-use crate::record::model::{Fields, Lww};
+use crate::record::change::MetadataUpdate;
+use crate::record::model::{FileMetadata, LwwRegister};
 
-impl Fields {
+impl FileMetadata {
     /// Returns the last commit that changed an attribute other than the time.
     pub(crate) fn last_change(&self) -> Option<Stamp> {
         let plain = [self.mode, self.uid, self.gid]
@@ -19,15 +19,19 @@ impl Fields {
     }
 
     /// Sets one attribute in the commit `stamp`. `before` has the values before that commit.
-    pub(crate) fn assign(&mut self, field: SetField, stamp: Stamp, before: &Self) {
+    pub(crate) fn assign(&mut self, field: MetadataUpdate, stamp: Stamp, before: &Self) {
         match field {
-            SetField::SetMtime(value) => self.mtime = Some(Lww { stamp, value }),
-            SetField::SetMode(value) => {
+            MetadataUpdate::SetMtime(value) => self.mtime = Some(LwwRegister { stamp, value }),
+            MetadataUpdate::SetMode(value) => {
                 self.mode = Some(stamp_if_changed(before.mode, value, stamp))
             }
-            SetField::SetUid(value) => self.uid = Some(stamp_if_changed(before.uid, value, stamp)),
-            SetField::SetGid(value) => self.gid = Some(stamp_if_changed(before.gid, value, stamp)),
-            SetField::SetXattr { name, value } => {
+            MetadataUpdate::SetUid(value) => {
+                self.uid = Some(stamp_if_changed(before.uid, value, stamp))
+            }
+            MetadataUpdate::SetGid(value) => {
+                self.gid = Some(stamp_if_changed(before.gid, value, stamp))
+            }
+            MetadataUpdate::SetXattr { name, value } => {
                 let value = stamp_if_changed(before.xattrs.get(&name).cloned(), value, stamp);
                 self.xattrs.insert(name, value);
             }
@@ -35,8 +39,12 @@ impl Fields {
     }
 }
 
-fn stamp_if_changed<T: PartialEq>(before: Option<Lww<T>>, value: T, stamp: Stamp) -> Lww<T> {
+fn stamp_if_changed<T: PartialEq>(
+    before: Option<LwwRegister<T>>,
+    value: T,
+    stamp: Stamp,
+) -> LwwRegister<T> {
     before
         .filter(|old| old.value == value)
-        .unwrap_or(Lww { stamp, value })
+        .unwrap_or(LwwRegister { stamp, value })
 }

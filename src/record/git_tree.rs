@@ -4,8 +4,8 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
 use crate::base::id::Oid;
-use crate::record::{RecordError, Result};
-use crate::store::objects::{ObjectKind, Objects, canonical_mode};
+use crate::record::{RecordError, RecordResult};
+use crate::store::objects::{ObjectKind, ObjectStore, canonical_mode};
 
 /// Mode of a directory.
 pub const TREE: u32 = 0o040_000;
@@ -51,7 +51,7 @@ impl TreeEntry {
 ///
 /// # Errors
 /// Fails if the object is missing or not a valid tree.
-pub fn read(objs: &dyn Objects, id: &Oid) -> Result<Vec<TreeEntry>> {
+pub fn read(objs: &dyn ObjectStore, id: &Oid) -> RecordResult<Vec<TreeEntry>> {
     let data = objs.get(id, ObjectKind::Tree)?;
     parse(&data).ok_or_else(|| RecordError::malformed(*id, "a tree", "its entries do not parse"))
 }
@@ -60,26 +60,26 @@ pub fn read(objs: &dyn Objects, id: &Oid) -> Result<Vec<TreeEntry>> {
 ///
 /// # Errors
 /// Fails if the store cannot be written.
-pub fn put(objs: &dyn Objects, entries: Vec<TreeEntry>) -> Result<Oid> {
+pub fn put(objs: &dyn ObjectStore, entries: Vec<TreeEntry>) -> RecordResult<Oid> {
     Ok(objs.put(ObjectKind::Tree, encode(entries))?)
 }
 
 /// Edits to a tree by name. `None` removes the entry.
-pub type Edits = BTreeMap<Vec<u8>, Option<TreeEntry>>;
+pub type GitTreeEdits = BTreeMap<Vec<u8>, Option<TreeEntry>>;
 
 /// Applies `edits` to a stored tree and stores the result. Copies untouched entries as raw bytes,
 /// to avoid an allocation per entry in huge directories.
 ///
 /// # Errors
 /// Fails if the tree is missing or malformed, or the store fails.
-pub fn edit(objs: &dyn Objects, id: &Oid, edits: Edits) -> Result<Oid> {
+pub fn edit(objs: &dyn ObjectStore, id: &Oid, edits: GitTreeEdits) -> RecordResult<Oid> {
     let data = objs.get(id, ObjectKind::Tree)?;
-    let out = edited(&data, edits)
+    let out = apply_edits(&data, edits)
         .ok_or_else(|| RecordError::malformed(*id, "a tree", "its entries do not parse"))?;
     Ok(objs.put(ObjectKind::Tree, out)?)
 }
 
-fn edited(data: &[u8], edits: Edits) -> Option<Vec<u8>> {
+fn apply_edits(data: &[u8], edits: GitTreeEdits) -> Option<Vec<u8>> {
     let mut fresh: Vec<&TreeEntry> = edits.values().flatten().collect();
     fresh.sort_by(|a, b| order((&a.name, a.is_tree()), (&b.name, b.is_tree())));
     let mut fresh = fresh.into_iter().peekable();
@@ -117,7 +117,7 @@ fn order((a, a_is_tree): (&[u8], bool), (b, b_is_tree): (&[u8], bool)) -> Orderi
 ///
 /// # Errors
 /// Fails if the object is missing or not a valid tree.
-pub fn find(objs: &dyn Objects, id: &Oid, name: &[u8]) -> Result<Option<TreeEntry>> {
+pub fn find(objs: &dyn ObjectStore, id: &Oid, name: &[u8]) -> RecordResult<Option<TreeEntry>> {
     let data = objs.get(id, ObjectKind::Tree)?;
     let mut rest = data.as_slice();
     while !rest.is_empty() {
@@ -203,23 +203,23 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_tree_that_is_edited_is_what_it_would_be_made_anew(
+        fn edited_tree_equals_rebuilt_tree(
             old in entries(),
             new in entries(),
             gone in entries(),
         ) {
             let tree = encode(old.iter().map(|(n, e)| entry(n, *e)).collect());
-            let mut edits: Edits = gone.into_keys().map(|n| (n, None)).collect();
+            let mut edits: GitTreeEdits = gone.into_keys().map(|n| (n, None)).collect();
             edits.extend(new.iter().map(|(n, e)| (n.clone(), Some(entry(n, *e)))));
-            let mut all: Edits = old.iter().map(|(n, e)| (n.clone(), Some(entry(n, *e)))).collect();
+            let mut all: GitTreeEdits = old.iter().map(|(n, e)| (n.clone(), Some(entry(n, *e)))).collect();
             all.extend(edits.clone());
             let anew = encode(all.into_values().flatten().collect());
-            prop_assert_eq!(edited(&tree, edits), Some(anew));
+            prop_assert_eq!(apply_edits(&tree, edits), Some(anew));
         }
     }
 
     #[test]
-    fn a_tree_is_written_in_the_order_of_git_and_read_back() {
+    fn tree_round_trips_in_git_order() {
         let id = Oid::null(gix::hash::Kind::Sha1);
         let entry = |mode, name: &str| TreeEntry {
             mode,
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_that_are_no_tree_are_refused() {
+    fn malformed_tree_is_rejected() {
         let good = encode(vec![TreeEntry {
             mode: FILE,
             name: b"x".to_vec(),

@@ -10,7 +10,7 @@ use crate::base::stamp::{Dot, Stamp};
 
 /// The type of a file.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Debug)]
-pub enum Kind {
+pub enum FileKind {
     /// A directory. [`FileVersion::blob`] is the null id.
     Dir,
     /// A regular file. The blob holds the content.
@@ -34,7 +34,7 @@ pub enum Kind {
     Large,
 }
 
-impl Kind {
+impl FileKind {
     /// Returns whether git trees can represent the type.
     #[must_use]
     pub fn is_in_git(self) -> bool {
@@ -52,7 +52,7 @@ impl Kind {
 
     /// Returns the type as seen by programs, mapping `Large` to `File`.
     #[must_use]
-    pub fn plain(self) -> Self {
+    pub fn posix_kind(self) -> Self {
         match self {
             Self::Large => Self::File,
             other => other,
@@ -61,7 +61,7 @@ impl Kind {
 
     /// Returns the target of a hard link.
     #[must_use]
-    pub fn target(self) -> Option<FileId> {
+    pub fn link_target(self) -> Option<FileId> {
         match self {
             Self::Link(id) => Some(id),
             _ => None,
@@ -71,27 +71,27 @@ impl Kind {
 
 /// A surviving version of a file's content, identified by the writing commit.
 #[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize, Debug)]
-pub struct Content {
+pub struct FileVersion {
     /// The writing commit.
     pub stamp: Stamp,
     /// The file type.
-    pub kind: Kind,
+    pub kind: FileKind,
     /// The content.
     #[serde(with = "oid_bytes")]
     pub blob: Oid,
     /// Sorted dots of the versions seen and replaced by the writer. Used to find merge bases.
-    pub over: Vec<Dot>,
+    pub replaces: Vec<Dot>,
     /// Sorted dots of the locations where the version permanently remains a conflict copy, because
     /// the winning version was removed or renamed.
     pub copy_at: Vec<Dot>,
     /// Sorted dots of locations (primary or hard link) unlinked while the file had further names.
     /// The version never revives such a location.
-    pub gone_from: Vec<Dot>,
+    pub unlinked_from: Vec<Dot>,
 }
 
 /// A surviving location of a file.
 #[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize, Debug)]
-pub struct Location {
+pub struct FileLocation {
     /// The commit creating or moving the file.
     pub stamp: Stamp,
     /// The parent directory.
@@ -104,7 +104,7 @@ pub struct Location {
 
 /// A last-writer-wins register: the value with the later stamp wins.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, Debug)]
-pub struct Lww<T> {
+pub struct LwwRegister<T> {
     /// The commit setting the value.
     pub stamp: Stamp,
     /// The value.
@@ -113,17 +113,17 @@ pub struct Lww<T> {
 
 /// File metadata. Fields merge independently by last writer and never conflict.
 #[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize, Debug, Default)]
-pub struct Fields {
+pub struct FileMetadata {
     /// Permission bits (12 bits, no file type).
-    pub mode: Option<Lww<u32>>,
+    pub mode: Option<LwwRegister<u32>>,
     /// Modification time, nanoseconds since 1970.
-    pub mtime: Option<Lww<i64>>,
+    pub mtime: Option<LwwRegister<i64>>,
     /// Owner. Defaults to the owner of the mount.
-    pub uid: Option<Lww<u32>>,
+    pub uid: Option<LwwRegister<u32>>,
     /// Group. Defaults to the group of the mount.
-    pub gid: Option<Lww<u32>>,
+    pub gid: Option<LwwRegister<u32>>,
     /// Extended attributes, including ACLs. Merged independently by name.
-    pub xattrs: BTreeMap<XattrName, Lww<Option<Vec<u8>>>>,
+    pub xattrs: BTreeMap<XattrName, LwwRegister<Option<Vec<u8>>>>,
 }
 
 /// Name of an extended attribute including the namespace, such as `user.x`.
@@ -138,24 +138,24 @@ pub struct Record {
     /// The file id.
     pub id: FileId,
     /// Surviving versions. Concurrent edits leave several.
-    pub content: Vec<Content>,
+    pub content: Vec<FileVersion>,
     /// Surviving locations. Concurrent moves leave several, and the first is visible.
-    pub location: Vec<Location>,
+    pub location: Vec<FileLocation>,
     /// Metadata.
-    pub fields: Fields,
+    pub fields: FileMetadata,
     /// Parts computed by the merge, such as the location of a deleted file kept alive by a
     /// concurrent write. Identical on nodes with the same heads.
-    pub filled: Filled,
+    pub derived: DerivedParts,
 }
 
 /// See [`Record::derived`]. Empty for most files, so large fields are boxed.
 #[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize, Debug, Default)]
-pub struct Filled {
+pub struct DerivedParts {
     /// Overrides the asserted versions if non-empty. Holds a substitute for missing content or,
     /// after the last name was removed, the versions not unlinked from every name.
-    pub content: Vec<Content>,
+    pub content: Vec<FileVersion>,
     /// Substitute for a missing location, or for a location causing a directory cycle.
-    pub location: Option<Box<Location>>,
+    pub location: Option<Box<FileLocation>>,
     /// The result of merging concurrent versions without a conflict.
     pub text: Option<Box<MergedText>>,
     /// Number of hard links to the file. See [`FileKind::Link`].

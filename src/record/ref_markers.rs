@@ -5,11 +5,11 @@
 
 use crate::base::id::Oid;
 use crate::base::ref_name::{self, BRANCHES};
-use crate::record::change::Change;
+use crate::record::change::RecordChange;
 use crate::record::git_commit::{self, EMAIL, GitCommit, NAME, identity};
-use crate::record::refs::{RefValue, Refs};
-use crate::record::{Result, git_tree};
-use crate::store::objects::Objects;
+use crate::record::refs::{RefValue, VolumeRefs};
+use crate::record::{RecordResult, git_tree};
+use crate::store::objects::ObjectStore;
 
 /// The default branch of a volume that has no [`DEFAULT`] marker.
 pub const MAIN: &str = "refs/heads/main";
@@ -35,7 +35,7 @@ pub struct DefaultChoice {
 ///
 /// # Errors
 /// If the store fails.
-pub fn put_note(objs: &dyn Objects, text: &str, parent: Option<Oid>) -> Result<Oid> {
+pub fn put_note(objs: &dyn ObjectStore, text: &str, parent: Option<Oid>) -> RecordResult<Oid> {
     // The parent's time keeps the walk that finds missing objects for a peer short.
     let below = parent.map(|id| git_commit::read(objs, &id)).transpose()?;
     let author = identity(NAME, EMAIL, below.map_or(0, |commit| commit.seconds()));
@@ -50,7 +50,7 @@ pub fn put_note(objs: &dyn Objects, text: &str, parent: Option<Oid>) -> Result<O
     note.put(objs)
 }
 
-impl Refs {
+impl VolumeRefs {
     /// Returns the concurrent values of a ref, latest first.
     #[must_use]
     pub fn values(&self, name: &str) -> &[RefValue] {
@@ -59,9 +59,9 @@ impl Refs {
 
     /// Returns the change that replaces all values of a ref.
     #[must_use]
-    pub fn replace_all(&self, name: &str, to: Option<Oid>) -> Change {
+    pub fn replace_all(&self, name: &str, to: Option<Oid>) -> RecordChange {
         let base = self.values(name).iter().map(|v| v.stamp.dot()).collect();
-        Change::Ref {
+        RecordChange::Ref {
             name: name.to_owned(),
             base,
             to,
@@ -72,7 +72,7 @@ impl Refs {
     ///
     /// # Errors
     /// If a note cannot be read.
-    pub fn default_choices(&self, objs: &dyn Objects) -> Result<Vec<DefaultChoice>> {
+    pub fn default_choices(&self, objs: &dyn ObjectStore) -> RecordResult<Vec<DefaultChoice>> {
         let mut choices = Vec::new();
         for marker in self.values(DEFAULT).iter().rev() {
             let note = git_commit::read(objs, &marker.to)?;
@@ -95,7 +95,7 @@ impl Refs {
     ///
     /// # Errors
     /// If a note cannot be read.
-    pub fn default_branch(&self, objs: &dyn Objects) -> Result<String> {
+    pub fn default_branch(&self, objs: &dyn ObjectStore) -> RecordResult<String> {
         let earliest = self.default_choices(objs)?.into_iter().next();
         Ok(earliest.map_or_else(|| MAIN.to_owned(), |choice| choice.name))
     }
@@ -104,7 +104,7 @@ impl Refs {
     ///
     /// # Errors
     /// If a note cannot be read.
-    pub fn replaced_commits(&self, objs: &dyn Objects) -> Result<Vec<Oid>> {
+    pub fn replaced_commits(&self, objs: &dyn ObjectStore) -> RecordResult<Vec<Oid>> {
         let mut ids = Vec::new();
         for marker in self.values(REPLACED) {
             let text = git_commit::read(objs, &marker.to)?.message;

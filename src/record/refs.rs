@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 use crate::base::id::Oid;
 use crate::base::stamp::{Dot, Stamp};
 use crate::record::model::oid_bytes;
-use crate::record::{RecordError, Result};
-use crate::store::objects::{ObjectKind, Objects};
+use crate::record::{RecordError, RecordResult};
+use crate::store::objects::{ObjectKind, ObjectStore};
 
 const VERSION: u8 = crate::base::format::REFS;
 
@@ -27,9 +27,9 @@ pub struct RefValue {
 
 /// Maps a full ref name (`refs/heads/x`) to the surviving values, latest first.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
-pub struct Refs(pub BTreeMap<String, Vec<RefValue>>);
+pub struct VolumeRefs(pub BTreeMap<String, Vec<RefValue>>);
 
-impl Refs {
+impl VolumeRefs {
     /// Replaces the values in `base` with `to`. `None` only removes the values.
     pub fn set(&mut self, name: &str, base: &[Dot], own: Stamp, to: Option<Oid>) {
         let mut values = self.0.remove(name).unwrap_or_default();
@@ -46,13 +46,13 @@ impl Refs {
 ///
 /// # Errors
 /// Fails if the blob is missing or malformed.
-pub fn get(objs: &dyn Objects, id: &Oid) -> Result<Refs> {
+pub fn get(objs: &dyn ObjectStore, id: &Oid) -> RecordResult<VolumeRefs> {
     let data = objs.get(id, ObjectKind::Blob)?;
     let bad = |why: &str| RecordError::malformed(*id, "a blob of refs", why);
     let Some((&VERSION, body)) = data.split_first() else {
         return Err(bad("its version is unknown"));
     };
-    let (refs, rest): (Refs, _) =
+    let (refs, rest): (VolumeRefs, _) =
         postcard::take_from_bytes(body).map_err(|e| bad(&e.to_string()))?;
     if !rest.is_empty() || refs.0.values().any(|v| !v.is_sorted_by(|a, b| a > b)) {
         return Err(bad("its values are not in order"));
@@ -64,7 +64,7 @@ pub fn get(objs: &dyn Objects, id: &Oid) -> Result<Refs> {
 ///
 /// # Errors
 /// Fails if the store cannot be written.
-pub fn put(objs: &dyn Objects, refs: &Refs) -> Result<Oid> {
+pub fn put(objs: &dyn ObjectStore, refs: &VolumeRefs) -> RecordResult<Oid> {
     let mut data = vec![VERSION];
     data.extend(postcard::to_stdvec(refs).map_err(RecordError::Encode)?);
     Ok(objs.put(ObjectKind::Blob, data)?)
@@ -89,8 +89,8 @@ mod tests {
     }
 
     #[test]
-    fn a_delete_drops_only_what_it_saw() {
-        let mut refs = Refs::default();
+    fn delete_removes_only_seen_values() {
+        let mut refs = VolumeRefs::default();
         refs.set("refs/heads/x", &[], stamp(1), Some(oid(1)));
         refs.set("refs/heads/x", &[], stamp(2), Some(oid(2)));
         refs.set("refs/heads/x", &[stamp(1).dot()], stamp(3), None);

@@ -11,17 +11,17 @@ use serde::{Deserialize, Serialize};
 use crate::base::bytes_lru::BytesLru;
 use crate::base::id::{FileId, Oid};
 use crate::base::name::EntryName;
-use crate::record::cache::Cache;
-use crate::record::model::{Kind, Record, oid_bytes};
+use crate::record::cache::TrieCache;
+use crate::record::model::{FileKind, Record, oid_bytes};
 use crate::record::refs;
 use crate::record::skip;
-use crate::record::trie::key::{DIGITS, Key, PARENT_DIGITS};
-use crate::record::trie::{self, Entry, Node};
-use crate::record::{Result, Source};
+use crate::record::trie::key::{DIGITS, PARENT_DIGITS, TrieKey};
+use crate::record::trie::{self, TrieEntry, TrieNode};
+use crate::record::{RecordResult, RecordStore};
 
 /// An entry of the name trie, linking a directory and a name to a file.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Debug)]
-pub struct Placed {
+pub struct NameEntry {
     /// The directory.
     pub parent: FileId,
     /// The entry name. Concurrently created files may share a name.
@@ -30,57 +30,57 @@ pub struct Placed {
     pub id: FileId,
 }
 
-impl Entry for Placed {
+impl TrieEntry for NameEntry {
     type Id = Self;
 
     fn id(&self) -> Self {
         self.clone()
     }
 
-    fn take(data: &[u8]) -> Option<(Self, usize)> {
+    fn scan(data: &[u8]) -> Option<(Self, usize)> {
         let (place, rest) = postcard::take_from_bytes(data).ok()?;
         Some((place, data.len() - rest.len()))
     }
 
-    fn show(id: &Self, _: &[u8], f: &mut dyn FnMut(&Self)) -> postcard::Result<()> {
+    fn with_decoded(id: &Self, _: &[u8], f: &mut dyn FnMut(&Self)) -> postcard::Result<()> {
         f(id);
         Ok(())
     }
 
-    fn key(id: &Self) -> Key {
-        Key::of_name(id.parent, &id.name)
+    fn key(id: &Self) -> TrieKey {
+        TrieKey::of_name(id.parent, &id.name)
     }
 
-    fn place(&self) -> Key {
-        Key::of_name(self.parent, &self.name)
+    fn trie_key(&self) -> TrieKey {
+        TrieKey::of_name(self.parent, &self.name)
     }
 
-    fn nodes(cache: &Cache) -> &Mutex<BytesLru<Oid, Node<Self>>> {
+    fn node_cache(cache: &TrieCache) -> &Mutex<BytesLru<Oid, TrieNode<Self>>> {
         &cache.names
     }
 }
 
-impl Entry for Record {
+impl TrieEntry for Record {
     type Id = FileId;
 
     fn id(&self) -> FileId {
         self.id
     }
 
-    fn take(data: &[u8]) -> Option<(FileId, usize)> {
+    fn scan(data: &[u8]) -> Option<(FileId, usize)> {
         skip::record(data)
     }
 
-    fn show(_: &FileId, data: &[u8], f: &mut dyn FnMut(&Self)) -> postcard::Result<()> {
+    fn with_decoded(_: &FileId, data: &[u8], f: &mut dyn FnMut(&Self)) -> postcard::Result<()> {
         f(&postcard::from_bytes(data)?);
         Ok(())
     }
 
-    fn key(id: &FileId) -> Key {
-        Key::of_id(*id)
+    fn key(id: &FileId) -> TrieKey {
+        TrieKey::of_id(*id)
     }
 
-    fn nodes(cache: &Cache) -> &Mutex<BytesLru<Oid, Node<Self>>> {
+    fn node_cache(cache: &TrieCache) -> &Mutex<BytesLru<Oid, TrieNode<Self>>> {
         &cache.ids
     }
 }
@@ -93,15 +93,15 @@ impl Record {
             id,
             content: Vec::new(),
             location: Vec::new(),
-            fields: crate::record::model::Fields::default(),
-            filled: crate::record::model::Filled::default(),
+            fields: crate::record::model::FileMetadata::default(),
+            derived: crate::record::model::DerivedParts::default(),
         }
     }
 
     /// Returns the derived location if present, otherwise the latest asserted location.
     #[must_use]
-    pub fn shown_location(&self) -> Option<&crate::record::model::Location> {
-        self.filled
+    pub fn visible_location(&self) -> Option<&crate::record::model::FileLocation> {
+        self.derived
             .location
             .as_deref()
             .or_else(|| self.location.first())
@@ -109,27 +109,27 @@ impl Record {
 
     /// Returns the derived versions if present, otherwise the asserted versions.
     #[must_use]
-    pub fn shown_content(&self) -> &[crate::record::model::Content] {
-        if self.filled.content.is_empty() {
+    pub fn visible_versions(&self) -> &[crate::record::model::FileVersion] {
+        if self.derived.content.is_empty() {
             &self.content
         } else {
-            &self.filled.content
+            &self.derived.content
         }
     }
 
     /// Returns the file type of the latest version.
     #[must_use]
-    pub fn kind(&self) -> Option<Kind> {
-        self.shown_content().first().map(|c| c.kind)
+    pub fn kind(&self) -> Option<FileKind> {
+        self.visible_versions().first().map(|c| c.kind)
     }
 
     /// Returns the file's entry in the name trie, if the file has a visible location.
     #[must_use]
-    pub fn place(&self) -> Option<Placed> {
-        if self.id == FileId::ROOT || self.shown_content().is_empty() {
+    pub fn name_entry(&self) -> Option<NameEntry> {
+        if self.id == FileId::ROOT || self.visible_versions().is_empty() {
             return None;
         }
-        self.shown_location().map(|l| Placed {
+        self.visible_location().map(|l| NameEntry {
             parent: l.parent,
             name: l.name.clone(),
             id: self.id,
@@ -138,35 +138,36 @@ impl Record {
 
     /// For a hard link, returns the entry in the target's link list.
     #[must_use]
-    pub fn link_entry(&self) -> Option<Placed> {
-        let target = self.kind()?.target()?;
-        self.place()?;
-        Some(crate::record::draft::mark(link_list(target), self.id))
+    pub fn link_entry(&self) -> Option<NameEntry> {
+        let target = self.kind()?.link_target()?;
+        self.name_entry()?;
+        Some(crate::record::draft::list_entry(link_list(target), self.id))
     }
 
     /// Whether several versions survive.
     #[must_use]
-    pub fn is_contested(&self) -> bool {
+    pub fn has_multiple_versions(&self) -> bool {
         self.content.len() > 1
     }
 
     /// Returns whether the file is visible under any name.
     #[must_use]
-    pub fn is_shown(&self) -> bool {
-        self.place().is_some() || (self.filled.links > 0 && !self.shown_content().is_empty())
+    pub fn is_visible(&self) -> bool {
+        self.name_entry().is_some()
+            || (self.derived.links > 0 && !self.visible_versions().is_empty())
     }
 
     /// Returns whether the record has an asserted version or location. Otherwise only children or
     /// hard links keep the file alive.
     #[must_use]
-    pub fn has_dots(&self) -> bool {
+    pub fn is_asserted(&self) -> bool {
         !self.content.is_empty() || !self.location.is_empty()
     }
 }
 
 /// The root object ids of a volume's state. Cheap to copy.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, Debug)]
-pub struct State {
+pub struct RecordState {
     /// Trie of the records by file id.
     #[serde(with = "oid_bytes")]
     pub ids: Oid,
@@ -178,16 +179,16 @@ pub struct State {
     pub refs: Oid,
 }
 
-impl State {
+impl RecordState {
     /// Stores and returns the state of an empty volume.
     ///
     /// # Errors
     /// Fails if the store cannot be written.
-    pub fn empty(src: Source<'_>) -> Result<Self> {
+    pub fn empty(src: RecordStore<'_>) -> RecordResult<Self> {
         Ok(Self {
             ids: trie::empty::<Record>(src)?,
-            names: trie::empty::<Placed>(src)?,
-            refs: refs::put(src.objs, &refs::Refs::default())?,
+            names: trie::empty::<NameEntry>(src)?,
+            refs: refs::put(src.objs, &refs::VolumeRefs::default())?,
         })
     }
 
@@ -195,7 +196,7 @@ impl State {
     ///
     /// # Errors
     /// Fails if the state cannot be read.
-    pub fn record(&self, src: Source<'_>, id: FileId) -> Result<Option<Record>> {
+    pub fn record(&self, src: RecordStore<'_>, id: FileId) -> RecordResult<Option<Record>> {
         trie::get(src, self.ids, &id)
     }
 
@@ -203,10 +204,15 @@ impl State {
     ///
     /// # Errors
     /// Fails if the state cannot be read.
-    pub fn placed(&self, src: Source<'_>, parent: FileId, name: &EntryName) -> Result<Vec<FileId>> {
+    pub fn files_at(
+        &self,
+        src: RecordStore<'_>,
+        parent: FileId,
+        name: &EntryName,
+    ) -> RecordResult<Vec<FileId>> {
         let mut out = Vec::new();
-        let key = Key::of_name(parent, name);
-        trie::visit(src, self.names, &key, DIGITS, &mut |p: &Placed| {
+        let key = TrieKey::of_name(parent, name);
+        trie::visit(src, self.names, &key, DIGITS, &mut |p: &NameEntry| {
             if p.parent == parent && p.name == *name {
                 out.push(p.id);
             }
@@ -218,14 +224,24 @@ impl State {
     ///
     /// # Errors
     /// Fails if the state cannot be read.
-    pub fn placed_in(&self, src: Source<'_>, parent: FileId) -> Result<Vec<(EntryName, FileId)>> {
+    pub fn children(
+        &self,
+        src: RecordStore<'_>,
+        parent: FileId,
+    ) -> RecordResult<Vec<(EntryName, FileId)>> {
         let mut out = Vec::new();
-        let key = Key::of_id(parent);
-        trie::visit(src, self.names, &key, PARENT_DIGITS, &mut |p: &Placed| {
-            if p.parent == parent {
-                out.push((p.name.clone(), p.id));
-            }
-        })?;
+        let key = TrieKey::of_id(parent);
+        trie::visit(
+            src,
+            self.names,
+            &key,
+            PARENT_DIGITS,
+            &mut |p: &NameEntry| {
+                if p.parent == parent {
+                    out.push((p.name.clone(), p.id));
+                }
+            },
+        )?;
         Ok(out)
     }
 
@@ -233,11 +249,15 @@ impl State {
     ///
     /// # Errors
     /// Fails if the state cannot be read.
-    pub fn places(&self, src: Source<'_>, record: &Record) -> Result<Vec<Placed>> {
-        let mut out: Vec<Placed> = record.place().into_iter().collect();
-        if record.filled.links > 0 {
-            for link in listed(src, self, link_list(record.id))? {
-                out.extend(self.record(src, link)?.and_then(|r| r.place()));
+    pub fn name_entries(
+        &self,
+        src: RecordStore<'_>,
+        record: &Record,
+    ) -> RecordResult<Vec<NameEntry>> {
+        let mut out: Vec<NameEntry> = record.name_entry().into_iter().collect();
+        if record.derived.links > 0 {
+            for link in read_list(src, self, link_list(record.id))? {
+                out.extend(self.record(src, link)?.and_then(|r| r.name_entry()));
             }
         }
         Ok(out)
@@ -247,9 +267,9 @@ impl State {
     ///
     /// # Errors
     /// Fails if the state cannot be read.
-    pub fn records(&self, src: Source<'_>) -> Result<Vec<Record>> {
+    pub fn records(&self, src: RecordStore<'_>) -> RecordResult<Vec<Record>> {
         let mut out = Vec::new();
-        let key = Key::of_id(FileId::ROOT);
+        let key = TrieKey::of_id(FileId::ROOT);
         trie::visit(src, self.ids, &key, 0, &mut |r: &Record| {
             out.push(r.clone());
         })?;
@@ -260,7 +280,7 @@ impl State {
     ///
     /// # Errors
     /// Fails if the state cannot be read.
-    pub fn refs(&self, src: Source<'_>) -> Result<refs::Refs> {
+    pub fn refs(&self, src: RecordStore<'_>) -> RecordResult<refs::VolumeRefs> {
         refs::get(src.objs, &self.refs)
     }
 
@@ -268,7 +288,7 @@ impl State {
     ///
     /// # Errors
     /// Fails if the state cannot be read.
-    pub fn ref_values(&self, src: Source<'_>) -> Result<Vec<Oid>> {
+    pub fn ref_values(&self, src: RecordStore<'_>) -> RecordResult<Vec<Oid>> {
         let refs = self.refs(src)?;
         Ok(refs.0.values().flatten().map(|v| v.to).collect())
     }
@@ -283,7 +303,7 @@ pub const DISPLACED: FileId = FileId {
 
 /// Pseudo-directory listing the files with several surviving versions. The merged content of such a
 /// file also depends on attributes and ancestors.
-pub const CONTESTED: FileId = FileId {
+pub const MULTI_VERSION: FileId = FileId {
     branch: u64::MAX,
     n: u64::MAX - 1,
 };
@@ -305,8 +325,12 @@ pub fn link_list(file: FileId) -> FileId {
 ///
 /// # Errors
 /// Fails if the state cannot be read.
-pub fn listed(src: Source<'_>, state: &State, list: FileId) -> Result<Vec<FileId>> {
-    let placed = state.placed_in(src, list)?;
+pub fn read_list(
+    src: RecordStore<'_>,
+    state: &RecordState,
+    list: FileId,
+) -> RecordResult<Vec<FileId>> {
+    let placed = state.children(src, list)?;
     let mut ids: Vec<FileId> = placed.into_iter().map(|(_, id)| id).collect();
     ids.sort_unstable();
     Ok(ids)

@@ -8,10 +8,10 @@ use std::collections::{BTreeMap, HashMap};
 
 use crate::base::id::{FileId, Oid};
 use crate::base::stamp::{Dot, Stamp};
-use crate::driver::Driver;
-use crate::record::Result;
-use crate::record::draft::Draft;
-use crate::record::model::{Content, Kind, MergedText, Record};
+use crate::driver::MergeDriver;
+use crate::record::RecordResult;
+use crate::record::draft::StateDraft;
+use crate::record::model::{FileKind, FileVersion, MergedText, Record};
 use crate::store::objects::ObjectKind;
 
 /// Maximum number of versions visited in the search for a merge base.
@@ -20,21 +20,21 @@ const STEPS_MAX: usize = 10_000;
 const BASES_MAX: usize = 64;
 
 /// Caches a driver's merge results by version set.
-struct Memo {
-    driver: Driver,
-    made: HashMap<Vec<Dot>, Option<Oid>>,
+struct TextMergeMemo {
+    driver: MergeDriver,
+    results: HashMap<Vec<Dot>, Option<Oid>>,
 }
 
-impl Draft<'_> {
+impl StateDraft<'_> {
     /// Updates the derived merged content of a file.
-    pub(crate) fn merge_text(&mut self, id: FileId) -> Result<()> {
+    pub(crate) fn merge_text(&mut self, id: FileId) -> RecordResult<()> {
         let Some(mut record) = self.record(id)? else {
             return Ok(());
         };
-        if !record.is_contested() {
+        if !record.has_multiple_versions() {
             return Ok(());
         }
-        let was = record.filled.text.take();
+        let was = record.derived.text.take();
         let free = unmarked(&record);
         let differ = free.windows(2).any(|w| match w {
             [a, b] => a.blob != b.blob,
@@ -42,55 +42,64 @@ impl Draft<'_> {
         });
         if differ {
             let versions = free.iter().map(|c| c.stamp.dot()).collect();
-            let blob = self.together(&record, free)?;
-            record.filled.text = blob.map(|blob| Box::new(MergedText { blob, versions }));
+            let blob = self.merge_versions(&record, free)?;
+            record.derived.text = blob.map(|blob| Box::new(MergedText { blob, versions }));
         }
-        if record.filled.text == was {
+        if record.derived.text == was {
             return Ok(());
         }
         self.set(id, Some(record))
     }
 
     /// Merges `versions` with the file's driver. Returns `None` on conflict.
-    fn together(&mut self, record: &Record, versions: Vec<Content>) -> Result<Option<Oid>> {
+    fn merge_versions(
+        &mut self,
+        record: &Record,
+        versions: Vec<FileVersion>,
+    ) -> RecordResult<Option<Oid>> {
         let driver = self.driver_of(record)?;
         match &driver {
-            Driver::Lww => return Ok(versions.first().map(|v| v.blob)),
-            Driver::Binary => return Ok(None),
-            Driver::Unknown(name) => {
+            MergeDriver::Lww => return Ok(versions.first().map(|v| v.blob)),
+            MergeDriver::Binary => return Ok(None),
+            MergeDriver::Unknown(name) => {
                 tracing::warn!(driver = name, id = %record.id, "no such merge driver: all versions are kept");
                 return Ok(None);
             }
             _ => {}
         }
-        let mut memo = Memo {
+        let mut memo = TextMergeMemo {
             driver,
-            made: HashMap::new(),
+            results: HashMap::new(),
         };
         self.fold(record.id, versions, &mut memo)
     }
 
     /// Merges `versions` pairwise. The list must be sorted latest first.
-    fn fold(&mut self, id: FileId, versions: Vec<Content>, memo: &mut Memo) -> Result<Option<Oid>> {
-        if versions.iter().any(|v| v.kind != Kind::File) {
+    fn fold(
+        &mut self,
+        id: FileId,
+        versions: Vec<FileVersion>,
+        memo: &mut TextMergeMemo,
+    ) -> RecordResult<Option<Oid>> {
+        if versions.iter().any(|v| v.kind != FileKind::File) {
             return Ok(None);
         }
         let key: Vec<Dot> = versions.iter().map(|v| v.stamp.dot()).collect();
-        if let Some(known) = memo.made.get(&key) {
+        if let Some(known) = memo.results.get(&key) {
             return Ok(*known);
         }
         // Peers can send an overly complex or cyclic history, so bound the recursion.
-        if memo.made.len() >= BASES_MAX {
+        if memo.results.len() >= BASES_MAX {
             return Ok(None);
         }
-        memo.made.insert(key.clone(), None);
-        let mut folded: Vec<Content> = Vec::new();
-        let mut made: Option<Oid> = None;
+        memo.results.insert(key.clone(), None);
+        let mut folded: Vec<FileVersion> = Vec::new();
+        let mut merged: Option<Oid> = None;
         for next in versions.into_iter().rev() {
-            made = match made {
+            merged = match merged {
                 None => Some(next.blob),
                 Some(sum) => {
-                    let base = self.common(id, &folded, &next)?;
+                    let base = self.merge_bases(id, &folded, &next)?;
                     if base.is_empty() {
                         return Ok(None);
                     }
@@ -105,32 +114,41 @@ impl Draft<'_> {
             };
             folded.push(next);
         }
-        memo.made.insert(key, made);
-        Ok(made)
+        memo.results.insert(key, merged);
+        Ok(merged)
     }
 
     /// Returns the latest common ancestors of `next` and any of `others`, latest first.
-    fn common(&mut self, id: FileId, others: &[Content], next: &Content) -> Result<Vec<Content>> {
-        let mut todo: BTreeMap<Stamp, (Content, Seen)> = BTreeMap::new();
-        for (content, mark) in others.iter().map(|c| (c, OTHER)).chain([(next, NEXT)]) {
+    fn merge_bases(
+        &mut self,
+        id: FileId,
+        others: &[FileVersion],
+        next: &FileVersion,
+    ) -> RecordResult<Vec<FileVersion>> {
+        let mut todo: BTreeMap<Stamp, (FileVersion, MergeBaseFlags)> = BTreeMap::new();
+        for (content, mark) in others
+            .iter()
+            .map(|c| (c, FROM_OTHERS))
+            .chain([(next, FROM_NEXT)])
+        {
             todo.entry(content.stamp)
                 .or_insert_with(|| (content.clone(), 0))
                 .1 |= mark;
         }
         let mut found = Vec::new();
         for _ in 0..STEPS_MAX {
-            if todo.values().all(|(_, seen)| seen & BEHIND != 0) {
+            if todo.values().all(|(_, seen)| seen & BELOW_BASE != 0) {
                 return Ok(found);
             }
             // Stamp order respects causality, so descendants are popped before ancestors.
             let Some((_, (content, mut seen))) = todo.pop_last() else {
                 return Ok(found);
             };
-            if seen == OTHER | NEXT {
+            if seen == FROM_OTHERS | FROM_NEXT {
                 found.push(content.clone());
-                seen |= BEHIND;
+                seen |= BELOW_BASE;
             }
-            for dot in &content.over {
+            for dot in &content.replaces {
                 if let Some(before) = self.version_at(id, *dot)? {
                     todo.entry(before.stamp).or_insert((before, 0)).1 |= seen;
                 }
@@ -139,7 +157,7 @@ impl Draft<'_> {
         Ok(Vec::new())
     }
 
-    fn version_at(&mut self, id: FileId, dot: Dot) -> Result<Option<Content>> {
+    fn version_at(&mut self, id: FileId, dot: Dot) -> RecordResult<Option<FileVersion>> {
         let stamp = Stamp {
             branch: dot.branch,
             seq: dot.seq,
@@ -149,7 +167,11 @@ impl Draft<'_> {
         Ok(then.and_then(|r| r.content.into_iter().find(|c| c.stamp.dot() == dot)))
     }
 
-    fn merge_bytes(&self, driver: &Driver, [a, base, b]: [Oid; 3]) -> Result<Option<Oid>> {
+    fn merge_bytes(
+        &self,
+        driver: &MergeDriver,
+        [a, base, b]: [Oid; 3],
+    ) -> RecordResult<Option<Oid>> {
         let objs = self.src.objs;
         let get = |id| objs.get(&id, ObjectKind::Blob);
         let Some(merged) = driver.merge(&get(a)?, &get(base)?, &get(b)?) else {
@@ -159,16 +181,16 @@ impl Draft<'_> {
     }
 }
 
-type Seen = u8;
-const OTHER: Seen = 1;
-const NEXT: Seen = 2;
-const BEHIND: Seen = 4;
+type MergeBaseFlags = u8;
+const FROM_OTHERS: MergeBaseFlags = 1;
+const FROM_NEXT: MergeBaseFlags = 2;
+const BELOW_BASE: MergeBaseFlags = 4;
 
 /// Returns the versions not marked as conflict copies at the visible location. Returns every
 /// version for a file with only hard links.
-fn unmarked(record: &Record) -> Vec<Content> {
-    let at = record.shown_location().map(|l| l.stamp.dot());
-    let is_free = |c: &&Content| at.is_none_or(|at| !c.copy_at.contains(&at));
-    let shown = record.shown_content();
+fn unmarked(record: &Record) -> Vec<FileVersion> {
+    let at = record.visible_location().map(|l| l.stamp.dot());
+    let is_free = |c: &&FileVersion| at.is_none_or(|at| !c.copy_at.contains(&at));
+    let shown = record.visible_versions();
     shown.iter().filter(is_free).cloned().collect()
 }

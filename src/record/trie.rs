@@ -16,25 +16,25 @@ use std::sync::{Arc, Mutex};
 
 use serde::Serialize;
 
-pub use diff::{Row, differing, visit_differing};
-pub use edit::{Edit, edit};
-pub use leaf::Leaf;
+pub use diff::{TrieDiffRow, differing, visit_differing};
+pub use edit::{TrieEdit, edit};
+pub use leaf::TrieLeaf;
 
 use crate::base::bytes_lru::BytesLru;
 use crate::base::id::Oid;
 use crate::base::limit;
-use crate::record::cache::Cache;
+use crate::record::cache::TrieCache;
 use crate::record::git_tree::{self, TreeEntry};
-use crate::record::{RecordError, Result, Source};
+use crate::record::{RecordError, RecordResult, RecordStore};
 use crate::store::objects::ObjectKind;
-use key::{DIGITS, Key};
-use leaf::Item;
+use key::{DIGITS, TrieKey};
+use leaf::TrieLeafItem;
 
 /// First byte of a leaf.
 const LEAF_VERSION: u8 = crate::base::format::TRIES;
 
 /// A value stored in a trie.
-pub trait Entry: Clone + PartialEq + Serialize + Send + Sync + 'static {
+pub trait TrieEntry: Clone + PartialEq + Serialize + Send + Sync + 'static {
     /// Uniquely identifies an entry, and orders entries with equal keys.
     type Id: Ord + Clone + Send + Sync;
 
@@ -42,49 +42,49 @@ pub trait Entry: Clone + PartialEq + Serialize + Send + Sync + 'static {
     fn id(&self) -> Self::Id;
 
     /// Returns the trie key for `id`.
-    fn key(id: &Self::Id) -> Key;
+    fn key(id: &Self::Id) -> TrieKey;
 
     /// Returns the id and length of the entry encoded at the start of `data`, or `None` if
     /// malformed.
-    fn take(data: &[u8]) -> Option<(Self::Id, usize)>;
+    fn scan(data: &[u8]) -> Option<(Self::Id, usize)>;
 
     /// Decodes an entry and calls `f` with the result.
     ///
     /// # Errors
     /// Fails if `data` is malformed.
-    fn show(id: &Self::Id, data: &[u8], f: &mut dyn FnMut(&Self)) -> postcard::Result<()>;
+    fn with_decoded(id: &Self::Id, data: &[u8], f: &mut dyn FnMut(&Self)) -> postcard::Result<()>;
 
     /// Returns the entry's trie key.
-    fn place(&self) -> Key {
+    fn trie_key(&self) -> TrieKey {
         Self::key(&self.id())
     }
 
     /// Selects the node cache for the entry type.
-    fn nodes(cache: &Cache) -> &Mutex<BytesLru<Oid, Node<Self>>>;
+    fn node_cache(cache: &TrieCache) -> &Mutex<BytesLru<Oid, TrieNode<Self>>>;
 }
 
 /// A reference to a stored trie node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Link {
+pub(crate) struct TrieLink {
     pub(crate) id: Oid,
     pub(crate) is_tree: bool,
 }
 
 /// A decoded node.
 #[derive(Clone, Debug)]
-pub enum Node<T: Entry> {
+pub enum TrieNode<T: TrieEntry> {
     /// Entries, sorted by key and identity.
-    Leaf(Arc<Leaf<T>>),
+    Leaf(Arc<TrieLeaf<T>>),
     /// Children by digit.
-    Branch(Arc<Branch>),
+    Branch(Arc<TrieBranch>),
 }
 
-impl<T: Entry> Node<T> {
+impl<T: TrieEntry> TrieNode<T> {
     /// Estimates the memory use in bytes.
-    fn bytes(&self) -> usize {
+    fn memory_size(&self) -> usize {
         match self {
-            Self::Leaf(leaf) => leaf.memory(),
-            Self::Branch(b) => size_of::<Branch>() + b.skip.len() + NODE_BYTES,
+            Self::Leaf(leaf) => leaf.memory_size(),
+            Self::Branch(b) => size_of::<TrieBranch>() + b.skip.len() + NODE_BYTES,
         }
     }
 }
@@ -94,16 +94,16 @@ const NODE_BYTES: usize = 128;
 
 /// A decoded inner node: the common key digits of the subtree, and a child per following digit.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Branch {
+pub struct TrieBranch {
     pub(crate) skip: Vec<u8>,
-    pub(crate) kids: [Option<Link>; 8],
+    pub(crate) children: [Option<TrieLink>; 8],
 }
 
 /// Stores the empty trie and returns the root id.
 ///
 /// # Errors
 /// Fails if the store cannot be written.
-pub fn empty<T: Entry>(src: Source<'_>) -> Result<Oid> {
+pub fn empty<T: TrieEntry>(src: RecordStore<'_>) -> RecordResult<Oid> {
     put_leaf::<T>(src, &[]).map(|l| l.id)
 }
 
@@ -111,21 +111,25 @@ pub fn empty<T: Entry>(src: Source<'_>) -> Result<Oid> {
 ///
 /// # Errors
 /// Fails if the trie cannot be read.
-pub fn get<T: Entry>(src: Source<'_>, root: Oid, id: &T::Id) -> Result<Option<T>> {
+pub fn get<T: TrieEntry>(src: RecordStore<'_>, root: Oid, id: &T::Id) -> RecordResult<Option<T>> {
     let key = T::key(id);
     let (mut node, mut depth) = (load_root::<T>(src, root)?, 0);
     loop {
         let b = match node {
-            Node::Leaf(leaf) => return leaf.find(id),
-            Node::Branch(b) => b,
+            TrieNode::Leaf(leaf) => return leaf.find(id),
+            TrieNode::Branch(b) => b,
         };
         let at = depth + b.skip.len();
         let leads = (depth..).zip(&b.skip).all(|(i, d)| key.digit(i) == *d);
-        let kid = b.kids.get(usize::from(key.digit(at))).copied().flatten();
-        let Some(kid) = kid.filter(|_| leads) else {
+        let child = b
+            .children
+            .get(usize::from(key.digit(at)))
+            .copied()
+            .flatten();
+        let Some(child) = child.filter(|_| leads) else {
             return Ok(None);
         };
-        node = load(src, kid, at + 1)?;
+        node = load(src, child, at + 1)?;
         depth = at + 1;
     }
 }
@@ -135,74 +139,78 @@ pub fn get<T: Entry>(src: Source<'_>, root: Oid, id: &T::Id) -> Result<Option<T>
 ///
 /// # Errors
 /// Fails if the trie cannot be read.
-pub fn visit<T: Entry>(
-    src: Source<'_>,
+pub fn visit<T: TrieEntry>(
+    src: RecordStore<'_>,
     root: Oid,
-    prefix: &Key,
+    prefix: &TrieKey,
     digits: usize,
     f: &mut dyn FnMut(&T),
-) -> Result<()> {
+) -> RecordResult<()> {
     // The root may be a blob or a tree. For deeper nodes the parent entry gives the kind.
     match load_root(src, root)? {
-        Node::Leaf(leaf) => visit_leaf(&leaf, prefix, digits, f)?,
-        Node::Branch(b) => visit_branch(src, &b, 0, prefix, digits, f)?,
+        TrieNode::Leaf(leaf) => visit_leaf(&leaf, prefix, digits, f)?,
+        TrieNode::Branch(b) => visit_branch(src, &b, 0, prefix, digits, f)?,
     }
     Ok(())
 }
 
-fn visit_leaf<T: Entry>(
-    leaf: &Leaf<T>,
-    prefix: &Key,
+fn visit_leaf<T: TrieEntry>(
+    leaf: &TrieLeaf<T>,
+    prefix: &TrieKey,
     digits: usize,
     f: &mut dyn FnMut(&T),
-) -> Result<()> {
+) -> RecordResult<()> {
     for (i, id) in leaf.ids().iter().enumerate() {
         // For a full key the caller filters by id, avoiding the cost of computing keys.
-        if digits == 0 || digits >= DIGITS || T::key(id).common(prefix, 0) >= digits {
-            leaf.show(i, f)?;
+        if digits == 0 || digits >= DIGITS || T::key(id).common_digits(prefix, 0) >= digits {
+            leaf.with_entry(i, f)?;
         }
     }
     Ok(())
 }
 
-fn visit_branch<T: Entry>(
-    src: Source<'_>,
-    b: &Branch,
+fn visit_branch<T: TrieEntry>(
+    src: RecordStore<'_>,
+    b: &TrieBranch,
     depth: usize,
-    prefix: &Key,
+    prefix: &TrieKey,
     digits: usize,
     f: &mut dyn FnMut(&T),
-) -> Result<()> {
+) -> RecordResult<()> {
     for (i, d) in b.skip.iter().enumerate() {
         if depth + i < digits && prefix.digit(depth + i) != *d {
             return Ok(());
         }
     }
     let at = depth + b.skip.len();
-    for (d, kid) in b.kids.iter().enumerate() {
-        let Some(kid) = kid else { continue };
+    for (d, child) in b.children.iter().enumerate() {
+        let Some(child) = child else { continue };
         if at < digits && usize::from(prefix.digit(at)) != d {
             continue;
         }
-        match load(src, *kid, at + 1)? {
-            Node::Leaf(leaf) => visit_leaf(&leaf, prefix, digits, f)?,
-            Node::Branch(b) => visit_branch(src, &b, at + 1, prefix, digits, f)?,
+        match load(src, *child, at + 1)? {
+            TrieNode::Leaf(leaf) => visit_leaf(&leaf, prefix, digits, f)?,
+            TrieNode::Branch(b) => visit_branch(src, &b, at + 1, prefix, digits, f)?,
         }
     }
     Ok(())
 }
 
-fn load_root<T: Entry>(src: Source<'_>, id: Oid) -> Result<Node<T>> {
+fn load_root<T: TrieEntry>(src: RecordStore<'_>, id: Oid) -> RecordResult<TrieNode<T>> {
     if let Some(node) = cached(src, &id) {
         return Ok(node);
     }
     let object = src.objs.find(&id)?.ok_or_else(|| missing(id))?;
     let node = decode(id, object.kind == ObjectKind::Tree, object.data, 0)?;
-    keep(src, id, &node);
+    cache_node(src, id, &node);
     Ok(node)
 }
 
-pub(crate) fn load<T: Entry>(src: Source<'_>, link: Link, depth: usize) -> Result<Node<T>> {
+pub(crate) fn load<T: TrieEntry>(
+    src: RecordStore<'_>,
+    link: TrieLink,
+    depth: usize,
+) -> RecordResult<TrieNode<T>> {
     if let Some(node) = cached(src, &link.id) {
         return Ok(node);
     }
@@ -213,7 +221,7 @@ pub(crate) fn load<T: Entry>(src: Source<'_>, link: Link, depth: usize) -> Resul
     };
     let data = src.objs.get(&link.id, kind)?;
     let node = decode(link.id, link.is_tree, data, depth)?;
-    keep(src, link.id, &node);
+    cache_node(src, link.id, &node);
     Ok(node)
 }
 
@@ -221,30 +229,35 @@ fn missing(id: Oid) -> RecordError {
     RecordError::Objects(crate::store::objects::ObjectError::Missing(id))
 }
 
-fn cached<T: Entry>(src: Source<'_>, id: &Oid) -> Option<Node<T>> {
-    T::nodes(src.cache).lock().ok()?.get(id).cloned()
+fn cached<T: TrieEntry>(src: RecordStore<'_>, id: &Oid) -> Option<TrieNode<T>> {
+    T::node_cache(src.cache).lock().ok()?.get(id).cloned()
 }
 
-fn keep<T: Entry>(src: Source<'_>, id: Oid, node: &Node<T>) {
-    if let Ok(mut nodes) = T::nodes(src.cache).lock() {
-        nodes.put(id, node.clone(), node.bytes());
+fn cache_node<T: TrieEntry>(src: RecordStore<'_>, id: Oid, node: &TrieNode<T>) {
+    if let Ok(mut nodes) = T::node_cache(src.cache).lock() {
+        nodes.put(id, node.clone(), node.memory_size());
     }
 }
 
-fn decode<T: Entry>(id: Oid, is_tree: bool, data: Arc<Vec<u8>>, depth: usize) -> Result<Node<T>> {
+fn decode<T: TrieEntry>(
+    id: Oid,
+    is_tree: bool,
+    data: Arc<Vec<u8>>,
+    depth: usize,
+) -> RecordResult<TrieNode<T>> {
     if is_tree {
         let branch = decode_branch(&data, depth)
             .ok_or_else(|| RecordError::malformed(id, "a trie node", "invalid child entries"))?;
-        return Ok(Node::Branch(Arc::new(branch)));
+        return Ok(TrieNode::Branch(Arc::new(branch)));
     }
-    Ok(Node::Leaf(Arc::new(Leaf::parse(id, data)?)))
+    Ok(TrieNode::Leaf(Arc::new(TrieLeaf::parse(id, data)?)))
 }
 
-fn decode_branch(data: &[u8], depth: usize) -> Option<Branch> {
+fn decode_branch(data: &[u8], depth: usize) -> Option<TrieBranch> {
     let entries = git_tree::parse(data)?;
-    let mut branch = Branch {
+    let mut branch = TrieBranch {
         skip: Vec::new(),
-        kids: [None; 8],
+        children: [None; 8],
     };
     for (i, e) in entries.iter().enumerate() {
         let (last, skip) = e.name.split_last()?;
@@ -257,12 +270,12 @@ fn decode_branch(data: &[u8], depth: usize) -> Option<Branch> {
         } else if branch.skip != skip {
             return None;
         }
-        let slot = branch.kids.get_mut(usize::from(last - b'0'))?;
+        let slot = branch.children.get_mut(usize::from(last - b'0'))?;
         let is_leaf = e.mode == git_tree::FILE;
         if slot.is_some() || !(is_leaf || e.is_tree()) {
             return None;
         }
-        *slot = Some(Link {
+        *slot = Some(TrieLink {
             id: e.id,
             is_tree: e.is_tree(),
         });
@@ -270,36 +283,42 @@ fn decode_branch(data: &[u8], depth: usize) -> Option<Branch> {
     (entries.len() >= 2).then_some(branch)
 }
 
-pub(crate) fn put_leaf<T: Entry>(src: Source<'_>, items: &[Item<T>]) -> Result<Link> {
+pub(crate) fn put_leaf<T: TrieEntry>(
+    src: RecordStore<'_>,
+    items: &[TrieLeafItem<T>],
+) -> RecordResult<TrieLink> {
     let data = leaf::encode(items)?;
     let id = src.objs.put(ObjectKind::Blob, data.clone())?;
-    keep(
+    cache_node(
         src,
         id,
-        &Node::Leaf(Arc::new(Leaf::<T>::parse(id, Arc::new(data))?)),
+        &TrieNode::Leaf(Arc::new(TrieLeaf::<T>::parse(id, Arc::new(data))?)),
     );
-    Ok(Link { id, is_tree: false })
+    Ok(TrieLink { id, is_tree: false })
 }
 
-pub(crate) fn put_branch<T: Entry>(src: Source<'_>, branch: Branch) -> Result<Link> {
+pub(crate) fn put_branch<T: TrieEntry>(
+    src: RecordStore<'_>,
+    branch: TrieBranch,
+) -> RecordResult<TrieLink> {
     let mut entries = Vec::with_capacity(8);
-    for (d, kid) in (b'0'..).zip(&branch.kids) {
-        let Some(kid) = kid else { continue };
+    for (d, child) in (b'0'..).zip(&branch.children) {
+        let Some(child) = child else { continue };
         let mut name: Vec<u8> = branch.skip.iter().map(|s| s + b'0').collect();
         name.push(d);
         entries.push(TreeEntry {
-            mode: if kid.is_tree {
+            mode: if child.is_tree {
                 git_tree::TREE
             } else {
                 git_tree::FILE
             },
             name,
-            id: kid.id,
+            id: child.id,
         });
     }
     let id = git_tree::put(src.objs, entries)?;
-    keep::<T>(src, id, &Node::Branch(Arc::new(branch)));
-    Ok(Link { id, is_tree: true })
+    cache_node::<T>(src, id, &TrieNode::Branch(Arc::new(branch)));
+    Ok(TrieLink { id, is_tree: true })
 }
 
 /// Maximum number of entries per leaf.

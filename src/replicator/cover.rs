@@ -23,26 +23,32 @@ const MEMBER_MS: u64 = 10_000;
 
 /// The kind of heads in a volume that cannot be relayed with a valid announcement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Orphans {
+pub enum OrphanedHeads {
     /// No head is orphaned.
     None,
     /// Members' heads with a missing announcement.
     OfMembers,
     /// Heads of former members.
-    OfStrangers,
+    OfFormerMembers,
 }
 
 /// Tracks since when a volume has had orphaned heads.
 #[derive(Debug, Default)]
-pub struct Turns {
-    since: BTreeMap<VolumeName, (Orphans, u64)>,
+pub struct CoverSchedule {
+    since: BTreeMap<VolumeName, (OrphanedHeads, u64)>,
 }
 
-impl Turns {
+impl CoverSchedule {
     /// Returns whether to create a cover commit now. `rank` is the number of connected members with
     /// a smaller id. The delay then restarts, so a failed attempt is retried.
-    pub fn due(&mut self, volume: &VolumeName, orphans: Orphans, place: usize, now: u64) -> bool {
-        if orphans == Orphans::None {
+    pub fn due(
+        &mut self,
+        volume: &VolumeName,
+        orphans: OrphanedHeads,
+        rank: usize,
+        now: u64,
+    ) -> bool {
+        if orphans == OrphanedHeads::None {
             self.since.remove(volume);
             return false;
         }
@@ -50,9 +56,9 @@ impl Turns {
         if entry.0 != orphans {
             *entry = (orphans, now);
         }
-        let steps = u64::try_from(place).unwrap_or(u64::MAX);
+        let steps = u64::try_from(rank).unwrap_or(u64::MAX);
         let mut pause = STEP_MS.saturating_mul(steps).saturating_add(FIRST_MS);
-        if orphans == Orphans::OfMembers {
+        if orphans == OrphanedHeads::OfMembers {
             pause = pause.saturating_add(MEMBER_MS);
         }
         if now.saturating_sub(entry.1) < pause {
@@ -68,17 +74,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_in_turn_covers_and_the_next_only_if_it_does_not() {
+    fn second_member_covers_only_if_the_first_does_not() {
         let name: VolumeName = "cell".parse().unwrap();
-        let (mut first, mut second) = (Turns::default(), Turns::default());
-        let of = Orphans::OfStrangers;
+        let (mut first, mut second) = (CoverSchedule::default(), CoverSchedule::default());
+        let of = OrphanedHeads::OfFormerMembers;
         for now in [0, 500, 999] {
             assert!(!first.due(&name, of, 0, now) && !second.due(&name, of, 1, now));
         }
         assert!(first.due(&name, of, 0, 1_000));
         assert!(!second.due(&name, of, 1, 1_000));
         // The first member's cover commit arrives and resets the timer.
-        assert!(!second.due(&name, Orphans::None, 1, 1_500));
+        assert!(!second.due(&name, OrphanedHeads::None, 1, 1_500));
         assert!(!second.due(&name, of, 1, 3_100));
         // No cover commit arrives.
         assert!(second.due(&name, of, 1, 6_100));
@@ -87,15 +93,15 @@ mod tests {
     }
 
     #[test]
-    fn a_members_own_notice_is_waited_for_longer() {
+    fn missing_announcement_of_a_member_waits_longer() {
         let name: VolumeName = "cell".parse().unwrap();
-        let mut t = Turns::default();
-        assert!(!t.due(&name, Orphans::OfMembers, 0, 0));
-        assert!(!t.due(&name, Orphans::OfMembers, 0, 10_000));
+        let mut t = CoverSchedule::default();
+        assert!(!t.due(&name, OrphanedHeads::OfMembers, 0, 0));
+        assert!(!t.due(&name, OrphanedHeads::OfMembers, 0, 10_000));
         // The author leaves, which starts the shorter delay.
-        assert!(!t.due(&name, Orphans::OfStrangers, 0, 10_500));
-        assert!(t.due(&name, Orphans::OfStrangers, 0, 11_500));
-        assert!(!t.due(&name, Orphans::OfMembers, 0, 12_000));
-        assert!(t.due(&name, Orphans::OfMembers, 0, 23_000));
+        assert!(!t.due(&name, OrphanedHeads::OfFormerMembers, 0, 10_500));
+        assert!(t.due(&name, OrphanedHeads::OfFormerMembers, 0, 11_500));
+        assert!(!t.due(&name, OrphanedHeads::OfMembers, 0, 12_000));
+        assert!(t.due(&name, OrphanedHeads::OfMembers, 0, 23_000));
     }
 }

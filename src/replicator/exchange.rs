@@ -8,12 +8,12 @@ use std::collections::HashSet;
 use serde::{Deserialize, Serialize};
 
 use crate::base::id::{BranchId, Oid};
-use crate::record::cache::Cache;
+use crate::record::cache::TrieCache;
 use crate::record::commit::{self, RecordCommit, has_seen};
-use crate::record::{RecordError, Source};
-use crate::replicator::HeadNotice;
+use crate::record::{RecordError, RecordStore};
+use crate::replicator::HeadAnnouncement;
 use crate::store::incoming::{self, IncomingError};
-use crate::store::objects::{Object, ObjectError, Objects};
+use crate::store::objects::{GitObject, ObjectError, ObjectStore};
 
 /// Why a response is rejected.
 #[derive(Debug, thiserror::Error)]
@@ -30,31 +30,31 @@ pub enum ExchangeError {
     Refs(RecordError),
     /// The peer offered a head that was not requested.
     #[error("the peer offered a head that was not requested")]
-    Unasked,
+    Unrequested,
 }
 
 /// The result of checking commits against announcements.
 #[derive(Debug, Default)]
-pub struct Judged {
+pub struct VerifiedHeads {
     /// The commits matching the announcements.
-    pub good: Vec<Oid>,
+    pub valid: Vec<Oid>,
     /// The roots of the required closure: the valid commits and the targets of their branches and
     /// tags. Tags are not reachable through commit parents.
     pub roots: Vec<Oid>,
     /// Announcements contradicted by the commit. The author is at fault, not the serving peer.
-    pub lies: Vec<HeadNotice>,
+    pub refuted: Vec<HeadAnnouncement>,
 }
 
 /// Checks the announced commits against the signed author, branch and sequence number.
 ///
 /// # Errors
 /// Fails if a commit, or an object needed to decode the commit, is missing.
-pub fn judge(
-    objs: &dyn Objects,
-    cache: &Cache,
-    heads: &[&HeadNotice],
-) -> Result<Judged, ExchangeError> {
-    let mut out = Judged::default();
+pub fn verify_heads(
+    objs: &dyn ObjectStore,
+    cache: &TrieCache,
+    heads: &[&HeadAnnouncement],
+) -> Result<VerifiedHeads, ExchangeError> {
+    let mut out = VerifiedHeads::default();
     for head in heads {
         let c = match commit::decode(objs, &head.id) {
             Ok(c) => c,
@@ -62,7 +62,7 @@ pub fn judge(
                 return Err(ExchangeError::Commit(e));
             }
             Err(_) => {
-                out.lies.push((*head).clone());
+                out.refuted.push((*head).clone());
                 continue;
             }
         };
@@ -70,22 +70,22 @@ pub fn judge(
             && c.head.stamp.branch == head.branch
             && c.head.stamp.seq == head.seq;
         if !same {
-            out.lies.push((*head).clone());
+            out.refuted.push((*head).clone());
             continue;
         }
         out.roots.extend(ref_values(objs, cache, &c)?);
         out.roots.push(head.id);
-        out.good.push(head.id);
+        out.valid.push(head.id);
     }
     Ok(out)
 }
 
 fn ref_values(
-    objs: &dyn Objects,
-    cache: &Cache,
+    objs: &dyn ObjectStore,
+    cache: &TrieCache,
     c: &RecordCommit,
 ) -> Result<Vec<Oid>, ExchangeError> {
-    let values = c.state.ref_values(Source::new(objs, cache));
+    let values = c.state.ref_values(RecordStore::new(objs, cache));
     values.map_err(ExchangeError::Refs)
 }
 
@@ -94,16 +94,16 @@ fn ref_values(
 ///
 /// # Errors
 /// See [`ExchangeError`].
-pub fn believe(
+pub fn verify_pack(
     pack: &[u8],
-    held: &dyn Objects,
-    cache: &Cache,
-    heads: &[&HeadNotice],
-) -> Result<(Vec<(Oid, Object)>, Judged), ExchangeError> {
-    let came = incoming::parse(pack)?;
-    let judged = judge(&came.with(held), cache, heads)?;
-    let objects = came.verified(held, &judged.roots)?;
-    Ok((objects, judged))
+    held: &dyn ObjectStore,
+    cache: &TrieCache,
+    heads: &[&HeadAnnouncement],
+) -> Result<(Vec<(Oid, GitObject)>, VerifiedHeads), ExchangeError> {
+    let received = incoming::parse(pack)?;
+    let checked = verify_heads(&received.layered_over(held), cache, heads)?;
+    let objects = received.verified(held, &checked.roots)?;
+    Ok((objects, checked))
 }
 
 /// Returns the announcements of the heads offered by a peer, and whether any offered head is
@@ -111,16 +111,16 @@ pub fn believe(
 ///
 /// # Errors
 /// Fails if the peer offers an unrequested head.
-pub fn promised<'a>(
-    held: &dyn Objects,
-    promised: &[Oid],
-    want: &'a [HeadNotice],
-) -> Result<(Vec<&'a HeadNotice>, bool), ExchangeError> {
-    if !promised.iter().all(|i| want.iter().any(|w| w.id == *i)) {
-        return Err(ExchangeError::Unasked);
+pub fn match_offered_heads<'a>(
+    held: &dyn ObjectStore,
+    offered: &[Oid],
+    want: &'a [HeadAnnouncement],
+) -> Result<(Vec<&'a HeadAnnouncement>, bool), ExchangeError> {
+    if !offered.iter().all(|i| want.iter().any(|w| w.id == *i)) {
+        return Err(ExchangeError::Unrequested);
     }
-    let heads = want.iter().filter(|w| promised.contains(&w.id));
-    let missing = promised.iter().any(|id| !held.has(id).unwrap_or(false));
+    let heads = want.iter().filter(|w| offered.contains(&w.id));
+    let missing = offered.iter().any(|id| !held.has(id).unwrap_or(false));
     Ok((heads.collect(), missing))
 }
 
@@ -129,7 +129,7 @@ const SEEN_MAX: usize = 32 << 10;
 
 /// The commits already held by the requester.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Known {
+pub struct HaveSet {
     /// The requester's heads.
     pub heads: Vec<[u8; 20]>,
     /// The requester's latest sequence number per branch, sorted by branch. After a partition the
@@ -138,13 +138,13 @@ pub struct Known {
     pub seen: Vec<(BranchId, u64)>,
 }
 
-impl Known {
+impl HaveSet {
     /// Describes a node with the given heads and per-branch sequence numbers.
     #[must_use]
     pub fn new(heads: impl IntoIterator<Item = Oid>, mut seen: Vec<(BranchId, u64)>) -> Self {
         seen.truncate(SEEN_MAX);
         Self {
-            heads: heads.into_iter().map(|h| raw(&h)).collect(),
+            heads: heads.into_iter().map(|h| oid_to_bytes(&h)).collect(),
             seen,
         }
     }
@@ -163,17 +163,17 @@ impl Known {
 
 /// Returns the wire form of an object id.
 #[must_use]
-pub fn raw(id: &Oid) -> [u8; 20] {
+pub fn oid_to_bytes(id: &Oid) -> [u8; 20] {
     <[u8; 20]>::try_from(id.as_slice()).unwrap_or([0; 20])
 }
 
 /// Returns the commits where the history of `want` reaches the commits in `seen`.
-fn shared(held: &dyn Objects, want: &[Oid], seen: &[(BranchId, u64)]) -> Vec<Oid> {
+fn common_ancestors(held: &dyn ObjectStore, want: &[Oid], seen: &[(BranchId, u64)]) -> Vec<Oid> {
     let mut out = Vec::new();
     if seen.is_empty() {
         return out;
     }
-    let mut met: HashSet<Oid> = want.iter().copied().collect();
+    let mut visited: HashSet<Oid> = want.iter().copied().collect();
     let mut todo: Vec<Oid> = want.to_vec();
     while let Some(id) = todo.pop() {
         let Ok(c) = commit::decode(held, &id) else {
@@ -183,7 +183,7 @@ fn shared(held: &dyn Objects, want: &[Oid], seen: &[(BranchId, u64)]) -> Vec<Oid
         if has_seen(seen, c.head.stamp.dot()) && !want.contains(&id) {
             out.push(id);
         } else {
-            todo.extend(c.frontier.into_iter().filter(|p| met.insert(*p)));
+            todo.extend(c.frontier.into_iter().filter(|p| visited.insert(*p)));
         }
     }
     out
@@ -191,7 +191,7 @@ fn shared(held: &dyn Objects, want: &[Oid], seen: &[(BranchId, u64)]) -> Vec<Oid
 
 /// Returns the ids in `want` that are stored locally.
 #[must_use]
-pub fn held_of(held: &dyn Objects, want: &[Oid]) -> Vec<Oid> {
+pub fn filter_present(held: &dyn ObjectStore, want: &[Oid]) -> Vec<Oid> {
     let here = |id: &&Oid| held.has(id).unwrap_or(false);
     want.iter().filter(here).copied().collect()
 }
@@ -201,15 +201,15 @@ pub fn held_of(held: &dyn Objects, want: &[Oid]) -> Vec<Oid> {
 ///
 /// # Errors
 /// Fails on errors of the store or the writer.
-pub fn give(
-    held: &dyn Objects,
-    cache: &Cache,
+pub fn send_missing(
+    held: &dyn ObjectStore,
+    cache: &TrieCache,
     want: &[Oid],
-    have: &Known,
+    have: &HaveSet,
     to: &mut dyn std::io::Write,
 ) -> Result<u32, IncomingError> {
     let with_refs = |ids: &[Oid]| -> Vec<Oid> {
-        let here = held_of(held, ids);
+        let here = filter_present(held, ids);
         let values = here.iter().flat_map(|id| {
             let c = commit::decode(held, id).map_err(ExchangeError::Commit);
             let values = c.and_then(|c| ref_values(held, cache, &c));
@@ -219,7 +219,7 @@ pub fn give(
         ids.iter().copied().chain(values).collect()
     };
     let mut bases: Vec<Oid> = have.heads.iter().map(|h| Oid::from(*h)).collect();
-    bases.extend(shared(held, want, &have.seen));
+    bases.extend(common_ancestors(held, want, &have.seen));
     incoming::send(held, &with_refs(want), &with_refs(&bases), to)
 }
 
@@ -228,36 +228,36 @@ mod tests {
     use super::*;
     use crate::base::id::{BranchId, NodeId};
     use crate::base::stamp::Stamp;
-    use crate::record::state::State;
+    use crate::record::state::RecordState;
     use crate::record::{git_commit, git_tree};
-    use crate::store::objects::{Memory, ObjectKind, id_of};
+    use crate::store::objects::{MemoryStore, ObjectKind, id_of};
     use crate::store::{closure, pack};
 
     #[test]
-    fn a_head_is_believed_only_if_it_is_what_its_author_signed_for() {
-        let (objs, cache) = (Memory::default(), Cache::default());
+    fn head_must_match_its_announcement() {
+        let (objs, cache) = (MemoryStore::default(), TrieCache::default());
         let stamp = Stamp {
             branch: BranchId(1),
             seq: 1,
             ..Stamp::default()
         };
-        let head = commit::Head {
+        let head = commit::RecordHeader {
             stamp,
             node: NodeId([1; 32]),
             content: None,
-            births: 0,
+            files_created: 0,
             seen: vec![(BranchId(1), 1)],
-            carried: Vec::new(),
+            unrecorded: Vec::new(),
             frontier: 0,
         };
-        let new = commit::NewCommit {
+        let new = commit::NewRecordCommit {
             head,
-            state: State::empty(Source::new(&objs, &cache)).unwrap(),
+            state: RecordState::empty(RecordStore::new(&objs, &cache)).unwrap(),
             frontier: Vec::new(),
             tips: Vec::new(),
         };
         let id = commit::encode(&objs, new).unwrap();
-        let good = HeadNotice {
+        let good = HeadAnnouncement {
             volume: "cell".parse().unwrap(),
             node: NodeId([1; 32]),
             branch: BranchId(1),
@@ -265,39 +265,39 @@ mod tests {
             id,
             signature: Vec::new(),
         };
-        let by_another = HeadNotice {
+        let by_another = HeadAnnouncement {
             node: NodeId([2; 32]),
             ..good.clone()
         };
-        let of_another_branch = HeadNotice {
+        let of_another_branch = HeadAnnouncement {
             branch: BranchId(2),
             ..good.clone()
         };
-        let later = HeadNotice {
+        let later = HeadAnnouncement {
             seq: 2,
             ..good.clone()
         };
-        let no_commit = HeadNotice {
+        let no_commit = HeadAnnouncement {
             id: objs.put(ObjectKind::Blob, b"x".to_vec()).unwrap(),
             ..good.clone()
         };
         for lie in [by_another, of_another_branch, later, no_commit] {
-            let judged = judge(&objs, &cache, &[&lie, &good]).unwrap();
-            assert_eq!(judged.lies, [lie]);
-            assert_eq!((judged.good, judged.roots), (vec![id], vec![id]));
+            let checked = verify_heads(&objs, &cache, &[&lie, &good]).unwrap();
+            assert_eq!(checked.refuted, [lie]);
+            assert_eq!((checked.valid, checked.roots), (vec![id], vec![id]));
         }
-        let missing = HeadNotice {
+        let missing = HeadAnnouncement {
             id: id_of(ObjectKind::Blob, b"not here"),
             ..good.clone()
         };
-        let judged = judge(&objs, &cache, &[&good, &missing]);
-        assert!(matches!(judged, Err(ExchangeError::Commit(_))));
+        let checked = verify_heads(&objs, &cache, &[&good, &missing]);
+        assert!(matches!(checked, Err(ExchangeError::Commit(_))));
     }
 
     #[test]
-    fn a_small_pack_is_believed_only_if_nothing_is_missing() {
-        let (objs, cache) = (Memory::default(), Cache::default());
-        let src = Source::new(&objs, &cache);
+    fn incomplete_pack_is_rejected() {
+        let (objs, cache) = (MemoryStore::default(), TrieCache::default());
+        let src = RecordStore::new(&objs, &cache);
         let stamp = Stamp {
             branch: BranchId(1),
             seq: 1,
@@ -319,23 +319,23 @@ mod tests {
             extra: Vec::new(),
             message: b"m\n".to_vec(),
         };
-        let head = commit::Head {
+        let head = commit::RecordHeader {
             stamp,
             node: NodeId([1; 32]),
             content: Some(content.put(&objs).unwrap()),
-            births: 0,
+            files_created: 0,
             seen: vec![(BranchId(1), 1)],
-            carried: Vec::new(),
+            unrecorded: Vec::new(),
             frontier: 0,
         };
-        let new = commit::NewCommit {
+        let new = commit::NewRecordCommit {
             head,
-            state: State::empty(src).unwrap(),
+            state: RecordState::empty(src).unwrap(),
             frontier: Vec::new(),
             tips: Vec::new(),
         };
         let id = commit::encode(&objs, new).unwrap();
-        let notice = HeadNotice {
+        let notice = HeadAnnouncement {
             volume: "cell".parse().unwrap(),
             node: NodeId([1; 32]),
             branch: BranchId(1),
@@ -345,19 +345,19 @@ mod tests {
         };
         let ids = closure::missing(&objs, &[id], &[]).unwrap();
         let object = |id: &Oid| (*id, objs.find(id).unwrap().unwrap());
-        let all: Vec<(Oid, Object)> = ids.iter().map(object).collect();
+        let all: Vec<(Oid, GitObject)> = ids.iter().map(object).collect();
         assert!(all.len() > 4, "{}", all.len());
         let given = |left_out: Option<Oid>| {
-            let some: Vec<(Oid, Object)> = all
+            let some: Vec<(Oid, GitObject)> = all
                 .iter()
                 .filter(|(id, _)| Some(*id) != left_out)
                 .cloned()
                 .collect();
             let pack = pack::encode(&some).unwrap();
-            believe(&pack, &Memory::default(), &cache, &[&notice])
+            verify_pack(&pack, &MemoryStore::default(), &cache, &[&notice])
         };
-        let (objects, judged) = given(None).unwrap();
-        assert_eq!((objects.len(), judged.good), (all.len(), vec![id]));
+        let (objects, checked) = given(None).unwrap();
+        assert_eq!((objects.len(), checked.valid), (all.len(), vec![id]));
         for (left_out, object) in &all {
             let kind = object.kind;
             assert!(given(Some(*left_out)).is_err(), "without a {kind:?}");

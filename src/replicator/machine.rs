@@ -9,11 +9,11 @@ use std::num::NonZeroUsize;
 
 use lru::LruCache;
 
-use super::HeadNotice;
-use super::cover::{Orphans, Turns};
-use super::volume_heads::Volume;
+use super::HeadAnnouncement;
+use super::cover::{CoverSchedule, OrphanedHeads};
+use super::volume_heads::VolumeReplicationState;
 use crate::base::id::{BranchId, NodeId, Oid, VolumeName};
-use crate::base::limit::CARRIED_PACK_BYTES_MAX;
+use crate::base::limit::INLINE_PACK_BYTES_MAX;
 
 /// Initial delay before re-announcing a head that too few peers gossip. Doubles with every repeat.
 const REPEAT_MS: u64 = 5_000;
@@ -21,14 +21,14 @@ const REPEAT_MS: u64 = 5_000;
 const REPEAT_MS_MAX: u64 = 80_000;
 /// Repeats stop once this many peers, or every connected peer, gossip the head. A single peer is
 /// not enough: the peer may lie, or share its key with a second machine that hides its gossip.
-const VOUCHERS: usize = 3;
+const CONFIRMATIONS: usize = 3;
 /// Maximum number of announced packs cached until the next fetch.
-const CARRIED_MAX: NonZeroUsize = NonZeroUsize::new(64).expect("64");
+const INLINE_PACKS_MAX: NonZeroUsize = NonZeroUsize::new(64).expect("64");
 /// Maximum number of remembered false announcements.
-const LIES_MAX: NonZeroUsize = NonZeroUsize::new(1024).expect("1024");
+const REFUTED_MAX: NonZeroUsize = NonZeroUsize::new(1024).expect("1024");
 
 /// The current cell membership, as needed by replication.
-pub trait Cell {
+pub trait MembershipOracle {
     /// Returns the local node's id.
     fn me(&self) -> NodeId;
 
@@ -36,12 +36,12 @@ pub trait Cell {
     fn is_member(&self, node: NodeId) -> bool;
 
     /// Returns whether the announcement has the author's valid signature.
-    fn is_signed(&self, head: &HeadNotice) -> bool;
+    fn is_signed(&self, head: &HeadAnnouncement) -> bool;
 }
 
 /// The heads and per-branch positions of a volume's view.
 #[derive(Debug, Clone)]
-pub struct Frontier {
+pub struct VolumeFrontier {
     /// The volume.
     pub volume: VolumeName,
     /// The latest sequence number in the view, per branch.
@@ -52,22 +52,22 @@ pub struct Frontier {
 
 /// An event for the replication state machine.
 #[derive(Debug)]
-pub enum Event {
+pub enum ReplicationEvent {
     /// A local commit is durable. Includes the pack, if small.
-    Committed(HeadNotice, Option<Vec<u8>>),
+    Committed(HeadAnnouncement, Option<Vec<u8>>),
     /// A volume was opened.
     Opened {
         /// The volume's frontier.
-        shown: Frontier,
+        shown: VolumeFrontier,
         /// Announcements of the node's own heads, and announcements saved by the last run.
-        notices: Vec<HeadNotice>,
+        announcements: Vec<HeadAnnouncement>,
     },
     /// A peer announced a head.
     Announced {
         /// The announcing peer.
         from: NodeId,
         /// The head.
-        head: HeadNotice,
+        head: HeadAnnouncement,
         /// The commit's new objects, if included.
         pack: Option<Vec<u8>>,
     },
@@ -76,7 +76,7 @@ pub enum Event {
         /// The gossiping node.
         from: NodeId,
         /// The heads.
-        heads: Vec<HeadNotice>,
+        heads: Vec<HeadAnnouncement>,
     },
     /// A connection to a peer is up.
     Up(NodeId),
@@ -89,18 +89,18 @@ pub enum Event {
         /// The fetch number.
         fetch: u64,
         /// The volume's current frontier, if the volume is open.
-        shown: Option<Frontier>,
+        shown: Option<VolumeFrontier>,
         /// Whether the fetch succeeded.
         ok: bool,
         /// Announcements contradicted by the fetched commits.
-        lies: Vec<HeadNotice>,
+        refuted: Vec<HeadAnnouncement>,
     },
     /// The periodic check for heads to re-announce or cover.
-    Look {
+    CheckHeads {
         /// The volumes' frontiers.
-        shown: Vec<Frontier>,
+        shown: Vec<VolumeFrontier>,
         /// Number of connected members with a smaller id than the local node.
-        place: usize,
+        rank: usize,
     },
     /// Time passed.
     Tick,
@@ -108,20 +108,20 @@ pub enum Event {
 
 /// A head whose closure is wanted.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Wanted {
+pub struct WantedHead {
     /// The head.
-    pub head: HeadNotice,
+    pub head: HeadAnnouncement,
     /// The pack included in the announcement, if any.
     pub pack: Option<Vec<u8>>,
 }
 
 /// An action for the caller to execute.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Effect {
+pub enum ReplicationEffect {
     /// Flood the announcement to the peers.
     Announce {
         /// The head.
-        head: HeadNotice,
+        head: HeadAnnouncement,
         /// The pack to include, if any.
         pack: Option<Vec<u8>>,
     },
@@ -130,10 +130,10 @@ pub enum Effect {
         /// The volume.
         volume: VolumeName,
         /// The volume's heads.
-        heads: Vec<HeadNotice>,
+        heads: Vec<HeadAnnouncement>,
     },
     /// Cancel the volume's fetch. A later result is ignored.
-    GiveUp(VolumeName),
+    CancelFetch(VolumeName),
     /// Add the heads to the view, from the included packs or else from the peer.
     Fetch {
         /// The fetch number, for [`ReplicationEvent::Fetched`].
@@ -143,7 +143,7 @@ pub enum Effect {
         /// The peer to fetch from.
         from: NodeId,
         /// The wanted heads.
-        want: Vec<Wanted>,
+        want: Vec<WantedHead>,
     },
     /// Create an empty cover commit on top of the heads.
     Cover {
@@ -152,55 +152,57 @@ pub enum Effect {
         /// The heads.
         heads: Vec<Oid>,
         /// Why the heads need a cover commit.
-        orphans: Orphans,
+        orphans: OrphanedHeads,
     },
 }
 
 /// The replication state machine of a node.
 #[derive(Debug)]
-pub struct Machine {
-    volumes: BTreeMap<VolumeName, Volume>,
+pub struct ReplicationMachine {
+    volumes: BTreeMap<VolumeName, VolumeReplicationState>,
     connected: BTreeSet<NodeId>,
     /// False announcements, remembered to avoid refetching on every repeat.
-    refuted: LruCache<HeadNotice, ()>,
+    refuted: LruCache<HeadAnnouncement, ()>,
     rng_state: u64,
-    turns: Turns,
+    cover_schedule: CoverSchedule,
     /// Small packs that came with announcements, by head, until the next fetch.
-    carried: LruCache<Oid, Vec<u8>>,
+    inline_packs: LruCache<Oid, Vec<u8>>,
     last_fetch: u64,
     /// Propagation state per current head.
-    told: BTreeMap<Oid, Told>,
+    propagation: BTreeMap<Oid, HeadPropagation>,
 }
 
 /// How far a head has spread.
 #[derive(Debug)]
-struct Told {
+struct HeadPropagation {
     /// The peers gossiping the head, up to [`CONFIRMATIONS`].
-    by: BTreeSet<NodeId>,
+    confirmed_by: BTreeSet<NodeId>,
     /// The time of the next repeat, and the current delay.
-    again: (u64, u64),
+    next_repeat: (u64, u64),
 }
 
-impl Machine {
+impl ReplicationMachine {
     /// Creates a state machine whose random choices follow from `seed`.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self {
             volumes: BTreeMap::new(),
             connected: BTreeSet::new(),
-            refuted: LruCache::new(LIES_MAX),
+            refuted: LruCache::new(REFUTED_MAX),
             rng_state: seed | 1,
-            turns: Turns::default(),
-            carried: LruCache::new(CARRIED_MAX),
+            cover_schedule: CoverSchedule::default(),
+            inline_packs: LruCache::new(INLINE_PACKS_MAX),
             last_fetch: 0,
-            told: BTreeMap::new(),
+            propagation: BTreeMap::new(),
         }
     }
 
     /// Returns the number of a volume's branches with announced but unfetched heads.
     #[must_use]
     pub fn behind(&self, volume: &VolumeName) -> usize {
-        self.volumes.get(volume).map_or(0, Volume::behind)
+        self.volumes
+            .get(volume)
+            .map_or(0, VolumeReplicationState::behind)
     }
 
     /// Whether no head of any volume is wanted.
@@ -210,53 +212,61 @@ impl Machine {
     }
 
     /// Handles an event at monotonic time `now`, in milliseconds, and returns the effects.
-    pub fn handle(&mut self, event: Event, cell: &dyn Cell, now: u64) -> Vec<Effect> {
+    pub fn handle(
+        &mut self,
+        event: ReplicationEvent,
+        cell: &dyn MembershipOracle,
+        now: u64,
+    ) -> Vec<ReplicationEffect> {
         let mut out = Vec::new();
         match event {
-            Event::Committed(head, pack) => {
+            ReplicationEvent::Committed(head, pack) => {
                 let name = head.volume.clone();
                 self.volume(&name).record_commit(&head);
-                out.push(Effect::Announce { head, pack });
+                out.push(ReplicationEffect::Announce { head, pack });
                 out.extend(self.gossip(&name));
             }
-            Event::Opened { shown, notices } => {
+            ReplicationEvent::Opened {
+                shown,
+                announcements,
+            } => {
                 self.volume(&shown.volume)
                     .record_view(&shown.seen, &shown.heads);
-                for head in notices {
+                for head in announcements {
                     self.record_report(cell.me(), head);
                 }
                 out.extend(self.gossip(&shown.volume));
             }
-            Event::Announced { from, head, pack } => {
-                if believed(cell, &head) {
-                    if let Some(pack) = pack.filter(|p| p.len() <= CARRIED_PACK_BYTES_MAX) {
-                        self.carried.put(head.id, pack);
+            ReplicationEvent::Announced { from, head, pack } => {
+                if is_authentic(cell, &head) {
+                    if let Some(pack) = pack.filter(|p| p.len() <= INLINE_PACK_BYTES_MAX) {
+                        self.inline_packs.put(head.id, pack);
                     }
                     self.record_report(from, head);
                 }
             }
-            Event::Gossiped { from, heads } => {
+            ReplicationEvent::Gossiped { from, heads } => {
                 for head in heads {
                     self.record_gossip(from, head, cell);
                 }
             }
-            Event::Up(peer) => {
+            ReplicationEvent::Up(peer) => {
                 self.connected.insert(peer);
                 self.volumes
                     .values_mut()
                     .for_each(|v| v.clear_backoff(peer));
             }
-            Event::Down(peer) => {
+            ReplicationEvent::Down(peer) => {
                 self.connected.remove(&peer);
             }
-            Event::Alive(name) => self.volume(&name).record_progress(now),
-            Event::Fetched {
+            ReplicationEvent::Alive(name) => self.volume(&name).record_progress(now),
+            ReplicationEvent::Fetched {
                 fetch,
                 shown,
                 ok,
-                lies,
+                refuted,
             } => {
-                lies.into_iter().for_each(|head| self.refute(head));
+                refuted.into_iter().for_each(|head| self.refute(head));
                 if let Some(view) = shown {
                     self.volume(&view.volume)
                         .record_view(&view.seen, &view.heads);
@@ -266,55 +276,55 @@ impl Machine {
                     volume.finish_fetch(fetch, ok, now);
                 }
             }
-            Event::Look { shown, place } => {
+            ReplicationEvent::CheckHeads { shown, rank } => {
                 // Commits of a former member spread only through the members' cover commits.
                 for volume in self.volumes.values_mut() {
                     volume.keep_wanted(|head| cell.is_member(head.node));
                 }
                 if cell.is_member(cell.me()) {
-                    out.extend(self.repeat(&shown, now));
-                    out.extend(shown.iter().filter_map(|f| self.cover(f, cell, place, now)));
+                    out.extend(self.reannounce(&shown, now));
+                    out.extend(shown.iter().filter_map(|f| self.cover(f, cell, rank, now)));
                 }
             }
-            Event::Tick => {}
+            ReplicationEvent::Tick => {}
         }
         self.plan_fetches(now, &mut out);
         out
     }
 
-    fn volume(&mut self, name: &VolumeName) -> &mut Volume {
+    fn volume(&mut self, name: &VolumeName) -> &mut VolumeReplicationState {
         self.volumes.entry(name.clone()).or_default()
     }
 
-    fn gossip(&mut self, name: &VolumeName) -> Option<Effect> {
+    fn gossip(&mut self, name: &VolumeName) -> Option<ReplicationEffect> {
         let heads = self.volume(name).take_gossip()?;
         let volume = name.clone();
-        Some(Effect::Gossip { volume, heads })
+        Some(ReplicationEffect::Gossip { volume, heads })
     }
 
-    fn record_report(&mut self, from: NodeId, head: HeadNotice) {
+    fn record_report(&mut self, from: NodeId, head: HeadAnnouncement) {
         if !self.refuted.contains(&head) {
             self.volume(&head.volume).record_report(from, head);
         }
     }
 
-    fn record_gossip(&mut self, from: NodeId, head: HeadNotice, cell: &dyn Cell) {
+    fn record_gossip(&mut self, from: NodeId, head: HeadAnnouncement, cell: &dyn MembershipOracle) {
         let volume = self.volumes.get(&head.volume);
         // Count only the author's announcement. A forged announcement of the same commit does not
         // spread the head.
-        if let Some(spread) = self.told.get_mut(&head.id)
-            && spread.by.len() < VOUCHERS
+        if let Some(spread) = self.propagation.get_mut(&head.id)
+            && spread.confirmed_by.len() < CONFIRMATIONS
             && volume.and_then(|v| v.announcement(&head.id)) == Some(&head)
         {
-            spread.by.insert(from);
+            spread.confirmed_by.insert(from);
         }
         let is_new = volume.is_none_or(|v| v.is_new_report(from, &head));
-        if is_new && !self.refuted.contains(&head) && believed(cell, &head) {
+        if is_new && !self.refuted.contains(&head) && is_authentic(cell, &head) {
             self.record_report(from, head);
         }
     }
 
-    fn refute(&mut self, head: HeadNotice) {
+    fn refute(&mut self, head: HeadAnnouncement) {
         let author = head.node.short();
         tracing::warn!(%author, head = %head.id, "commit does not match its signed announcement");
         self.volume(&head.volume).keep_wanted(|h| *h != head);
@@ -324,22 +334,25 @@ impl Machine {
     /// Re-announces heads gossiped by too few peers. The announcement may have been lost, and the
     /// local gossip may be hidden by a second machine with the same key. Includes remote heads,
     /// because the author may have reached only the local node.
-    fn repeat(&mut self, shown: &[Frontier], now: u64) -> Vec<Effect> {
+    fn reannounce(&mut self, shown: &[VolumeFrontier], now: u64) -> Vec<ReplicationEffect> {
         let heads = shown
             .iter()
             .flat_map(|f| f.heads.iter().map(move |(_, id)| (f, *id)));
-        let heads: Vec<(&Frontier, Oid)> = heads.collect();
+        let heads: Vec<(&VolumeFrontier, Oid)> = heads.collect();
         let ids: BTreeSet<Oid> = heads.iter().map(|(_, id)| *id).collect();
-        self.told.retain(|id, _| ids.contains(id));
-        let enough = self.connected.len().min(VOUCHERS);
+        self.propagation.retain(|id, _| ids.contains(id));
+        let enough = self.connected.len().min(CONFIRMATIONS);
         let mut out = Vec::new();
         for (f, id) in heads {
-            let told = self.told.entry(id).or_insert_with(|| Told {
-                by: BTreeSet::new(),
-                again: (now + REPEAT_MS, REPEAT_MS),
-            });
-            let (at, pause) = told.again;
-            if told.by.len() < enough
+            let propagation = self
+                .propagation
+                .entry(id)
+                .or_insert_with(|| HeadPropagation {
+                    confirmed_by: BTreeSet::new(),
+                    next_repeat: (now + REPEAT_MS, REPEAT_MS),
+                });
+            let (at, pause) = propagation.next_repeat;
+            if propagation.confirmed_by.len() < enough
                 && now >= at
                 && let Some(head) = self
                     .volumes
@@ -347,29 +360,35 @@ impl Machine {
                     .and_then(|v| v.announcement(&id))
             {
                 let pause = (2 * pause).min(REPEAT_MS_MAX);
-                told.again = (now + pause, pause);
+                propagation.next_repeat = (now + pause, pause);
                 let head = head.clone();
-                out.push(Effect::Announce { head, pack: None });
+                out.push(ReplicationEffect::Announce { head, pack: None });
             }
         }
         out
     }
 
     /// Returns a cover effect if the volume has orphaned heads and the local node's turn has come.
-    fn cover(&mut self, f: &Frontier, cell: &dyn Cell, place: usize, now: u64) -> Option<Effect> {
+    fn cover(
+        &mut self,
+        f: &VolumeFrontier,
+        cell: &dyn MembershipOracle,
+        rank: usize,
+        now: u64,
+    ) -> Option<ReplicationEffect> {
         let others = || f.heads.iter().filter(|(node, _)| *node != cell.me());
-        let strangers = others().filter(|(node, _)| !cell.is_member(*node));
-        let strangers: Vec<Oid> = strangers.map(|(_, id)| *id).collect();
+        let of_former_members = others().filter(|(node, _)| !cell.is_member(*node));
+        let of_former_members: Vec<Oid> = of_former_members.map(|(_, id)| *id).collect();
         let volume = self.volumes.get(&f.volume);
         let lost = others().filter(|(_, id)| volume.is_none_or(|v| v.announcement(id).is_none()));
         let lost: Vec<Oid> = lost.map(|(_, id)| *id).collect();
-        let (orphans, heads) = match (strangers.is_empty(), lost.is_empty()) {
-            (false, _) => (Orphans::OfStrangers, strangers),
-            (true, false) => (Orphans::OfMembers, lost),
-            (true, true) => (Orphans::None, Vec::new()),
+        let (orphans, heads) = match (of_former_members.is_empty(), lost.is_empty()) {
+            (false, _) => (OrphanedHeads::OfFormerMembers, of_former_members),
+            (true, false) => (OrphanedHeads::OfMembers, lost),
+            (true, true) => (OrphanedHeads::None, Vec::new()),
         };
-        let due = self.turns.due(&f.volume, orphans, place, now);
-        due.then(|| Effect::Cover {
+        let due = self.cover_schedule.due(&f.volume, orphans, rank, now);
+        due.then(|| ReplicationEffect::Cover {
             volume: f.volume.clone(),
             heads,
             orphans,
@@ -377,10 +396,10 @@ impl Machine {
     }
 
     /// Cancels dead fetches, and starts a fetch for every idle volume with wanted heads.
-    fn plan_fetches(&mut self, now: u64, out: &mut Vec<Effect>) {
+    fn plan_fetches(&mut self, now: u64, out: &mut Vec<ReplicationEffect>) {
         for (name, volume) in &mut self.volumes {
             if volume.cancel_dead_fetch(&self.connected, now) {
-                out.push(Effect::GiveUp(name.clone()));
+                out.push(ReplicationEffect::CancelFetch(name.clone()));
             }
             let (fetch, random) = (self.last_fetch + 1, next_random(&mut self.rng_state));
             let Some((from, heads)) = volume.start_fetch(fetch, &self.connected, now, random)
@@ -388,12 +407,12 @@ impl Machine {
                 continue;
             };
             self.last_fetch = fetch;
-            let with_pack = |head: HeadNotice| {
-                let pack = self.carried.pop(&head.id);
-                Wanted { head, pack }
+            let with_pack = |head: HeadAnnouncement| {
+                let pack = self.inline_packs.pop(&head.id);
+                WantedHead { head, pack }
             };
             let want = heads.into_iter().map(with_pack).collect();
-            out.push(Effect::Fetch {
+            out.push(ReplicationEffect::Fetch {
                 fetch,
                 volume: name.clone(),
                 from,
@@ -412,7 +431,7 @@ fn next_random(state: &mut u64) -> usize {
 }
 
 /// Returns whether the announcement is signed by its author and the author is a member.
-fn believed(cell: &dyn Cell, head: &HeadNotice) -> bool {
+fn is_authentic(cell: &dyn MembershipOracle, head: &HeadAnnouncement) -> bool {
     let good = cell.is_member(head.node) && cell.is_signed(head);
     if !good {
         tracing::debug!(author = %head.node.short(), "ignoring a head without a member's valid signature");
@@ -427,9 +446,9 @@ mod fetch_tests;
 mod tests {
     use super::*;
 
-    struct Two;
+    struct TwoMemberCell;
 
-    impl Cell for Two {
+    impl MembershipOracle for TwoMemberCell {
         fn me(&self) -> NodeId {
             NodeId([1; 32])
         }
@@ -438,13 +457,13 @@ mod tests {
             node.0[0] <= 2
         }
 
-        fn is_signed(&self, head: &HeadNotice) -> bool {
+        fn is_signed(&self, head: &HeadAnnouncement) -> bool {
             head.signature == head.node.0
         }
     }
 
-    fn head(author: u8, seq: u64) -> HeadNotice {
-        HeadNotice {
+    fn head(author: u8, seq: u64) -> HeadAnnouncement {
+        HeadAnnouncement {
             volume: "cell".parse().unwrap(),
             node: NodeId([author; 32]),
             branch: BranchId(u64::from(author)),
@@ -454,100 +473,116 @@ mod tests {
         }
     }
 
-    fn up(m: &mut Machine, peers: &[u8]) {
+    fn up(m: &mut ReplicationMachine, peers: &[u8]) {
         for p in peers {
-            m.handle(Event::Up(NodeId([*p; 32])), &Two, 0);
+            m.handle(ReplicationEvent::Up(NodeId([*p; 32])), &TwoMemberCell, 0);
         }
     }
 
-    fn gossiped(m: &mut Machine, from: u8, head: HeadNotice) {
+    fn gossiped(m: &mut ReplicationMachine, from: u8, head: HeadAnnouncement) {
         let (from, heads) = (NodeId([from; 32]), vec![head]);
-        m.handle(Event::Gossiped { from, heads }, &Two, 0);
+        m.handle(
+            ReplicationEvent::Gossiped { from, heads },
+            &TwoMemberCell,
+            0,
+        );
     }
 
-    fn look(m: &mut Machine, now: u64) -> Vec<Effect> {
-        let shown = vec![Frontier {
+    fn check_heads(m: &mut ReplicationMachine, now: u64) -> Vec<ReplicationEffect> {
+        let shown = vec![VolumeFrontier {
             volume: "cell".parse().unwrap(),
             seen: vec![(BranchId(1), 1)],
             heads: vec![(NodeId([1; 32]), head(1, 1).id)],
         }];
-        m.handle(Event::Look { shown, place: 0 }, &Two, now)
+        m.handle(
+            ReplicationEvent::CheckHeads { shown, rank: 0 },
+            &TwoMemberCell,
+            now,
+        )
     }
 
     #[test]
-    fn a_head_that_few_gossip_is_announced_again() {
-        let again = vec![Effect::Announce {
+    fn unconfirmed_head_is_reannounced() {
+        let again = vec![ReplicationEffect::Announce {
             head: head(1, 1),
             pack: None,
         }];
         for peers in [&[2_u8][..], &[2, 3], &[2, 3, 4], &[2, 3, 4, 5, 6]] {
-            let mut m = Machine::new(1);
+            let mut m = ReplicationMachine::new(1);
             up(&mut m, peers);
-            m.handle(Event::Committed(head(1, 1), None), &Two, 0);
-            assert_eq!(look(&mut m, 0), vec![]);
-            assert_eq!(look(&mut m, REPEAT_MS - 1), vec![]);
-            assert_eq!(look(&mut m, REPEAT_MS), again);
-            assert_eq!(look(&mut m, 3 * REPEAT_MS - 1), vec![]);
-            assert_eq!(look(&mut m, 3 * REPEAT_MS), again);
+            m.handle(
+                ReplicationEvent::Committed(head(1, 1), None),
+                &TwoMemberCell,
+                0,
+            );
+            assert_eq!(check_heads(&mut m, 0), vec![]);
+            assert_eq!(check_heads(&mut m, REPEAT_MS - 1), vec![]);
+            assert_eq!(check_heads(&mut m, REPEAT_MS), again);
+            assert_eq!(check_heads(&mut m, 3 * REPEAT_MS - 1), vec![]);
+            assert_eq!(check_heads(&mut m, 3 * REPEAT_MS), again);
             let mut other = head(2, 1);
             other.id = head(1, 1).id;
             let mut now = 10_000_000;
-            for p in peers.iter().take(VOUCHERS) {
-                assert_eq!(look(&mut m, now), again, "{p} of {peers:?}");
+            for p in peers.iter().take(CONFIRMATIONS) {
+                assert_eq!(check_heads(&mut m, now), again, "{p} of {peers:?}");
                 now += REPEAT_MS_MAX;
                 gossiped(&mut m, *p, head(1, 1));
                 gossiped(&mut m, *p, head(1, 1));
                 gossiped(&mut m, 7, other.clone());
             }
-            assert_eq!(look(&mut m, now), vec![], "{peers:?}");
+            assert_eq!(check_heads(&mut m, now), vec![], "{peers:?}");
         }
     }
 
     #[test]
-    fn who_is_alone_announces_nothing_twice() {
-        let mut m = Machine::new(1);
-        m.handle(Event::Committed(head(1, 1), None), &Two, 0);
-        assert_eq!(look(&mut m, 0), vec![]);
-        assert_eq!(look(&mut m, 9 * REPEAT_MS), vec![]);
+    fn isolated_node_does_not_reannounce() {
+        let mut m = ReplicationMachine::new(1);
+        m.handle(
+            ReplicationEvent::Committed(head(1, 1), None),
+            &TwoMemberCell,
+            0,
+        );
+        assert_eq!(check_heads(&mut m, 0), vec![]);
+        assert_eq!(check_heads(&mut m, 9 * REPEAT_MS), vec![]);
         up(&mut m, &[2]);
-        assert_eq!(look(&mut m, 10 * REPEAT_MS).len(), 1);
+        assert_eq!(check_heads(&mut m, 10 * REPEAT_MS).len(), 1);
     }
 
     #[test]
-    fn what_no_member_signed_is_not_believed() {
-        let mut m = Machine::new(1);
+    fn announcement_without_a_member_signature_is_ignored() {
+        let mut m = ReplicationMachine::new(1);
         let volume: VolumeName = "cell".parse().unwrap();
         let mut forged = head(2, 1);
         forged.signature = vec![1; 32];
         for head in [forged, head(3, 1)] {
             let (from, pack) = (NodeId([2; 32]), Some(vec![0; 9]));
             m.handle(
-                Event::Announced {
+                ReplicationEvent::Announced {
                     from,
                     head: head.clone(),
                     pack,
                 },
-                &Two,
+                &TwoMemberCell,
                 0,
             );
             m.handle(
-                Event::Gossiped {
+                ReplicationEvent::Gossiped {
                     from,
                     heads: vec![head],
                 },
-                &Two,
+                &TwoMemberCell,
                 0,
             );
         }
-        assert_eq!((m.behind(&volume), m.carried.len()), (0, 0));
+        assert_eq!((m.behind(&volume), m.inline_packs.len()), (0, 0));
         let (from, head) = (NodeId([2; 32]), head(2, 1));
         m.handle(
-            Event::Announced {
+            ReplicationEvent::Announced {
                 from,
                 head,
                 pack: None,
             },
-            &Two,
+            &TwoMemberCell,
             0,
         );
         assert_eq!(m.behind(&volume), 1);

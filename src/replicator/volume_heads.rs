@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{GOSSIPED_HEADS_MAX, HeadNotice};
+use super::{GOSSIPED_HEADS_MAX, HeadAnnouncement};
 use crate::base::id::{BranchId, NodeId, Oid};
 
 /// First pause after a failed fetch; doubles up to [`RETRY_MS_MAX`].
@@ -21,29 +21,29 @@ pub(super) const WANTED_OF_BRANCH_MAX: usize = 4;
 /// Maximum number of wanted branches per volume.
 const WANTED_MAX: usize = 4096;
 /// Maximum number of wanted branches per author, so a lying author cannot crowd out the rest.
-const WANTED_OF_ONE_MAX: usize = 64;
+const WANTED_PER_AUTHOR_MAX: usize = 64;
 
 #[derive(Debug, Clone)]
-struct Wanted {
-    head: HeadNotice,
-    told_by: BTreeSet<NodeId>,
+struct MissingHead {
+    head: HeadAnnouncement,
+    reported_by: BTreeSet<NodeId>,
     /// Number of fetches that requested the head.
-    asked: u32,
+    attempts: u32,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Volume {
+pub(super) struct VolumeReplicationState {
     /// Announcements of the view's heads, including heads since covered by a local commit.
-    notices: BTreeMap<BranchId, HeadNotice>,
+    announcements: BTreeMap<BranchId, HeadAnnouncement>,
     seen: BTreeMap<BranchId, u64>,
     heads: BTreeMap<Oid, NodeId>,
     /// Keyed by signer and branch, so a forged claim on a branch cannot displace the real author's
     /// heads.
-    wanted: BTreeMap<(NodeId, BranchId), Vec<Wanted>>,
+    wanted: BTreeMap<(NodeId, BranchId), Vec<MissingHead>>,
     fetch: Option<RunningFetch>,
     /// Recently failed peers, with the consecutive failures and the retry time.
     failed: BTreeMap<NodeId, (u32, u64)>,
-    gossiped: Vec<HeadNotice>,
+    gossiped: Vec<HeadAnnouncement>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -53,13 +53,13 @@ struct RunningFetch {
     last_progress: u64,
 }
 
-impl Volume {
+impl VolumeReplicationState {
     /// Iterates over the wanted heads, in sequence order per branch.
-    fn wants(&self) -> impl Iterator<Item = &Wanted> {
+    fn wanted_heads(&self) -> impl Iterator<Item = &MissingHead> {
         self.wanted.values().flatten()
     }
 
-    pub(super) fn keep_wanted(&mut self, keep: impl Fn(&HeadNotice) -> bool) {
+    pub(super) fn keep_wanted(&mut self, keep: impl Fn(&HeadAnnouncement) -> bool) {
         self.wanted.retain(|_, of_branch| {
             of_branch.retain(|w| keep(&w.head));
             !of_branch.is_empty()
@@ -67,7 +67,7 @@ impl Volume {
     }
 
     /// Returns whether an announcement matches a head of the view and the head's author.
-    fn shows(&self, n: &HeadNotice) -> bool {
+    fn is_current_head(&self, n: &HeadAnnouncement) -> bool {
         self.heads.get(&n.id) == Some(&n.node)
     }
 
@@ -84,63 +84,64 @@ impl Volume {
     }
 
     /// Returns a head's signed announcement, if known.
-    pub(super) fn announcement(&self, head: &Oid) -> Option<&HeadNotice> {
-        self.notices.values().find(|n| n.id == *head)
+    pub(super) fn announcement(&self, head: &Oid) -> Option<&HeadAnnouncement> {
+        self.announcements.values().find(|n| n.id == *head)
     }
 
     /// Returns whether a report would change the state. Known gossip needs no signature check.
-    pub(super) fn is_new_report(&self, from: NodeId, head: &HeadNotice) -> bool {
+    pub(super) fn is_new_report(&self, from: NodeId, head: &HeadAnnouncement) -> bool {
         if self.seen.get(&head.branch).is_some_and(|n| *n >= head.seq) {
-            return self.shows(head) && self.notices.get(&head.branch) != Some(head);
+            return self.is_current_head(head)
+                && self.announcements.get(&head.branch) != Some(head);
         }
         let of_branch = self.wanted.get(&(head.node, head.branch));
         match of_branch.and_then(|all| all.iter().find(|w| w.head == *head)) {
-            Some(w) => !w.told_by.contains(&from),
+            Some(w) => !w.reported_by.contains(&from),
             None => true,
         }
     }
 
     /// Records a local commit, which descends from every earlier head.
-    pub(super) fn record_commit(&mut self, head: &HeadNotice) {
-        self.notices.insert(head.branch, head.clone());
+    pub(super) fn record_commit(&mut self, head: &HeadAnnouncement) {
+        self.announcements.insert(head.branch, head.clone());
         let at = self.seen.entry(head.branch).or_default();
         *at = (*at).max(head.seq);
         self.heads = BTreeMap::from([(head.id, head.node)]);
     }
 
     /// Records an authenticated head that `from` reported.
-    pub(super) fn record_report(&mut self, from: NodeId, head: HeadNotice) {
+    pub(super) fn record_report(&mut self, from: NodeId, head: HeadAnnouncement) {
         let known = self.seen.get(&head.branch).copied().unwrap_or(0);
         if head.seq <= known {
-            if self.shows(&head) {
-                self.notices.insert(head.branch, head);
+            if self.is_current_head(&head) {
+                self.announcements.insert(head.branch, head);
             }
             return;
         }
         let by_author = (head.node, BranchId(0))..=(head.node, BranchId(u64::MAX));
         let room = self.wanted.len() < WANTED_MAX
-            && self.wanted.range(by_author).count() < WANTED_OF_ONE_MAX;
+            && self.wanted.range(by_author).count() < WANTED_PER_AUTHOR_MAX;
         let key = (head.node, head.branch);
         if !room && !self.wanted.contains_key(&key) {
             return;
         }
         let of_branch = self.wanted.entry(key).or_default();
         if let Some(w) = of_branch.iter_mut().find(|w| w.head == head) {
-            w.told_by.insert(from);
+            w.reported_by.insert(from);
             return;
         }
         if of_branch.len() == WANTED_OF_BRANCH_MAX {
             // Evict the head with the most unsuccessful fetches, and the oldest head on a tie.
-            let tried = of_branch.iter().map(|w| w.asked).max().unwrap_or(0);
-            if let Some(at) = of_branch.iter().position(|w| w.asked == tried) {
+            let tried = of_branch.iter().map(|w| w.attempts).max().unwrap_or(0);
+            if let Some(at) = of_branch.iter().position(|w| w.attempts == tried) {
                 of_branch.remove(at);
             }
         }
         let at = of_branch.partition_point(|w| w.head.seq < head.seq);
-        let wanted = Wanted {
+        let wanted = MissingHead {
             head,
-            told_by: BTreeSet::from([from]),
-            asked: 0,
+            reported_by: BTreeSet::from([from]),
+            attempts: 0,
         };
         of_branch.insert(at, wanted);
     }
@@ -153,24 +154,27 @@ impl Volume {
         }
         self.heads = heads.iter().map(|&(node, id)| (id, node)).collect();
         let (seen, heads) = (&self.seen, &self.heads);
-        let got = |h: &HeadNotice| seen.get(&h.branch).is_some_and(|n| *n >= h.seq);
-        let shown = |n: &HeadNotice| heads.get(&n.id) == Some(&n.node);
+        let got = |h: &HeadAnnouncement| seen.get(&h.branch).is_some_and(|n| *n >= h.seq);
+        let shown = |n: &HeadAnnouncement| heads.get(&n.id) == Some(&n.node);
         for w in self.wanted.values().flatten() {
             if got(&w.head) && shown(&w.head) {
-                self.notices.insert(w.head.branch, w.head.clone());
+                self.announcements.insert(w.head.branch, w.head.clone());
             }
         }
         self.wanted.retain(|_, of_branch| {
             of_branch.retain(|w| !got(&w.head));
             !of_branch.is_empty()
         });
-        self.notices.retain(|_, n| shown(n));
+        self.announcements.retain(|_, n| shown(n));
     }
 
     /// Returns the heads to gossip, if they changed since the last call.
-    pub(super) fn take_gossip(&mut self) -> Option<Vec<HeadNotice>> {
-        let current = self.notices.values().filter(|n| self.shows(n));
-        let heads: Vec<HeadNotice> = current.take(GOSSIPED_HEADS_MAX).cloned().collect();
+    pub(super) fn take_gossip(&mut self) -> Option<Vec<HeadAnnouncement>> {
+        let current = self
+            .announcements
+            .values()
+            .filter(|n| self.is_current_head(n));
+        let heads: Vec<HeadAnnouncement> = current.take(GOSSIPED_HEADS_MAX).cloned().collect();
         if heads == self.gossiped || heads.is_empty() {
             return None;
         }
@@ -218,33 +222,41 @@ impl Volume {
         up: &BTreeSet<NodeId>,
         now: u64,
         random: usize,
-    ) -> Option<(NodeId, Vec<HeadNotice>)> {
+    ) -> Option<(NodeId, Vec<HeadAnnouncement>)> {
         if self.fetch.is_some() {
             return None;
         }
-        let peer = choose(self, up, now, random)?;
+        let peer = choose_peer(self, up, now, random)?;
         self.fetch = Some(RunningFetch {
             number,
             peer,
             last_progress: now,
         });
         for w in self.wanted.values_mut().flatten() {
-            w.asked = w.asked.saturating_add(1);
+            w.attempts = w.attempts.saturating_add(1);
         }
-        Some((peer, self.wants().map(|w| w.head.clone()).collect()))
+        Some((peer, self.wanted_heads().map(|w| w.head.clone()).collect()))
     }
 }
 
 /// Chooses the connected peer to fetch from: fewest recent failures first, then most wanted heads
 /// authored or reported. Breaks ties randomly.
-fn choose(v: &Volume, up: &BTreeSet<NodeId>, now: u64, roll: usize) -> Option<NodeId> {
+fn choose_peer(
+    v: &VolumeReplicationState,
+    up: &BTreeSet<NodeId>,
+    now: u64,
+    roll: usize,
+) -> Option<NodeId> {
     if v.wanted.is_empty() {
         return None;
     }
     let rested = |p: &&NodeId| v.failed.get(p).is_none_or(|(_, at)| *at <= now);
     let score = |p: &NodeId| {
-        let tellers = v.wants().filter(|w| w.told_by.contains(p)).count();
-        let authored = v.wants().filter(|w| w.head.node == *p).count();
+        let tellers = v
+            .wanted_heads()
+            .filter(|w| w.reported_by.contains(p))
+            .count();
+        let authored = v.wanted_heads().filter(|w| w.head.node == *p).count();
         // Rank peers with recent failures last.
         let failed = v.failed.get(p).map_or(0, |(n, _)| *n);
         (std::cmp::Reverse(failed), authored + tellers)

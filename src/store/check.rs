@@ -4,7 +4,7 @@ use super::links;
 use super::objects::{ObjectError, ObjectKind};
 use crate::base::id::Oid;
 
-fn bad(id: &Oid, expected: &'static str, why: &str) -> ObjectError {
+fn malformed(id: &Oid, expected: &'static str, why: &str) -> ObjectError {
     ObjectError::Malformed {
         id: *id,
         expected,
@@ -35,23 +35,23 @@ pub fn tree(id: &Oid, data: &[u8]) -> Result<(), ObjectError> {
     for e in links::parse_tree(id, data)? {
         let name = e.name.to_vec();
         if matches!(name.as_slice(), b"" | b"." | b"..") || name.contains(&b'/') {
-            return Err(bad(id, "a tree", "an entry has an invalid file name"));
+            return Err(malformed(id, "a tree", "an entry has an invalid file name"));
         }
         if name.eq_ignore_ascii_case(b".git") {
-            return Err(bad(id, "a tree", "an entry is named '.git'"));
+            return Err(malformed(id, "a tree", "an entry is named '.git'"));
         }
         let is_tree = e.kind == ObjectKind::Tree;
         if e.id.is_null() {
-            return Err(bad(id, "a tree", "an entry has the null id"));
+            return Err(malformed(id, "a tree", "an entry has the null id"));
         }
         let key = sort_key(&name, is_tree);
         if let Some((l, t)) = &last
             && sort_key(l, *t) >= key
         {
-            return Err(bad(id, "a tree", "its entries are out of order"));
+            return Err(malformed(id, "a tree", "its entries are out of order"));
         }
         if !names.insert(name.clone()) {
-            return Err(bad(id, "a tree", "two entries have the same name"));
+            return Err(malformed(id, "a tree", "two entries have the same name"));
         }
         last = Some((name, is_tree));
     }
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn trees_that_git_refuses_are_refused() {
+    fn rejects_trees_that_git_rejects() {
         let id = Oid::from([9; 20]);
         let ok = [
             entry("100644", "a.b"),

@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashMap, HashSet};
 
 use super::links::{CommitLinks, parse_commit, parse_tag, parse_tree};
-use super::objects::{Object, ObjectError, ObjectKind, Objects};
+use super::objects::{GitObject, ObjectError, ObjectKind, ObjectStore};
 use crate::base::id::Oid;
 
 fn malformed(id: &Oid, expected: &'static str, why: impl ToString) -> ObjectError {
@@ -19,12 +19,12 @@ fn malformed(id: &Oid, expected: &'static str, why: impl ToString) -> ObjectErro
     }
 }
 
-fn links(objs: &dyn Objects, id: &Oid) -> Result<CommitLinks, ObjectError> {
+fn read_links(objs: &dyn ObjectStore, id: &Oid) -> Result<CommitLinks, ObjectError> {
     parse_commit(id, &objs.get(id, ObjectKind::Commit)?)
 }
 
 /// Follows annotated tags to the final target, appending the visited tags to `tags`.
-fn peel(objs: &dyn Objects, id: Oid, tags: &mut Vec<Oid>) -> Result<Option<Oid>, ObjectError> {
+fn peel(objs: &dyn ObjectStore, id: Oid, tags: &mut Vec<Oid>) -> Result<Option<Oid>, ObjectError> {
     let mut at = id;
     loop {
         let Some(o) = objs.find(&at)? else {
@@ -44,15 +44,15 @@ fn peel(objs: &dyn Objects, id: Oid, tags: &mut Vec<Oid>) -> Result<Option<Oid>,
 ///
 /// # Errors
 /// Fails if a tag or the target is malformed or missing.
-pub fn peeled_commit(objs: &dyn Objects, id: Oid) -> Result<Option<Oid>, ObjectError> {
+pub fn peeled_commit(objs: &dyn ObjectStore, id: Oid) -> Result<Option<Oid>, ObjectError> {
     let at = peel(objs, id, &mut Vec::new())?.ok_or(ObjectError::Missing(id))?;
     let kind = objs.find(&at)?.map(|o| o.kind);
     Ok((kind == Some(ObjectKind::Commit)).then_some(at))
 }
 
 /// Walks commits until reaching history known to the peer.
-struct Paint<'a> {
-    objs: &'a dyn Objects,
+struct MissingCommitWalk<'a> {
+    objs: &'a dyn ObjectStore,
     links: HashMap<Oid, CommitLinks>,
     theirs: HashSet<Oid>,
     queued: HashSet<(Oid, bool)>,
@@ -60,7 +60,7 @@ struct Paint<'a> {
     wanted_in_queue: usize,
 }
 
-impl Paint<'_> {
+impl MissingCommitWalk<'_> {
     fn push(&mut self, id: Oid, theirs: bool) -> Result<(), ObjectError> {
         if !self.queued.insert((id, theirs)) {
             return Ok(());
@@ -75,7 +75,7 @@ impl Paint<'_> {
                 {
                     return Ok(());
                 }
-                let l = links(self.objs, &id)?;
+                let l = read_links(self.objs, &id)?;
                 let t = l.time;
                 self.links.insert(id, l);
                 t
@@ -117,22 +117,22 @@ impl Paint<'_> {
     }
 }
 
-impl Paint<'_> {
+impl MissingCommitWalk<'_> {
     /// Sorts commits topologically, parents first.
     fn parents_first(&self, commits: &[Oid], ours: &HashSet<Oid>) -> Vec<Oid> {
         let mut out = Vec::with_capacity(commits.len());
-        let mut met = HashSet::new();
+        let mut visited = HashSet::new();
         // Start with the oldest commit to keep the path to visited commits short.
         let mut stack: Vec<(Oid, bool)> = commits.iter().map(|c| (*c, false)).collect();
         while let Some((id, parents_done)) = stack.pop() {
             if parents_done {
                 out.push(id);
-            } else if met.insert(id) {
+            } else if visited.insert(id) {
                 stack.push((id, true));
                 let parents = self.links.get(&id).map_or(&[][..], |l| &l.parents);
                 let new = parents
                     .iter()
-                    .filter(|p| ours.contains(*p) && !met.contains(*p));
+                    .filter(|p| ours.contains(*p) && !visited.contains(*p));
                 stack.extend(new.map(|p| (*p, false)));
             }
         }
@@ -145,8 +145,12 @@ impl Paint<'_> {
 ///
 /// # Errors
 /// Fails if an object reachable from `want` is missing or malformed.
-pub fn missing(objs: &dyn Objects, want: &[Oid], have: &[Oid]) -> Result<Vec<Oid>, ObjectError> {
-    let mut paint = Paint {
+pub fn missing(
+    objs: &dyn ObjectStore,
+    want: &[Oid],
+    have: &[Oid],
+) -> Result<Vec<Oid>, ObjectError> {
+    let mut walk = MissingCommitWalk {
         objs,
         links: HashMap::new(),
         theirs: HashSet::new(),
@@ -157,7 +161,7 @@ pub fn missing(objs: &dyn Objects, want: &[Oid], have: &[Oid]) -> Result<Vec<Oid
     let mut scratch = Vec::new();
     for id in have {
         if let Some(c) = peel(objs, *id, &mut scratch)? {
-            paint.push(c, true)?;
+            walk.push(c, true)?;
         }
     }
     let known_tags: HashSet<Oid> = scratch.into_iter().collect();
@@ -166,13 +170,13 @@ pub fn missing(objs: &dyn Objects, want: &[Oid], have: &[Oid]) -> Result<Vec<Oid
     for id in want {
         let c = peel(objs, *id, &mut tags)?.ok_or(ObjectError::Missing(*id))?;
         if objs.find(&c)?.is_some_and(|o| o.kind == ObjectKind::Commit) {
-            paint.push(c, false)?;
+            walk.push(c, false)?;
         } else if !have.contains(id) {
             plain.push(c);
         }
     }
-    let commits = paint.run()?;
-    let mut trees = TreeWalk {
+    let commits = walk.run()?;
+    let mut trees = MissingTreeWalk {
         objs,
         listed: Vec::new(),
         seen: HashSet::new(),
@@ -181,15 +185,15 @@ pub fn missing(objs: &dyn Objects, want: &[Oid], have: &[Oid]) -> Result<Vec<Oid
     let ours: HashSet<Oid> = commits.iter().copied().collect();
     // A tree is compared only once, so the base trees must be listed first. In timestamp order a
     // child could precede the parent, and two trees could mutually exclude a shared entry.
-    for c in paint.parents_first(&commits, &ours) {
-        let Some(l) = paint.links.get(&c).cloned() else {
+    for c in walk.parents_first(&commits, &ours) {
+        let Some(l) = walk.links.get(&c).cloned() else {
             continue;
         };
         let mut bases = Vec::new();
         for p in &l.parents {
-            let tree = match paint.links.get(p) {
+            let tree = match walk.links.get(p) {
                 Some(l) => l.tree,
-                None => links(objs, p)?.tree,
+                None => read_links(objs, p)?.tree,
             };
             bases.push((tree, !ours.contains(p)));
         }
@@ -208,8 +212,8 @@ pub fn missing(objs: &dyn Objects, want: &[Oid], have: &[Oid]) -> Result<Vec<Oid
     Ok(all)
 }
 
-struct TreeWalk<'a> {
-    objs: &'a dyn Objects,
+struct MissingTreeWalk<'a> {
+    objs: &'a dyn ObjectStore,
     listed: Vec<Oid>,
     seen: HashSet<Oid>,
     /// Objects referenced by the peer's trees read so far.
@@ -217,9 +221,9 @@ struct TreeWalk<'a> {
 }
 
 /// Maps a name to (id, is a tree). Excludes submodules.
-type Entries = BTreeMap<Vec<u8>, (Oid, bool)>;
+type TreeEntryMap = BTreeMap<Vec<u8>, (Oid, bool)>;
 
-fn entries(objs: &dyn Objects, id: &Oid) -> Result<Entries, ObjectError> {
+fn read_entries(objs: &dyn ObjectStore, id: &Oid) -> Result<TreeEntryMap, ObjectError> {
     let data = objs.get(id, ObjectKind::Tree)?;
     let mut out = BTreeMap::new();
     for e in parse_tree(id, &data)? {
@@ -230,7 +234,7 @@ fn entries(objs: &dyn Objects, id: &Oid) -> Result<Entries, ObjectError> {
     Ok(out)
 }
 
-impl TreeWalk<'_> {
+impl MissingTreeWalk<'_> {
     /// Lists the objects in `new` not found at the same path in any of `bases`. The flag on a base
     /// is true if the peer has the base.
     fn compare(&mut self, new: Oid, bases: &[(Oid, bool)]) -> Result<(), ObjectError> {
@@ -242,14 +246,14 @@ impl TreeWalk<'_> {
             self.listed.push(new);
             let mut old = Vec::new();
             for (b, theirs) in &bases {
-                let e = entries(self.objs, b)?;
+                let e = read_entries(self.objs, b)?;
                 if *theirs {
                     self.old.insert(*b);
                     self.old.extend(e.values().map(|(id, _)| *id));
                 }
                 old.push((e, *theirs));
             }
-            for (name, (id, is_tree)) in entries(self.objs, &new)? {
+            for (name, (id, is_tree)) in read_entries(self.objs, &new)? {
                 let before: Vec<(Oid, bool, bool)> = old
                     .iter()
                     .filter_map(|(o, theirs)| o.get(&name).map(|(b, t)| (*b, *t, *theirs)))
@@ -286,7 +290,7 @@ impl TreeWalk<'_> {
 ///
 /// # Errors
 /// Fails if the object is malformed.
-pub fn children(id: &Oid, o: &Object, out: &mut Vec<Oid>) -> Result<(), ObjectError> {
+pub fn children(id: &Oid, o: &GitObject, out: &mut Vec<Oid>) -> Result<(), ObjectError> {
     match o.kind {
         ObjectKind::Blob => {}
         ObjectKind::Tag => out.push(parse_tag(id, &o.data)?.0),
@@ -311,8 +315,8 @@ pub fn children(id: &Oid, o: &Object, out: &mut Vec<Oid>) -> Result<(), ObjectEr
 /// # Errors
 /// Reports the first missing or malformed object.
 pub fn verify(
-    objs: &dyn Objects,
-    held: &dyn Objects,
+    objs: &dyn ObjectStore,
+    held: &dyn ObjectStore,
     want: &[Oid],
     new: &BTreeSet<Oid>,
 ) -> Result<(), ObjectError> {
@@ -329,7 +333,7 @@ pub fn verify(
             }
             return Err(ObjectError::Missing(id));
         }
-        if expected == Some(ObjectKind::Blob) && !objs.is_structure(&id) {
+        if expected == Some(ObjectKind::Blob) && !objs.may_be_non_blob(&id) {
             // The blob was hashed on receipt and has no structure to check.
             continue;
         }
@@ -344,13 +348,13 @@ pub fn verify(
                 stack.push((target, Some(kind)));
             }
             ObjectKind::Commit => {
-                let l = links(objs, &id)?;
+                let l = read_links(objs, &id)?;
                 stack.push((l.tree, Some(ObjectKind::Tree)));
                 stack.extend(l.parents.iter().map(|p| (*p, Some(ObjectKind::Commit))));
             }
             ObjectKind::Tree => {
                 super::check::tree(&id, &o.data)?;
-                for (child, is_tree) in entries(objs, &id)?.into_values() {
+                for (child, is_tree) in read_entries(objs, &id)?.into_values() {
                     let kind = if is_tree {
                         ObjectKind::Tree
                     } else {
@@ -367,13 +371,13 @@ pub fn verify(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::objects::Memory;
+    use crate::store::objects::MemoryStore;
 
-    fn blob(m: &Memory, s: &str) -> Oid {
+    fn blob(m: &MemoryStore, s: &str) -> Oid {
         m.put(ObjectKind::Blob, s.as_bytes().to_vec()).unwrap()
     }
 
-    fn tree(m: &Memory, es: &[(&str, &str, Oid)]) -> Oid {
+    fn tree(m: &MemoryStore, es: &[(&str, &str, Oid)]) -> Oid {
         let mut b = Vec::new();
         for (mode, name, id) in es {
             b.extend_from_slice(format!("{mode} {name}\0").as_bytes());
@@ -382,7 +386,7 @@ mod tests {
         m.put(ObjectKind::Tree, b).unwrap()
     }
 
-    fn commit(m: &Memory, t: Oid, parents: &[Oid], time: u64) -> Oid {
+    fn commit(m: &MemoryStore, t: Oid, parents: &[Oid], time: u64) -> Oid {
         let mut s = format!("tree {t}\n");
         for p in parents {
             s += &format!("parent {p}\n");
@@ -392,8 +396,8 @@ mod tests {
     }
 
     #[test]
-    fn only_what_changed_is_missing_and_moves_cost_no_blob() {
-        let m = Memory::default();
+    fn lists_changed_objects_but_not_moved_blobs() {
+        let m = MemoryStore::default();
         let (a, b, c) = (blob(&m, "a"), blob(&m, "b"), blob(&m, "c"));
         let sub = tree(&m, &[("100644", "x", a)]);
         let t1 = tree(&m, &[("40000", "d", sub), ("100644", "f", b)]);
@@ -408,17 +412,17 @@ mod tests {
         let all = missing(&m, &[c2], &[]).unwrap();
         assert_eq!(all.len(), 8);
         let new: BTreeSet<Oid> = all.into_iter().collect();
-        verify(&m, &Memory::default(), &[c2], &new).unwrap();
+        verify(&m, &MemoryStore::default(), &[c2], &new).unwrap();
         let fewer: BTreeSet<Oid> = new.iter().copied().filter(|i| *i != a).collect();
         assert!(matches!(
-            verify(&m, &Memory::default(), &[c2], &fewer),
+            verify(&m, &MemoryStore::default(), &[c2], &fewer),
             Err(ObjectError::Missing(id)) if id == a
         ));
     }
 
     #[test]
-    fn a_tree_that_comes_back_is_whole_whatever_the_clocks_say() {
-        let m = Memory::default();
+    fn reverted_tree_is_complete_despite_clock_skew() {
+        let m = MemoryStore::default();
         let t = |a: &str, b: &str| {
             let (a, b) = (blob(&m, a), blob(&m, b));
             tree(&m, &[("100644", "a", a), ("100644", "b", b)])
@@ -430,12 +434,12 @@ mod tests {
         let c4 = commit(&m, t("new", "1"), &[c3], 1);
         let merge = commit(&m, t("new", "3"), &[c4, c2], 9);
         let all: BTreeSet<Oid> = missing(&m, &[merge], &[]).unwrap().into_iter().collect();
-        verify(&m, &Memory::default(), &[merge], &all).unwrap();
+        verify(&m, &MemoryStore::default(), &[merge], &all).unwrap();
     }
 
     #[test]
-    fn a_side_branch_that_they_have_is_not_walked_again() {
-        let m = Memory::default();
+    fn skips_side_branches_known_to_the_peer() {
+        let m = MemoryStore::default();
         let t = |n: u32| tree(&m, &[("100644", "f", blob(&m, &n.to_string()))]);
         let root = commit(&m, t(0), &[], 1);
         let left = commit(&m, t(1), &[root], 1);

@@ -11,13 +11,15 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use super::repack::{git, index, indexes, quietly, remove, run, within};
-use super::repo::Repo;
+use super::repack::{
+    git, list_indexes, open_index, redundant_packs, remove, run, run_at_low_priority,
+};
+use super::repo::BareRepo;
 use crate::base::durable;
 
 /// Disk usage of a repository's objects.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Size {
+pub struct RepoSize {
     /// Number of packs.
     pub packs: u64,
     /// Number of packed and loose objects. An object in two packs counts twice.
@@ -30,10 +32,10 @@ pub struct Size {
 ///
 /// # Errors
 /// Fails on I/O errors.
-pub fn size(repo: &Path) -> io::Result<Size> {
-    let mut out = Size::default();
-    for i in indexes(repo)? {
-        match index(&i) {
+pub fn size(repo: &Path) -> io::Result<RepoSize> {
+    let mut out = RepoSize::default();
+    for i in list_indexes(repo)? {
+        match open_index(&i) {
             Ok(i) => {
                 out.packs += 1;
                 out.objects += u64::from(i.num_objects());
@@ -70,14 +72,14 @@ pub fn size(repo: &Path) -> io::Result<Size> {
 ///
 /// # Errors
 /// Fails on I/O or git errors, without losing objects.
-pub fn gc(repo: &Repo) -> io::Result<(Size, Size)> {
-    let _one = repo.packing();
-    quietly(|| {
+pub fn gc(repo: &BareRepo) -> io::Result<(RepoSize, RepoSize)> {
+    let _guard = repo.lock_packing();
+    run_at_low_priority(|| {
         let before = size(repo.path())?;
         let scratch = tempfile::Builder::new()
             .prefix("gc-")
             .tempdir_in(repo.incoming_dir())?;
-        let old = gather(repo, scratch.path())?;
+        let old = write_combined_pack(repo, scratch.path())?;
         repo.replace_packs(|| {
             old.iter().try_for_each(|p| remove(p))?;
             if has_loose(repo.path())? {
@@ -85,14 +87,14 @@ pub fn gc(repo: &Repo) -> io::Result<(Size, Size)> {
             }
             durable::sync_dir(&repo.pack_dir())
         })?;
-        commit_graph(repo, scratch.path())?;
+        write_commit_graph(repo, scratch.path())?;
         Ok((before, size(repo.path())?))
     })?
 }
 
 /// Durably writes the combined pack. Returns the index paths of the now redundant packs.
-fn gather(repo: &Repo, scratch: &Path) -> io::Result<Vec<PathBuf>> {
-    let before = indexes(repo.path())?;
+fn write_combined_pack(repo: &BareRepo, scratch: &Path) -> io::Result<Vec<PathBuf>> {
+    let before = list_indexes(repo.path())?;
     let out = run(git(repo.path())
         .args(["-c", "pack.windowMemory=64m"])
         .args(["-c", "pack.deltaCacheSize=64m"])
@@ -108,7 +110,7 @@ fn gather(repo: &Repo, scratch: &Path) -> io::Result<Vec<PathBuf>> {
     }
     durable::sync_dir(&repo.pack_dir())?;
     let old: BTreeSet<PathBuf> = before.difference(&new).cloned().collect();
-    within(old, &new)
+    redundant_packs(old, &new)
 }
 
 /// Moves a pack into the pack directory. The index moves last and makes the pack visible.
@@ -131,7 +133,7 @@ fn install(from: &Path, to: &Path) -> io::Result<PathBuf> {
 
 /// Writes the commit-graph, making git's walks of long histories several times faster. The graph
 /// stays valid because commits are never deleted.
-fn commit_graph(repo: &Repo, scratch: &Path) -> io::Result<()> {
+fn write_commit_graph(repo: &BareRepo, scratch: &Path) -> io::Result<()> {
     let objects = scratch.join("objects");
     fs::create_dir(&objects)?;
     run(git(repo.path())
@@ -165,10 +167,10 @@ fn has_loose(repo: &Path) -> io::Result<bool> {
 mod tests {
     use super::*;
     use crate::base::id::Oid;
-    use crate::store::objects::{ObjectKind, Objects};
+    use crate::store::objects::{ObjectKind, ObjectStore};
 
     /// Stores `n` versions of a text as unreachable blobs.
-    fn texts(repo: &Repo, n: u32) -> Vec<(Oid, Vec<u8>)> {
+    fn texts(repo: &BareRepo, n: u32) -> Vec<(Oid, Vec<u8>)> {
         let text = |i: u32| -> Vec<u8> {
             let lines = (0..400).map(|l| format!("line {} {l}\n", if l == i { i } else { 0 }));
             lines.collect::<String>().into_bytes()
@@ -180,15 +182,15 @@ mod tests {
         (0..n).map(put).collect()
     }
 
-    fn commit(repo: &Repo, tree: Oid, parent: Option<Oid>, n: usize) -> Oid {
+    fn commit(repo: &BareRepo, tree: Oid, parent: Option<Oid>, n: usize) -> Oid {
         let parent = parent.map_or(String::new(), |p| format!("parent {p}\n"));
         let who = format!("a <a@b> {} +0000", 1_700_000_000 + n);
         let text = format!("tree {tree}\n{parent}author {who}\ncommitter {who}\n\nm\n");
         repo.put(ObjectKind::Commit, text.into_bytes()).unwrap()
     }
 
-    fn verify(repo: &Repo, all: &[(Oid, Vec<u8>)]) {
-        let fresh = Repo::open(repo.path()).unwrap();
+    fn verify(repo: &BareRepo, all: &[(Oid, Vec<u8>)]) {
+        let fresh = BareRepo::open(repo.path()).unwrap();
         for (id, bytes) in all {
             for r in [repo, &fresh] {
                 assert_eq!(&*r.get(id, ObjectKind::Blob).unwrap(), bytes);
@@ -198,9 +200,9 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_dropped_whether_or_not_it_is_named() {
+    fn keeps_reachable_and_unreachable_objects() {
         let dir = tempfile::tempdir().unwrap();
-        let repo = Repo::create(&dir.path().join("r")).unwrap();
+        let repo = BareRepo::create(&dir.path().join("r")).unwrap();
         gc(&repo).unwrap();
         let mut all = texts(&repo, 40);
         // Make some blobs reachable from a ref, and add a loose object.
@@ -232,11 +234,15 @@ mod tests {
     }
 
     #[test]
-    fn what_comes_meanwhile_and_what_is_held_back_stays() {
+    fn preserves_concurrent_writes_and_keep_packs() {
         let dir = tempfile::tempdir().unwrap();
-        let repo = Repo::create(&dir.path().join("r")).unwrap();
+        let repo = BareRepo::create(&dir.path().join("r")).unwrap();
         let mut all = texts(&repo, 20);
-        let kept = indexes(repo.path()).unwrap().into_iter().next().unwrap();
+        let kept = list_indexes(repo.path())
+            .unwrap()
+            .into_iter()
+            .next()
+            .unwrap();
         fs::write(kept.with_extension("keep"), b"").unwrap();
         std::thread::scope(|s| {
             let worker = s.spawn(|| gc(&repo).unwrap());
@@ -255,9 +261,9 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_leaves_all_as_it_was() {
+    fn failure_leaves_the_repository_unchanged() {
         let dir = tempfile::tempdir().unwrap();
-        let repo = Repo::create(&dir.path().join("r")).unwrap();
+        let repo = BareRepo::create(&dir.path().join("r")).unwrap();
         let all = texts(&repo, 5);
         let missing = Oid::from([7; 20]);
         repo.set_ref("refs/heads/main", Some(&missing)).unwrap();

@@ -12,14 +12,14 @@ use flate2::{Decompress, FlushDecompress, Status};
 
 use super::check;
 use super::closure::{self, verify};
-use super::objects::{Memory, Object, ObjectError, ObjectKind, Objects};
+use super::objects::{GitObject, MemoryStore, ObjectError, ObjectKind, ObjectStore};
 use super::pack::{PackWriter, WrittenPack, write_entry_header};
-use super::repo::Repo;
+use super::repo::BareRepo;
 use crate::base::id::Oid;
 use crate::base::limit::OBJECT_BYTES_MAX;
 
 /// Larger blobs are hashed while streaming instead of being inflated into memory.
-const KEPT_BLOB_BYTES_MAX: u64 = 1 << 20;
+const BUFFERED_BLOB_BYTES_MAX: u64 = 1 << 20;
 /// Largest accepted tree, commit or tag.
 const STRUCTURE_BYTES_MAX: u64 = 256 << 20;
 /// Maximum number of objects in a stream.
@@ -42,32 +42,32 @@ pub enum IncomingError {
 
 /// A small, well-formed pack held in memory.
 #[derive(Debug)]
-pub struct Small {
+pub struct InMemoryPack {
     ids: BTreeSet<Oid>,
-    objects: Memory,
+    objects: MemoryStore,
 }
 
 /// A received, well-formed pack. Not yet durable or visible.
 #[derive(Debug)]
-pub struct Incoming {
+pub struct QuarantinedPack {
     pack: WrittenPack,
     /// Ids of the objects in the pack.
     pub ids: BTreeSet<Oid>,
-    structure: Memory,
+    structure: MemoryStore,
 }
 
-fn format(why: impl Into<String>) -> IncomingError {
+fn format_error(why: impl Into<String>) -> IncomingError {
     IncomingError::Format(why.into())
 }
 
 /// Counts received objects for progress reporting.
 #[derive(Debug, Default)]
-pub struct Progress {
+pub struct PackProgress {
     done: AtomicU64,
     total: AtomicU64,
 }
 
-impl Progress {
+impl PackProgress {
     /// Returns the received and total object counts. The total is 0 until known.
     #[must_use]
     pub fn objects(&self) -> (u64, u64) {
@@ -76,16 +76,16 @@ impl Progress {
     }
 
     /// Resets the counters.
-    pub(crate) fn restart(&self) {
+    pub(crate) fn reset(&self) {
         self.done.store(0, Ordering::Relaxed);
         self.total.store(0, Ordering::Relaxed);
     }
 
-    pub(crate) fn expect(&self, total: u32) {
+    pub(crate) fn set_total(&self, total: u32) {
         self.total.store(total.into(), Ordering::Relaxed);
     }
 
-    pub(crate) fn came(&self) {
+    pub(crate) fn count_object(&self) {
         self.done.fetch_add(1, Ordering::Relaxed);
     }
 }
@@ -94,25 +94,25 @@ impl Progress {
 ///
 /// # Errors
 /// See [`IncomingError`]. A failure leaves no files behind.
-pub fn receive(repo: &Repo, from: impl Read) -> Result<Incoming, IncomingError> {
-    receive_watched(repo, from, &Progress::default())
+pub fn receive(repo: &BareRepo, from: impl Read) -> Result<QuarantinedPack, IncomingError> {
+    receive_with_progress(repo, from, &PackProgress::default())
 }
 
 /// Like [`receive`], with progress reporting.
 ///
 /// # Errors
 /// See [`receive`].
-pub fn receive_watched(
-    repo: &Repo,
+pub fn receive_with_progress(
+    repo: &BareRepo,
     from: impl Read,
-    progress: &Progress,
-) -> Result<Incoming, IncomingError> {
+    progress: &PackProgress,
+) -> Result<QuarantinedPack, IncomingError> {
     let mut w = None;
     let (ids, structure) = read(from, progress, |count| {
         Ok(w.insert(PackWriter::create(&repo.incoming_dir(), count)?))
     })?;
-    let pack = w.ok_or_else(|| format("no data received"))?.close()?;
-    Ok(Incoming {
+    let pack = w.ok_or_else(|| format_error("no data received"))?.close()?;
+    Ok(QuarantinedPack {
         pack,
         ids,
         structure,
@@ -123,7 +123,7 @@ pub fn receive_watched(
 ///
 /// # Errors
 /// Names the first object that is missing, unreadable or too large.
-pub fn check_sendable(repo: &Repo, new: &[Oid], have: &[Oid]) -> Result<(), ObjectError> {
+pub fn check_sendable(repo: &BareRepo, new: &[Oid], have: &[Oid]) -> Result<(), ObjectError> {
     for id in closure::missing(repo, new, have)? {
         let size = repo.size(&id)?;
         if size > OBJECT_BYTES_MAX || size > STRUCTURE_BYTES_MAX && !repo.is_blob(&id)? {
@@ -142,20 +142,20 @@ pub fn check_sendable(repo: &Repo, new: &[Oid], have: &[Oid]) -> Result<(), Obje
 ///
 /// # Errors
 /// See [`IncomingError`].
-pub fn parse(bytes: &[u8]) -> Result<Small, IncomingError> {
-    let mut kept = Kept;
-    let (ids, objects) = read(bytes, &Progress::default(), |_| Ok(&mut kept))?;
-    Ok(Small { ids, objects })
+pub fn parse(bytes: &[u8]) -> Result<InMemoryPack, IncomingError> {
+    let mut kept = NullEntrySink;
+    let (ids, objects) = read(bytes, &PackProgress::default(), |_| Ok(&mut kept))?;
+    Ok(InMemoryPack { ids, objects })
 }
 
 /// Destination for the entries of a pack stream.
-trait Sink {
+trait PackEntrySink {
     /// Whether the sink stores blobs, so the reader can drop blobs from memory.
     const HOLDS_BLOBS: bool;
     fn entry(&mut self, id: Oid, entry: &[u8]) -> io::Result<()>;
 }
 
-impl Sink for PackWriter {
+impl PackEntrySink for PackWriter {
     const HOLDS_BLOBS: bool = true;
     fn entry(&mut self, id: Oid, entry: &[u8]) -> io::Result<()> {
         self.add_compressed(id, entry)
@@ -163,9 +163,9 @@ impl Sink for PackWriter {
 }
 
 /// Discards entries, so the reader keeps every object in memory.
-struct Kept;
+struct NullEntrySink;
 
-impl Sink for Kept {
+impl PackEntrySink for NullEntrySink {
     const HOLDS_BLOBS: bool = false;
     fn entry(&mut self, _: Oid, _: &[u8]) -> io::Result<()> {
         Ok(())
@@ -173,89 +173,89 @@ impl Sink for Kept {
 }
 
 /// Reads a pack stream. Returns every id, and the objects except blobs stored by the sink.
-fn read<'a, S: Sink + 'a>(
+fn read<'a, S: PackEntrySink + 'a>(
     from: impl Read,
-    progress: &Progress,
+    progress: &PackProgress,
     sink: impl FnOnce(u32) -> Result<&'a mut S, IncomingError>,
-) -> Result<(BTreeSet<Oid>, Memory), IncomingError> {
-    let mut r = Stream {
+) -> Result<(BTreeSet<Oid>, MemoryStore), IncomingError> {
+    let mut r = PackStreamReader {
         inner: BufReader::with_capacity(64 << 10, from),
         hash: gix::hash::hasher(gix::hash::Kind::Sha1),
     };
     let mut head = [0; 12];
-    r.exact(&mut head)?;
+    r.read_hashed(&mut head)?;
     let [b'P', b'A', b'C', b'K', 0, 0, 0, 2, a, b, c, d] = head else {
-        return Err(format("wrong header"));
+        return Err(format_error("wrong header"));
     };
     let count = u32::from_be_bytes([a, b, c, d]);
     if count == 0 || count > OBJECTS_MAX {
-        return Err(format(format!("{count} objects")));
+        return Err(format_error(format!("{count} objects")));
     }
-    progress.expect(count);
+    progress.set_total(count);
     let w = sink(count)?;
     let mut ids = BTreeSet::new();
-    let objects = Memory::default();
+    let objects = MemoryStore::default();
     let mut entry = Vec::new();
     for _ in 0..count {
-        let (id, kept) = r.object(w, &mut entry)?;
+        let (id, kept) = r.copy_object(w, &mut entry)?;
         if let Some(o) = kept {
             check::object(&id, o.kind, &o.data)?;
             if o.kind != ObjectKind::Blob || !S::HOLDS_BLOBS {
-                objects.keep(id, o);
+                objects.insert(id, o);
             }
         }
         if !ids.insert(id) {
-            return Err(format("duplicate object"));
+            return Err(format_error("duplicate object"));
         }
-        progress.came();
+        progress.count_object();
     }
     let ours = r
         .hash
         .clone()
         .try_finalize()
-        .map_err(|e| format(e.to_string()))?;
+        .map_err(|e| format_error(e.to_string()))?;
     let mut theirs = [0; 20];
     r.inner.read_exact(&mut theirs)?;
     if ours != Oid::from(theirs) {
-        return Err(format("checksum mismatch"));
+        return Err(format_error("checksum mismatch"));
     }
     Ok((ids, objects))
 }
 
-struct Stream<R> {
+struct PackStreamReader<R> {
     inner: BufReader<R>,
     hash: gix::hash::Hasher,
 }
 
-impl<R: Read> Stream<R> {
-    fn exact(&mut self, buf: &mut [u8]) -> io::Result<()> {
+impl<R: Read> PackStreamReader<R> {
+    fn read_hashed(&mut self, buf: &mut [u8]) -> io::Result<()> {
         self.inner.read_exact(buf)?;
         self.hash.update(buf);
         Ok(())
     }
 
-    fn byte(&mut self) -> io::Result<u8> {
+    fn read_byte(&mut self) -> io::Result<u8> {
         let mut b = [0];
-        self.exact(&mut b)?;
+        self.read_hashed(&mut b)?;
         let [b] = b;
         Ok(b)
     }
 
-    fn header(&mut self) -> Result<(ObjectKind, u64), IncomingError> {
-        let first = self.byte()?;
+    fn read_header(&mut self) -> Result<(ObjectKind, u64), IncomingError> {
+        let first = self.read_byte()?;
         let kind = match (first >> 4) & 7 {
             1 => ObjectKind::Commit,
             2 => ObjectKind::Tree,
             3 => ObjectKind::Blob,
             4 => ObjectKind::Tag,
-            _ => return Err(format("deltas are not supported")),
+            _ => return Err(format_error("deltas are not supported")),
         };
         let mut size = u64::from(first & 15);
         let (mut shift, mut more) = (4, first & 0x80 != 0);
         while more {
-            let b = self.byte()?;
+            let b = self.read_byte()?;
             if shift > 57 {
-                return Err(format("object size overflows"));
+                return Err(format_error("object size overflows"));
             }
             size |= u64::from(b & 0x7f) << shift;
             shift += 7;
@@ -266,40 +266,40 @@ impl<R: Read> Stream<R> {
             _ => STRUCTURE_BYTES_MAX,
         };
         if size > max {
-            return Err(format(format!("an object of {size} bytes")));
+            return Err(format_error(format!("an object of {size} bytes")));
         }
         Ok((kind, size))
     }
 
     /// Copies an object to the sink. Also returns the object, except for a large blob stored by the
     /// sink.
-    fn object<S: Sink>(
+    fn copy_object<S: PackEntrySink>(
         &mut self,
         w: &mut S,
         entry: &mut Vec<u8>,
-    ) -> Result<(Oid, Option<Object>), IncomingError> {
-        let (kind, size) = self.header()?;
+    ) -> Result<(Oid, Option<GitObject>), IncomingError> {
+        let (kind, size) = self.read_header()?;
         entry.clear();
         write_entry_header(kind, size, entry);
         let mut hash = gix::hash::hasher(gix::hash::Kind::Sha1);
         hash.update(format!("{kind} {size}\0").as_bytes());
-        let keep = kind != ObjectKind::Blob || size <= KEPT_BLOB_BYTES_MAX || !S::HOLDS_BLOBS;
+        let keep = kind != ObjectKind::Blob || size <= BUFFERED_BLOB_BYTES_MAX || !S::HOLDS_BLOBS;
         let mut kept = Vec::new();
         let mut z = Decompress::new(true);
         let mut out = vec![0; 64 << 10];
         loop {
             let input = self.inner.fill_buf()?;
             if input.is_empty() {
-                return Err(format("truncated object"));
+                return Err(format_error("truncated object"));
             }
             let (before_in, before_out) = (z.total_in(), z.total_out());
             let status = z
                 .decompress(input, &mut out, FlushDecompress::None)
-                .map_err(|e| format(e.to_string()))?;
+                .map_err(|e| format_error(e.to_string()))?;
             let used = usize::try_from(z.total_in() - before_in).unwrap_or(0);
             let made = usize::try_from(z.total_out() - before_out).unwrap_or(0);
             let (Some(raw), Some(data)) = (input.get(..used), out.get(..made)) else {
-                return Err(format("zlib"));
+                return Err(format_error("zlib"));
             };
             // The pack checksum covers the compressed bytes; the object id covers the inflated
             // bytes.
@@ -308,7 +308,7 @@ impl<R: Read> Stream<R> {
             hash.update(data);
             // Check while inflating, so a compression bomb cannot exceed the declared size.
             if z.total_out() > size {
-                return Err(format("object is longer than declared"));
+                return Err(format_error("object is longer than declared"));
             }
             if keep {
                 kept.extend_from_slice(data);
@@ -318,15 +318,17 @@ impl<R: Read> Stream<R> {
                 break;
             }
             if used == 0 && made == 0 {
-                return Err(format("zlib makes no progress"));
+                return Err(format_error("zlib makes no progress"));
             }
         }
         if z.total_out() != size {
-            return Err(format("object is shorter than declared"));
+            return Err(format_error("object is shorter than declared"));
         }
-        let id = hash.try_finalize().map_err(|e| format(e.to_string()))?;
+        let id = hash
+            .try_finalize()
+            .map_err(|e| format_error(e.to_string()))?;
         w.entry(id, entry)?;
-        let object = keep.then(|| Object {
+        let object = keep.then(|| GitObject {
             kind,
             data: std::sync::Arc::new(kept),
         });
@@ -335,21 +337,21 @@ impl<R: Read> Stream<R> {
 }
 
 /// A read-only store layering received objects over existing objects.
-pub struct With<'a> {
+pub struct QuarantineView<'a> {
     ids: &'a BTreeSet<Oid>,
-    objects: &'a Memory,
+    objects: &'a MemoryStore,
     pack: Option<&'a WrittenPack>,
-    held: &'a dyn Objects,
+    held: &'a dyn ObjectStore,
 }
 
-impl std::fmt::Debug for With<'_> {
+impl std::fmt::Debug for QuarantineView<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("QuarantineView").finish_non_exhaustive()
     }
 }
 
-impl Objects for With<'_> {
-    fn find(&self, id: &Oid) -> Result<Option<Object>, ObjectError> {
+impl ObjectStore for QuarantineView<'_> {
+    fn find(&self, id: &Oid) -> Result<Option<GitObject>, ObjectError> {
         if let Some(o) = self.objects.staged(id) {
             return Ok(Some(o));
         }
@@ -360,13 +362,13 @@ impl Objects for With<'_> {
             at: "reading received objects",
             why: e.to_string(),
         })?;
-        Ok(read.map(|data| Object {
+        Ok(read.map(|data| GitObject {
             kind: ObjectKind::Blob,
             data: std::sync::Arc::new(data),
         }))
     }
 
-    fn is_structure(&self, id: &Oid) -> bool {
+    fn may_be_non_blob(&self, id: &Oid) -> bool {
         self.objects.staged(id).is_some()
     }
 
@@ -378,7 +380,7 @@ impl Objects for With<'_> {
     }
 }
 
-impl Incoming {
+impl QuarantinedPack {
     /// Verifies the closure of `want`, then makes the pack durable and visible.
     ///
     /// Calls `sync_existing` in between to make existing objects durable, so a pack never survives
@@ -388,21 +390,21 @@ impl Incoming {
     /// Fails on missing or malformed objects and on I/O errors. The pack then stays invisible.
     pub fn admit(
         self,
-        repo: &Repo,
+        repo: &BareRepo,
         want: &[Oid],
-        held_lasts: impl FnOnce() -> io::Result<()>,
+        sync_existing: impl FnOnce() -> io::Result<()>,
     ) -> Result<(), IncomingError> {
-        let with = self.with(repo);
+        let with = self.layered_over(repo);
         verify(&with, repo, want, &self.ids)?;
-        held_lasts()?;
-        repo.install(self.pack.seal()?)?;
+        sync_existing()?;
+        repo.install(self.pack.index_and_sync()?)?;
         Ok(())
     }
 
     /// Returns a view of the received objects layered over `repo`.
     #[must_use]
-    pub fn with<'a>(&'a self, repo: &'a Repo) -> With<'a> {
-        With {
+    pub fn layered_over<'a>(&'a self, repo: &'a BareRepo) -> QuarantineView<'a> {
+        QuarantineView {
             ids: &self.ids,
             objects: &self.structure,
             pack: Some(&self.pack),
@@ -411,7 +413,7 @@ impl Incoming {
     }
 }
 
-impl Small {
+impl InMemoryPack {
     /// Verifies the closure of `want` against the pack and `held`, and returns the received
     /// objects.
     ///
@@ -419,23 +421,23 @@ impl Small {
     /// Reports the first missing or malformed object.
     pub fn verified(
         self,
-        held: &dyn Objects,
+        held: &dyn ObjectStore,
         want: &[Oid],
-    ) -> Result<Vec<(Oid, Object)>, IncomingError> {
-        verify(&self.with(held), held, want, &self.ids)?;
+    ) -> Result<Vec<(Oid, GitObject)>, IncomingError> {
+        verify(&self.layered_over(held), held, want, &self.ids)?;
         Ok(self.objects.into_objects())
     }
 
     /// Returns the objects without checking connectivity.
     #[must_use]
-    pub fn into_objects(self) -> Vec<(Oid, Object)> {
+    pub fn into_objects(self) -> Vec<(Oid, GitObject)> {
         self.objects.into_objects()
     }
 
     /// Returns a view of the received objects layered over `held`.
     #[must_use]
-    pub fn with<'a>(&'a self, held: &'a dyn Objects) -> With<'a> {
-        With {
+    pub fn layered_over<'a>(&'a self, held: &'a dyn ObjectStore) -> QuarantineView<'a> {
+        QuarantineView {
             ids: &self.ids,
             objects: &self.objects,
             pack: None,
@@ -450,14 +452,14 @@ impl Small {
 /// # Errors
 /// Fails if the store or the writer fails.
 pub fn send(
-    held: &dyn Objects,
+    held: &dyn ObjectStore,
     want: &[Oid],
     have: &[Oid],
     to: &mut dyn io::Write,
 ) -> Result<u32, IncomingError> {
     let ids = closure::missing(held, want, have)?;
-    let count = u32::try_from(ids.len()).map_err(|_| format("too many objects"))?;
-    let mut out = Hashed {
+    let count = u32::try_from(ids.len()).map_err(|_| format_error("too many objects"))?;
+    let mut out = PackChecksumWriter {
         to,
         hash: gix::hash::hasher(gix::hash::Kind::Sha1),
     };
@@ -474,17 +476,20 @@ pub fn send(
         super::pack::deflate(&mut z, &o.data, &mut entry)?;
         out.put(&entry)?;
     }
-    let sum = out.hash.try_finalize().map_err(|e| format(e.to_string()))?;
+    let sum = out
+        .hash
+        .try_finalize()
+        .map_err(|e| format_error(e.to_string()))?;
     out.to.write_all(sum.as_slice())?;
     Ok(count)
 }
 
-struct Hashed<'a> {
+struct PackChecksumWriter<'a> {
     to: &'a mut dyn io::Write,
     hash: gix::hash::Hasher,
 }
 
-impl Hashed<'_> {
+impl PackChecksumWriter<'_> {
     fn put(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.hash.update(bytes);
         self.to.write_all(bytes)
@@ -496,14 +501,14 @@ mod tests {
     use super::*;
     use proptest::prelude::{ProptestConfig, any, proptest};
 
-    fn two_repos() -> (tempfile::TempDir, Repo, Repo) {
+    fn two_repos() -> (tempfile::TempDir, BareRepo, BareRepo) {
         let dir = tempfile::tempdir().unwrap();
-        let a = Repo::create(&dir.path().join("a")).unwrap();
-        let b = Repo::create(&dir.path().join("b")).unwrap();
+        let a = BareRepo::create(&dir.path().join("a")).unwrap();
+        let b = BareRepo::create(&dir.path().join("b")).unwrap();
         (dir, a, b)
     }
 
-    fn commit(r: &Repo, text: &[u8]) -> Oid {
+    fn commit(r: &BareRepo, text: &[u8]) -> Oid {
         let blob = r.put(ObjectKind::Blob, text.to_vec()).unwrap();
         let mut t = b"100644 f\0".to_vec();
         t.extend_from_slice(blob.as_slice());
@@ -512,7 +517,7 @@ mod tests {
         r.put(ObjectKind::Commit, c.into_bytes()).unwrap()
     }
 
-    fn fsck(r: &Repo) {
+    fn fsck(r: &BareRepo) {
         let out = std::process::Command::new("git")
             .args(["fsck", "--strict", "--full"])
             .current_dir(r.path())
@@ -522,14 +527,14 @@ mod tests {
     }
 
     #[test]
-    fn what_one_store_sends_another_admits() {
+    fn sent_pack_is_admitted_by_the_receiver() {
         let (_d, a, b) = two_repos();
         let big = vec![7; 3 << 20];
         let c = commit(&a, &big);
         let mut stream = Vec::new();
         assert_eq!(send(&a, &[c], &[], &mut stream).unwrap(), 3);
-        let progress = Progress::default();
-        let i = receive_watched(&b, stream.as_slice(), &progress).unwrap();
+        let progress = PackProgress::default();
+        let i = receive_with_progress(&b, stream.as_slice(), &progress).unwrap();
         assert_eq!(progress.objects(), (3, 3));
         assert!(
             !b.has(&c).unwrap(),
@@ -541,7 +546,7 @@ mod tests {
     }
 
     #[test]
-    fn a_closure_with_a_hole_is_refused() {
+    fn incomplete_closure_is_rejected() {
         let (_d, a, b) = two_repos();
         let c = commit(&a, b"x");
         let mut w = PackWriter::create(&a.incoming_dir(), 1).unwrap();

@@ -9,7 +9,7 @@ use crate::base::id::Oid;
 
 /// The kind and content of a git object, without the header.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Object {
+pub struct GitObject {
     /// Blob, tree, commit or tag.
     pub kind: ObjectKind,
     /// The object content.
@@ -46,12 +46,12 @@ pub enum ObjectError {
 /// A content-addressed store of git objects.
 ///
 /// `put` is idempotent: storing the same bytes again returns the same id.
-pub trait Objects: Send + Sync {
+pub trait ObjectStore: Send + Sync {
     /// Returns the object, if present.
     ///
     /// # Errors
     /// Fails if the store cannot be read.
-    fn find(&self, id: &Oid) -> Result<Option<Object>, ObjectError>;
+    fn find(&self, id: &Oid) -> Result<Option<GitObject>, ObjectError>;
 
     /// Stores an object and returns the id.
     ///
@@ -68,7 +68,7 @@ pub trait Objects: Send + Sync {
     }
 
     /// Returns `false` only if the object is known to be a blob.
-    fn is_structure(&self, _id: &Oid) -> bool {
+    fn may_be_non_blob(&self, _id: &Oid) -> bool {
         true
     }
 
@@ -123,21 +123,21 @@ pub fn canonical_mode(text: &[u8]) -> Option<u32> {
 /// An in-memory object store, used for staging new objects and in tests. Lookups fall back to an
 /// optional base store.
 #[derive(Default)]
-pub struct Memory {
-    map: RwLock<HashMap<Oid, Object>>,
-    base: Option<Arc<dyn Objects>>,
+pub struct MemoryStore {
+    map: RwLock<HashMap<Oid, GitObject>>,
+    base: Option<Arc<dyn ObjectStore>>,
 }
 
-impl std::fmt::Debug for Memory {
+impl std::fmt::Debug for MemoryStore {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("MemoryStore").finish_non_exhaustive()
     }
 }
 
-impl Memory {
+impl MemoryStore {
     /// Creates an empty staging store. Reads fall through to `base`; writes stay in memory.
     #[must_use]
-    pub fn over(base: Arc<dyn Objects>) -> Self {
+    pub fn over(base: Arc<dyn ObjectStore>) -> Self {
         Self {
             map: RwLock::default(),
             base: Some(base),
@@ -146,12 +146,12 @@ impl Memory {
 
     /// Returns the object if staged in memory, ignoring the base store.
     #[must_use]
-    pub fn staged(&self, id: &Oid) -> Option<Object> {
+    pub fn staged(&self, id: &Oid) -> Option<GitObject> {
         self.map.read().ok()?.get(id).cloned()
     }
 
     /// Stages an object under a precomputed id, ignoring the base store.
-    pub fn keep(&self, id: Oid, o: Object) {
+    pub fn insert(&self, id: Oid, o: GitObject) {
         if let Ok(mut m) = self.map.write() {
             m.entry(id).or_insert(o);
         }
@@ -161,13 +161,13 @@ impl Memory {
     pub fn absorb(&self, other: &Self) {
         let objects = other.map.read().map(|map| map.clone()).unwrap_or_default();
         for (id, object) in objects {
-            self.keep(id, object);
+            self.insert(id, object);
         }
     }
 
     /// Returns the staged objects.
     #[must_use]
-    pub fn into_objects(self) -> Vec<(Oid, Object)> {
+    pub fn into_objects(self) -> Vec<(Oid, GitObject)> {
         let map = self.map.into_inner();
         let map = map.unwrap_or_else(std::sync::PoisonError::into_inner);
         map.into_iter().collect()
@@ -186,8 +186,8 @@ impl Memory {
     }
 }
 
-impl Objects for Memory {
-    fn find(&self, id: &Oid) -> Result<Option<Object>, ObjectError> {
+impl ObjectStore for MemoryStore {
+    fn find(&self, id: &Oid) -> Result<Option<GitObject>, ObjectError> {
         if let Some(o) = self.staged(id) {
             return Ok(Some(o));
         }
@@ -201,7 +201,7 @@ impl Objects for Memory {
             None => false,
         };
         if !known && let Ok(mut m) = self.map.write() {
-            m.entry(id).or_insert_with(|| Object {
+            m.entry(id).or_insert_with(|| GitObject {
                 kind,
                 data: Arc::new(data),
             });
@@ -218,35 +218,35 @@ impl Objects for Memory {
 }
 
 /// Reads from two stores in order.
-pub struct Both {
-    one: Arc<dyn Objects>,
-    two: Arc<dyn Objects>,
+pub struct LayeredStore {
+    first: Arc<dyn ObjectStore>,
+    second: Arc<dyn ObjectStore>,
 }
 
-impl std::fmt::Debug for Both {
+impl std::fmt::Debug for LayeredStore {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("LayeredStore").finish_non_exhaustive()
     }
 }
 
-impl Both {
+impl LayeredStore {
     /// Creates a store reading from `first`, then `second`. Writes go to `second`.
     #[must_use]
-    pub fn new(one: Arc<dyn Objects>, two: Arc<dyn Objects>) -> Self {
-        Self { one, two }
+    pub fn new(first: Arc<dyn ObjectStore>, second: Arc<dyn ObjectStore>) -> Self {
+        Self { first, second }
     }
 }
 
-impl Objects for Both {
-    fn find(&self, id: &Oid) -> Result<Option<Object>, ObjectError> {
-        match self.one.find(id)? {
+impl ObjectStore for LayeredStore {
+    fn find(&self, id: &Oid) -> Result<Option<GitObject>, ObjectError> {
+        match self.first.find(id)? {
             Some(o) => Ok(Some(o)),
-            None => self.two.find(id),
+            None => self.second.find(id),
         }
     }
 
     fn put(&self, kind: ObjectKind, data: Vec<u8>) -> Result<Oid, ObjectError> {
-        self.two.put(kind, data)
+        self.second.put(kind, data)
     }
 }
 
@@ -255,10 +255,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stage_reads_through_and_keeps_only_what_is_new() {
-        let base = Arc::new(Memory::default());
+    fn staging_reads_through_and_stores_only_new_objects() {
+        let base = Arc::new(MemoryStore::default());
         let a = base.put(ObjectKind::Blob, b"a".to_vec()).expect("memory");
-        let stage = Memory::over(base);
+        let stage = MemoryStore::over(base);
         assert_eq!(
             stage.put(ObjectKind::Blob, b"a".to_vec()).expect("memory"),
             a

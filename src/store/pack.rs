@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use flate2::{Compress, Compression, FlushCompress, Status};
 use tempfile::TempPath;
 
-use super::objects::{Object, ObjectKind, id_of};
+use super::objects::{GitObject, ObjectKind, id_of};
 use crate::base::id::Oid;
 
 /// Makes temporary file names unique among concurrent writers.
@@ -30,7 +30,7 @@ pub struct PackWriter {
     hash: gix::hash::Hasher,
     offset: u64,
     announced: u32,
-    entries: Vec<IndexEntry>,
+    entries: Vec<PackIndexEntry>,
     zlib: Compress,
     scratch: Vec<u8>,
 }
@@ -44,7 +44,7 @@ impl std::fmt::Debug for PackWriter {
 }
 
 #[derive(Debug, Clone, Copy)]
-struct IndexEntry {
+struct PackIndexEntry {
     id: Oid,
     crc32: u32,
     offset: u64,
@@ -57,17 +57,17 @@ pub struct WrittenPack {
     pack: TempPath,
     checksum: Oid,
     /// Sorted by id.
-    entries: Vec<IndexEntry>,
+    entries: Vec<PackIndexEntry>,
     bytes: u64,
 }
 
 /// A pack and its index, written and fsynced, not yet visible.
 #[derive(Debug)]
-pub struct SealedPack {
+pub struct SyncedPack {
     pack: TempPath,
     idx: TempPath,
     name: String,
-    entries: Vec<IndexEntry>,
+    entries: Vec<PackIndexEntry>,
     /// Size of the pack.
     pub bytes: u64,
 }
@@ -118,7 +118,7 @@ impl PackWriter {
     /// Fails on I/O errors.
     pub fn add(&mut self, kind: ObjectKind, data: &[u8]) -> io::Result<Oid> {
         let id = id_of(kind, data);
-        self.add_known(id, kind, data)?;
+        self.add_with_id(id, kind, data)?;
         Ok(id)
     }
 
@@ -126,7 +126,7 @@ impl PackWriter {
     ///
     /// # Errors
     /// Fails on I/O errors.
-    pub fn add_known(&mut self, id: Oid, kind: ObjectKind, data: &[u8]) -> io::Result<()> {
+    pub fn add_with_id(&mut self, id: Oid, kind: ObjectKind, data: &[u8]) -> io::Result<()> {
         let mut entry = std::mem::take(&mut self.scratch);
         entry.clear();
         write_entry_header(kind, data.len() as u64, &mut entry);
@@ -142,7 +142,7 @@ impl PackWriter {
     /// # Errors
     /// Fails on I/O errors.
     pub fn add_compressed(&mut self, id: Oid, entry: &[u8]) -> io::Result<()> {
-        self.entries.push(IndexEntry {
+        self.entries.push(PackIndexEntry {
             id,
             crc32: crc32fast::hash(entry),
             offset: self.offset,
@@ -154,8 +154,8 @@ impl PackWriter {
     ///
     /// # Errors
     /// See [`Self::close`] and [`WrittenPack::index_and_sync`].
-    pub fn finish(self) -> io::Result<SealedPack> {
-        self.close()?.seal()
+    pub fn finish(self) -> io::Result<SyncedPack> {
+        self.close()?.index_and_sync()
     }
 
     /// Writes the trailer.
@@ -206,7 +206,7 @@ impl WrittenPack {
 
     /// Whether an object is in the pack.
     #[must_use]
-    pub fn holds(&self, id: &Oid) -> bool {
+    pub fn contains(&self, id: &Oid) -> bool {
         self.entries.binary_search_by_key(id, |e| e.id).is_ok()
     }
 
@@ -215,7 +215,7 @@ impl WrittenPack {
     ///
     /// # Errors
     /// Fails on I/O errors.
-    pub fn seal(self) -> io::Result<SealedPack> {
+    pub fn index_and_sync(self) -> io::Result<SyncedPack> {
         let idx = TempPath::try_from_path(self.pack.with_extension("idx"))?;
         let index = write_index(&idx, &self.entries, &self.checksum)?;
         std::thread::scope(|s| {
@@ -226,7 +226,7 @@ impl WrittenPack {
                 .unwrap_or_else(|_| Err(io::Error::other("the pack index sync thread panicked")));
             own.and(other)
         })?;
-        Ok(SealedPack {
+        Ok(SyncedPack {
             pack: self.pack,
             idx,
             name: format!("pack-{}", self.checksum),
@@ -236,7 +236,7 @@ impl WrittenPack {
     }
 }
 
-impl SealedPack {
+impl SyncedPack {
     /// Returns the object ids and offsets, sorted by id.
     pub(super) fn offsets(&self) -> impl Iterator<Item = (Oid, u64)> + '_ {
         self.entries.iter().map(|e| (e.id, e.offset))
@@ -279,12 +279,12 @@ impl SealedPack {
 }
 
 /// Reads a file from an offset without moving the shared file position.
-struct From<'a> {
+struct PackOffsetReader<'a> {
     file: &'a File,
     at: u64,
 }
 
-impl Read for From<'_> {
+impl Read for PackOffsetReader<'_> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         let n = rustix::io::retry_on_intr(|| rustix::io::pread(self.file, &mut *buf, self.at))?;
         self.at += n as u64;
@@ -298,7 +298,7 @@ impl Read for From<'_> {
 /// Fails on I/O errors or if the entry is truncated or a delta.
 pub(super) fn read_entry_header(file: &File, offset: u64) -> io::Result<(ObjectKind, u64, u64)> {
     let mut head = [0; 16];
-    let n = From { file, at: offset }.read(&mut head)?;
+    let n = PackOffsetReader { file, at: offset }.read(&mut head)?;
     let mut bytes = head.iter().take(n).copied().zip(1u64..);
     let short = || io::Error::other("truncated pack entry header");
     let (first, mut used) = bytes.next().ok_or_else(short)?;
@@ -307,7 +307,11 @@ pub(super) fn read_entry_header(file: &File, offset: u64) -> io::Result<(ObjectK
         2 => ObjectKind::Tree,
         3 => ObjectKind::Blob,
         4 => ObjectKind::Tag,
-        _ => return Err(io::Error::other("pack entry is a delta or has an unknown type")),
+        _ => {
+            return Err(io::Error::other(
+                "pack entry is a delta or has an unknown type",
+            ));
+        }
     };
     let mut size = u64::from(first & 15);
     let (mut shift, mut more) = (4, first & 0x80 != 0);
@@ -328,7 +332,7 @@ pub(super) fn read_entry_header(file: &File, offset: u64) -> io::Result<(ObjectK
 pub(super) fn read_entry(file: &File, offset: u64) -> io::Result<(ObjectKind, Vec<u8>)> {
     let (kind, size, at) = read_entry_header(file, offset)?;
     let mut data = Vec::with_capacity(usize::try_from(size).map_err(io::Error::other)?);
-    let from = io::BufReader::new(From { file, at });
+    let from = io::BufReader::new(PackOffsetReader { file, at });
     flate2::bufread::ZlibDecoder::new(from).read_to_end(&mut data)?;
     if data.len() as u64 != size {
         return Err(io::Error::other(
@@ -386,7 +390,7 @@ fn remove(path: &Path) -> io::Result<()> {
 ///
 /// # Errors
 /// Fails if the object count exceeds the limit of the pack format.
-pub fn encode(objects: &[(Oid, Object)]) -> io::Result<Vec<u8>> {
+pub fn encode(objects: &[(Oid, GitObject)]) -> io::Result<Vec<u8>> {
     let count = u32::try_from(objects.len()).map_err(io::Error::other)?;
     let mut out = b"PACK\0\0\0\x02".to_vec();
     out.extend_from_slice(&count.to_be_bytes());
@@ -438,7 +442,7 @@ pub(super) fn deflate(z: &mut Compress, data: &[u8], out: &mut Vec<u8>) -> io::R
 }
 
 /// Writes a pack index without syncing. `entries` must be sorted by id.
-fn write_index(path: &Path, entries: &[IndexEntry], pack: &Oid) -> io::Result<File> {
+fn write_index(path: &Path, entries: &[PackIndexEntry], pack: &Oid) -> io::Result<File> {
     let mut b = Vec::with_capacity(1032 + entries.len() * 28 + 40);
     b.extend_from_slice(b"\xfftOc\0\0\0\x02");
     // Fan-out table: cumulative object count by the first byte of the id.
@@ -486,7 +490,7 @@ mod tests {
     #[test]
     fn git_accepts_our_packs() {
         let dir = tempfile::tempdir().unwrap();
-        let repo = crate::store::repo::Repo::create(&dir.path().join("r")).unwrap();
+        let repo = crate::store::repo::BareRepo::create(&dir.path().join("r")).unwrap();
         let mut w = PackWriter::create(&repo.incoming_dir(), 3).unwrap();
         let blob = w.add(ObjectKind::Blob, b"hello\n").unwrap();
         let big: Vec<u8> = (0..300_000u32).flat_map(|n| n.to_le_bytes()).collect();
@@ -494,15 +498,15 @@ mod tests {
         let mut tree = b"100644 a\0".to_vec();
         tree.extend_from_slice(blob.as_slice());
         w.add(ObjectKind::Tree, &tree).unwrap();
-        let sealed = w.finish().unwrap();
-        repo.install(sealed).unwrap();
+        let synced = w.finish().unwrap();
+        repo.install(synced).unwrap();
         let out = Command::new("git")
             .args(["fsck", "--strict", "--full"])
             .current_dir(repo.path())
             .output()
             .unwrap();
         assert!(out.status.success(), "{out:?}");
-        use crate::store::objects::Objects;
+        use crate::store::objects::ObjectStore;
         assert_eq!(
             repo.get(&blob, ObjectKind::Blob).unwrap().as_slice(),
             b"hello\n"
@@ -510,10 +514,10 @@ mod tests {
     }
 
     #[test]
-    fn a_pack_that_could_not_be_installed_is_nowhere_and_what_was_there_stays() {
+    fn failed_install_cleans_up_and_keeps_existing_packs() {
         let dir = tempfile::tempdir().unwrap();
-        let repo = crate::store::repo::Repo::create(&dir.path().join("r")).unwrap();
-        let sealed = |data: &[u8]| {
+        let repo = crate::store::repo::BareRepo::create(&dir.path().join("r")).unwrap();
+        let synced = |data: &[u8]| {
             let mut w = PackWriter::create(&repo.incoming_dir(), 1).unwrap();
             w.add(ObjectKind::Blob, data).unwrap();
             w.finish().unwrap()
@@ -523,15 +527,15 @@ mod tests {
             all.map(|e| e.unwrap().file_name()).collect::<Vec<_>>()
         };
         // Make the rename of the index fail.
-        let pack = sealed(b"one");
+        let pack = synced(b"one");
         let name = repo.pack_dir().join(format!("{}.idx", pack.name));
         fs::remove_file(&pack.idx).unwrap();
         pack.install(&repo.pack_dir()).unwrap_err();
         assert!(names().is_empty() && !name.exists(), "{:?}", names());
         // Fail again, with an identical pack already installed.
-        sealed(b"one").install(&repo.pack_dir()).unwrap();
+        synced(b"one").install(&repo.pack_dir()).unwrap();
         let before = names();
-        let pack = sealed(b"one");
+        let pack = synced(b"one");
         fs::remove_file(&pack.idx).unwrap();
         pack.install(&repo.pack_dir()).unwrap_err();
         assert_eq!(names(), before);
@@ -541,7 +545,7 @@ mod tests {
     #[test]
     fn a_short_pack_is_refused_and_a_sweep_clears_leftovers() {
         let dir = tempfile::tempdir().unwrap();
-        let repo = crate::store::repo::Repo::create(&dir.path().join("r")).unwrap();
+        let repo = crate::store::repo::BareRepo::create(&dir.path().join("r")).unwrap();
         let w = PackWriter::create(&repo.incoming_dir(), 1).unwrap();
         assert!(w.finish().is_err());
         let lone = repo.pack_dir().join("pack-0000.pack");

@@ -14,27 +14,27 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process_group};
 
-use super::repo::Repo;
+use super::repo::BareRepo;
 use crate::base::durable;
 
 /// A higher pack count triggers a repack.
-pub const PACKS_WANTED_MAX: usize = 200;
+pub const REPACK_THRESHOLD: usize = 200;
 /// A higher pack count disables the delta search.
-const PACKS_BEARABLE_MAX: usize = if cfg!(test) { 100 } else { 1000 };
+const DELTA_SEARCH_PACKS_MAX: usize = if cfg!(test) { 100 } else { 1000 };
 /// A higher pack count makes the repack run at normal priority.
-const PACKS_URGENT_MIN: usize = 3000;
+const LOW_PRIORITY_PACKS_MAX: usize = 3000;
 /// Interval for checking the pack count during a repack.
-const LOOK_EVERY: Duration = Duration::from_millis(if cfg!(test) { 5 } else { 500 });
+const POLL_INTERVAL: Duration = Duration::from_millis(if cfg!(test) { 5 } else { 500 });
 
 /// Counts the visible packs of a repository.
 ///
 /// # Errors
 /// Fails on I/O errors.
-pub fn packs(repo: &Path) -> io::Result<usize> {
-    Ok(indexes(repo)?.len())
+pub fn count_packs(repo: &Path) -> io::Result<usize> {
+    Ok(list_indexes(repo)?.len())
 }
 
-pub(super) fn indexes(repo: &Path) -> io::Result<BTreeSet<PathBuf>> {
+pub(super) fn list_indexes(repo: &Path) -> io::Result<BTreeSet<PathBuf>> {
     let mut out = BTreeSet::new();
     for e in fs::read_dir(repo.join("objects/pack"))? {
         let p = e?.path();
@@ -53,21 +53,21 @@ pub(super) fn indexes(repo: &Path) -> io::Result<BTreeSet<PathBuf>> {
 ///
 /// # Errors
 /// Fails if git cannot start or reports an error.
-pub fn repack(repo: &Repo) -> io::Result<()> {
-    let _one = repo.packing();
+pub fn repack(repo: &BareRepo) -> io::Result<()> {
+    let _guard = repo.lock_packing();
     let path = repo.path();
-    let old = match quietly(|| roll_up(path, true))?? {
+    let old = match run_at_low_priority(|| merge_packs(path, true))?? {
         Some(old) => old,
-        None if packs(path)? <= PACKS_URGENT_MIN => {
-            quietly(|| roll_up(path, false))??.unwrap_or_default()
+        None if count_packs(path)? <= LOW_PRIORITY_PACKS_MAX => {
+            run_at_low_priority(|| merge_packs(path, false))??.unwrap_or_default()
         }
-        None => roll_up(path, false)?.unwrap_or_default(),
+        None => merge_packs(path, false)?.unwrap_or_default(),
     };
     repo.replace_packs(|| old.iter().try_for_each(|p| remove(p)))
 }
 
 /// Runs `work` on a thread with the lowest CPU priority. Child processes inherit the priority.
-pub(super) fn quietly<T: Send>(work: impl FnOnce() -> T + Send) -> io::Result<T> {
+pub(super) fn run_at_low_priority<T: Send>(work: impl FnOnce() -> T + Send) -> io::Result<T> {
     let nice = || {
         if let Err(e) = rustix::process::setpriority_process(None, 19) {
             tracing::debug!(error = %e, "cannot lower the priority; repacking at normal priority");
@@ -99,10 +99,10 @@ pub(super) fn git(repo: &Path) -> Command {
 
 /// Runs git and returns stdout.
 pub(super) fn run(command: &mut Command) -> io::Result<Vec<u8>> {
-    said(command.output()?)
+    stdout_or_error(command.output()?)
 }
 
-fn said(out: Output) -> io::Result<Vec<u8>> {
+fn stdout_or_error(out: Output) -> io::Result<Vec<u8>> {
     if out.status.success() {
         return Ok(out.stdout);
     }
@@ -112,9 +112,9 @@ fn said(out: Output) -> io::Result<Vec<u8>> {
 
 /// Waits for git while `should_continue` returns true, otherwise terminates the process group and
 /// returns `None`. `child` must lead a process group.
-fn wait_while(mut child: Child, goes_on: impl Fn() -> bool) -> io::Result<Option<Output>> {
+fn wait_while(mut child: Child, should_continue: impl Fn() -> bool) -> io::Result<Option<Output>> {
     while child.try_wait()?.is_none() {
-        if !goes_on() {
+        if !should_continue() {
             let group = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
             if let Some(group) = group {
                 kill_process_group(group, Signal::TERM)?;
@@ -122,13 +122,13 @@ fn wait_while(mut child: Child, goes_on: impl Fn() -> bool) -> io::Result<Option
             child.wait()?;
             return Ok(None);
         }
-        std::thread::sleep(LOOK_EVERY);
+        std::thread::sleep(POLL_INTERVAL);
     }
     child.wait_with_output().map(Some)
 }
 
 /// Removes the temporary files of a terminated git process.
-fn clear(path: &Path, pid: u32) -> io::Result<()> {
+fn remove_temp_files(path: &Path, pid: u32) -> io::Result<()> {
     let begins = format!(".tmp-{pid}-");
     for e in fs::read_dir(path.join("objects/pack"))? {
         let e = e?;
@@ -141,13 +141,13 @@ fn clear(path: &Path, pid: u32) -> io::Result<()> {
 
 /// Durably writes the merged packs and returns the index paths of the now redundant packs. Returns
 /// `None` if the delta search was abandoned.
-fn roll_up(path: &Path, with_deltas: bool) -> io::Result<Option<Vec<PathBuf>>> {
-    let is_bearable = || packs(path).map_or(true, |n| n <= PACKS_BEARABLE_MAX);
-    let goes_on = || !with_deltas || is_bearable();
-    if !goes_on() {
+fn merge_packs(path: &Path, with_deltas: bool) -> io::Result<Option<Vec<PathBuf>>> {
+    let backlog_is_small = || count_packs(path).map_or(true, |n| n <= DELTA_SEARCH_PACKS_MAX);
+    let should_continue = || !with_deltas || backlog_is_small();
+    if !should_continue() {
         return Ok(None);
     }
-    let before = indexes(path)?;
+    let before = list_indexes(path)?;
     let mut git = git(path);
     git.args(["-c", "core.multiPackIndex=false"]);
     if !with_deltas {
@@ -157,27 +157,30 @@ fn roll_up(path: &Path, with_deltas: bool) -> io::Result<Option<Vec<PathBuf>>> {
     git.stdout(Stdio::piped()).stderr(Stdio::piped());
     let child = git.process_group(0).spawn()?;
     let pid = child.id();
-    match wait_while(child, goes_on)? {
-        Some(out) => drop(said(out)?),
+    match wait_while(child, should_continue)? {
+        Some(out) => drop(stdout_or_error(out)?),
         None => {
-            clear(path, pid)?;
+            remove_temp_files(path, pid)?;
             return Ok(None);
         }
     }
     durable::sync_dir(&path.join("objects/pack"))?;
-    let new = indexes(path)?.difference(&before).cloned().collect();
-    within(before, &new).map(Some)
+    let new = list_indexes(path)?.difference(&before).cloned().collect();
+    redundant_packs(before, &new).map(Some)
 }
 
 /// Returns the `old` packs fully contained in the `new` packs and not protected by a `.keep` file.
-pub(super) fn within(old: BTreeSet<PathBuf>, new: &BTreeSet<PathBuf>) -> io::Result<Vec<PathBuf>> {
+pub(super) fn redundant_packs(
+    old: BTreeSet<PathBuf>,
+    new: &BTreeSet<PathBuf>,
+) -> io::Result<Vec<PathBuf>> {
     let mut larger = Vec::new();
     for p in new {
-        larger.push(index(p)?);
+        larger.push(open_index(p)?);
     }
     let mut out = Vec::new();
     for p in old {
-        if !p.with_extension("keep").exists() && is_within(&index(&p)?, &larger) {
+        if !p.with_extension("keep").exists() && is_within(&open_index(&p)?, &larger) {
             out.push(p);
         }
     }
@@ -195,13 +198,13 @@ pub(super) fn remove(index: &Path) -> io::Result<()> {
     Ok(())
 }
 
-type Index = gix_pack::index::File<gix_pack::MMap>;
+type GitPackIndex = gix_pack::index::File<gix_pack::MMap>;
 
-pub(super) fn index(path: &Path) -> io::Result<Index> {
-    Index::at(path, gix::hash::Kind::Sha1).map_err(io::Error::other)
+pub(super) fn open_index(path: &Path) -> io::Result<GitPackIndex> {
+    GitPackIndex::at(path, gix::hash::Kind::Sha1).map_err(io::Error::other)
 }
 
-fn is_within(old: &Index, new: &[Index]) -> bool {
+fn is_within(old: &GitPackIndex, new: &[GitPackIndex]) -> bool {
     old.iter()
         .all(|e| new.iter().any(|n| n.lookup(e.oid).is_some()))
 }
@@ -209,22 +212,22 @@ fn is_within(old: &Index, new: &[Index]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::objects::{ObjectKind, Objects};
+    use crate::store::objects::{ObjectKind, ObjectStore};
 
     #[test]
-    fn many_packs_become_few_and_readers_do_not_notice() {
+    fn repack_reduces_pack_count_and_keeps_objects_readable() {
         let dir = tempfile::tempdir().unwrap();
-        let repo = Repo::create(&dir.path().join("r")).unwrap();
+        let repo = BareRepo::create(&dir.path().join("r")).unwrap();
         let ids: Vec<_> = (0..60u32)
             .map(|n| {
                 repo.put(ObjectKind::Blob, n.to_le_bytes().to_vec())
                     .unwrap()
             })
             .collect();
-        assert_eq!(packs(repo.path()).unwrap(), 60);
+        assert_eq!(count_packs(repo.path()).unwrap(), 60);
         repack(&repo).unwrap();
-        assert!(packs(repo.path()).unwrap() < 5);
-        let fresh = Repo::open(repo.path()).unwrap();
+        assert!(count_packs(repo.path()).unwrap() < 5);
+        let fresh = BareRepo::open(repo.path()).unwrap();
         for (n, id) in (0..60u32).zip(&ids) {
             for r in [&repo, &fresh] {
                 let got = r.get(id, ObjectKind::Blob).unwrap();
@@ -234,9 +237,9 @@ mod tests {
     }
 
     #[test]
-    fn files_that_are_like_one_another_are_rolled_up_however_many_come_meanwhile() {
+    fn repack_finishes_under_a_stream_of_similar_blobs() {
         let dir = tempfile::tempdir().unwrap();
-        let repo = Repo::create(&dir.path().join("r")).unwrap();
+        let repo = BareRepo::create(&dir.path().join("r")).unwrap();
         // The delta search takes git about 100 ms per blob.
         let mut bytes: Vec<u8> = (0..1_500_000_u32)
             .map(|n| (n.wrapping_mul(n) >> 7).to_le_bytes()[0])
@@ -249,15 +252,15 @@ mod tests {
                 bytes[n * 1_000],
             ));
         };
-        (0..=PACKS_BEARABLE_MAX).for_each(&mut put);
-        let late = roll_up(repo.path(), true).unwrap();
+        (0..=DELTA_SEARCH_PACKS_MAX).for_each(&mut put);
+        let late = merge_packs(repo.path(), true).unwrap();
         assert_eq!(late, None, "there are too many to look for deltas");
         std::thread::scope(|s| {
             let rolled = s.spawn(|| repack(&repo));
-            (PACKS_BEARABLE_MAX + 1..PACKS_BEARABLE_MAX + 20).for_each(&mut put);
+            (DELTA_SEARCH_PACKS_MAX + 1..DELTA_SEARCH_PACKS_MAX + 20).for_each(&mut put);
             rolled.join().unwrap().unwrap();
         });
-        assert!(packs(repo.path()).unwrap() < 30);
+        assert!(count_packs(repo.path()).unwrap() < 30);
         let left: Vec<_> = fs::read_dir(repo.path().join("objects/pack"))
             .unwrap()
             .collect();
@@ -265,7 +268,7 @@ mod tests {
             .into_iter()
             .map(|e| e.unwrap().file_name().into_string().unwrap());
         assert!(names.into_iter().all(|n| !n.starts_with(".tmp")));
-        let fresh = Repo::open(repo.path()).unwrap();
+        let fresh = BareRepo::open(repo.path()).unwrap();
         for (n, (id, byte)) in ids.iter().enumerate() {
             assert_eq!(fresh.get(id, ObjectKind::Blob).unwrap()[n * 1_000], *byte);
         }
@@ -274,14 +277,14 @@ mod tests {
     #[test]
     fn objects_are_never_missing_while_packs_are_replaced() {
         let dir = tempfile::tempdir().unwrap();
-        let repo = Repo::create(&dir.path().join("r")).unwrap();
+        let repo = BareRepo::create(&dir.path().join("r")).unwrap();
         // Too large for the object cache, so every read goes to the packs.
         let bytes = |n: u8| vec![n; 70_000];
         let put = |n| repo.put(ObjectKind::Blob, bytes(n)).unwrap();
         let ids: Vec<_> = (0..20).map(put).collect();
         // After the refresh no pack is open, and gix knows only the small packs.
         repo.refresh();
-        let old = roll_up(repo.path(), true).unwrap().unwrap();
+        let old = merge_packs(repo.path(), true).unwrap().unwrap();
         assert!(old.len() > 10);
         let (go, gone) = std::sync::mpsc::channel();
         std::thread::scope(|s| {

@@ -7,22 +7,23 @@ use std::collections::HashMap;
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, RwLock};
 
 use gix::odb::store::init::{Options, Slots};
 use gix_pack::Find;
 
-use super::objects::{Object, ObjectError, ObjectKind, Objects};
-use super::pack::{PackWriter, SealedPack, read_entry, read_entry_header, sweep};
-use super::tail::{Tail, Waiting};
+use super::objects::{GitObject, ObjectError, ObjectKind, ObjectStore};
+use super::pack::{PackWriter, SyncedPack, read_entry, read_entry_header, sweep};
+use super::tail::{HeldBacklog, HeldObjects};
 use crate::base::bytes_lru::BytesLru;
 use crate::base::durable;
 use crate::base::id::Oid;
+use crate::base::sync::{lock, read_lock, write_lock};
 
 mod prefix;
 mod ref_files;
 
-type Handle = gix::odb::Cache<gix::odb::store::Handle<Arc<gix::odb::Store>>>;
+type OdbHandle = gix::odb::Cache<gix::odb::store::Handle<Arc<gix::odb::Store>>>;
 
 /// Maximum number of open packs. gix fixes the limit when opening the store.
 const PACKS_MAX: u16 = 8192;
@@ -31,23 +32,23 @@ const CACHED_OBJECT_BYTES_MAX: usize = 64 << 10;
 /// Capacity of the cache of decoded objects.
 const CACHED_BYTES_MAX: usize = 32 << 20;
 /// Cache overhead per object, in bytes.
-const CACHED_EACH: usize = 128;
+const CACHE_ENTRY_OVERHEAD: usize = 128;
 /// Limits on unscanned packs and objects. Reaching either limit triggers a rescan.
-const YOUNG_PACKS_MAX: usize = 64;
-const YOUNG_OBJECTS_MAX: usize = 100_000;
+const UNSCANNED_PACKS_MAX: usize = 64;
+const UNSCANNED_OBJECTS_MAX: usize = 100_000;
 /// Memory for delta bases, per handle.
 const DELTA_CACHE_BYTES: usize = 16 << 20;
 
 /// The bare git repository of a volume.
-pub struct Repo {
+pub struct BareRepo {
     path: PathBuf,
     store: Arc<gix::odb::Store>,
-    idle: Mutex<Idle>,
-    recent: Mutex<BytesLru<Oid, Object>>,
-    young: RwLock<Young>,
-    tail: RwLock<Tail>,
+    idle: Mutex<OdbHandlePool>,
+    recent: Mutex<BytesLru<Oid, GitObject>>,
+    unscanned: RwLock<UnscannedPacks>,
+    tail: RwLock<HeldObjects>,
     /// Serializes [`Self::flush_held`].
-    settling: Mutex<()>,
+    flushing: Mutex<()>,
     /// Serializes repack and gc.
     packing: Mutex<()>,
     /// Write-locked while packs are replaced. A lookup missing during a replacement is retried.
@@ -59,20 +60,20 @@ pub struct Repo {
 /// Older handles are discarded: gix detects staleness by comparing a memory address, so address
 /// reuse could hide new packs.
 #[derive(Default)]
-struct Idle {
-    looked: u64,
-    handles: Vec<Handle>,
+struct OdbHandlePool {
+    generation: u64,
+    handles: Vec<OdbHandle>,
 }
 
 /// Packs installed since the last scan. Indexed here because a gix rescan visits every pack and
 /// costs more than a commit.
 #[derive(Default)]
-struct Young {
+struct UnscannedPacks {
     packs: Vec<Arc<File>>,
     at: HashMap<Oid, (usize, u64)>,
 }
 
-impl std::fmt::Debug for Repo {
+impl std::fmt::Debug for BareRepo {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("BareRepo")
             .field("path", &self.path)
@@ -87,18 +88,18 @@ fn store_error(at: &'static str) -> impl Fn(Box<dyn std::error::Error>) -> Objec
     }
 }
 
-impl Repo {
+impl BareRepo {
     /// Creates a bare repository, or completes a creation interrupted by a crash.
     ///
     /// # Errors
     /// Fails on I/O errors.
     pub fn create(path: &Path) -> io::Result<Self> {
         for d in ["objects/pack", "objects/info", "info", "incoming"] {
-            durable::dirs(&path.join(d))?;
+            durable::create_dirs(&path.join(d))?;
         }
         for refs in ["refs/heads", "refs/tags"] {
             // The volume works without ref files, and reports each ref that it cannot write.
-            if let Err(error) = durable::dirs(&path.join(refs)) {
+            if let Err(error) = durable::create_dirs(&path.join(refs)) {
                 tracing::warn!(%error, refs, "cannot create a directory of refs");
             }
         }
@@ -130,9 +131,9 @@ impl Repo {
             store: Arc::new(store),
             idle: Mutex::default(),
             recent: Mutex::new(BytesLru::new(CACHED_BYTES_MAX)),
-            young: RwLock::default(),
+            unscanned: RwLock::default(),
             tail: RwLock::default(),
-            settling: Mutex::default(),
+            flushing: Mutex::default(),
             packing: Mutex::default(),
             replacing: RwLock::default(),
         };
@@ -160,15 +161,15 @@ impl Repo {
         self.path.join("objects/pack")
     }
 
-    fn idle(&self) -> MutexGuard<'_, Idle> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+    fn idle(&self) -> MutexGuard<'_, OdbHandlePool> {
+        lock(&self.idle)
     }
 
     /// Returns the current scan generation and a pooled or new handle.
-    fn handle(&self) -> (u64, Handle) {
-        let (looked, idle) = {
+    fn acquire_handle(&self) -> (u64, OdbHandle) {
+        let (generation, idle) = {
             let mut idle = self.idle();
-            (idle.looked, idle.handles.pop())
+            (idle.generation, idle.handles.pop())
         };
         let made = || {
             let mut h = self.store.to_cache_arc();
@@ -181,12 +182,12 @@ impl Repo {
             h.refresh_never();
             h
         };
-        (looked, idle.unwrap_or_else(made))
+        (generation, idle.unwrap_or_else(made))
     }
 
-    fn give_back(&self, (looked, h): (u64, Handle)) {
+    fn release_handle(&self, (generation, h): (u64, OdbHandle)) {
         let mut idle = self.idle();
-        if idle.looked == looked {
+        if idle.generation == generation {
             idle.handles.push(h);
         }
     }
@@ -196,21 +197,21 @@ impl Repo {
         // gix rescans on a miss in this mode, so miss on purpose.
         let h = self.store.to_cache_arc();
         let miss = Oid::from([0x5a; 20]);
-        let mut young = self.young.write().unwrap_or_else(PoisonError::into_inner);
+        let mut unscanned = write_lock(&self.unscanned);
         let _known = h.contains(&miss);
         let old = {
             let mut idle = self.idle();
-            idle.looked += 1;
+            idle.generation += 1;
             std::mem::take(&mut idle.handles)
         };
-        *young = Young::default();
-        drop(young);
+        *unscanned = UnscannedPacks::default();
+        drop(unscanned);
         drop(old);
     }
 
     /// Takes the lock serializing repack and gc.
-    pub(super) fn packing(&self) -> MutexGuard<'_, ()> {
-        self.packing.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(super) fn lock_packing(&self) -> MutexGuard<'_, ()> {
+        lock(&self.packing)
     }
 
     /// Calls `remove` to delete redundant packs without disturbing concurrent readers.
@@ -219,39 +220,36 @@ impl Repo {
     /// Returns the error of `remove`.
     pub fn replace_packs(&self, remove: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         self.refresh();
-        let _alone = self
-            .replacing
-            .write()
-            .unwrap_or_else(PoisonError::into_inner);
+        let _guard = write_lock(&self.replacing);
         let done = remove();
         self.refresh();
         done
     }
 
     /// Returns the scan generation. Blocks while packs are being replaced.
-    fn looked(&self) -> u64 {
-        let _still = self.replacing.read();
-        self.idle().looked
+    fn scan_generation(&self) -> u64 {
+        let _guard = self.replacing.read();
+        self.idle().generation
     }
 
     /// Runs a lookup in the packs. Retries if the lookup failed during a concurrent rescan.
-    fn look<T>(
+    fn search_packs<T>(
         &self,
-        mut inside: impl FnMut(&Handle) -> Result<Option<T>, ObjectError>,
+        mut lookup: impl FnMut(&OdbHandle) -> Result<Option<T>, ObjectError>,
     ) -> Result<Option<T>, ObjectError> {
         loop {
-            let (before, h) = self.handle();
-            let found = inside(&h);
-            self.give_back((before, h));
-            if matches!(found, Ok(Some(_))) || self.looked() == before {
+            let (before, h) = self.acquire_handle();
+            let found = lookup(&h);
+            self.release_handle((before, h));
+            if matches!(found, Ok(Some(_))) || self.scan_generation() == before {
                 return found;
             }
         }
     }
 
     /// Returns the pack and offset of an object installed since the last scan.
-    fn young(&self, id: &Oid) -> Option<(Arc<File>, u64)> {
-        let y = self.young.read().unwrap_or_else(PoisonError::into_inner);
+    fn find_unscanned(&self, id: &Oid) -> Option<(Arc<File>, u64)> {
+        let y = read_lock(&self.unscanned);
         let (pack, offset) = y.at.get(id)?;
         Some((y.packs.get(*pack)?.clone(), *offset))
     }
@@ -260,7 +258,7 @@ impl Repo {
     ///
     /// # Errors
     /// Fails on I/O errors.
-    pub fn install(&self, pack: SealedPack) -> io::Result<()> {
+    pub fn install(&self, pack: SyncedPack) -> io::Result<()> {
         let file = Arc::new(File::open(pack.path())?);
         let offsets: Vec<(Oid, u64)> = pack.offsets().collect();
         if let Err(e) = pack.install(&self.pack_dir()) {
@@ -269,11 +267,11 @@ impl Repo {
             return Err(e);
         }
         let many = {
-            let mut y = self.young.write().unwrap_or_else(PoisonError::into_inner);
+            let mut y = write_lock(&self.unscanned);
             let n = y.packs.len();
             y.packs.push(file);
             y.at.extend(offsets.into_iter().map(|(id, at)| (id, (n, at))));
-            y.packs.len() >= YOUNG_PACKS_MAX || y.at.len() >= YOUNG_OBJECTS_MAX
+            y.packs.len() >= UNSCANNED_PACKS_MAX || y.at.len() >= UNSCANNED_OBJECTS_MAX
         };
         if many {
             self.refresh();
@@ -281,15 +279,15 @@ impl Repo {
         Ok(())
     }
 
-    fn remember(&self, id: &Oid, kind: ObjectKind, data: Vec<u8>) -> Object {
-        let o = Object {
+    fn cache_object(&self, id: &Oid, kind: ObjectKind, data: Vec<u8>) -> GitObject {
+        let o = GitObject {
             kind,
             data: Arc::new(data),
         };
         if o.data.len() <= CACHED_OBJECT_BYTES_MAX
             && let Ok(mut r) = self.recent.lock()
         {
-            r.put(*id, o.clone(), o.data.len() + CACHED_EACH);
+            r.put(*id, o.clone(), o.data.len() + CACHE_ENTRY_OVERHEAD);
         }
         o
     }
@@ -304,15 +302,15 @@ impl Repo {
         {
             return Ok(o.data.len() as u64);
         }
-        if let Some(o) = self.held(id) {
+        if let Some(o) = self.find_held(id) {
             return Ok(o.data.len() as u64);
         }
-        if let Some((file, at)) = self.young(id) {
+        if let Some((file, at)) = self.find_unscanned(id) {
             let (_, size, _) = read_entry_header(&file, at)
                 .map_err(|e| store_error("reading a header")(e.into()))?;
             return Ok(size);
         }
-        let found = self.look(|h| {
+        let found = self.search_packs(|h| {
             let header = gix::odb::Header::try_header(h, id);
             header.map_err(|e| store_error("reading a header")(e.to_string().into()))
         })?;
@@ -326,43 +324,43 @@ impl Repo {
     /// Returns the error of `log` without holding the objects.
     pub fn hold<E>(
         &self,
-        objects: Vec<(Oid, Object)>,
+        objects: Vec<(Oid, GitObject)>,
         log: impl FnOnce() -> Result<u64, E>,
     ) -> Result<(), E> {
         // Journal under the lock, so a concurrent journal trim sees the entry as still needed.
-        let mut tail = self.tail.write().unwrap_or_else(PoisonError::into_inner);
+        let mut tail = write_lock(&self.tail);
         tail.add(log()?, objects);
         Ok(())
     }
 
     /// Describes the objects passed to [`Self::hold`] and not yet written to a pack.
     #[must_use]
-    pub fn waiting(&self) -> Option<Waiting> {
-        let tail = self.tail.read().unwrap_or_else(PoisonError::into_inner);
-        tail.waiting()
+    pub fn held_backlog(&self) -> Option<HeldBacklog> {
+        let tail = read_lock(&self.tail);
+        tail.backlog()
     }
 
     /// Durably writes the held objects as a single pack.
     ///
     /// # Errors
     /// Fails on I/O errors. The objects then remain held.
-    pub fn settle(&self) -> io::Result<()> {
-        let _one = self.settling.lock().unwrap_or_else(PoisonError::into_inner);
+    pub fn flush_held(&self) -> io::Result<()> {
+        let _guard = lock(&self.flushing);
         let (batches, objects) = {
-            let tail = self.tail.read().unwrap_or_else(PoisonError::into_inner);
-            tail.all()
+            let tail = read_lock(&self.tail);
+            tail.snapshot()
         };
         if batches == 0 {
             return Ok(());
         }
         self.flush(objects)?;
-        let mut tail = self.tail.write().unwrap_or_else(PoisonError::into_inner);
-        tail.settled(batches);
+        let mut tail = write_lock(&self.tail);
+        tail.mark_packed(batches);
         Ok(())
     }
 
-    fn held(&self, id: &Oid) -> Option<Object> {
-        let tail = self.tail.read().unwrap_or_else(PoisonError::into_inner);
+    fn find_held(&self, id: &Oid) -> Option<GitObject> {
+        let tail = read_lock(&self.tail);
         tail.find(id).cloned()
     }
 
@@ -370,21 +368,21 @@ impl Repo {
     ///
     /// # Errors
     /// Fails on I/O errors, without making any object visible.
-    pub fn flush(&self, objects: Vec<(Oid, Object)>) -> io::Result<()> {
+    pub fn flush(&self, objects: Vec<(Oid, GitObject)>) -> io::Result<()> {
         if objects.is_empty() {
             return Ok(());
         }
         let count = u32::try_from(objects.len()).map_err(io::Error::other)?;
         let mut w = PackWriter::create(&self.incoming_dir(), count)?;
         for (id, o) in &objects {
-            w.add_known(*id, o.kind, &o.data)?;
+            w.add_with_id(*id, o.kind, &o.data)?;
         }
-        let sealed = w.finish()?;
-        self.install(sealed)?;
+        let synced = w.finish()?;
+        self.install(synced)?;
         if let Ok(mut recent) = self.recent.lock() {
             for (id, o) in objects {
                 if o.data.len() <= CACHED_OBJECT_BYTES_MAX {
-                    let bytes = o.data.len() + CACHED_EACH;
+                    let bytes = o.data.len() + CACHE_ENTRY_OVERHEAD;
                     recent.put(id, o, bytes);
                 }
             }
@@ -394,7 +392,8 @@ impl Repo {
 
     /// Returns whether an object is a blob, if possible without reading the object.
     pub(super) fn is_blob(&self, id: &Oid) -> Result<bool, ObjectError> {
-        let header = self.look(|h| Ok(gix::odb::Header::try_header(h, id).ok().flatten()))?;
+        let header =
+            self.search_packs(|h| Ok(gix::odb::Header::try_header(h, id).ok().flatten()))?;
         Ok(match header {
             Some(header) => header.kind() == ObjectKind::Blob,
             None => self.get(id, ObjectKind::Blob).is_ok(),
@@ -409,23 +408,23 @@ fn write_once(path: &Path, bytes: &[u8]) -> io::Result<()> {
     durable::replace(path, bytes, 0o666)
 }
 
-impl Objects for Repo {
-    fn find(&self, id: &Oid) -> Result<Option<Object>, ObjectError> {
+impl ObjectStore for BareRepo {
+    fn find(&self, id: &Oid) -> Result<Option<GitObject>, ObjectError> {
         if let Ok(mut r) = self.recent.lock()
             && let Some(o) = r.get(id)
         {
             return Ok(Some(o.clone()));
         }
-        if let Some(o) = self.held(id) {
+        if let Some(o) = self.find_held(id) {
             return Ok(Some(o));
         }
-        if let Some((file, at)) = self.young(id) {
+        if let Some((file, at)) = self.find_unscanned(id) {
             let (kind, data) =
                 read_entry(&file, at).map_err(|e| store_error("reading an object")(e.into()))?;
-            return Ok(Some(self.remember(id, kind, data)));
+            return Ok(Some(self.cache_object(id, kind, data)));
         }
         let mut buf = Vec::new();
-        let found = self.look(|h| {
+        let found = self.search_packs(|h| {
             buf.clear();
             match Find::try_find(h, id, &mut buf) {
                 Ok(f) => Ok(f.map(|(d, _)| d.kind)),
@@ -433,7 +432,7 @@ impl Objects for Repo {
             }
         })?;
         let Some(kind) = found else { return Ok(None) };
-        Ok(Some(self.remember(id, kind, buf)))
+        Ok(Some(self.cache_object(id, kind, buf)))
     }
 
     fn put(&self, kind: ObjectKind, data: Vec<u8>) -> Result<Oid, ObjectError> {
@@ -443,7 +442,7 @@ impl Objects for Repo {
         }
         let fail = |e: io::Error| store_error("writing an object")(e.into());
         let mut w = PackWriter::create(&self.incoming_dir(), 1).map_err(fail)?;
-        w.add_known(id, kind, &data).map_err(fail)?;
+        w.add_with_id(id, kind, &data).map_err(fail)?;
         self.install(w.finish().map_err(fail)?).map_err(fail)?;
         Ok(id)
     }
@@ -452,10 +451,10 @@ impl Objects for Repo {
         if self.recent.lock().is_ok_and(|r| r.contains(id)) {
             return Ok(true);
         }
-        if self.held(id).is_some() || self.young(id).is_some() {
+        if self.find_held(id).is_some() || self.find_unscanned(id).is_some() {
             return Ok(true);
         }
-        let known = self.look(|h| Ok(h.contains(id).then_some(())))?;
+        let known = self.search_packs(|h| Ok(h.contains(id).then_some(())))?;
         Ok(known.is_some())
     }
 }
@@ -465,14 +464,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_that_look_at_once_find_all() {
+    fn concurrent_first_lookups_find_every_object() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("r");
-        let repo = Repo::create(&path).unwrap();
+        let repo = BareRepo::create(&path).unwrap();
         let put = |n: u32| repo.put(ObjectKind::Blob, n.to_le_bytes().to_vec());
         let ids: Vec<_> = (0..40).map(|n| put(n).unwrap()).collect();
         for _ in 0..60 {
-            let fresh = Repo::open(&path).unwrap();
+            let fresh = BareRepo::open(&path).unwrap();
             std::thread::scope(|s| {
                 for n in 0..6 {
                     let (ids, fresh) = (&ids, &fresh);

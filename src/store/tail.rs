@@ -10,19 +10,19 @@
 use std::collections::{HashMap, VecDeque};
 use std::time::Instant;
 
-use super::objects::Object;
+use super::objects::GitObject;
 use crate::base::id::Oid;
 
 /// Journaled objects not yet written to a pack.
 #[derive(Debug, Default)]
-pub(super) struct Tail {
-    objects: HashMap<Oid, Object>,
-    batches: VecDeque<Batch>,
+pub(super) struct HeldObjects {
+    objects: HashMap<Oid, GitObject>,
+    batches: VecDeque<HeldBatch>,
     bytes: usize,
 }
 
 #[derive(Debug)]
-struct Batch {
+struct HeldBatch {
     /// Number of the journal entry containing the objects.
     entry: u64,
     since: Instant,
@@ -31,7 +31,7 @@ struct Batch {
 
 /// Age and size of the objects waiting for a pack.
 #[derive(Debug, Clone, Copy)]
-pub struct Waiting {
+pub struct HeldBacklog {
     /// The oldest journal entry still needed.
     pub entry: u64,
     /// Time when the oldest batch was added.
@@ -40,8 +40,8 @@ pub struct Waiting {
     pub bytes: usize,
 }
 
-impl Tail {
-    pub(super) fn find(&self, id: &Oid) -> Option<&Object> {
+impl HeldObjects {
+    pub(super) fn find(&self, id: &Oid) -> Option<&GitObject> {
         self.objects.get(id)
     }
 
@@ -49,7 +49,7 @@ impl Tail {
         self.objects.keys()
     }
 
-    pub(super) fn add(&mut self, entry: u64, objects: Vec<(Oid, Object)>) {
+    pub(super) fn add(&mut self, entry: u64, objects: Vec<(Oid, GitObject)>) {
         let ids = objects.iter().map(|(id, _)| *id).collect();
         for (id, o) in objects {
             let len = o.data.len();
@@ -57,16 +57,16 @@ impl Tail {
                 self.bytes += len;
             }
         }
-        self.batches.push_back(Batch {
+        self.batches.push_back(HeldBatch {
             entry,
             since: Instant::now(),
             ids,
         });
     }
 
-    pub(super) fn waiting(&self) -> Option<Waiting> {
+    pub(super) fn backlog(&self) -> Option<HeldBacklog> {
         let first = self.batches.front()?;
-        Some(Waiting {
+        Some(HeldBacklog {
             entry: first.entry,
             since: first.since,
             bytes: self.bytes,
@@ -74,13 +74,13 @@ impl Tail {
     }
 
     /// Returns the batch count, for [`Self::mark_packed`], and the held objects.
-    pub(super) fn all(&self) -> (usize, Vec<(Oid, Object)>) {
+    pub(super) fn snapshot(&self) -> (usize, Vec<(Oid, GitObject)>) {
         let objects = self.objects.iter().map(|(id, o)| (*id, o.clone()));
         (self.batches.len(), objects.collect())
     }
 
     /// Releases the oldest `batches` batches once a durable pack contains the objects.
-    pub(super) fn settled(&mut self, batches: usize) {
+    pub(super) fn mark_packed(&mut self, batches: usize) {
         for b in self.batches.drain(..batches.min(self.batches.len())) {
             for id in b.ids {
                 if let Some(o) = self.objects.remove(&id) {
@@ -93,14 +93,14 @@ impl Tail {
 
 #[cfg(test)]
 mod tests {
-    use super::super::objects::{Object, ObjectKind, Objects, id_of};
-    use super::super::repack::packs;
-    use super::super::repo::Repo;
+    use super::super::objects::{GitObject, ObjectKind, ObjectStore, id_of};
+    use super::super::repack::count_packs;
+    use super::super::repo::BareRepo;
     use crate::base::id::Oid;
 
-    fn blob(n: u8) -> (Oid, Object) {
+    fn blob(n: u8) -> (Oid, GitObject) {
         let data = vec![n; 100];
-        let o = Object {
+        let o = GitObject {
             kind: ObjectKind::Blob,
             data: data.clone().into(),
         };
@@ -108,25 +108,25 @@ mod tests {
     }
 
     #[test]
-    fn held_objects_are_read_at_once_and_one_pack_takes_them_all() {
+    fn held_objects_are_readable_and_flush_into_one_pack() {
         let dir = tempfile::tempdir().unwrap();
-        let repo = Repo::create(&dir.path().join("r")).unwrap();
+        let repo = BareRepo::create(&dir.path().join("r")).unwrap();
         for n in 0..20 {
             repo.hold(vec![blob(n), blob(n + 1)], || Ok::<_, ()>(u64::from(n) + 7))
                 .unwrap();
         }
-        let w = repo.waiting().unwrap();
+        let w = repo.held_backlog().unwrap();
         assert_eq!((w.entry, w.bytes), (7, 2100));
-        assert_eq!(packs(repo.path()).unwrap(), 0);
+        assert_eq!(count_packs(repo.path()).unwrap(), 0);
         for n in 0..=20 {
             assert_eq!(repo.size(&blob(n).0).unwrap(), 100);
             assert!(repo.has(&blob(n).0).unwrap());
             assert_eq!(repo.find(&blob(n).0).unwrap().unwrap(), blob(n).1);
         }
-        repo.settle().unwrap();
-        assert!(repo.waiting().is_none());
-        assert_eq!(packs(repo.path()).unwrap(), 1);
-        let fresh = Repo::open(repo.path()).unwrap();
+        repo.flush_held().unwrap();
+        assert!(repo.held_backlog().is_none());
+        assert_eq!(count_packs(repo.path()).unwrap(), 1);
+        let fresh = BareRepo::open(repo.path()).unwrap();
         for n in 0..=20 {
             for r in [&repo, &fresh] {
                 assert_eq!(r.find(&blob(n).0).unwrap().unwrap(), blob(n).1);
@@ -135,18 +135,18 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_in_the_log_is_not_held_and_what_no_pack_took_still_waits() {
+    fn failed_log_holds_nothing_and_failed_flush_keeps_objects() {
         let dir = tempfile::tempdir().unwrap();
-        let repo = Repo::create(&dir.path().join("r")).unwrap();
+        let repo = BareRepo::create(&dir.path().join("r")).unwrap();
         assert_eq!(repo.hold(vec![blob(1)], || Err("full")), Err("full"));
-        assert!(!repo.has(&blob(1).0).unwrap() && repo.waiting().is_none());
+        assert!(!repo.has(&blob(1).0).unwrap() && repo.held_backlog().is_none());
         repo.hold(vec![blob(2)], || Ok::<_, ()>(1)).unwrap();
         std::fs::remove_dir_all(repo.pack_dir()).unwrap();
-        repo.settle().unwrap_err();
-        assert_eq!(repo.waiting().unwrap().entry, 1);
+        repo.flush_held().unwrap_err();
+        assert_eq!(repo.held_backlog().unwrap().entry, 1);
         assert!(repo.has(&blob(2).0).unwrap());
         std::fs::create_dir(repo.pack_dir()).unwrap();
-        repo.settle().unwrap();
-        assert!(repo.has(&blob(2).0).unwrap() && repo.waiting().is_none());
+        repo.flush_held().unwrap();
+        assert!(repo.has(&blob(2).0).unwrap() && repo.held_backlog().is_none());
     }
 }

@@ -6,14 +6,14 @@
 use std::collections::HashMap;
 
 use super::attribute_lint::find_mistakes;
-use super::place::Places;
+use super::paths::ViewPathResolver;
 use super::view::View;
 use super::{Volume, VolumeResult};
 use crate::base::id::Oid;
 use crate::base::text_file;
 use crate::driver::attributes::FILE_NAME;
 use crate::record::git_tree::{self, TreeEntry};
-use crate::store::objects::{ObjectKind, Objects};
+use crate::store::objects::{ObjectKind, ObjectStore};
 
 /// The most warnings that are reported for one volume.
 pub const WARNINGS_MAX: usize = 20;
@@ -65,7 +65,11 @@ impl AttributeScanner {
         Ok(self.by_tree.get(&view.tree).cloned().unwrap_or_default())
     }
 
-    fn summarize(&self, objects: &dyn Objects, entries: &[TreeEntry]) -> VolumeResult<Vec<String>> {
+    fn summarize(
+        &self,
+        objects: &dyn ObjectStore,
+        entries: &[TreeEntry],
+    ) -> VolumeResult<Vec<String>> {
         let mut warnings = Vec::new();
         for entry in entries {
             let name = String::from_utf8_lossy(&entry.name);
@@ -121,7 +125,7 @@ pub fn check_merge_encoding(volume: &Volume, path: &[u8]) -> VolumeResult<Option
         return Ok(Some("UTF-16 text is not merged; save the file as UTF-8"));
     }
     let is_marked_json = bytes.starts_with(text_file::UTF8_BOM)
-        && Places::new(volume, &view)
+        && ViewPathResolver::new(volume, &view)
             .attribute(path, "merge")?
             .as_deref()
             == Some("json");

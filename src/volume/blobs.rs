@@ -15,14 +15,15 @@ use std::time::Duration;
 
 use lru::LruCache;
 
-use super::inode::{Data, Ino, Inode};
-use super::live::Live;
-use super::spill::Spill;
+use super::inode::{InodeContent, InodeNumber, VolumeInode};
+use super::inode_table::InodeTable;
+use super::overlay_file::OverlayFile;
 use super::{Volume, VolumeResult};
 use crate::base::descriptors::{cache_capacity, open_with_eviction};
 use crate::base::id::Oid;
-use crate::record::model::Kind;
-use crate::store::objects::{ObjectKind, Objects};
+use crate::base::sync::lock;
+use crate::record::model::FileKind;
+use crate::store::objects::{ObjectKind, ObjectStore};
 
 /// Blobs above this size are read from a cache file.
 const LARGE_BYTES: u64 = 1 << 20;
@@ -38,18 +39,18 @@ const MEMORY_MAX: usize = 32;
 
 /// The blob caches and the registry of overlay files. See the module documentation.
 #[derive(Debug)]
-pub struct Blobs {
+pub struct BlobCache {
     dir: PathBuf,
     open: Mutex<LruCache<Oid, (Arc<File>, u64)>>,
     memory: Mutex<LruCache<Oid, Arc<Vec<u8>>>>,
     /// The overlay files of the current run that exist on disk.
-    overlays: Mutex<BTreeMap<u64, Weak<Spill>>>,
+    overlays: Mutex<BTreeMap<u64, Weak<OverlayFile>>>,
     /// Overlay files of an earlier run that surviving programs may still write to. No inode refers
     /// to an orphan.
     pub(super) orphans: Mutex<Vec<(PathBuf, File)>>,
 }
 
-impl Blobs {
+impl BlobCache {
     /// Creates an empty cache in `dir`, deleting any old cache files.
     ///
     /// # Errors
@@ -71,7 +72,7 @@ impl Blobs {
     }
 }
 
-fn part(bytes: &[u8], at: u64, len: u32) -> Vec<u8> {
+fn copy_range(bytes: &[u8], at: u64, len: u32) -> Vec<u8> {
     let at = usize::try_from(at).unwrap_or(usize::MAX).min(bytes.len());
     let end = at.saturating_add(len as usize).min(bytes.len());
     bytes.get(at..end).unwrap_or_default().to_vec()
@@ -80,11 +81,12 @@ fn part(bytes: &[u8], at: u64, len: u32) -> Vec<u8> {
 pub(super) fn read_at(file: &File, at: u64, len: u64) -> VolumeResult<Vec<u8>> {
     let mut buf = vec![0; usize::try_from(len).map_err(std::io::Error::other)?];
     let mut done = 0;
-    while let Some(room) = buf.get_mut(done..)
-        && !room.is_empty()
+    while let Some(unfilled) = buf.get_mut(done..)
+        && !unfilled.is_empty()
     {
-        let n = rustix::io::retry_on_intr(|| rustix::io::pread(file, &mut *room, at + done as u64))
-            .map_err(std::io::Error::from)?;
+        let n =
+            rustix::io::retry_on_intr(|| rustix::io::pread(file, &mut *unfilled, at + done as u64))
+                .map_err(std::io::Error::from)?;
         if n == 0 {
             break;
         }
@@ -99,24 +101,20 @@ impl Volume {
     ///
     /// # Errors
     /// Fails on an object store or I/O error.
-    pub(crate) fn read(&self, data: &Data, at: u64, len: u32) -> VolumeResult<Vec<u8>> {
+    pub(crate) fn read(&self, data: &InodeContent, at: u64, len: u32) -> VolumeResult<Vec<u8>> {
         let size = data.len();
         let want = u64::from(len).min(size.saturating_sub(at));
         match data {
-            Data::None => Ok(Vec::new()),
-            Data::Memory(v) => Ok(part(v, at, len)),
-            Data::Spilled(s) => read_at(&*s.file()?, at, want),
-            Data::Blob { id, chunked, .. } if *chunked => self.read_large(id, at, len),
-            Data::Blob { id, len: size, .. } if *size > LARGE_BYTES => {
-                read_at(&*self.large(id)?, at, want)
+            InodeContent::None => Ok(Vec::new()),
+            InodeContent::Memory(v) => Ok(copy_range(v, at, len)),
+            InodeContent::Overlay(s) => read_at(&*s.file()?, at, want),
+            InodeContent::Blob { id, chunked, .. } if *chunked => self.read_large(id, at, len),
+            InodeContent::Blob { id, len: size, .. } if *size > LARGE_BYTES => {
+                read_at(&*self.open_cache_file(id)?, at, want)
             }
-            Data::Blob { id, .. } => {
+            InodeContent::Blob { id, .. } => {
                 let kept = {
-                    let mut m = self
-                        .blobs
-                        .memory
-                        .lock()
-                        .unwrap_or_else(PoisonError::into_inner);
+                    let mut m = lock(&self.blobs.memory);
                     m.get(id).cloned()
                 };
                 let bytes = match kept {
@@ -129,35 +127,35 @@ impl Volume {
                         b
                     }
                 };
-                Ok(part(&bytes, at, len))
+                Ok(copy_range(&bytes, at, len))
             }
         }
     }
 
-    fn cached(&self) -> MutexGuard<'_, LruCache<Oid, (Arc<File>, u64)>> {
+    fn lock_cache_files(&self) -> MutexGuard<'_, LruCache<Oid, (Arc<File>, u64)>> {
         let open = self.blobs.open.lock();
         open.unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the cache file of a blob, creating the file if needed.
-    fn large(&self, id: &Oid) -> VolumeResult<Arc<File>> {
-        if let Some((f, _)) = self.cached().get(id) {
+    fn open_cache_file(&self, id: &Oid) -> VolumeResult<Arc<File>> {
+        if let Some((f, _)) = self.lock_cache_files().get(id) {
             return Ok(f.clone());
         }
         let path = self.blobs.dir.join(id.to_string());
         let bytes = self.repo.get(id, ObjectKind::Blob)?;
         let mut t = tempfile::NamedTempFile::new_in(&self.blobs.dir)?;
         t.write_all(&bytes)?;
-        let mut all = self.cached();
+        let mut all = self.lock_cache_files();
         if let Some((f, _)) = all.get(id) {
             return Ok(f.clone());
         }
         t.persist(&path).map_err(|e| e.error)?;
-        self.keep_cached(&mut all, *id, &path, bytes.len() as u64)
+        self.register_cache_file(&mut all, *id, &path, bytes.len() as u64)
     }
 
     /// Registers a cache file and evicts the least recently used files over the limits.
-    fn keep_cached(
+    fn register_cache_file(
         &self,
         all: &mut LruCache<Oid, (Arc<File>, u64)>,
         id: Oid,
@@ -187,52 +185,52 @@ impl Volume {
     }
 
     /// Returns whether a blob has a cache file.
-    pub(crate) fn is_cached(&self, id: &Oid) -> bool {
-        self.cached().contains(id)
+    pub(crate) fn has_cache_file(&self, id: &Oid) -> bool {
+        self.lock_cache_files().contains(id)
     }
 
     /// Turns a blob's cache file into an overlay file, owned by a single inode.
-    pub(crate) fn take_cached(&self, id: &Oid) -> VolumeResult<Arc<Spill>> {
-        self.large(id)?;
+    pub(crate) fn move_cache_to_overlay(&self, id: &Oid) -> VolumeResult<Arc<OverlayFile>> {
+        self.open_cache_file(id)?;
         let from = self.blobs.dir.join(id.to_string());
-        let number = self.next_spill();
+        let number = self.next_overlay_number();
         let moved = {
-            let mut all = self.cached();
-            all.pop(id).is_some() && fs::rename(&from, self.overlay(number)).is_ok()
+            let mut all = self.lock_cache_files();
+            all.pop(id).is_some() && fs::rename(&from, self.overlay_path(number)).is_ok()
         };
         if !moved {
             // A concurrent caller took the cache file first.
             let bytes = self.repo.get(id, ObjectKind::Blob)?;
-            let spill = Spill::create(&self.overlay_dir(), number)?;
-            (&*spill.writer()?).write_all(&bytes)?;
-            return Ok(self.know(spill));
+            let overlay = OverlayFile::create(&self.overlay_dir(), number)?;
+            (&*overlay.writer()?).write_all(&bytes)?;
+            return Ok(self.adopt_overlay(overlay));
         }
-        Ok(self.know(Spill::open(&self.overlay_dir(), number)?))
+        Ok(self.adopt_overlay(OverlayFile::open(&self.overlay_dir(), number)?))
     }
 
-    fn know(&self, spill: Spill) -> Arc<Spill> {
-        let spill = Arc::new(spill);
-        self.list_overlay(&spill);
-        spill
+    fn adopt_overlay(&self, overlay: OverlayFile) -> Arc<OverlayFile> {
+        let overlay = Arc::new(overlay);
+        self.register_overlay(&overlay);
+        overlay
     }
 
     /// Registers an overlay file for deletion after the last reference is dropped.
-    pub(super) fn list_overlay(&self, spill: &Arc<Spill>) {
-        let weak = Arc::downgrade(spill);
-        self.overlays().insert(spill.number, weak);
+    pub(super) fn register_overlay(&self, overlay: &Arc<OverlayFile>) {
+        let weak = Arc::downgrade(overlay);
+        self.overlays().insert(overlay.number, weak);
     }
 
     /// Turns an overlay file without writers into the cache file of blob `id`.
-    fn give_to_cache(&self, s: &Spill, id: Oid) -> VolumeResult<()> {
+    fn move_overlay_to_cache(&self, s: &OverlayFile, id: Oid) -> VolumeResult<()> {
         let path = self.blobs.dir.join(id.to_string());
         let len = s.len();
-        let mut all = self.cached();
+        let mut all = self.lock_cache_files();
         if len <= LARGE_BYTES || all.contains(&id) {
             return Ok(());
         }
         s.move_to(&path)?;
         self.overlays().remove(&s.number);
-        self.keep_cached(&mut all, id, &path, len)?;
+        self.register_cache_file(&mut all, id, &path, len)?;
         Ok(())
     }
 
@@ -242,16 +240,16 @@ impl Volume {
     }
 
     /// Copies `data` into a new overlay file, without syncing.
-    pub(crate) fn spill(&self, data: &Data) -> VolumeResult<Arc<Spill>> {
-        let number = self.next_spill();
-        let spill = self.know(Spill::create(&self.overlay_dir(), number)?);
-        let to = spill.writer()?;
-        if let Data::Blob { id, chunked, .. } = data
+    pub(crate) fn copy_to_overlay(&self, data: &InodeContent) -> VolumeResult<Arc<OverlayFile>> {
+        let number = self.next_overlay_number();
+        let overlay = self.adopt_overlay(OverlayFile::create(&self.overlay_dir(), number)?);
+        let to = overlay.writer()?;
+        if let InodeContent::Blob { id, chunked, .. } = data
             && *chunked
         {
-            self.write_out(id, &to)?;
-            spill.set_derived();
-            return Ok(spill);
+            self.fetch_and_copy(id, &to)?;
+            overlay.set_derived();
+            return Ok(overlay);
         }
         let mut at = 0;
         loop {
@@ -262,15 +260,15 @@ impl Volume {
             (&*to).write_all(&bytes)?;
             at += bytes.len() as u64;
         }
-        Ok(spill)
+        Ok(overlay)
     }
 
     /// Reads a file's whole content for a commit.
     ///
     /// # Errors
     /// Fails on an object store or I/O error.
-    pub(crate) fn snapshot(&self, data: &Data) -> VolumeResult<Vec<u8>> {
-        if let Data::Spilled(s) = data
+    pub(crate) fn snapshot(&self, data: &InodeContent) -> VolumeResult<Vec<u8>> {
+        if let InodeContent::Overlay(s) = data
             && s.is_watched()
         {
             s.begin_snapshot()?;
@@ -278,17 +276,17 @@ impl Volume {
         self.read(data, 0, u32::MAX)
     }
 
-    fn overlay(&self, number: u64) -> PathBuf {
+    fn overlay_path(&self, number: u64) -> PathBuf {
         self.overlay_dir().join(number.to_string())
     }
 
-    fn overlays(&self) -> MutexGuard<'_, BTreeMap<u64, Weak<Spill>>> {
+    fn overlays(&self) -> MutexGuard<'_, BTreeMap<u64, Weak<OverlayFile>>> {
         let o = self.blobs.overlays.lock();
         o.unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Syncs an overlay file and the overlay directory.
-    pub(crate) fn sync_spill(&self, s: &Spill) -> VolumeResult<()> {
+    pub(crate) fn sync_overlay(&self, s: &OverlayFile) -> VolumeResult<()> {
         // Open the directory first: a failed open can be retried, but a failed fsync poisons the
         // journal.
         let file = s.file()?;
@@ -318,54 +316,56 @@ impl Volume {
         }
         for number in left {
             self.overlays().remove(&number);
-            if let Err(e) = fs::remove_file(self.overlay(number)) {
+            if let Err(e) = fs::remove_file(self.overlay_path(number)) {
                 tracing::warn!(error = %e, number, "cannot delete an overlay file");
             }
         }
     }
 
     /// Returns whether a file is closed and fully committed.
-    pub(super) fn is_clean(live: &Live, ino: Ino) -> bool {
-        let is_clean = |i: &Inode| {
-            let idle = i.opens == 0 && i.direct.is_none();
-            i.dirty.is_none() && !i.born && idle && !i.removed && !i.shown.blob.is_null()
+    pub(super) fn is_clean(table: &InodeTable, ino: InodeNumber) -> bool {
+        let is_clean = |i: &VolumeInode| {
+            let idle = i.opens == 0 && i.passthrough.is_none();
+            i.dirty.is_none() && !i.is_new && idle && !i.removed && !i.shown.blob.is_null()
         };
-        live.inodes.get(&ino).is_some_and(is_clean) && !live.committing.contains(&ino)
+        table.inodes.get(&ino).is_some_and(is_clean) && !table.committing.contains(&ino)
     }
 
     /// Releases the overlay file of a closed, fully committed file.
-    pub(crate) fn unspill_if_clean(&self, live: &mut Live, ino: Ino) {
-        if !Self::is_clean(live, ino) {
+    pub(crate) fn release_overlay_if_clean(&self, table: &mut InodeTable, ino: InodeNumber) {
+        if !Self::is_clean(table, ino) {
             return;
         }
-        let Some(i) = live.inodes.get_mut(&ino) else {
+        let Some(i) = table.inodes.get_mut(&ino) else {
             return;
         };
-        let Data::Spilled(s) = &i.data else { return };
+        let InodeContent::Overlay(s) = &i.data else {
+            return;
+        };
         if s.has_reservation() {
             return;
         }
         let s = s.clone();
         let (id, len) = (i.shown.blob, s.len());
-        let chunked = i.shown.kind == Kind::Large;
-        if chunked && !s.is_sealed() {
-            self.wait_to_contain(ino);
+        let chunked = i.shown.kind == FileKind::Large;
+        if chunked && !s.is_frozen() {
+            self.queue_container_candidate(ino);
             return;
         }
-        if chunked && self.large_head(&id).is_ok() {
-            i.data = Data::Blob { id, len, chunked };
+        if chunked && self.manifest_head(&id).is_ok() {
+            i.data = InodeContent::Blob { id, len, chunked };
             return;
         }
         if !self.repo.has(&id).unwrap_or(false) {
             // The blob is a merge result and exists only in the view's stage.
-            let staged = live.view.stage.staged(&id);
-            if let (Some(o), Some(i)) = (staged, live.inodes.get_mut(&ino)) {
-                i.data = Data::Memory(o.data);
+            let staged = table.view.stage.staged(&id);
+            if let (Some(o), Some(i)) = (staged, table.inodes.get_mut(&ino)) {
+                i.data = InodeContent::Memory(o.data);
             }
             return;
         }
-        i.data = Data::Blob { id, len, chunked };
-        if let Err(e) = self.give_to_cache(&s, id) {
+        i.data = InodeContent::Blob { id, len, chunked };
+        if let Err(e) = self.move_overlay_to_cache(&s, id) {
             tracing::warn!(error = %e, "cannot move an overlay file to the cache");
         }
     }

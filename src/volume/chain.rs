@@ -10,46 +10,46 @@ use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 
 use super::derive;
-use super::dots::Ancestry;
+use super::dots::HeadAncestry;
 use super::error::VolumeError;
 use super::view::{HeadInfo, View};
-use super::{Identity, VolumeResult};
+use super::{AuthorIdentity, VolumeResult};
 use crate::base::id::{FileId, Oid};
-use crate::base::limit::{CARRIED_PACK_BYTES_MAX, LOGGED_COMMIT_BYTES_MAX};
+use crate::base::limit::{INLINE_PACK_BYTES_MAX, JOURNALED_COMMIT_BYTES_MAX};
 use crate::base::stamp::Stamp;
 use crate::chunk::manifest;
-use crate::journal::{Committed, Entry};
+use crate::journal::{HeadRecord, JournalEntry};
 use crate::merge::{project, view as merge_view};
-use crate::record::Source;
-use crate::record::cache::Cache;
-use crate::record::change::{self, Change};
-use crate::record::commit::{self as record_commit, Carried};
-use crate::record::model::Kind;
-use crate::record::state::State;
+use crate::record::RecordStore;
+use crate::record::cache::TrieCache;
+use crate::record::change::{self, RecordChange};
+use crate::record::commit::{self as record_commit, UnrecordedCommit};
+use crate::record::model::FileKind;
+use crate::record::state::RecordState;
 use crate::store::closure;
-use crate::store::objects::{Memory, Object, ObjectError, ObjectKind, Objects};
+use crate::store::objects::{GitObject, MemoryStore, ObjectError, ObjectKind, ObjectStore};
 use crate::store::pack;
 
 /// Durable storage for commits: the journal and the object store.
-pub trait Disk: Send + Sync {
+pub trait CommitStorage: Send + Sync {
     /// Appends `pack` to the journal and makes the objects readable immediately. Entries that
     /// reference the objects must come later in the journal.
     ///
     /// # Errors
     /// Fails on a journal error, without adding the objects.
-    fn hold(&self, pack: Vec<u8>, objects: Vec<(Oid, Object)>) -> VolumeResult<()>;
+    fn hold(&self, pack: Vec<u8>, objects: Vec<(Oid, GitObject)>) -> VolumeResult<()>;
 
     /// Writes objects to a durable pack, independent of the journal; see [`flush`].
     ///
     /// # Errors
     /// Fails on an object store error.
-    fn flush(&self, objects: Vec<(Oid, Object)>) -> VolumeResult<()>;
+    fn flush(&self, objects: Vec<(Oid, GitObject)>) -> VolumeResult<()>;
 
     /// Appends an entry to the journal and returns the entry number.
     ///
     /// # Errors
     /// Fails on a journal error.
-    fn append(&self, entry: &Entry) -> VolumeResult<u64>;
+    fn append(&self, entry: &JournalEntry) -> VolumeResult<u64>;
 
     /// Returns the number of the last journal entry.
     fn last(&self) -> u64;
@@ -63,40 +63,40 @@ pub trait Disk: Send + Sync {
 
 /// The stores and the author needed to create a commit.
 #[derive(Clone)]
-pub struct Desk<'a> {
+pub struct CommitContext<'a> {
     /// The local object store.
-    pub objects: Arc<dyn Objects>,
+    pub objects: Arc<dyn ObjectStore>,
     /// Decoded records.
-    pub cache: &'a Cache,
+    pub cache: &'a TrieCache,
     /// The author of the commit.
-    pub who: &'a Identity,
+    pub author: &'a AuthorIdentity,
     /// The storage that receives the commit.
-    pub disk: &'a dyn Disk,
+    pub disk: &'a dyn CommitStorage,
 }
 
-impl std::fmt::Debug for Desk<'_> {
+impl std::fmt::Debug for CommitContext<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("CommitContext").finish_non_exhaustive()
     }
 }
 
-impl<'a> Desk<'a> {
+impl<'a> CommitContext<'a> {
     /// Returns an empty in-memory stage layered over the local objects.
     #[must_use]
-    pub fn stage(&self) -> Arc<Memory> {
-        Arc::new(Memory::over(self.objects.clone()))
+    pub fn stage(&self) -> Arc<MemoryStore> {
+        Arc::new(MemoryStore::over(self.objects.clone()))
     }
 
     /// Reads records through a stage.
     #[must_use]
-    pub fn source(&'a self, stage: &'a dyn Objects) -> Source<'a> {
-        Source::new(stage, self.cache)
+    pub fn source(&'a self, stage: &'a dyn ObjectStore) -> RecordStore<'a> {
+        RecordStore::new(stage, self.cache)
     }
 }
 
 /// The contents of a record commit, computed but not yet written.
 #[derive(Debug, Clone)]
-pub struct Sealed {
+pub struct PreparedCommit {
     /// The commit's dot and time.
     pub stamp: Stamp,
     /// Number of file ids allocated on the branch.
@@ -104,47 +104,47 @@ pub struct Sealed {
     /// The corresponding content commit.
     pub content: Option<Oid>,
     /// The state after the commit.
-    pub state: State,
+    pub state: RecordState,
     /// The tree of the content commit.
     pub tree: Oid,
     /// Content commits without local records, in addition to the commits listed by the view's
     /// heads.
-    pub carried: Vec<Carried>,
+    pub unrecorded: Vec<UnrecordedCommit>,
     /// A keep-commit that references new blobs missing from the content tree, such as merge inputs.
-    pub kept: Option<Oid>,
+    pub keep_commit: Option<Oid>,
 }
 
-impl Sealed {
+impl PreparedCommit {
     /// Prepares a checkpoint commit, which has no changes. The content commit is the view's derived
     /// commit, identical on every node, so later views descend from the commit given to a git
     /// client.
     #[must_use]
-    pub fn seal(view: &View, stamp: Stamp, births: u64) -> Self {
+    pub fn checkpoint(view: &View, stamp: Stamp, births: u64) -> Self {
         Self {
             stamp,
             births,
             content: view.commit,
             state: view.state,
             tree: view.tree,
-            carried: Vec::new(),
-            kept: None,
+            unrecorded: Vec::new(),
+            keep_commit: None,
         }
     }
 }
 
 /// The journal entries included in a commit.
 #[derive(Debug, Clone, Default)]
-pub struct Reach {
+pub struct JournalCoverage {
     /// Entries up to this number are included, except for entries about the files in `held`.
     pub upto: u64,
     /// Files held back because a write is still in progress.
     pub held: Vec<FileId>,
 }
 
-impl Reach {
+impl JournalCoverage {
     /// Returns the coverage of the previous commit.
     #[must_use]
-    pub fn of(last: Option<&Committed>) -> Self {
+    pub fn of(last: Option<&HeadRecord>) -> Self {
         last.map_or_else(Self::default, |l| Self {
             upto: l.upto,
             held: l.held.clone(),
@@ -154,7 +154,7 @@ impl Reach {
 
 /// A commit that is safely on disk, and the resulting view.
 #[derive(Debug)]
-pub struct Fixed {
+pub struct DurableCommit {
     /// The view with the commit as the only head.
     pub view: View,
     /// The commit.
@@ -162,18 +162,18 @@ pub struct Fixed {
     /// The commit's new objects, if small enough to send with the announcement.
     pub pack: Option<Vec<u8>>,
     /// The head record written to the journal.
-    pub record: Committed,
+    pub record: HeadRecord,
 }
 
 /// The changes and metadata of a commit to be made.
 #[derive(Debug)]
-pub struct Deed<'a> {
+pub struct CommitRequest<'a> {
     /// The commit's dot and time.
     pub stamp: Stamp,
     /// Number of file ids allocated on the branch.
     pub births: u64,
     /// The changes, in order.
-    pub changes: &'a [Change],
+    pub changes: &'a [RecordChange],
     /// The message of the content commit.
     pub message: &'a str,
 }
@@ -182,35 +182,36 @@ pub struct Deed<'a> {
 ///
 /// # Errors
 /// Fails on an object store error, or if a change references a missing blob.
-pub fn change(
-    desk: &Desk<'_>,
+pub fn prepare_commit(
+    context: &CommitContext<'_>,
     base: &View,
-    stage: &Memory,
-    deed: &Deed<'_>,
-) -> VolumeResult<Sealed> {
-    for c in deed.changes {
+    stage: &MemoryStore,
+    request: &CommitRequest<'_>,
+) -> VolumeResult<PreparedCommit> {
+    for c in request.changes {
         // Referenced blobs must exist. A gitlink is exempt: the commit is in the submodule's
         // repository.
-        let (Change::Born { kind, blob, .. } | Change::Write { kind, blob, .. }) = c else {
+        let (RecordChange::Create { kind, blob, .. } | RecordChange::Write { kind, blob, .. }) = c
+        else {
             continue;
         };
-        if *kind != Kind::Gitlink && !blob.is_null() && !stage.has(blob)? {
+        if *kind != FileKind::Gitlink && !blob.is_null() && !stage.has(blob)? {
             return Err(ObjectError::Missing(*blob).into());
         }
     }
-    let src = desk.source(stage);
-    let dots = Ancestry::new(desk.objects.clone(), &base.heads);
-    let state = change::apply(src, &dots, &base.state, deed.stamp, deed.changes)?;
+    let src = context.source(stage);
+    let dots = HeadAncestry::new(context.objects.clone(), &base.heads);
+    let state = change::apply(src, &dots, &base.state, request.stamp, request.changes)?;
     let tree = project::project(src, Some((&base.state, base.tree)), &state)?;
-    let content = content_commit(desk, stage, base, deed, tree)?;
-    Ok(Sealed {
-        stamp: deed.stamp,
-        births: deed.births,
+    let content = content_commit(context, stage, base, request, tree)?;
+    Ok(PreparedCommit {
+        stamp: request.stamp,
+        births: request.births,
         content,
         state,
         tree,
-        carried: Vec::new(),
-        kept: keep(base, stage, content, deed)?,
+        unrecorded: Vec::new(),
+        keep_commit: create_keep_commit(base, stage, content, request)?,
     })
 }
 
@@ -219,43 +220,43 @@ pub fn change(
 ///
 /// # Errors
 /// Fails on an object store error.
-pub fn keep(
+pub fn create_keep_commit(
     base: &View,
-    stage: &Memory,
+    stage: &MemoryStore,
     content: Option<Oid>,
-    deed: &Deed<'_>,
+    request: &CommitRequest<'_>,
 ) -> VolumeResult<Option<Oid>> {
     // A submodule's commit is in another repository.
-    let stored = deed
+    let stored = request
         .changes
         .iter()
-        .filter(|c| c.kind() != Some(Kind::Gitlink));
-    let mut blobs: BTreeSet<Oid> = stored.filter_map(Change::blob).collect();
+        .filter(|c| c.kind() != Some(FileKind::Gitlink));
+    let mut blobs: BTreeSet<Oid> = stored.filter_map(RecordChange::blob).collect();
     blobs.retain(|b| !b.is_null());
     if let (Some(content), false) = (content, blobs.is_empty()) {
-        let (_, named) = unwritten(stage, &base.stage, content)?;
+        let (_, named) = collect_unwritten(stage, &base.stage, content)?;
         blobs.retain(|b| !named.contains(b));
     }
     if blobs.is_empty() {
         return Ok(None);
     }
-    let is_large = |c: &&Change| c.kind() == Some(Kind::Large);
-    let large = deed.changes.iter().filter(is_large);
-    let mut lists = BTreeSet::new();
-    for head in large.filter_map(Change::blob) {
+    let is_large = |c: &&RecordChange| c.kind() == Some(FileKind::Large);
+    let large = request.changes.iter().filter(is_large);
+    let mut manifest_roots = BTreeSet::new();
+    for head in large.filter_map(RecordChange::blob) {
         let head = stage.get(&head, ObjectKind::Blob)?;
         // An invalid manifest head references no objects.
-        lists.extend(manifest::head(&head).ok().map(|h| h.top));
+        manifest_roots.extend(manifest::parse_head(&head).ok().map(|h| h.top));
     }
-    let kept = record_commit::keep_alive(stage, blobs, lists, deed.stamp)?;
+    let kept = record_commit::keep_alive(stage, blobs, manifest_roots, request.stamp)?;
     Ok(Some(kept))
 }
 
 fn content_commit(
-    desk: &Desk<'_>,
-    stage: &Memory,
+    context: &CommitContext<'_>,
+    stage: &MemoryStore,
     base: &View,
-    deed: &Deed<'_>,
+    request: &CommitRequest<'_>,
     tree: Oid,
 ) -> VolumeResult<Option<Oid>> {
     if tree == base.tree
@@ -266,17 +267,17 @@ fn content_commit(
         return Ok(only.content);
     }
     let parents: BTreeSet<Oid> = base.heads.iter().filter_map(|h| h.content).collect();
-    let new = merge_view::NewContent {
+    let new = merge_view::NewContentCommit {
         tree,
         parents: parents.into_iter().collect(),
-        dot: deed.stamp.dot(),
-        name: &desk.who.name,
-        email: &desk.who.email(),
-        seconds: i64::try_from(deed.stamp.hlc.wall_ms() / 1000).unwrap_or(i64::MAX),
-        message: deed.message,
-        placed: merge_view::placed_by(deed.changes),
+        dot: request.stamp.dot(),
+        name: &context.author.name,
+        email: &context.author.email(),
+        seconds: i64::try_from(request.stamp.hlc.wall_ms() / 1000).unwrap_or(i64::MAX),
+        message: request.message,
+        placed: merge_view::placed_files(request.changes),
     };
-    Ok(Some(merge_view::mint(stage, new)?))
+    Ok(Some(merge_view::write_content_commit(stage, new)?))
 }
 
 /// Creates the record commit. Writes the missing objects, appends the head record (the commit
@@ -284,54 +285,56 @@ fn content_commit(
 ///
 /// # Errors
 /// Fails on an object store or journal error. The same commit can be retried.
-pub fn fix(
-    desk: &Desk<'_>,
+pub fn make_durable(
+    context: &CommitContext<'_>,
     base: &View,
-    stage: &Memory,
-    s: Sealed,
-    reach: Reach,
-) -> VolumeResult<Fixed> {
+    stage: &MemoryStore,
+    s: PreparedCommit,
+    coverage: JournalCoverage,
+) -> VolumeResult<DurableCommit> {
     let own = [(s.stamp.branch, s.stamp.seq)];
     let known = base.heads.iter().map(|h| h.seen.as_slice());
     let seen = record_commit::join_seen(known.chain([own.as_slice()]));
-    let known = base.heads.iter().map(|h| h.carried.as_slice());
-    let carried = record_commit::join_carried(known.chain([s.carried.as_slice()]), &seen);
-    let new = record_commit::NewCommit {
-        head: record_commit::Head {
+    let known = base.heads.iter().map(|h| h.unrecorded.as_slice());
+    let carried = record_commit::join_unrecorded(known.chain([s.unrecorded.as_slice()]), &seen);
+    let new = record_commit::NewRecordCommit {
+        head: record_commit::RecordHeader {
             stamp: s.stamp,
-            node: desk.who.node,
+            node: context.author.node,
             content: s.content,
-            births: s.births,
+            files_created: s.births,
             seen: seen.clone(),
-            carried: carried.clone(),
+            unrecorded: carried.clone(),
             frontier: 0,
         },
         state: s.state,
         frontier: base.heads.iter().map(|h| h.id).collect(),
-        tips: tips(desk, stage, base, &s.state)?
+        tips: new_ref_tips(context, stage, base, &s.state)?
             .into_iter()
-            .chain(s.kept)
+            .chain(s.keep_commit)
             .collect(),
     };
     let id = record_commit::encode(stage, new)?;
     // The objects must precede the head record: recovery trusts every head in the journal.
-    let pack = write(desk, unwritten(stage, &base.stage, id)?.0)?;
-    let record = Committed {
+    let pack = store_objects(context, collect_unwritten(stage, &base.stage, id)?.0)?;
+    let record = HeadRecord {
         stamp: s.stamp,
         head: id,
         births: s.births,
-        upto: reach.upto,
-        held: reach.held,
+        upto: coverage.upto,
+        held: coverage.held,
     };
-    let n = desk.disk.append(&Entry::Committed(record.clone()))?;
-    desk.disk.sync(n)?;
+    let n = context
+        .disk
+        .append(&JournalEntry::Committed(record.clone()))?;
+    context.disk.sync(n)?;
     let head = HeadInfo {
-        node: desk.who.node,
+        node: context.author.node,
         stamp: s.stamp,
         id,
         content: s.content,
         seen: Arc::new(seen),
-        carried: Arc::new(carried),
+        unrecorded: Arc::new(carried),
         state: s.state,
     };
     let view = View {
@@ -339,13 +342,13 @@ pub fn fix(
         state: s.state,
         tree: s.tree,
         commit: s.content,
-        stage: desk.stage(),
+        stage: context.stage(),
     };
     if view.commit.is_none() {
         // No commit stores the tree of a volume that has only refs.
         view.stage.put(ObjectKind::Tree, Vec::new())?;
     }
-    Ok(Fixed {
+    Ok(DurableCommit {
         view,
         head,
         pack,
@@ -359,12 +362,16 @@ pub fn fix(
 ///
 /// # Errors
 /// Fails on an object store or journal error, leaving the view unchanged.
-pub fn take_in(desk: &Desk<'_>, base: &View, ids: &[Oid]) -> VolumeResult<Option<View>> {
-    let Some(view) = derive::grow(desk.objects.clone(), desk.cache, base, ids)? else {
+pub fn admit_heads(
+    context: &CommitContext<'_>,
+    base: &View,
+    ids: &[Oid],
+) -> VolumeResult<Option<View>> {
+    let Some(view) = derive::extend_view(context.objects.clone(), context.cache, base, ids)? else {
         return Ok(None);
     };
     for id in ids {
-        desk.disk.append(&Entry::Admitted(*id))?;
+        context.disk.append(&JournalEntry::Admitted(*id))?;
     }
     Ok(Some(view))
 }
@@ -372,19 +379,22 @@ pub fn take_in(desk: &Desk<'_>, base: &View, ids: &[Oid]) -> VolumeResult<Option
 /// Stores a commit's objects: in a durable pack for a large commit, or in a journal entry for a
 /// small commit. The caller must sync the journal before publishing the objects. Returns the pack
 /// if small enough for an announcement.
-fn write(desk: &Desk<'_>, objects: Vec<(Oid, Object)>) -> VolumeResult<Option<Vec<u8>>> {
+fn store_objects(
+    context: &CommitContext<'_>,
+    objects: Vec<(Oid, GitObject)>,
+) -> VolumeResult<Option<Vec<u8>>> {
     // On a retry, the objects may be stored already.
     if objects.is_empty() {
         return Ok(None);
     }
     let bytes: usize = objects.iter().map(|(_, o)| o.data.len()).sum();
-    if bytes > LOGGED_COMMIT_BYTES_MAX {
-        flush(desk.disk, objects)?;
+    if bytes > JOURNALED_COMMIT_BYTES_MAX {
+        flush(context.disk, objects)?;
         return Ok(None);
     }
     let pack = pack::encode(&objects)?;
-    let small = (pack.len() <= CARRIED_PACK_BYTES_MAX).then(|| pack.clone());
-    desk.disk.hold(pack, objects)?;
+    let small = (pack.len() <= INLINE_PACK_BYTES_MAX).then(|| pack.clone());
+    context.disk.hold(pack, objects)?;
     Ok(small)
 }
 
@@ -393,19 +403,24 @@ fn write(desk: &Desk<'_>, objects: Vec<(Oid, Object)>) -> VolumeResult<Option<Ve
 ///
 /// # Errors
 /// Fails on an object store or journal error.
-pub fn flush(disk: &dyn Disk, objects: Vec<(Oid, Object)>) -> VolumeResult<()> {
+pub fn flush(disk: &dyn CommitStorage, objects: Vec<(Oid, GitObject)>) -> VolumeResult<()> {
     disk.sync(disk.last())?;
     disk.flush(objects)
 }
 
 /// Returns the commits that refs point to in `state` but not in `base`. The commits become parents
 /// of the record commit, and so stay reachable for git. A tag object cannot be a parent and is
-/// replicated through [`State::ref_values`] instead.
-fn tips(desk: &Desk<'_>, stage: &Memory, base: &View, state: &State) -> VolumeResult<Vec<Oid>> {
+/// replicated through [`RecordState::ref_values`] instead.
+fn new_ref_tips(
+    context: &CommitContext<'_>,
+    stage: &MemoryStore,
+    base: &View,
+    state: &RecordState,
+) -> VolumeResult<Vec<Oid>> {
     if base.state.refs == state.refs {
         return Ok(Vec::new());
     }
-    let src = desk.source(stage);
+    let src = context.source(stage);
     let old: BTreeSet<Oid> = base.state.ref_values(src)?.into_iter().collect();
     let new: BTreeSet<Oid> = state.ref_values(src)?.into_iter().collect();
     let mut out = BTreeSet::new();
@@ -416,7 +431,11 @@ fn tips(desk: &Desk<'_>, stage: &Memory, base: &View, state: &State) -> VolumeRe
 }
 
 /// Collects the objects reachable from `id` that exist only in memory.
-fn unwritten(stage: &Memory, below: &Memory, id: Oid) -> VolumeResult<Unwritten> {
+fn collect_unwritten(
+    stage: &MemoryStore,
+    below: &MemoryStore,
+    id: Oid,
+) -> VolumeResult<UnwrittenObjects> {
     let mut out = Vec::new();
     let mut seen = HashSet::new();
     let mut stack = vec![id];
@@ -434,4 +453,4 @@ fn unwritten(stage: &Memory, below: &Memory, id: Oid) -> VolumeResult<Unwritten>
 }
 
 /// Objects missing from the store, and every id visited while collecting the objects.
-type Unwritten = (Vec<(Oid, Object)>, HashSet<Oid>);
+type UnwrittenObjects = (Vec<(Oid, GitObject)>, HashSet<Oid>);

@@ -6,13 +6,13 @@
 
 use std::time::{Duration, Instant};
 
-use super::inode::{Data, Ino};
-use super::live::Live;
-use super::spill::Spill;
-use super::{Volume, VolumeResult, large, look};
+use super::inode::{InodeContent, InodeNumber};
+use super::inode_table::InodeTable;
+use super::overlay_file::OverlayFile;
+use super::{Volume, VolumeResult, large, prehash};
 use crate::base::id::Oid;
 use crate::chunk::manifest;
-use crate::record::model::Kind;
+use crate::record::model::FileKind;
 
 /// Files above this size are compared only after a pause, because the next edit often follows.
 const DELAYED_ABOVE_BYTES: u64 = 32 << 20;
@@ -21,25 +21,30 @@ const DELAY: Duration = Duration::from_secs(10);
 const PAUSE_FACTOR: u32 = 20;
 
 /// Returns the committed content of an inode, unless a commit is about to read the inode anyway.
-fn committed_content(live: &Live, ino: Ino) -> Option<(Kind, Oid)> {
+fn committed_content(live: &InodeTable, ino: InodeNumber) -> Option<(FileKind, Oid)> {
     let inode = live.inodes.get(&ino)?;
-    let is_pending = inode.dirty.is_some() || inode.born || live.sealing.contains_key(&ino);
+    let is_pending =
+        inode.dirty.is_some() || inode.is_new || live.committing_blobs.contains_key(&ino);
     (!is_pending && !inode.removed).then_some((inode.shown.kind, inode.shown.blob))
 }
 
-fn hash_content(file: &Spill, kind: Kind, goes_on: &dyn Fn() -> bool) -> VolumeResult<Oid> {
+fn hash_content(
+    file: &OverlayFile,
+    kind: FileKind,
+    goes_on: &dyn Fn() -> bool,
+) -> VolumeResult<Oid> {
     match kind {
-        Kind::Large => Ok(manifest::name(&look::survey(file, goes_on)?)),
-        _ => large::name_of(kind, &*file.file()?),
+        FileKind::Large => Ok(manifest::head_id(&prehash::hash_overlay(file, goes_on)?)),
+        _ => large::content_id(kind, &*file.file()?),
     }
 }
 
 impl Volume {
     /// Lists the files whose comparison is due. `is_urgent` ignores delays and polling intervals.
-    pub(super) fn due_comparisons(&self, is_urgent: bool) -> Vec<Ino> {
+    pub(super) fn due_comparisons(&self, is_urgent: bool) -> Vec<InodeNumber> {
         let live = self.lock();
-        let is_due = |ino: &Ino| {
-            let Some(Data::Spilled(file)) = live.inodes.get(ino).map(|i| &i.data) else {
+        let is_due = |ino: &InodeNumber| {
+            let Some(InodeContent::Overlay(file)) = live.inodes.get(ino).map(|i| &i.data) else {
                 return false;
             };
             let delay = || DELAY * u32::from(file.len() > DELAYED_ABOVE_BYTES);
@@ -47,11 +52,15 @@ impl Volume {
                 && committed_content(&live, *ino).is_some()
                 && (is_urgent || file.detector.is_comparison_due(Some(delay())))
         };
-        live.directs.iter().copied().filter(is_due).collect()
+        live.write_passthrough
+            .iter()
+            .copied()
+            .filter(is_due)
+            .collect()
     }
 
     /// Compares files with their commits. A difference is reported as a write at the next check.
-    pub(super) fn compare_with_commits(&self, inos: &[Ino], goes_on: &dyn Fn() -> bool) {
+    pub(super) fn compare_with_commits(&self, inos: &[InodeNumber], goes_on: &dyn Fn() -> bool) {
         let start = Instant::now();
         let mut compared = Vec::new();
         for &ino in inos.iter().take_while(|_| goes_on()) {
@@ -59,7 +68,7 @@ impl Volume {
             let data = live.inodes.get(&ino).map(|i| i.data.clone());
             let content = committed_content(&live, ino);
             // The reference to the overlay file keeps the inode bound until the result is in.
-            let (Some(Data::Spilled(file)), Some((kind, blob))) = (data, content) else {
+            let (Some(InodeContent::Overlay(file)), Some((kind, blob))) = (data, content) else {
                 continue;
             };
             file.detector.begin_read();

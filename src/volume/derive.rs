@@ -9,16 +9,16 @@ use super::view::{HeadInfo, View};
 use super::{VolumeResult, dots};
 use crate::base::id::Oid;
 use crate::merge::{join, project, view as merge_view};
-use crate::record::Source;
-use crate::record::cache::Cache;
+use crate::record::RecordStore;
+use crate::record::cache::TrieCache;
 use crate::record::commit::{self, has_seen};
 use crate::record::git_commit;
-use crate::record::state::State;
-use crate::store::objects::{Memory, Objects};
+use crate::record::state::RecordState;
+use crate::store::objects::{MemoryStore, ObjectStore};
 
 /// Returns the view of an empty frontier.
-fn empty(src: Source<'_>, stage: Arc<Memory>) -> VolumeResult<View> {
-    let state = State::empty(src)?;
+fn empty(src: RecordStore<'_>, stage: Arc<MemoryStore>) -> VolumeResult<View> {
+    let state = RecordState::empty(src)?;
     let tree = project::project(src, None, &state)?;
     Ok(View {
         heads: Arc::default(),
@@ -33,7 +33,7 @@ fn empty(src: Source<'_>, stage: Arc<Memory>) -> VolumeResult<View> {
 ///
 /// # Errors
 /// Fails if the object is missing or is not a record commit.
-pub fn read_head(src: Source<'_>, id: Oid) -> VolumeResult<HeadInfo> {
+pub fn read_head(src: RecordStore<'_>, id: Oid) -> VolumeResult<HeadInfo> {
     let c = commit::decode(src.objs, &id)?;
     Ok(HeadInfo {
         node: c.head.node,
@@ -41,14 +41,14 @@ pub fn read_head(src: Source<'_>, id: Oid) -> VolumeResult<HeadInfo> {
         id,
         content: c.head.content,
         seen: Arc::new(c.head.seen),
-        carried: Arc::new(c.head.carried),
+        unrecorded: Arc::new(c.head.unrecorded),
         state: c.state,
     })
 }
 
 /// Returns the frontier: the heads that are not ancestors of any head in the list, sorted by id.
 #[must_use]
-pub fn maximal(mut heads: Vec<HeadInfo>) -> Vec<HeadInfo> {
+pub fn frontier_of(mut heads: Vec<HeadInfo>) -> Vec<HeadInfo> {
     heads.sort_by_key(|h| h.id);
     heads.dedup_by_key(|h| h.id);
     // A faulty member may sign two commits with the same dot. Neither commit covers its twin.
@@ -66,13 +66,13 @@ pub fn maximal(mut heads: Vec<HeadInfo>) -> Vec<HeadInfo> {
 ///
 /// # Errors
 /// Fails if a required object is missing or malformed.
-pub fn grow(
-    objects: Arc<dyn Objects>,
-    cache: &Cache,
+pub fn extend_view(
+    objects: Arc<dyn ObjectStore>,
+    cache: &TrieCache,
     base: &View,
     ids: &[Oid],
 ) -> VolumeResult<Option<View>> {
-    let src = Source::new(&*base.stage, cache);
+    let src = RecordStore::new(&*base.stage, cache);
     let mut heads = base.heads.as_ref().clone();
     let before = heads.len();
     for id in ids {
@@ -83,24 +83,24 @@ pub fn grow(
     if heads.len() == before {
         return Ok(None);
     }
-    let heads = maximal(heads);
+    let heads = frontier_of(heads);
     if heads == *base.heads {
         return Ok(None);
     }
-    derive(objects, cache, heads).map(Some)
+    derive_view(objects, cache, heads).map(Some)
 }
 
 /// Derives the view of a frontier. Objects created by the merge are kept in the view's stage.
 ///
 /// # Errors
 /// Fails if a required object is missing or malformed.
-pub fn derive(
-    objects: Arc<dyn Objects>,
-    cache: &Cache,
+pub fn derive_view(
+    objects: Arc<dyn ObjectStore>,
+    cache: &TrieCache,
     heads: Vec<HeadInfo>,
 ) -> VolumeResult<View> {
-    let stage = Arc::new(Memory::over(objects.clone()));
-    let src = Source::new(&*stage, cache);
+    let stage = Arc::new(MemoryStore::over(objects.clone()));
+    let src = RecordStore::new(&*stage, cache);
     let Some(first) = heads.first().cloned() else {
         return empty(src, stage.clone());
     };
@@ -119,15 +119,15 @@ pub fn derive(
             stage,
         });
     }
-    let found = dots::Ancestry::new(objects, &heads);
-    let joined: Vec<join::Head> = heads
+    let found = dots::HeadAncestry::new(objects, &heads);
+    let joined: Vec<join::MergeHead> = heads
         .iter()
-        .map(|h| join::Head {
+        .map(|h| join::MergeHead {
             commit: h.id,
             stamp: h.stamp,
             state: h.state,
             seen: h.seen.as_ref().clone(),
-            carried: h.carried.as_ref().clone(),
+            unrecorded: h.unrecorded.as_ref().clone(),
         })
         .collect();
     let state = join::join(src, &found, &joined)?;
@@ -135,7 +135,7 @@ pub fn derive(
     let mut contents: Vec<Oid> = heads.iter().filter_map(|h| h.content).collect();
     contents.sort_unstable();
     contents.dedup();
-    let commit = merge_view::view(src.objs, &contents, tree)?;
+    let commit = merge_view::view_commit(src.objs, &contents, tree)?;
     Ok(View {
         heads: Arc::new(heads),
         state,

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use crate::base::id::Oid;
-use crate::base::name::BadName;
+use crate::base::name::InvalidName;
 use crate::chunk::store::ChunkError;
 use crate::journal::JournalError;
 use crate::store::objects::ObjectError;
@@ -11,7 +11,7 @@ use crate::store::objects::ObjectError;
 /// A fetch timed out, or no peer has the content.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("cannot fetch chunks of a large file: {0}")]
-pub struct Lacking(pub String);
+pub struct ContentUnavailable(pub String);
 
 /// A failed volume operation. The `fs` module maps the variants to errno values.
 #[derive(Debug, thiserror::Error)]
@@ -34,7 +34,7 @@ pub enum VolumeError {
     NoData,
     /// The file's extended attributes would exceed the limit.
     #[error("the file's extended attributes would exceed the limit")]
-    NoRoom,
+    XattrLimit,
     /// The directory is not empty.
     #[error("directory not empty")]
     NotEmpty,
@@ -58,7 +58,7 @@ pub enum VolumeError {
     Unsupported(&'static str),
     /// The file name is invalid.
     #[error(transparent)]
-    Name(#[from] BadName),
+    Name(#[from] InvalidName),
     /// A journal operation failed.
     #[error("journal: {0}")]
     Journal(#[from] JournalError),
@@ -79,7 +79,7 @@ pub enum VolumeError {
     Chunks(#[from] ChunkError),
     /// Part of a large file is not stored locally and must be fetched first.
     #[error("bytes {range:?} of large file {head} are not stored on this node")]
-    Lacking {
+    ContentMissing {
         /// The file's manifest head.
         head: Oid,
         /// The required byte range.
@@ -87,13 +87,13 @@ pub enum VolumeError {
     },
     /// Too many requests are already waiting for missing content.
     #[error("too many requests are waiting for content from other nodes")]
-    TooMany,
+    TooManyWaiters,
     /// A signal to the calling program ended the wait for content.
     #[error("interrupted while waiting for content")]
     Interrupted,
     /// Fetching missing content failed.
     #[error(transparent)]
-    Unsupplied(#[from] Lacking),
+    FetchFailed(#[from] ContentUnavailable),
     /// The node is shutting down.
     #[error("the node is shutting down")]
     Stopped,

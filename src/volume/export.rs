@@ -17,7 +17,7 @@ mod tree;
 mod visibility;
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use self::commits::{CommitExporter, ExportSource};
 use self::index::{ExportIndex, ExportStatus, ExportedCommit};
@@ -25,11 +25,12 @@ use self::reachable::ReachableObjects;
 use super::view::{HeadInfo, View};
 use super::{Volume, VolumeResult, chain};
 use crate::base::id::Oid;
+use crate::base::sync::lock;
 use crate::chunk::Sha256;
 use crate::chunk::pointer::parse_pointer;
 use crate::record::{self, git_commit};
-use crate::store::objects::{Memory, ObjectError, ObjectKind, Objects};
-use crate::store::repo::Repo;
+use crate::store::objects::{MemoryStore, ObjectError, ObjectKind, ObjectStore};
+use crate::store::repo::BareRepo;
 
 /// The message of a commit that changes no file and makes the export decide every path afresh.
 /// Other folder commits have one line of file names, and no file name contains a slash.
@@ -87,7 +88,7 @@ impl Volume {
     /// New objects go into `stage`, which must be able to read `base`.
     pub(super) fn import_tree(
         &self,
-        stage: &dyn Objects,
+        stage: &dyn ObjectStore,
         base: &View,
         pushed: Oid,
     ) -> VolumeResult<Oid> {
@@ -130,12 +131,7 @@ impl Volume {
     }
 
     fn needs_refresh(&self, view: &View, content: Oid) -> VolumeResult<bool> {
-        let clean = || {
-            self.export
-                .last_fresh
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-        };
+        let clean = || lock(&self.export.last_fresh);
         if *clean() == Some(content) {
             return Ok(false);
         }
@@ -144,7 +140,7 @@ impl Volume {
             if status != ExportStatus::Legacy {
                 return Ok(status == ExportStatus::Withholding);
             }
-            let scratch = Memory::over(view.stage.clone());
+            let scratch = MemoryStore::over(view.stage.clone());
             Ok(exporter.refresh_changes(
                 self.export_source(&scratch, &view.heads),
                 content,
@@ -157,7 +153,7 @@ impl Volume {
 
     fn export_source<'a>(
         &'a self,
-        objects: &'a dyn Objects,
+        objects: &'a dyn ObjectStore,
         heads: &'a [HeadInfo],
     ) -> ExportSource<'a> {
         ExportSource {
@@ -171,11 +167,7 @@ impl Volume {
         &self,
         work: impl FnOnce(&mut CommitExporter) -> VolumeResult<T>,
     ) -> VolumeResult<T> {
-        let mut slot = self
-            .export
-            .exporter
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut slot = lock(&self.export.exporter);
         let load = || CommitExporter::new(ExportIndex::load(self.dir.join("exports"), &*self.repo));
         // After a failure the index may name objects that were never written, so it is dropped.
         let mut exporter = slot.take().unwrap_or_else(load);
@@ -196,7 +188,7 @@ impl Volume {
             if let Some(exported) = exporter.index.get(&tip) {
                 return Ok(exported);
             }
-            let batch = Arc::new(Memory::over(self.repo.clone()));
+            let batch = Arc::new(MemoryStore::over(self.repo.clone()));
             let (mut objects, mut bytes) = (HashMap::new(), 0);
             while bytes < STAGED_BYTES_MAX
                 && let Some(id) = stack.pop()
@@ -204,7 +196,7 @@ impl Volume {
                 if exporter.index.get(&id).is_some() {
                     continue;
                 }
-                let stage = Memory::over(batch.clone());
+                let stage = MemoryStore::over(batch.clone());
                 let from = self.export_source(&stage, heads);
                 let input = exporter.read(from, id)?;
                 if input
@@ -220,7 +212,7 @@ impl Volume {
                 exporter.index.insert(id, exported);
                 for (id, object) in stage.into_objects() {
                     bytes += object.data.len();
-                    batch.keep(id, object.clone());
+                    batch.insert(id, object.clone());
                     objects.insert(id, object);
                 }
             }
@@ -233,7 +225,7 @@ impl Volume {
 }
 
 /// Returns the file that a blob points to, if the blob is a git-lfs pointer.
-fn read_pointer(repo: &Repo, blob: &Oid) -> record::Result<Option<Sha256>> {
+fn read_pointer(repo: &BareRepo, blob: &Oid) -> record::RecordResult<Option<Sha256>> {
     match repo.size(blob) {
         Ok(size) if POINTER_BYTES.contains(&size) => {
             Ok(parse_pointer(&repo.get(blob, ObjectKind::Blob)?).map(|(sha256, _)| sha256))

@@ -6,40 +6,41 @@
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use super::error::{Lacking, VolumeError};
-use super::inode::Data;
-use super::large::{STEP_BYTES, lock, node};
+use super::error::{ContentUnavailable, VolumeError};
+use super::inode::InodeContent;
+use super::large::{STEP_BYTES, read_manifest_node};
 use super::{Volume, VolumeResult};
 use crate::base::id::Oid;
 use crate::base::interrupt;
-use crate::chunk::manifest::Cursor;
+use crate::base::sync::lock;
+use crate::chunk::manifest::ManifestCursor;
 
 /// Timeout of a fetch step.
-const WAIT: Duration = Duration::from_secs(30);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a failed fetch is remembered. A repeated request fails immediately in the meantime.
-const FAILED_FOR: Duration = Duration::from_secs(2);
+const FAILURE_TTL: Duration = Duration::from_secs(2);
 
 impl Volume {
     /// Fetches a byte range of a large file. May block on the network.
     ///
     /// # Errors
     /// Fails with [`VolumeError::FetchFailed`] if the range does not arrive.
-    pub fn bring(&self, head: &Oid, range: Range<u64>) -> VolumeResult<()> {
+    pub fn fetch_range(&self, head: &Oid, range: Range<u64>) -> VolumeResult<()> {
         self.fetch(*head, range)
     }
 
     fn fetch(&self, head: Oid, range: Range<u64>) -> VolumeResult<()> {
-        let Some(supply) = self.large.supply.get() else {
-            return Err(Lacking("the volume has no content fetcher".to_owned()).into());
+        let Some(supply) = self.large.fetcher.get() else {
+            return Err(ContentUnavailable("the volume has no content fetcher".to_owned()).into());
         };
         // The kernel retries a failed read-ahead. Fail fast instead of waiting twice.
         let asked = (head, range.start);
         if let Some((at, why)) = lock(&self.large.failed).get(&asked)
-            && at.elapsed() < FAILED_FOR
+            && at.elapsed() < FAILURE_TTL
         {
             return Err(why.clone().into());
         }
-        let came = supply.fetch(head, range, Instant::now() + WAIT);
+        let came = supply.fetch(head, range, Instant::now() + FETCH_TIMEOUT);
         if came.is_err() && interrupt::is_requested() {
             return Err(VolumeError::Interrupted);
         }
@@ -55,15 +56,21 @@ impl Volume {
     ///
     /// # Errors
     /// Fails with [`VolumeError::FetchFailed`] if a fetch fails.
-    pub(crate) fn supplied<T>(&self, work: impl Fn() -> VolumeResult<T>) -> VolumeResult<T> {
+    pub(crate) fn retry_with_fetch<T>(
+        &self,
+        work: impl Fn() -> VolumeResult<T>,
+    ) -> VolumeResult<T> {
         let mut before = None;
         loop {
             let (head, range) = match work() {
-                Err(VolumeError::Lacking { head, range }) => (head, range),
+                Err(VolumeError::ContentMissing { head, range }) => (head, range),
                 done => return done,
             };
             if before.replace((head, range.clone())) == Some((head, range.clone())) {
-                return Err(Lacking("the fetched chunks were removed before the read".to_owned()).into());
+                return Err(ContentUnavailable(
+                    "the fetched chunks were removed before the read".to_owned(),
+                )
+                .into());
             }
             self.fetch(head, range)?;
         }
@@ -73,19 +80,19 @@ impl Volume {
     ///
     /// # Errors
     /// Fails with [`VolumeError::FetchFailed`] if a fetch fails. Chunks already received are kept.
-    pub fn bring_all(&self, head: &Oid) -> VolumeResult<()> {
-        if lock(&self.large.instead).contains_key(head) {
+    pub fn fetch_all(&self, head: &Oid) -> VolumeResult<()> {
+        if lock(&self.large.provisional).contains_key(head) {
             return Ok(());
         }
-        let k = self.known(head)?;
+        let k = self.open_large(head)?;
         let chunks = self.chunks()?;
-        if self.by_container(&k, |_| ())?.is_some() {
+        if self.with_container(&k, |_| ())?.is_some() {
             return Ok(());
         }
-        let mut cursor = Cursor::new(&k.head, 0);
-        let mut get = |id: &Oid, kind| node(&*self.repo, id, kind);
+        let mut cursor = ManifestCursor::new(&k.head, 0);
+        let mut get = |id: &Oid, kind| read_manifest_node(&*self.repo, id, kind);
         while let Some(p) = cursor.next(&mut get).map_err(VolumeError::from)? {
-            if !chunks.has(&p.piece.id) {
+            if !chunks.has(&p.chunk.id) {
                 let step = p.at..k.head.len.min(p.at.saturating_add(STEP_BYTES));
                 self.fetch(*head, step)?;
             }
@@ -97,14 +104,14 @@ impl Volume {
     ///
     /// # Errors
     /// Fails on a store error.
-    pub(crate) fn may_lack(&self, data: &Data) -> VolumeResult<bool> {
+    pub(crate) fn may_need_fetch(&self, data: &InodeContent) -> VolumeResult<bool> {
         match data {
-            Data::Blob { id, chunked, .. } if *chunked => {
-                if lock(&self.large.instead).contains_key(id) {
+            InodeContent::Blob { id, chunked, .. } if *chunked => {
+                if lock(&self.large.provisional).contains_key(id) {
                     return Ok(false);
                 }
-                let k = self.known(id)?;
-                Ok(self.by_container(&k, |_| ())?.is_none())
+                let k = self.open_large(id)?;
+                Ok(self.with_container(&k, |_| ())?.is_none())
             }
             _ => Ok(false),
         }

@@ -10,17 +10,17 @@ use std::sync::Arc;
 
 use super::error::VolumeError;
 use super::growth_checks::{CheckState, GrowthCheck, UnprovenTail};
-use super::inode::{Data, Ino, Inode};
-use super::live::{Live, Stale};
+use super::inode::{InodeContent, InodeNumber, VolumeInode};
+use super::inode_table::{CacheInvalidation, InodeTable};
 use super::name_change::NameChange;
 use super::{Volume, VolumeResult};
 use crate::base::clock;
 use crate::base::id::Oid;
-use crate::chunk::{ChunkId, PIECE_BYTES_MAX, Piece};
-use crate::merge::shown::{Role, Shown};
+use crate::chunk::{CHUNK_BYTES_MAX, ChunkId, ChunkRef};
 use crate::merge::similarity::is_text;
-use crate::record::model::Kind;
-use crate::store::objects::{ObjectKind, Objects};
+use crate::merge::visible::{EntryRole, VisibleEntry};
+use crate::record::model::FileKind;
+use crate::store::objects::{ObjectKind, ObjectStore};
 
 /// An append changes at most this many chunks at the end of the old version.
 const RECUT_CHUNKS_MAX: usize = 2;
@@ -43,10 +43,10 @@ impl Volume {
     /// Gives an inode the version `new` if that version only appends to the inode's content.
     pub(super) fn follow_growth(
         self: &Arc<Self>,
-        live: &mut Live,
-        ino: Ino,
-        new: &Shown,
-        stale: &mut Vec<Stale>,
+        live: &mut InodeTable,
+        ino: InodeNumber,
+        new: &VisibleEntry,
+        stale: &mut Vec<CacheInvalidation>,
     ) -> GrowthOutcome {
         match live.growth.states.get(&ino) {
             _ if !live.may_extend(ino, new) => GrowthOutcome::Unchanged,
@@ -63,10 +63,10 @@ impl Volume {
 
     fn compare_and_extend(
         self: &Arc<Self>,
-        live: &mut Live,
-        ino: Ino,
-        new: &Shown,
-        stale: &mut Vec<Stale>,
+        live: &mut InodeTable,
+        ino: InodeNumber,
+        new: &VisibleEntry,
+        stale: &mut Vec<CacheInvalidation>,
     ) -> VolumeResult<GrowthOutcome> {
         let data = live.data_of(self.cx(), new)?;
         let inode = live.inode(ino)?;
@@ -74,7 +74,7 @@ impl Volume {
             return Ok(GrowthOutcome::Unchanged);
         }
         let mut proven = inode.data.len();
-        if new.kind == Kind::Large {
+        if new.kind == FileKind::Large {
             let Some(tail) = self.unproven_tail(inode, &new.blob)? else {
                 return Ok(GrowthOutcome::Unchanged);
             };
@@ -82,10 +82,12 @@ impl Volume {
                 Ok(true) => {}
                 Ok(false) => return Ok(GrowthOutcome::Unchanged),
                 // A closed file has no reader that could see a mix: dropping the pages is enough.
-                Err(VolumeError::Lacking { .. }) if inode.opens == 0 && tail.offset > 0 => {
+                Err(VolumeError::ContentMissing { .. }) if inode.opens == 0 && tail.offset > 0 => {
                     proven = tail.offset
                 }
-                Err(VolumeError::Lacking { .. }) if inode.opens > 0 && self.is_supplied() => {
+                Err(VolumeError::ContentMissing { .. })
+                    if inode.opens > 0 && self.has_fetcher() =>
+                {
                     let (old, new) = (inode.shown.blob, new.clone());
                     self.queue_growth_check(
                         live,
@@ -111,9 +113,9 @@ impl Volume {
     }
 
     /// Reads a version without creating a file for it in the blob cache.
-    fn read_whole(&self, data: &Data) -> VolumeResult<Arc<Vec<u8>>> {
+    fn read_whole(&self, data: &InodeContent) -> VolumeResult<Arc<Vec<u8>>> {
         match data {
-            Data::Blob {
+            InodeContent::Blob {
                 id, chunked: false, ..
             } => Ok(self.repo.get(id, ObjectKind::Blob)?),
             _ => self.read(data, 0, u32::MAX).map(Arc::new),
@@ -122,11 +124,11 @@ impl Volume {
 
     fn extend_inode(
         &self,
-        live: &mut Live,
-        ino: Ino,
-        new: &Shown,
+        live: &mut InodeTable,
+        ino: InodeNumber,
+        new: &VisibleEntry,
         from: u64,
-    ) -> VolumeResult<Stale> {
+    ) -> VolumeResult<CacheInvalidation> {
         let data = live.data_of(self.cx(), new)?;
         let (inode, len) = (live.inode_mut(ino)?, data.len());
         self.size_holds.hold(ino, inode.data.len(), len);
@@ -135,15 +137,15 @@ impl Volume {
         inode.shown.versions.clone_from(&new.versions);
         inode.attr.mtime = new.mtime;
         // The file is no longer an editor's temporary file once another node has written to it.
-        inode.made_ms = 0;
-        Ok(Stale::Grown { ino, from, len })
+        inode.created_ms = 0;
+        Ok(CacheInvalidation::Grown { ino, from, len })
     }
 
     /// Compares an inode with the manifest `new`. Returns `None` if they differ before the tail.
-    fn unproven_tail(&self, inode: &Inode, new: &Oid) -> VolumeResult<Option<UnprovenTail>> {
+    fn unproven_tail(&self, inode: &VolumeInode, new: &Oid) -> VolumeResult<Option<UnprovenTail>> {
         let new = self.list_chunks(new)?;
         let old = match inode.shown.kind {
-            Kind::Large => self.list_chunks(&inode.shown.blob)?,
+            FileKind::Large => self.list_chunks(&inode.shown.blob)?,
             _ => cut_like(&self.read_whole(&inode.data)?, &new),
         };
         let equal = old.iter().zip(&new).take_while(|(a, b)| a == b).count();
@@ -167,7 +169,7 @@ impl Volume {
 
     fn queue_growth_check(
         self: &Arc<Self>,
-        live: &mut Live,
+        live: &mut InodeTable,
         check: GrowthCheck,
     ) -> VolumeResult<()> {
         if !live.growth.has_thread {
@@ -190,8 +192,8 @@ impl Volume {
                 return;
             };
             drop(live);
-            let repeats = self.supplied(|| self.repeats_tail(&check.new.blob, &check.tail));
-            let finished = self.run(move |w| {
+            let repeats = self.retry_with_fetch(|| self.repeats_tail(&check.new.blob, &check.tail));
+            let finished = self.run_on_worker(move |w| {
                 w.volume
                     .finish_growth_check(&check, repeats.unwrap_or(false))
             });
@@ -213,20 +215,22 @@ impl Volume {
             live.growth.states.insert(ino, CheckState::Failed);
         } else if live.may_extend(ino, &check.new) && live.inode(ino)?.shown.blob == check.old {
             stale.push(self.extend_inode(&mut live, ino, &check.new, check.tail.offset)?);
-            stale.extend(NameChange::in_place(live.inode(ino)?, true).map(Stale::changed));
+            stale.extend(
+                NameChange::in_place(live.inode(ino)?, true).map(CacheInvalidation::changed),
+            );
         }
         let done = self.reconcile_waiting(&mut live, &mut stale);
         if !is_prefix {
             live.growth.states.remove(&ino);
         }
         drop(live);
-        self.tell(None, stale);
+        self.invalidate_mounts(None, stale);
         done
     }
 
     /// Returns whether a file looks like a log that another node appends to. Readers of such a
     /// file get no passthrough, because a backing file cannot grow. Call without the lock.
-    pub(crate) fn is_remote_log(&self, ino: Ino) -> bool {
+    pub(crate) fn is_remote_log(&self, ino: InodeNumber) -> bool {
         let live = self.lock();
         let Ok(inode) = live.inode(ino) else {
             return false;
@@ -235,7 +239,7 @@ impl Volume {
             .shown
             .versions
             .iter()
-            .any(|v| v.content.branch != live.numbers.branch);
+            .any(|v| v.content.branch != live.counters.branch);
         let is_active = clock::now_ns().saturating_sub(inode.attr.mtime) < ACTIVE_LOG_NS;
         if !(inode.shown.name.as_bytes().ends_with(b".log") || is_remote && is_active) {
             return false;
@@ -247,28 +251,30 @@ impl Volume {
     }
 }
 
-impl Live {
+impl InodeTable {
     /// A writer keeps the version it opened, so that its writes merge with the remote ones.
-    fn may_extend(&self, ino: Ino, new: &Shown) -> bool {
+    fn may_extend(&self, ino: InodeNumber, new: &VisibleEntry) -> bool {
         self.inodes.get(&ino).is_some_and(|i| {
-            let is_same_file =
-                i.kind == Kind::File && new.kind.plain() == Kind::File && i.id() == new.id();
-            let is_main = i.shown.role == Role::Main && new.role == Role::Main;
-            let is_read_only = i.writers == 0 && i.direct.is_none() && !self.is_being_written(ino);
+            let is_same_file = i.kind == FileKind::File
+                && new.kind.posix_kind() == FileKind::File
+                && i.id() == new.id();
+            let is_main = i.shown.role == EntryRole::Main && new.role == EntryRole::Main;
+            let is_read_only =
+                i.writers == 0 && i.passthrough.is_none() && !self.is_being_written(ino);
             is_same_file && is_main && is_read_only && !i.removed && i.shown.blob != new.blob
         })
     }
 }
 
 /// Cuts `bytes` at the offsets at which the chunks of `model` end.
-fn cut_like(mut bytes: &[u8], model: &[Piece]) -> Vec<Piece> {
+fn cut_like(mut bytes: &[u8], model: &[ChunkRef]) -> Vec<ChunkRef> {
     let mut lens = model.iter().map(|chunk| chunk.len);
     let mut chunks = Vec::new();
     while !bytes.is_empty() {
         let left = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
-        let len = lens.next().unwrap_or(PIECE_BYTES_MAX).min(left);
+        let len = lens.next().unwrap_or(CHUNK_BYTES_MAX).min(left);
         let (chunk, rest) = bytes.split_at(len as usize);
-        chunks.push(Piece {
+        chunks.push(ChunkRef {
             id: ChunkId::of(chunk),
             len,
         });

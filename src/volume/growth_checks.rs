@@ -2,16 +2,16 @@
 
 use std::collections::{HashMap, VecDeque};
 
-use super::inode::Ino;
+use super::inode::InodeNumber;
 use crate::base::id::Oid;
-use crate::chunk::Piece;
-use crate::merge::shown::Shown;
+use crate::chunk::ChunkRef;
+use crate::merge::visible::VisibleEntry;
 
 /// The open large files whose new version waits for a chunk.
 #[derive(Debug, Default)]
 pub(super) struct GrowthChecks {
     pub(super) queue: VecDeque<GrowthCheck>,
-    pub(super) states: HashMap<Ino, CheckState>,
+    pub(super) states: HashMap<InodeNumber, CheckState>,
     pub(super) has_thread: bool,
 }
 
@@ -23,9 +23,9 @@ pub(super) enum CheckState {
 
 #[derive(Debug)]
 pub(super) struct GrowthCheck {
-    pub(super) ino: Ino,
+    pub(super) ino: InodeNumber,
     pub(super) old: Oid,
-    pub(super) new: Shown,
+    pub(super) new: VisibleEntry,
     pub(super) tail: UnprovenTail,
 }
 
@@ -33,5 +33,5 @@ pub(super) struct GrowthCheck {
 #[derive(Debug)]
 pub(super) struct UnprovenTail {
     pub(super) offset: u64,
-    pub(super) chunks: Vec<Piece>,
+    pub(super) chunks: Vec<ChunkRef>,
 }

@@ -2,19 +2,20 @@
 //!
 //! Runs on the volume's thread before the git gateway lists refs.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use super::VolumeResult;
-use super::chain::Sealed;
+use super::chain::PreparedCommit;
 use super::view::View;
-use super::worker::Worker;
+use super::worker::VolumeWorker;
 use crate::base::id::Oid;
-use crate::merge::view::{NewContent, mint};
-use crate::store::objects::{Memory, Objects};
+use crate::base::sync::lock;
+use crate::merge::view::{NewContentCommit, write_content_commit};
+use crate::store::objects::{MemoryStore, ObjectStore};
 
 /// Minimum interval between checkpoint commits created for git clients.
-const SEAL_EVERY: Duration = Duration::from_millis(200);
+const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(200);
 
 /// State that outlives one request of a fetching client.
 #[derive(Debug, Default)]
@@ -22,9 +23,9 @@ pub(super) struct PublishState {
     sealed: Mutex<Option<Instant>>,
 }
 
-impl Worker<'_> {
+impl VolumeWorker<'_> {
     /// See [`Volume::publish_main`].
-    pub(super) fn hand_out(&mut self) -> VolumeResult<Option<Oid>> {
+    pub(super) fn publish_main(&mut self) -> VolumeResult<Option<Oid>> {
         self.commit(false)?;
         self.prepare_fetch()?;
         let v = self.volume;
@@ -34,26 +35,18 @@ impl Worker<'_> {
         };
         if !v.repo().has(&commit)? {
             let recent = {
-                let s = v
-                    .published
-                    .sealed
-                    .lock()
-                    .unwrap_or_else(PoisonError::into_inner);
-                s.is_some_and(|t| t.elapsed() < SEAL_EVERY)
+                let s = lock(&v.published.sealed);
+                s.is_some_and(|t| t.elapsed() < CHECKPOINT_INTERVAL)
             };
             if recent && let Some(last) = v.repo().get_ref(&v.ref_table(&view)?.default) {
                 return Ok(Some(last));
             }
-            self.seal(&view)?;
-            let mut s = v
-                .published
-                .sealed
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner);
+            self.checkpoint(&view)?;
+            let mut s = lock(&v.published.sealed);
             *s = Some(Instant::now());
         }
         let commit = v.exported(self.refresh_export(commit)?)?;
-        self.settle()?;
+        self.flush_held()?;
         v.write_default_ref(&view, commit)?;
         Ok(Some(commit))
     }
@@ -66,9 +59,9 @@ impl Worker<'_> {
             return Ok(commit);
         };
         let (stamp, births) = self.next_stamp();
-        let stage = Memory::over(view.stage.clone());
-        let who = self.volume.who();
-        let new = NewContent {
+        let stage = MemoryStore::over(view.stage.clone());
+        let who = self.volume.author();
+        let new = NewContentCommit {
             tree: view.tree,
             parents: vec![commit],
             dot: stamp.dot(),
@@ -78,13 +71,13 @@ impl Worker<'_> {
             message: &message,
             placed: Vec::new(),
         };
-        let refresh = mint(&stage, new)?;
-        self.publish(
+        let refresh = write_content_commit(&stage, new)?;
+        self.install_commit(
             &view,
             &stage,
-            Sealed {
+            PreparedCommit {
                 content: Some(refresh),
-                ..Sealed::seal(&view, stamp, births)
+                ..PreparedCommit::checkpoint(&view, stamp, births)
             },
         )?;
         Ok(refresh)
@@ -93,9 +86,13 @@ impl Worker<'_> {
     /// Creates a checkpoint commit: a record commit without changes whose content is the view's
     /// derived commit. The derived commit is identical on every node, so later views descend from
     /// the commit given to a client.
-    pub(super) fn seal(&mut self, view: &View) -> VolumeResult<()> {
+    pub(super) fn checkpoint(&mut self, view: &View) -> VolumeResult<()> {
         let (stamp, births) = self.next_stamp();
-        let stage = Memory::over(view.stage.clone());
-        self.publish(view, &stage, Sealed::seal(view, stamp, births))
+        let stage = MemoryStore::over(view.stage.clone());
+        self.install_commit(
+            view,
+            &stage,
+            PreparedCommit::checkpoint(view, stamp, births),
+        )
     }
 }

@@ -5,24 +5,24 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::spill::Spill;
+use super::overlay_file::OverlayFile;
 use crate::base::clock;
 use crate::base::id::{FileId, Oid};
 use crate::base::name::EntryName;
 use crate::base::stamp::Dot;
-use crate::journal::Patch;
-use crate::merge::shown::{Role, Shown, Version};
-use crate::record::model::{Kind, oid_bytes};
+use crate::journal::JournalPatch;
+use crate::merge::visible::{EntryRole, VersionRef, VisibleEntry};
+use crate::record::model::{FileKind, oid_bytes};
 
 /// An inode number as seen by the kernel. Never reused while the node runs.
-pub type Ino = u64;
+pub type InodeNumber = u64;
 
 /// The root directory's number, fixed by FUSE.
-pub const ROOT_INO: Ino = 1;
+pub const ROOT_INO: InodeNumber = 1;
 
 /// Times and permissions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Attr {
+pub struct InodeAttr {
     /// Permission bits.
     pub mode: u32,
     /// Owner; `None`: the owner of the mount.
@@ -39,7 +39,7 @@ pub struct Attr {
 
 /// The location of the content of a regular file or symlink.
 #[derive(Debug, Clone, Default)]
-pub enum Data {
+pub enum InodeContent {
     /// No content, as for a directory.
     #[default]
     None,
@@ -55,10 +55,10 @@ pub enum Data {
     /// In memory. Uncommitted writes are also in the journal.
     Memory(Arc<Vec<u8>>),
     /// In an overlay file.
-    Spilled(Arc<Spill>),
+    Overlay(Arc<OverlayFile>),
 }
 
-impl Data {
+impl InodeContent {
     /// Size in bytes.
     #[must_use]
     pub fn len(&self) -> u64 {
@@ -66,14 +66,14 @@ impl Data {
             Self::None => 0,
             Self::Blob { len, .. } => *len,
             Self::Memory(v) => v.len() as u64,
-            Self::Spilled(s) => s.len(),
+            Self::Overlay(s) => s.len(),
         }
     }
 
     /// Returns whether the content is in an overlay file.
     #[must_use]
-    pub fn is_spilled(&self) -> bool {
-        matches!(self, Self::Spilled(_))
+    pub fn is_in_overlay(&self) -> bool {
+        matches!(self, Self::Overlay(_))
     }
 
     /// Whether there are no bytes.
@@ -85,11 +85,11 @@ impl Data {
 
 /// A directory entry in the inode table, which takes precedence over the view.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Child {
+pub enum ChildEntry {
     /// The name refers to an inode.
     Bound {
         /// The inode.
-        ino: Ino,
+        ino: InodeNumber,
         /// Number of the uncommitted journal entry that created the name, or 0 if the view has the
         /// name.
         since: u64,
@@ -101,7 +101,7 @@ pub enum Child {
     },
 }
 
-impl Child {
+impl ChildEntry {
     /// Returns the number of the uncommitted journal entry, or 0 if the name matches the view.
     #[must_use]
     pub fn since(self) -> u64 {
@@ -113,28 +113,28 @@ impl Child {
 
 /// Tracks an inode's uncommitted writes.
 #[derive(Debug, Clone, Copy)]
-pub struct Dirty {
+pub struct DirtyState {
     /// Time of the first uncommitted write, in milliseconds since 1970.
     pub since_ms: u64,
     /// The journal entries for the writes come after this entry number.
-    pub behind: u64,
+    pub after_entry: u64,
     /// The file was closed or fsynced after the last write, and is ready to commit.
-    pub settled: bool,
+    pub flushed: bool,
     /// The file was fsynced while dirty, so the synced content must not be lost.
     pub synced: bool,
     /// Write counter, used to detect concurrent writes.
     pub generation: u64,
 }
 
-impl Dirty {
+impl DirtyState {
     /// Returns the state before the first write. `after_entry` is the last journal entry taken by a
     /// commit.
     #[must_use]
-    pub fn new(behind: u64) -> Self {
+    pub fn new(after_entry: u64) -> Self {
         Self {
             since_ms: clock::now_ms(),
-            behind,
-            settled: false,
+            after_entry,
+            flushed: false,
             synced: false,
             generation: 0,
         }
@@ -142,9 +142,9 @@ impl Dirty {
 
     /// Returns the state after a further write.
     #[must_use]
-    pub fn more(self) -> Self {
+    pub fn after_write(self) -> Self {
         Self {
-            settled: false,
+            flushed: false,
             generation: self.generation + 1,
             ..self
         }
@@ -155,20 +155,20 @@ impl Dirty {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct OtherName {
     /// The directory.
-    pub dir: Ino,
+    pub dir: InodeNumber,
     /// The entry name.
     pub name: EntryName,
     /// The file ids of the directory; a merged directory has several.
     pub parents: Vec<FileId>,
     /// Whether the entry owns the name or is shown as a conflict copy.
-    pub role: Role,
+    pub role: EntryRole,
     /// The link records for the name. Empty if the file's own record holds the name.
-    pub link: Vec<Version>,
+    pub link: Vec<VersionRef>,
 }
 
 /// The cached number of subdirectories of a directory.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Subdirs {
+pub enum SubdirCount {
     /// The directory has not been listed since the last remote change.
     #[default]
     Unknown,
@@ -176,9 +176,9 @@ pub enum Subdirs {
     Count(u32),
 }
 
-impl Subdirs {
+impl SubdirCount {
     /// Adjusts a known count after a subdirectory is added or removed.
-    pub fn change(&mut self, by: i32) {
+    pub fn adjust(&mut self, by: i32) {
         if let Self::Count(n) = self {
             *self = n.checked_add_signed(by).map_or(Self::Unknown, Self::Count);
         }
@@ -187,13 +187,13 @@ impl Subdirs {
 
 /// The journaled baseline of a writable passthrough file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Told {
+pub struct PassthroughBinding {
     /// The file.
     pub id: FileId,
     /// The versions that the content is based on.
     pub base: Vec<Dot>,
     /// The committed kind, which determines how `blob` is computed.
-    pub kind: Kind,
+    pub kind: FileKind,
     /// The id of the committed blob or manifest head.
     #[serde(with = "oid_bytes")]
     pub blob: Oid,
@@ -202,18 +202,18 @@ pub struct Told {
 /// State of an inode whose reads and writes go straight to the overlay file. Lasts while the file
 /// is open or a mapping may still exist.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct Direct {
+pub struct PassthroughState {
     /// A program may write to the overlay file.
     pub writable: bool,
     /// The binding last written to the journal, if any.
-    pub told: Option<Told>,
+    pub binding: Option<PassthroughBinding>,
     /// Number of the journal entry that must be durable before the first write.
     pub entry: u64,
 }
 
 /// State of the kernel's page cache for a file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Pages {
+pub enum PageCacheState {
     /// Empty: the file was never opened.
     #[default]
     None,
@@ -224,46 +224,46 @@ pub enum Pages {
 }
 
 /// Maximum number of previous versions remembered per inode.
-const BEFORE_MAX: usize = 8;
+const PREVIOUS_VERSIONS_MAX: usize = 8;
 
 /// A file as known to the mounts. Serialized for the next process by [`super::handover`].
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Inode {
+pub struct VolumeInode {
     /// The inode number.
-    pub ino: Ino,
+    pub ino: InodeNumber,
     /// The file type.
-    pub kind: Kind,
+    pub kind: FileKind,
     /// The view entry: ids, versions and primary name. [`crate::base::stamp::Dot::default`] is a
     /// placeholder for the dot of the next commit.
-    pub shown: Shown,
+    pub shown: VisibleEntry,
     /// Earlier versions that may still be in the view, oldest first.
-    pub before: Vec<Version>,
+    pub previous_versions: Vec<VersionRef>,
     /// Times and permissions.
-    pub attr: Attr,
+    pub attr: InodeAttr,
     /// The directory and primary name described by [`Self::shown`], or `None` if no name is bound.
-    pub place: Option<(Ino, EntryName)>,
+    pub place: Option<(InodeNumber, EntryName)>,
     /// Further hard links that have been looked up.
-    pub others: Vec<OtherName>,
+    pub other_names: Vec<OtherName>,
     /// Link count, including names not looked up. 0 once the inode is unlinked or superseded.
-    pub names: u32,
+    pub link_count: u32,
     /// For a directory, the number of subdirectories.
-    pub subdirs: Subdirs,
+    pub subdirs: SubdirCount,
     /// The content.
     #[serde(skip)]
-    pub data: Data,
+    pub data: InodeContent,
     /// Set while programs may have passthrough access to the overlay file.
-    pub direct: Option<Direct>,
+    pub passthrough: Option<PassthroughState>,
     /// State of the kernel's page cache.
-    pub pages: Pages,
+    pub pages: PageCacheState,
     /// Set while the content has uncommitted writes.
     #[serde(skip)]
-    pub dirty: Option<Dirty>,
+    pub dirty: Option<DirtyState>,
     /// Created locally and not committed yet.
-    pub born: bool,
+    pub is_new: bool,
     /// Unlinked locally. Further writes are discarded at the last close.
     pub removed: bool,
     /// Time of creation through a mount, in milliseconds since 1970, or 0 for a file from the view.
-    pub made_ms: u64,
+    pub created_ms: u64,
     /// FUSE lookup count, summed over the mounts.
     pub lookups: u64,
     /// Open handles.
@@ -271,10 +271,10 @@ pub struct Inode {
     /// Open handles that may write.
     pub writers: u32,
     /// For a directory, the entries known to the kernel or changed since the last commit.
-    pub children: HashMap<EntryName, Child>,
+    pub children: HashMap<EntryName, ChildEntry>,
 }
 
-impl Inode {
+impl VolumeInode {
     /// Returns the file id. A merged directory uses the smallest id.
     #[must_use]
     pub fn id(&self) -> FileId {
@@ -284,8 +284,8 @@ impl Inode {
     /// Returns the journal patch that precedes the first write. `blob` is the initial content, or
     /// null for an empty file.
     #[must_use]
-    pub fn open_patch(&self, blob: Oid) -> Patch {
-        Patch::Open {
+    pub fn open_patch(&self, blob: Oid) -> JournalPatch {
+        JournalPatch::Open {
             id: self.id(),
             base: self.shown.versions.iter().map(|v| v.content).collect(),
             // The kind tells recovery whether `blob` is a manifest head.
@@ -299,89 +299,96 @@ impl Inode {
     }
 
     /// Saves the current versions before the content or the location changes.
-    pub fn remember(&mut self) {
+    pub fn remember_versions(&mut self) {
         for v in &self.shown.versions {
-            if !self.before.contains(v) {
-                self.before.reserve_exact(1);
-                self.before.push(*v);
+            if !self.previous_versions.contains(v) {
+                self.previous_versions.reserve_exact(1);
+                self.previous_versions.push(*v);
             }
         }
-        let over = self.before.len().saturating_sub(BEFORE_MAX);
-        self.before.drain(..over);
+        let over = self
+            .previous_versions
+            .len()
+            .saturating_sub(PREVIOUS_VERSIONS_MAX);
+        self.previous_versions.drain(..over);
     }
 
     /// Makes the given hard link the primary name, on which operations act.
-    pub fn turn(&mut self, dir: Ino, name: &EntryName) {
+    pub fn set_primary_name(&mut self, dir: InodeNumber, name: &EntryName) {
         let Some(at) = self.find_other(dir, name) else {
             return;
         };
-        let new = self.others.swap_remove(at);
+        let new = self.other_names.swap_remove(at);
         if let Some((dir, name)) = self.place.take() {
-            self.others.push(OtherName {
+            self.other_names.push(OtherName {
                 dir,
                 name,
                 parents: std::mem::take(&mut self.shown.parents),
-                role: std::mem::replace(&mut self.shown.role, Role::Main),
-                link: std::mem::take(&mut self.shown.link),
+                role: std::mem::replace(&mut self.shown.role, EntryRole::Main),
+                link: std::mem::take(&mut self.shown.link_records),
             });
         }
-        self.show(new);
+        self.assign_primary_name(new);
     }
 
     /// Returns whether the file has further hard links, in the view or only locally. A name removed
     /// from the view stays bound during a write.
     #[must_use]
     pub fn has_other_names(&self) -> bool {
-        self.names > 1 || !self.others.is_empty()
+        self.link_count > 1 || !self.other_names.is_empty()
     }
 
-    fn find_other(&self, dir: Ino, name: &EntryName) -> Option<usize> {
+    fn find_other(&self, dir: InodeNumber, name: &EntryName) -> Option<usize> {
         let is = |o: &OtherName| o.dir == dir && o.name == *name;
-        self.others.iter().position(is)
+        self.other_names.iter().position(is)
     }
 
-    fn show(&mut self, new: OtherName) {
+    fn assign_primary_name(&mut self, new: OtherName) {
         self.shown.name = new.name.clone();
         self.shown.parents = new.parents;
         self.shown.role = new.role;
-        self.shown.link = new.link;
+        self.shown.link_records = new.link;
         self.place = Some((new.dir, new.name));
     }
 
     /// Removes a name. If the name was primary, promotes a remaining known name.
-    pub fn unbind(&mut self, dir: Ino, name: &EntryName) {
+    pub fn unbind(&mut self, dir: InodeNumber, name: &EntryName) {
         if let Some(at) = self.find_other(dir, name) {
-            self.others.swap_remove(at);
+            self.other_names.swap_remove(at);
         } else if self
             .place
             .as_ref()
             .is_some_and(|(d, n)| *d == dir && n == name)
         {
             self.place = None;
-            if let Some(next) = self.others.pop() {
-                self.show(next);
+            if let Some(next) = self.other_names.pop() {
+                self.assign_primary_name(next);
             }
         }
     }
 
     /// Iterates over the known names.
-    pub fn places(&self) -> impl Iterator<Item = (Ino, &EntryName)> {
+    pub fn places(&self) -> impl Iterator<Item = (InodeNumber, &EntryName)> {
         let first = self.place.iter().map(|(d, n)| (*d, n));
-        first.chain(self.others.iter().map(|o| (o.dir, &o.name)))
+        first.chain(self.other_names.iter().map(|o| (o.dir, &o.name)))
     }
 
     /// Iterates over the dots of the inode's versions and link records.
     pub fn dots_mut(&mut self) -> impl Iterator<Item = &mut Dot> {
-        let links = self.others.iter_mut().flat_map(|o| &mut o.link);
-        let all = self.shown.versions.iter_mut().chain(&mut self.shown.link);
+        let links = self.other_names.iter_mut().flat_map(|o| &mut o.link);
+        let all = self
+            .shown
+            .versions
+            .iter_mut()
+            .chain(&mut self.shown.link_records);
         all.chain(links)
             .flat_map(|v| [&mut v.content, &mut v.location])
     }
 
     /// Returns whether programs can write to the overlay file without a FUSE request.
     #[must_use]
-    pub fn is_shared(&self) -> bool {
-        self.direct.as_ref().is_some_and(|d| d.writable)
+    pub fn is_write_passthrough(&self) -> bool {
+        self.passthrough.as_ref().is_some_and(|d| d.writable)
     }
 
     /// Returns whether the inode is unreferenced and can be dropped without losing data.
@@ -389,65 +396,65 @@ impl Inode {
     pub fn is_idle(&self) -> bool {
         self.lookups == 0
             && self.opens == 0
-            && self.direct.is_none()
+            && self.passthrough.is_none()
             && self.ino != ROOT_INO
             && self.children.is_empty()
-            && (self.removed || (self.dirty.is_none() && !self.born))
+            && (self.removed || (self.dirty.is_none() && !self.is_new))
     }
 }
 
 /// Inodes by number. The inodes are boxed because up to half of a hash map's slots are unused.
 #[derive(Debug, Default)]
-pub struct Inodes(HashMap<Ino, Box<Inode>>);
+pub struct InodeMap(HashMap<InodeNumber, Box<VolumeInode>>);
 
-impl Inodes {
+impl InodeMap {
     /// Returns the inode with number `ino`.
     #[must_use]
-    pub fn get(&self, ino: &Ino) -> Option<&Inode> {
+    pub fn get(&self, ino: &InodeNumber) -> Option<&VolumeInode> {
         self.0.get(ino).map(|i| &**i)
     }
 
     /// Returns the inode with number `ino` for modification.
-    pub fn get_mut(&mut self, ino: &Ino) -> Option<&mut Inode> {
+    pub fn get_mut(&mut self, ino: &InodeNumber) -> Option<&mut VolumeInode> {
         self.0.get_mut(ino).map(|i| &mut **i)
     }
 
     /// Returns whether inode `ino` exists.
     #[must_use]
-    pub fn contains_key(&self, ino: &Ino) -> bool {
+    pub fn contains_key(&self, ino: &InodeNumber) -> bool {
         self.0.contains_key(ino)
     }
 
     /// Inserts an inode, replacing any inode with the same number.
-    pub fn insert(&mut self, ino: Ino, inode: Inode) {
+    pub fn insert(&mut self, ino: InodeNumber, inode: VolumeInode) {
         self.0.insert(ino, Box::new(inode));
     }
 
     /// Removes and returns an inode.
-    pub fn remove(&mut self, ino: &Ino) -> Option<Inode> {
+    pub fn remove(&mut self, ino: &InodeNumber) -> Option<VolumeInode> {
         self.0.remove(ino).map(|i| *i)
     }
 
     /// Iterates over the inodes in arbitrary order.
-    pub fn values(&self) -> impl Iterator<Item = &Inode> {
+    pub fn values(&self) -> impl Iterator<Item = &VolumeInode> {
         self.0.values().map(|i| &**i)
     }
 }
 
 #[cfg(test)]
-impl std::ops::Index<&Ino> for Inodes {
-    type Output = Inode;
+impl std::ops::Index<&InodeNumber> for InodeMap {
+    type Output = VolumeInode;
 
-    fn index(&self, ino: &Ino) -> &Inode {
+    fn index(&self, ino: &InodeNumber) -> &VolumeInode {
         &self.0[ino]
     }
 }
 
 // Size matters: the table holds every inode that the kernel has cached.
-const _: () = assert!(size_of::<Inode>() <= 640);
+const _: () = assert!(size_of::<VolumeInode>() <= 640);
 
-pub(super) fn attr_of(s: &Shown) -> Attr {
-    Attr {
+pub(super) fn attr_of(s: &VisibleEntry) -> InodeAttr {
+    InodeAttr {
         mode: s.mode,
         uid: s.uid,
         gid: s.gid,

@@ -16,179 +16,188 @@ use std::io;
 use std::num::NonZeroUsize;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Mutex, OnceLock, RwLock, Weak};
 use std::time::Instant;
 
 use lru::LruCache;
 
 use super::blobs::read_at;
-use super::error::{Lacking, VolumeError};
-use super::inode::{Data, Ino};
-use super::spill::Spill;
+use super::error::{ContentUnavailable, VolumeError};
+use super::inode::{InodeContent, InodeNumber};
+use super::overlay_file::OverlayFile;
 use super::view::View;
 use super::{Volume, VolumeResult};
 use crate::base::descriptors;
 use crate::base::id::{FileId, Oid};
 use crate::base::limit::FILE_BYTES_MAX;
-use crate::chunk::manifest::{self, Cursor, Head, NODE_BYTES_MAX, NodeKind, Place};
+use crate::base::sync::{lock, read_lock, write_lock};
+use crate::chunk::manifest::{
+    self, ManifestCursor, ManifestHead, ManifestNodeKind, NODE_BYTES_MAX, PositionedChunk,
+};
 use crate::chunk::pointer::{self, POINTER_BYTES_MAX};
-use crate::chunk::store::{ChunkError, Chunks};
-use crate::chunk::{self, ChunkId, Sha256, Survey, cut};
-use crate::record::attributes::names_drivers;
-use crate::record::model::{Kind, Record};
+use crate::chunk::store::{ChunkError, ChunkStore};
+use crate::chunk::{self, ChunkId, ChunkedFile, Sha256, cut};
+use crate::record::attributes::is_attributes_file;
+use crate::record::model::{FileKind, Record};
 use crate::record::trie;
-use crate::store::objects::{Both, ObjectError, ObjectKind, Objects, id_of};
+use crate::store::objects::{LayeredStore, ObjectError, ObjectKind, ObjectStore, id_of};
 
 /// A threshold that no file reaches.
 pub const NEVER: u64 = u64::MAX;
 /// Capacity of the cache of parsed manifest heads and open containers.
-const KNOWN_MAX: usize = 64;
+const OPEN_FILES_MAX: usize = 64;
 /// Capacity of the cache of recently read chunks, which serves sequential reads.
-const PIECES_MAX: usize = 8;
+const CACHED_CHUNKS_MAX: usize = 8;
 /// Bytes requested per step when fetching a whole file.
 pub(super) const STEP_BYTES: u64 = 64 << 20;
 /// Maximum number of remembered fetch failures.
 const FAILED_MAX: usize = 256;
 
 /// Fetches missing large-file content from peers.
-pub trait Supply: Send + Sync {
+pub trait ContentFetcher: Send + Sync {
     /// Blocks until `range` of the file with manifest `head` is in the chunk store.
     ///
     /// # Errors
     /// Fails if the content does not arrive by `deadline`.
-    fn fetch(&self, head: Oid, range: Range<u64>, deadline: Instant) -> Result<(), Lacking>;
+    fn fetch(
+        &self,
+        head: Oid,
+        range: Range<u64>,
+        deadline: Instant,
+    ) -> Result<(), ContentUnavailable>;
 }
 
 /// A file's kind, and the large-file threshold set for the file's path, if any.
-pub(super) type Cut = (Kind, Option<u64>);
+pub(super) type KindAndThreshold = (FileKind, Option<u64>);
 
 /// A large file version that entered the view.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Met {
+pub struct NewLargeFile {
     /// The manifest head.
     pub head: Oid,
     /// Whether any chunk is missing locally.
-    pub lacks: bool,
+    pub is_incomplete: bool,
     /// The manifest head of the replaced version, if any.
-    pub over: Option<Oid>,
+    pub replaces: Option<Oid>,
 }
 
 /// Changes to a volume's large files between two views.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Meeting {
+pub struct LargeFileChanges {
     /// The versions that entered the view.
-    pub met: Vec<Met>,
+    pub added: Vec<NewLargeFile>,
     /// Changed files that are or were large, with the current manifest heads.
     pub files: Vec<(FileId, Vec<Oid>)>,
     /// The paths or attributes of unlisted files may have changed too.
-    pub is_moved: bool,
+    pub paths_changed: bool,
 }
 
 /// Cached state for reading a large file.
 #[derive(Debug)]
-pub(super) struct Known {
+pub(super) struct OpenLargeFile {
     id: Oid,
-    pub(super) head: Head,
+    pub(super) head: ManifestHead,
     /// The container, if complete and matching the manifest. Cleared before the container is
     /// removed.
     file: RwLock<Option<File>>,
 }
 
 /// A volume's state for large files. See the module documentation.
-pub(super) struct Large {
+pub(super) struct LargeFileState {
     /// Files above this size in bytes are chunked.
-    pub(super) above: u64,
-    pub(super) store: Mutex<Option<Arc<Chunks>>>,
-    pub(super) supply: OnceLock<Arc<dyn Supply>>,
-    pub(super) known: Mutex<LruCache<Oid, Arc<Known>>>,
-    pub(super) pieces: Mutex<LruCache<ChunkId, Arc<Vec<u8>>>>,
+    pub(super) threshold: u64,
+    pub(super) store: Mutex<Option<Arc<ChunkStore>>>,
+    pub(super) fetcher: OnceLock<Arc<dyn ContentFetcher>>,
+    pub(super) open_files: Mutex<LruCache<Oid, Arc<OpenLargeFile>>>,
+    pub(super) chunk_cache: Mutex<LruCache<ChunkId, Arc<Vec<u8>>>>,
     /// Containers that are also overlay files or are open for passthrough. The key includes the
     /// manifest head, because a different manifest may claim the same SHA-256.
-    pub(super) held: Mutex<BTreeMap<(Sha256, Oid), Weak<Spill>>>,
+    pub(super) claimed: Mutex<BTreeMap<(Sha256, Oid), Weak<OverlayFile>>>,
     /// Containers being removed, which must not be opened. An unclaimed container is inserted under
     /// the `claimed` lock, and `claim_container` checks the set under the same lock.
-    pub(super) leaving: Mutex<HashSet<Sha256>>,
+    pub(super) removing: Mutex<HashSet<Sha256>>,
     /// Overlay files that hold the content of in-memory commits while the disk is full.
-    pub(super) instead: Mutex<HashMap<Oid, Arc<Spill>>>,
+    pub(super) provisional: Mutex<HashMap<Oid, Arc<OverlayFile>>>,
     /// Inodes queued for conversion to containers, with the time of last use.
-    pub(super) waiting: Mutex<BTreeMap<Ino, Instant>>,
+    pub(super) container_candidates: Mutex<BTreeMap<InodeNumber, Instant>>,
     /// Per inode, the versions superseded since the inode was last a container.
-    pub(super) replaced: Mutex<BTreeMap<Ino, Vec<Oid>>>,
+    pub(super) superseded: Mutex<BTreeMap<InodeNumber, Vec<Oid>>>,
     /// Set when packs may duplicate the chunks of a new container.
-    pub(super) repeats: AtomicBool,
+    pub(super) has_duplicates: AtomicBool,
     /// Time and cause of recent fetch failures, by manifest head and offset.
-    pub(super) failed: Mutex<LruCache<(Oid, u64), (Instant, Lacking)>>,
+    pub(super) failed: Mutex<LruCache<(Oid, u64), (Instant, ContentUnavailable)>>,
     /// The view at the last call of `take_large_file_changes`.
-    pub(super) told: Mutex<Option<View>>,
+    pub(super) reported_view: Mutex<Option<View>>,
 }
 
-impl std::fmt::Debug for Large {
+impl std::fmt::Debug for LargeFileState {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Large").finish_non_exhaustive()
     }
 }
 
-pub(super) fn lock<T>(m: &Mutex<T>) -> MutexGuard<'_, T> {
-    m.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-impl Large {
-    pub(super) fn new(above: u64) -> Self {
+impl LargeFileState {
+    pub(super) fn new(threshold: u64) -> Self {
         let n = |n| NonZeroUsize::new(n).unwrap_or(NonZeroUsize::MIN);
         Self {
-            above,
+            threshold,
             store: Mutex::default(),
-            supply: OnceLock::new(),
-            known: Mutex::new(LruCache::new(n(descriptors::cache_capacity(KNOWN_MAX)))),
-            pieces: Mutex::new(LruCache::new(n(PIECES_MAX))),
-            held: Mutex::default(),
-            leaving: Mutex::default(),
-            instead: Mutex::default(),
-            waiting: Mutex::default(),
-            replaced: Mutex::default(),
-            repeats: AtomicBool::new(false),
+            fetcher: OnceLock::new(),
+            open_files: Mutex::new(LruCache::new(n(descriptors::cache_capacity(
+                OPEN_FILES_MAX,
+            )))),
+            chunk_cache: Mutex::new(LruCache::new(n(CACHED_CHUNKS_MAX))),
+            claimed: Mutex::default(),
+            removing: Mutex::default(),
+            provisional: Mutex::default(),
+            container_candidates: Mutex::default(),
+            superseded: Mutex::default(),
+            has_duplicates: AtomicBool::new(false),
             failed: Mutex::new(LruCache::new(n(FAILED_MAX))),
-            told: Mutex::default(),
+            reported_view: Mutex::default(),
         }
     }
 
     /// Closes the cached descriptors of a container.
-    pub(super) fn let_go(&self, sha256: &Sha256) {
-        let all: Vec<Arc<Known>> = {
-            let known = lock(&self.known);
+    pub(super) fn close_container(&self, sha256: &Sha256) {
+        let all: Vec<Arc<OpenLargeFile>> = {
+            let known = lock(&self.open_files);
             let of = known.iter().filter(|(_, k)| k.head.sha256 == *sha256);
             of.map(|(_, k)| k.clone()).collect()
         };
         for k in all {
-            *k.file.write().unwrap_or_else(PoisonError::into_inner) = None;
+            *write_lock(&k.file) = None;
         }
     }
 }
 
 /// Writes a manifest's nodes to a stage and returns the id of the manifest head.
-fn put_manifest(stage: &dyn Objects, survey: &Survey) -> Result<Oid, ObjectError> {
+fn put_manifest(stage: &dyn ObjectStore, survey: &ChunkedFile) -> Result<Oid, ObjectError> {
     let mut put = |kind, bytes| match kind {
-        NodeKind::Blob => stage.put(ObjectKind::Blob, bytes),
-        NodeKind::Tree => stage.put(ObjectKind::Tree, bytes),
+        ManifestNodeKind::Blob => stage.put(ObjectKind::Blob, bytes),
+        ManifestNodeKind::Tree => stage.put(ObjectKind::Tree, bytes),
     };
     Ok(manifest::write(survey, &mut put)?.0)
 }
 
 /// Reads a manifest node.
-pub(super) fn node(
-    objs: &dyn Objects,
+pub(super) fn read_manifest_node(
+    objs: &dyn ObjectStore,
     id: &Oid,
-    kind: NodeKind,
+    kind: ManifestNodeKind,
 ) -> Result<Arc<Vec<u8>>, ObjectError> {
     let bytes = objs.get(
         id,
         match kind {
-            NodeKind::Blob => ObjectKind::Blob,
-            NodeKind::Tree => ObjectKind::Tree,
+            ManifestNodeKind::Blob => ObjectKind::Blob,
+            ManifestNodeKind::Tree => ObjectKind::Tree,
         },
     )?;
     if bytes.len() > NODE_BYTES_MAX {
-        return Err(malformed(*id, "the manifest node exceeds the size limit".to_owned()));
+        return Err(malformed(
+            *id,
+            "the manifest node exceeds the size limit".to_owned(),
+        ));
     }
     Ok(bytes)
 }
@@ -202,22 +211,22 @@ fn malformed(id: Oid, why: String) -> ObjectError {
 }
 
 /// Returns whether a change to the record can affect the paths or attributes of further files.
-fn moves_others(r: &Record) -> bool {
-    let is_dir = r.content.iter().any(|c| c.kind == Kind::Dir);
-    is_dir || r.place().is_some_and(|p| names_drivers(&p))
+fn affects_other_paths(r: &Record) -> bool {
+    let is_dir = r.content.iter().any(|c| c.kind == FileKind::Dir);
+    is_dir || r.name_entry().is_some_and(|p| is_attributes_file(&p))
 }
 
 /// Returns the manifest heads of a record's large versions, starting with the visible version.
-pub(super) fn large_of(record: Option<&Record>) -> Vec<Oid> {
+pub(super) fn manifest_heads(record: Option<&Record>) -> Vec<Oid> {
     let all = record.into_iter().flat_map(|r| &r.content);
-    let large = all.filter(|c| c.kind == Kind::Large);
+    let large = all.filter(|c| c.kind == FileKind::Large);
     large.map(|c| c.blob).collect()
 }
 
 /// Computes the object id that the file's content gets when committed as `kind`.
-pub(super) fn name_of(kind: Kind, file: &File) -> VolumeResult<Oid> {
-    if kind == Kind::Large {
-        return Ok(manifest::name(&cut::survey(file)?));
+pub(super) fn content_id(kind: FileKind, file: &File) -> VolumeResult<Oid> {
+    if kind == FileKind::Large {
+        return Ok(manifest::head_id(&cut::chunk_file(file)?));
     }
     let len = file.metadata()?.len();
     if len > FILE_BYTES_MAX {
@@ -231,12 +240,12 @@ impl Volume {
     ///
     /// # Errors
     /// Fails on an I/O error.
-    pub fn chunks(&self) -> VolumeResult<Arc<Chunks>> {
+    pub fn chunks(&self) -> VolumeResult<Arc<ChunkStore>> {
         let mut store = lock(&self.large.store);
         if let Some(c) = &*store {
             return Ok(c.clone());
         }
-        let opened = Arc::new(Chunks::open(&self.dir.join("chunks"))?);
+        let opened = Arc::new(ChunkStore::open(&self.dir.join("chunks"))?);
         *store = Some(opened.clone());
         Ok(opened)
     }
@@ -248,23 +257,23 @@ impl Volume {
     }
 
     /// Sets the fetcher for missing content. Only the first call has an effect.
-    pub fn set_supply(&self, supply: Arc<dyn Supply>) {
-        if self.large.supply.set(supply).is_err() {
+    pub fn set_fetcher(&self, fetcher: Arc<dyn ContentFetcher>) {
+        if self.large.fetcher.set(fetcher).is_err() {
             tracing::warn!(volume = %self.name, "the volume already has a content fetcher");
         }
     }
 
     /// Visits the records that differ between `before` and `view`, or every record if `before` is
     /// `None`.
-    pub(super) fn visit_news(
+    pub(super) fn visit_changed_records(
         &self,
         before: Option<&View>,
         view: &View,
         visit: &mut dyn FnMut(FileId, &[Option<&Record>]),
     ) -> VolumeResult<()> {
         let stage = before.unwrap_or(view).stage.clone();
-        let both = Both::new(stage, view.stage.clone());
-        let both: &dyn Objects = &both;
+        let both = LayeredStore::new(stage, view.stage.clone());
+        let both: &dyn ObjectStore = &both;
         let src = self.source_of(both);
         let was = match before {
             Some(before) => before.state.ids,
@@ -278,17 +287,17 @@ impl Volume {
     }
 
     /// Makes the next [`Volume::take_large_file_changes`] report every large file.
-    pub fn meet_anew(&self) {
-        *lock(&self.large.told) = None;
+    pub fn reset_large_file_changes(&self) {
+        *lock(&self.large.reported_view) = None;
     }
 
     /// Returns the large files that entered the view since the last
     /// [`Volume::take_large_file_changes`].
-    pub(super) fn not_met(&self) -> VolumeResult<BTreeSet<Oid>> {
-        let told = lock(&self.large.told).clone();
+    pub(super) fn unreported_large_files(&self) -> VolumeResult<BTreeSet<Oid>> {
+        let reported = lock(&self.large.reported_view).clone();
         let mut heads = BTreeSet::new();
-        self.visit_news(told.as_ref(), &self.view(), &mut |_, row| {
-            heads.extend(large_of(row.last().copied().flatten()));
+        self.visit_changed_records(reported.as_ref(), &self.view(), &mut |_, row| {
+            heads.extend(manifest_heads(row.last().copied().flatten()));
         })?;
         Ok(heads)
     }
@@ -298,15 +307,15 @@ impl Volume {
     ///
     /// # Errors
     /// Fails on a store error. The next call then reports the same changes.
-    pub fn meet(&self) -> VolumeResult<Meeting> {
-        let mut told = lock(&self.large.told);
+    pub fn take_large_file_changes(&self) -> VolumeResult<LargeFileChanges> {
+        let mut reported = lock(&self.large.reported_view);
         let view = self.view();
         let mut heads: BTreeMap<Oid, Option<Oid>> = BTreeMap::new();
-        let (mut files, mut is_moved) = (Vec::new(), told.is_none());
-        self.visit_news(told.as_ref(), &view, &mut |id, row| {
+        let (mut files, mut paths_changed) = (Vec::new(), reported.is_none());
+        self.visit_changed_records(reported.as_ref(), &view, &mut |id, row| {
             let rows = [row.first(), row.last()].map(|r| r.copied().flatten());
-            is_moved |= rows.iter().flatten().any(|r| moves_others(r));
-            let [was, now] = rows.map(large_of);
+            paths_changed |= rows.iter().flatten().any(|r| affects_other_paths(r));
+            let [was, now] = rows.map(manifest_heads);
             if !was.is_empty() || !now.is_empty() {
                 files.push((id, now.clone()));
             }
@@ -318,11 +327,11 @@ impl Volume {
         })?;
         let mut out = Vec::new();
         for (head, over) in heads {
-            match self.lacks(&head, 1) {
-                Ok(lacking) => out.push(Met {
+            match self.missing_chunks(&head, 1) {
+                Ok(lacking) => out.push(NewLargeFile {
                     head,
-                    lacks: !lacking.is_empty(),
-                    over,
+                    is_incomplete: !lacking.is_empty(),
+                    replaces: over,
                 }),
                 // A faulty member wrote the record. Skip the file.
                 Err(VolumeError::Objects(ObjectError::Malformed { why, .. })) => {
@@ -331,17 +340,21 @@ impl Volume {
                 Err(e) => return Err(e),
             }
         }
-        *told = Some(view);
-        Ok(Meeting {
-            met: out,
+        *reported = Some(view);
+        Ok(LargeFileChanges {
+            added: out,
             files,
-            is_moved,
+            paths_changed,
         })
     }
 
     /// If `blob` is a git-lfs pointer to a local container, stages the manifest and returns the
     /// manifest head.
-    pub(super) fn meant_by(&self, stage: &dyn Objects, blob: &Oid) -> VolumeResult<Option<Oid>> {
+    pub(super) fn resolve_lfs_pointer(
+        &self,
+        stage: &dyn ObjectStore,
+        blob: &Oid,
+    ) -> VolumeResult<Option<Oid>> {
         if stage
             .find(blob)?
             .is_none_or(|o| o.data.len() >= POINTER_BYTES_MAX)
@@ -356,24 +369,27 @@ impl Volume {
         let Some((file, true)) = chunks.container(&sha256)? else {
             return Ok(None);
         };
-        let survey = cut::survey(&file)?;
-        let is_it = (survey.sha256, survey.len) == (sha256, len);
-        if !is_it || self.large.above == NEVER || !chunks.lacks(&survey.pieces, 1).is_empty() {
+        let survey = cut::chunk_file(&file)?;
+        let matches = (survey.sha256, survey.len) == (sha256, len);
+        if !matches
+            || self.large.threshold == NEVER
+            || !chunks.missing_chunks(&survey.chunks, 1).is_empty()
+        {
             return Ok(None);
         }
         let head = put_manifest(stage, &survey)?;
-        self.has_written(&head)?;
+        self.mark_retained(&head)?;
         Ok(Some(head))
     }
 
     /// Returns whether a content fetcher is set.
-    pub(crate) fn is_supplied(&self) -> bool {
-        self.large.supply.get().is_some()
+    pub(crate) fn has_fetcher(&self) -> bool {
+        self.large.fetcher.get().is_some()
     }
 
     /// Returns the maximum file size in bytes.
     pub(crate) fn file_bytes_max(&self) -> u64 {
-        match self.large.above <= FILE_BYTES_MAX {
+        match self.large.threshold <= FILE_BYTES_MAX {
             true => chunk::FILE_BYTES_MAX,
             false => FILE_BYTES_MAX,
         }
@@ -381,10 +397,15 @@ impl Volume {
 
     /// Returns whether the content is chunked on commit. `threshold` is the per-path override, if
     /// any.
-    pub(super) fn is_large(&self, kind: Kind, above: Option<u64>, data: &Data) -> bool {
+    pub(super) fn is_large(
+        &self,
+        kind: FileKind,
+        threshold: Option<u64>,
+        data: &InodeContent,
+    ) -> bool {
         // An attribute cannot enable chunking on a volume that has chunking disabled.
-        let above = above.filter(|_| self.large.above != NEVER);
-        kind == Kind::File && data.len() > above.unwrap_or(self.large.above)
+        let threshold = threshold.filter(|_| self.large.threshold != NEVER);
+        kind == FileKind::File && data.len() > threshold.unwrap_or(self.large.threshold)
     }
 
     /// Stores content for the next commit, in the stage or in the chunk store. Returns the kind and
@@ -392,22 +413,24 @@ impl Volume {
     ///
     /// # Errors
     /// Fails on an I/O or store error. The call can be retried.
-    pub(super) fn keep(
+    pub(super) fn store_content(
         &self,
-        stage: &dyn Objects,
-        (kind, above): Cut,
-        data: &Data,
-        made_of: Option<&Survey>,
-    ) -> VolumeResult<(Kind, Oid)> {
+        stage: &dyn ObjectStore,
+        (kind, threshold): KindAndThreshold,
+        data: &InodeContent,
+        prehashed: Option<&ChunkedFile>,
+    ) -> VolumeResult<(FileKind, Oid)> {
         match data {
-            Data::Blob { id, chunked, .. } if *chunked => return Ok((Kind::Large, *id)),
-            Data::Spilled(s) if self.is_large(kind, above, data) => {
-                return Ok((Kind::Large, self.keep_large(stage, s, made_of)?));
+            InodeContent::Blob { id, chunked, .. } if *chunked => {
+                return Ok((FileKind::Large, *id));
+            }
+            InodeContent::Overlay(s) if self.is_large(kind, threshold, data) => {
+                return Ok((FileKind::Large, self.store_and_retain(stage, s, prehashed)?));
             }
             // Large content can be in memory, for example after a merge.
-            Data::Memory(_) if self.is_large(kind, above, data) => {
-                let s = self.spill(data)?;
-                return Ok((Kind::Large, self.keep_large(stage, &s, None)?));
+            InodeContent::Memory(_) if self.is_large(kind, threshold, data) => {
+                let s = self.copy_to_overlay(data)?;
+                return Ok((FileKind::Large, self.store_and_retain(stage, &s, None)?));
             }
             _ => {}
         }
@@ -420,64 +443,70 @@ impl Volume {
 
     /// Stores a large file and marks the file as retained, even if cached-only before: no peer has
     /// promised to keep a local write.
-    fn keep_large(
+    fn store_and_retain(
         &self,
-        stage: &dyn Objects,
-        s: &Arc<Spill>,
-        made_of: Option<&Survey>,
+        stage: &dyn ObjectStore,
+        s: &Arc<OverlayFile>,
+        prehashed: Option<&ChunkedFile>,
     ) -> VolumeResult<Oid> {
-        let head = self.put_large(stage, s, made_of)?;
-        self.has_written(&head)?;
+        let head = self.put_large(stage, s, prehashed)?;
+        self.mark_retained(&head)?;
         Ok(head)
     }
 
     fn put_large(
         &self,
-        stage: &dyn Objects,
-        s: &Arc<Spill>,
-        made_of: Option<&Survey>,
+        stage: &dyn ObjectStore,
+        s: &Arc<OverlayFile>,
+        prehashed: Option<&ChunkedFile>,
     ) -> VolumeResult<Oid> {
         // Eviction may have removed shared chunks since the prehash.
-        if let Some(survey) = made_of
-            && self.chunks()?.lacks(&survey.pieces, 1).is_empty()
+        if let Some(survey) = prehashed
+            && self.chunks()?.missing_chunks(&survey.chunks, 1).is_empty()
         {
             return Ok(put_manifest(stage, survey)?);
         }
-        if let Some((_, head)) = s.contained()
+        if let Some((_, head)) = s.container_id()
             && self.repo.has(&head)?
         {
             return Ok(head);
         }
-        if s.is_sealed() {
-            let turn = s.turn();
-            let survey = match s.survey() {
+        if s.is_frozen() {
+            let generation = s.prehash_generation();
+            let survey = match s.prehash_result() {
                 Some(known) => known,
-                None => Arc::new(cut::survey(&*s.file()?)?),
+                None => Arc::new(cut::chunk_file(&*s.file()?)?),
             };
-            match self.contain(s, turn, &survey) {
+            match self.make_container(s, generation, &survey) {
                 Ok(true) => {
-                    self.large.repeats.store(true, Ordering::Relaxed);
+                    self.large.has_duplicates.store(true, Ordering::Relaxed);
                     return Ok(put_manifest(stage, &survey)?);
                 }
                 Ok(false) => {}
                 Err(e) if e.is_full() => return Err(e),
-                Err(e) => tracing::warn!(error = %e, "cannot create a container; storing the large file in packs"),
+                Err(e) => {
+                    tracing::warn!(error = %e, "cannot create a container; storing the large file in packs")
+                }
             }
         }
-        Ok(put_manifest(stage, &self.put_pieces(s, &|| true)?)?)
+        Ok(put_manifest(stage, &self.store_chunks(s, &|| true)?)?)
     }
 
     /// Durably copies the chunks of a possibly changing overlay file into the store. Aborts when
     /// `should_continue` returns false.
-    pub(super) fn put_pieces(&self, s: &Spill, goes_on: &dyn Fn() -> bool) -> VolumeResult<Survey> {
+    pub(super) fn store_chunks(
+        &self,
+        s: &OverlayFile,
+        should_continue: &dyn Fn() -> bool,
+    ) -> VolumeResult<ChunkedFile> {
         if s.is_watched() {
             s.begin_snapshot()?;
         }
         let chunks = self.chunks()?;
         // Store exactly the bytes that were hashed. Concurrent writes go into the next commit.
         let mut failed = None;
-        let survey = cut::survey_into(&*s.file()?, &mut |piece, bytes| {
-            if !goes_on() {
+        let survey = cut::chunk_file_into(&*s.file()?, &mut |piece, bytes| {
+            if !should_continue() {
                 return Err(io::ErrorKind::Interrupted.into());
             }
             chunks.put(&piece.id, bytes).map(drop).map_err(|e| {
@@ -494,67 +523,67 @@ impl Volume {
     }
 
     /// Returns whether the repository has the file's content, as a blob or as a manifest.
-    pub(super) fn has_bytes_of(&self, file: &File) -> VolumeResult<bool> {
+    pub(super) fn is_content_stored(&self, file: &File) -> VolumeResult<bool> {
         let len = file.metadata()?.len();
-        if len <= FILE_BYTES_MAX && self.is_stored(&name_of(Kind::File, file)?)? {
+        if len <= FILE_BYTES_MAX && self.is_stored(&content_id(FileKind::File, file)?)? {
             return Ok(true);
         }
-        self.is_stored(&name_of(Kind::Large, file)?)
+        self.is_stored(&content_id(FileKind::Large, file)?)
     }
 
     /// Returns a parsed manifest head.
     ///
     /// # Errors
     /// Fails if the object is missing or is not a manifest head.
-    pub fn large_head(&self, head: &Oid) -> VolumeResult<Head> {
-        Ok(self.known(head)?.head)
+    pub fn manifest_head(&self, head: &Oid) -> VolumeResult<ManifestHead> {
+        Ok(self.open_large(head)?.head)
     }
 
-    pub(super) fn known(&self, id: &Oid) -> VolumeResult<Arc<Known>> {
-        if let Some(k) = lock(&self.large.known).get(id) {
+    pub(super) fn open_large(&self, id: &Oid) -> VolumeResult<Arc<OpenLargeFile>> {
+        if let Some(k) = lock(&self.large.open_files).get(id) {
             return Ok(k.clone());
         }
         let bytes = self.repo.get(id, ObjectKind::Blob)?;
-        let head = manifest::head(&bytes).map_err(|e| malformed(*id, e.to_string()))?;
-        let k = Arc::new(Known {
+        let head = manifest::parse_head(&bytes).map_err(|e| malformed(*id, e.to_string()))?;
+        let k = Arc::new(OpenLargeFile {
             id: *id,
             head,
             file: RwLock::default(),
         });
-        lock(&self.large.known).put(*id, k.clone());
+        lock(&self.large.open_files).put(*id, k.clone());
         Ok(k)
     }
 
     /// Reads up to `len` bytes of a large file at offset `at`. Fails with
     /// [`VolumeError::ContentMissing`] if part of the range is not stored locally.
     pub(super) fn read_large(&self, id: &Oid, at: u64, len: u32) -> VolumeResult<Vec<u8>> {
-        if let Some(s) = lock(&self.large.instead).get(id).cloned() {
+        if let Some(s) = lock(&self.large.provisional).get(id).cloned() {
             return read_at(&*s.file()?, at, len.into());
         }
-        let k = self.known(id)?;
+        let k = self.open_large(id)?;
         let end = at.saturating_add(len.into()).min(k.head.len);
         if at >= end {
             return Ok(Vec::new());
         }
         {
-            let file = k.file.read().unwrap_or_else(PoisonError::into_inner);
+            let file = read_lock(&k.file);
             if let Some(f) = &*file {
                 return read_at(f, at, end - at);
             }
         }
         let chunks = self.chunks()?;
-        if let Some(bytes) = self.by_container(&k, |f| read_at(f, at, end - at))? {
+        if let Some(bytes) = self.with_container(&k, |f| read_at(f, at, end - at))? {
             return bytes;
         }
         // There is no complete container, so assemble the range from chunks.
         let mut out = Vec::new();
-        let mut cursor = Cursor::new(&k.head, at);
-        let mut get = |id: &Oid, kind| node(&*self.repo, id, kind);
+        let mut cursor = ManifestCursor::new(&k.head, at);
+        let mut get = |id: &Oid, kind| read_manifest_node(&*self.repo, id, kind);
         while at + (out.len() as u64) < end {
             let place = cursor.next(&mut get).map_err(VolumeError::from)?;
             let Some(p) = place else { break };
-            let bytes = self.piece(&chunks, &p).map_err(|e| match e {
-                VolumeError::Chunks(ChunkError::Lacking(_)) => VolumeError::Lacking {
+            let bytes = self.read_chunk(&chunks, &p).map_err(|e| match e {
+                VolumeError::Chunks(ChunkError::Missing(_)) => VolumeError::ContentMissing {
                     head: *id,
                     range: at..end,
                 },
@@ -570,15 +599,15 @@ impl Volume {
 
     /// Runs `work` on the file's container, if complete and not being removed. A container with the
     /// same SHA-256 but different chunks is ignored.
-    pub(super) fn by_container<T>(
+    pub(super) fn with_container<T>(
         &self,
-        k: &Known,
+        k: &OpenLargeFile,
         work: impl FnOnce(&File) -> T,
     ) -> VolumeResult<Option<T>> {
         let sha256 = k.head.sha256;
-        let mut file = k.file.write().unwrap_or_else(PoisonError::into_inner);
-        if file.is_none() && !lock(&self.large.leaving).contains(&sha256) {
-            let found = self.chunks()?.container_of(&sha256, &k.id)?;
+        let mut file = write_lock(&k.file);
+        if file.is_none() && !lock(&self.large.removing).contains(&sha256) {
+            let found = self.chunks()?.container_matching(&sha256, &k.id)?;
             *file = found.filter(|(_, is_whole)| *is_whole).map(|(f, _)| f);
         }
         Ok(file.as_ref().map(work))
@@ -587,27 +616,29 @@ impl Volume {
     /// Runs `work` while holding a file's container like a reader.
     #[cfg(test)]
     pub(crate) fn while_read<T>(&self, head: &Oid, work: impl FnOnce() -> T) -> T {
-        let k = self.known(head).expect("it is here");
-        let done = self.by_container(&k, |_| work()).expect("it can be opened");
+        let k = self.open_large(head).expect("it is here");
+        let done = self
+            .with_container(&k, |_| work())
+            .expect("it can be opened");
         done.expect("it is a container")
     }
 
-    fn piece(&self, chunks: &Chunks, p: &Place) -> VolumeResult<Arc<Vec<u8>>> {
-        let id = p.piece.id;
-        if let Some(bytes) = lock(&self.large.pieces).get(&id) {
+    fn read_chunk(&self, chunks: &ChunkStore, p: &PositionedChunk) -> VolumeResult<Arc<Vec<u8>>> {
+        let id = p.chunk.id;
+        if let Some(bytes) = lock(&self.large.chunk_cache).get(&id) {
             return Ok(bytes.clone());
         }
         let bytes = match chunks.read(&id) {
             Ok(Some(bytes)) => bytes,
             // A damaged chunk is fetched again like a missing chunk.
-            Ok(None) | Err(ChunkError::Damaged(_)) => return Err(ChunkError::Lacking(id).into()),
+            Ok(None) | Err(ChunkError::Damaged(_)) => return Err(ChunkError::Missing(id).into()),
             Err(e) => return Err(e.into()),
         };
-        if bytes.len() != p.piece.len as usize {
+        if bytes.len() != p.chunk.len as usize {
             return Err(ChunkError::Mismatch(id).into());
         }
         let bytes = Arc::new(bytes);
-        lock(&self.large.pieces).put(id, bytes.clone());
+        lock(&self.large.chunk_cache).put(id, bytes.clone());
         Ok(bytes)
     }
 
@@ -616,27 +647,27 @@ impl Volume {
     /// # Errors
     /// Fails with [`VolumeError::ContentMissing`] if a chunk is missing, or on an I/O error.
     pub fn copy_large(&self, id: &Oid, to: &File) -> VolumeResult<u64> {
-        if let Some(s) = lock(&self.large.instead).get(id).cloned() {
+        if let Some(s) = lock(&self.large.provisional).get(id).cloned() {
             return Ok(io::copy(&mut s.file()?, &mut &*to)?);
         }
-        let k = self.known(id)?;
+        let k = self.open_large(id)?;
         let chunks = self.chunks()?;
-        let cloned = self.by_container(&k, |from| rustix::fs::ioctl_ficlone(to, from).is_ok())?;
+        let cloned = self.with_container(&k, |from| rustix::fs::ioctl_ficlone(to, from).is_ok())?;
         if cloned == Some(true) {
             return Ok(k.head.len);
         }
         to.set_len(k.head.len)?;
-        let mut cursor = Cursor::new(&k.head, 0);
-        let mut get = |id: &Oid, kind| node(&*self.repo, id, kind);
+        let mut cursor = ManifestCursor::new(&k.head, 0);
+        let mut get = |id: &Oid, kind| read_manifest_node(&*self.repo, id, kind);
         while let Some(p) = cursor.next(&mut get).map_err(VolumeError::from)? {
             let lacks = |e| match e {
-                ChunkError::Lacking(_) | ChunkError::Damaged(_) => VolumeError::Lacking {
+                ChunkError::Missing(_) | ChunkError::Damaged(_) => VolumeError::ContentMissing {
                     head: *id,
                     range: p.at..k.head.len.min(p.at + STEP_BYTES),
                 },
                 e => e.into(),
             };
-            chunks.copy_piece(&p.piece, p.at, to).map_err(lacks)?;
+            chunks.copy_chunk(&p.chunk, p.at, to).map_err(lacks)?;
         }
         Ok(k.head.len)
     }
@@ -645,28 +676,28 @@ impl Volume {
     ///
     /// # Errors
     /// Fails with [`VolumeError::FetchFailed`] if a fetch fails, or on an I/O error.
-    pub fn write_out(&self, id: &Oid, to: &File) -> VolumeResult<u64> {
-        self.bring_all(id)?;
-        self.supplied(|| self.copy_large(id, to))
+    pub fn fetch_and_copy(&self, id: &Oid, to: &File) -> VolumeResult<u64> {
+        self.fetch_all(id)?;
+        self.retry_with_fetch(|| self.copy_large(id, to))
     }
 
     /// Returns the first `limit` chunks of a large file that are missing locally.
     ///
     /// # Errors
     /// Fails on a store error.
-    pub fn lacks(&self, head: &Oid, most: usize) -> VolumeResult<Vec<Place>> {
-        let k = self.known(head)?;
+    pub fn missing_chunks(&self, head: &Oid, limit: usize) -> VolumeResult<Vec<PositionedChunk>> {
+        let k = self.open_large(head)?;
         let chunks = self.chunks()?;
         let mut out = Vec::new();
-        if let Some((_, true)) = chunks.container_of(&k.head.sha256, head)? {
+        if let Some((_, true)) = chunks.container_matching(&k.head.sha256, head)? {
             return Ok(out);
         }
-        let mut cursor = Cursor::new(&k.head, 0);
-        let mut get = |id: &Oid, kind| node(&*self.repo, id, kind);
-        while out.len() < most
+        let mut cursor = ManifestCursor::new(&k.head, 0);
+        let mut get = |id: &Oid, kind| read_manifest_node(&*self.repo, id, kind);
+        while out.len() < limit
             && let Some(p) = cursor.next(&mut get).map_err(VolumeError::from)?
         {
-            if !chunks.has(&p.piece.id) {
+            if !chunks.has(&p.chunk.id) {
                 out.push(p);
             }
         }
@@ -675,36 +706,36 @@ impl Volume {
 
     /// Like `store_content`, for a full disk: computes the object id but leaves large content in
     /// the overlay file.
-    pub(super) fn keep_in_mind(
+    pub(super) fn store_provisionally(
         &self,
-        stage: &dyn Objects,
-        (kind, above): Cut,
-        data: &Data,
-    ) -> VolumeResult<(Kind, Oid)> {
+        stage: &dyn ObjectStore,
+        (kind, threshold): KindAndThreshold,
+        data: &InodeContent,
+    ) -> VolumeResult<(FileKind, Oid)> {
         let s = match data {
-            Data::Spilled(s) if self.is_large(kind, above, data) => s,
+            InodeContent::Overlay(s) if self.is_large(kind, threshold, data) => s,
             // There is no disk space for an overlay file to chunk.
-            Data::Memory(bytes) => {
+            InodeContent::Memory(bytes) => {
                 return Ok((kind, stage.put(ObjectKind::Blob, bytes.as_ref().clone())?));
             }
-            _ => return self.keep(stage, (kind, above), data, None),
+            _ => return self.store_content(stage, (kind, threshold), data, None),
         };
-        let head = put_manifest(stage, &cut::survey(&*s.file()?)?)?;
-        lock(&self.large.instead).insert(head, s.clone());
-        Ok((Kind::Large, head))
+        let head = put_manifest(stage, &cut::chunk_file(&*s.file()?)?)?;
+        lock(&self.large.provisional).insert(head, s.clone());
+        Ok((FileKind::Large, head))
     }
 
     /// Drops the entries of [`Self::store_provisionally`] once the chunk store has the content.
-    pub(super) fn out_of_mind(&self) {
-        lock(&self.large.instead).clear();
+    pub(super) fn clear_provisional(&self) {
+        lock(&self.large.provisional).clear();
     }
 }
 
-impl From<manifest::ReadError<ObjectError>> for VolumeError {
-    fn from(e: manifest::ReadError<ObjectError>) -> Self {
+impl From<manifest::ManifestReadError<ObjectError>> for VolumeError {
+    fn from(e: manifest::ManifestReadError<ObjectError>) -> Self {
         match e {
-            manifest::ReadError::Get(e) => e.into(),
-            manifest::ReadError::Bad(id, e) => malformed(id, e.to_string()).into(),
+            manifest::ManifestReadError::Get(e) => e.into(),
+            manifest::ManifestReadError::Bad(id, e) => malformed(id, e.to_string()).into(),
         }
     }
 }

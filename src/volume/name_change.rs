@@ -1,10 +1,10 @@
 //! Describes a change at one name for programs that watch a mount. Plain data. Threads: any.
 
-use super::inode::{Ino, Inode};
+use super::inode::{InodeNumber, VolumeInode};
 use crate::base::id::FileId;
 use crate::base::name::EntryName;
-use crate::merge::shown::Shown;
-use crate::record::model::Kind;
+use crate::merge::visible::VisibleEntry;
+use crate::record::model::FileKind;
 
 /// The file that a name leads to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -12,15 +12,15 @@ pub struct NamedFile {
     /// Stays the same when the file moves.
     pub id: FileId,
     /// The type that programs see.
-    pub kind: Kind,
+    pub kind: FileKind,
 }
 
-impl From<&Shown> for NamedFile {
-    fn from(shown: &Shown) -> Self {
-        let kind = if shown.kind == Kind::Gitlink {
-            Kind::Dir
+impl From<&VisibleEntry> for NamedFile {
+    fn from(shown: &VisibleEntry) -> Self {
+        let kind = if shown.kind == FileKind::Gitlink {
+            FileKind::Dir
         } else {
-            shown.kind.plain()
+            shown.kind.posix_kind()
         };
         Self {
             id: shown.id(),
@@ -33,11 +33,11 @@ impl From<&Shown> for NamedFile {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct NameChange {
     /// The directory.
-    pub dir: Ino,
+    pub dir: InodeNumber,
     /// The name in the directory.
     pub name: EntryName,
     /// The inode that had the name before the change, if the table knew one.
-    pub old_ino: Option<Ino>,
+    pub old_ino: Option<InodeNumber>,
     /// The file before the change.
     pub before: Option<NamedFile>,
     /// The file after the change.
@@ -52,16 +52,16 @@ impl NameChange {
     /// Compares what a name showed with what it shows. Returns `None` if programs see no change.
     #[must_use]
     pub fn between(
-        (dir, name): (Ino, &EntryName),
-        old_ino: Option<Ino>,
-        before: Option<&Shown>,
-        after: Option<&Shown>,
+        (dir, name): (InodeNumber, &EntryName),
+        old_ino: Option<InodeNumber>,
+        before: Option<&VisibleEntry>,
+        after: Option<&VisibleEntry>,
     ) -> Option<Self> {
         let (mut is_written, mut is_retouched) = (false, false);
         if let (Some(a), Some(b)) = (before, after) {
             is_written = a.blob != b.blob;
             // Writes and new names move the time without an attribute event.
-            let is_touched = a.mtime != b.mtime && !is_written && b.kind != Kind::Dir;
+            let is_touched = a.mtime != b.mtime && !is_written && b.kind != FileKind::Dir;
             is_retouched = is_touched
                 || (a.mode, a.uid, a.gid, &a.xattrs) != (b.mode, b.uid, b.gid, &b.xattrs);
         }
@@ -78,7 +78,7 @@ impl NameChange {
     }
 
     /// Describes a change of content or of attributes at each name of an inode.
-    pub fn in_place(inode: &Inode, is_written: bool) -> impl Iterator<Item = Self> {
+    pub fn in_place(inode: &VolumeInode, is_written: bool) -> impl Iterator<Item = Self> {
         let file = Some(NamedFile::from(&inode.shown));
         inode.places().map(move |(dir, name)| Self {
             dir,

@@ -6,38 +6,41 @@
 use std::collections::{BTreeSet, HashMap};
 
 use super::error::VolumeError;
-use super::inode::{Child, Data, Ino, Inode, OtherName, Pages, Subdirs, attr_of};
-use super::live::{Context, Live, Stale};
+use super::inode::{
+    ChildEntry, InodeContent, InodeNumber, OtherName, PageCacheState, SubdirCount, VolumeInode,
+    attr_of,
+};
+use super::inode_table::{CacheInvalidation, InodeTable, LookupContext};
 use crate::base::id::FileId;
 use crate::base::name::EntryName;
 use crate::chunk::manifest;
-use crate::merge::shown::{self, Role, Shown};
-use crate::record::Source;
-use crate::record::model::Kind;
-use crate::store::objects::{ObjectKind, Objects};
+use crate::merge::visible::{self, EntryRole, VisibleEntry};
+use crate::record::RecordStore;
+use crate::record::model::FileKind;
+use crate::store::objects::{ObjectKind, ObjectStore};
 
-impl Live {
+impl InodeTable {
     /// Looks up the inode for a name in a directory.
     ///
     /// # Errors
     /// Fails with `NotDir`, or on an object store error.
     pub fn child(
         &mut self,
-        cx: Context<'_>,
-        dir: Ino,
+        cx: LookupContext<'_>,
+        dir: InodeNumber,
         name: &EntryName,
-    ) -> Result<Option<Ino>, VolumeError> {
+    ) -> Result<Option<InodeNumber>, VolumeError> {
         let d = self.inode(dir)?;
-        if d.kind != Kind::Dir {
+        if d.kind != FileKind::Dir {
             return Err(VolumeError::NotDir);
         }
         match d.children.get(name) {
-            Some(Child::Bound { ino, .. }) => return Ok(Some(*ino)),
-            Some(Child::Absent { .. }) => return Ok(None),
+            Some(ChildEntry::Bound { ino, .. }) => return Ok(Some(*ino)),
+            Some(ChildEntry::Absent { .. }) => return Ok(None),
             None => {}
         }
-        let src = Source::new(&*self.view.stage, cx.cache);
-        let found = shown::lookup(src, &self.view.state, &d.shown.dirs, name)?;
+        let src = RecordStore::new(&*self.view.stage, cx.cache);
+        let found = visible::lookup(src, &self.view.state, &d.shown.dirs, name)?;
         let found = found.and_then(super::submodule::in_folder);
         found.map(|s| self.bind(cx, dir, s)).transpose()
     }
@@ -46,7 +49,12 @@ impl Live {
     ///
     /// # Errors
     /// Fails on an object store error.
-    pub fn bind(&mut self, cx: Context<'_>, dir: Ino, s: Shown) -> Result<Ino, VolumeError> {
+    pub fn bind(
+        &mut self,
+        cx: LookupContext<'_>,
+        dir: InodeNumber,
+        s: VisibleEntry,
+    ) -> Result<InodeNumber, VolumeError> {
         let name = s.name.clone();
         let id = s
             .dirs
@@ -64,7 +72,7 @@ impl Live {
             None => {
                 let data = self.data_of(cx, &s)?;
                 let mut attr = attr_of(&s);
-                let ino = match self.remembered(&s) {
+                let ino = match self.take_forgotten(&s) {
                     Some((ino, atime, ctime)) => {
                         attr.atime = atime;
                         attr.ctime = attr.ctime.max(ctime);
@@ -72,23 +80,23 @@ impl Live {
                     }
                     None => self.ino_for(&s),
                 };
-                let inode = Inode {
+                let inode = VolumeInode {
                     ino,
-                    kind: s.kind.plain(),
+                    kind: s.kind.posix_kind(),
                     attr,
                     shown: s.clone(),
                     place: None,
-                    others: Vec::new(),
-                    names: names_of(&s),
-                    subdirs: Subdirs::default(),
+                    other_names: Vec::new(),
+                    link_count: link_count_of(&s),
+                    subdirs: SubdirCount::default(),
                     data,
-                    direct: None,
-                    pages: Pages::None,
+                    passthrough: None,
+                    pages: PageCacheState::None,
                     dirty: None,
-                    born: false,
+                    is_new: false,
                     removed: false,
-                    before: Vec::new(),
-                    made_ms: 0,
+                    previous_versions: Vec::new(),
+                    created_ms: 0,
                     lookups: 0,
                     opens: 0,
                     writers: 0,
@@ -96,47 +104,50 @@ impl Live {
                 };
                 self.inodes.insert(ino, inode);
                 let known = known.and_then(|k| self.inodes.get(&k));
-                let is_linked = s.links > 0 || !s.link.is_empty();
+                let is_linked = s.links > 0 || !s.link_records.is_empty();
                 // An inode without a name no longer represents the file.
-                let gone = |k: &Inode| is_copy(&k.shown) || k.place.is_none();
-                let names_it = is_linked && !is_copy(&s) && known.is_none_or(gone);
-                if s.role == Role::Main || names_it || !self.by_id.contains_key(&id) {
+                let gone = |k: &VolumeInode| is_conflict_copy(&k.shown) || k.place.is_none();
+                let names_it = is_linked && !is_conflict_copy(&s) && known.is_none_or(gone);
+                if s.role == EntryRole::Main || names_it || !self.by_id.contains_key(&id) {
                     self.by_id.insert(id, ino);
                 }
                 ino
             }
         };
         if let Some(i) = self.inodes.get_mut(&ino) {
-            i.show_now(s);
+            i.update_from_view(s);
             i.place = Some((dir, name.clone()));
         }
         if let Some(d) = self.inodes.get_mut(&dir) {
-            d.children.insert(name, Child::Bound { ino, since: 0 });
+            d.children.insert(name, ChildEntry::Bound { ino, since: 0 });
         }
         Ok(ino)
     }
 
     /// Returns whether a view entry is a hard link to the inode's file, at the inode's version or
     /// at a version preceding local changes.
-    fn is_name_of(&self, ino: Ino, s: &Shown) -> bool {
+    fn is_name_of(&self, ino: InodeNumber, s: &VisibleEntry) -> bool {
         let Some(i) = self.inodes.get(&ino) else {
             return false;
         };
-        let has_names = s.links > 0 || !s.link.is_empty();
-        let names = !is_copy(s) && !is_copy(&i.shown);
-        let same = i.kind == s.kind.plain() && ids(&i.shown) == ids(s) && i.names > 0 && !i.removed;
-        let contents = |s: &Shown| {
+        let has_names = s.links > 0 || !s.link_records.is_empty();
+        let names = !is_conflict_copy(s) && !is_conflict_copy(&i.shown);
+        let same = i.kind == s.kind.posix_kind()
+            && ids(&i.shown) == ids(s)
+            && i.link_count > 0
+            && !i.removed;
+        let contents = |s: &VisibleEntry| {
             s.versions
                 .iter()
                 .map(|v| (v.id, v.content))
                 .collect::<Vec<_>>()
         };
         let ours = contents(&i.shown) == contents(s) || self.is_being_written(ino);
-        has_names && names && same && ours && s.kind != Kind::Dir
+        has_names && names && same && ours && s.kind != FileKind::Dir
     }
 
     /// Binds a further hard link from the view to an inode.
-    fn add_name(&mut self, ino: Ino, dir: Ino, s: Shown) {
+    fn add_name(&mut self, ino: InodeNumber, dir: InodeNumber, s: VisibleEntry) {
         let settled = !self.is_being_written(ino);
         let name = s.name.clone();
         if let Some(i) = self.inodes.get_mut(&ino) {
@@ -145,61 +156,65 @@ impl Live {
                 name: name.clone(),
                 parents: s.parents.clone(),
                 role: s.role.clone(),
-                link: s.link.clone(),
+                link: s.link_records.clone(),
             };
-            i.others.push(other);
+            i.other_names.push(other);
             if settled {
                 // The file may have changed while the inode had no name.
-                i.turn(dir, &name);
-                i.show_now(s);
+                i.set_primary_name(dir, &name);
+                i.update_from_view(s);
             } else if i.place.is_none() {
-                i.turn(dir, &name);
+                i.set_primary_name(dir, &name);
             }
         }
         if let Some(d) = self.inodes.get_mut(&dir) {
-            d.children.insert(name, Child::Bound { ino, since: 0 });
+            d.children.insert(name, ChildEntry::Bound { ino, since: 0 });
         }
     }
 
     /// Makes the given hard link the inode's primary name.
-    pub fn turn(&mut self, ino: Ino, dir: Ino, name: &EntryName) {
+    pub fn set_primary_name(&mut self, ino: InodeNumber, dir: InodeNumber, name: &EntryName) {
         if let Some(i) = self.inodes.get_mut(&ino) {
-            i.turn(dir, name);
+            i.set_primary_name(dir, name);
         }
     }
 
     /// Returns whether a nameless inode can be reused for a view entry.
-    fn may_rebind(&self, ino: Ino, s: &Shown) -> bool {
+    fn may_rebind(&self, ino: InodeNumber, s: &VisibleEntry) -> bool {
         let Some(i) = self.inodes.get(&ino) else {
             return false;
         };
         // A writer must not be redirected to a conflict copy. The same holds for a program about to
         // open the file through a stale kernel dentry.
-        let apart = s.role != Role::Main && (i.writers > 0 || i.shown.role == Role::Main);
-        let free = i.place.is_none() && !i.removed && i.kind == s.kind.plain() && !apart;
-        let clean = i.dirty.is_none() && !i.born && !self.committing.contains(&ino);
-        free && (s.kind == Kind::Dir || (clean && i.shown.blob == s.blob))
+        let apart = s.role != EntryRole::Main && (i.writers > 0 || i.shown.role == EntryRole::Main);
+        let free = i.place.is_none() && !i.removed && i.kind == s.kind.posix_kind() && !apart;
+        let clean = i.dirty.is_none() && !i.is_new && !self.committing.contains(&ino);
+        free && (s.kind == FileKind::Dir || (clean && i.shown.blob == s.blob))
     }
 
     /// Returns the content of a view entry. A merge result that exists only in the stage is kept in
     /// memory.
-    pub(super) fn data_of(&self, cx: Context<'_>, s: &Shown) -> Result<Data, VolumeError> {
+    pub(super) fn data_of(
+        &self,
+        cx: LookupContext<'_>,
+        s: &VisibleEntry,
+    ) -> Result<InodeContent, VolumeError> {
         if !s.kind.has_bytes() {
-            return Ok(Data::None);
+            return Ok(InodeContent::None);
         }
         let id = s.blob;
-        if s.kind == Kind::Large {
+        if s.kind == FileKind::Large {
             let head = self.view.stage.get(&id, ObjectKind::Blob)?;
-            let len = manifest::head(&head).map_or(0, |h| h.len);
+            let len = manifest::parse_head(&head).map_or(0, |h| h.len);
             let chunked = true;
-            return Ok(Data::Blob { id, len, chunked });
+            return Ok(InodeContent::Blob { id, len, chunked });
         }
         if let Some(o) = self.view.stage.staged(&id) {
-            return Ok(Data::Memory(o.data));
+            return Ok(InodeContent::Memory(o.data));
         }
         let len = cx.repo.size(&id)?;
         let chunked = false;
-        Ok(Data::Blob { id, len, chunked })
+        Ok(InodeContent::Blob { id, len, chunked })
     }
 
     /// Updates a name to match the view, and appends the required invalidations to `out`.
@@ -208,10 +223,10 @@ impl Live {
     /// Fails on an object store error.
     pub fn reconcile(
         &mut self,
-        cx: Context<'_>,
-        dir: Ino,
+        cx: LookupContext<'_>,
+        dir: InodeNumber,
         name: &EntryName,
-        out: &mut Vec<Stale>,
+        out: &mut Vec<CacheInvalidation>,
     ) -> Result<(), VolumeError> {
         let mut next = self.reconcile_one(cx, dir, name, out)?;
         // The inode lost a link, so reconcile the remaining names too.
@@ -225,12 +240,12 @@ impl Live {
     /// inode.
     fn reconcile_one(
         &mut self,
-        cx: Context<'_>,
-        dir: Ino,
+        cx: LookupContext<'_>,
+        dir: InodeNumber,
         name: &EntryName,
-        out: &mut Vec<Stale>,
-    ) -> Result<Option<(Ino, EntryName)>, VolumeError> {
-        let entry = Stale::Entry {
+        out: &mut Vec<CacheInvalidation>,
+    ) -> Result<Option<(InodeNumber, EntryName)>, VolumeError> {
+        let entry = CacheInvalidation::Entry {
             dir,
             name: name.clone(),
         };
@@ -239,27 +254,28 @@ impl Live {
         };
         let child = d.children.get(name).copied();
         let busy = child.is_some_and(|c| {
-            c.since() > 0 || matches!(c, Child::Bound { ino, .. } if self.is_being_written(ino))
+            c.since() > 0
+                || matches!(c, ChildEntry::Bound { ino, .. } if self.is_being_written(ino))
         });
         // Local changes take precedence until committed. Reconcile the name afterwards.
         if busy {
             self.stale.insert((dir, name.clone()));
             return Ok(None);
         }
-        let src = Source::new(&*self.view.stage, cx.cache);
-        let now = shown::lookup(src, &self.view.state, &d.shown.dirs, name)?;
+        let src = RecordStore::new(&*self.view.stage, cx.cache);
+        let now = visible::lookup(src, &self.view.state, &d.shown.dirs, name)?;
         let now = now.and_then(super::submodule::in_folder);
         self.recount_subdirs(dir, child, now.as_ref());
-        let Some(Child::Bound { ino, .. }) = child else {
+        let Some(ChildEntry::Bound { ino, .. }) = child else {
             out.push(entry);
-            out.extend(now.and_then(|s| self.recount(&s)));
+            out.extend(now.and_then(|s| self.update_link_count(&s)));
             return Ok(None);
         };
         let same = match (&now, self.inodes.get(&ino)) {
             (Some(s), Some(i)) if s.kind == i.shown.kind => match s.kind {
-                Kind::Dir => s.dirs.iter().any(|d| i.shown.dirs.contains(d)),
+                FileKind::Dir => s.dirs.iter().any(|d| i.shown.dirs.contains(d)),
                 // With several hard links, the file ids must match exactly.
-                _ if !i.others.is_empty() => s.blob == i.shown.blob && ids(s) == ids(&i.shown),
+                _ if !i.other_names.is_empty() => s.blob == i.shown.blob && ids(s) == ids(&i.shown),
                 _ => s.blob == i.shown.blob && s.versions.iter().any(|v| v.id == i.id()),
             },
             _ => false,
@@ -269,9 +285,9 @@ impl Live {
                 for d in &s.dirs {
                     self.by_id.insert(*d, ino);
                 }
-                i.turn(dir, name);
+                i.set_primary_name(dir, name);
                 let was = i.id();
-                i.show_now(s);
+                i.update_from_view(s);
                 // If the entry combined files with equal content, a different file may be the
                 // survivor.
                 let is = i.id();
@@ -280,80 +296,88 @@ impl Live {
                     self.by_id.insert(is, ino);
                 }
             }
-            out.push(Stale::Attr { ino });
+            out.push(CacheInvalidation::Attr { ino });
             return Ok(None);
         }
         if let Some(i) = self.inodes.get_mut(&ino) {
             i.unbind(dir, name);
             if i.place.is_none() {
-                i.names = 0;
+                i.link_count = 0;
             }
         }
         if let Some(d) = self.inodes.get_mut(&dir) {
             d.children.remove(name);
         }
         out.push(entry);
-        out.extend(now.and_then(|s| self.recount(&s)));
+        out.extend(now.and_then(|s| self.update_link_count(&s)));
         let next = self.inodes.get(&ino).and_then(|i| i.place.clone());
         self.drop_if_idle(ino);
         Ok(next)
     }
 
     /// Invalidates the subdirectory count if the name may have changed to or from a directory.
-    fn recount_subdirs(&mut self, dir: Ino, was: Option<Child>, now: Option<&Shown>) {
+    fn recount_subdirs(
+        &mut self,
+        dir: InodeNumber,
+        was: Option<ChildEntry>,
+        now: Option<&VisibleEntry>,
+    ) {
         let was = match was {
-            Some(Child::Bound { ino, .. }) => self.inodes.get(&ino).map(|i| i.kind),
+            Some(ChildEntry::Bound { ino, .. }) => self.inodes.get(&ino).map(|i| i.kind),
             _ => None,
         };
-        let stays =
-            was.is_some() && (was == Some(Kind::Dir)) == now.is_some_and(|n| n.kind == Kind::Dir);
+        let stays = was.is_some()
+            && (was == Some(FileKind::Dir)) == now.is_some_and(|n| n.kind == FileKind::Dir);
         if let (false, Some(d)) = (stays, self.inodes.get_mut(&dir)) {
-            d.subdirs = Subdirs::Unknown;
+            d.subdirs = SubdirCount::Unknown;
         }
     }
 
     /// Updates the link count of the inode behind a new name.
-    fn recount(&mut self, s: &Shown) -> Option<Stale> {
+    fn update_link_count(&mut self, s: &VisibleEntry) -> Option<CacheInvalidation> {
         let ino = *self.by_id.get(&s.id())?;
-        if s.kind == Kind::Dir || is_copy(s) || !self.is_settled(ino) {
+        if s.kind == FileKind::Dir || is_conflict_copy(s) || !self.is_metadata_committed(ino) {
             return None;
         }
         let i = self.inodes.get_mut(&ino)?;
-        let is_news = i.names > 0 && i.names != names_of(s) && !is_copy(&i.shown);
-        is_news.then(|| {
-            i.names = names_of(s);
-            Stale::Attr { ino }
+        let changed =
+            i.link_count > 0 && i.link_count != link_count_of(s) && !is_conflict_copy(&i.shown);
+        changed.then(|| {
+            i.link_count = link_count_of(s);
+            CacheInvalidation::Attr { ino }
         })
     }
 }
 
-impl Inode {
+impl VolumeInode {
     /// Updates the inode from the view entry of the primary name. Preserves the local atime and
     /// ctime.
-    fn show_now(&mut self, s: Shown) {
+    fn update_from_view(&mut self, s: VisibleEntry) {
         let old = self.attr;
         self.attr = attr_of(&s);
         self.attr.ctime = old.ctime.max(self.attr.ctime);
         self.attr.atime = old.atime;
-        self.names = names_of(&s);
+        self.link_count = link_count_of(&s);
         self.shown = s;
     }
 }
 
 /// Returns whether an entry is a conflict copy of a version rather than a file's name.
-fn is_copy(s: &Shown) -> bool {
-    s.role != Role::Main && s.link.is_empty() && !s.versions.iter().any(|v| v.first)
+fn is_conflict_copy(s: &VisibleEntry) -> bool {
+    s.role != EntryRole::Main
+        && s.link_records.is_empty()
+        && !s.versions.iter().any(|v| v.is_latest)
 }
 
 /// Returns the link count of a view entry.
-fn names_of(s: &Shown) -> u32 {
-    if is_copy(s) {
+fn link_count_of(s: &VisibleEntry) -> u32 {
+    if is_conflict_copy(s) {
         return 1;
     }
     s.links.saturating_add(1)
 }
 
 /// Returns the ids of the files combined in a view entry.
-fn ids(s: &Shown) -> BTreeSet<FileId> {
+fn ids(s: &VisibleEntry) -> BTreeSet<FileId> {
     s.versions.iter().map(|v| v.id).collect()
 }

@@ -8,7 +8,7 @@ use crate::base::stamp::{Hlc, Stamp};
 ///
 /// Invariant: every run writes a new branch, so no number is reused even if the disk loses data.
 #[derive(Debug, Clone, Copy)]
-pub struct Numbers {
+pub struct BranchCounters {
     /// The branch of the current run.
     pub branch: BranchId,
     /// Number of commits on the branch.
@@ -19,7 +19,7 @@ pub struct Numbers {
     pub hlc: Hlc,
 }
 
-impl Numbers {
+impl BranchCounters {
     /// Returns the counters for a new branch, with an id derived from `random`.
     #[must_use]
     pub fn begin(random: u64) -> Self {
@@ -34,7 +34,7 @@ impl Numbers {
 
     /// Returns the stamp for the next commit, without consuming the stamp.
     #[must_use]
-    pub fn next(&self, wall_ms: u64) -> Stamp {
+    pub fn peek_stamp(&self, wall_ms: u64) -> Stamp {
         Stamp {
             hlc: self.hlc.tick(wall_ms),
             branch: self.branch,
@@ -43,19 +43,19 @@ impl Numbers {
     }
 
     /// Marks a stamp as used, even if the commit later fails.
-    pub fn took(&mut self, stamp: Stamp) {
+    pub fn consume_stamp(&mut self, stamp: Stamp) {
         self.hlc = self.hlc.max(stamp.hlc);
         self.seq = stamp.seq;
     }
 
     /// Advances the clock so that future local commits are later than `heads`.
-    pub fn saw(&mut self, heads: &[HeadInfo]) {
+    pub fn observe_heads(&mut self, heads: &[HeadInfo]) {
         let latest = heads.iter().map(|h| h.stamp.hlc).max();
         self.hlc = self.hlc.max(latest.unwrap_or_default());
     }
 
     /// Allocates a file id.
-    pub fn mint(&mut self) -> FileId {
+    pub fn allocate_file_id(&mut self) -> FileId {
         self.births += 1;
         FileId {
             branch: self.branch.0,

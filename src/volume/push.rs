@@ -13,16 +13,16 @@ mod verdict;
 use std::collections::BTreeMap;
 use std::fs::File;
 
-use super::chain::Sealed;
-use super::dots::Ancestry;
+use super::chain::PreparedCommit;
+use super::dots::HeadAncestry;
 use super::view::View;
-use super::worker::Worker;
-use super::{RefUpdate, Volume, VolumeResult};
+use super::worker::VolumeWorker;
+use super::{RequestedRefUpdate, Volume, VolumeResult};
 use crate::base::id::Oid;
-use crate::record::change::{self, Change};
+use crate::record::change::{self, RecordChange};
 use crate::record::ref_markers::{DEFAULT, put_note};
 use crate::store::incoming;
-use crate::store::objects::Memory;
+use crate::store::objects::MemoryStore;
 use import::BranchUpdate;
 
 /// The outcome of one ref update. The client shows the text of a refusal.
@@ -48,7 +48,7 @@ impl PushState {
 
 impl Volume {
     /// Fails if a peer would refuse the pushed objects, which would stop replication for good.
-    pub(super) fn check_replicable(&self, updates: &[RefUpdate]) -> VolumeResult<()> {
+    pub(super) fn check_replicable(&self, updates: &[RequestedRefUpdate]) -> VolumeResult<()> {
         let new: Vec<Oid> = updates.iter().filter_map(|update| update.new).collect();
         let view = self.view();
         let mut have: Vec<Oid> = view.heads.iter().filter_map(|head| head.content).collect();
@@ -62,11 +62,11 @@ impl Volume {
     }
 }
 
-impl Worker<'_> {
+impl VolumeWorker<'_> {
     /// See [`Volume::push`].
     pub(super) fn push(
         &mut self,
-        updates: &[RefUpdate],
+        updates: &[RequestedRefUpdate],
         atomic: bool,
     ) -> VolumeResult<Vec<RefVerdict>> {
         self.commit(false)?;
@@ -79,7 +79,7 @@ impl Worker<'_> {
         let table = volume.ref_table(&view)?;
         let decision = self.decide_push(&view, &table, updates, atomic)?;
 
-        let stage = Memory::over(view.stage.clone());
+        let stage = MemoryStore::over(view.stage.clone());
         let mut others = BTreeMap::new();
         let mut markers = Vec::new();
         let mut branch = None;
@@ -112,8 +112,8 @@ impl Worker<'_> {
     fn record_push(
         &mut self,
         view: &View,
-        stage: &Memory,
-        mut ref_changes: Vec<Change>,
+        stage: &MemoryStore,
+        mut ref_changes: Vec<RecordChange>,
         branch: Option<&BranchUpdate>,
     ) -> VolumeResult<()> {
         if ref_changes.is_empty() && branch.is_none() {
@@ -121,14 +121,14 @@ impl Worker<'_> {
         }
         let volume = self.volume;
         let (stamp, births) = self.next_stamp();
-        let mut commit = Sealed::seal(view, stamp, births);
+        let mut commit = PreparedCommit::checkpoint(view, stamp, births);
         let mut files = Vec::new();
         if let Some(branch) = branch {
             let imported = branch.import(volume, view, stage, &mut commit)?;
             ref_changes.extend(imported.markers);
             files = imported.files;
         }
-        let dots = Ancestry::new(volume.repo().clone(), &view.heads);
+        let dots = HeadAncestry::new(volume.repo().clone(), &view.heads);
         commit.state = change::apply(
             volume.source_of(stage),
             &dots,
@@ -136,10 +136,10 @@ impl Worker<'_> {
             stamp,
             &ref_changes,
         )?;
-        self.publish(view, stage, commit)?;
+        self.install_commit(view, stage, commit)?;
         self.pushed = files;
         // The push is durable. If the ref files fail now, the next git request writes them.
-        if self.settle_or_warn()
+        if self.flush_held_or_warn()
             && let Some(branch) = branch
         {
             self.show_pushed_commit(branch.commit);

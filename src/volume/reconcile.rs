@@ -1,21 +1,21 @@
 //! Moves the inode table from one view to the next, and lists what the mounts must be told.
 //!
-//! Invariant: a name that cannot follow the view yet is in [`Live::stale`], and is examined again
+//! Invariant: a name that cannot follow the view yet is in [`InodeTable::stale`], and is examined again
 //! after the next commit or merge. Threads: the volume's, under the table's lock.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use super::growth::GrowthOutcome;
-use super::inode::{Child, Ino, ROOT_INO};
-use super::live::{Live, Stale};
+use super::inode::{ChildEntry, InodeNumber, ROOT_INO};
+use super::inode_table::{CacheInvalidation, InodeTable};
 use super::name_change::NameChange;
 use super::view::View;
 use super::{Volume, VolumeResult};
 use crate::base::name::EntryName;
 use crate::merge::diff::{self, ChangedName};
-use crate::merge::shown::{self, Role, Shown};
-use crate::store::objects::Both;
+use crate::merge::visible::{self, EntryRole, VisibleEntry};
+use crate::store::objects::LayeredStore;
 
 /// Where the difference between two views comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,14 +30,14 @@ impl Volume {
     /// Updates the inode table from view `from` to view `to`, including names deferred earlier.
     pub(super) fn reconcile_views(
         self: &Arc<Self>,
-        live: &mut Live,
+        live: &mut InodeTable,
         (from, to): (&View, &View),
         origin: ChangeOrigin,
-        stale: &mut Vec<Stale>,
+        stale: &mut Vec<CacheInvalidation>,
     ) -> VolumeResult<()> {
         let waiting: Vec<_> = live.stale.drain().collect();
         // The diff needs the derived objects of the two views.
-        let both = Both::new(from.stage.clone(), to.stage.clone());
+        let both = LayeredStore::new(from.stage.clone(), to.stage.clone());
         let known = |id| live.by_id.contains_key(&id);
         let changes = diff::diff(self.source_of(&both), &from.state, &to.state, &known)?;
         let old_blobs: HashMap<_, _> = changes
@@ -66,7 +66,7 @@ impl Volume {
                 // A file can move and change in one step.
                 change.is_written |= old_blobs.get(&after.id()) != Some(&after.blob);
             }
-            stale.extend(change.map(Stale::changed));
+            stale.extend(change.map(CacheInvalidation::changed));
             dirs.insert(dir);
         }
         for c in &changes.names {
@@ -77,9 +77,9 @@ impl Volume {
             let Some(parent) = live.inodes.get(&dir) else {
                 continue;
             };
-            let now = shown::lookup(self.source(to), &to.state, &parent.shown.dirs, &name)?;
+            let now = visible::lookup(self.source(to), &to.state, &parent.shown.dirs, &name)?;
             let change = self.reconcile_name(live, (dir, &name), now.as_ref(), stale)?;
-            stale.extend(change.map(Stale::changed));
+            stale.extend(change.map(CacheInvalidation::changed));
             dirs.insert(dir);
         }
         for dir in dirs {
@@ -88,7 +88,7 @@ impl Volume {
             } else if let Some((p, n)) = live.inodes.get(&dir).and_then(|i| i.place.clone()) {
                 live.reconcile(self.cx(), p, &n, stale)?;
             }
-            stale.push(Stale::Content { ino: dir });
+            stale.push(CacheInvalidation::Content { ino: dir });
         }
         Ok(())
     }
@@ -96,8 +96,8 @@ impl Volume {
     /// Brings the names that could not follow the view earlier up to date.
     pub(super) fn reconcile_waiting(
         self: &Arc<Self>,
-        live: &mut Live,
-        stale: &mut Vec<Stale>,
+        live: &mut InodeTable,
+        stale: &mut Vec<CacheInvalidation>,
     ) -> VolumeResult<()> {
         let view = live.view.clone();
         self.reconcile_views(live, (&view, &view), ChangeOrigin::Elsewhere, stale)
@@ -106,10 +106,10 @@ impl Volume {
     /// Makes a name show `now`. Returns the change if the name's inode grew or lost the name.
     fn reconcile_name(
         self: &Arc<Self>,
-        live: &mut Live,
-        (dir, name): (Ino, &EntryName),
-        now: Option<&Shown>,
-        stale: &mut Vec<Stale>,
+        live: &mut InodeTable,
+        (dir, name): (InodeNumber, &EntryName),
+        now: Option<&VisibleEntry>,
+        stale: &mut Vec<CacheInvalidation>,
     ) -> VolumeResult<Option<NameChange>> {
         let bound = live.bound_inode(dir, name);
         let before = bound
@@ -132,9 +132,9 @@ impl Volume {
     /// Lets an inode that lost its name grow under the file's new name, as a rotated log does.
     fn follow_moved_file(
         self: &Arc<Self>,
-        live: &mut Live,
+        live: &mut InodeTable,
         change: &ChangedName,
-        stale: &mut Vec<Stale>,
+        stale: &mut Vec<CacheInvalidation>,
     ) -> VolumeResult<()> {
         if let Some(now) = &change.after
             && let Some(ino) = live.by_id.get(&now.id()).copied()
@@ -157,16 +157,20 @@ impl Volume {
 }
 
 fn is_new_copy(change: &ChangedName) -> bool {
-    change.before.is_none() && change.after.as_ref().is_some_and(|s| s.role != Role::Main)
+    change.before.is_none()
+        && change
+            .after
+            .as_ref()
+            .is_some_and(|s| s.role != EntryRole::Main)
 }
 
-impl Live {
+impl InodeTable {
     /// Returns the inode that the table has at a name, without consulting the view.
     #[must_use]
-    pub fn bound_inode(&self, dir: Ino, name: &EntryName) -> Option<Ino> {
+    pub fn bound_inode(&self, dir: InodeNumber, name: &EntryName) -> Option<InodeNumber> {
         match self.inodes.get(&dir)?.children.get(name)? {
-            Child::Bound { ino, .. } => Some(*ino),
-            Child::Absent { .. } => None,
+            ChildEntry::Bound { ino, .. } => Some(*ino),
+            ChildEntry::Absent { .. } => None,
         }
     }
 }

@@ -9,14 +9,14 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::chain::Desk;
-use super::commit::{self, Batch, Keep, Over, Written};
+use super::chain::CommitContext;
+use super::commit::{self, CommitBatch, StoreContentFn, WriteBase, WrittenFile};
 use super::derive;
 use super::error::VolumeError;
-use super::inode::{Data, Told};
-use super::large::Cut;
-use super::numbers::Numbers;
-use super::spill::Spill;
+use super::inode::{InodeContent, PassthroughBinding};
+use super::large::KindAndThreshold;
+use super::numbers::BranchCounters;
+use super::overlay_file::OverlayFile;
 use super::view::{HeadInfo, View};
 use super::{Volume, VolumeResult, large};
 use crate::base::clock;
@@ -24,18 +24,18 @@ use crate::base::durable;
 use crate::base::id::{BranchId, FileId, Oid};
 use crate::base::limit::FILE_BYTES_MAX;
 use crate::base::stamp::Dot;
-use crate::chunk::{Survey, manifest};
-use crate::journal::{Committed, Entry, Patch, Recovered};
-use crate::record::change::Change;
-use crate::record::model::Kind;
-use crate::store::objects::{Memory, Object, ObjectError, ObjectKind, Objects};
+use crate::chunk::{ChunkedFile, manifest};
+use crate::journal::{HeadRecord, JournalEntry, JournalPatch, RecoveredJournal};
+use crate::record::change::RecordChange;
+use crate::record::model::FileKind;
+use crate::store::objects::{GitObject, MemoryStore, ObjectError, ObjectKind, ObjectStore};
 use crate::store::{closure, incoming};
 
 /// The on-disk state of the previous run, as input to [`replay`].
 #[derive(Debug)]
-pub struct Found<'a> {
+pub struct ReplayInput<'a> {
     /// The journal entries, with entry numbers.
-    pub entries: &'a [(u64, Entry)],
+    pub entries: &'a [(u64, JournalEntry)],
     /// Heads read from refs. Refs are not synced, and may be missing or outdated.
     pub refs: Vec<Oid>,
     /// The directory of overlay files.
@@ -46,13 +46,13 @@ pub struct Found<'a> {
 
 /// The initial state of the new run.
 #[derive(Debug)]
-pub struct Replayed {
+pub struct ReplayResult {
     /// The view after recovery.
     pub view: View,
     /// The last head record in the journal.
-    pub committed: Option<Committed>,
+    pub committed: Option<HeadRecord>,
     /// Number of files whose content recovery committed, or `None` if no commit was needed.
-    pub caught_up: Option<usize>,
+    pub recovered_files: Option<usize>,
 }
 
 /// Loads the known heads, starts the current run's branch, and commits the journal entries after
@@ -64,39 +64,41 @@ pub struct Replayed {
 /// # Errors
 /// Fails on an object store or journal error.
 pub fn replay(
-    desk: &Desk<'_>,
-    found: Found<'_>,
-    numbers: &mut Numbers,
+    context: &CommitContext<'_>,
+    found: ReplayInput<'_>,
+    counters: &mut BranchCounters,
     now_ns: i64,
-    keep: &Keep<'_>,
-) -> VolumeResult<Replayed> {
-    let heads = known_heads(desk, &found)?;
-    let view = derive::derive(desk.objects.clone(), desk.cache, heads)?;
-    numbers.saw(&view.heads);
-    let tail = Tail::read(&*view.stage, &found, now_ns)?;
+    keep: &StoreContentFn<'_>,
+) -> VolumeResult<ReplayResult> {
+    let heads = known_heads(context, &found)?;
+    let view = derive::derive_view(context.objects.clone(), context.cache, heads)?;
+    counters.observe_heads(&view.heads);
+    let tail = JournalTail::read(&*view.stage, &found, now_ns)?;
     let committed = tail.committed.clone();
-    desk.disk.append(&Entry::Started(numbers.branch))?;
+    context
+        .disk
+        .append(&JournalEntry::Started(counters.branch))?;
     let wall_ms = u64::try_from(now_ns / 1_000_000).unwrap_or(0);
-    let mut done = Replayed {
+    let mut done = ReplayResult {
         view,
         committed,
-        caught_up: None,
+        recovered_files: None,
     };
     let mut tail = tail;
-    while let Some(batch) = tail.next_batch(numbers, wall_ms) {
-        let made = commit::write(desk, &done.view, &batch, keep, &|_| Ok(()))?;
-        numbers.took(batch.stamp);
+    while let Some(batch) = tail.next_batch(counters, wall_ms) {
+        let made = commit::write_batch(context, &done.view, &batch, keep, &|_| Ok(()))?;
+        counters.consume_stamp(batch.stamp);
         done.view = made.view;
         done.committed = Some(made.record);
-        *done.caught_up.get_or_insert(0) += batch.written.len();
+        *done.recovered_files.get_or_insert(0) += batch.written.len();
     }
     Ok(done)
 }
 
 /// The journal and refs left by the previous run, kept until recovery completes.
 #[derive(Debug)]
-pub(super) struct Left {
-    pub(super) recovered: Recovered,
+pub(super) struct PreviousRunState {
+    pub(super) recovered: RecoveredJournal,
     pub(super) refs: Vec<Oid>,
     pub(super) overlay: PathBuf,
     pub(super) len_max: u64,
@@ -104,9 +106,9 @@ pub(super) struct Left {
     pub(super) now_ns: i64,
 }
 
-impl Left {
-    pub(super) fn found(&self) -> Found<'_> {
-        Found {
+impl PreviousRunState {
+    pub(super) fn replay_input(&self) -> ReplayInput<'_> {
+        ReplayInput {
             entries: &self.recovered.entries,
             refs: self.refs.clone(),
             overlay: &self.overlay,
@@ -120,51 +122,69 @@ impl Left {
 }
 
 /// Runs [`replay`] on the previous run's state. Also returns the updated branch counters.
-pub(super) fn replay_left(
+pub(super) fn replay_previous_run(
     volume: &Volume,
-    desk: &Desk<'_>,
-    left: &Left,
-    keep: &Keep<'_>,
-) -> VolumeResult<(Replayed, Numbers)> {
-    let mut numbers = volume.lock().numbers;
-    let done = replay(desk, left.found(), &mut numbers, left.now_ns, keep)?;
-    Ok((done, numbers))
+    context: &CommitContext<'_>,
+    previous_run: &PreviousRunState,
+    keep: &StoreContentFn<'_>,
+) -> VolumeResult<(ReplayResult, BranchCounters)> {
+    let mut counters = volume.lock().counters;
+    let done = replay(
+        context,
+        previous_run.replay_input(),
+        &mut counters,
+        previous_run.now_ns,
+        keep,
+    )?;
+    Ok((done, counters))
 }
 
 /// Returns the function that stores content during recovery. A large file without surviving writers
 /// becomes a container in place.
-pub(super) fn keep_all(
+pub(super) fn recovery_store_fn(
     volume: &Volume,
-) -> impl Fn(&dyn Objects, Cut, &Data, Option<&Survey>) -> VolumeResult<(Kind, Oid)> {
-    |stage, cut, data, made_of| {
-        if let Data::Spilled(s) = data
-            && volume.is_for_container(cut.0, data)
+) -> impl Fn(
+    &dyn ObjectStore,
+    KindAndThreshold,
+    &InodeContent,
+    Option<&ChunkedFile>,
+) -> VolumeResult<(FileKind, Oid)> {
+    |stage, cut, data, prehashed| {
+        if let InodeContent::Overlay(s) = data
+            && volume.qualifies_as_container(cut.0, data)
             && !s.has_writers().unwrap_or(true)
         {
-            let _is_sealed = s.seal();
+            let _is_frozen = s.try_freeze();
         }
-        volume.keep(stage, cut, data, made_of)
+        volume.store_content(stage, cut, data, prehashed)
     }
 }
 
 /// Cleans up the previous run's refs, overlay files and journal once everything is committed.
-pub(super) fn finish(volume: &Volume, left: &Left, caught_up: Option<usize>) -> VolumeResult<()> {
-    if let Some(files) = caught_up {
-        tracing::info!(files, "committed the changes left in the journal by a crash");
+pub(super) fn finish(
+    volume: &Volume,
+    previous_run: &PreviousRunState,
+    recovered_files: Option<usize>,
+) -> VolumeResult<()> {
+    if let Some(files) = recovered_files {
+        tracing::info!(
+            files,
+            "committed the changes left in the journal by a crash"
+        );
     }
-    settle_if_room(volume)?;
+    flush_held_unless_full(volume)?;
     volume.project_refs(&volume.view());
-    let bound = bound_in(&left.recovered.entries);
-    volume.keep_orphans(&bound)?;
+    let bound = bound_overlays(&previous_run.recovered.entries);
+    volume.set_orphans_aside(&bound)?;
     unbind_all(volume, &bound)?;
     clear_overlay(volume)?;
-    let is_damaged = left.recovered.damage.is_some();
-    begin_anew(volume, left.was_empty(), is_damaged)
+    let is_damaged = previous_run.recovered.damage.is_some();
+    restart_journal(volume, previous_run.was_empty(), is_damaged)
 }
 
 /// Writes journal-only objects to a pack. On a full disk, the objects stay in the journal.
-fn settle_if_room(volume: &Volume) -> VolumeResult<()> {
-    match volume.repo().settle().map_err(VolumeError::from) {
+fn flush_held_unless_full(volume: &Volume) -> VolumeResult<()> {
+    match volume.repo().flush_held().map_err(VolumeError::from) {
         Err(e) if e.is_full() => {
             tracing::warn!(volume = %volume.name(), error = %e, "cannot write a pack; the objects stay in the journal");
             Ok(())
@@ -175,20 +195,20 @@ fn settle_if_room(volume: &Volume) -> VolumeResult<()> {
 
 /// Starts a fresh journal once the objects are in packs. The old entries are not trustworthy: after
 /// a failed fsync, entries may exist only in the page cache.
-fn begin_anew(volume: &Volume, was_empty: bool, is_damaged: bool) -> VolumeResult<()> {
-    let waits = volume.repo().waiting().is_some();
+fn restart_journal(volume: &Volume, was_empty: bool, is_damaged: bool) -> VolumeResult<()> {
+    let waits = volume.repo().held_backlog().is_some();
     if was_empty || (waits && !is_damaged) {
         return Ok(());
     }
     let opening = {
-        let live = volume.lock();
-        opening(
-            live.numbers.branch,
-            &live.view,
-            live.last_committed.as_ref(),
+        let table = volume.lock();
+        segment_preamble(
+            table.counters.branch,
+            &table.view,
+            table.last_committed.as_ref(),
         )
     };
-    match volume.journal().renew(opening) {
+    match volume.journal().restart(opening) {
         // Entries appended after the damage would not be replayed.
         Err(e) if is_damaged => Err(e.into()),
         Err(e) => {
@@ -205,22 +225,26 @@ fn unbind_all(volume: &Volume, bound: &[u64]) -> VolumeResult<()> {
     if bound.is_empty() {
         return Ok(());
     }
-    let all = bound.iter().map(|file| Patch::Unbind { file: *file });
-    let n = volume.journal().append(&Entry::Op(all.collect()))?;
+    let all = bound
+        .iter()
+        .map(|file| JournalPatch::Unbind { file: *file });
+    let n = volume.journal().append(&JournalEntry::Op(all.collect()))?;
     Ok(volume.journal().sync(n)?)
 }
 
 /// Returns the numbers of the overlay files still bound at the end of the journal.
-fn bound_in(entries: &[(u64, Entry)]) -> Vec<u64> {
+fn bound_overlays(entries: &[(u64, JournalEntry)]) -> Vec<u64> {
     let mut out = BTreeSet::new();
     for (_, e) in entries {
-        let Entry::Op(patches) = e else { continue };
+        let JournalEntry::Op(patches) = e else {
+            continue;
+        };
         for p in patches {
             match p {
-                Patch::Bind { file, .. } => {
+                JournalPatch::Bind { file, .. } => {
                     out.insert(*file);
                 }
-                Patch::Unbind { file } => {
+                JournalPatch::Unbind { file } => {
                     out.remove(file);
                 }
                 _ => {}
@@ -231,10 +255,12 @@ fn bound_in(entries: &[(u64, Entry)]) -> Vec<u64> {
 }
 
 /// Loads the objects stored only in the journal and writes a pack.
-pub(super) fn restore_objects(volume: &Volume, found: &Recovered) -> VolumeResult<()> {
+pub(super) fn restore_objects(volume: &Volume, found: &RecoveredJournal) -> VolumeResult<()> {
     let repo = volume.repo();
     for (n, e) in &found.entries {
-        let Entry::Objects(pack) = e else { continue };
+        let JournalEntry::Objects(pack) = e else {
+            continue;
+        };
         // An empty pack comes from a retried commit whose objects were already stored.
         if pack.get(8..12) == Some(&[0; 4]) {
             continue;
@@ -242,7 +268,7 @@ pub(super) fn restore_objects(volume: &Volume, found: &Recovered) -> VolumeResul
         let came = incoming::parse(pack).map_err(|e| VolumeError::Record(e.to_string()))?;
         let mut objects = came.into_objects();
         objects.retain(|(id, _)| !repo.has(id).unwrap_or(false));
-        if found.damage.is_some() && !is_whole(volume, &objects)? {
+        if found.damage.is_some() && !has_complete_closure(volume, &objects)? {
             tracing::error!(volume = %volume.name(), entry = n, "skipping journaled objects that reference missing objects");
             continue;
         }
@@ -250,16 +276,16 @@ pub(super) fn restore_objects(volume: &Volume, found: &Recovered) -> VolumeResul
             repo.hold(objects, || Ok::<_, VolumeError>(*n))?;
         }
     }
-    settle_if_room(volume)
+    flush_held_unless_full(volume)
 }
 
 /// Returns whether every object referenced by `objects` is present. Stored objects are assumed to
 /// have a complete closure.
-fn is_whole(volume: &Volume, objects: &[(Oid, Object)]) -> VolumeResult<bool> {
-    let held: Arc<dyn Objects> = volume.repo().clone();
-    let new = Memory::over(held);
+fn has_complete_closure(volume: &Volume, objects: &[(Oid, GitObject)]) -> VolumeResult<bool> {
+    let held: Arc<dyn ObjectStore> = volume.repo().clone();
+    let new = MemoryStore::over(held);
     for (id, o) in objects {
-        new.keep(*id, o.clone());
+        new.insert(*id, o.clone());
     }
     let ids = objects.iter().map(|(id, _)| *id).collect();
     match closure::verify(&new, &**volume.repo(), &[], &ids) {
@@ -293,136 +319,147 @@ pub(super) fn head_refs(volume: &Volume) -> Vec<Oid> {
 }
 
 /// Returns the frontier of the heads in the journal and in refs, skipping missing commits.
-pub(super) fn known_heads(desk: &Desk<'_>, found: &Found<'_>) -> VolumeResult<Vec<HeadInfo>> {
+pub(super) fn known_heads(
+    context: &CommitContext<'_>,
+    found: &ReplayInput<'_>,
+) -> VolumeResult<Vec<HeadInfo>> {
     let mut ids: BTreeSet<Oid> = found.refs.iter().copied().collect();
     let mut entries = found.entries.iter().map(|(_, e)| e).rev().peekable();
     for e in entries.by_ref() {
         match e {
             // A local commit descends from every head admitted earlier.
-            Entry::Committed(c) if desk.objects.has(&c.head)? => {
+            JournalEntry::Committed(c) if context.objects.has(&c.head)? => {
                 ids.insert(c.head);
                 break;
             }
-            Entry::Admitted(id) => {
+            JournalEntry::Admitted(id) => {
                 ids.insert(*id);
             }
-            Entry::Committed(_) | Entry::Started(_) | Entry::Op(_) | Entry::Objects(_) => {}
+            JournalEntry::Committed(_)
+            | JournalEntry::Started(_)
+            | JournalEntry::Op(_)
+            | JournalEntry::Objects(_) => {}
         }
     }
     // Exception: the heads at the start of a segment may be newer than the head record; see
     // [`segment_preamble`].
     let mut opening = Vec::new();
-    while let Some(Entry::Admitted(id)) = entries.peek() {
+    while let Some(JournalEntry::Admitted(id)) = entries.peek() {
         opening.push(*id);
         entries.next();
     }
-    if matches!(entries.next(), Some(Entry::Started(_))) {
+    if matches!(entries.next(), Some(JournalEntry::Started(_))) {
         ids.extend(opening);
     }
-    let src = desk.source(&*desk.objects);
+    let src = context.source(&*context.objects);
     let mut heads = Vec::new();
     for id in ids {
-        if desk.objects.has(&id)? {
+        if context.objects.has(&id)? {
             heads.push(derive::read_head(src, id)?);
         }
     }
-    Ok(derive::maximal(heads))
+    Ok(derive::frontier_of(heads))
 }
 
 #[derive(Debug)]
-struct Bytes {
-    over: Over,
-    kind: Kind,
-    data: Data,
+struct RecoveredFile {
+    base: WriteBase,
+    kind: FileKind,
+    data: InodeContent,
     mtime: i64,
 }
 
 /// The uncommitted changes reconstructed from the journal.
 #[derive(Debug, Default)]
-struct Tail {
-    changes: Vec<Change>,
-    files: BTreeMap<FileId, Bytes>,
-    committed: Option<Committed>,
+struct JournalTail {
+    changes: Vec<RecordChange>,
+    files: BTreeMap<FileId, RecoveredFile>,
+    committed: Option<HeadRecord>,
     /// The last committed sequence number of every branch started in the journal.
-    done: HashMap<BranchId, u64>,
+    committed_seqs: HashMap<BranchId, u64>,
     /// The successive bindings of passthrough files, by overlay number.
-    bound: BTreeMap<u64, Vec<Told>>,
+    bound: BTreeMap<u64, Vec<PassthroughBinding>>,
     /// Bindings removed by an `Unbind`, by entry number and file id.
-    ended: HashMap<(u64, FileId), Vec<Told>>,
+    unbound: HashMap<(u64, FileId), Vec<PassthroughBinding>>,
     /// Further versions of the files in `files`. Every version needs a separate commit.
-    later: Vec<(FileId, Bytes)>,
+    later: Vec<(FileId, RecoveredFile)>,
     last: u64,
     now_ns: i64,
 }
 
-impl Tail {
-    fn read(objs: &dyn Objects, found: &Found<'_>, now_ns: i64) -> VolumeResult<Self> {
+impl JournalTail {
+    fn read(objs: &dyn ObjectStore, found: &ReplayInput<'_>, now_ns: i64) -> VolumeResult<Self> {
         let mut tail = Self {
             now_ns,
             ..Self::default()
         };
         // Process entries in order: a file held back from a commit may be in the next commit.
-        let mut waiting: Vec<(u64, &Patch)> = Vec::new();
+        let mut waiting: Vec<(u64, &JournalPatch)> = Vec::new();
         for (n, e) in found.entries {
             tail.last = *n;
             match e {
-                Entry::Op(patches) => {
+                JournalEntry::Op(patches) => {
                     for p in patches {
                         match p {
-                            Patch::Bind { .. } | Patch::Unbind { .. } => tail.bind(*n, p.clone()),
+                            JournalPatch::Bind { .. } | JournalPatch::Unbind { .. } => {
+                                tail.bind(*n, p.clone())
+                            }
                             p => waiting.push((*n, p)),
                         }
                     }
                 }
-                Entry::Started(branch) => {
-                    tail.done.entry(*branch).or_default();
+                JournalEntry::Started(branch) => {
+                    tail.committed_seqs.entry(*branch).or_default();
                 }
                 // After journal damage, a commit's objects may be missing. Treat the commit as
                 // never made.
-                Entry::Committed(c) if !objs.has(&c.head)? => {
+                JournalEntry::Committed(c) if !objs.has(&c.head)? => {
                     tracing::error!(head = %c.head, "skipping a head record whose commit is missing");
                 }
-                Entry::Committed(c) => {
+                JournalEntry::Committed(c) => {
                     let held: HashSet<FileId> = c.held.iter().copied().collect();
                     waiting.retain(|(n, p)| {
                         *n > c.upto || p.id().is_some_and(|id| held.contains(&id))
                     });
-                    let seq = tail.done.entry(c.stamp.branch).or_default();
+                    let seq = tail.committed_seqs.entry(c.stamp.branch).or_default();
                     *seq = c.stamp.seq.max(*seq);
                     tail.committed = Some(c.clone());
                 }
-                Entry::Admitted(_) | Entry::Objects(_) => {}
+                JournalEntry::Admitted(_) | JournalEntry::Objects(_) => {}
             }
         }
         for (n, p) in waiting {
-            tail.patch(objs, found.overlay, n, p.clone())?;
+            tail.apply_patch(objs, found.overlay, n, p.clone())?;
         }
-        for (number, told) in std::mem::take(&mut tail.bound) {
-            tail.compare(found, number, told)?;
+        for (number, binding) in std::mem::take(&mut tail.bound) {
+            tail.recover_passthrough_writes(found, number, binding)?;
         }
         Ok(tail)
     }
 
-    fn bind(&mut self, n: u64, p: Patch) {
+    fn bind(&mut self, n: u64, p: JournalPatch) {
         match p {
-            Patch::Bind {
+            JournalPatch::Bind {
                 id,
                 kind,
                 base,
                 blob,
                 file,
             } => {
-                let told = self.bound.entry(file).or_default();
-                told.push(Told {
+                let binding = self.bound.entry(file).or_default();
+                binding.push(PassthroughBinding {
                     id,
                     base,
                     kind,
                     blob,
                 });
             }
-            Patch::Unbind { file } => {
-                for told in self.bound.remove(&file).into_iter().flatten() {
-                    self.ended.entry((n, told.id)).or_default().push(told);
+            JournalPatch::Unbind { file } => {
+                for binding in self.bound.remove(&file).into_iter().flatten() {
+                    self.unbound
+                        .entry((n, binding.id))
+                        .or_default()
+                        .push(binding);
                 }
             }
             _ => {}
@@ -431,31 +468,39 @@ impl Tail {
 
     /// If `dots` refer to a commit that never completed, adds the base versions of the binding that
     /// entry `n` removed. The lost version would have replaced the base versions.
-    fn came_to_be(&self, n: u64, id: FileId, dots: &mut Vec<Dot>) {
-        let is_known = |t: &&Told| !t.base.iter().any(|d| lost(&self.done, *d));
-        if dots.iter().any(|d| lost(&self.done, *d))
-            && let Some(all) = self.ended.get(&(n, id))
-            && let Some(told) = all.iter().rev().find(is_known)
+    fn add_base_of_lost_dots(&self, n: u64, id: FileId, dots: &mut Vec<Dot>) {
+        let is_known =
+            |t: &&PassthroughBinding| !t.base.iter().any(|d| is_lost_dot(&self.committed_seqs, *d));
+        if dots.iter().any(|d| is_lost_dot(&self.committed_seqs, *d))
+            && let Some(all) = self.unbound.get(&(n, id))
+            && let Some(binding) = all.iter().rev().find(is_known)
         {
-            dots.extend(&told.base);
+            dots.extend(&binding.base);
         }
     }
 
     /// Compares a bound overlay file with the bound blob, and records a difference as a new version
     /// on top of the binding's base. Skips overlay files already recovered through regular entries.
-    fn compare(&mut self, found: &Found<'_>, number: u64, told: Vec<Told>) -> VolumeResult<()> {
-        let is_it = |b: &Bytes| matches!(&b.data, Data::Spilled(s) if s.number == number);
-        if self.files.values().any(is_it) {
+    fn recover_passthrough_writes(
+        &mut self,
+        found: &ReplayInput<'_>,
+        number: u64,
+        binding: Vec<PassthroughBinding>,
+    ) -> VolumeResult<()> {
+        let uses_overlay =
+            |b: &RecoveredFile| matches!(&b.data, InodeContent::Overlay(s) if s.number == number);
+        if self.files.values().any(uses_overlay) {
             return Ok(());
         }
-        let came = |t: &&Told| !t.base.iter().any(|d| lost(&self.done, *d));
-        let Some(told) = told.iter().rev().find(came) else {
+        let came =
+            |t: &&PassthroughBinding| !t.base.iter().any(|d| is_lost_dot(&self.committed_seqs, *d));
+        let Some(binding) = binding.iter().rev().find(came) else {
             return Ok(());
         };
-        let kind = told.kind.plain();
-        let mut b = Bytes::empty(Over::Dots(told.base.clone()), kind, self.now_ns);
-        b.spill(found.overlay, number);
-        let Data::Spilled(s) = &b.data else {
+        let kind = binding.kind.posix_kind();
+        let mut b = RecoveredFile::empty(WriteBase::Dots(binding.base.clone()), kind, self.now_ns);
+        b.use_overlay(found.overlay, number);
+        let InodeContent::Overlay(s) = &b.data else {
             return Ok(());
         };
         let size = s.len();
@@ -463,73 +508,84 @@ impl Tail {
             return set_aside(found.overlay, number, size);
         }
         // A former blob that now exceeds the blob size limit must have changed.
-        let is_same = match told.kind != Kind::Large && size > FILE_BYTES_MAX {
+        let is_same = match binding.kind != FileKind::Large && size > FILE_BYTES_MAX {
             true => false,
-            false => large::name_of(told.kind, &*s.file()?)? == told.blob,
+            false => large::content_id(binding.kind, &*s.file()?)? == binding.blob,
         };
         if !is_same {
             // A commit holds at most one version per file.
-            match self.files.contains_key(&told.id) {
-                true => self.later.push((told.id, b)),
-                false => drop(self.files.insert(told.id, b)),
+            match self.files.contains_key(&binding.id) {
+                true => self.later.push((binding.id, b)),
+                false => drop(self.files.insert(binding.id, b)),
             }
         }
         Ok(())
     }
 
-    fn patch(&mut self, objs: &dyn Objects, overlay: &Path, n: u64, p: Patch) -> VolumeResult<()> {
+    fn apply_patch(
+        &mut self,
+        objs: &dyn ObjectStore,
+        overlay: &Path,
+        n: u64,
+        p: JournalPatch,
+    ) -> VolumeResult<()> {
         match p {
-            Patch::Meta(mut c) => {
-                if let Some((id, dots)) = c.replaced() {
-                    self.came_to_be(n, id, dots);
+            JournalPatch::Meta(mut c) => {
+                if let Some((id, dots)) = c.replaced_versions_mut() {
+                    self.add_base_of_lost_dots(n, id, dots);
                 }
-                let c = c.map_dots(|d| match lost(&self.done, d) {
+                let c = c.map_dots(|d| match is_lost_dot(&self.committed_seqs, d) {
                     true => Dot::default(),
                     false => d,
                 });
                 match &c {
                     // A file created with a blob is an editor's backup, and has no writes to
                     // replay.
-                    Change::Born { id, kind, blob, .. } if kind.has_bytes() && blob.is_null() => {
-                        let born = Bytes::empty(Over::Nothing, *kind, self.now_ns);
+                    RecordChange::Create { id, kind, blob, .. }
+                        if kind.has_bytes() && blob.is_null() =>
+                    {
+                        let born = RecoveredFile::empty(WriteBase::Nothing, *kind, self.now_ns);
                         self.files.insert(*id, born);
                     }
-                    Change::Drop { id, content, .. } if !content.is_empty() => {
+                    RecordChange::Drop { id, content, .. } if !content.is_empty() => {
                         self.files.remove(id);
                     }
                     _ => {}
                 }
                 self.changes.push(c);
             }
-            Patch::Open {
+            JournalPatch::Open {
                 id,
                 mut base,
                 kind,
                 blob,
             } => {
-                self.came_to_be(n, id, &mut base);
+                self.add_base_of_lost_dots(n, id, &mut base);
                 let bytes = match blob.is_null() {
                     true => Arc::default(),
                     false => objs.get(&blob, ObjectKind::Blob)?,
                 };
-                let data = match manifest::head(&bytes) {
-                    Ok(head) if kind == Kind::Large => Data::Blob {
+                let data = match manifest::parse_head(&bytes) {
+                    Ok(head) if kind == FileKind::Large => InodeContent::Blob {
                         id: blob,
                         len: head.len,
                         chunked: true,
                     },
-                    _ => Data::Memory(bytes),
+                    _ => InodeContent::Memory(bytes),
                 };
                 // A file may be reopened before the previous content is committed. Later patches
                 // apply to the new starting content, so replace the old data: an old overlay file
                 // would hide the patches.
                 let b = self.files.entry(id).or_insert_with(|| {
-                    let base = base.into_iter().filter(|d| !lost(&self.done, *d)).collect();
-                    Bytes::empty(Over::Dots(base), kind.plain(), self.now_ns)
+                    let base = base
+                        .into_iter()
+                        .filter(|d| !is_lost_dot(&self.committed_seqs, *d))
+                        .collect();
+                    RecoveredFile::empty(WriteBase::Dots(base), kind.posix_kind(), self.now_ns)
                 });
                 b.data = data;
             }
-            Patch::Bytes {
+            JournalPatch::Bytes {
                 id,
                 at,
                 data,
@@ -539,23 +595,23 @@ impl Tail {
                     b.write(at, &data, mtime);
                 }
             }
-            Patch::Size { id, len, mtime } => {
+            JournalPatch::Size { id, len, mtime } => {
                 if let Some(b) = self.files.get_mut(&id) {
                     b.resize(len, mtime);
                 }
             }
-            Patch::Spill { id, file } => {
+            JournalPatch::Overlay { id, file } => {
                 if let Some(b) = self.files.get_mut(&id) {
-                    b.spill(overlay, file);
+                    b.use_overlay(overlay, file);
                 }
             }
-            Patch::Bind { .. } | Patch::Unbind { .. } => self.bind(n, p),
+            JournalPatch::Bind { .. } | JournalPatch::Unbind { .. } => self.bind(n, p),
         }
         Ok(())
     }
 
     /// Returns the next batch to commit, or `None` when done.
-    fn next_batch(&mut self, numbers: &Numbers, wall_ms: u64) -> Option<Batch> {
+    fn next_batch(&mut self, counters: &BranchCounters, wall_ms: u64) -> Option<CommitBatch> {
         let changes = std::mem::take(&mut self.changes);
         let files = std::mem::take(&mut self.files);
         for (id, b) in std::mem::take(&mut self.later) {
@@ -567,48 +623,51 @@ impl Tail {
         if changes.is_empty() && files.is_empty() {
             return None;
         }
-        let stamp = numbers.next(wall_ms);
-        let written = files.into_iter().enumerate().map(|(n, (id, b))| Written {
-            ino: n as u64,
-            id,
-            apart: false,
-            fresh: id,
-            over: b.over,
-            kind: b.kind,
-            data: b.data,
-            made_of: None,
-            mtime: b.mtime,
-        });
-        Some(Batch {
+        let stamp = counters.peek_stamp(wall_ms);
+        let written = files
+            .into_iter()
+            .enumerate()
+            .map(|(n, (id, b))| WrittenFile {
+                ino: n as u64,
+                id,
+                splits_off: false,
+                spare_id: id,
+                base: b.base,
+                kind: b.kind,
+                data: b.data,
+                prehashed: None,
+                mtime: b.mtime,
+            });
+        Some(CommitBatch {
             stamp,
-            births: numbers.births,
+            births: counters.births,
             upto: self.last,
             changes,
             written: written.collect(),
-            ..Batch::default()
+            ..CommitBatch::default()
         })
     }
 }
 
 /// Returns whether a dot belongs to a commit that never completed. The recovery commit takes the
 /// place of such a commit.
-fn lost(done: &HashMap<BranchId, u64>, d: Dot) -> bool {
+fn is_lost_dot(done: &HashMap<BranchId, u64>, d: Dot) -> bool {
     done.get(&d.branch).is_some_and(|seq| d.seq > *seq)
 }
 
-impl Bytes {
-    fn empty(over: Over, kind: Kind, mtime: i64) -> Self {
+impl RecoveredFile {
+    fn empty(over: WriteBase, kind: FileKind, mtime: i64) -> Self {
         Self {
-            over,
+            base: over,
             kind,
-            data: Data::Memory(Arc::default()),
+            data: InodeContent::Memory(Arc::default()),
             mtime,
         }
     }
 
     fn write(&mut self, at: u64, bytes: &[u8], mtime: i64) {
         self.mtime = mtime;
-        if let Data::Memory(m) = &mut self.data
+        if let InodeContent::Memory(m) = &mut self.data
             && let Ok(at) = usize::try_from(at)
         {
             let m = Arc::make_mut(m);
@@ -616,18 +675,18 @@ impl Bytes {
             if m.len() < end {
                 m.resize(end, 0);
             }
-            if let Some(room) = m.get_mut(at..end) {
-                room.copy_from_slice(bytes);
+            if let Some(dest) = m.get_mut(at..end) {
+                dest.copy_from_slice(bytes);
             }
         }
     }
 
     fn resize(&mut self, len: u64, mtime: i64) {
         self.mtime = mtime;
-        if len == 0 && matches!(self.data, Data::Blob { .. }) {
-            self.data = Data::Memory(Arc::default());
+        if len == 0 && matches!(self.data, InodeContent::Blob { .. }) {
+            self.data = InodeContent::Memory(Arc::default());
         }
-        if let Data::Memory(m) = &mut self.data
+        if let InodeContent::Memory(m) = &mut self.data
             && let Ok(len) = usize::try_from(len)
         {
             Arc::make_mut(m).resize(len, 0);
@@ -636,18 +695,18 @@ impl Bytes {
 
     /// Switches the content to an overlay file. If the file is missing, keeps the in-memory
     /// content.
-    fn spill(&mut self, overlay: &Path, number: u64) {
-        let spill = match Spill::open(overlay, number) {
+    fn use_overlay(&mut self, overlay: &Path, number: u64) {
+        let overlay_file = match OverlayFile::open(overlay, number) {
             Ok(s) => s,
             Err(e) => {
                 tracing::warn!(error = %e, number, "cannot open an overlay file named in the journal");
                 return;
             }
         };
-        if let Ok(t) = spill.times() {
+        if let Ok(t) = overlay_file.times() {
             self.mtime = t.last_write();
         }
-        self.data = Data::Spilled(Arc::new(spill));
+        self.data = InodeContent::Overlay(Arc::new(overlay_file));
     }
 }
 
@@ -659,14 +718,14 @@ fn set_aside(overlay: &Path, number: u64, size: u64) -> VolumeResult<()> {
 }
 
 /// Returns the `aside/` directory, which holds files that cannot be committed.
-pub(super) fn aside_of(overlay: &Path) -> PathBuf {
+pub(super) fn aside_dir(overlay: &Path) -> PathBuf {
     overlay.with_file_name("aside")
 }
 
 /// Moves an overlay file to `aside/` and returns the new path.
 pub(super) fn move_aside(overlay: &Path, number: u64) -> VolumeResult<PathBuf> {
-    let dir = aside_of(overlay);
-    durable::dirs(&dir)?;
+    let dir = aside_dir(overlay);
+    durable::create_dirs(&dir)?;
     let name = format!("{}-{number}", clock::now_ms());
     let to = dir.join(name);
     fs::rename(overlay.join(number.to_string()), &to)?;
@@ -676,9 +735,13 @@ pub(super) fn move_aside(overlay: &Path, number: u64) -> VolumeResult<PathBuf> {
 
 /// Returns the entries that start a new journal segment and summarize the dropped segments.
 #[must_use]
-pub fn opening(branch: BranchId, view: &View, last: Option<&Committed>) -> Vec<Entry> {
-    let mut out = vec![Entry::Started(branch)];
-    out.extend(view.heads.iter().map(|h| Entry::Admitted(h.id)));
-    out.extend(last.cloned().map(Entry::Committed));
+pub fn segment_preamble(
+    branch: BranchId,
+    view: &View,
+    last: Option<&HeadRecord>,
+) -> Vec<JournalEntry> {
+    let mut out = vec![JournalEntry::Started(branch)];
+    out.extend(view.heads.iter().map(|h| JournalEntry::Admitted(h.id)));
+    out.extend(last.cloned().map(JournalEntry::Committed));
     out
 }

@@ -5,18 +5,19 @@
 //! Lock order: `written`, then `table`, then the commit graph.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
-use super::dots::Ancestry;
+use super::dots::HeadAncestry;
 use super::view::View;
 use super::{Volume, VolumeResult, derive};
 use crate::base::id::{NodeId, Oid};
 use crate::base::stamp::Stamp;
+use crate::base::sync::lock;
 use crate::merge::ref_table::RefTable;
 use crate::record::commit_graph::{CommitGraph, GraphCache};
-use crate::record::draft::Dots;
+use crate::record::draft::DotResolver;
 use crate::record::ref_markers::{PUSHED, REPLACED};
-use crate::store::objects::Objects;
+use crate::store::objects::ObjectStore;
 
 /// What a volume remembers about its refs.
 #[derive(Debug, Default)]
@@ -32,7 +33,7 @@ pub(super) struct RefCache {
 type RefEdits = BTreeMap<String, Option<Oid>>;
 
 impl Volume {
-    pub(super) fn graph<'a>(&'a self, objs: &'a dyn Objects) -> CommitGraph<'a> {
+    pub(super) fn graph<'a>(&'a self, objs: &'a dyn ObjectStore) -> CommitGraph<'a> {
         CommitGraph {
             objs,
             cache: &self.refs.graph,
@@ -44,11 +45,7 @@ impl Volume {
     /// # Errors
     /// If the store fails.
     pub fn ref_table(&self, view: &View) -> VolumeResult<Arc<RefTable>> {
-        let mut cached = self
-            .refs
-            .table
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut cached = lock(&self.refs.table);
         if let Some((_, table)) = cached.as_ref().filter(|(id, _)| *id == view.state.refs) {
             return Ok(table.clone());
         }
@@ -61,7 +58,7 @@ impl Volume {
     /// Returns the node that made a commit in the history of a view.
     #[must_use]
     pub fn author_of(&self, view: &View, stamp: Stamp) -> Option<NodeId> {
-        let id = Ancestry::new(self.repo.clone(), &view.heads)
+        let id = HeadAncestry::new(self.repo.clone(), &view.heads)
             .record_commit(stamp.dot())
             .ok()??;
         Some(derive::read_head(self.source(view), id).ok()?.node)
@@ -69,11 +66,7 @@ impl Volume {
 
     /// Brings the ref files up to date, or reports in `cellfs status` why that failed.
     pub(super) fn project_refs(&self, view: &View) {
-        let mut written = self
-            .refs
-            .written
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut written = lock(&self.refs.written);
         let result = self.write_ref_files(view, written.take());
         self.warn_about_refs(result.as_ref().err());
         *written = result.ok();

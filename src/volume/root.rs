@@ -1,26 +1,26 @@
 //! Loads the root directory's attributes. The root has no name, so no lookup covers the root.
 
-use super::live::Live;
+use super::inode_table::InodeTable;
 use super::{Volume, VolumeResult};
 use crate::base::id::FileId;
-use crate::record::state::State;
+use crate::record::state::RecordState;
 
 impl Volume {
     /// Refreshes the root inode from the root's record if the view has changed.
-    pub(crate) fn load_root(&self, live: &mut Live) -> VolumeResult<()> {
-        if live.root_of == Some(live.view.state) {
+    pub(crate) fn load_root(&self, table: &mut InodeTable) -> VolumeResult<()> {
+        if table.root_attr_state == Some(table.view.state) {
             return Ok(());
         }
-        let state: State = live.view.state;
-        let record = state.record(self.source(&live.view), FileId::ROOT)?;
+        let state: RecordState = table.view.state;
+        let record = state.record(self.source(&table.view), FileId::ROOT)?;
         // Uncommitted local changes are newer than the view.
-        let waits = live
+        let has_pending = table
             .pending
             .iter()
             .any(|p| p.change.id() == Some(FileId::ROOT));
         if let Some(r) = record
-            && !waits
-            && let Some(i) = live.inodes.get_mut(&super::inode::ROOT_INO)
+            && !has_pending
+            && let Some(i) = table.inodes.get_mut(&super::inode::ROOT_INO)
         {
             let f = &r.fields;
             i.attr.mode = f.mode.map_or(i.attr.mode, |m| m.value);
@@ -32,7 +32,7 @@ impl Volume {
             let set = set.filter_map(|(name, v)| Some((name.clone(), v.value.clone()?)));
             i.shown.xattrs = set.collect();
         }
-        live.root_of = Some(state);
+        table.root_attr_state = Some(state);
         Ok(())
     }
 }

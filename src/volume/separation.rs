@@ -6,21 +6,21 @@
 
 use std::collections::{HashMap, HashSet, VecDeque};
 
-use super::chain::{self, Deed, Fixed};
-use super::commit::{Batch, Over};
+use super::chain::{self, CommitRequest, DurableCommit};
+use super::commit::{CommitBatch, WriteBase};
 use super::view::View;
 use super::{Volume, VolumeResult, large};
 use crate::base::clock;
 use crate::base::id::{FileId, Oid};
 use crate::base::stamp::{Dot, Stamp};
-use crate::chunk::{Piece, manifest};
-use crate::merge::intent::{Bytes, Sight};
+use crate::chunk::{ChunkRef, manifest};
+use crate::merge::intent::{IntentContext, TypedBlob};
 use crate::merge::separate::{SeparationContext, SeparationPlan, writes_and_moves};
 use crate::merge::similarity::{self, WriteMethod};
-use crate::record::change::Change;
+use crate::record::change::RecordChange;
 use crate::record::commit::{self as record_commit, RecordCommit, has_seen};
-use crate::record::model::{Content, Kind, Location};
-use crate::store::objects::{Memory, ObjectKind, Objects};
+use crate::record::model::{FileKind, FileLocation, FileVersion};
+use crate::store::objects::{MemoryStore, ObjectKind, ObjectStore};
 
 /// Files are compared by their first bytes up to this length, and longer ones by their chunks.
 const COMPARED_BYTES_MAX: u32 = 4 << 20;
@@ -31,11 +31,11 @@ impl Volume {
         &self,
         base: &View,
         view: &View,
-    ) -> VolumeResult<Option<Fixed>> {
+    ) -> VolumeResult<Option<DurableCommit>> {
         let seen = base.seen();
         let is_known = |stamp: Stamp| has_seen(&seen, stamp.dot());
         let meets_here =
-            |(c, l): &(&Content, &Location)| match (is_known(c.stamp), is_known(l.stamp)) {
+            |(c, l): &(&FileVersion, &FileLocation)| match (is_known(c.stamp), is_known(l.stamp)) {
                 (true, true) => false,
                 // A node that catches up does not revise what other nodes joined long ago.
                 (false, false) => !(view.heads.iter())
@@ -43,7 +43,7 @@ impl Volume {
                 _ => true,
             };
         let mut records = Vec::new();
-        self.visit_news(Some(base), view, &mut |_, row| {
+        self.visit_changed_records(Some(base), view, &mut |_, row| {
             let record = row.last().copied().flatten();
             records.extend(
                 record
@@ -65,12 +65,12 @@ impl Volume {
     /// Separates what `batch` wrote into files that another node moved while they were open.
     pub(super) fn separate_after_commit(
         &self,
-        batch: &Batch,
+        batch: &CommitBatch,
         view: &View,
-    ) -> VolumeResult<Option<Fixed>> {
+    ) -> VolumeResult<Option<DurableCommit>> {
         let mut plan = self.begin_separation(view);
         for written in &batch.written {
-            if let Over::Shown(opened) = &written.over {
+            if let WriteBase::Shown(opened) = &written.base {
                 plan.add_local_write(opened, batch.stamp.dot())?;
             }
         }
@@ -85,7 +85,7 @@ impl Volume {
             queued: HashSet::new(),
         };
         SeparationPlan::new(
-            Sight {
+            IntentContext {
                 src: self.source(view),
                 state: &view.state,
             },
@@ -93,31 +93,35 @@ impl Volume {
         )
     }
 
-    fn commit_separation(&self, view: &View, changes: &[Change]) -> VolumeResult<Option<Fixed>> {
+    fn commit_separation(
+        &self,
+        view: &View,
+        changes: &[RecordChange],
+    ) -> VolumeResult<Option<DurableCommit>> {
         if changes.is_empty() {
             return Ok(None);
         }
         let mut live = self.lock();
-        live.numbers.saw(&view.heads);
-        let stamp = live.numbers.next(clock::now_ms());
-        live.numbers.took(stamp);
-        let deed = Deed {
+        live.counters.observe_heads(&view.heads);
+        let stamp = live.counters.peek_stamp(clock::now_ms());
+        live.counters.consume_stamp(stamp);
+        let deed = CommitRequest {
             stamp,
-            births: live.numbers.births,
+            births: live.counters.births,
             changes,
             message: "keep a moved file and the file written at its old name\n",
         };
-        let reach = chain::Reach::of(live.last_committed.as_ref());
+        let reach = chain::JournalCoverage::of(live.last_committed.as_ref());
         drop(live);
-        let stage = Memory::over(view.stage.clone());
-        let prepared = chain::change(&self.desk(), view, &stage, &deed)?;
-        chain::fix(&self.desk(), view, &stage, prepared, reach).map(Some)
+        let stage = MemoryStore::over(view.stage.clone());
+        let prepared = chain::prepare_commit(&self.commit_context(), view, &stage, &deed)?;
+        chain::make_durable(&self.commit_context(), view, &stage, prepared, reach).map(Some)
     }
 
     /// Returns the chunks of the large file with this manifest, in file order.
-    pub(super) fn list_chunks(&self, head: &Oid) -> VolumeResult<Vec<Piece>> {
-        let mut get = |id: &Oid, kind| large::node(&*self.repo, id, kind);
-        Ok(manifest::read(&self.large_head(head)?, &mut get)?.pieces)
+    pub(super) fn list_chunks(&self, head: &Oid) -> VolumeResult<Vec<ChunkRef>> {
+        let mut get = |id: &Oid, kind| large::read_manifest_node(&*self.repo, id, kind);
+        Ok(manifest::read(&self.manifest_head(head)?, &mut get)?.chunks)
     }
 }
 
@@ -130,7 +134,7 @@ struct VolumeEvidence<'a> {
 }
 
 impl VolumeEvidence<'_> {
-    fn compare(&self, old: Bytes, new: Bytes, method: WriteMethod) -> VolumeResult<bool> {
+    fn compare(&self, old: TypedBlob, new: TypedBlob, method: WriteMethod) -> VolumeResult<bool> {
         if self.is_long(old)? && self.is_long(new)? {
             let (old, new) = (
                 self.volume.list_chunks(&old.1)?,
@@ -145,13 +149,13 @@ impl VolumeEvidence<'_> {
         ))
     }
 
-    fn is_long(&self, (kind, blob): Bytes) -> VolumeResult<bool> {
-        Ok(kind == Kind::Large
-            && self.volume.large_head(&blob)?.len > u64::from(COMPARED_BYTES_MAX))
+    fn is_long(&self, (kind, blob): TypedBlob) -> VolumeResult<bool> {
+        Ok(kind == FileKind::Large
+            && self.volume.manifest_head(&blob)?.len > u64::from(COMPARED_BYTES_MAX))
     }
 
-    fn read_start(&self, (kind, blob): Bytes) -> VolumeResult<Vec<u8>> {
-        if kind == Kind::Large {
+    fn read_start(&self, (kind, blob): TypedBlob) -> VolumeResult<Vec<u8>> {
+        if kind == FileKind::Large {
             return self.volume.read_large(&blob, 0, COMPARED_BYTES_MAX);
         }
         let bytes = self.volume.repo.get(&blob, ObjectKind::Blob)?;
@@ -163,7 +167,7 @@ impl VolumeEvidence<'_> {
 }
 
 impl SeparationContext for VolumeEvidence<'_> {
-    fn find_commit(&mut self, dot: Dot) -> crate::record::Result<Option<RecordCommit>> {
+    fn find_commit(&mut self, dot: Dot) -> crate::record::RecordResult<Option<RecordCommit>> {
         let objects = &*self.volume.repo;
         if let Some(id) = self.commits.get(&dot) {
             return record_commit::decode(objects, id).map(Some);
@@ -181,7 +185,7 @@ impl SeparationContext for VolumeEvidence<'_> {
         Ok(None)
     }
 
-    fn is_edit(&mut self, old: Bytes, new: Bytes, method: WriteMethod) -> Option<bool> {
+    fn is_edit(&mut self, old: TypedBlob, new: TypedBlob, method: WriteMethod) -> Option<bool> {
         // The writer's node has the new content, and decides when it learns of the move.
         self.compare(old, new, method)
             .inspect_err(
@@ -191,6 +195,6 @@ impl SeparationContext for VolumeEvidence<'_> {
     }
 
     fn mint_id(&mut self) -> FileId {
-        self.volume.lock().mint()
+        self.volume.lock().allocate_file_id()
     }
 }

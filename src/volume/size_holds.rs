@@ -4,10 +4,11 @@
 //! first, a reader would get that padding as content. Threads: any; no lock is taken under this one.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use super::MountId;
-use super::inode::Ino;
+use super::inode::InodeNumber;
+use crate::base::sync::lock;
 
 #[derive(Debug, Clone, Copy)]
 struct HeldSize {
@@ -17,11 +18,11 @@ struct HeldSize {
 
 /// The sizes that each mount reports for files that have just grown.
 #[derive(Debug, Default)]
-pub struct SizeHolds(Mutex<BTreeMap<MountId, BTreeMap<Ino, HeldSize>>>);
+pub struct SizeHolds(Mutex<BTreeMap<MountId, BTreeMap<InodeNumber, HeldSize>>>);
 
 impl SizeHolds {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<MountId, BTreeMap<Ino, HeldSize>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<MountId, BTreeMap<InodeNumber, HeldSize>>> {
+        lock(&self.0)
     }
 
     /// Starts holding sizes for a mount that has a page cache.
@@ -35,7 +36,7 @@ impl SizeHolds {
     }
 
     /// Makes every mount report the size `old` for a file that now has `new` bytes.
-    pub(super) fn hold(&self, ino: Ino, old: u64, new: u64) {
+    pub(super) fn hold(&self, ino: InodeNumber, old: u64, new: u64) {
         for holds in self.lock().values_mut() {
             let earlier = holds.get(&ino).filter(|held| held.actual == old);
             let reported = earlier.map_or(old, |held| held.reported);
@@ -51,7 +52,7 @@ impl SizeHolds {
 
     /// Returns the size that a mount reports for a file of `actual` bytes.
     #[must_use]
-    pub fn reported_size(&self, mount: MountId, ino: Ino, actual: u64) -> u64 {
+    pub fn reported_size(&self, mount: MountId, ino: InodeNumber, actual: u64) -> u64 {
         let held = self
             .lock()
             .get(&mount)
@@ -61,7 +62,7 @@ impl SizeHolds {
     }
 
     /// Lets a mount report up to `len` bytes. Returns whether its kernel may still be behind.
-    pub fn reveal(&self, mount: MountId, ino: Ino, len: u64) -> bool {
+    pub fn reveal(&self, mount: MountId, ino: InodeNumber, len: u64) -> bool {
         let mut all = self.lock();
         let Some(held) = all.get_mut(&mount).and_then(|holds| holds.get_mut(&ino)) else {
             return false;
@@ -71,7 +72,7 @@ impl SizeHolds {
     }
 
     /// Records that a mount's kernel has caught up with the size `len`.
-    pub fn release(&self, mount: MountId, ino: Ino, len: u64) {
+    pub fn release(&self, mount: MountId, ino: InodeNumber, len: u64) {
         if let Some(holds) = self.lock().get_mut(&mount)
             && holds.get(&ino).is_some_and(|held| held.actual == len)
         {

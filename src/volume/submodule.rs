@@ -8,15 +8,15 @@
 use std::collections::BTreeSet;
 
 use super::VolumeResult;
-use super::inode::{Ino, Inode};
-use super::live::Live;
+use super::inode::{InodeNumber, VolumeInode};
+use super::inode_table::InodeTable;
 use crate::base::id::{FileId, Oid};
-use crate::journal::Patch;
-use crate::merge::shown::{Shown, Version, default_mode};
-use crate::merge::stock::PATH_BIT;
-use crate::record::change::{Change, OWN};
-use crate::record::model::Kind;
-use crate::record::{Source, conflict};
+use crate::journal::JournalPatch;
+use crate::merge::git_import::PATH_BIT;
+use crate::merge::visible::{VersionRef, VisibleEntry, default_mode};
+use crate::record::change::{PENDING_DOT, RecordChange};
+use crate::record::model::FileKind;
+use crate::record::{RecordStore, conflict};
 
 /// Maps a link's id to its directory's id, and back.
 fn partner(id: FileId) -> FileId {
@@ -25,42 +25,46 @@ fn partner(id: FileId) -> FileId {
 
 /// Returns an entry as the folder lists it. A link's directory keeps the link's commit id as its
 /// blob, which marks it as a directory without a record.
-pub(super) fn in_folder(entry: Shown) -> Option<Shown> {
-    if entry.kind != Kind::Gitlink {
+pub(super) fn in_folder(entry: VisibleEntry) -> Option<VisibleEntry> {
+    if entry.kind != FileKind::Gitlink {
         return Some(entry);
     }
     let id = partner(entry.id());
-    conflict::parse(&entry.name).is_none().then(|| Shown {
-        kind: Kind::Dir,
-        dirs: vec![id],
-        mode: default_mode(Kind::Dir),
-        versions: vec![Version {
-            id,
-            content: OWN,
-            location: OWN,
-            first: true,
-        }],
-        ..entry
-    })
+    conflict::parse(&entry.name)
+        .is_none()
+        .then(|| VisibleEntry {
+            kind: FileKind::Dir,
+            dirs: vec![id],
+            mode: default_mode(FileKind::Dir),
+            versions: vec![VersionRef {
+                id,
+                content: PENDING_DOT,
+                location: PENDING_DOT,
+                is_latest: true,
+            }],
+            ..entry
+        })
 }
 
-impl Live {
+impl InodeTable {
     /// Adds the changes that an operation on a submodule's directory implies. Returns the
     /// directories that get their record, for [`Self::mark_recorded`].
     pub(super) fn add_submodule_changes(
         &self,
-        src: Source<'_>,
-        patches: &mut Vec<Patch>,
-    ) -> VolumeResult<BTreeSet<Ino>> {
+        src: RecordStore<'_>,
+        patches: &mut Vec<JournalPatch>,
+    ) -> VolumeResult<BTreeSet<InodeNumber>> {
         let (mut recorded, mut births, mut link_changes) =
             (BTreeSet::new(), Vec::new(), Vec::new());
         for patch in patches.iter() {
-            let Patch::Meta(change) = patch else { continue };
+            let JournalPatch::Meta(change) = patch else {
+                continue;
+            };
             let named = match change {
-                Change::Move { id, parent, .. } => [Some(id), Some(parent)],
-                Change::Born { parent: id, .. }
-                | Change::Drop { id, .. }
-                | Change::Field { id, .. } => [Some(id), None],
+                RecordChange::Move { id, parent, .. } => [Some(id), Some(parent)],
+                RecordChange::Create { parent: id, .. }
+                | RecordChange::Drop { id, .. }
+                | RecordChange::Field { id, .. } => [Some(id), None],
                 _ => continue,
             };
             for directory in named
@@ -72,16 +76,16 @@ impl Live {
                     && let Some((parent, name)) = &directory.place
                     && recorded.insert(directory.ino)
                 {
-                    births.push(Patch::Meta(Change::Born {
+                    births.push(JournalPatch::Meta(RecordChange::Create {
                         id: directory.id(),
                         parent: self.inode(*parent)?.id(),
                         name: name.clone(),
-                        kind: Kind::Dir,
+                        kind: FileKind::Dir,
                         blob: Oid::null(gix::hash::Kind::Sha1),
                     }));
                 }
             }
-            link_changes.extend(self.link_change(src, change)?.map(Patch::Meta));
+            link_changes.extend(self.link_change(src, change)?.map(JournalPatch::Meta));
         }
         patches.splice(..0, births);
         patches.append(&mut link_changes);
@@ -89,7 +93,7 @@ impl Live {
     }
 
     /// Notes that the journal holds the records of these directories.
-    pub(super) fn mark_recorded(&mut self, directories: &BTreeSet<Ino>) {
+    pub(super) fn mark_recorded(&mut self, directories: &BTreeSet<InodeNumber>) {
         for ino in directories {
             if let Some(directory) = self.inodes.get_mut(ino) {
                 directory.shown.blob = Oid::null(gix::hash::Kind::Sha1);
@@ -98,19 +102,23 @@ impl Live {
     }
 
     /// Only a push creates links, so files that programs created need no lookup.
-    fn pushed_directory(&self, id: FileId) -> Option<&Inode> {
+    fn pushed_directory(&self, id: FileId) -> Option<&VolumeInode> {
         if id.branch & PATH_BIT == 0 {
             return None;
         }
         self.inodes
             .get(self.by_id.get(&id)?)
-            .filter(|inode| inode.kind == Kind::Dir)
+            .filter(|inode| inode.kind == FileKind::Dir)
     }
 
     /// Repeats the rename or removal of a submodule's directory for its link.
-    fn link_change(&self, src: Source<'_>, change: &Change) -> VolumeResult<Option<Change>> {
-        let (Change::Move { id, base: seen, .. }
-        | Change::Drop {
+    fn link_change(
+        &self,
+        src: RecordStore<'_>,
+        change: &RecordChange,
+    ) -> VolumeResult<Option<RecordChange>> {
+        let (RecordChange::Move { id, base: seen, .. }
+        | RecordChange::Drop {
             id, location: seen, ..
         }) = change
         else {
@@ -121,23 +129,23 @@ impl Live {
         }
         let id = partner(*id);
         let record = self.view.state.record(src, id)?;
-        let Some(link) = record.filter(|record| record.kind() == Some(Kind::Gitlink)) else {
+        let Some(link) = record.filter(|record| record.kind() == Some(FileKind::Gitlink)) else {
             return Ok(None);
         };
         // The directory's dots cover an earlier rename that the view does not show yet.
-        let mut location = [seen.as_slice(), &[OWN]].concat();
+        let mut location = [seen.as_slice(), &[PENDING_DOT]].concat();
         location.extend(link.location.iter().map(|place| place.stamp.dot()));
         Ok(Some(match change.clone() {
-            Change::Move {
+            RecordChange::Move {
                 parent, name, prev, ..
-            } => Change::Move {
+            } => RecordChange::Move {
                 id,
                 base: location,
                 parent,
                 name,
                 prev,
             },
-            _ => Change::Drop {
+            _ => RecordChange::Drop {
                 id,
                 content: link
                     .content

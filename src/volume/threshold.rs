@@ -9,38 +9,38 @@
 use std::collections::HashMap;
 
 use super::VolumeResult;
-use super::place::attributes_in;
+use super::paths::attributes_in;
 use super::view::View;
 use crate::base::id::FileId;
 use crate::base::limit::FILE_BYTES_MAX;
 use crate::base::name::EntryName;
 use crate::base::size;
-use crate::driver::attributes::{self, Attributes};
-use crate::record::Source;
-use crate::record::change::Change;
+use crate::driver::attributes::{self, GitAttributesFile};
+use crate::record::RecordStore;
+use crate::record::change::RecordChange;
 
 /// Files nested deeper than this limit use the volume's threshold.
 const DEPTH_MAX: usize = 4096;
 
-type Place = (FileId, EntryName);
+type ParentAndName = (FileId, EntryName);
 
 /// Looks up the thresholds for the files of a commit.
-pub(super) struct Thresholds<'a> {
-    src: Source<'a>,
+pub(super) struct ThresholdResolver<'a> {
+    src: RecordStore<'a>,
     base: &'a View,
     /// Locations of the files that the commit creates or moves.
-    places: HashMap<FileId, Place>,
+    places: HashMap<FileId, ParentAndName>,
     files: HashMap<Vec<u8>, Option<Vec<u8>>>,
 }
 
-impl<'a> Thresholds<'a> {
-    pub(super) fn new(src: Source<'a>, base: &'a View, changes: &[Change]) -> Self {
+impl<'a> ThresholdResolver<'a> {
+    pub(super) fn new(src: RecordStore<'a>, base: &'a View, changes: &[RecordChange]) -> Self {
         let mut places = HashMap::new();
         for c in changes {
-            if let Change::Born {
+            if let RecordChange::Create {
                 id, parent, name, ..
             }
-            | Change::Move {
+            | RecordChange::Move {
                 id, parent, name, ..
             } = c
             {
@@ -57,8 +57,8 @@ impl<'a> Thresholds<'a> {
 
     /// Returns the maximum size for storing a file as a git blob, or `None` if no attribute
     /// applies.
-    pub(super) fn of(&mut self, id: FileId) -> VolumeResult<Option<u64>> {
-        let Some(names) = self.names(id)? else {
+    pub(super) fn threshold_for(&mut self, id: FileId) -> VolumeResult<Option<u64>> {
+        let Some(names) = self.path_components(id)? else {
             return Ok(None);
         };
         // git and the export must be able to read these files without git-lfs.
@@ -67,10 +67,10 @@ impl<'a> Thresholds<'a> {
         {
             return Ok(None);
         }
-        let mut files: Vec<Attributes> = Vec::new();
+        let mut files: Vec<GitAttributesFile> = Vec::new();
         let mut path = Vec::new();
         for name in &names {
-            if let Some(bytes) = self.said_in(&path)? {
+            if let Some(bytes) = self.relevant_attributes(&path)? {
                 files.push((path.clone(), bytes));
             }
             if !path.is_empty() {
@@ -84,37 +84,37 @@ impl<'a> Thresholds<'a> {
         if attributes::value(&files, &path, "filter").as_deref() == Some("lfs") {
             return Ok(Some(0));
         }
-        let said = attributes::value(&files, &path, "large");
-        let said = said.and_then(|text| size::parse_with_unit(&text).ok());
-        Ok(said.map(|bytes| bytes.min(FILE_BYTES_MAX)))
+        let value = attributes::value(&files, &path, "large");
+        let value = value.and_then(|text| size::parse_with_unit(&text).ok());
+        Ok(value.map(|bytes| bytes.min(FILE_BYTES_MAX)))
     }
 
-    fn place(&self, id: FileId) -> VolumeResult<Option<Place>> {
+    fn place(&self, id: FileId) -> VolumeResult<Option<ParentAndName>> {
         if let Some(place) = self.places.get(&id) {
             return Ok(Some(place.clone()));
         }
         let record = self.base.state.record(self.src, id)?;
-        let place = record.and_then(|r| r.place());
+        let place = record.and_then(|r| r.name_entry());
         Ok(place.map(|p| (p.parent, p.name)))
     }
 
-    fn names(&self, id: FileId) -> VolumeResult<Option<Vec<EntryName>>> {
+    fn path_components(&self, id: FileId) -> VolumeResult<Option<Vec<EntryName>>> {
         let mut names = Vec::new();
         let mut at = id;
         while at != FileId::ROOT {
             let place = self.place(at)?.filter(|_| names.len() < DEPTH_MAX);
-            let Some((above, name)) = place else {
+            let Some((parent, name)) = place else {
                 return Ok(None);
             };
             names.push(name);
-            at = above;
+            at = parent;
         }
         names.reverse();
         Ok(Some(names))
     }
 
     /// Returns a directory's `.gitattributes` if the file mentions `large` or `filter`.
-    fn said_in(&mut self, dir: &[u8]) -> VolumeResult<Option<Vec<u8>>> {
+    fn relevant_attributes(&mut self, dir: &[u8]) -> VolumeResult<Option<Vec<u8>>> {
         if let Some(known) = self.files.get(dir) {
             return Ok(known.clone());
         }

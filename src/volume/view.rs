@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use crate::base::id::{BranchId, NodeId, Oid};
 use crate::base::stamp::Stamp;
-use crate::record::commit::{Carried, join_seen};
-use crate::record::state::State;
-use crate::store::objects::Memory;
+use crate::record::commit::{UnrecordedCommit, join_seen};
+use crate::record::state::RecordState;
+use crate::store::objects::MemoryStore;
 
 /// A head: the last record commit of a branch.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -22,9 +22,9 @@ pub struct HeadInfo {
     /// Version vector: the last sequence number seen per branch.
     pub seen: Arc<Vec<(BranchId, u64)>>,
     /// Commits imported as content only, without records. Sorted.
-    pub carried: Arc<Vec<Carried>>,
+    pub unrecorded: Arc<Vec<UnrecordedCommit>>,
     /// The head's records.
-    pub state: State,
+    pub state: RecordState,
 }
 
 /// The merged state of a frontier. A pure function of `heads`.
@@ -33,14 +33,14 @@ pub struct View {
     /// The frontier, sorted by commit id.
     pub heads: Arc<Vec<HeadInfo>>,
     /// The merged records.
-    pub state: State,
+    pub state: RecordState,
     /// The merged content tree.
     pub tree: Oid,
     /// The content commit of a single head, or the derived merge commit. `None` for an empty
     /// volume.
     pub commit: Option<Oid>,
     /// Derived objects that are not on disk, layered over the repository.
-    pub stage: Arc<Memory>,
+    pub stage: Arc<MemoryStore>,
 }
 
 impl View {

@@ -8,20 +8,20 @@ use std::time::{Duration, Instant};
 
 use super::blobs::{OVERLAY_KEPT, OVERLAYS_KEPT_MAX};
 use super::chain;
-use super::commit::{self, Batch, Over, Reach};
-use super::inode::Ino;
-use super::live::Stale;
-use super::look::Looking;
+use super::commit::{self, CommitBatch, CommitScope, WriteBase};
+use super::inode::InodeNumber;
+use super::inode_table::CacheInvalidation;
+use super::prehash::PrehashThread;
 use super::reconcile::ChangeOrigin;
 use super::recover;
 use super::view::View;
-use super::{Volume, VolumeResult, Work};
+use super::{Volume, VolumeResult, WorkerRequest};
 use crate::base::id::{FileId, Oid};
 use crate::base::stamp::Dot;
-use crate::journal::Entry;
-use crate::record::model::Kind;
-use crate::store::objects::Objects;
-use crate::store::repack::{PACKS_WANTED_MAX, packs, repack};
+use crate::journal::JournalEntry;
+use crate::record::model::FileKind;
+use crate::store::objects::ObjectStore;
+use crate::store::repack::{REPACK_THRESHOLD, count_packs, repack};
 
 /// Polling interval for files that stay open.
 const OPEN_FILES_EVERY: Duration = Duration::from_millis(250);
@@ -30,36 +30,36 @@ const OPEN_FILES_EVERY: Duration = Duration::from_millis(250);
 const IDLE_CHECK_EVERY: Duration = Duration::from_secs(1);
 /// Idle time after which the worker packs journal-only objects, syncs admitted heads and writes
 /// refs.
-const SETTLE_WHEN_QUIET: Duration = Duration::from_millis(50);
+const FLUSH_WHEN_IDLE: Duration = Duration::from_millis(50);
 /// Under load, the flush happens at the latest at this age or size of unflushed data.
-const SETTLE_AFTER: Duration = Duration::from_secs(1);
-const SETTLE_BYTES: usize = 4 << 20;
+const FLUSH_AFTER: Duration = Duration::from_secs(1);
+const FLUSH_BYTES: usize = 4 << 20;
 /// Packs are counted after this many commits and merges.
 const COUNT_PACKS_EVERY: u32 = 64;
 /// After committing continuously for this long, the worker switches to fewer and larger commits.
 const BUSY_AFTER: Duration = Duration::from_millis(50);
 /// Maximum delay of a request while the worker pauses between commits.
-const NAP: Duration = Duration::from_millis(2);
+const PAUSE_STEP: Duration = Duration::from_millis(2);
 /// Time budget at shutdown for converting modified files to containers. 1 GiB takes half a second.
 const CONTAIN_WITHIN: Duration = Duration::from_secs(5);
 /// Pause after a failed commit.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// Maximum number of queued admit requests handled in a single merge.
-const HEADS_TOGETHER: usize = 64;
+const ADMIT_BATCH_MAX: usize = 64;
 
 /// Maximum number of commits per flush. Every dirty version of the same file needs a separate
 /// commit.
-const TURNS_MAX: usize = 16;
+const FLUSH_COMMITS_MAX: usize = 16;
 
 /// State owned by the worker thread.
-pub(super) struct Worker<'a> {
+pub(super) struct VolumeWorker<'a> {
     pub(super) volume: &'a Arc<Volume>,
     /// A batch whose write failed.
-    failed: Option<Batch>,
+    failed: Option<CommitBatch>,
     /// Time of the oldest admitted head that is not synced yet.
     admitted: Option<Instant>,
     /// Time of the last failure to pack the journal-only objects.
-    unsettled: Option<Instant>,
+    flush_failed_at: Option<Instant>,
     /// The view that the git refs reflect.
     projected: View,
     /// The background repack thread, if started.
@@ -67,65 +67,65 @@ pub(super) struct Worker<'a> {
     /// Commits and merges since packs were counted.
     uncounted: u32,
     /// Inodes committed from overlay files, with the commit time, oldest first.
-    spilled: VecDeque<(Instant, Ino)>,
+    committed_overlays: VecDeque<(Instant, InodeNumber)>,
     /// Time spent committing without a break.
     busy: Duration,
     /// Time of the last poll of passthrough files.
-    watched: Instant,
-    pub(super) looking: Looking,
+    passthrough_polled_at: Instant,
+    pub(super) prehash: PrehashThread,
     /// Files from the last push, to check for git-lfs pointers.
     pub(super) pushed: Vec<(FileId, Dot, Oid)>,
     pub(super) pushes: super::push::PushState,
 }
 
 /// Runs the worker until a stop request arrives or the channel closes.
-pub(super) fn run(volume: &Arc<Volume>, inbox: &Receiver<Work>) {
-    let mut w = Worker {
+pub(super) fn run(volume: &Arc<Volume>, inbox: &Receiver<WorkerRequest>) {
+    let mut w = VolumeWorker {
         volume,
         failed: None,
         admitted: None,
-        unsettled: None,
+        flush_failed_at: None,
         projected: volume.view(),
         repacking: None,
         uncounted: 0,
-        spilled: VecDeque::new(),
+        committed_overlays: VecDeque::new(),
         busy: Duration::ZERO,
-        watched: Instant::now(),
-        looking: Looking::default(),
+        passthrough_polled_at: Instant::now(),
+        prehash: PrehashThread::default(),
         pushed: Vec::new(),
         pushes: super::push::PushState::load(volume),
     };
-    let mut next: Option<Work> = None;
+    let mut next: Option<WorkerRequest> = None;
     loop {
         let work = match next.take() {
             Some(work) => Ok(work),
-            None => inbox.recv_timeout(w.patience()),
+            None => inbox.recv_timeout(w.idle_timeout()),
         };
         let began = Instant::now();
-        if matches!(work, Err(RecvTimeoutError::Timeout)) || w.must_settle() {
-            w.settle_or_warn();
+        if matches!(work, Err(RecvTimeoutError::Timeout)) || w.is_flush_due() {
+            w.flush_held_or_warn();
         }
         match work {
-            Ok(Work::Wake) | Err(RecvTimeoutError::Timeout) => {
+            Ok(WorkerRequest::Wake) | Err(RecvTimeoutError::Timeout) => {
                 // Clear the flag before reading the table, so any later change sends a new wake-up.
                 volume.woken.store(false, Ordering::Release);
                 #[cfg(test)]
-                if volume.still.load(Ordering::Acquire) {
+                if volume.paused.load(Ordering::Acquire) {
                     continue;
                 }
-                if let Err(e) = w.commit_beside() {
+                if let Err(e) = w.commit_prehashed() {
                     tracing::warn!(volume = %volume.name(), error = %e, "commit failed, will be tried again");
                     std::thread::sleep(RETRY_AFTER);
                 }
-                next = w.rest(inbox, began.elapsed());
+                next = w.pause_after_commit(inbox, began.elapsed());
             }
-            Ok(Work::Heads(heads, reply)) => {
+            Ok(WorkerRequest::AdmitHeads(heads, reply)) => {
                 // Drain consecutive admit requests, to derive the view only once.
                 let mut all = heads;
                 let mut replies = vec![reply];
-                while replies.len() < HEADS_TOGETHER {
+                while replies.len() < ADMIT_BATCH_MAX {
                     match inbox.try_recv() {
-                        Ok(Work::Heads(more, r)) => {
+                        Ok(WorkerRequest::AdmitHeads(more, r)) => {
                             all.extend(more);
                             replies.push(r);
                         }
@@ -136,7 +136,7 @@ pub(super) fn run(volume: &Arc<Volume>, inbox: &Receiver<Work>) {
                         Err(_) => break,
                     }
                 }
-                let done = w.take_in(&all);
+                let done = w.admit_heads(&all);
                 if let Err(e) = &done {
                     tracing::warn!(volume = %volume.name(), error = %e, "cannot admit heads");
                 }
@@ -148,30 +148,30 @@ pub(super) fn run(volume: &Arc<Volume>, inbox: &Receiver<Work>) {
                     reply_to(&r, answer);
                 }
             }
-            Ok(Work::Cover(heads, reply)) => reply_to(&reply, w.cover(&heads)),
-            Ok(Work::HandOut(reply)) => reply_to(&reply, w.hand_out()),
-            Ok(Work::Push(updates, atomic, reply)) => {
+            Ok(WorkerRequest::Cover(heads, reply)) => reply_to(&reply, w.cover(&heads)),
+            Ok(WorkerRequest::PublishMain(reply)) => reply_to(&reply, w.publish_main()),
+            Ok(WorkerRequest::Push(updates, atomic, reply)) => {
                 reply_to(&reply, w.push(&updates, atomic));
-                if let Err(e) = w.promote() {
+                if let Err(e) = w.promote_lfs_pointers() {
                     tracing::warn!(volume = %volume.name(), error = %e, "cannot convert pushed git-lfs pointers to large files");
                 }
             }
-            Ok(Work::Run(job)) => job(&mut w),
-            Ok(Work::Flush(reply)) => {
-                let done = w.commit(true).and_then(|()| w.settle());
+            Ok(WorkerRequest::Run(job)) => job(&mut w),
+            Ok(WorkerRequest::Flush(reply)) => {
+                let done = w.commit(true).and_then(|()| w.flush_held());
                 reply_to(&reply, done);
             }
-            Ok(Work::Stop(reply)) => {
-                w.looking.end();
-                let done = w.commit(true).and_then(|()| w.settle());
-                w.looking.end();
+            Ok(WorkerRequest::Stop(reply)) => {
+                w.prehash.cancel();
+                let done = w.commit(true).and_then(|()| w.flush_held());
+                w.prehash.cancel();
                 if done.is_ok() {
-                    w.contain_all();
+                    w.convert_overlays_to_containers();
                 }
                 reply_to(&reply, done);
                 return;
             }
-            Err(RecvTimeoutError::Disconnected) => return w.looking.end(),
+            Err(RecvTimeoutError::Disconnected) => return w.prehash.cancel(),
         }
     }
 }
@@ -182,122 +182,134 @@ fn reply_to<T>(to: &std::sync::mpsc::SyncSender<VolumeResult<T>>, answer: Volume
     }
 }
 
-impl Worker<'_> {
+impl VolumeWorker<'_> {
     /// Commits the changes that are due. With `all`, also commits open files.
     ///
     /// # Errors
     /// Fails on an object store or journal error.
     pub(super) fn commit(&mut self, all: bool) -> VolumeResult<()> {
-        self.commit_what(if all { Reach::All } else { Reach::Closed })
+        self.commit_scope(if all {
+            CommitScope::All
+        } else {
+            CommitScope::Closed
+        })
     }
 
     /// Commits the changes that are due, except for large files that still need prehashing.
-    fn commit_beside(&mut self) -> VolumeResult<()> {
-        self.commit_what(Reach::Read)
+    fn commit_prehashed(&mut self) -> VolumeResult<()> {
+        self.commit_scope(CommitScope::Prehashed)
     }
 
-    fn commit_what(&mut self, what: Reach) -> VolumeResult<()> {
-        let all = what == Reach::All;
-        self.recover_what_waits()?;
+    fn commit_scope(&mut self, what: CommitScope) -> VolumeResult<()> {
+        let all = what == CommitScope::All;
+        self.retry_deferred_recovery()?;
         if all {
             let unverified = self.volume.due_comparisons(true);
             self.volume.compare_with_commits(&unverified, &|| true);
-            self.watched = Instant::now();
-            self.volume.watch_directs();
+            self.passthrough_polled_at = Instant::now();
+            self.volume.poll_passthrough_files();
         }
-        self.give_overlays_up();
+        self.release_old_overlays();
         if let Some(b) = self.failed.take() {
-            self.finish(b)?;
+            self.commit_batch(b)?;
         }
-        for _ in 0..TURNS_MAX {
+        for _ in 0..FLUSH_COMMITS_MAX {
             let batch = {
-                let mut live = self.volume.lock();
-                commit::take(self.volume, &mut live, what)
+                let mut table = self.volume.lock();
+                commit::take_batch(self.volume, &mut table, what)
             };
             if batch.is_empty() {
                 break;
             }
-            self.finish(batch)?;
+            self.commit_batch(batch)?;
             // Several dirty versions of a file need several commits.
             if !all || self.volume.lock().dirty.is_empty() {
                 break;
             }
         }
-        self.looking.look_beside(self.volume);
+        self.prehash.prehash_large_files(self.volume);
         Ok(())
     }
 
     /// Releases the overlay files of files committed a while ago, and deletes unreferenced overlay
     /// files.
-    fn give_overlays_up(&mut self) {
-        while let Some((since, ino)) = self.spilled.front().copied()
-            && (self.spilled.len() > OVERLAYS_KEPT_MAX || since.elapsed() > OVERLAY_KEPT)
+    fn release_old_overlays(&mut self) {
+        while let Some((since, ino)) = self.committed_overlays.front().copied()
+            && (self.committed_overlays.len() > OVERLAYS_KEPT_MAX || since.elapsed() > OVERLAY_KEPT)
         {
-            self.spilled.pop_front();
-            if !self.spilled.iter().any(|(_, later)| *later == ino) {
-                self.volume.unspill_if_clean(&mut self.volume.lock(), ino);
+            self.committed_overlays.pop_front();
+            if !self
+                .committed_overlays
+                .iter()
+                .any(|(_, later)| *later == ino)
+            {
+                self.volume
+                    .release_overlay_if_clean(&mut self.volume.lock(), ino);
             }
         }
-        if self.watched.elapsed() >= OPEN_FILES_EVERY {
-            self.watched = Instant::now();
-            self.volume.watch_directs();
+        if self.passthrough_polled_at.elapsed() >= OPEN_FILES_EVERY {
+            self.passthrough_polled_at = Instant::now();
+            self.volume.poll_passthrough_files();
         }
         self.volume.sweep_overlays();
     }
 
     /// Converts committed overlay files to containers at shutdown, for fast reads in the next
     /// process.
-    fn contain_all(&mut self) {
-        self.volume.watch_directs();
-        for (_, ino) in self.spilled.drain(..) {
-            self.volume.unspill_if_clean(&mut self.volume.lock(), ino);
+    fn convert_overlays_to_containers(&mut self) {
+        self.volume.poll_passthrough_files();
+        for (_, ino) in self.committed_overlays.drain(..) {
+            self.volume
+                .release_overlay_if_clean(&mut self.volume.lock(), ino);
         }
-        self.volume.contain_all(CONTAIN_WITHIN);
+        self.volume.convert_all_candidates(CONTAIN_WITHIN);
     }
 
-    fn finish(&mut self, batch: Batch) -> VolumeResult<()> {
+    fn commit_batch(&mut self, batch: CommitBatch) -> VolumeResult<()> {
         let base = self.volume.view();
-        let keep = |stage: &dyn Objects, what, data: &_, made_of: Option<&_>| {
-            self.volume.keep(stage, what, data, made_of)
+        let keep = |stage: &dyn ObjectStore, what, data: &_, prehashed: Option<&_>| {
+            self.volume.store_content(stage, what, data, prehashed)
         };
-        let pin = |blobs: &_| self.volume.pin(blobs);
-        let mut done = match commit::write(&self.volume.desk(), &base, &batch, &keep, &pin) {
-            Ok(done) => done,
-            Err(e) => {
-                self.failed = Some(batch);
-                self.volume.set_trouble(Some(e.to_string()));
-                return Err(e);
-            }
-        };
-        self.volume.set_trouble(None);
+        let pin = |blobs: &_| self.volume.rebind_to_committed(blobs);
+        let mut done =
+            match commit::write_batch(&self.volume.commit_context(), &base, &batch, &keep, &pin) {
+                Ok(done) => done,
+                Err(e) => {
+                    self.failed = Some(batch);
+                    self.volume.set_commit_error(Some(e.to_string()));
+                    return Err(e);
+                }
+            };
+        self.volume.set_commit_error(None);
         let now = Instant::now();
-        let spilled = batch.written.iter().filter(|w| w.data.is_spilled());
-        self.spilled.extend(spilled.map(|w| (now, w.ino)));
+        let from_overlay = batch.written.iter().filter(|w| w.data.is_in_overlay());
+        self.committed_overlays
+            .extend(from_overlay.map(|w| (now, w.ino)));
         for w in &batch.written {
-            if let Over::Shown(s) = &w.over
-                && s.kind == Kind::Large
+            if let WriteBase::Shown(s) = &w.base
+                && s.kind == FileKind::Large
             {
-                self.volume.replaces(w.ino, s.blob);
+                self.volume.note_superseded(w.ino, s.blob);
             }
         }
         let mut stale = Vec::new();
         let compare;
         {
-            let mut live = self.volume.lock();
-            commit::settle(&mut live, &batch, &done);
-            compare = batch.detached() || done.contested || !live.stale.is_empty();
+            let mut table = self.volume.lock();
+            commit::mark_committed(&mut table, &batch, &done);
+            compare = batch.detached() || done.contested || !table.stale.is_empty();
             if compare {
                 let views = (&base, &done.view);
                 self.volume
-                    .reconcile_views(&mut live, views, ChangeOrigin::Mounts, &mut stale)?;
+                    .reconcile_views(&mut table, views, ChangeOrigin::Mounts, &mut stale)?;
             }
         }
         let pack = done.pack.take();
         self.volume
-            .outlet
+            .listener
             .committed(self.volume.name(), &done.head, pack);
         if !stale.is_empty() {
-            self.volume.tell(None, stale);
+            self.volume.invalidate_mounts(None, stale);
         }
         self.volume.trim_journal(&done.view);
         if compare
@@ -305,16 +317,20 @@ impl Worker<'_> {
         {
             self.show_separation(&done.view, fixed)?;
         }
-        self.keep_packs_few();
+        self.repack_if_needed();
         Ok(())
     }
 
     /// Pauses in proportion to the last commit's duration, to leave CPU time to writers. The pause
     /// is longer under sustained writes. Any request ends the pause and is returned.
-    fn rest(&mut self, inbox: &Receiver<Work>, took: Duration) -> Option<Work> {
+    fn pause_after_commit(
+        &mut self,
+        inbox: &Receiver<WorkerRequest>,
+        took: Duration,
+    ) -> Option<WorkerRequest> {
         let took = took.min(Duration::from_millis(100));
-        let goes_on = self.volume.woken.load(Ordering::Acquire);
-        self.busy = if goes_on {
+        let has_more_work = self.volume.woken.load(Ordering::Acquire);
+        self.busy = if has_more_work {
             self.busy + took
         } else {
             Duration::ZERO
@@ -324,17 +340,17 @@ impl Worker<'_> {
             false => took / 2,
         };
         // A shorter pause frees nothing and costs a wake-up.
-        if !goes_on && pause < Duration::from_micros(200) {
+        if !has_more_work && pause < Duration::from_micros(200) {
             return None;
         }
         let mut left = pause;
         let mut woken = false;
         while !left.is_zero() {
-            let nap = left.min(NAP);
+            let nap = left.min(PAUSE_STEP);
             std::thread::sleep(nap);
             left -= nap;
             while let Ok(work) = inbox.try_recv() {
-                if !matches!(work, Work::Wake) {
+                if !matches!(work, WorkerRequest::Wake) {
                     if woken {
                         self.volume.woken.store(false, Ordering::Release);
                         self.volume.wake();
@@ -344,16 +360,16 @@ impl Worker<'_> {
                 woken = true;
             }
         }
-        woken.then_some(Work::Wake)
+        woken.then_some(WorkerRequest::Wake)
     }
 
     /// Admits remote heads and advances the view.
-    fn take_in(&mut self, ids: &[Oid]) -> VolumeResult<()> {
+    fn admit_heads(&mut self, ids: &[Oid]) -> VolumeResult<()> {
         // Commit local changes on the old base before merging. Files still open or waiting for a
         // prehash remember the base versions.
-        self.commit_beside()?;
+        self.commit_prehashed()?;
         let base = self.volume.view();
-        let Some(view) = chain::take_in(&self.volume.desk(), &base, ids)? else {
+        let Some(view) = chain::admit_heads(&self.volume.commit_context(), &base, ids)? else {
             return Ok(());
         };
         self.admitted.get_or_insert_with(Instant::now);
@@ -362,15 +378,15 @@ impl Worker<'_> {
         }
         let mut stale = Vec::new();
         {
-            let mut live = self.volume.lock();
-            live.numbers.saw(&view.heads);
-            live.view = view.clone();
-            self.reconcile_all(&mut live, &base, &view, &mut stale)?;
+            let mut table = self.volume.lock();
+            table.counters.observe_heads(&view.heads);
+            table.view = view.clone();
+            self.reconcile_all(&mut table, &base, &view, &mut stale)?;
         }
         if !stale.is_empty() {
-            self.volume.tell(None, stale);
+            self.volume.invalidate_mounts(None, stale);
         }
-        self.keep_packs_few();
+        self.repack_if_needed();
         Ok(())
     }
 
@@ -391,56 +407,61 @@ impl Worker<'_> {
     }
 
     /// How long to wait for work.
-    fn patience(&self) -> Duration {
+    fn idle_timeout(&self) -> Duration {
         let shown = self.projected.heads == self.volume.lock().view.heads;
-        if self.unsettled.is_some() {
+        if self.flush_failed_at.is_some() {
             return RETRY_AFTER;
         }
-        if shown && self.volume.repo().waiting().is_none() {
-            let live = self.volume.lock();
-            let is_idle = live.dirty.is_empty() && live.directs.is_empty() && self.failed.is_none();
+        if shown && self.volume.repo().held_backlog().is_none() {
+            let table = self.volume.lock();
+            let is_idle = table.dirty.is_empty()
+                && table.write_passthrough.is_empty()
+                && self.failed.is_none();
             return if is_idle {
                 IDLE_CHECK_EVERY
             } else {
                 OPEN_FILES_EVERY
             };
         }
-        SETTLE_WHEN_QUIET
+        FLUSH_WHEN_IDLE
     }
 
-    fn must_settle(&self) -> bool {
-        let waiting = self.volume.repo().waiting();
-        waiting.is_some_and(|w| w.since.elapsed() > SETTLE_AFTER || w.bytes > SETTLE_BYTES)
-            || self.admitted.is_some_and(|t| t.elapsed() > SETTLE_AFTER)
+    fn is_flush_due(&self) -> bool {
+        let waiting = self.volume.repo().held_backlog();
+        waiting.is_some_and(|w| w.since.elapsed() > FLUSH_AFTER || w.bytes > FLUSH_BYTES)
+            || self.admitted.is_some_and(|t| t.elapsed() > FLUSH_AFTER)
     }
 
     /// Runs [`Self::flush_held`] and returns whether the flush succeeded. A failed flush is retried
     /// later.
-    pub(super) fn settle_or_warn(&mut self) -> bool {
-        if self.unsettled.is_some_and(|t| t.elapsed() < RETRY_AFTER) {
+    pub(super) fn flush_held_or_warn(&mut self) -> bool {
+        if self
+            .flush_failed_at
+            .is_some_and(|t| t.elapsed() < RETRY_AFTER)
+        {
             return false;
         }
-        let done = self.settle();
+        let done = self.flush_held();
         if let Err(e) = &done {
             tracing::warn!(volume = %self.volume.name(), error = %e, "cannot write the journal's objects to a pack; will retry");
-            self.volume.set_trouble(Some(e.to_string()));
-        } else if self.unsettled.is_some() {
-            self.volume.set_trouble(None);
+            self.volume.set_commit_error(Some(e.to_string()));
+        } else if self.flush_failed_at.is_some() {
+            self.volume.set_commit_error(None);
         }
-        self.unsettled = done.is_err().then(Instant::now);
+        self.flush_failed_at = done.is_err().then(Instant::now);
         done.is_ok()
     }
 
     /// Syncs admitted heads, writes journal-only objects to a pack, and updates the git refs.
-    pub(super) fn settle(&mut self) -> VolumeResult<()> {
+    pub(super) fn flush_held(&mut self) -> VolumeResult<()> {
         self.sync_admitted();
-        self.volume.repo().settle()?;
-        if self.volume.waits_for_room() {
+        self.volume.repo().flush_held()?;
+        if self.volume.is_waiting_for_space() {
             return Ok(());
         }
         let view = self.volume.view();
         if view.heads != self.projected.heads {
-            self.volume.project(&view, &self.projected);
+            self.volume.write_refs(&view, &self.projected);
             self.volume.project_refs(&view);
             self.projected = view;
         }
@@ -452,13 +473,13 @@ impl Worker<'_> {
         self.commit(false)?;
         let view = self.volume.view();
         if view.heads.iter().any(|h| heads.contains(&h.id)) {
-            self.seal(&view)?;
+            self.checkpoint(&view)?;
         }
         Ok(())
     }
 
     /// Starts a background repack if there are too many packs.
-    fn keep_packs_few(&mut self) {
+    fn repack_if_needed(&mut self) {
         self.uncounted += 1;
         if self.uncounted < COUNT_PACKS_EVERY
             || self.repacking.as_ref().is_some_and(|t| !t.is_finished())
@@ -466,7 +487,7 @@ impl Worker<'_> {
             return;
         }
         self.uncounted = 0;
-        if !packs(self.volume.repo().path()).is_ok_and(|n| n > PACKS_WANTED_MAX) {
+        if !count_packs(self.volume.repo().path()).is_ok_and(|n| n > REPACK_THRESHOLD) {
             return;
         }
         let repo = self.volume.repo().clone();
@@ -494,33 +515,33 @@ impl Worker<'_> {
     /// Updates the inode table from view `from` to view `to`, including names deferred earlier.
     pub(super) fn reconcile_all(
         &self,
-        live: &mut super::live::Live,
+        table: &mut super::inode_table::InodeTable,
         from: &View,
         to: &View,
-        stale: &mut Vec<Stale>,
+        stale: &mut Vec<CacheInvalidation>,
     ) -> VolumeResult<()> {
         self.volume
-            .reconcile_views(live, (from, to), ChangeOrigin::Elsewhere, stale)
+            .reconcile_views(table, (from, to), ChangeOrigin::Elsewhere, stale)
     }
 
     /// Moves the table from `base` to a commit that separates two documents, and announces it.
-    fn show_separation(&self, base: &View, fixed: chain::Fixed) -> VolumeResult<()> {
+    fn show_separation(&self, base: &View, fixed: chain::DurableCommit) -> VolumeResult<()> {
         let mut stale = Vec::new();
-        let mut live = self.volume.lock();
-        live.last_committed = Some(fixed.record);
-        live.view = fixed.view.clone();
-        let shown = self.reconcile_all(&mut live, base, &fixed.view, &mut stale);
-        drop(live);
+        let mut table = self.volume.lock();
+        table.last_committed = Some(fixed.record);
+        table.view = fixed.view.clone();
+        let shown = self.reconcile_all(&mut table, base, &fixed.view, &mut stale);
+        drop(table);
         self.volume
-            .outlet
+            .listener
             .committed(self.volume.name(), &fixed.head, fixed.pack);
-        self.volume.tell(None, stale);
+        self.volume.invalidate_mounts(None, stale);
         shown
     }
 }
 
 /// A failed separation must not keep the node from showing the merge; the other node tries, too.
-fn or_warn(separation: VolumeResult<Option<chain::Fixed>>) -> Option<chain::Fixed> {
+fn or_warn(separation: VolumeResult<Option<chain::DurableCommit>>) -> Option<chain::DurableCommit> {
     separation.unwrap_or_else(|error| {
         tracing::warn!(%error, "cannot separate a moved file from the file written at its old name");
         None
@@ -529,7 +550,7 @@ fn or_warn(separation: VolumeResult<Option<chain::Fixed>>) -> Option<chain::Fixe
 
 impl Volume {
     /// Writes the heads as git refs. The refs only mirror the journal, which is authoritative.
-    pub(super) fn project(&self, view: &View, before: &View) {
+    pub(super) fn write_refs(&self, view: &View, before: &View) {
         for h in view.heads.iter() {
             let name = format!("refs/cellfs/heads/{}", h.stamp.branch);
             if let Err(e) = self.repo.set_ref(&name, Some(&h.id)) {
@@ -553,19 +574,20 @@ impl Volume {
     pub(super) fn trim_journal(&self, view: &View) {
         // Read `last` first, so an entry appended between the two reads has a larger number.
         let last = self.journal.last();
-        let waiting = self.repo.waiting().map_or(u64::MAX, |w| w.entry);
-        let (needed, opening) = {
-            let live = self.lock();
+        let waiting = self.repo.held_backlog().map_or(u64::MAX, |w| w.entry);
+        let (needed, preamble) = {
+            let table = self.lock();
             // Keep the entries of uncommitted changes and unpacked objects. Also keep entries after
             // `last`, which may still land in the segment being closed.
-            let needed = live.first_waiting().min(waiting).min(last + 1);
-            let branch = live.numbers.branch;
-            let mut opening = recover::opening(branch, view, live.last_committed.as_ref());
-            let bound = Self::bound_now(&live);
-            opening.extend((!bound.is_empty()).then_some(Entry::Op(bound)));
-            (needed, opening)
+            let needed = table.first_uncommitted_entry().min(waiting).min(last + 1);
+            let branch = table.counters.branch;
+            let mut preamble =
+                recover::segment_preamble(branch, view, table.last_committed.as_ref());
+            let bound = Self::current_bindings(&table);
+            preamble.extend((!bound.is_empty()).then_some(JournalEntry::Op(bound)));
+            (needed, preamble)
         };
-        if let Err(e) = self.journal.trim(needed, || opening) {
+        if let Err(e) = self.journal.trim(needed, || preamble) {
             tracing::warn!(error = %e, "cannot trim the journal");
         }
     }

@@ -10,10 +10,12 @@
 
 use std::fs::File;
 use std::io;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
+
+use crate::base::sync::lock;
 
 const SECOND_NS: i64 = 1_000_000_000;
 /// The modification time of an armed file: an even second in 2001, which any file system can store.
@@ -25,7 +27,7 @@ const POLL_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// The file metadata used to detect writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Times {
+pub struct OverlayTimes {
     /// Modification, nanoseconds since 1970.
     pub mtime: i64,
     /// Change, nanoseconds since 1970.
@@ -34,7 +36,7 @@ pub struct Times {
     pub len: u64,
 }
 
-impl Times {
+impl OverlayTimes {
     const ARMED: Self = Self {
         mtime: ARMED_MTIME,
         ctime: 0,
@@ -67,7 +69,7 @@ impl Times {
 struct DetectorState {
     is_on: bool,
     /// The times that were reported last. `None` makes the next check report a write.
-    noted: Option<Times>,
+    noted: Option<OverlayTimes>,
     /// A program may hold a writable descriptor or mapping.
     has_writers: bool,
     /// A store may leave the file's times unchanged.
@@ -84,20 +86,20 @@ pub(super) struct WriteDetector(Mutex<DetectorState>);
 
 impl WriteDetector {
     fn state(&self) -> MutexGuard<'_, DetectorState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Starts detection on a file whose content is known and that no program can write yet.
     pub(super) fn start(&self, file: &File) -> io::Result<()> {
         arm(file)?;
-        self.resume(file, Some(Times::ARMED));
+        self.resume(file, Some(OverlayTimes::ARMED));
         let mut state = self.state();
         state.is_unverified = state.misses_stores;
         Ok(())
     }
 
     /// Continues the detection of the previous process, which reported `noted` last.
-    pub(super) fn resume(&self, file: &File, noted: Option<Times>) {
+    pub(super) fn resume(&self, file: &File, noted: Option<OverlayTimes>) {
         let kind = rustix::fs::fstatfs(file).map(|fs| i128::from(fs.f_type));
         *self.state() = DetectorState {
             is_on: true,
@@ -114,7 +116,7 @@ impl WriteDetector {
         self.state().is_on
     }
 
-    pub(super) fn noted(&self) -> Option<Times> {
+    pub(super) fn noted(&self) -> Option<OverlayTimes> {
         self.state().noted
     }
 
@@ -138,13 +140,13 @@ impl WriteDetector {
     }
 
     /// Whether `times` show a write that has not been reported.
-    pub(super) fn shows_write(&self, times: Times) -> bool {
+    pub(super) fn shows_write(&self, times: OverlayTimes) -> bool {
         let differs = |noted| times.mtime != ARMED_MTIME && times != noted;
         self.state().noted.is_none_or(differs)
     }
 
     /// Records a reported write. The read for its commit covers later writes in the same tick.
-    pub(super) fn note_write(&self, times: Times) {
+    pub(super) fn note_write(&self, times: OverlayTimes) {
         let mut state = self.state();
         state.noted = Some(times);
         state.is_unverified = true;
@@ -159,7 +161,7 @@ impl WriteDetector {
     pub(super) fn rearm(&self, file: &File) -> io::Result<()> {
         arm(file)?;
         let mut state = self.state();
-        state.noted = state.noted.and(Some(Times::ARMED));
+        state.noted = state.noted.and(Some(OverlayTimes::ARMED));
         Ok(())
     }
 

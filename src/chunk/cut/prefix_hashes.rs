@@ -7,11 +7,12 @@
 //! content. Neither file times nor write tracking are trusted. Threads: any; the lock is a leaf.
 
 use std::num::NonZeroUsize;
-use std::sync::{LazyLock, Mutex, PoisonError};
+use std::sync::{LazyLock, Mutex};
 
 use lru::LruCache;
 
 use crate::base::sha256::Sha256Hasher;
+use crate::base::sync::lock;
 
 /// Number of cached states, of about 300 bytes each. A state covers a block of 2 MiB.
 const STATES_MAX: NonZeroUsize = NonZeroUsize::new(16_384).expect("not zero");
@@ -31,7 +32,7 @@ pub(super) struct ResumingHasher {
 impl ResumingHasher {
     /// Appends a block. `prefix` identifies the file's content up to the end of the block.
     pub(super) fn append_block(&mut self, bytes: &[u8], prefix: blake3::Hash) {
-        let states = || STATES.lock().unwrap_or_else(PoisonError::into_inner);
+        let states = || lock(&STATES);
         self.blocks += 1;
         if let Some(known) = states().get(&prefix) {
             self.state = known.clone();

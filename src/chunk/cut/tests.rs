@@ -23,29 +23,29 @@ fn file_of(bytes: &[u8]) -> File {
     f
 }
 
-fn small() -> Cutter {
-    Cutter::new(64, 256, 1024)
+fn small() -> CdcChunker {
+    CdcChunker::new(64, 256, 1024)
 }
 
 /// Reference chunking without buffers, holes or threads.
-fn plainly(cutter: &Cutter, bytes: &[u8]) -> Vec<Piece> {
+fn reference_chunks(cutter: &CdcChunker, bytes: &[u8]) -> Vec<ChunkRef> {
     let mut out = Vec::new();
-    assert!(cutter.pieces(bytes, true, &mut out).is_empty());
+    assert!(cutter.split_chunks(bytes, true, &mut out).is_empty());
     out
 }
 
-fn lengths(s: &Survey) -> Vec<u32> {
+fn lengths(s: &ChunkedFile) -> Vec<u32> {
     assert_eq!(
-        s.pieces.iter().map(|p| u64::from(p.len)).sum::<u64>(),
+        s.chunks.iter().map(|p| u64::from(p.len)).sum::<u64>(),
         s.len
     );
-    s.pieces.iter().map(|p| p.len).collect()
+    s.chunks.iter().map(|p| p.len).collect()
 }
 
 #[test]
-fn cut_points_are_a_format() {
+fn chunk_boundaries_are_stable() {
     let bytes = noise(1, 5 << 20);
-    let s = survey(&file_of(&bytes)).unwrap();
+    let s = chunk_file(&file_of(&bytes)).unwrap();
     let cuts = [
         491_952, 274_245, 519_854, 255_535, 134_248, 517_331, 532_654, 383_019, 398_386, 553_806,
         724_494, 454_944, 2_412,
@@ -55,7 +55,7 @@ fn cut_points_are_a_format() {
         s.sha256.to_string(),
         "6da14d3fcc08b30effb34a9406e14a011bf5e82ee888f99d1d6fb52bb8a623d3"
     );
-    let all = s.pieces.iter().fold(blake3::Hasher::new(), |mut h, p| {
+    let all = s.chunks.iter().fold(blake3::Hasher::new(), |mut h, p| {
         h.update(&p.id.0);
         h
     });
@@ -67,7 +67,7 @@ fn cut_points_are_a_format() {
 
 /// Compares with the byte-by-byte algorithm in the FastCDC paper.
 #[test]
-fn cuts_are_where_a_plain_reading_of_the_algorithm_has_them() {
+fn boundaries_match_the_reference_algorithm() {
     let (gear, _) = fastcdc::v2020::get_gear_with_seed(0);
     let plain = |bytes: &[u8]| {
         let mut hash = 0u64;
@@ -87,7 +87,7 @@ fn cuts_are_where_a_plain_reading_of_the_algorithm_has_them() {
     for seed in 0..4 {
         let bytes = noise(seed, 3 << 20);
         let mut rest = &bytes[..];
-        for p in plainly(&Cutter::standard(), &bytes) {
+        for p in reference_chunks(&CdcChunker::standard(), &bytes) {
             assert_eq!(p.len as usize, plain(rest));
             rest = &rest[p.len as usize..];
         }
@@ -95,20 +95,20 @@ fn cuts_are_where_a_plain_reading_of_the_algorithm_has_them() {
 }
 
 #[test]
-fn short_files_are_one_piece_and_nothing_is_none() {
-    let s = survey(&file_of(b"")).unwrap();
-    assert_eq!((s.len, s.pieces.len()), (0, 0));
+fn short_file_has_one_chunk_and_empty_file_has_none() {
+    let s = chunk_file(&file_of(b"")).unwrap();
+    assert_eq!((s.len, s.chunks.len()), (0, 0));
     assert_eq!(
         s.sha256.to_string(),
         "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855"
     );
     for len in [1, 63, 4096, 64 << 10] {
         let bytes = noise(2, len);
-        let s = survey(&file_of(&bytes)).unwrap();
-        assert_eq!(s.pieces.len(), 1);
-        assert_eq!(s.pieces[0].id, ChunkId::of(&bytes));
+        let s = chunk_file(&file_of(&bytes)).unwrap();
+        assert_eq!(s.chunks.len(), 1);
+        assert_eq!(s.chunks[0].id, ChunkId::of(&bytes));
     }
-    let s = survey(&file_of(b"abc")).unwrap();
+    let s = chunk_file(&file_of(b"abc")).unwrap();
     assert_eq!(
         s.sha256.to_string(),
         "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad"
@@ -116,7 +116,7 @@ fn short_files_are_one_piece_and_nothing_is_none() {
 }
 
 #[test]
-fn zeros_are_cut_at_the_largest_size_whether_a_hole_or_written() {
+fn holes_and_written_zeros_give_maximum_size_chunks() {
     let (head, tail) = (noise(3, 100_000), noise(4, 700_000));
     let gap = (9 << 20) + 12_345;
     let mut all = head.clone();
@@ -127,36 +127,42 @@ fn zeros_are_cut_at_the_largest_size_whether_a_hole_or_written() {
     sparse
         .write_all_at(&tail, (head.len() + gap) as u64)
         .unwrap();
-    let (real, hole) = (survey(&file_of(&all)).unwrap(), survey(&sparse).unwrap());
+    let (real, hole) = (
+        chunk_file(&file_of(&all)).unwrap(),
+        chunk_file(&sparse).unwrap(),
+    );
     assert_eq!(real, hole);
-    assert_eq!(real.pieces, plainly(&Cutter::standard(), &all));
+    assert_eq!(real.chunks, reference_chunks(&CdcChunker::standard(), &all));
     assert_eq!(sha256(&sparse).unwrap(), real.sha256);
-    let zeros = Cutter::standard().zeros();
-    assert_eq!(zeros.len, PIECE_BYTES_MAX);
-    let same = real.pieces.iter().filter(|p| **p == zeros).count();
+    let zeros = CdcChunker::standard().zero_chunk();
+    assert_eq!(zeros.len, CHUNK_BYTES_MAX);
+    let same = real.chunks.iter().filter(|p| **p == zeros).count();
     assert!(same >= 8, "{same}");
     // Files consisting only of a hole.
     for len in [0, 1, 5 << 20, (5 << 20) + 1] {
         let f = tempfile::tempfile().unwrap();
         f.set_len(len).unwrap();
-        let real = survey(&file_of(&vec![0; usize::try_from(len).unwrap()])).unwrap();
-        assert_eq!(survey(&f).unwrap(), real);
+        let real = chunk_file(&file_of(&vec![0; usize::try_from(len).unwrap()])).unwrap();
+        assert_eq!(chunk_file(&f).unwrap(), real);
     }
 }
 
 #[test]
-fn a_file_that_gets_shorter_meanwhile_is_an_error() {
+fn oversized_or_shrinking_file_is_an_error() {
     let f = tempfile::tempfile().unwrap();
     let too_long = FILE_BYTES_MAX + 1;
     f.set_len(too_long).unwrap();
-    assert_eq!(survey(&f).unwrap_err().kind(), io::ErrorKind::FileTooLarge);
-    let mut blocks = Blocks {
+    assert_eq!(
+        chunk_file(&f).unwrap_err().kind(),
+        io::ErrorKind::FileTooLarge
+    );
+    let mut blocks = ReadBufferPool {
         made: 0,
         back: sync_channel(1).1,
     };
     let f = file_of(&noise(5, 1000));
     let (give, _parts) = sync_channel(9);
-    let got = read_pieces(&small(), (&f, 2000), &mut blocks, &give, &mut |_, _| Ok(()));
+    let got = read_chunks(&small(), (&f, 2000), &mut blocks, &give, &mut |_, _| Ok(()));
     assert_eq!(got.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
 }
 
@@ -193,20 +199,20 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
     #[test]
-    fn holes_and_blocks_do_not_matter(parts in content()) {
+    fn chunks_are_independent_of_holes_and_buffering(parts in content()) {
         let bytes = build(&parts);
         let mut handed = Vec::new();
-        let s = survey_with(&small(), &sparse(&bytes), &mut |p, b| {
+        let s = chunk_file_with(&small(), &sparse(&bytes), &mut |p, b| {
             assert_eq!(p.id, ChunkId::of(b));
             handed.push(*p);
             Ok(())
         })
         .unwrap();
-        let zeros = small().zeros();
-        let all: Vec<_> = s.pieces.iter().filter(|p| **p != zeros).copied().collect();
+        let zeros = small().zero_chunk();
+        let all: Vec<_> = s.chunks.iter().filter(|p| **p != zeros).copied().collect();
         handed.retain(|p| *p != zeros);
         assert_eq!(handed, all);
-        prop_assert_eq!(&s.pieces, &plainly(&small(), &bytes));
+        prop_assert_eq!(&s.chunks, &reference_chunks(&small(), &bytes));
         let whole = Sha256(sha2::Sha256::digest(&bytes).into());
         prop_assert_eq!(s.sha256, whole);
         prop_assert_eq!(sha256(&sparse(&bytes)).unwrap(), whole);
@@ -256,7 +262,7 @@ fn apply(edit: &Edit, bytes: &mut Vec<u8>) -> Option<Range<u64>> {
             None
         }
         Edit::ResizeToCut(n, beside) => {
-            let pieces = plainly(&small(), bytes);
+            let pieces = reference_chunks(&small(), bytes);
             let n = n % pieces.len().max(1);
             let cut: u64 = pieces.iter().take(n).map(|p| u64::from(p.len)).sum();
             bytes.resize(
@@ -276,12 +282,12 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(4000))]
 
     #[test]
-    fn cutting_what_changed_is_cutting_all(
+    fn incremental_chunking_matches_full_chunking(
         parts in content(),
         edits in prop::collection::vec(edit(), 0..4),
     ) {
         let mut bytes = build(&parts);
-        let old = plainly(&small(), &bytes);
+        let old = reference_chunks(&small(), &bytes);
         let mut least = bytes.len() as u64;
         let mut changed = Vec::new();
         for e in &edits {
@@ -290,29 +296,29 @@ proptest! {
         }
         // A truncated and regrown range also counts as changed.
         changed.push(least..bytes.len() as u64);
-        let new = resurvey_with(&small(), &sparse(&bytes), &old, &changed).unwrap();
-        prop_assert_eq!(new, plainly(&small(), &bytes));
+        let new = rechunk_file_with(&small(), &sparse(&bytes), &old, &changed).unwrap();
+        prop_assert_eq!(new, reference_chunks(&small(), &bytes));
     }
 }
 
 #[test]
-fn a_change_reads_a_few_pieces() {
+fn rechunking_reads_only_near_the_change() {
     let mut bytes = noise(6, 24 << 20);
-    let old = survey(&file_of(&bytes)).unwrap();
+    let old = chunk_file(&file_of(&bytes)).unwrap();
     let at = 9 << 20;
     bytes[at..at + 4096].copy_from_slice(&noise(7, 4096));
-    let new = survey(&file_of(&bytes)).unwrap();
+    let new = chunk_file(&file_of(&bytes)).unwrap();
     // Corrupt the data far from the change. The result must be unaffected.
     let mut elsewhere = vec![1; bytes.len()];
     let around = at - (2 << 20)..at + (5 << 20);
     elsewhere[around.clone()].copy_from_slice(&bytes[around]);
     let changed = at as u64..at as u64 + 4096;
-    let got = resurvey(&file_of(&elsewhere), &old.pieces, &[changed]);
-    assert_eq!(got.unwrap(), new.pieces);
+    let got = rechunk_file(&file_of(&elsewhere), &old.chunks, &[changed]);
+    assert_eq!(got.unwrap(), new.chunks);
     let fresh = new
-        .pieces
+        .chunks
         .iter()
-        .filter(|p| !old.pieces.contains(p))
+        .filter(|p| !old.chunks.contains(p))
         .count();
     assert!((1..4).contains(&fresh), "{fresh}");
 }
@@ -328,7 +334,11 @@ fn successive_versions_have_the_right_sha256() {
         bytes[at..at + edit.len()].copy_from_slice(&edit);
         file.write_all_at(&edit, at as u64).unwrap();
         let expected = Sha256(sha2::Sha256::digest(&bytes).into());
-        assert_eq!(survey(&file).unwrap().sha256, expected, "sparse, {at}");
-        assert_eq!(survey(&file_of(&bytes)).unwrap().sha256, expected, "{at}");
+        assert_eq!(chunk_file(&file).unwrap().sha256, expected, "sparse, {at}");
+        assert_eq!(
+            chunk_file(&file_of(&bytes)).unwrap().sha256,
+            expected,
+            "{at}"
+        );
     }
 }

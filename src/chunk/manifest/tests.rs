@@ -12,14 +12,14 @@ use super::*;
 /// An in-memory object store with a log of reads.
 #[derive(Default)]
 struct Nodes {
-    all: HashMap<Oid, (NodeKind, Vec<u8>)>,
+    all: HashMap<Oid, (ManifestNodeKind, Vec<u8>)>,
     asked: RefCell<Vec<Oid>>,
 }
 
-fn name(kind: NodeKind, bytes: &[u8]) -> Oid {
+fn name(kind: ManifestNodeKind, bytes: &[u8]) -> Oid {
     let kind = match kind {
-        NodeKind::Blob => gix::object::Kind::Blob,
-        NodeKind::Tree => gix::object::Kind::Tree,
+        ManifestNodeKind::Blob => gix::object::Kind::Blob,
+        ManifestNodeKind::Tree => gix::object::Kind::Tree,
     };
     gix::objs::compute_hash(gix::hash::Kind::Sha1, kind, bytes).unwrap()
 }
@@ -27,7 +27,7 @@ fn name(kind: NodeKind, bytes: &[u8]) -> Oid {
 type Got = Result<Arc<Vec<u8>>, ()>;
 
 impl Nodes {
-    fn write(&mut self, s: &Survey) -> Head {
+    fn write(&mut self, s: &ChunkedFile) -> ManifestHead {
         let mut put = |kind, bytes: Vec<u8>| {
             assert!(bytes.len() <= NODE_BYTES_MAX);
             let id = name(kind, &bytes);
@@ -36,14 +36,14 @@ impl Nodes {
         };
         let (id, top) = write(s, &mut put).unwrap();
         let (kind, bytes) = &self.all[&id];
-        assert_eq!(*kind, NodeKind::Blob);
-        let head = head(bytes).unwrap();
+        assert_eq!(*kind, ManifestNodeKind::Blob);
+        let head = parse_head(bytes).unwrap();
         assert_eq!((head.top, head.len, head.sha256), (top, s.len, s.sha256));
         assert_eq!(head.encode(), *bytes);
         head
     }
 
-    fn get(&self) -> impl FnMut(&Oid, NodeKind) -> Got {
+    fn get(&self) -> impl FnMut(&Oid, ManifestNodeKind) -> Got {
         |id, kind| {
             self.asked.borrow_mut().push(*id);
             let found = self.all.get(id).filter(|(k, _)| *k == kind);
@@ -56,7 +56,7 @@ impl Nodes {
     }
 
     /// Writes a manifest. Returns the count, raw size and compressed size of the new nodes.
-    fn added(&mut self, s: &Survey) -> (usize, usize, usize) {
+    fn added(&mut self, s: &ChunkedFile) -> (usize, usize, usize) {
         let before: HashSet<Oid> = self.all.keys().copied().collect();
         self.write(s);
         let new = self.all.iter().filter(|(id, _)| !before.contains(*id));
@@ -72,34 +72,34 @@ fn zlib(bytes: &[u8]) -> usize {
     to.finish().unwrap().len()
 }
 
-fn all(diff: &mut Diff, nodes: &Nodes) -> Vec<Place> {
+fn all(diff: &mut ManifestDiff, nodes: &Nodes) -> Vec<PositionedChunk> {
     std::iter::from_fn(|| diff.next(&mut nodes.get()).unwrap()).collect()
 }
 
-fn piece(n: u64) -> Piece {
+fn piece(n: u64) -> ChunkRef {
     let id = ChunkId::of(&n.to_le_bytes());
     let more = u32::from(id.0[9]) * 1000 + u32::from(id.0[10]);
-    let len = PIECE_BYTES_MIN + more;
-    Piece { id, len }
+    let len = CHUNK_BYTES_MIN + more;
+    ChunkRef { id, len }
 }
 
-fn survey(pieces: Vec<Piece>) -> Survey {
+fn survey(pieces: Vec<ChunkRef>) -> ChunkedFile {
     let len = pieces.iter().map(|p| u64::from(p.len)).sum();
-    Survey {
+    ChunkedFile {
         len,
         sha256: Sha256([len.to_le_bytes()[0]; 32]),
-        pieces,
+        chunks: pieces,
     }
 }
 
-fn pieces(n: u64) -> Vec<Piece> {
+fn pieces(n: u64) -> Vec<ChunkRef> {
     (0..n).map(piece).collect()
 }
 
 /// Returns a file with a 1-byte last chunk.
-fn ending_short(n: u64) -> Survey {
+fn ending_short(n: u64) -> ChunkedFile {
     let mut s = survey(pieces(n));
-    if let Some(last) = s.pieces.last_mut() {
+    if let Some(last) = s.chunks.last_mut() {
         s.len -= u64::from(last.len - 1);
         last.len = 1;
     }
@@ -107,7 +107,7 @@ fn ending_short(n: u64) -> Survey {
 }
 
 #[test]
-fn what_was_written_is_read_and_found_by_offset() {
+fn manifest_round_trips_and_supports_offset_lookup() {
     for n in [0, 1, 2, 16, 128, 129, 1000, 20_000] {
         let mut nodes = Nodes::default();
         let s = ending_short(n);
@@ -116,19 +116,19 @@ fn what_was_written_is_read_and_found_by_offset() {
         assert_eq!(nodes.asked(), nodes.all.len() - 1, "each node once");
         let mut get = nodes.get();
         let mut all = pieces_of(&head, &mut get);
-        let mut cursor = Cursor::new(&head, 0);
+        let mut cursor = ManifestCursor::new(&head, 0);
         let mut at = 0;
-        for (index, p) in s.pieces.iter().enumerate() {
-            let want = Place {
+        for (index, p) in s.chunks.iter().enumerate() {
+            let want = PositionedChunk {
                 index: u32::try_from(index).unwrap(),
                 at,
-                piece: *p,
+                chunk: *p,
             };
             assert_eq!(all.next().unwrap().unwrap(), want);
             if index % 97 == 0 || want.end() == s.len {
                 for offset in [at, want.end() - 1] {
                     nodes.asked();
-                    let got = piece_at(&head, offset, &mut nodes.get()).unwrap().unwrap();
+                    let got = chunk_at(&head, offset, &mut nodes.get()).unwrap().unwrap();
                     assert_eq!(got, want);
                     assert_eq!(nodes.asked(), usize::from(head.level) + 1, "a path");
                     // Seek with a cursor positioned elsewhere.
@@ -143,23 +143,23 @@ fn what_was_written_is_read_and_found_by_offset() {
         assert!(all.next().is_none());
         cursor.seek(s.len);
         assert_eq!(cursor.next(&mut nodes.get()).unwrap(), None);
-        assert_eq!(piece_at(&head, s.len, &mut nodes.get()).unwrap(), None);
+        assert_eq!(chunk_at(&head, s.len, &mut nodes.get()).unwrap(), None);
     }
 }
 
 fn pieces_of<'a>(
-    head: &Head,
-    get: &'a mut Get<'a, ()>,
-) -> impl Iterator<Item = Result<Place, ReadError<()>>> + use<'a> {
-    super::pieces(head, get)
+    head: &ManifestHead,
+    get: &'a mut ManifestNodeLoader<'a, ()>,
+) -> impl Iterator<Item = Result<PositionedChunk, ManifestReadError<()>>> + use<'a> {
+    super::iter_chunks(head, get)
 }
 
 #[test]
-fn a_cursor_goes_on_where_a_node_was_missing_and_opens_few() {
+fn cursor_resumes_after_errors_without_reloading_nodes() {
     let mut nodes = Nodes::default();
     let s = survey(pieces(20_000));
     let head = nodes.write(&s);
-    let mut cursor = Cursor::new(&head, 0);
+    let mut cursor = ManifestCursor::new(&head, 0);
     let mut got = Vec::new();
     let mut n = 0;
     loop {
@@ -170,12 +170,12 @@ fn a_cursor_goes_on_where_a_node_was_missing_and_opens_few() {
             cursor.next(&mut |_, _| Err(()))
         };
         match next {
-            Ok(Some(place)) => got.push(place.piece),
+            Ok(Some(place)) => got.push(place.chunk),
             Ok(None) => break,
-            Err(e) => assert!(matches!(e, ReadError::Get(()))),
+            Err(e) => assert!(matches!(e, ManifestReadError::Get(()))),
         }
     }
-    assert_eq!(got, s.pieces);
+    assert_eq!(got, s.chunks);
     assert_eq!(nodes.asked(), nodes.all.len() - 1);
     // A nearby seek loads no node.
     cursor.seek(s.len / 2);
@@ -192,12 +192,12 @@ fn a_cursor_goes_on_where_a_node_was_missing_and_opens_few() {
 }
 
 #[test]
-fn the_shape_is_a_format() {
+fn tree_shape_is_stable() {
     let mut nodes = Nodes::default();
     let head = nodes.write(&survey(pieces(5000)));
     assert_eq!(nodes.all.len(), 85);
     assert_eq!(head.level, 1);
-    let id = name(NodeKind::Blob, &head.encode());
+    let id = name(ManifestNodeKind::Blob, &head.encode());
     assert_eq!(id.to_string(), "e0f9f87862a65f85de807181a2f006ce6077777e");
     let empty = Nodes::default().write(&survey(Vec::new()));
     let tree = gix::ObjectId::empty_tree(gix::hash::Kind::Sha1);
@@ -205,10 +205,10 @@ fn the_shape_is_a_format() {
 }
 
 #[test]
-fn equal_pieces_in_a_row_are_few_nodes() {
+fn repeated_chunks_share_nodes() {
     let mut nodes = Nodes::default();
-    let zeros = Piece {
-        len: PIECE_BYTES_MAX,
+    let zeros = ChunkRef {
+        len: CHUNK_BYTES_MAX,
         ..piece(0)
     };
     let s = survey(vec![zeros; 20_000]);
@@ -239,7 +239,7 @@ fn git(dir: &Path, args: &[&str], input: &[u8]) -> String {
 }
 
 #[test]
-fn git_keeps_a_manifest_and_finds_nothing_wrong_in_it() {
+fn manifest_is_reachable_and_passes_git_fsck() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     git(dir, &["init", "-q", "--bare"], b"");
@@ -250,15 +250,15 @@ fn git_keeps_a_manifest_and_finds_nothing_wrong_in_it() {
         let head = nodes.write(&ending_short(n));
         for (id, (kind, bytes)) in &nodes.all {
             let kind = match kind {
-                NodeKind::Blob => "blob",
-                NodeKind::Tree => "tree",
+                ManifestNodeKind::Blob => "blob",
+                ManifestNodeKind::Tree => "tree",
             };
             let args = ["hash-object", "-w", "--stdin", "-t", kind];
             assert_eq!(git(dir, &args, bytes), id.to_string());
         }
         assert!(n < 10_000 || head.level == 2);
         count += nodes.all.len();
-        let id = name(NodeKind::Blob, &head.encode());
+        let id = name(ManifestNodeKind::Blob, &head.encode());
         tree += &format!(
             "100644 blob {id}\thead{n}\n040000 tree {}\ttop{n}\n",
             head.top
@@ -267,8 +267,8 @@ fn git_keeps_a_manifest_and_finds_nothing_wrong_in_it() {
     let tree = git(dir, &["mktree"], tree.as_bytes());
     let commit = git(dir, &["commit-tree", "-m", "all", &tree], b"");
     git(dir, &["update-ref", "refs/heads/main", &commit], b"");
-    let said = git(dir, &["fsck", "--strict", "--full", "--no-dangling"], b"");
-    assert_eq!(said, "");
+    let output = git(dir, &["fsck", "--strict", "--full", "--no-dangling"], b"");
+    assert_eq!(output, "");
     let reached = git(dir, &["rev-list", "--objects", "--all"], b"");
     // The two extra objects are the commit and the root tree.
     assert_eq!(reached.lines().count(), count + 2);
@@ -276,7 +276,7 @@ fn git_keeps_a_manifest_and_finds_nothing_wrong_in_it() {
 
 /// Uses the chunk count of a 1 GiB file.
 #[test]
-fn a_small_change_is_a_few_nodes() {
+fn small_edit_adds_few_nodes() {
     let base = pieces(3390);
     let mut nodes = Nodes::default();
     nodes.write(&survey(base.clone()));
@@ -311,7 +311,7 @@ fn a_small_change_is_a_few_nodes() {
 }
 
 #[test]
-fn where_files_differ_is_found_in_nodes_that_differ() {
+fn diff_loads_only_differing_nodes() {
     let base = pieces(20_000);
     let mut nodes = Nodes::default();
     let old = nodes.write(&survey(base.clone()));
@@ -328,10 +328,10 @@ fn where_files_differ_is_found_in_nodes_that_differ() {
     assert!(got.len() < 6 * ENTRIES_MAX);
     assert_eq!(
         bytes,
-        got.iter().map(|p| u64::from(p.piece.len)).sum::<u64>()
+        got.iter().map(|p| u64::from(p.chunk.len)).sum::<u64>()
     );
-    let fresh: Vec<_> = got.iter().filter(|p| !base.contains(&p.piece)).collect();
-    let fresh: Vec<_> = fresh.iter().map(|p| (p.index, p.piece)).collect();
+    let fresh: Vec<_> = got.iter().filter(|p| !base.contains(&p.chunk)).collect();
+    let fresh: Vec<_> = fresh.iter().map(|p| (p.index, p.chunk)).collect();
     assert_eq!(
         fresh,
         [(8_999, piece(5_000_000)), (14_999, piece(5_000_001))]
@@ -350,26 +350,26 @@ fn where_files_differ_is_found_in_nodes_that_differ() {
 }
 
 #[test]
-fn what_is_not_a_head_is_refused() {
+fn invalid_head_is_rejected() {
     let good = Nodes::default().write(&survey(pieces(3000))).encode();
     let bad = |at: usize, to: u8| {
         let mut bytes = good.clone();
         bytes[at] = to;
-        head(&bytes).unwrap_err()
+        parse_head(&bytes).unwrap_err()
     };
-    assert_eq!(bad(0, 9), BadManifest::Version(9));
-    assert_eq!(bad(1, 0), BadManifest::Level(0));
-    assert_eq!(bad(1, 9), BadManifest::Level(9));
-    assert!(matches!(bad(9, 1), BadManifest::Length(_)));
+    assert_eq!(bad(0, 9), InvalidManifest::Version(9));
+    assert_eq!(bad(1, 0), InvalidManifest::Level(0));
+    assert_eq!(bad(1, 9), InvalidManifest::Level(9));
+    assert!(matches!(bad(9, 1), InvalidManifest::Length(_)));
     for len in 0..good.len() {
-        assert_eq!(head(&good[..len]), Err(BadManifest::Size(len)));
+        assert_eq!(parse_head(&good[..len]), Err(InvalidManifest::Size(len)));
     }
     let long = [&good[..], &[0]].concat();
-    assert_eq!(head(&long), Err(BadManifest::Size(63)));
+    assert_eq!(parse_head(&long), Err(InvalidManifest::Size(63)));
 }
 
 /// Corrupts the head or the node at depth `n` and returns the read error.
-fn with(n: usize, change: impl FnOnce(&mut Head, &mut Vec<u8>)) -> BadManifest {
+fn error_after(n: usize, change: impl FnOnce(&mut ManifestHead, &mut Vec<u8>)) -> InvalidManifest {
     let mut nodes = Nodes::default();
     let mut head = nodes.write(&survey(pieces(12_000)));
     // A path to the first leaf.
@@ -384,86 +384,120 @@ fn with(n: usize, change: impl FnOnce(&mut Head, &mut Vec<u8>)) -> BadManifest {
     change(&mut head, &mut bytes);
     nodes.all.insert(path[n], (kind, bytes));
     match read(&head, &mut nodes.get()).unwrap_err() {
-        ReadError::Bad(id, e) => {
+        ManifestReadError::Bad(id, e) => {
             assert_eq!(id, path[n], "{e}");
             e
         }
-        e @ ReadError::Get(()) => panic!("{e}"),
+        e @ ManifestReadError::Get(()) => panic!("{e}"),
     }
 }
 
 #[test]
-fn what_is_not_a_node_is_refused_and_said_to_be_which() {
+fn invalid_node_is_rejected_and_identified() {
     // Head: wrong length, wrong level.
-    let sum = with(0, |h, _| h.len += 1);
-    assert!(matches!(sum, BadManifest::Sum(a, b) if a + 1 == b));
-    assert_eq!(with(0, |h, _| h.level = 1), BadManifest::Level(1));
+    let sum = error_after(0, |h, _| h.len += 1);
+    assert!(matches!(sum, InvalidManifest::Sum(a, b) if a + 1 == b));
+    assert_eq!(
+        error_after(0, |h, _| h.level = 1),
+        InvalidManifest::Level(1)
+    );
     // Top tree: wrong index, digits, terminator, mode, lengths, counts and size.
     let entry = 6 + 26 + 1 + 20;
-    assert_eq!(with(0, |_, b| b[9] = b'1'), BadManifest::Name(0));
-    assert_eq!(with(0, |_, b| b[entry + 21] = b'A'), BadManifest::Name(1));
-    assert_eq!(with(0, |_, b| b[10] = b'_'), BadManifest::Name(0));
-    assert_eq!(with(0, |_, b| b[32] = b'0'), BadManifest::Name(0));
-    assert_eq!(with(0, |_, b| b[0] = b'1'), BadManifest::Level(2));
-    assert_eq!(with(0, |_, b| b[entry] = b'1'), BadManifest::Level(2));
+    assert_eq!(error_after(0, |_, b| b[9] = b'1'), InvalidManifest::Name(0));
+    assert_eq!(
+        error_after(0, |_, b| b[entry + 21] = b'A'),
+        InvalidManifest::Name(1)
+    );
+    assert_eq!(
+        error_after(0, |_, b| b[10] = b'_'),
+        InvalidManifest::Name(0)
+    );
+    assert_eq!(
+        error_after(0, |_, b| b[32] = b'0'),
+        InvalidManifest::Name(0)
+    );
+    assert_eq!(
+        error_after(0, |_, b| b[0] = b'1'),
+        InvalidManifest::Level(2)
+    );
+    assert_eq!(
+        error_after(0, |_, b| b[entry] = b'1'),
+        InvalidManifest::Level(2)
+    );
     assert!(matches!(
-        with(0, |_, b| b[11] = b'f'),
-        BadManifest::Length(_)
+        error_after(0, |_, b| b[11] = b'f'),
+        InvalidManifest::Length(_)
     ));
     assert!(matches!(
-        with(0, |_, b| b[24] = b'f'),
-        BadManifest::Length(_)
+        error_after(0, |_, b| b[24] = b'f'),
+        InvalidManifest::Length(_)
     ));
-    assert_eq!(with(0, |_, b| b.truncate(60)), BadManifest::Size(60));
-    let sum = with(0, |_, b| b.truncate(entry));
-    assert!(matches!(sum, BadManifest::Sum(..)));
-    let sum = with(0, |_, b| b[22] ^= 1);
-    assert!(matches!(sum, BadManifest::Sum(..)));
+    assert_eq!(
+        error_after(0, |_, b| b.truncate(60)),
+        InvalidManifest::Size(60)
+    );
+    let sum = error_after(0, |_, b| b.truncate(entry));
+    assert!(matches!(sum, InvalidManifest::Sum(..)));
+    let sum = error_after(0, |_, b| b[22] ^= 1);
+    assert!(matches!(sum, InvalidManifest::Sum(..)));
     // Inner tree: empty, oversized, wrong boundary.
-    assert_eq!(with(1, |_, b| b.clear()), BadManifest::Size(0));
+    assert_eq!(error_after(1, |_, b| b.clear()), InvalidManifest::Size(0));
     assert!(matches!(
-        with(1, |_, b| b.extend(b.clone().repeat(9))),
-        BadManifest::Size(_)
+        error_after(1, |_, b| b.extend(b.clone().repeat(9))),
+        InvalidManifest::Size(_)
     ));
-    assert_eq!(with(1, |_, b| b.truncate(54 * 9)), BadManifest::End(9));
+    assert_eq!(
+        error_after(1, |_, b| b.truncate(54 * 9)),
+        InvalidManifest::End(9)
+    );
     // A leaf.
-    assert_eq!(with(2, |_, b| b[0] = 7), BadManifest::Version(7));
-    assert_eq!(with(2, |_, b| b.truncate(37 + 9)), BadManifest::Size(46));
-    assert_eq!(with(2, |_, b| b.truncate(37)), BadManifest::End(1));
-    assert_eq!(with(2, |_, b| b.clear()), BadManifest::Size(0));
-    let length = with(2, |_, b| b[33..37].copy_from_slice(&1u32.to_le_bytes()));
-    assert_eq!(length, BadManifest::Length(1));
-    let length = with(2, |_, b| b[33..37].copy_from_slice(&u32::MAX.to_le_bytes()));
-    assert_eq!(length, BadManifest::Length(u32::MAX.into()));
-    let sum = with(2, |_, b| b[33] ^= 1);
-    assert!(matches!(sum, BadManifest::Sum(..)));
+    assert_eq!(error_after(2, |_, b| b[0] = 7), InvalidManifest::Version(7));
+    assert_eq!(
+        error_after(2, |_, b| b.truncate(37 + 9)),
+        InvalidManifest::Size(46)
+    );
+    assert_eq!(
+        error_after(2, |_, b| b.truncate(37)),
+        InvalidManifest::End(1)
+    );
+    assert_eq!(error_after(2, |_, b| b.clear()), InvalidManifest::Size(0));
+    let length = error_after(2, |_, b| b[33..37].copy_from_slice(&1u32.to_le_bytes()));
+    assert_eq!(length, InvalidManifest::Length(1));
+    let length = error_after(2, |_, b| b[33..37].copy_from_slice(&u32::MAX.to_le_bytes()));
+    assert_eq!(length, InvalidManifest::Length(u32::MAX.into()));
+    let sum = error_after(2, |_, b| b[33] ^= 1);
+    assert!(matches!(sum, InvalidManifest::Sum(..)));
     // Copy the final boundary entry into the middle of the node.
-    let end = with(2, |_, b| {
+    let end = error_after(2, |_, b| {
         let last = b.len() - 36;
         b.copy_within(last..last + 36, 1 + 36 * 15);
     });
-    assert!(matches!(end, BadManifest::End(_)));
+    assert!(matches!(end, InvalidManifest::End(_)));
 }
 
 /// A self-referencing tree claiming the maximum file size must not make readers go beyond the
 /// bounds in the head.
 #[test]
-fn a_tree_that_goes_round_ends() {
+fn reading_a_cyclic_tree_terminates() {
     let mut nodes = Nodes::default();
     let id = Oid::from([7; 20]);
     for (level, pieces) in [(1, 1u32 << 20), (LEVELS_MAX, 1 << 20)] {
         let bytes = u64::from(pieces) << 20;
-        let child = Child { id, bytes, pieces };
-        let tree = Entries::Children(vec![child]).encode(level);
-        nodes.all.insert(id, (NodeKind::Tree, tree));
-        let head = Head {
+        let child = ManifestChild {
+            id,
+            bytes,
+            chunks: pieces,
+        };
+        let tree = ManifestEntries::Children(vec![child]).encode(level);
+        nodes.all.insert(id, (ManifestNodeKind::Tree, tree));
+        let head = ManifestHead {
             len: bytes,
             sha256: Sha256([0; 32]),
             top: id,
             level,
         };
         assert!(read(&head, &mut nodes.get()).is_err());
-        assert!(piece_at(&head, 5, &mut nodes.get()).is_err());
+        assert!(chunk_at(&head, 5, &mut nodes.get()).is_err());
         let empty = nodes.write(&survey(Vec::new()));
         assert!(diff(&empty, &head, &mut nodes.get()).is_err() || level == 1);
         assert!(nodes.asked() < 40);
@@ -474,7 +508,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
     #[test]
-    fn any_edit_ships_what_is_missing(
+    fn diff_lists_every_new_chunk(
         len in 0..3000u64,
         edits in prop::collection::vec((0..3u8, any::<usize>(), 0..20u64), 0..6),
     ) {
@@ -496,24 +530,24 @@ proptest! {
         prop_assert_eq!(&read(&new_head, &mut nodes.get()).unwrap(), &new);
         let got = all(&mut diff(&old_head, &new_head, &mut nodes.get()).unwrap(), &nodes);
         let mut at = 0;
-        let places = new.pieces.iter().map(|p| {
+        let places = new.chunks.iter().map(|p| {
             at += u64::from(p.len);
             at - u64::from(p.len)
         });
         let places: Vec<_> = places.collect();
         prop_assert!(got.is_sorted_by_key(|p| p.index));
         for p in &got {
-            prop_assert_eq!(new.pieces[p.index as usize], p.piece);
+            prop_assert_eq!(new.chunks[p.index as usize], p.chunk);
             prop_assert_eq!(p.at, places[p.index as usize]);
         }
-        let got: HashSet<_> = got.iter().map(|p| p.piece.id).collect();
-        for p in &new.pieces {
-            prop_assert!(got.contains(&p.id) || old.pieces.contains(p));
+        let got: HashSet<_> = got.iter().map(|p| p.chunk.id).collect();
+        for p in &new.chunks {
+            prop_assert!(got.contains(&p.id) || old.chunks.contains(p));
         }
     }
 
     #[test]
-    fn no_bytes_break_a_manifest(
+    fn corrupt_nodes_never_panic(
         flips in prop::collection::vec((any::<usize>(), any::<usize>(), any::<u8>()), 1..4),
         cut in any::<Option<usize>>(),
         offset in any::<u64>(),
@@ -538,10 +572,10 @@ proptest! {
             new.level = 1 + level % LEVELS_MAX;
         }
         if let Ok(s) = read(&new, &mut nodes.get()) {
-            prop_assert_eq!(s.len, s.pieces.iter().map(|p| u64::from(p.len)).sum::<u64>());
+            prop_assert_eq!(s.len, s.chunks.iter().map(|p| u64::from(p.len)).sum::<u64>());
         }
-        let _any = piece_at(&new, offset, &mut nodes.get());
-        let _any = piece_at(&new, offset >> 32, &mut nodes.get());
+        let _any = chunk_at(&new, offset, &mut nodes.get());
+        let _any = chunk_at(&new, offset >> 32, &mut nodes.get());
         for (a, b) in [(&new, &old), (&old, &new)] {
             if let Ok(mut d) = diff(a, b, &mut nodes.get()) {
                 while let Ok(Some(_)) = d.next(&mut nodes.get()) {}
@@ -550,8 +584,8 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_are_a_head_or_none(bytes in prop::collection::vec(any::<u8>(), 0..70)) {
-        if let Ok(h) = head(&bytes) {
+    fn arbitrary_head_bytes_fail_or_round_trip(bytes in prop::collection::vec(any::<u8>(), 0..70)) {
+        if let Ok(h) = parse_head(&bytes) {
             prop_assert_eq!(h.encode(), bytes);
         }
     }
@@ -560,7 +594,7 @@ proptest! {
 /// `cargo test --release --lib chunk::manifest -- --ignored --nocapture`
 #[test]
 #[ignore = "measures"]
-fn what_manifests_of_large_files_cost() {
+fn measure_large_manifests() {
     for (what, n) in [("1 GiB", 3390), ("1 TiB", 3_471_000)] {
         let s = survey(pieces(n));
         let mut nodes = Nodes::default();
@@ -569,12 +603,15 @@ fn what_manifests_of_large_files_cost() {
         let written = begin.elapsed();
         let bytes: usize = nodes.all.values().map(|(_, b)| b.len()).sum();
         let begin = std::time::Instant::now();
-        assert_eq!(super::pieces(&head, &mut nodes.get()).count() as u64, n);
+        assert_eq!(
+            super::iter_chunks(&head, &mut nodes.get()).count() as u64,
+            n
+        );
         let read = begin.elapsed();
         nodes.asked();
         let begin = std::time::Instant::now();
         for k in 0..1000 {
-            piece_at(&head, s.len / 1000 * k, &mut nodes.get()).unwrap();
+            chunk_at(&head, s.len / 1000 * k, &mut nodes.get()).unwrap();
         }
         let seek = begin.elapsed() / 1000;
         println!(
@@ -586,9 +623,9 @@ fn what_manifests_of_large_files_cost() {
         let (mut sum, mut plain) = (0, 0);
         for k in 0..5u64 {
             let at = usize::try_from(n / 5 * k + n / 11).unwrap();
-            let was = std::mem::replace(&mut edited.pieces[at], piece(9_000_000 + k));
+            let was = std::mem::replace(&mut edited.chunks[at], piece(9_000_000 + k));
             let (_, bytes, packed) = nodes.added(&edited);
-            edited.pieces[at] = was;
+            edited.chunks[at] = was;
             sum += packed;
             plain += bytes;
         }

@@ -7,70 +7,81 @@
 use std::collections::HashSet;
 use std::vec;
 
-use super::{BadManifest, Child, Entries, Get, Head, ReadError, Side, kind};
+use super::{
+    InvalidManifest, ManifestChild, ManifestEntries, ManifestHead, ManifestNodeLoader,
+    ManifestNodePosition, ManifestReadError, kind,
+};
 use crate::base::id::Oid;
-use crate::chunk::{Piece, Survey};
+use crate::chunk::{ChunkRef, ChunkedFile};
 
 /// A chunk with a position in a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Place {
+pub struct PositionedChunk {
     /// Index among the file's chunks.
     pub index: u32,
     /// File offset of the first byte.
     pub at: u64,
     /// The chunk id and length.
-    pub piece: Piece,
+    pub chunk: ChunkRef,
 }
 
-impl Place {
+impl PositionedChunk {
     /// Returns the file offset just past the chunk.
     #[must_use]
     pub fn end(&self) -> u64 {
-        self.at + u64::from(self.piece.len)
+        self.at + u64::from(self.chunk.len)
     }
 }
 
 /// A manifest node with the index and file offset of the node's first chunk.
 #[derive(Debug, Clone, Copy)]
-struct Spot {
-    child: Child,
+struct PositionedManifestNode {
+    child: ManifestChild,
     index: u32,
     at: u64,
-    side: Side,
+    position: ManifestNodePosition,
 }
 
-fn open_top<E>(head: &Head, get: &mut Get<E>) -> Result<Entries, ReadError<E>> {
-    let bytes = get(&head.top, kind(head.level)).map_err(ReadError::Get)?;
-    let bad = |e| ReadError::Bad(head.top, e);
-    let entries = Entries::decode(head.level, &bytes, Side::Top).map_err(bad)?;
+fn open_top<E>(
+    head: &ManifestHead,
+    get: &mut ManifestNodeLoader<E>,
+) -> Result<ManifestEntries, ManifestReadError<E>> {
+    let bytes = get(&head.top, kind(head.level)).map_err(ManifestReadError::Get)?;
+    let bad = |e| ManifestReadError::Bad(head.top, e);
+    let entries =
+        ManifestEntries::decode(head.level, &bytes, ManifestNodePosition::Top).map_err(bad)?;
     let (sum, _) = entries.sums();
     if sum != head.len {
-        return Err(bad(BadManifest::Sum(sum, head.len)));
+        return Err(bad(InvalidManifest::Sum(sum, head.len)));
     }
     Ok(entries)
 }
 
-fn open<E>(s: &Spot, level: u8, get: &mut Get<E>) -> Result<Entries, ReadError<E>> {
+fn open<E>(
+    s: &PositionedManifestNode,
+    level: u8,
+    get: &mut ManifestNodeLoader<E>,
+) -> Result<ManifestEntries, ManifestReadError<E>> {
     let c = &s.child;
-    let bytes = get(&c.id, kind(level)).map_err(ReadError::Get)?;
-    let bad = |e| ReadError::Bad(c.id, e);
-    let entries = Entries::decode(level, &bytes, s.side).map_err(bad)?;
-    let (sum, pieces) = entries.sums();
+    let bytes = get(&c.id, kind(level)).map_err(ManifestReadError::Get)?;
+    let bad = |e| ManifestReadError::Bad(c.id, e);
+    let entries = ManifestEntries::decode(level, &bytes, s.position).map_err(bad)?;
+    let (sum, chunks) = entries.sums();
     if sum != c.bytes {
-        return Err(bad(BadManifest::Sum(sum, c.bytes)));
+        return Err(bad(InvalidManifest::Sum(sum, c.bytes)));
     }
-    if pieces != u64::from(c.pieces) {
-        return Err(bad(BadManifest::Count(pieces, c.pieces.into())));
+    if chunks != u64::from(c.chunks) {
+        return Err(bad(InvalidManifest::Count(chunks, c.chunks.into())));
     }
     Ok(entries)
 }
 
 /// A loaded node and the iteration state within the node.
 #[derive(Debug)]
-struct Frame {
+struct ManifestFrame {
     level: u8,
-    side: Side,
-    entries: Entries,
+    position: ManifestNodePosition,
+    entries: ManifestEntries,
     next: usize,
     index: u32,
     at: u64,
@@ -79,18 +90,20 @@ struct Frame {
     end: u64,
 }
 
-enum Next {
-    Piece(Place),
-    Node(Spot),
+enum ManifestStep {
+    Chunk(PositionedChunk),
+    Node(PositionedManifestNode),
     End,
 }
 
-impl Frame {
-    fn new(level: u8, entries: Entries, spot: Option<&Spot>) -> Self {
-        let (first, begin, side) = spot.map_or((0, 0, Side::Top), |s| (s.index, s.at, s.side));
+impl ManifestFrame {
+    fn new(level: u8, entries: ManifestEntries, node: Option<&PositionedManifestNode>) -> Self {
+        let (first, begin, position) = node.map_or((0, 0, ManifestNodePosition::Top), |s| {
+            (s.index, s.at, s.position)
+        });
         Self {
             level,
-            side,
+            position,
             next: 0,
             index: first,
             at: begin,
@@ -101,33 +114,44 @@ impl Frame {
         }
     }
 
-    fn next(&self) -> Next {
+    fn next(&self) -> ManifestStep {
         let (index, at) = (self.index, self.at);
         match &self.entries {
-            Entries::Pieces(pieces) => pieces.get(self.next).map_or(Next::End, |p| {
-                let piece = *p;
-                Next::Piece(Place { index, at, piece })
-            }),
-            Entries::Children(children) => children.get(self.next).map_or(Next::End, |c| {
-                let is_last = self.side != Side::Inner && self.next + 1 == children.len();
-                let side = if is_last { Side::Last } else { Side::Inner };
-                Next::Node(Spot {
-                    child: *c,
-                    index,
-                    at,
-                    side,
+            ManifestEntries::Chunks(chunks) => {
+                chunks.get(self.next).map_or(ManifestStep::End, |p| {
+                    let chunk = *p;
+                    ManifestStep::Chunk(PositionedChunk { index, at, chunk })
                 })
-            }),
+            }
+            ManifestEntries::Children(children) => {
+                children.get(self.next).map_or(ManifestStep::End, |c| {
+                    let is_last = self.position != ManifestNodePosition::Inner
+                        && self.next + 1 == children.len();
+                    let position = if is_last {
+                        ManifestNodePosition::Last
+                    } else {
+                        ManifestNodePosition::Inner
+                    };
+                    ManifestStep::Node(PositionedManifestNode {
+                        child: *c,
+                        index,
+                        at,
+                        position,
+                    })
+                })
+            }
         }
     }
 
     fn skip(&mut self) {
-        let (bytes, pieces) = match &self.entries {
-            Entries::Pieces(p) => p.get(self.next).map_or((0, 0), |p| (p.len.into(), 1)),
-            Entries::Children(c) => c.get(self.next).map_or((0, 0), |c| (c.bytes, c.pieces)),
+        let (bytes, chunks) = match &self.entries {
+            ManifestEntries::Chunks(p) => p.get(self.next).map_or((0, 0), |p| (p.len.into(), 1)),
+            ManifestEntries::Children(c) => {
+                c.get(self.next).map_or((0, 0), |c| (c.bytes, c.chunks))
+            }
         };
         self.at += bytes;
-        self.index += pieces;
+        self.index += chunks;
         self.next += 1;
     }
 
@@ -136,9 +160,9 @@ impl Frame {
         (self.next, self.index, self.at) = (0, self.first, self.begin);
         loop {
             let end = match self.next() {
-                Next::Piece(p) => p.end(),
-                Next::Node(s) => s.at + s.child.bytes,
-                Next::End => return,
+                ManifestStep::Chunk(p) => p.end(),
+                ManifestStep::Node(s) => s.at + s.child.bytes,
+                ManifestStep::End => return,
             };
             if offset < end {
                 return;
@@ -151,16 +175,16 @@ impl Frame {
 /// A seekable cursor over the chunks of a manifest. Keeps the current path loaded, so sequential
 /// and nearby reads rarely load a node.
 #[derive(Debug)]
-pub struct Cursor {
-    head: Head,
+pub struct ManifestCursor {
+    head: ManifestHead,
     want: u64,
-    stack: Vec<Frame>,
+    stack: Vec<ManifestFrame>,
 }
 
-impl Cursor {
+impl ManifestCursor {
     /// Creates a cursor at the chunk containing `offset`. Nodes are loaded lazily.
     #[must_use]
-    pub fn new(head: &Head, offset: u64) -> Self {
+    pub fn new(head: &ManifestHead, offset: u64) -> Self {
         Self {
             head: *head,
             want: offset,
@@ -171,7 +195,9 @@ impl Cursor {
     /// Moves forward or backward to the chunk containing `offset`.
     pub fn seek(&mut self, offset: u64) {
         self.want = offset;
-        let is_outside = |f: &Frame| f.side != Side::Top && !(f.begin..f.end).contains(&offset);
+        let is_outside = |f: &ManifestFrame| {
+            f.position != ManifestNodePosition::Top && !(f.begin..f.end).contains(&offset)
+        };
         while self.stack.last().is_some_and(is_outside) {
             self.stack.pop();
         }
@@ -184,27 +210,30 @@ impl Cursor {
     ///
     /// # Errors
     /// Fails without advancing if a node is missing or invalid.
-    pub fn next<E>(&mut self, get: &mut Get<E>) -> Result<Option<Place>, ReadError<E>> {
+    pub fn next<E>(
+        &mut self,
+        get: &mut ManifestNodeLoader<E>,
+    ) -> Result<Option<PositionedChunk>, ManifestReadError<E>> {
         if self.stack.is_empty() {
             let entries = open_top(&self.head, get)?;
-            self.push(Frame::new(self.head.level, entries, None));
+            self.push(ManifestFrame::new(self.head.level, entries, None));
         }
         loop {
             let Some(f) = self.stack.last_mut() else {
                 return Ok(None);
             };
             match f.next() {
-                Next::Piece(place) => {
+                ManifestStep::Chunk(place) => {
                     f.skip();
                     return Ok(Some(place));
                 }
-                Next::Node(spot) => {
+                ManifestStep::Node(node) => {
                     let level = f.level - 1;
-                    let entries = open(&spot, level, get)?;
-                    self.push(Frame::new(level, entries, Some(&spot)));
+                    let entries = open(&node, level, get)?;
+                    self.push(ManifestFrame::new(level, entries, Some(&node)));
                 }
-                Next::End if f.side == Side::Top => return Ok(None),
-                Next::End => {
+                ManifestStep::End if f.position == ManifestNodePosition::Top => return Ok(None),
+                ManifestStep::End => {
                     self.stack.pop();
                     if let Some(above) = self.stack.last_mut() {
                         above.skip();
@@ -214,7 +243,7 @@ impl Cursor {
         }
     }
 
-    fn push(&mut self, mut f: Frame) {
+    fn push(&mut self, mut f: ManifestFrame) {
         f.seek(self.want);
         self.stack.push(f);
     }
@@ -225,16 +254,19 @@ impl Cursor {
 ///
 /// # Errors
 /// Fails if a node is missing or invalid.
-pub fn read<E>(head: &Head, get: &mut Get<E>) -> Result<Survey, ReadError<E>> {
-    let mut cursor = Cursor::new(head, 0);
-    let mut pieces = Vec::new();
+pub fn read<E>(
+    head: &ManifestHead,
+    get: &mut ManifestNodeLoader<E>,
+) -> Result<ChunkedFile, ManifestReadError<E>> {
+    let mut cursor = ManifestCursor::new(head, 0);
+    let mut chunks = Vec::new();
     while let Some(place) = cursor.next(get)? {
-        pieces.push(place.piece);
+        chunks.push(place.chunk);
     }
-    Ok(Survey {
+    Ok(ChunkedFile {
         len: head.len,
         sha256: head.sha256,
-        pieces,
+        chunks,
     })
 }
 
@@ -242,23 +274,23 @@ pub fn read<E>(head: &Head, get: &mut Get<E>) -> Result<Survey, ReadError<E>> {
 ///
 /// # Errors
 /// Fails if a node on the path is missing or invalid.
-pub fn piece_at<E>(
-    head: &Head,
+pub fn chunk_at<E>(
+    head: &ManifestHead,
     offset: u64,
-    get: &mut Get<E>,
-) -> Result<Option<Place>, ReadError<E>> {
+    get: &mut ManifestNodeLoader<E>,
+) -> Result<Option<PositionedChunk>, ManifestReadError<E>> {
     if offset >= head.len {
         return Ok(None);
     }
-    Cursor::new(head, offset).next(get)
+    ManifestCursor::new(head, offset).next(get)
 }
 
 /// Iterates over the chunks in file order, holding a node per level. Ends after the first error.
-pub fn pieces<'a, E: 'a>(
-    head: &Head,
-    get: &'a mut Get<'a, E>,
-) -> impl Iterator<Item = Result<Place, ReadError<E>>> + use<'a, E> {
-    let mut cursor = Some(Cursor::new(head, 0));
+pub fn iter_chunks<'a, E: 'a>(
+    head: &ManifestHead,
+    get: &'a mut ManifestNodeLoader<'a, E>,
+) -> impl Iterator<Item = Result<PositionedChunk, ManifestReadError<E>>> + use<'a, E> {
+    let mut cursor = Some(ManifestCursor::new(head, 0));
     std::iter::from_fn(move || {
         let next = cursor.as_mut()?.next(get).transpose();
         if !matches!(next, Some(Ok(_))) {
@@ -270,13 +302,13 @@ pub fn pieces<'a, E: 'a>(
 
 /// Yields, in file order, the chunks of the leaves found only in the new manifest.
 #[derive(Debug)]
-pub struct Diff {
-    leaves: vec::IntoIter<Spot>,
-    open: Option<Frame>,
+pub struct ManifestDiff {
+    leaves: vec::IntoIter<PositionedManifestNode>,
+    open: Option<ManifestFrame>,
     bytes: u64,
 }
 
-impl Diff {
+impl ManifestDiff {
     /// Returns the total size of the diff's chunks, including chunks already yielded.
     #[must_use]
     pub fn bytes(&self) -> u64 {
@@ -287,34 +319,44 @@ impl Diff {
     ///
     /// # Errors
     /// Fails without advancing if a node is missing or invalid.
-    pub fn next<E>(&mut self, get: &mut Get<E>) -> Result<Option<Place>, ReadError<E>> {
+    pub fn next<E>(
+        &mut self,
+        get: &mut ManifestNodeLoader<E>,
+    ) -> Result<Option<PositionedChunk>, ManifestReadError<E>> {
         loop {
             if let Some(f) = &mut self.open
-                && let Next::Piece(place) = f.next()
+                && let ManifestStep::Chunk(place) = f.next()
             {
                 f.skip();
                 return Ok(Some(place));
             }
-            let Some(spot) = self.leaves.as_slice().first() else {
+            let Some(node) = self.leaves.as_slice().first() else {
                 return Ok(None);
             };
-            self.open = Some(Frame::new(0, open(spot, 0, get)?, Some(spot)));
+            self.open = Some(ManifestFrame::new(0, open(node, 0, get)?, Some(node)));
             self.leaves.next();
         }
     }
 }
 
 /// Loads the given nodes and returns the children.
-fn below<E>(spots: &[Spot], level: u8, get: &mut Get<E>) -> Result<Vec<Spot>, ReadError<E>> {
+fn load_children<E>(
+    nodes: &[PositionedManifestNode],
+    level: u8,
+    get: &mut ManifestNodeLoader<E>,
+) -> Result<Vec<PositionedManifestNode>, ManifestReadError<E>> {
     let mut out = Vec::new();
-    for s in spots {
-        list(Frame::new(level, open(s, level, get)?, Some(s)), &mut out);
+    for s in nodes {
+        push_children(
+            ManifestFrame::new(level, open(s, level, get)?, Some(s)),
+            &mut out,
+        );
     }
     Ok(out)
 }
 
-fn list(mut f: Frame, out: &mut Vec<Spot>) {
-    while let Next::Node(s) = f.next() {
+fn push_children(mut f: ManifestFrame, out: &mut Vec<PositionedManifestNode>) {
+    while let ManifestStep::Node(s) = f.next() {
         out.push(s);
         f.skip();
     }
@@ -327,38 +369,47 @@ fn list(mut f: Frame, out: &mut Vec<Spot>) {
 ///
 /// # Errors
 /// Fails if a differing node is missing or invalid.
-pub fn diff<E>(old: &Head, new: &Head, get: &mut Get<E>) -> Result<Diff, ReadError<E>> {
-    let (mut new_spots, mut old_spots) = (Vec::new(), Vec::new());
+pub fn diff<E>(
+    old: &ManifestHead,
+    new: &ManifestHead,
+    get: &mut ManifestNodeLoader<E>,
+) -> Result<ManifestDiff, ManifestReadError<E>> {
+    let (mut new_nodes, mut old_nodes) = (Vec::new(), Vec::new());
     if (old.top, old.level) != (new.top, new.level) {
-        for (head, spots) in [(new, &mut new_spots), (old, &mut old_spots)] {
-            list(Frame::new(head.level, open_top(head, get)?, None), spots);
+        for (head, nodes) in [(new, &mut new_nodes), (old, &mut old_nodes)] {
+            push_children(
+                ManifestFrame::new(head.level, open_top(head, get)?, None),
+                nodes,
+            );
         }
     }
     // Descend in the taller tree until the levels match, then drop shared nodes level by level.
     let (mut new_level, mut old_level) = (new.level - 1, old.level - 1);
     loop {
         if new_level == old_level {
-            let ids = |s: &[Spot]| s.iter().map(|s| s.child.id).collect::<HashSet<Oid>>();
-            let (has, wanted) = (ids(&old_spots), ids(&new_spots));
-            new_spots.retain(|s| !has.contains(&s.child.id));
-            old_spots.retain(|s| !wanted.contains(&s.child.id));
+            let ids = |s: &[PositionedManifestNode]| {
+                s.iter().map(|s| s.child.id).collect::<HashSet<Oid>>()
+            };
+            let (has, wanted) = (ids(&old_nodes), ids(&new_nodes));
+            new_nodes.retain(|s| !has.contains(&s.child.id));
+            old_nodes.retain(|s| !wanted.contains(&s.child.id));
             if new_level == 0 {
                 break;
             }
         }
         let (new_is, old_is) = (new_level, old_level);
         if new_is >= old_is {
-            new_spots = below(&new_spots, new_level, get)?;
+            new_nodes = load_children(&new_nodes, new_level, get)?;
             new_level -= 1;
         }
         if old_is >= new_is {
-            old_spots = below(&old_spots, old_level, get)?;
+            old_nodes = load_children(&old_nodes, old_level, get)?;
             old_level -= 1;
         }
     }
-    let bytes = new_spots.iter().map(|s| s.child.bytes).sum();
-    Ok(Diff {
-        leaves: new_spots.into_iter(),
+    let bytes = new_nodes.iter().map(|s| s.child.bytes).sum();
+    Ok(ManifestDiff {
+        leaves: new_nodes.into_iter(),
         open: None,
         bytes,
     })

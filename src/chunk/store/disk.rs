@@ -17,7 +17,7 @@ use crate::base::durable;
 /// Creates or truncates a file.
 pub(super) fn create(path: &Path) -> io::Result<File> {
     #[cfg(test)]
-    tape::note(tape::Op::Create(path.to_owned()))?;
+    tape::note(tape::ChunkDiskOp::Create(path.to_owned()))?;
     OpenOptions::new()
         .read(true)
         .write(true)
@@ -33,7 +33,11 @@ pub(super) fn open(path: &Path) -> io::Result<File> {
 
 pub(super) fn write(path: &Path, file: &File, bytes: &[u8], at: u64) -> io::Result<()> {
     #[cfg(test)]
-    if let Err(e) = tape::note(tape::Op::Write(path.to_owned(), at, bytes.to_vec())) {
+    if let Err(e) = tape::note(tape::ChunkDiskOp::Write(
+        path.to_owned(),
+        at,
+        bytes.to_vec(),
+    )) {
         // Simulate the partial write of a full disk.
         file.write_all_at(&bytes[..bytes.len() / 2], at)?;
         return Err(e);
@@ -43,10 +47,14 @@ pub(super) fn write(path: &Path, file: &File, bytes: &[u8], at: u64) -> io::Resu
 }
 
 /// Zeroes a range, punching a hole where supported.
-pub(super) fn zeros(path: &Path, file: &File, at: u64, len: u32) -> io::Result<()> {
+pub(super) fn write_zeros(path: &Path, file: &File, at: u64, len: u32) -> io::Result<()> {
     use rustix::fs::FallocateFlags as Flags;
     #[cfg(test)]
-    tape::note(tape::Op::Write(path.to_owned(), at, vec![0; len as usize]))?;
+    tape::note(tape::ChunkDiskOp::Write(
+        path.to_owned(),
+        at,
+        vec![0; len as usize],
+    ))?;
     let flags = Flags::PUNCH_HOLE | Flags::KEEP_SIZE;
     match rustix::fs::fallocate(file, flags, at, len.into()) {
         Err(Errno::OPNOTSUPP | Errno::NOSYS) => {
@@ -69,34 +77,34 @@ pub(super) fn touch(path: &Path) -> io::Result<()> {
 
 pub(super) fn set_len(path: &Path, file: &File, len: u64) -> io::Result<()> {
     #[cfg(test)]
-    tape::note(tape::Op::Length(path.to_owned(), len))?;
+    tape::note(tape::ChunkDiskOp::Length(path.to_owned(), len))?;
     let _only_for_tests = path;
     file.set_len(len)
 }
 
 pub(super) fn sync(path: &Path, file: &File) -> io::Result<()> {
     #[cfg(test)]
-    tape::note(tape::Op::Sync(path.to_owned()))?;
+    tape::note(tape::ChunkDiskOp::Sync(path.to_owned()))?;
     let _only_for_tests = path;
     file.sync_data()
 }
 
 pub(super) fn sync_dir(path: &Path) -> io::Result<()> {
     #[cfg(test)]
-    tape::note(tape::Op::SyncDir(path.to_owned()))?;
+    tape::note(tape::ChunkDiskOp::SyncDir(path.to_owned()))?;
     durable::sync_dir(path)
 }
 
 pub(super) fn rename(from: &Path, to: &Path) -> io::Result<()> {
     #[cfg(test)]
-    tape::note(tape::Op::Rename(from.to_owned(), to.to_owned()))?;
+    tape::note(tape::ChunkDiskOp::Rename(from.to_owned(), to.to_owned()))?;
     fs::rename(from, to)
 }
 
 /// Removes a file if present.
 pub(super) fn remove(path: &Path) -> io::Result<()> {
     #[cfg(test)]
-    tape::note(tape::Op::Remove(path.to_owned()))?;
+    tape::note(tape::ChunkDiskOp::Remove(path.to_owned()))?;
     match fs::remove_file(path) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
         _ => Ok(()),
@@ -111,7 +119,7 @@ pub(super) mod tape {
     use super::io;
 
     #[derive(Debug, Clone)]
-    pub(crate) enum Op {
+    pub(crate) enum ChunkDiskOp {
         Create(PathBuf),
         Write(PathBuf, u64, Vec<u8>),
         Length(PathBuf, u64),
@@ -122,18 +130,18 @@ pub(super) mod tape {
     }
 
     #[derive(Default)]
-    struct Tape {
-        ops: Vec<Op>,
+    struct DiskOpTape {
+        ops: Vec<ChunkDiskOp>,
         keep: bool,
         /// Number of operations before the injected failure, and the error kind.
         fails: Option<(usize, io::ErrorKind)>,
     }
 
     thread_local! {
-        static TAPE: RefCell<Tape> = RefCell::default();
+        static TAPE: RefCell<DiskOpTape> = RefCell::default();
     }
 
-    pub(super) fn note(op: Op) -> io::Result<()> {
+    pub(super) fn note(op: ChunkDiskOp) -> io::Result<()> {
         TAPE.with_borrow_mut(|t| {
             if let Some((n, kind)) = &mut t.fails {
                 if *n == 0 {
@@ -161,7 +169,7 @@ pub(super) mod tape {
     }
 
     /// Stops recording and returns the operations.
-    pub(crate) fn stop() -> Vec<Op> {
+    pub(crate) fn stop() -> Vec<ChunkDiskOp> {
         TAPE.take().ops
     }
 

@@ -12,41 +12,41 @@ use std::sync::Arc;
 
 use super::disk;
 use crate::base::format;
-use crate::chunk::{ChunkId, PIECE_BYTES_MAX};
+use crate::chunk::{CHUNK_BYTES_MAX, ChunkId};
 
 pub(super) const PACK_MAGIC: &[u8; 8] = b"cellfsP1";
 pub(super) const INDEX_MAGIC: &[u8; 8] = b"cellfsI1";
 const _: () = assert!(PACK_MAGIC[7] == b'0' + format::CHUNKS && INDEX_MAGIC[7] == PACK_MAGIC[7]);
 /// Size of a frame header: chunk id, length and checksum.
-pub(super) const FRAME_HEAD: u64 = HEAD_BYTES as u64;
+pub(super) const FRAME_HEADER_BYTES: u64 = HEAD_BYTES as u64;
 const HEAD_BYTES: usize = 40;
 /// Size of an index record.
 pub(super) const RECORD_BYTES: usize = 44;
 
 /// Records the addition or removal of a chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Record {
+pub(super) struct ChunkIndexRecord {
     pub(super) id: ChunkId,
     /// Offset of the frame in the pack.
     pub(super) at: u32,
     /// Length of the chunk.
     pub(super) len: u32,
-    pub(super) gone: bool,
+    pub(super) removed: bool,
 }
 
 /// Flag in the length field marking a removal.
-const GONE: u32 = 1 << 31;
+const REMOVED_FLAG: u32 = 1 << 31;
 
-impl Record {
-    pub(super) fn frame(&self) -> u64 {
-        FRAME_HEAD + u64::from(self.len)
+impl ChunkIndexRecord {
+    pub(super) fn frame_len(&self) -> u64 {
+        FRAME_HEADER_BYTES + u64::from(self.len)
     }
 
     fn encode(&self, out: &mut Vec<u8>) {
         let begin = out.len();
         out.extend_from_slice(&self.id.0);
         out.extend_from_slice(&self.at.to_le_bytes());
-        let gone = if self.gone { GONE } else { 0 };
+        let gone = if self.removed { REMOVED_FLAG } else { 0 };
         out.extend_from_slice(&(self.len | gone).to_le_bytes());
         let crc = crc32fast::hash(out.get(begin..).unwrap_or_default());
         out.extend_from_slice(&crc.to_le_bytes());
@@ -63,20 +63,20 @@ impl Record {
         let r = Self {
             id: ChunkId(*id),
             at: u32::from_le_bytes(*at),
-            len: len & !GONE,
-            gone: len & GONE != 0,
+            len: len & !REMOVED_FLAG,
+            removed: len & REMOVED_FLAG != 0,
         };
-        ((1..=PIECE_BYTES_MAX).contains(&r.len) && r.at >= 8).then_some(r)
+        ((1..=CHUNK_BYTES_MAX).contains(&r.len) && r.at >= 8).then_some(r)
     }
 }
 
-pub(super) fn encode_records(records: &[Record]) -> Vec<u8> {
+pub(super) fn encode_records(records: &[ChunkIndexRecord]) -> Vec<u8> {
     let mut out = Vec::with_capacity(records.len() * RECORD_BYTES);
     records.iter().for_each(|r| r.encode(&mut out));
     out
 }
 
-pub(super) fn frame_head(id: &ChunkId, len: u32) -> [u8; HEAD_BYTES] {
+pub(super) fn encode_frame_header(id: &ChunkId, len: u32) -> [u8; HEAD_BYTES] {
     let mut out = [0; HEAD_BYTES];
     out[..32].copy_from_slice(&id.0);
     out[32..36].copy_from_slice(&len.to_le_bytes());
@@ -85,12 +85,12 @@ pub(super) fn frame_head(id: &ChunkId, len: u32) -> [u8; HEAD_BYTES] {
     out
 }
 
-fn read_head(head: &[u8; HEAD_BYTES]) -> Option<(ChunkId, u32)> {
+fn decode_frame_header(head: &[u8; HEAD_BYTES]) -> Option<(ChunkId, u32)> {
     let (body, crc) = head.split_last_chunk::<4>()?;
     let (id, len) = body.split_first_chunk::<32>()?;
     let len = u32::from_le_bytes(*len.first_chunk()?);
     let whole = crc32fast::hash(body) == u32::from_le_bytes(*crc);
-    (whole && (1..=PIECE_BYTES_MAX).contains(&len)).then_some((ChunkId(*id), len))
+    (whole && (1..=CHUNK_BYTES_MAX).contains(&len)).then_some((ChunkId(*id), len))
 }
 
 pub(super) fn pack_path(dir: &Path, n: u32) -> PathBuf {
@@ -103,7 +103,7 @@ pub(super) fn index_path(dir: &Path, n: u32) -> PathBuf {
 
 /// The in-memory state of a pack.
 #[derive(Debug, Default)]
-pub(super) struct Pack {
+pub(super) struct ChunkPack {
     /// Offset for the next frame.
     pub(super) end: u64,
     /// End offset of the durable, indexed frames.
@@ -111,17 +111,17 @@ pub(super) struct Pack {
     /// Total size of the frames in use.
     pub(super) live: u64,
     /// Durable length of the index.
-    pub(super) listed: u64,
+    pub(super) index_len: u64,
     /// Records not yet written to the index.
-    pub(super) pending: Vec<Record>,
+    pub(super) pending: Vec<ChunkIndexRecord>,
     /// Kept open while data is unsynced, so fsync reports any writeback error.
     pub(super) file: Option<Arc<File>>,
     /// The directory entry is not yet durable.
-    pub(super) unnamed: bool,
+    pub(super) needs_dir_sync: bool,
 }
 
 /// Returns the sorted pack numbers and deletes orphaned indexes.
-pub(super) fn numbers(dir: &Path) -> io::Result<Vec<u32>> {
+pub(super) fn list_packs(dir: &Path) -> io::Result<Vec<u32>> {
     let mut packs = Vec::new();
     let mut indices = Vec::new();
     for e in fs::read_dir(dir.join("packs"))? {
@@ -147,27 +147,27 @@ pub(super) fn numbers(dir: &Path) -> io::Result<Vec<u32>> {
 }
 
 /// Creates an empty pack with an index.
-pub(super) fn create(dir: &Path, n: u32) -> io::Result<Pack> {
+pub(super) fn create(dir: &Path, n: u32) -> io::Result<ChunkPack> {
     let (path, index) = (pack_path(dir, n), index_path(dir, n));
     let made = disk::create(&path).and_then(|file| {
         disk::write(&path, &file, PACK_MAGIC, 0)?;
-        let beside = disk::create(&index)?;
-        disk::write(&index, &beside, INDEX_MAGIC, 0)?;
+        let index_file = disk::create(&index)?;
+        disk::write(&index, &index_file, INDEX_MAGIC, 0)?;
         Ok(file)
     });
     match made {
-        Ok(file) => Ok(Pack {
+        Ok(file) => Ok(ChunkPack {
             end: 8,
             durable: 8,
-            listed: 8,
+            index_len: 8,
             file: Some(Arc::new(file)),
-            unnamed: true,
-            ..Pack::default()
+            needs_dir_sync: true,
+            ..ChunkPack::default()
         }),
         Err(e) => {
             // A failed cleanup leaves an empty pack or an orphaned index. The next open handles
             // either.
-            let _first_error_counts = (disk::remove(&path), disk::remove(&index));
+            let _cleanup = (disk::remove(&path), disk::remove(&index));
             Err(e)
         }
     }
@@ -176,7 +176,7 @@ pub(super) fn create(dir: &Path, n: u32) -> io::Result<Pack> {
 /// Opens a pack and returns the index records in order, followed by records for intact unindexed
 /// frames. Reads only the index and the unindexed tail. Returns `None` if the magic number is
 /// wrong.
-pub(super) fn open(dir: &Path, n: u32) -> io::Result<Option<(Pack, Vec<Record>)>> {
+pub(super) fn open(dir: &Path, n: u32) -> io::Result<Option<(ChunkPack, Vec<ChunkIndexRecord>)>> {
     let (path, index) = (pack_path(dir, n), index_path(dir, n));
     let file = disk::open(&path)?;
     let size = file.metadata()?.len();
@@ -189,49 +189,51 @@ pub(super) fn open(dir: &Path, n: u32) -> io::Result<Option<(Pack, Vec<Record>)>
         other => other?,
     };
     let mut records = Vec::new();
-    let mut pack = Pack {
+    let mut pack = ChunkPack {
         durable: 8,
-        ..Pack::default()
+        ..ChunkPack::default()
     };
     if let Some(body) = bytes.strip_prefix(INDEX_MAGIC.as_slice()) {
-        pack.listed = 8;
+        pack.index_len = 8;
         for r in body.chunks(RECORD_BYTES) {
-            let Some(r) = Record::decode(r) else { break };
-            let end = u64::from(r.at) + r.frame();
+            let Some(r) = ChunkIndexRecord::decode(r) else {
+                break;
+            };
+            let end = u64::from(r.at) + r.frame_len();
             if end > size {
                 // The pack was truncated. Drop the remaining records, because new frames will reuse
                 // the offsets.
                 break;
             }
-            pack.listed += RECORD_BYTES as u64;
+            pack.index_len += RECORD_BYTES as u64;
             pack.durable = pack.durable.max(end);
             records.push(r);
         }
     }
-    if pack.listed == 0 {
-        let beside = disk::create(&index)?;
-        disk::write(&index, &beside, INDEX_MAGIC, 0)?;
-        pack.listed = 8;
+    if pack.index_len == 0 {
+        let index_file = disk::create(&index)?;
+        disk::write(&index, &index_file, INDEX_MAGIC, 0)?;
+        pack.index_len = 8;
     } else {
-        let beside = disk::open(&index)?;
-        if pack.listed < bytes.len() as u64 {
-            disk::set_len(&index, &beside, pack.listed)?;
+        let index_file = disk::open(&index)?;
+        if pack.index_len < bytes.len() as u64 {
+            disk::set_len(&index, &index_file, pack.index_len)?;
         }
         // A killed process may have left the index unsynced.
-        disk::sync(&index, &beside)?;
+        disk::sync(&index, &index_file)?;
     }
     // Recover the frames written after the last flush.
     pack.end = pack.durable;
-    let mut bytes = vec![0; PIECE_BYTES_MAX as usize];
+    let mut bytes = vec![0; CHUNK_BYTES_MAX as usize];
     let mut head = [0; HEAD_BYTES];
-    while size - pack.end >= FRAME_HEAD {
+    while size - pack.end >= FRAME_HEADER_BYTES {
         file.read_exact_at(&mut head, pack.end)?;
-        let Some((id, len)) = read_head(&head) else {
+        let Some((id, len)) = decode_frame_header(&head) else {
             break;
         };
         let (begin, end) = (
-            pack.end + FRAME_HEAD,
-            pack.end + FRAME_HEAD + u64::from(len),
+            pack.end + FRAME_HEADER_BYTES,
+            pack.end + FRAME_HEADER_BYTES + u64::from(len),
         );
         let (Some(bytes), Ok(at)) = (bytes.get_mut(..len as usize), u32::try_from(pack.end)) else {
             break;
@@ -241,11 +243,11 @@ pub(super) fn open(dir: &Path, n: u32) -> io::Result<Option<(Pack, Vec<Record>)>
         }
         file.read_exact_at(bytes, begin)?;
         if ChunkId::of(bytes) == id {
-            pack.pending.push(Record {
+            pack.pending.push(ChunkIndexRecord {
                 id,
                 at,
                 len,
-                gone: false,
+                removed: false,
             });
         }
         pack.end = end;
@@ -261,13 +263,13 @@ pub(super) fn open(dir: &Path, n: u32) -> io::Result<Option<(Pack, Vec<Record>)>
 }
 
 /// Reads the index records up to the first unreadable record.
-pub(super) fn records(dir: &Path, n: u32, listed: u64) -> Vec<Record> {
+pub(super) fn read_index(dir: &Path, n: u32, index_len: u64) -> Vec<ChunkIndexRecord> {
     let bytes = fs::read(index_path(dir, n)).unwrap_or_default();
-    let listed = usize::try_from(listed).unwrap_or(usize::MAX);
-    let bytes = bytes.get(..listed).unwrap_or(&bytes);
+    let index_len = usize::try_from(index_len).unwrap_or(usize::MAX);
+    let bytes = bytes.get(..index_len).unwrap_or(&bytes);
     let body = bytes.strip_prefix(INDEX_MAGIC.as_slice()).unwrap_or(&[]);
     body.chunks(RECORD_BYTES)
-        .map_while(Record::decode)
+        .map_while(ChunkIndexRecord::decode)
         .collect()
 }
 
@@ -275,9 +277,9 @@ pub(super) fn records(dir: &Path, n: u32, listed: u64) -> Vec<Record> {
 pub(super) fn read(dir: &Path, n: u32, at: u32, len: u32) -> io::Result<Vec<u8>> {
     let file = File::open(pack_path(dir, n))?;
     let mut bytes = vec![0; len as usize];
-    file.read_exact_at(&mut bytes, u64::from(at) + FRAME_HEAD)?;
+    file.read_exact_at(&mut bytes, u64::from(at) + FRAME_HEADER_BYTES)?;
     Ok(bytes)
 }
 
 /// Packs by number.
-pub(super) type Packs = BTreeMap<u32, Pack>;
+pub(super) type ChunkPackMap = BTreeMap<u32, ChunkPack>;

@@ -1,9 +1,9 @@
 //! Tests the chunk store against a model, corruption and disk failures.
 
 mod crash;
-mod liars;
-mod trouble;
-mod whole;
+mod false_hashes;
+mod read;
+mod regressions;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -14,7 +14,7 @@ use proptest::prelude::*;
 use super::disk::tape;
 use super::*;
 use crate::chunk::cut;
-use crate::chunk::{Piece, Survey};
+use crate::chunk::{ChunkRef, ChunkedFile};
 
 pub(super) fn noise(seed: u64, len: usize) -> Vec<u8> {
     let mut out = vec![0; len];
@@ -31,30 +31,30 @@ pub(super) fn chunk(n: u64) -> (ChunkId, Vec<u8>) {
 }
 
 /// Builds a file from the chunks numbered `ns`.
-pub(super) fn file_of(ns: &[u64]) -> (Survey, Vec<u8>) {
+pub(super) fn file_of(ns: &[u64]) -> (ChunkedFile, Vec<u8>) {
     let mut all = Vec::new();
     let mut pieces = Vec::new();
     for n in ns {
         let (id, bytes) = chunk(*n);
         all.extend_from_slice(&bytes);
         let len = u32::try_from(bytes.len()).unwrap();
-        pieces.push(Piece { id, len });
+        pieces.push(ChunkRef { id, len });
     }
     let sha256 = Sha256(<sha2::Sha256 as sha2::Digest>::digest(&all).into());
     let len = all.len() as u64;
     (
-        Survey {
+        ChunkedFile {
             len,
             sha256,
-            pieces,
+            chunks: pieces,
         },
         all,
     )
 }
 
 /// Opens a store with a small pack size.
-pub(super) fn open(dir: &Path) -> Chunks {
-    Chunks::open_with(dir, 6000).unwrap()
+pub(super) fn open(dir: &Path) -> ChunkStore {
+    ChunkStore::open_with(dir, 6000).unwrap()
 }
 
 /// Creates a temporary directory, on tmpfs if available because the tests sync often.
@@ -67,16 +67,16 @@ pub(super) fn folder() -> tempfile::TempDir {
     }
 }
 
-fn adopt(c: &Chunks, ns: &[u64]) -> Result<Sha256, ChunkError> {
-    let (survey, bytes) = file_of(ns);
+fn adopt(c: &ChunkStore, ns: &[u64]) -> Result<Sha256, ChunkError> {
+    let (chunked, bytes) = file_of(ns);
     let path = c.dir.join("given");
     fs::write(&path, &bytes).unwrap();
-    c.adopt(&path, &survey, true)?;
+    c.adopt(&path, &chunked, true)?;
     assert!(!path.exists());
-    Ok(survey.sha256)
+    Ok(chunked.sha256)
 }
 
-fn content(c: &Chunks, sha256: &Sha256) -> Option<(Vec<u8>, bool)> {
+fn content(c: &ChunkStore, sha256: &Sha256) -> Option<(Vec<u8>, bool)> {
     let (file, is_complete) = c.container(sha256).unwrap()?;
     let mut bytes = vec![0; usize::try_from(file.metadata().unwrap().len()).unwrap()];
     file.read_exact_at(&mut bytes, 0).unwrap();
@@ -84,7 +84,7 @@ fn content(c: &Chunks, sha256: &Sha256) -> Option<(Vec<u8>, bool)> {
 }
 
 #[test]
-fn what_was_put_is_read_also_after_a_restart() {
+fn stored_chunks_survive_a_restart() {
     let dir = folder();
     let c = open(dir.path());
     for n in 0..40 {
@@ -113,12 +113,12 @@ fn what_was_put_is_read_also_after_a_restart() {
 }
 
 #[test]
-fn bytes_that_are_not_the_chunk_are_refused() {
+fn mismatched_bytes_are_rejected() {
     let dir = folder();
     let c = open(dir.path());
     let (id, mut bytes) = chunk(1);
     bytes[5] ^= 1;
-    let large = vec![1; PIECE_BYTES_MAX as usize + 1];
+    let large = vec![1; CHUNK_BYTES_MAX as usize + 1];
     for (id, bytes) in [
         (id, &bytes[..]),
         (ChunkId::of(&[]), &[]),
@@ -128,40 +128,40 @@ fn bytes_that_are_not_the_chunk_are_refused() {
         assert!(matches!(got, Err(ChunkError::Mismatch(i)) if i == id));
         assert!(!c.has(&id));
     }
-    let (survey, _) = file_of(&[1, 2]);
-    c.begin(survey.sha256, &survey.pieces).unwrap();
-    let got = c.fill(&survey.sha256, 0, &bytes);
+    let (chunked, _) = file_of(&[1, 2]);
+    c.create_container(chunked.sha256, &chunked.chunks).unwrap();
+    let got = c.fill(&chunked.sha256, 0, &bytes);
     assert!(matches!(got, Err(ChunkError::Mismatch(_))));
-    let got = c.fill(&survey.sha256, 2, &bytes);
-    assert!(matches!(got, Err(ChunkError::Absent(_, 2))));
+    let got = c.fill(&chunked.sha256, 2, &bytes);
+    assert!(matches!(got, Err(ChunkError::NoSuchContainer(_, 2))));
     assert_eq!(c.stats().container_bytes, 0);
-    let got = c.begin(Sha256([1; 32]), &[Piece { id, len: 0 }]);
-    assert!(matches!(got, Err(ChunkError::Survey(_))));
+    let got = c.create_container(Sha256([1; 32]), &[ChunkRef { id, len: 0 }]);
+    assert!(matches!(got, Err(ChunkError::ManifestMismatch(_))));
 }
 
 #[test]
-fn a_container_is_filled_and_complete_and_costs_no_pack() {
+fn complete_container_replaces_packed_copies() {
     let dir = folder();
     let c = open(dir.path());
-    let (survey, bytes) = file_of(&[1, 2, 3, 1]);
+    let (chunked, bytes) = file_of(&[1, 2, 3, 1]);
     for n in [2, 7] {
         let (id, bytes) = chunk(n);
         c.put(&id, &bytes).unwrap();
     }
-    c.begin(survey.sha256, &survey.pieces).unwrap();
+    c.create_container(chunked.sha256, &chunked.chunks).unwrap();
     for (index, n) in [(3, 1), (1, 2), (0, 1)] {
-        c.fill(&survey.sha256, index, &chunk(n).1).unwrap();
+        c.fill(&chunked.sha256, index, &chunk(n).1).unwrap();
     }
     assert!(c.has(&chunk(1).0));
-    assert!(!content(&c, &survey.sha256).unwrap().1);
+    assert!(!content(&c, &chunked.sha256).unwrap().1);
     c.flush().unwrap();
     let c = open(dir.path());
     assert_eq!(c.read(&chunk(1).0).unwrap(), Some(chunk(1).1));
-    let (got, is_complete) = content(&c, &survey.sha256).unwrap();
+    let (got, is_complete) = content(&c, &chunked.sha256).unwrap();
     assert!(!is_complete && got.len() == bytes.len() && got != bytes);
-    c.fill(&survey.sha256, 2, &chunk(3).1).unwrap();
+    c.fill(&chunked.sha256, 2, &chunk(3).1).unwrap();
     c.flush().unwrap();
-    assert_eq!(content(&c, &survey.sha256), Some((bytes, true)));
+    assert_eq!(content(&c, &chunked.sha256), Some((bytes, true)));
     let stats = c.stats();
     assert_eq!(
         stats.live_bytes,
@@ -172,15 +172,15 @@ fn a_container_is_filled_and_complete_and_costs_no_pack() {
 }
 
 #[test]
-fn a_file_is_taken_over_without_a_copy() {
+fn adopt_does_not_copy_the_file() {
     let dir = folder();
     let c = open(dir.path());
-    let (survey, bytes) = file_of(&[1, 2, 3]);
+    let (chunked, bytes) = file_of(&[1, 2, 3]);
     let path = dir.path().join("given");
     fs::write(&path, &bytes).unwrap();
     let inode = fs::metadata(&path).unwrap().ino();
-    c.adopt(&path, &survey, true).unwrap();
-    let (file, is_complete) = c.container(&survey.sha256).unwrap().unwrap();
+    c.adopt(&path, &chunked, true).unwrap();
+    let (file, is_complete) = c.container(&chunked.sha256).unwrap().unwrap();
     assert!(is_complete);
     assert_eq!(file.metadata().unwrap().ino(), inode);
     // Adopting the same content again adds no container.
@@ -189,13 +189,13 @@ fn a_file_is_taken_over_without_a_copy() {
     // A file with the wrong length stays in place.
     fs::write(&path, &bytes[1..]).unwrap();
     assert!(matches!(
-        c.adopt(&path, &survey, true),
-        Err(ChunkError::Survey(_))
+        c.adopt(&path, &chunked, true),
+        Err(ChunkError::ManifestMismatch(_))
     ));
     assert!(path.exists());
     // Replace a partial container with a different chunk list.
     let (other, _) = file_of(&[5, 6]);
-    c.begin(other.sha256, &file_of(&[6, 5, 4]).0.pieces)
+    c.create_container(other.sha256, &file_of(&[6, 5, 4]).0.chunks)
         .unwrap();
     c.fill(&other.sha256, 0, &chunk(6).1).unwrap();
     adopt(&c, &[5, 6]).unwrap();
@@ -210,12 +210,12 @@ fn a_file_is_taken_over_without_a_copy() {
 
 /// A peer claims the SHA-256 of a local file for different content.
 #[test]
-fn a_file_is_taken_over_also_where_another_one_has_its_name() {
+fn adopt_replaces_a_container_with_a_false_hash() {
     let dir = folder();
     let c = open(dir.path());
     let (truth, bytes) = file_of(&[1, 2, 3]);
     let (other, _) = file_of(&[7, 8]);
-    c.begin(truth.sha256, &other.pieces).unwrap();
+    c.create_container(truth.sha256, &other.chunks).unwrap();
     for (n, chunk_of) in (0..).zip([7, 8]) {
         c.fill(&truth.sha256, n, &chunk(chunk_of).1).unwrap();
     }
@@ -225,11 +225,11 @@ fn a_file_is_taken_over_also_where_another_one_has_its_name() {
     assert!(content(&c, &truth.sha256) == Some((bytes, true)));
     drop(c);
     let c = open(dir.path());
-    assert!(c.lacks(&truth.pieces, 9).is_empty());
+    assert!(c.missing_chunks(&truth.chunks, 9).is_empty());
 }
 
 #[test]
-fn a_container_that_goes_leaves_what_is_wanted_and_nowhere_else() {
+fn evict_packs_only_wanted_unique_chunks() {
     let dir = folder();
     let c = open(dir.path());
     let old = adopt(&c, &[1, 2, 3, 4]).unwrap();
@@ -238,7 +238,7 @@ fn a_container_that_goes_leaves_what_is_wanted_and_nowhere_else() {
     let got = c.evict(&old, &mut |id| *id != three).unwrap();
     assert_eq!((got.moved, got.lost.len()), (1, 0));
     assert!(c.container(&old).unwrap().is_none());
-    let check = |c: &Chunks| {
+    let check = |c: &ChunkStore| {
         for n in [1, 2, 4, 9] {
             assert_eq!(c.read(&chunk(n).0).unwrap(), Some(chunk(n).1), "{n}");
         }
@@ -249,12 +249,12 @@ fn a_container_that_goes_leaves_what_is_wanted_and_nowhere_else() {
     check(&open(dir.path()));
     assert!(matches!(
         c.evict(&old, &mut |_| true),
-        Err(ChunkError::Absent(..))
+        Err(ChunkError::NoSuchContainer(..))
     ));
 }
 
 #[test]
-fn packs_of_the_dead_are_given_back() {
+fn mostly_dead_packs_are_reclaimed() {
     let dir = folder();
     let c = open(dir.path());
     let ids: Vec<_> = (0..60).map(|n| chunk(n).0).collect();
@@ -279,7 +279,7 @@ fn packs_of_the_dead_are_given_back() {
         assert_eq!(c.read(&chunk(n).0).unwrap(), want);
     }
     c.remove(&ids).unwrap();
-    assert_eq!(c.stats(), Stats::default());
+    assert_eq!(c.stats(), ChunkStoreStats::default());
     assert_eq!(fs::read_dir(dir.path().join("packs")).unwrap().count(), 0);
 }
 
@@ -291,7 +291,7 @@ fn flip(path: &Path, at: u64) {
 }
 
 #[test]
-fn damage_is_found_and_taken_out_and_can_be_mended() {
+fn damage_is_detected_removed_and_repairable() {
     let dir = folder();
     let c = open(dir.path());
     for n in 0..20 {
@@ -299,7 +299,8 @@ fn damage_is_found_and_taken_out_and_can_be_mended() {
     }
     let sha256 = adopt(&c, &[30, 31, 32]).unwrap();
     c.flush().unwrap();
-    let Some(Spot::Pack { pack, at, .. }) = c.table().chunks.get(&chunk(4).0).copied() else {
+    let Some(ChunkLocation::Pack { pack, at, .. }) = c.table().chunks.get(&chunk(4).0).copied()
+    else {
         panic!("in a pack");
     };
     flip(&pack::pack_path(dir.path(), pack), u64::from(at) + 90);
@@ -312,14 +313,14 @@ fn damage_is_found_and_taken_out_and_can_be_mended() {
         let got = c.scrub(1500).unwrap();
         assert!(got.bytes < 3000);
         bytes += got.bytes;
-        wrong.extend(got.wrong);
-        rounds += usize::from(got.is_round);
+        wrong.extend(got.damaged);
+        rounds += usize::from(got.pass_complete);
         c.flush().unwrap();
         c = open(dir.path());
     }
     let all: u64 = (0..20).chain(30..33).map(|n| chunk(n).1.len() as u64).sum();
     assert_eq!(bytes, all);
-    let want = [(4, None), (31, Some(sha256))].map(|(n, container)| Wrong {
+    let want = [(4, None), (31, Some(sha256))].map(|(n, container)| DamagedChunk {
         id: chunk(n).0,
         container,
     });
@@ -335,7 +336,7 @@ fn damage_is_found_and_taken_out_and_can_be_mended() {
     assert_eq!(c.read(&chunk(4).0).unwrap(), Some(chunk(4).1));
     assert_eq!(content(&c, &sha256), Some((file_of(&[30, 31, 32]).1, true)));
     let again = c.scrub(u64::MAX).unwrap();
-    assert_eq!((again.wrong, again.is_round), (Vec::new(), true));
+    assert_eq!((again.damaged, again.pass_complete), (Vec::new(), true));
     // A read also detects damage, and reports the damage once.
     flip(&data, 3);
     let id = chunk(30).0;
@@ -356,9 +357,9 @@ fn sample(dir: &Path) -> BTreeMap<ChunkId, Vec<u8>> {
     c.flush().unwrap();
     c.remove(&[chunk(3).0, chunk(9).0]).unwrap();
     adopt(&c, &[40, 41, 42]).unwrap();
-    let (survey, _) = file_of(&[43, 44, 45]);
-    c.begin(survey.sha256, &survey.pieces).unwrap();
-    c.fill(&survey.sha256, 0, &chunk(43).1).unwrap();
+    let (chunked, _) = file_of(&[43, 44, 45]);
+    c.create_container(chunked.sha256, &chunked.chunks).unwrap();
+    c.fill(&chunked.sha256, 0, &chunk(43).1).unwrap();
     c.flush().unwrap();
     for n in 25..30 {
         c.put(&chunk(n).0, &chunk(n).1).unwrap();
@@ -378,20 +379,20 @@ fn files(dir: &Path) -> Vec<PathBuf> {
 }
 
 #[derive(Debug, Clone)]
-enum Harm {
+enum FileCorruption {
     Flip(usize, usize),
     Cut(usize, usize),
     Grow(usize, u8, usize),
     Gone(usize),
 }
 
-fn harm() -> impl Strategy<Value = Harm> {
+fn harm() -> impl Strategy<Value = FileCorruption> {
     let (file, at) = (any::<usize>(), any::<usize>());
     prop_oneof![
-        4 => (file, at).prop_map(|(f, a)| Harm::Flip(f, a)),
-        2 => (file, at).prop_map(|(f, a)| Harm::Cut(f, a)),
-        1 => (file, any::<u8>(), 1..200usize).prop_map(|(f, b, n)| Harm::Grow(f, b, n)),
-        1 => file.prop_map(Harm::Gone),
+        4 => (file, at).prop_map(|(f, a)| FileCorruption::Flip(f, a)),
+        2 => (file, at).prop_map(|(f, a)| FileCorruption::Cut(f, a)),
+        1 => (file, any::<u8>(), 1..200usize).prop_map(|(f, b, n)| FileCorruption::Grow(f, b, n)),
+        1 => file.prop_map(FileCorruption::Gone),
     ]
 }
 
@@ -399,23 +400,23 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
     #[test]
-    fn no_damage_gives_wrong_bytes(harms in prop::collection::vec(harm(), 1..4)) {
+    fn corruption_never_yields_wrong_bytes(harms in prop::collection::vec(harm(), 1..4)) {
         let dir = folder();
         let all = sample(dir.path());
         for h in &harms {
             let files = files(dir.path());
-            let (Harm::Flip(n, _) | Harm::Cut(n, _) | Harm::Grow(n, ..) | Harm::Gone(n)) = h;
+            let (FileCorruption::Flip(n, _) | FileCorruption::Cut(n, _) | FileCorruption::Grow(n, ..) | FileCorruption::Gone(n)) = h;
             let path = &files[n % files.len()];
             let mut bytes = fs::read(path).unwrap();
             let len = bytes.len().max(1);
             match h {
-                Harm::Flip(_, at) if !bytes.is_empty() => bytes[at % len] ^= 1 << (at / 7 % 8),
-                Harm::Flip(..) => {}
-                Harm::Cut(_, at) => bytes.truncate(at % len),
-                Harm::Grow(_, b, n) => bytes.resize(len + n, *b),
-                Harm::Gone(_) => fs::remove_file(path).unwrap(),
+                FileCorruption::Flip(_, at) if !bytes.is_empty() => bytes[at % len] ^= 1 << (at / 7 % 8),
+                FileCorruption::Flip(..) => {}
+                FileCorruption::Cut(_, at) => bytes.truncate(at % len),
+                FileCorruption::Grow(_, b, n) => bytes.resize(len + n, *b),
+                FileCorruption::Gone(_) => fs::remove_file(path).unwrap(),
             }
-            if !matches!(h, Harm::Gone(_)) {
+            if !matches!(h, FileCorruption::Gone(_)) {
                 fs::write(path, &bytes).unwrap();
             }
         }
@@ -452,7 +453,7 @@ proptest! {
 }
 
 #[derive(Debug, Clone)]
-enum Act {
+enum ChunkStoreAction {
     Put(u64),
     Remove(Vec<u64>),
     Begin(u8),
@@ -465,19 +466,19 @@ enum Act {
     Reopen,
 }
 
-fn act() -> impl Strategy<Value = Act> {
+fn act() -> impl Strategy<Value = ChunkStoreAction> {
     let (n, f) = (0..24u64, 0..4u8);
     prop_oneof![
-        6 => n.clone().prop_map(Act::Put),
-        2 => prop::collection::vec(n, 1..8).prop_map(Act::Remove),
-        1 => f.clone().prop_map(Act::Begin),
-        6 => (f.clone(), 0..8u32).prop_map(|(f, n)| Act::Fill(f, n)),
-        2 => f.clone().prop_map(Act::Adopt),
-        2 => (f, 1..4u64).prop_map(|(f, k)| Act::Evict(f, k)),
-        1 => (1..9000u64).prop_map(Act::Scrub),
-        1 => Just(Act::Reclaim),
-        1 => Just(Act::Flush),
-        1 => Just(Act::Reopen),
+        6 => n.clone().prop_map(ChunkStoreAction::Put),
+        2 => prop::collection::vec(n, 1..8).prop_map(ChunkStoreAction::Remove),
+        1 => f.clone().prop_map(ChunkStoreAction::Begin),
+        6 => (f.clone(), 0..8u32).prop_map(|(f, n)| ChunkStoreAction::Fill(f, n)),
+        2 => f.clone().prop_map(ChunkStoreAction::Adopt),
+        2 => (f, 1..4u64).prop_map(|(f, k)| ChunkStoreAction::Evict(f, k)),
+        1 => (1..9000u64).prop_map(ChunkStoreAction::Scrub),
+        1 => Just(ChunkStoreAction::Reclaim),
+        1 => Just(ChunkStoreAction::Flush),
+        1 => Just(ChunkStoreAction::Reopen),
     ]
 }
 
@@ -509,7 +510,7 @@ impl Model {
     }
 
     /// Drops the packed copies of chunks in complete files.
-    fn settle(&mut self) {
+    fn drop_packed_duplicates(&mut self) {
         for (f, there) in &self.files {
             if there.len() == parts(*f).len() {
                 self.packs.retain(|n| !parts(*f).contains(n));
@@ -522,32 +523,32 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
     #[test]
-    fn it_is_a_map(acts in prop::collection::vec(act(), 1..60)) {
+    fn store_matches_the_model(acts in prop::collection::vec(act(), 1..60)) {
         let dir = folder();
         let mut c = open(dir.path());
         let mut m = Model::default();
         for a in &acts {
             match a {
-                Act::Put(n) => {
+                ChunkStoreAction::Put(n) => {
                     let (id, bytes) = chunk(*n);
                     prop_assert_eq!(c.put(&id, &bytes).unwrap(), !m.has(*n));
                     if !m.has(*n) {
                         m.packs.insert(*n);
                     }
                 }
-                Act::Remove(ns) => {
+                ChunkStoreAction::Remove(ns) => {
                     let ids: Vec<_> = ns.iter().map(|n| chunk(*n).0).collect();
                     let had: BTreeSet<_> = ns.iter().filter(|n| m.has(**n)).collect();
                     m.packs.retain(|n| !ns.contains(n));
                     let gone = had.iter().filter(|n| !m.has(***n)).count();
                     prop_assert_eq!(c.remove(&ids).unwrap(), gone);
                 }
-                Act::Begin(f) => {
+                ChunkStoreAction::Begin(f) => {
                     let (s, _) = file_of(&parts(*f));
-                    c.begin(s.sha256, &s.pieces).unwrap();
+                    c.create_container(s.sha256, &s.chunks).unwrap();
                     m.files.entry(*f).or_default();
                 }
-                Act::Fill(f, index) => {
+                ChunkStoreAction::Fill(f, index) => {
                     let (s, _) = file_of(&parts(*f));
                     let n = parts(*f).get(*index as usize).copied();
                     let bytes = n.map_or(Vec::new(), |n| chunk(n).1);
@@ -557,15 +558,15 @@ proptest! {
                             done.unwrap();
                             there.insert(*index as usize);
                         }
-                        _ => prop_assert!(matches!(done, Err(ChunkError::Absent(..)))),
+                        _ => prop_assert!(matches!(done, Err(ChunkError::NoSuchContainer(..)))),
                     }
                 }
-                Act::Adopt(f) => {
+                ChunkStoreAction::Adopt(f) => {
                     adopt(&c, &parts(*f)).unwrap();
                     m.files.insert(*f, (0..parts(*f).len()).collect());
-                    m.settle();
+                    m.drop_packed_duplicates();
                 }
-                Act::Evict(f, k) => {
+                ChunkStoreAction::Evict(f, k) => {
                     let (s, _) = file_of(&parts(*f));
                     let keep: BTreeSet<_> =
                         (0..24).filter(|n| n % k == 0).map(|n| chunk(n).0).collect();
@@ -581,19 +582,19 @@ proptest! {
                             }
                         }
                         // Eviction includes a flush.
-                        m.settle();
+                        m.drop_packed_duplicates();
                     }
                     prop_assert_eq!(done.map_or(0, |d| d.moved), moved);
                 }
-                Act::Scrub(n) => prop_assert!(c.scrub(*n).unwrap().wrong.is_empty()),
-                Act::Reclaim => c.reclaim().unwrap(),
-                Act::Flush => {
+                ChunkStoreAction::Scrub(n) => prop_assert!(c.scrub(*n).unwrap().damaged.is_empty()),
+                ChunkStoreAction::Reclaim => c.reclaim().unwrap(),
+                ChunkStoreAction::Flush => {
                     c.flush().unwrap();
-                    m.settle();
+                    m.drop_packed_duplicates();
                 }
-                Act::Reopen => {
+                ChunkStoreAction::Reopen => {
                     c.flush().unwrap();
-                    m.settle();
+                    m.drop_packed_duplicates();
                     drop(c);
                     c = open(dir.path());
                 }
@@ -607,20 +608,20 @@ proptest! {
             for (f, there) in &m.files {
                 let (s, bytes) = file_of(&parts(*f));
                 let got = content(&c, &s.sha256).unwrap();
-                prop_assert_eq!(got.1, there.len() == s.pieces.len());
+                prop_assert_eq!(got.1, there.len() == s.chunks.len());
                 prop_assert!(!got.1 || got.0 == bytes);
             }
             prop_assert_eq!(c.stats().containers, m.files.len() as u64);
         }
         c.flush().unwrap();
-        m.settle();
+        m.drop_packed_duplicates();
         let live: u64 = m.packs.iter().map(|n| 40 + chunk(*n).1.len() as u64).sum();
         prop_assert_eq!(c.stats().live_bytes, live);
     }
 }
 
 /// Runs a step of the fault injection workload.
-fn life(c: &Chunks, step: usize) -> Result<(), ChunkError> {
+fn run_step(c: &ChunkStore, step: usize) -> Result<(), ChunkError> {
     match step {
         0..=11 => c
             .put(&chunk(step as u64).0, &chunk(step as u64).1)
@@ -629,7 +630,7 @@ fn life(c: &Chunks, step: usize) -> Result<(), ChunkError> {
         13 => adopt(c, &[1, 2, 20]).map(drop),
         14 => {
             let (s, _) = file_of(&[20, 21, 5]);
-            c.begin(s.sha256, &s.pieces)?;
+            c.create_container(s.sha256, &s.chunks)?;
             c.fill(&s.sha256, 1, &chunk(21).1)
         }
         15 => c.flush(),
@@ -637,7 +638,7 @@ fn life(c: &Chunks, step: usize) -> Result<(), ChunkError> {
         17 => {
             let (s, _) = file_of(&[1, 2, 20]);
             let gone = c.evict(&s.sha256, &mut |_| true);
-            if matches!(gone, Err(ChunkError::Absent(..))) {
+            if matches!(gone, Err(ChunkError::NoSuchContainer(..))) {
                 return Ok(());
             }
             gone.map(drop)
@@ -651,7 +652,7 @@ fn life(c: &Chunks, step: usize) -> Result<(), ChunkError> {
         // A container with a false hash, replaced by the real file in the next step.
         19 => {
             let (s, _) = file_of(&[23, 24]);
-            c.begin(s.sha256, &file_of(&[4, 22]).0.pieces)?;
+            c.create_container(s.sha256, &file_of(&[4, 22]).0.chunks)?;
             c.fill(&s.sha256, 0, &chunk(4).1)?;
             c.fill(&s.sha256, 1, &chunk(22).1)?;
             c.flush()
@@ -661,7 +662,7 @@ fn life(c: &Chunks, step: usize) -> Result<(), ChunkError> {
 }
 
 #[test]
-fn after_any_failure_all_is_sound_and_the_same_can_be_done_again() {
+fn any_failure_leaves_the_store_consistent_and_retryable() {
     for kind in [io::ErrorKind::StorageFull, io::ErrorKind::Other] {
         let mut failures = 0;
         for at in 0.. {
@@ -669,7 +670,7 @@ fn after_any_failure_all_is_sound_and_the_same_can_be_done_again() {
             let mut c = open(dir.path());
             tape::fail(Some((at, kind)));
             for step in 0..21 {
-                let done = life(&c, step);
+                let done = run_step(&c, step);
                 if let Err(e) = &done {
                     failures += 1;
                     let is_full = matches!(e, ChunkError::Full);
@@ -690,9 +691,9 @@ fn after_any_failure_all_is_sound_and_the_same_can_be_done_again() {
                         c = open(dir.path());
                     }
                     if step == 15 {
-                        life(&c, 14).unwrap();
+                        run_step(&c, 14).unwrap();
                     }
-                    life(&c, step).unwrap();
+                    run_step(&c, step).unwrap();
                 }
             }
             let is_through = tape::fail(None);
@@ -730,35 +731,35 @@ fn disk_bytes(dir: &Path) -> u64 {
 }
 
 #[test]
-fn what_is_left_of_a_container_is_not_written_to_by_another_name() {
+fn new_container_does_not_overwrite_a_hard_linked_leftover() {
     let dir = tempfile::tempdir().unwrap();
     let c = open(dir.path());
-    let (survey, _) = file_of(&[1, 2]);
+    let (chunked, _) = file_of(&[1, 2]);
     // Eviction failed to delete the file, and a writer now uses a hard link to the file.
-    let left = container::data_path(dir.path(), &survey.sha256);
+    let left = container::data_path(dir.path(), &chunked.sha256);
     fs::write(&left, "somebody's").unwrap();
     let name = dir.path().join("overlay");
     fs::hard_link(&left, &name).unwrap();
-    c.begin(survey.sha256, &survey.pieces).unwrap();
+    c.create_container(chunked.sha256, &chunked.chunks).unwrap();
     assert_eq!(fs::read(&name).unwrap(), b"somebody's");
-    assert_eq!(fs::metadata(&left).unwrap().len(), survey.len);
+    assert_eq!(fs::metadata(&left).unwrap().len(), chunked.len);
 }
 
 #[test]
-fn a_large_file_is_on_disk_once_and_a_new_version_costs_what_changed() {
+fn large_files_and_versions_are_deduplicated() {
     let dir = tempfile::tempdir().unwrap();
-    let c = Chunks::open(dir.path()).unwrap();
+    let c = ChunkStore::open(dir.path()).unwrap();
     let mut bytes = noise(1, 100 << 20);
     let path = dir.path().join("given");
     let bring = |bytes: &[u8]| {
         fs::write(&path, bytes).unwrap();
-        cut::survey(&File::open(&path).unwrap()).unwrap()
+        cut::chunk_file(&File::open(&path).unwrap()).unwrap()
     };
     // Store the content twice as chunks, then twice as a file.
-    let survey = bring(&bytes);
+    let chunked = bring(&bytes);
     for _ in 0..2 {
         let mut at = 0;
-        for p in &survey.pieces {
+        for p in &chunked.chunks {
             let end = at + p.len as usize;
             c.put(&p.id, &bytes[at..end]).unwrap();
             at = end;
@@ -771,7 +772,7 @@ fn a_large_file_is_on_disk_once_and_a_new_version_costs_what_changed() {
     assert!(got < one, "{got} bytes of packs");
     for _ in 0..2 {
         bring(&bytes);
-        c.adopt(&path, &survey, true).unwrap();
+        c.adopt(&path, &chunked, true).unwrap();
         c.reclaim().unwrap();
         let got = disk_bytes(dir.path());
         assert!(got < one, "{got} bytes with a container");
@@ -780,12 +781,12 @@ fn a_large_file_is_on_disk_once_and_a_new_version_costs_what_changed() {
     bytes[50 << 20..][..4096].copy_from_slice(&noise(2, 4096));
     let next = bring(&bytes);
     c.adopt(&path, &next, true).unwrap();
-    let moved = c.evict(&survey.sha256, &mut |_| true).unwrap();
+    let moved = c.evict(&chunked.sha256, &mut |_| true).unwrap();
     assert!((1..4).contains(&moved.moved), "{moved:?}");
     let got = disk_bytes(dir.path());
     assert!(got < one + (3 << 20), "{got} bytes of two versions");
-    for p in survey.pieces.iter().chain(&next.pieces) {
+    for p in chunked.chunks.iter().chain(&next.chunks) {
         assert!(c.has(&p.id));
     }
-    assert_eq!(c.scrub(u64::MAX).unwrap().wrong, []);
+    assert_eq!(c.scrub(u64::MAX).unwrap().damaged, []);
 }

@@ -4,20 +4,20 @@ use std::path::PathBuf;
 
 use clap::Args as Group;
 
-use super::{Show, Volume};
+use super::{OutputArgs, VolumeArgs};
 
 #[derive(Debug, Group)]
-pub(in crate::cli) struct At {
+pub(in crate::cli) struct PlacementArgs {
     /// File or directory: a path in a mounted folder, or relative to the root of --volume
     pub(in crate::cli) path: PathBuf,
     #[command(flatten)]
-    pub(in crate::cli) volume: Volume,
+    pub(in crate::cli) volume: VolumeArgs,
     #[command(flatten)]
-    pub(in crate::cli) show: Show,
+    pub(in crate::cli) show: OutputArgs,
 }
 
 #[derive(Debug, Group)]
-pub(in crate::cli) struct Tags {
+pub(in crate::cli) struct TagsArgs {
     /// Replace this node's tags
     #[arg(
         long,
@@ -30,10 +30,10 @@ pub(in crate::cli) struct Tags {
     #[arg(long)]
     clear: bool,
     #[command(flatten)]
-    pub(in crate::cli) show: Show,
+    pub(in crate::cli) show: OutputArgs,
 }
 
-impl Tags {
+impl TagsArgs {
     pub(in crate::cli) fn set(&self) -> Option<Vec<String>> {
         (self.clear || !self.set.is_empty()).then(|| self.set.clone())
     }

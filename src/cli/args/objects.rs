@@ -4,31 +4,31 @@ use std::path::PathBuf;
 
 use clap::{Args as Group, Subcommand};
 
-use super::{Show, State, Volume};
+use super::{OutputArgs, StateArgs, VolumeArgs};
 use crate::base::cid::Cid;
 
 /// Maximum for `--parallel`. Leaves control connections free for further commands.
 const PARALLEL_MAX: i64 = 32;
 
-fn id(text: &str) -> Result<Cid, String> {
-    let looks = crate::base::cid::FORMS;
+fn parse_id(text: &str) -> Result<Cid, String> {
+    let looks = crate::base::cid::ACCEPTED_FORMATS;
     text.parse().map_err(|e| format!("{e}; {looks}"))
 }
 
 #[derive(Debug, Group)]
-pub(in crate::cli) struct Add {
+pub(in crate::cli) struct AddArgs {
     /// The file; - for standard input
     pub(in crate::cli) file: PathBuf,
     #[command(flatten)]
-    pub(in crate::cli) volume: Volume,
+    pub(in crate::cli) volume: VolumeArgs,
     #[command(flatten)]
-    pub(in crate::cli) state: State,
+    pub(in crate::cli) state: StateArgs,
 }
 
 #[derive(Debug, Group)]
-pub(in crate::cli) struct Get {
+pub(in crate::cli) struct GetArgs {
     /// An id printed by cellfs add, a SHA-256, or a git object id
-    #[arg(value_parser = id)]
+    #[arg(value_parser = parse_id)]
     pub(in crate::cli) id: Cid,
     /// The file to write; - for standard output
     pub(in crate::cli) out: PathBuf,
@@ -36,30 +36,30 @@ pub(in crate::cli) struct Get {
     #[arg(long)]
     pub(in crate::cli) force: bool,
     #[command(flatten)]
-    pub(in crate::cli) volume: Volume,
+    pub(in crate::cli) volume: VolumeArgs,
     #[command(flatten)]
-    pub(in crate::cli) state: State,
+    pub(in crate::cli) state: StateArgs,
 }
 
 #[derive(Debug, Subcommand)]
-pub(in crate::cli) enum Object {
+pub(in crate::cli) enum ObjectCommand {
     /// Show the length, the kind and the locally stored amount
-    Stat(Stat),
+    Stat(StatArgs),
 }
 
 #[derive(Debug, Group)]
-pub(in crate::cli) struct Stat {
+pub(in crate::cli) struct StatArgs {
     /// An id printed by cellfs add, a SHA-256, or a git object id
-    #[arg(value_parser = id)]
+    #[arg(value_parser = parse_id)]
     pub(in crate::cli) id: Cid,
     #[command(flatten)]
-    pub(in crate::cli) volume: Volume,
+    pub(in crate::cli) volume: VolumeArgs,
     #[command(flatten)]
-    pub(in crate::cli) show: Show,
+    pub(in crate::cli) show: OutputArgs,
 }
 
 #[derive(Debug, Group)]
-pub(in crate::cli) struct Import {
+pub(in crate::cli) struct ImportArgs {
     /// The directory
     pub(in crate::cli) dir: PathBuf,
     /// Number of files to add concurrently
@@ -73,7 +73,7 @@ pub(in crate::cli) struct Import {
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub(in crate::cli) retry: u8,
     #[command(flatten)]
-    pub(in crate::cli) volume: Volume,
+    pub(in crate::cli) volume: VolumeArgs,
     #[command(flatten)]
-    pub(in crate::cli) state: State,
+    pub(in crate::cli) state: StateArgs,
 }

@@ -8,7 +8,7 @@ use crate::base::path::VolumePath;
 
 /// Sets or removes the pin rule for a path.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PinOf {
+pub struct PinRequest {
     /// The volume. Defaults to the node's volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume: Option<VolumeName>,
@@ -21,7 +21,7 @@ pub struct PinOf {
 
 /// The result of `pin`, `unpin` or `drop`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Pinned {
+pub struct PinReport {
     /// Number of large files at or below the path.
     pub files: u64,
     /// The files' total size.
@@ -29,14 +29,14 @@ pub struct Pinned {
     /// The bytes stored on the node.
     pub bytes_here: u64,
     /// The first files that could not be dropped yet.
-    pub stays: Vec<Stay>,
+    pub stays: Vec<DeferredDrop>,
     /// Number of further such files.
     pub stays_more: u64,
 }
 
 /// A file that could not be dropped yet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Stay {
+pub struct DeferredDrop {
     /// The file's path.
     pub path: VolumePath,
     /// The reason.
@@ -45,9 +45,9 @@ pub struct Stay {
 
 /// Large files and the nodes holding the files.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Whereabouts {
+pub struct PlacementReport {
     /// The first files, sorted by path.
-    pub files: Vec<FileAt>,
+    pub files: Vec<FilePlacement>,
     /// Number of omitted files.
     pub more: u64,
     /// The names of unreachable members.
@@ -56,7 +56,7 @@ pub struct Whereabouts {
 
 /// The placement of a large file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FileAt {
+pub struct FilePlacement {
     /// The path in the volume.
     pub path: VolumePath,
     /// The content id.
@@ -70,12 +70,12 @@ pub struct FileAt {
     /// The download state. Null if the local copy is complete.
     pub coming: Option<String>,
     /// The nodes storing any part of the file, local node first.
-    pub nodes: Vec<Holder>,
+    pub nodes: Vec<FileHolder>,
 }
 
 /// A node storing at least part of a file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Holder {
+pub struct FileHolder {
     /// The node's id.
     pub node: String,
     /// The node's name.
@@ -88,7 +88,7 @@ pub struct Holder {
 
 /// The parameters of `cellfs tags`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TagsOf {
+pub struct TagsRequest {
     /// The node's new tags. Absent leaves the tags unchanged.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub set: Option<Vec<String>>,
@@ -96,7 +96,7 @@ pub struct TagsOf {
 
 /// A node's tags.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Tagged {
+pub struct MemberTags {
     /// The node's id.
     pub node: String,
     /// The node's name.

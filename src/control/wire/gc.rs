@@ -4,20 +4,20 @@ use serde::{Deserialize, Serialize};
 
 /// The result of compacting a volume's repository.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Gathered {
+pub struct VolumeGcReport {
     /// The volume's name.
     pub volume: String,
     /// The size before compaction.
-    pub before: Kept,
+    pub before: RepoSizeReport,
     /// The size after compaction.
-    pub after: Kept,
+    pub after: RepoSizeReport,
     /// The duration.
     pub seconds: f64,
 }
 
 /// The size of a repository.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Kept {
+pub struct RepoSizeReport {
     /// Number of packs.
     pub packs: u64,
     /// Number of packed objects, counting duplicates.
@@ -28,7 +28,7 @@ pub struct Kept {
 
 /// The result of verifying a volume's large files.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Scrubbed {
+pub struct VolumeScrubReport {
     /// The volume's name.
     pub volume: String,
     /// Bytes read.

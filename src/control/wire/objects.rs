@@ -7,7 +7,7 @@ use crate::base::id::VolumeName;
 
 /// Stores the content following the request, framed by [`crate::control::byte_stream`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AddTo {
+pub struct AddRequest {
     /// The volume. Defaults to the node's volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume: Option<VolumeName>,
@@ -15,7 +15,7 @@ pub struct AddTo {
 
 /// Identifies content by volume and id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ObjectOf {
+pub struct ObjectQuery {
     /// The volume. Defaults to the node's volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume: Option<VolumeName>,
@@ -25,7 +25,7 @@ pub struct ObjectOf {
 
 /// Confirms durably stored content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Added {
+pub struct AddResponse {
     /// The content id.
     pub id: Cid,
     /// The length in bytes.
@@ -34,7 +34,7 @@ pub struct Added {
 
 /// The metadata of a file or git object.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Object {
+pub struct ObjectStat {
     /// The content id.
     pub id: Cid,
     /// `file`, or a git object type: `blob`, `tree`, `commit` or `tag`.

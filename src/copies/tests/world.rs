@@ -6,26 +6,26 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 
-use super::Chance;
+use super::PromiseTestRng;
 use crate::base::id::NodeId;
-use crate::copies::{Copies, Input, Output, Promises};
+use crate::copies::{CopyInput, CopyOutput, PromiseMachine, PromiseTable};
 
-type File = u8;
+type PromiseSimFile = u8;
 
 const SECOND: u64 = 1000;
 /// Time allowed for settling after the faults stop.
-const PATIENCE: u64 = 400 * SECOND;
+const SETTLE_TIMEOUT: u64 = 400 * SECOND;
 
 /// The parameters of a simulation.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Plan {
+pub(super) struct PromiseSimPlan {
     pub(super) nodes: usize,
     pub(super) files: u8,
     /// Initial number of copies per file.
     pub(super) holders: usize,
     pub(super) wanted: u32,
     /// Duration of the fault phase.
-    pub(super) storm: u64,
+    pub(super) fault_duration: u64,
     /// One in `n` messages is lost or, for `twice`, duplicated. Zero disables the fault.
     pub(super) lost: u64,
     pub(super) twice: u64,
@@ -39,33 +39,33 @@ pub(super) struct Plan {
 }
 
 #[derive(Debug)]
-enum Event {
+enum PromiseSimEvent {
     /// A local input, discarded if the node has restarted since.
-    Hears(usize, u64, Input<File>),
+    LocalInput(usize, u64, CopyInput<PromiseSimFile>),
     /// A message from a peer, delivered even after a restart.
-    Comes {
+    Message {
         to: usize,
         from: usize,
-        said: Input<File>,
+        said: CopyInput<PromiseSimFile>,
     },
     /// The promises are durable, and the node executes the remaining outputs.
     Flushed {
         node: usize,
         run: u64,
         version: u64,
-        promises: Promises<File>,
-        rest: Vec<Output<File>>,
+        promises: PromiseTable<PromiseSimFile>,
+        rest: Vec<CopyOutput<PromiseSimFile>>,
     },
     /// An approved drop is executed.
-    Goes(usize, u64, File),
+    ExecuteDrop(usize, u64, PromiseSimFile),
     /// A node starts a drop attempt.
-    Tries(usize, File),
+    TryDrop(usize, PromiseSimFile),
     Tick(usize, u64),
     Crash(usize),
     Start(usize),
     Cut(usize, usize),
     Link(usize, usize),
-    Fetch(usize, File),
+    Fetch(usize, PromiseSimFile),
     Forget(usize),
     /// A node learns of a member's removal.
     Learns(usize, usize),
@@ -74,31 +74,31 @@ enum Event {
 
 /// An approved drop, not yet executed.
 #[derive(Debug)]
-struct Going {
+struct ApprovedDrop {
     attempt: u64,
     /// The members known to the node at approval.
     members: BTreeSet<usize>,
 }
 
-struct Node {
-    copies: Copies<File>,
+struct PromiseSimNode {
+    copies: PromiseMachine<PromiseSimFile>,
     is_up: bool,
     run: u64,
     /// The node's clock offset.
     ahead: u64,
     version: u64,
-    disk: Promises<File>,
+    disk: PromiseTable<PromiseSimFile>,
     disk_version: u64,
-    holds: BTreeSet<File>,
-    wants: BTreeSet<File>,
+    holds: BTreeSet<PromiseSimFile>,
+    wants: BTreeSet<PromiseSimFile>,
     knows_gone: BTreeSet<usize>,
-    going: BTreeMap<File, Going>,
+    going: BTreeMap<PromiseSimFile, ApprovedDrop>,
 }
 
 /// Counters for checking the simulation's coverage.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
-pub(super) struct Seen {
-    pub(super) let_go: u64,
+pub(super) struct PromiseSimStats {
+    pub(super) dropped: u64,
     pub(super) kept: u64,
     pub(super) promised: u64,
     pub(super) crashes_while_going: u64,
@@ -108,17 +108,17 @@ pub(super) struct Seen {
     pub(super) left: Vec<usize>,
 }
 
-pub(super) struct World {
-    plan: Plan,
-    pub(super) chance: Chance,
+pub(super) struct PromiseSim {
+    plan: PromiseSimPlan,
+    pub(super) rng: PromiseTestRng,
     now: u64,
-    queue: BTreeMap<(u64, u64), Event>,
+    queue: BTreeMap<(u64, u64), PromiseSimEvent>,
     queued: u64,
-    nodes: Vec<Node>,
+    nodes: Vec<PromiseSimNode>,
     cut: BTreeSet<(usize, usize)>,
     forgotten: BTreeSet<usize>,
     is_calm: bool,
-    pub(super) seen: Seen,
+    pub(super) seen: PromiseSimStats,
     /// The event trace, if enabled.
     pub(super) trace: Option<String>,
 }
@@ -131,10 +131,10 @@ fn index(id: NodeId) -> usize {
     usize::from(id.0[0]) - 1
 }
 
-impl World {
-    pub(super) fn new(seed: u64, plan: Plan) -> Self {
+impl PromiseSim {
+    pub(super) fn new(seed: u64, plan: PromiseSimPlan) -> Self {
         let mut w = Self {
-            chance: Chance(seed),
+            rng: PromiseTestRng(seed),
             now: 0,
             queue: BTreeMap::new(),
             queued: 0,
@@ -142,50 +142,50 @@ impl World {
             cut: BTreeSet::new(),
             forgotten: BTreeSet::new(),
             is_calm: false,
-            seen: Seen::default(),
+            seen: PromiseSimStats::default(),
             trace: None,
             plan,
         };
         for n in 0..w.plan.nodes {
-            w.nodes.push(Node {
-                copies: Copies::new(Promises::new()),
+            w.nodes.push(PromiseSimNode {
+                copies: PromiseMachine::new(PromiseTable::new()),
                 is_up: true,
                 run: 0,
-                ahead: w.chance.below(1000 * SECOND),
+                ahead: w.rng.below(1000 * SECOND),
                 version: 0,
-                disk: Promises::new(),
+                disk: PromiseTable::new(),
                 disk_version: 0,
                 holds: BTreeSet::new(),
                 wants: BTreeSet::new(),
                 knows_gone: BTreeSet::new(),
                 going: BTreeMap::new(),
             });
-            let at = w.chance.below(SECOND);
-            w.at(at, Event::Tick(n, 0));
+            let at = w.rng.below(SECOND);
+            w.at(at, PromiseSimEvent::Tick(n, 0));
         }
         for f in 0..w.plan.files {
             let mut all: Vec<usize> = (0..w.plan.nodes).collect();
             for _ in 0..w.plan.holders {
-                let n = w.chance.index(all.len());
+                let n = w.rng.index(all.len());
                 let n = all.swap_remove(n);
                 w.nodes[n].holds.insert(f);
-                if w.plan.holders <= 2 || !w.chance.one_in(5) {
+                if w.plan.holders <= 2 || !w.rng.one_in(5) {
                     w.nodes[n].wants.insert(f);
-                    let at = w.chance.below(40);
-                    w.at(at, Event::Tries(n, f));
+                    let at = w.rng.below(40);
+                    w.at(at, PromiseSimEvent::TryDrop(n, f));
                 }
             }
         }
         w.plan_faults();
-        let storm = w.plan.storm;
-        w.at(storm, Event::Calm);
+        let storm = w.plan.fault_duration;
+        w.at(storm, PromiseSimEvent::Calm);
         w
     }
 
     fn plan_faults(&mut self) {
-        let Plan {
+        let PromiseSimPlan {
             nodes,
-            storm,
+            fault_duration: storm,
             cuts,
             crashes,
             fetches,
@@ -193,59 +193,61 @@ impl World {
             ..
         } = self.plan;
         for _ in 0..cuts {
-            let (a, b) = (self.chance.index(nodes), self.chance.index(nodes));
-            let at = self.chance.below(storm);
-            let back = at + self.chance.below(storm);
-            let both = self.chance.one_in(2);
+            let (a, b) = (self.rng.index(nodes), self.rng.index(nodes));
+            let at = self.rng.below(storm);
+            let back = at + self.rng.below(storm);
+            let both = self.rng.one_in(2);
             // Cut either every link of the node or a single link.
-            let alone = self.chance.one_in(3);
+            let alone = self.rng.one_in(3);
             for other in (0..nodes).filter(|n| *n == b || alone) {
                 for way in [(a, other), (other, a)]
                     .into_iter()
                     .take(1 + usize::from(both))
                 {
-                    self.at(at, Event::Cut(way.0, way.1));
-                    self.at(back, Event::Link(way.0, way.1));
+                    self.at(at, PromiseSimEvent::Cut(way.0, way.1));
+                    self.at(back, PromiseSimEvent::Link(way.0, way.1));
                 }
             }
         }
         for _ in 0..crashes {
-            let n = self.chance.index(nodes);
-            let at = self.chance.below(storm);
-            let back = at + self.chance.below(storm / 4);
-            self.at(at, Event::Crash(n));
-            self.at(back, Event::Start(n));
+            let n = self.rng.index(nodes);
+            let at = self.rng.below(storm);
+            let back = at + self.rng.below(storm / 4);
+            self.at(at, PromiseSimEvent::Crash(n));
+            self.at(back, PromiseSimEvent::Start(n));
         }
         for _ in 0..fetches {
-            let n = self.chance.index(nodes);
-            let at = self.chance.below(storm);
-            let f = u8::try_from(self.chance.below(u64::from(self.plan.files))).unwrap();
-            self.at(at, Event::Fetch(n, f));
+            let n = self.rng.index(nodes);
+            let at = self.rng.below(storm);
+            let f = u8::try_from(self.rng.below(u64::from(self.plan.files))).unwrap();
+            self.at(at, PromiseSimEvent::Fetch(n, f));
         }
         for _ in 0..forgotten {
-            let n = self.chance.index(nodes);
-            let at = self.chance.below(storm);
-            self.at(at, Event::Forget(n));
+            let n = self.rng.index(nodes);
+            let at = self.rng.below(storm);
+            self.at(at, PromiseSimEvent::Forget(n));
         }
     }
 
-    fn at(&mut self, at: u64, event: Event) {
+    fn at(&mut self, at: u64, event: PromiseSimEvent) {
         self.queued += 1;
         self.queue.insert((at, self.queued), event);
     }
 
     /// Returns a random delay, usually short.
-    fn while_it_takes(&mut self) -> u64 {
-        if !self.is_calm && self.plan.late > 0 && self.chance.one_in(self.plan.late) {
-            let long = self.chance.one_of(&[SECOND, 5 * SECOND, self.plan.storm]);
-            self.chance.below(long)
+    fn random_delay(&mut self) -> u64 {
+        if !self.is_calm && self.plan.late > 0 && self.rng.one_in(self.plan.late) {
+            let long = self
+                .rng
+                .one_of(&[SECOND, 5 * SECOND, self.plan.fault_duration]);
+            self.rng.below(long)
         } else {
-            self.chance.below(40)
+            self.rng.below(40)
         }
     }
 
-    fn goes_wrong(&mut self, one_in: u64) -> bool {
-        !self.is_calm && one_in > 0 && self.chance.one_in(one_in)
+    fn inject_fault(&mut self, one_in: u64) -> bool {
+        !self.is_calm && one_in > 0 && self.rng.one_in(one_in)
     }
 
     /// Runs until the simulation settles.
@@ -255,8 +257,8 @@ impl World {
             if let Some(trace) = &mut self.trace {
                 writeln!(trace, "{at:>6} {event:?}").unwrap();
             }
-            self.happens(event)?;
-            self.look()?;
+            self.handle_event(event)?;
+            self.check_invariants()?;
             if self.is_calm && self.is_quiet() {
                 for f in 0..self.plan.files {
                     let left = self.members().filter(|n| n.holds.contains(&f)).count();
@@ -264,11 +266,11 @@ impl World {
                 }
                 return Ok(());
             }
-            if at > self.plan.storm + PATIENCE {
+            if at > self.plan.fault_duration + SETTLE_TIMEOUT {
                 break;
             }
         }
-        let on = |n: &Node| (0..self.plan.files).any(|f| n.copies.is_on(&f));
+        let on = |n: &PromiseSimNode| (0..self.plan.files).any(|f| n.copies.has_attempt(&f));
         let who: Vec<_> = self
             .members()
             .map(|n| (on(n), n.copies.promises()))
@@ -276,7 +278,7 @@ impl World {
         Err(format!("it does not get quiet: {who:?}"))
     }
 
-    fn members(&self) -> impl Iterator<Item = &Node> {
+    fn members(&self) -> impl Iterator<Item = &PromiseSimNode> {
         let all = self.nodes.iter().enumerate();
         all.filter(|(n, _)| !self.forgotten.contains(n))
             .map(|(_, node)| node)
@@ -284,12 +286,12 @@ impl World {
 
     /// Returns whether no attempt, promise or permitted drop remains.
     fn is_quiet(&self) -> bool {
-        let is_idle = |n: &Node| {
+        let is_idle = |n: &PromiseSimNode| {
             let mut files = 0..self.plan.files;
-            let is_on = files.any(|f| n.copies.is_on(&f));
+            let is_on = files.any(|f| n.copies.has_attempt(&f));
             n.is_up && !is_on && n.copies.promises().is_empty() && n.going.is_empty()
         };
-        let is_settled = |f: File| {
+        let is_settled = |f: PromiseSimFile| {
             let holders = || self.members().filter(|n| n.holds.contains(&f));
             let is_wish = holders().any(|n| n.wants.contains(&f));
             !is_wish || holders().count() <= self.plan.wanted as usize
@@ -298,18 +300,19 @@ impl World {
     }
 
     /// Returns whether a node holds the file and a durable promise for the given attempt.
-    fn keeps_for(&self, node: usize, file: File, who: usize, attempt: u64) -> bool {
+    fn keeps_for(&self, node: usize, file: PromiseSimFile, who: usize, attempt: u64) -> bool {
         let n = &self.nodes[node];
-        let has =
-            |p: &Promises<File>| p.get(&file).and_then(|to| to.get(&id(who))) == Some(&attempt);
+        let has = |p: &PromiseTable<PromiseSimFile>| {
+            p.get(&file).and_then(|to| to.get(&id(who))) == Some(&attempt)
+        };
         n.holds.contains(&file) && has(&n.disk) && (!n.is_up || has(n.copies.promises()))
     }
 
     /// Checks the invariants after an event.
-    fn look(&self) -> Result<(), String> {
+    fn check_invariants(&self) -> Result<(), String> {
         for (who, n) in self.nodes.iter().enumerate() {
             for f in n.copies.promises().keys() {
-                if n.is_up && n.copies.is_on(f) {
+                if n.is_up && n.copies.has_attempt(f) {
                     return Err(format!("node {who} has an attempt on what it promised"));
                 }
             }
@@ -329,7 +332,7 @@ impl World {
     }
 
     /// Drops a copy and checks the remaining count.
-    fn let_go(&mut self, node: usize, file: File) -> Result<u64, String> {
+    fn drop_copy(&mut self, node: usize, file: PromiseSimFile) -> Result<u64, String> {
         let going = self.nodes[node].going.remove(&file);
         let going = going.expect("it may");
         let others = going.members.iter().filter(|o| **o != node);
@@ -340,25 +343,25 @@ impl World {
             return Err(format!("node {node} lets go, and {left} are left"));
         }
         if self.nodes[node].holds.remove(&file) {
-            self.seen.let_go += 1;
+            self.seen.dropped += 1;
         }
         Ok(going.attempt)
     }
 
-    fn happens(&mut self, event: Event) -> Result<(), String> {
+    fn handle_event(&mut self, event: PromiseSimEvent) -> Result<(), String> {
         match event {
-            Event::Hears(node, run, input) => {
+            PromiseSimEvent::LocalInput(node, run, input) => {
                 if self.nodes[node].is_up && self.nodes[node].run == run {
-                    self.hears(node, input);
+                    self.dispatch(node, input);
                 }
             }
-            Event::Comes { to, from, said } => {
+            PromiseSimEvent::Message { to, from, said } => {
                 let n = &self.nodes[to];
                 if n.is_up && !n.knows_gone.contains(&from) && !self.cut.contains(&(from, to)) {
-                    self.hears(to, said);
+                    self.dispatch(to, said);
                 }
             }
-            Event::Flushed {
+            PromiseSimEvent::Flushed {
                 node,
                 run,
                 version,
@@ -370,65 +373,65 @@ impl World {
                     if version > n.disk_version {
                         (n.disk, n.disk_version) = (promises, version);
                     }
-                    self.carry_out(node, rest);
+                    self.execute(node, rest);
                 }
             }
-            Event::Goes(node, run, file) => {
+            PromiseSimEvent::ExecuteDrop(node, run, file) => {
                 if self.nodes[node].run == run && self.nodes[node].is_up {
-                    let attempt = if self.goes_wrong(8) {
+                    let attempt = if self.inject_fault(8) {
                         let going = self.nodes[node].going.remove(&file);
                         going.expect("it may").attempt
                     } else {
-                        self.let_go(node, file)?
+                        self.drop_copy(node, file)?
                     };
-                    self.hears(node, Input::Done { file, attempt });
-                    self.tries_later(node, file);
+                    self.dispatch(node, CopyInput::Done { file, attempt });
+                    self.schedule_retry(node, file);
                 }
             }
-            Event::Tries(node, file) => self.tries(node, file),
-            Event::Tick(node, run) => {
+            PromiseSimEvent::TryDrop(node, file) => self.try_drop(node, file),
+            PromiseSimEvent::Tick(node, run) => {
                 if self.nodes[node].run == run && self.nodes[node].is_up {
-                    self.hears(node, Input::Tick);
-                    let next = self.now + SECOND + self.chance.below(SECOND);
-                    self.at(next, Event::Tick(node, run));
+                    self.dispatch(node, CopyInput::Tick);
+                    let next = self.now + SECOND + self.rng.below(SECOND);
+                    self.at(next, PromiseSimEvent::Tick(node, run));
                 }
             }
-            Event::Crash(node) => self.crash(node)?,
-            Event::Start(node) => self.start(node),
-            Event::Cut(a, b) => {
+            PromiseSimEvent::Crash(node) => self.crash(node)?,
+            PromiseSimEvent::Start(node) => self.start(node),
+            PromiseSimEvent::Cut(a, b) => {
                 if !self.is_calm && a != b {
                     self.cut.insert((a, b));
                 }
             }
-            Event::Link(a, b) => {
+            PromiseSimEvent::Link(a, b) => {
                 self.cut.remove(&(a, b));
             }
-            Event::Fetch(node, file) => {
+            PromiseSimEvent::Fetch(node, file) => {
                 if !self.is_calm && self.members().any(|n| n.holds.contains(&file)) {
                     self.nodes[node].holds.insert(file);
-                    if self.chance.one_in(2) {
+                    if self.rng.one_in(2) {
                         self.nodes[node].wants.insert(file);
-                        self.tries_later(node, file);
+                        self.schedule_retry(node, file);
                     }
                 }
             }
-            Event::Forget(node) => {
+            PromiseSimEvent::Forget(node) => {
                 let is_enough = self.is_calm || self.forgotten.len() > 2;
                 if !is_enough && self.forgotten.insert(node) {
                     for n in 0..self.plan.nodes {
-                        let at = self.now + self.while_it_takes();
-                        self.at(at, Event::Learns(n, node));
+                        let at = self.now + self.random_delay();
+                        self.at(at, PromiseSimEvent::Learns(n, node));
                     }
                 }
             }
-            Event::Learns(node, gone) => self.learns(node, gone),
-            Event::Calm => self.calm(),
+            PromiseSimEvent::Learns(node, gone) => self.learns(node, gone),
+            PromiseSimEvent::Calm => self.stop_faults(),
         }
         Ok(())
     }
 
-    fn hears(&mut self, node: usize, input: Input<File>) {
-        if let Input::Asked {
+    fn dispatch(&mut self, node: usize, input: CopyInput<PromiseSimFile>) {
+        if let CopyInput::Asked {
             peer,
             file,
             attempt,
@@ -440,62 +443,62 @@ impl World {
         }
         let now = self.now + self.nodes[node].ahead;
         let out = self.nodes[node].copies.handle(input, now);
-        self.carry_out(node, out);
+        self.execute(node, out);
     }
 
-    fn carry_out(&mut self, node: usize, outputs: Vec<Output<File>>) {
+    fn execute(&mut self, node: usize, outputs: Vec<CopyOutput<PromiseSimFile>>) {
         let run = self.nodes[node].run;
         let peer_is = id(node);
         let mut outputs = outputs.into_iter();
         while let Some(output) = outputs.next() {
             match output {
-                Output::Ask {
+                CopyOutput::Ask {
                     peer,
                     file,
                     attempt,
                 } => {
-                    self.say(
+                    self.send(
                         node,
                         peer,
-                        Input::Asked {
+                        CopyInput::Asked {
                             peer: peer_is,
                             file,
                             attempt,
                         },
                     );
-                    if self.goes_wrong(2) {
+                    if self.inject_fault(2) {
                         let at = self.now + 5 * SECOND;
-                        let input = Input::Answered {
+                        let input = CopyInput::Answered {
                             peer,
                             file,
                             attempt,
                             promised: false,
                         };
-                        self.at(at, Event::Hears(node, run, input));
+                        self.at(at, PromiseSimEvent::LocalInput(node, run, input));
                     }
                 }
-                Output::Check {
+                CopyOutput::Check {
                     peer,
                     file,
                     attempt,
                 } => {
                     // A check observes the state at its start.
                     let sound = self.nodes[node].holds.contains(&file);
-                    let input = Input::Checked {
+                    let input = CopyInput::Checked {
                         peer,
                         file,
                         attempt,
                         sound,
                     };
-                    let at = self.now + self.while_it_takes();
-                    self.at(at, Event::Hears(node, run, input));
+                    let at = self.now + self.random_delay();
+                    self.at(at, PromiseSimEvent::LocalInput(node, run, input));
                 }
-                Output::Note => {
+                CopyOutput::Persist => {
                     self.nodes[node].version += 1;
-                    let at = self.now + self.while_it_takes();
+                    let at = self.now + self.random_delay();
                     self.may_crash_before(node, at);
                     let n = &self.nodes[node];
-                    let event = Event::Flushed {
+                    let event = PromiseSimEvent::Flushed {
                         node,
                         run,
                         version: n.version,
@@ -505,21 +508,21 @@ impl World {
                     self.at(at, event);
                     return;
                 }
-                Output::Answer {
+                CopyOutput::Answer {
                     peer,
                     file,
                     attempt,
                     promised,
                 } => {
                     self.seen.promised += u64::from(promised);
-                    if promised && self.plan.forgotten > 0 && self.goes_wrong(20) {
-                        let at = self.now + self.chance.below(SECOND / 4);
-                        self.at(at, Event::Forget(node));
+                    if promised && self.plan.forgotten > 0 && self.inject_fault(20) {
+                        let at = self.now + self.rng.below(SECOND / 4);
+                        self.at(at, PromiseSimEvent::Forget(node));
                     }
-                    self.say(
+                    self.send(
                         node,
                         peer,
-                        Input::Answered {
+                        CopyInput::Answered {
                             peer: peer_is,
                             file,
                             attempt,
@@ -527,69 +530,72 @@ impl World {
                         },
                     );
                 }
-                Output::Go { file, attempt } => {
+                CopyOutput::Proceed { file, attempt } => {
                     let gone = &self.nodes[node].knows_gone;
                     let members = (0..self.plan.nodes).filter(|n| !gone.contains(n)).collect();
-                    let going = Going { attempt, members };
+                    let going = ApprovedDrop { attempt, members };
                     self.nodes[node].going.insert(file, going);
-                    let takes = if self.chance.one_in(3) {
+                    let takes = if self.rng.one_in(3) {
                         0
                     } else {
-                        self.while_it_takes()
+                        self.random_delay()
                     };
                     // Sometimes delay the drop beyond any plausible promise timeout.
-                    let is_slow = self.plan.late > 0 && self.goes_wrong(20);
-                    let takes = takes + u64::from(is_slow) * self.chance.below(120 * SECOND);
+                    let is_slow = self.plan.late > 0 && self.inject_fault(20);
+                    let takes = takes + u64::from(is_slow) * self.rng.below(120 * SECOND);
                     self.may_crash_before(node, self.now + takes);
-                    self.at(self.now + takes, Event::Goes(node, run, file));
+                    self.at(
+                        self.now + takes,
+                        PromiseSimEvent::ExecuteDrop(node, run, file),
+                    );
                 }
-                Output::Release {
+                CopyOutput::Release {
                     peer,
                     file,
                     attempt,
-                } => self.say(
+                } => self.send(
                     node,
                     peer,
-                    Input::Released {
+                    CopyInput::Released {
                         peer: peer_is,
                         file,
                         attempt,
                     },
                 ),
-                Output::Inquire {
+                CopyOutput::Inquire {
                     peer,
                     file,
                     attempt,
                 } => {
                     self.seen.inquired += 1;
-                    self.say(
+                    self.send(
                         node,
                         peer,
-                        Input::Inquired {
+                        CopyInput::Inquired {
                             peer: peer_is,
                             file,
                             attempt,
                         },
                     );
                 }
-                Output::On {
+                CopyOutput::ReportAttempt {
                     peer,
                     file,
                     attempt,
                     on,
-                } => self.say(
+                } => self.send(
                     node,
                     peer,
-                    Input::IsOn {
+                    CopyInput::AttemptStatus {
                         peer: peer_is,
                         file,
                         attempt,
                         on,
                     },
                 ),
-                Output::Kept { file, .. } => {
+                CopyOutput::Kept { file, .. } => {
                     self.seen.kept += 1;
-                    self.tries_later(node, file);
+                    self.schedule_retry(node, file);
                 }
             }
         }
@@ -597,70 +603,70 @@ impl World {
 
     /// Sometimes schedules a crash within a critical window.
     fn may_crash_before(&mut self, node: usize, at: u64) {
-        if self.plan.crashes > 0 && self.goes_wrong(8) {
-            let at = self.now + self.chance.below(at + 1 - self.now);
-            self.at(at, Event::Crash(node));
-            let back = at + self.chance.below(3 * SECOND);
-            self.at(back, Event::Start(node));
+        if self.plan.crashes > 0 && self.inject_fault(8) {
+            let at = self.now + self.rng.below(at + 1 - self.now);
+            self.at(at, PromiseSimEvent::Crash(node));
+            let back = at + self.rng.below(3 * SECOND);
+            self.at(back, PromiseSimEvent::Start(node));
         }
     }
 
-    fn say(&mut self, from: usize, to: NodeId, said: Input<File>) {
+    fn send(&mut self, from: usize, to: NodeId, said: CopyInput<PromiseSimFile>) {
         let to = index(to);
-        let times = 1 + u64::from(self.goes_wrong(self.plan.twice));
+        let times = 1 + u64::from(self.inject_fault(self.plan.twice));
         for _ in 0..times {
-            if !self.cut.contains(&(from, to)) && !self.goes_wrong(self.plan.lost) {
-                let at = self.now + 1 + self.while_it_takes();
+            if !self.cut.contains(&(from, to)) && !self.inject_fault(self.plan.lost) {
+                let at = self.now + 1 + self.random_delay();
                 let said = said.clone();
-                self.at(at, Event::Comes { to, from, said });
+                self.at(at, PromiseSimEvent::Message { to, from, said });
             }
         }
     }
 
-    fn tries(&mut self, node: usize, file: File) {
+    fn try_drop(&mut self, node: usize, file: PromiseSimFile) {
         let n = &self.nodes[node];
         let may = n.is_up && n.holds.contains(&file) && n.wants.contains(&file);
-        if !may || (n.copies.is_on(&file) && !self.chance.one_in(4)) {
+        if !may || (n.copies.has_attempt(&file) && !self.rng.one_in(4)) {
             return;
         }
         let mut peers: Vec<NodeId> = (0..self.plan.nodes)
             .filter(|o| !n.knows_gone.contains(o))
             .map(id)
             .collect();
-        if self.chance.one_in(2) {
+        if self.rng.one_in(2) {
             peers.extend_from_within(..);
         } else {
             peers.retain(|p| *p != id(node));
         }
-        let input = Input::LetGo {
+        let input = CopyInput::StartDrop {
             file,
-            attempt: self.chance.below(u64::MAX),
-            wanted: if self.plan.wanted == 1 && self.chance.one_in(2) {
+            attempt: self.rng.below(u64::MAX),
+            wanted: if self.plan.wanted == 1 && self.rng.one_in(2) {
                 0
             } else {
                 self.plan.wanted
             },
             peers,
-            until: self.now + n.ahead + SECOND / 2 + self.chance.below(8 * SECOND),
+            until: self.now + n.ahead + SECOND / 2 + self.rng.below(8 * SECOND),
         };
-        self.hears(node, input);
+        self.dispatch(node, input);
     }
 
-    fn tries_later(&mut self, node: usize, file: File) {
-        let at = self.now + self.chance.below(6 * SECOND);
-        self.at(at, Event::Tries(node, file));
+    fn schedule_retry(&mut self, node: usize, file: PromiseSimFile) {
+        let at = self.now + self.rng.below(6 * SECOND);
+        self.at(at, PromiseSimEvent::TryDrop(node, file));
     }
 
     fn crash(&mut self, node: usize) -> Result<(), String> {
         if self.is_calm || !self.nodes[node].is_up {
             return Ok(());
         }
-        let going: Vec<File> = self.nodes[node].going.keys().copied().collect();
+        let going: Vec<PromiseSimFile> = self.nodes[node].going.keys().copied().collect();
         for f in going {
             self.seen.crashes_while_going += 1;
             // The drop completed just before the crash, without a release.
-            if self.chance.one_in(2) {
-                self.let_go(node, f)?;
+            if self.rng.one_in(2) {
+                self.drop_copy(node, f)?;
             }
         }
         let n = &mut self.nodes[node];
@@ -671,35 +677,35 @@ impl World {
     }
 
     fn start(&mut self, node: usize) {
-        let ahead = self.chance.below(1000 * SECOND);
+        let ahead = self.rng.below(1000 * SECOND);
         let n = &mut self.nodes[node];
         if n.is_up {
             return;
         }
         n.is_up = true;
         n.ahead = ahead;
-        n.copies = Copies::new(n.disk.clone());
+        n.copies = PromiseMachine::new(n.disk.clone());
         n.version = n.disk_version;
         let run = n.run;
-        let wants: Vec<File> = n.wants.iter().copied().collect();
+        let wants: Vec<PromiseSimFile> = n.wants.iter().copied().collect();
         let gone: Vec<usize> = n.knows_gone.iter().copied().collect();
         for o in gone {
-            self.hears(node, Input::Gone(id(o)));
+            self.dispatch(node, CopyInput::Gone(id(o)));
         }
-        self.at(self.now, Event::Tick(node, run));
+        self.at(self.now, PromiseSimEvent::Tick(node, run));
         for f in wants {
-            self.tries_later(node, f);
+            self.schedule_retry(node, f);
         }
     }
 
     fn learns(&mut self, node: usize, gone: usize) {
         if node != gone && self.nodes[node].knows_gone.insert(gone) && self.nodes[node].is_up {
-            self.hears(node, Input::Gone(id(gone)));
+            self.dispatch(node, CopyInput::Gone(id(gone)));
         }
     }
 
     /// Stops the faults, restarts the nodes and delivers pending membership changes.
-    fn calm(&mut self) {
+    fn stop_faults(&mut self) {
         self.is_calm = true;
         self.cut.clear();
         let forgotten: Vec<usize> = self.forgotten.iter().copied().collect();
@@ -713,9 +719,9 @@ impl World {
             for gone in &forgotten {
                 self.learns(n, *gone);
             }
-            let wants: Vec<File> = self.nodes[n].wants.iter().copied().collect();
+            let wants: Vec<PromiseSimFile> = self.nodes[n].wants.iter().copied().collect();
             for f in wants {
-                self.tries_later(n, f);
+                self.schedule_retry(n, f);
             }
         }
     }

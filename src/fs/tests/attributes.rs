@@ -1,10 +1,10 @@
 //! Tests of large-file thresholds set in `.gitattributes`.
 
-use super::large::{CUT, bytes, kind, noise, put_bytes};
+use super::large::{TEST_THRESHOLD, bytes, kind, noise, put_bytes};
 use super::*;
 use crate::chunk::pointer::parse_pointer;
 use crate::record::git_tree;
-use crate::store::objects::{ObjectKind, Objects};
+use crate::store::objects::{ObjectKind, ObjectStore};
 
 fn pointer_of(v: &Volume, name: &str) -> Option<u64> {
     let view = v.view();
@@ -16,8 +16,8 @@ fn pointer_of(v: &Volume, name: &str) -> Option<u64> {
 const RULES: &str = "*.lfs filter=lfs diff=lfs merge=lfs -text\n*.big large=1M\n*.odd large=much\n";
 
 #[test]
-fn what_is_for_git_lfs_is_cut_whatever_its_length_and_stays_so() {
-    ABOVE.set(CUT);
+fn lfs_filter_chunks_files_of_any_size() {
+    ABOVE.set(TEST_THRESHOLD);
     let dir = tempfile::tempdir().unwrap();
     let home = dir.path().join("v");
     let mut v = volume(&home, 1);
@@ -34,11 +34,11 @@ fn what_is_for_git_lfs_is_cut_whatever_its_length_and_stays_so() {
         }
         put_bytes(&f, "none.lfs", b"");
         v.flush_all().unwrap();
-        assert_eq!(kind(&v, "none.lfs"), Kind::File);
+        assert_eq!(kind(&v, "none.lfs"), FileKind::File);
     }
     for round in 0..4 {
         for (name, content) in &files {
-            assert_eq!(kind(&v, name), Kind::Large, "{name}, {round}");
+            assert_eq!(kind(&v, name), FileKind::Large, "{name}, {round}");
             assert_eq!(pointer_of(&v, name), Some(content.len() as u64));
             assert!(bytes(&fs(&v), name) == *content, "{name}, {round}");
         }
@@ -72,15 +72,15 @@ fn what_is_for_git_lfs_is_cut_whatever_its_length_and_stays_so() {
         }
     }
     for (name, content) in &files {
-        assert_eq!(kind(&v, name), Kind::Large, "{name}");
+        assert_eq!(kind(&v, name), FileKind::Large, "{name}");
         assert!(bytes(&fs(&v), name) == *content, "{name}");
     }
     v.stop().unwrap();
 }
 
 #[test]
-fn a_length_that_is_said_of_a_path_counts_there() {
-    ABOVE.set(CUT);
+fn large_attribute_sets_threshold_per_path() {
+    ABOVE.set(TEST_THRESHOLD);
     let dir = tempfile::tempdir().unwrap();
     let v = volume(&dir.path().join("v"), 1);
     let f = fs(&v);
@@ -102,10 +102,10 @@ fn a_length_that_is_said_of_a_path_counts_there() {
     let is = |name: &str| kind(&v, name);
     assert_eq!(
         (is("200000x.big"), is("2000000x.big")),
-        (Kind::File, Kind::Large)
+        (FileKind::File, FileKind::Large)
     );
     for name in ["200000x.odd", "200000x", "2000000x.odd", "sub/y.big"] {
-        assert_eq!(is(name), Kind::Large, "{name}");
+        assert_eq!(is(name), FileKind::Large, "{name}");
     }
     for n in sizes {
         assert!(bytes(&f, &format!("{n}x.big")) == noise(n as u64, n));
@@ -118,7 +118,7 @@ fn a_length_that_is_said_of_a_path_counts_there() {
     plain.flush_all().unwrap();
     put_bytes(&f, "x.lfs", b"text");
     plain.flush_all().unwrap();
-    assert_eq!(kind(&plain, "x.lfs"), Kind::File);
+    assert_eq!(kind(&plain, "x.lfs"), FileKind::File);
     drop(f);
     for v in [v, plain] {
         v.stop().unwrap();

@@ -2,18 +2,18 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use super::large::{CUT, LEN, bytes, head, line, noise, put_bytes};
+use super::large::{LEN, TEST_THRESHOLD, bytes, connect_fetcher, head, noise, put_bytes};
 use super::*;
-use crate::fs::{Access, Opened};
-use crate::volume::evict::Known;
+use crate::fs::{OpenAccess, OpenMode};
+use crate::volume::evict::KnownFilesFn;
 
-fn known(heads: &[Oid]) -> Known {
+fn known(heads: &[Oid]) -> KnownFilesFn {
     let heads = heads.to_vec();
     Arc::new(move || heads.clone())
 }
 
 /// Returns two contents that share the first two thirds.
-fn alike() -> [Vec<u8>; 2] {
+fn similar_contents() -> [Vec<u8>; 2] {
     let mut a = noise(71, LEN);
     let mut b = a.clone();
     a[LEN * 2 / 3..].copy_from_slice(&noise(72, LEN - LEN * 2 / 3));
@@ -22,7 +22,7 @@ fn alike() -> [Vec<u8>; 2] {
 }
 
 /// Commits a file while open, so new chunks go into packs.
-fn put_open(v: &Arc<Volume>, name: &str, bytes: &[u8]) -> Ino {
+fn put_open(v: &Arc<Volume>, name: &str, bytes: &[u8]) -> InodeNumber {
     let f = fs(v);
     let ino = f.create(ROOT_INO, name.as_bytes(), 0o644, ME, true);
     let ino = ino.unwrap().ino;
@@ -34,19 +34,19 @@ fn put_open(v: &Arc<Volume>, name: &str, bytes: &[u8]) -> Ino {
 }
 
 fn is_container(v: &Volume, head: &Oid) -> bool {
-    let sha256 = v.large_head(head).unwrap().sha256;
+    let sha256 = v.manifest_head(head).unwrap().sha256;
     v.chunks().unwrap().container(&sha256).unwrap().is_some()
 }
 
 fn lacks(v: &Volume, head: &Oid) -> usize {
-    v.lacks(head, usize::MAX).unwrap().len()
+    v.missing_chunks(head, usize::MAX).unwrap().len()
 }
 
 #[test]
-fn what_goes_takes_nothing_of_a_file_that_stays() {
-    ABOVE.set(CUT);
+fn eviction_keeps_chunks_shared_with_retained_files() {
+    ABOVE.set(TEST_THRESHOLD);
     let root = tempfile::tempdir().unwrap();
-    let [x, y] = alike();
+    let [x, y] = similar_contents();
     let other = volume(&root.path().join("other"), 2);
     put_bytes(&fs(&other), "x", &x);
     other.flush_all().unwrap();
@@ -55,35 +55,35 @@ fn what_goes_takes_nothing_of_a_file_that_stays() {
     v.flush_all().unwrap();
     put_open(&v, "y", &y);
     let (hx, hy) = (head(&v, "x"), head(&v, "y"));
-    v.meet().unwrap();
+    v.take_large_file_changes().unwrap();
     let v = crash(&v, &root.path().join("v"), 1);
     let all = known(&[hx, hy]);
     assert!(is_container(&v, &hx) && !is_container(&v, &hy));
     assert!(v.evict(vec![hx], &all).unwrap().is_empty(), "it counts");
     assert_eq!(lacks(&v, &hx), 0);
-    v.give_away(&[hx]).unwrap();
+    v.mark_cached(&[hx]).unwrap();
     assert_eq!(v.evict(vec![hx], &all).unwrap(), [hx]);
     let gone = lacks(&v, &hx);
     assert!(gone > 0 && lacks(&v, &hy) == 0, "{gone}");
     // The result survives a crash, and eviction can be repeated.
     let v = crash(&v, &root.path().join("v"), 1);
     assert_eq!((lacks(&v, &hx), lacks(&v, &hy)), (gone, 0));
-    assert!(v.is_away(&hx));
+    assert!(v.is_cached_only(&hx));
     assert_eq!(v.evict(vec![hx], &all).unwrap(), [hx]);
     let f = fs(&v);
     assert!(bytes(&f, "y") == y);
     // A read fetches exactly the evicted chunks.
-    let asked = line(&other, &v);
+    let asked = connect_fetcher(&other, &v);
     let out = root.path().join("out");
-    v.write_out(&hx, &std::fs::File::create(&out).unwrap())
+    v.fetch_and_copy(&hx, &std::fs::File::create(&out).unwrap())
         .unwrap();
     assert!(std::fs::read(&out).unwrap() == x);
     assert_eq!(asked.load(Ordering::Relaxed), gone);
 }
 
 #[test]
-fn what_a_program_has_open_stays() {
-    ABOVE.set(CUT);
+fn open_file_is_not_evicted() {
+    ABOVE.set(TEST_THRESHOLD);
     let root = tempfile::tempdir().unwrap();
     let v = volume(&root.path().join("v"), 1);
     let content = noise(5, LEN);
@@ -95,15 +95,15 @@ fn what_a_program_has_open_stays() {
     let v = volume(&root.path().join("v"), 1);
     let f = fs(&v);
     let ino = walk(&f, "x");
-    let access = Access {
+    let access = OpenAccess {
         write: false,
-        keeps: true,
-        direct: true,
+        keeps_content: true,
+        passthrough: true,
     };
-    let Opened::Direct(open) = f.open_as(ino, access).unwrap() else {
+    let OpenMode::Passthrough(open) = f.open_with_access(ino, access).unwrap() else {
         panic!("no container")
     };
-    v.give_away(&[hx]).unwrap();
+    v.mark_cached(&[hx]).unwrap();
     assert!(v.evict(vec![hx], &known(&[hx])).unwrap().is_empty());
     assert_eq!(lacks(&v, &hx), 0);
     drop(open);
@@ -114,8 +114,8 @@ fn what_a_program_has_open_stays() {
 }
 
 #[test]
-fn what_is_written_again_counts_again() {
-    ABOVE.set(CUT);
+fn rewritten_content_is_retained_again() {
+    ABOVE.set(TEST_THRESHOLD);
     let root = tempfile::tempdir().unwrap();
     let home = root.path().join("v");
     let v = volume(&home, 1);
@@ -125,40 +125,40 @@ fn what_is_written_again_counts_again() {
     v.flush_all().unwrap();
     let hx = head(&v, "x");
     // An outdated observation that the file was incomplete must not mark the file as cached.
-    v.forgo(&[hx]).unwrap();
-    assert!(!v.is_away(&hx));
-    v.give_away(&[hx]).unwrap();
+    v.mark_cached_unless_retained(&[hx]).unwrap();
+    assert!(!v.is_cached_only(&hx));
+    v.mark_cached(&[hx]).unwrap();
     put_bytes(&f, "again", &content);
     v.flush_all().unwrap();
     assert_eq!(head(&v, "again"), hx);
-    assert!(!v.is_away(&hx), "nobody promised to keep this one");
+    assert!(!v.is_cached_only(&hx), "nobody promised to keep this one");
     v.stop().unwrap();
     drop((f, v));
     let v = volume(&home, 1);
-    assert!(!v.is_away(&hx));
+    assert!(!v.is_cached_only(&hx));
     assert!(v.evict(vec![hx], &known(&[])).unwrap().is_empty());
     assert!(bytes(&fs(&v), "again") == content);
 }
 
 #[test]
-fn a_file_that_came_meanwhile_keeps_its_pieces() {
-    ABOVE.set(CUT);
+fn file_added_during_eviction_keeps_its_chunks() {
+    ABOVE.set(TEST_THRESHOLD);
     let root = tempfile::tempdir().unwrap();
     let v = volume(&root.path().join("v"), 1);
-    let [x, y] = alike();
+    let [x, y] = similar_contents();
     put_bytes(&fs(&v), "x", &x);
     v.flush_all().unwrap();
     let hx = head(&v, "x");
-    v.meet().unwrap();
+    v.take_large_file_changes().unwrap();
     v.stop().unwrap();
     drop(v);
     let v = volume(&root.path().join("v"), 1);
-    v.meet().unwrap();
-    v.give_away(&[hx]).unwrap();
+    v.take_large_file_changes().unwrap();
+    v.mark_cached(&[hx]).unwrap();
     // Add a file between the two scans of the known files.
     let looked = Arc::new(AtomicUsize::new(0));
     let (n, weak, late) = (looked.clone(), Arc::downgrade(&v), y.clone());
-    let all: Known = Arc::new(move || {
+    let all: KnownFilesFn = Arc::new(move || {
         if n.fetch_add(1, Ordering::Relaxed) == 0 {
             put_open(&weak.upgrade().unwrap(), "y", &late);
         }

@@ -5,16 +5,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use super::*;
 use crate::base::clock;
 use crate::base::id::FileId;
-use crate::journal::{Entry, JournalError};
-use crate::record::change::{Change, SetField};
-use crate::store::objects::{Memory, Object, Objects};
+use crate::journal::{JournalEntry, JournalError};
+use crate::record::change::{MetadataUpdate, RecordChange};
+use crate::store::objects::{GitObject, MemoryStore, ObjectStore};
 use crate::volume::VolumeResult;
-use crate::volume::chain::{self, Deed, Desk, Disk, Reach};
+use crate::volume::chain::{self, CommitContext, CommitRequest, CommitStorage, JournalCoverage};
 
 /// Guard that makes commits fail if a pack file is needed.
-pub(super) struct Broken(Arc<Volume>);
+pub(super) struct BrokenPackDir(Arc<Volume>);
 
-impl Broken {
+impl BrokenPackDir {
     pub(super) fn disk(v: &Arc<Volume>) -> Self {
         let dir = v.repo().pack_dir();
         std::fs::rename(&dir, dir.with_extension("away")).unwrap();
@@ -22,7 +22,7 @@ impl Broken {
     }
 }
 
-impl Drop for Broken {
+impl Drop for BrokenPackDir {
     fn drop(&mut self) {
         let dir = self.0.repo().pack_dir();
         std::fs::rename(dir.with_extension("away"), &dir).unwrap();
@@ -33,7 +33,7 @@ fn large(letter: &str, len: usize) -> String {
     letter.repeat(len)
 }
 
-fn rename(f: &Fs, from: &str, to: &str) {
+fn rename(f: &VolumeFs, from: &str, to: &str) {
     let place = (ROOT_INO, from.as_bytes());
     f.rename(place, (ROOT_INO, to.as_bytes()), RenameMode::Replace)
         .unwrap();
@@ -47,7 +47,7 @@ fn a_save_while_commits_fail_makes_no_copy() {
     let f = fs(&v);
     put(&f, "large", &large("a", 300_000));
     v.flush_all().unwrap();
-    let broken = Broken::disk(&v);
+    let broken = BrokenPackDir::disk(&v);
     put(&f, "large", &large("b", 200_000));
     v.flush_all().unwrap_err();
     put(&f, "new", &large("c", 180_000));
@@ -57,13 +57,13 @@ fn a_save_while_commits_fail_makes_no_copy() {
     put(&f, "large", &large("d", 150_000));
     drop(broken);
     v.flush_all().unwrap();
-    let names: Vec<_> = manifest(&f).into_keys().collect();
+    let names: Vec<_> = tree_contents(&f).into_keys().collect();
     assert_eq!(names, ["/large"]);
     assert_eq!(get(&f, "large"), large("d", 150_000));
 }
 
 #[test]
-fn the_same_bytes_written_again_are_what_the_next_write_replaces() {
+fn rewriting_identical_content_causes_no_conflict() {
     for len in [10, 200_000] {
         let dir = tempfile::tempdir().unwrap();
         let v = volume(&dir.path().join("v"), 1);
@@ -73,7 +73,7 @@ fn the_same_bytes_written_again_are_what_the_next_write_replaces() {
         for letter in ["a", "b", "b", "c"] {
             put(&f, "file", &large(letter, len));
             v.flush_all().unwrap();
-            let names: Vec<_> = manifest(&f).into_keys().collect();
+            let names: Vec<_> = tree_contents(&f).into_keys().collect();
             assert_eq!(names, ["/file"], "{letter} {len}");
         }
         put(&f, "file", &large("c", len));
@@ -81,19 +81,19 @@ fn the_same_bytes_written_again_are_what_the_next_write_replaces() {
         put(&f, "new", &large("d", len));
         rename(&f, "new", "file");
         v.flush_all().unwrap();
-        let names: Vec<_> = manifest(&f).into_keys().collect();
+        let names: Vec<_> = tree_contents(&f).into_keys().collect();
         assert_eq!(names, ["/file"], "{len}");
     }
 }
 
 #[test]
-fn bytes_that_a_commit_took_before_its_time_make_no_copy() {
+fn retried_commit_with_newer_bytes_causes_no_conflict() {
     let dir = tempfile::tempdir().unwrap();
     let v = volume(&dir.path().join("v"), 1);
     let f = fs(&v);
     put(&f, "file", &large("a", 200_000));
     v.flush_all().unwrap();
-    let broken = Broken::disk(&v);
+    let broken = BrokenPackDir::disk(&v);
     put(&f, "file", &large("b", 200_000));
     v.flush_all().unwrap_err();
     // The write goes to the same overlay file, so the retried commit includes the write.
@@ -106,19 +106,19 @@ fn bytes_that_a_commit_took_before_its_time_make_no_copy() {
     put(&f, "new", &large("c", 180_000));
     rename(&f, "new", "file");
     v.flush_all().unwrap();
-    let names: Vec<_> = manifest(&f).into_keys().collect();
+    let names: Vec<_> = tree_contents(&f).into_keys().collect();
     assert_eq!(names, ["/file"]);
 }
 
 #[test]
-fn a_file_is_emptied_by_one_entry_of_the_journal_or_not_at_all() {
+fn truncate_to_zero_is_a_single_journal_entry() {
     let dir = tempfile::tempdir().unwrap();
     let v = volume(&dir.path().join("v"), 1);
     let f = fs(&v);
     put(&f, "file", "text");
     v.flush_all().unwrap();
     let ino = walk(&f, "file");
-    v.while_still({
+    v.while_quiescent({
         let v = v.clone();
         move || {
             let before = v.journal().last();
@@ -158,33 +158,33 @@ fn nothing_is_written_once_the_journal_is_poisoned() {
 /// Storage that reports a full disk on the first attempt to append a head record.
 struct FullOnce<'a>(&'a Volume, AtomicBool);
 
-impl Disk for FullOnce<'_> {
-    fn hold(&self, pack: Vec<u8>, objects: Vec<(Oid, Object)>) -> VolumeResult<()> {
-        Disk::hold(self.0, pack, objects)
+impl CommitStorage for FullOnce<'_> {
+    fn hold(&self, pack: Vec<u8>, objects: Vec<(Oid, GitObject)>) -> VolumeResult<()> {
+        CommitStorage::hold(self.0, pack, objects)
     }
 
-    fn flush(&self, objects: Vec<(Oid, Object)>) -> VolumeResult<()> {
-        Disk::flush(self.0, objects)
+    fn flush(&self, objects: Vec<(Oid, GitObject)>) -> VolumeResult<()> {
+        CommitStorage::flush(self.0, objects)
     }
 
-    fn append(&self, entry: &Entry) -> VolumeResult<u64> {
-        if matches!(entry, Entry::Committed(_)) && !self.1.swap(true, Ordering::Relaxed) {
+    fn append(&self, entry: &JournalEntry) -> VolumeResult<u64> {
+        if matches!(entry, JournalEntry::Committed(_)) && !self.1.swap(true, Ordering::Relaxed) {
             return Err(JournalError::Full.into());
         }
         self.0.append(entry)
     }
 
     fn last(&self) -> u64 {
-        Disk::last(self.0)
+        CommitStorage::last(self.0)
     }
 
     fn sync(&self, number: u64) -> VolumeResult<()> {
-        Disk::sync(self.0, number)
+        CommitStorage::sync(self.0, number)
     }
 }
 
 #[test]
-fn a_commit_whose_head_had_no_room_is_made_later_and_the_volume_opens() {
+fn commit_is_retried_after_head_record_hits_full_disk() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path().join("v");
     let v = volume(&dir, 1);
@@ -192,34 +192,34 @@ fn a_commit_whose_head_had_no_room_is_made_later_and_the_volume_opens() {
     v.flush_all().unwrap();
     let base = v.view();
     let disk = FullOnce(&v, AtomicBool::new(false));
-    let desk = Desk {
+    let context = CommitContext {
         disk: &disk,
-        ..v.desk()
+        ..v.commit_context()
     };
     let stamp = {
-        let mut live = v.lock();
-        let stamp = live.numbers.next(clock::now_ms());
-        live.numbers.took(stamp);
+        let mut table = v.lock();
+        let stamp = table.counters.peek_stamp(clock::now_ms());
+        table.counters.consume_stamp(stamp);
         stamp
     };
-    let changes = [Change::Field {
+    let changes = [RecordChange::Field {
         id: FileId::ROOT,
-        field: SetField::SetMtime(7),
+        field: MetadataUpdate::SetMtime(7),
     }];
     let make = || {
-        let stage = Memory::over(base.stage.clone());
-        let deed = Deed {
+        let stage = MemoryStore::over(base.stage.clone());
+        let request = CommitRequest {
             stamp,
             births: 1,
             changes: &changes,
             message: "tried",
         };
-        let sealed = chain::change(&desk, &base, &stage, &deed)?;
-        let reach = Reach {
+        let prepared = chain::prepare_commit(&context, &base, &stage, &request)?;
+        let coverage = JournalCoverage {
             upto: v.journal().last(),
             held: Vec::new(),
         };
-        chain::fix(&desk, &base, &stage, sealed, reach)
+        chain::make_durable(&context, &base, &stage, prepared, coverage)
     };
     make().unwrap_err();
     let head = make().unwrap().head.id;
@@ -230,7 +230,7 @@ fn a_commit_whose_head_had_no_room_is_made_later_and_the_volume_opens() {
 }
 
 #[test]
-fn a_journal_that_the_disk_damaged_brings_nothing_old_back_and_says_so() {
+fn journal_damage_is_reported_and_reverts_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path().join("v");
     let v = volume(&dir, 1);
@@ -259,14 +259,16 @@ fn a_journal_that_the_disk_damaged_brings_nothing_old_back_and_says_so() {
         bytes[at] ^= 4;
         std::fs::write(copy.join("journal").join(segment.file_name()), &bytes).unwrap();
         let v = volume(&copy, 1);
-        let told = v.damage().unwrap_or_else(|| panic!("{at} of {written}"));
+        let told = v
+            .journal_damage()
+            .unwrap_or_else(|| panic!("{at} of {written}"));
         assert!(told.contains("is damaged at byte"), "{told}");
         let f = fs(&v);
         assert_eq!(get(&f, "file"), "third", "{at}");
         for text in ["first", "second", "third"] {
             assert_eq!(get(&f, text), text, "{at}");
         }
-        let names: Vec<_> = manifest(&f).into_keys().collect();
+        let names: Vec<_> = tree_contents(&f).into_keys().collect();
         assert!(
             names.iter().all(|n| !n.contains("conflict")),
             "{at}: {names:?}"
@@ -275,7 +277,7 @@ fn a_journal_that_the_disk_damaged_brings_nothing_old_back_and_says_so() {
         assert_eq!(std::fs::read(kept).unwrap(), bytes);
         put(&f, "file", "fourth");
         let v = crash(&v, &copy, 1);
-        assert_eq!(v.damage(), None);
+        assert_eq!(v.journal_damage(), None);
         assert_eq!(get(&fs(&v), "file"), "fourth");
         v.stop().unwrap();
     }
@@ -283,7 +285,7 @@ fn a_journal_that_the_disk_damaged_brings_nothing_old_back_and_says_so() {
 
 /// The next process would rely on entries that may exist only in the page cache.
 #[test]
-fn what_a_failed_fsync_left_is_handed_to_nobody() {
+fn poisoned_journal_prevents_handover() {
     let dir = tempfile::tempdir().unwrap();
     let v = volume(dir.path(), 1);
     put(&fs(&v), "f", "text");

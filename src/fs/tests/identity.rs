@@ -21,7 +21,7 @@ const STYLES: [SaveStyle; 4] = [
     SaveStyle::BackupFirst,
 ];
 
-fn with_two_nodes(test: impl FnOnce(&Fs, &Fs)) {
+fn with_two_nodes(test: impl FnOnce(&VolumeFs, &VolumeFs)) {
     let dir = tempfile::tempdir().unwrap();
     let [a, b] = [1, 2].map(|n| volume(&dir.path().join(n.to_string()), n));
     test(&fs(&a), &fs(&b));
@@ -29,11 +29,11 @@ fn with_two_nodes(test: impl FnOnce(&Fs, &Fs)) {
     b.stop().unwrap();
 }
 
-fn meet(a: &Fs, b: &Fs) {
+fn meet(a: &VolumeFs, b: &VolumeFs) {
     sync(a.volume(), b.volume());
 }
 
-fn rename(f: &Fs, from: &str, to: &str) {
+fn rename(f: &VolumeFs, from: &str, to: &str) {
     let [from, to] = [from, to]
         .map(split)
         .map(|(dir, name)| (walk(f, dir), name.as_bytes()));
@@ -41,7 +41,7 @@ fn rename(f: &Fs, from: &str, to: &str) {
     f.volume().flush_all().unwrap();
 }
 
-fn chmod(f: &Fs, name: &str, mode: u32) {
+fn chmod(f: &VolumeFs, name: &str, mode: u32) {
     let set = SetAttr {
         mode: Some(mode),
         ..SetAttr::default()
@@ -50,7 +50,7 @@ fn chmod(f: &Fs, name: &str, mode: u32) {
     f.volume().flush_all().unwrap();
 }
 
-fn save(f: &Fs, name: &str, text: &str, style: SaveStyle) {
+fn save(f: &VolumeFs, name: &str, text: &str, style: SaveStyle) {
     match style {
         SaveStyle::InPlace => put(f, name, text),
         SaveStyle::RenameOver => {
@@ -73,10 +73,10 @@ fn save(f: &Fs, name: &str, text: &str, style: SaveStyle) {
 }
 
 #[track_caller]
-fn assert_files(a: &Fs, b: &Fs, expected: &[(&str, &str)]) {
+fn assert_files(a: &VolumeFs, b: &VolumeFs, expected: &[(&str, &str)]) {
     for f in [a, b] {
-        let all = manifest(f);
-        let files = all.iter().filter(|(_, file)| file.0 != Kind::Dir);
+        let all = tree_contents(f);
+        let files = all.iter().filter(|(_, file)| file.0 != FileKind::Dir);
         let found: Vec<_> = files
             .map(|(path, file)| (&path[1..], str::from_utf8(&file.3).unwrap()))
             .collect();
@@ -234,7 +234,7 @@ fn a_save_does_not_undo_a_change_of_mode_made_elsewhere() {
             chmod(b, "script", 0o644);
             meet(a, b);
             assert_files(a, b, &[("script", "echo new\n")]);
-            assert_eq!(manifest(b)["/script"].1, 0o755, "{style:?}");
+            assert_eq!(tree_contents(b)["/script"].1, 0o755, "{style:?}");
         });
     }
 }
@@ -248,6 +248,6 @@ fn a_file_recreated_with_an_earlier_mode_keeps_that_mode() {
         save(a, "script", "echo new\n", SaveStyle::RemoveFirst);
         put(b, "other", "");
         meet(a, b);
-        assert_eq!(manifest(b)["/script"].1, 0o644);
+        assert_eq!(tree_contents(b)["/script"].1, 0o644);
     });
 }

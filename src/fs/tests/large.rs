@@ -3,22 +3,22 @@
 use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use super::anything::Rng;
+use super::random_ops::SplitMixRng;
 use super::*;
 use crate::chunk::pointer::parse_pointer;
 use crate::record::git_tree;
-use crate::store::objects::{ObjectKind, Objects};
-use crate::volume::error::Lacking;
+use crate::store::objects::{ObjectKind, ObjectStore};
+use crate::volume::error::ContentUnavailable;
 use crate::volume::error::VolumeError;
-use crate::volume::inode::Data;
-use crate::volume::large::Supply;
+use crate::volume::inode::InodeContent;
+use crate::volume::large::ContentFetcher;
 
 /// The large-file threshold for tests.
-pub(super) const CUT: u64 = 100_000;
+pub(super) const TEST_THRESHOLD: u64 = 100_000;
 pub(super) const LEN: usize = 3 << 20;
 
 pub(super) fn noise(seed: u64, len: usize) -> Vec<u8> {
-    let mut rng = Rng(seed);
+    let mut rng = SplitMixRng(seed);
     let mut out = Vec::with_capacity(len);
     while out.len() < len {
         out.extend((rng.below(usize::MAX) as u64).to_le_bytes());
@@ -27,7 +27,7 @@ pub(super) fn noise(seed: u64, len: usize) -> Vec<u8> {
     out
 }
 
-pub(super) fn put_bytes(f: &Fs, name: &str, bytes: &[u8]) -> Ino {
+pub(super) fn put_bytes(f: &VolumeFs, name: &str, bytes: &[u8]) -> InodeNumber {
     let ino = match f.lookup(ROOT_INO, name.as_bytes()).unwrap() {
         Some(s) => {
             f.open(s.ino, true, true).unwrap();
@@ -45,14 +45,14 @@ pub(super) fn put_bytes(f: &Fs, name: &str, bytes: &[u8]) -> Ino {
     ino
 }
 
-pub(super) fn bytes(f: &Fs, name: &str) -> Vec<u8> {
+pub(super) fn bytes(f: &VolumeFs, name: &str) -> Vec<u8> {
     f.read(walk(f, name), 0, u32::MAX).unwrap()
 }
 
-pub(super) fn kind(v: &Arc<Volume>, name: &str) -> Kind {
+pub(super) fn kind(v: &Arc<Volume>, name: &str) -> FileKind {
     let ino = walk(&fs(v), name);
-    let live = v.lock();
-    live.inodes.get(&ino).unwrap().shown.kind
+    let table = v.lock();
+    table.inodes.get(&ino).unwrap().shown.kind
 }
 
 /// Returns the blob at `name` in the git tree.
@@ -69,10 +69,10 @@ pub(super) fn head(v: &Arc<Volume>, name: &str) -> Oid {
     v.lock().inodes.get(&ino).unwrap().shown.blob
 }
 
-pub(super) fn is_contained(v: &Volume, ino: Ino) -> bool {
-    let live = v.lock();
-    let i = live.inodes.get(&ino);
-    i.is_none_or(|i| matches!(i.data, Data::Blob { chunked: true, .. }))
+pub(super) fn is_contained(v: &Volume, ino: InodeNumber) -> bool {
+    let table = v.lock();
+    let i = table.inodes.get(&ino);
+    i.is_none_or(|i| matches!(i.data, InodeContent::Blob { chunked: true, .. }))
 }
 
 pub(super) fn soon(what: &str, mut is: impl FnMut() -> bool) {
@@ -83,13 +83,13 @@ pub(super) fn soon(what: &str, mut is: impl FnMut() -> bool) {
     }
 }
 
-fn give(from: &Volume, to: &Volume, head: &Oid, range: &Range<u64>) -> usize {
+fn copy_chunks(from: &Volume, to: &Volume, head: &Oid, range: &Range<u64>) -> usize {
     let (there, here) = (from.chunks().unwrap(), to.chunks().unwrap());
     let mut n = 0;
-    for p in to.lacks(head, usize::MAX).unwrap() {
+    for p in to.missing_chunks(head, usize::MAX).unwrap() {
         if p.at < range.end && range.start < p.end() {
-            let bytes = there.read(&p.piece.id).unwrap().unwrap();
-            here.put(&p.piece.id, &bytes).unwrap();
+            let bytes = there.read(&p.chunk.id).unwrap().unwrap();
+            here.put(&p.chunk.id, &bytes).unwrap();
             n += 1;
         }
     }
@@ -97,35 +97,35 @@ fn give(from: &Volume, to: &Volume, head: &Oid, range: &Range<u64>) -> usize {
 }
 
 /// A fetcher that copies chunks directly from a second volume.
-struct Line {
+struct InProcessFetcher {
     from: Arc<Volume>,
     to: std::sync::Weak<Volume>,
-    pieces: Arc<AtomicUsize>,
+    fetched: Arc<AtomicUsize>,
 }
 
-impl Supply for Line {
-    fn fetch(&self, head: Oid, range: Range<u64>, _: Instant) -> Result<(), Lacking> {
+impl ContentFetcher for InProcessFetcher {
+    fn fetch(&self, head: Oid, range: Range<u64>, _: Instant) -> Result<(), ContentUnavailable> {
         let to = self.to.upgrade().unwrap();
-        let n = give(&self.from, &to, &head, &range);
-        self.pieces.fetch_add(n, Ordering::Relaxed);
+        let n = copy_chunks(&self.from, &to, &head, &range);
+        self.fetched.fetch_add(n, Ordering::Relaxed);
         Ok(())
     }
 }
 
 /// Lets `to` fetch missing chunks from `from`. Returns a counter of fetched chunks.
-pub(super) fn line(from: &Arc<Volume>, to: &Arc<Volume>) -> Arc<AtomicUsize> {
-    let pieces = Arc::new(AtomicUsize::new(0));
-    to.set_supply(Arc::new(Line {
+pub(super) fn connect_fetcher(from: &Arc<Volume>, to: &Arc<Volume>) -> Arc<AtomicUsize> {
+    let fetched = Arc::new(AtomicUsize::new(0));
+    to.set_fetcher(Arc::new(InProcessFetcher {
         from: from.clone(),
         to: Arc::downgrade(to),
-        pieces: pieces.clone(),
+        fetched: fetched.clone(),
     }));
-    pieces
+    fetched
 }
 
 #[test]
-fn a_large_file_is_in_the_store_once_and_a_pointer_in_git() {
-    ABOVE.set(CUT);
+fn large_file_is_stored_once_with_a_pointer_in_git() {
+    ABOVE.set(TEST_THRESHOLD);
     let dir = tempfile::tempdir().unwrap();
     let home = dir.path().join("v");
     let v = volume(&home, 1);
@@ -136,7 +136,7 @@ fn a_large_file_is_in_the_store_once_and_a_pointer_in_git() {
     v.flush_all().unwrap();
     assert_eq!(
         (kind(&v, "big"), kind(&v, "small")),
-        (Kind::Large, Kind::File)
+        (FileKind::Large, FileKind::File)
     );
     let (_, len) = parse_pointer(&in_git(&v, "big")).unwrap();
     assert_eq!(len, LEN as u64);
@@ -164,8 +164,8 @@ fn f_read(v: &Arc<Volume>, name: &str, at: u64, len: u32) -> Vec<u8> {
 }
 
 #[test]
-fn a_file_that_was_committed_while_it_grew_is_on_the_disk_once_when_it_is_closed() {
-    ABOVE.set(CUT);
+fn growing_file_is_deduplicated_after_close() {
+    ABOVE.set(TEST_THRESHOLD);
     let dir = tempfile::tempdir().unwrap();
     let v = volume(dir.path(), 1);
     let f = fs(&v);
@@ -192,8 +192,8 @@ fn a_file_that_was_committed_while_it_grew_is_on_the_disk_once_when_it_is_closed
 }
 
 #[test]
-fn a_change_of_a_large_file_costs_what_changed_and_the_old_one_stays() {
-    ABOVE.set(CUT);
+fn edit_stores_only_changed_chunks_and_keeps_old_version() {
+    ABOVE.set(TEST_THRESHOLD);
     let dir = tempfile::tempdir().unwrap();
     let v = volume(dir.path(), 1);
     let f = fs(&v);
@@ -227,12 +227,12 @@ fn a_change_of_a_large_file_costs_what_changed_and_the_old_one_stays() {
     v.flush_all().unwrap();
     assert_eq!(
         (kind(&v, "big"), bytes(&f, "big")),
-        (Kind::File, content[..1000].to_vec())
+        (FileKind::File, content[..1000].to_vec())
     );
     assert_eq!(in_git(&v, "big"), content[..1000]);
     put_bytes(&f, "big", &content);
     v.flush_all().unwrap();
-    assert_eq!(kind(&v, "big"), Kind::Large);
+    assert_eq!(kind(&v, "big"), FileKind::Large);
     assert!(bytes(&f, "big") == content);
     fsck(&v);
     v.stop().unwrap();
@@ -247,8 +247,8 @@ fn f_copy(v: &Volume, head: &Oid) -> Vec<u8> {
 }
 
 #[test]
-fn what_others_wrote_is_read_when_its_bytes_come() {
-    ABOVE.set(CUT);
+fn remote_content_is_fetched_on_demand() {
+    ABOVE.set(TEST_THRESHOLD);
     let dir = tempfile::tempdir().unwrap();
     let (a, b) = (
         volume(&dir.path().join("a"), 1),
@@ -260,25 +260,28 @@ fn what_others_wrote_is_read_when_its_bytes_come() {
     put_bytes(&fa, "cut", &noise(4, LEN));
     a.flush_all().unwrap();
     pull_records(&a, &b);
-    assert_eq!(wanted(&b).len(), 2);
-    assert!(b.meet().unwrap().met.is_empty(), "told twice");
+    assert_eq!(incomplete_files(&b).len(), 2);
+    assert!(
+        b.take_large_file_changes().unwrap().added.is_empty(),
+        "told twice"
+    );
     let ino = walk(&fb, "big");
     assert_eq!(fb.getattr(ino).unwrap().size, LEN as u64);
     assert_eq!(in_git(&a, "big"), in_git(&b, "big"));
     // No fetcher is set yet.
     let lacks = fb.read(ino, 0, 10);
     assert!(
-        matches!(lacks, Err(VolumeError::Unsupplied(_))),
+        matches!(lacks, Err(VolumeError::FetchFailed(_))),
         "{lacks:?}"
     );
-    let pieces = line(&a, &b);
+    let fetched = connect_fetcher(&a, &b);
     // Truncating to zero fetches nothing.
     put_bytes(&fb, "cut", b"short");
-    assert_eq!(pieces.load(Ordering::Relaxed), 0);
+    assert_eq!(fetched.load(Ordering::Relaxed), 0);
     let (at, offset) = (1_500_000, 1_500_000);
-    assert!(fb.may_wait(ino));
+    assert!(fb.may_need_fetch(ino));
     assert_eq!(fb.read(ino, offset, 100).unwrap(), content[at..][..100]);
-    assert!((1..=2).contains(&pieces.load(Ordering::Relaxed)));
+    assert!((1..=2).contains(&fetched.load(Ordering::Relaxed)));
     // A write fetches the whole file.
     fb.open(ino, true, false).unwrap();
     fb.write(ino, offset, b"of b").unwrap();
@@ -286,7 +289,7 @@ fn what_others_wrote_is_read_when_its_bytes_come() {
     let mut changed = content;
     changed[at..][..4].copy_from_slice(b"of b");
     assert!(bytes(&fb, "big") == changed);
-    line(&b, &a);
+    connect_fetcher(&b, &a);
     sync(&a, &b);
     assert!(bytes(&fa, "big") == changed);
     // Concurrent edits produce a conflict copy instead of a merge.
@@ -297,9 +300,9 @@ fn what_others_wrote_is_read_when_its_bytes_come() {
         f.release(ino, true);
     }
     sync(&a, &b);
-    let all = manifest(&fa);
+    let all = tree_contents(&fa);
     assert_eq!(all.keys().filter(|k| k.contains(".conflict-")).count(), 1);
-    assert!(all == manifest(&fb));
+    assert!(all == tree_contents(&fb));
     for v in [&a, &b] {
         fsck(v);
         v.stop().unwrap();
@@ -308,7 +311,7 @@ fn what_others_wrote_is_read_when_its_bytes_come() {
 
 #[test]
 fn a_large_file_survives_a_crash_before_and_after_its_commit() {
-    ABOVE.set(CUT);
+    ABOVE.set(TEST_THRESHOLD);
     let dir = tempfile::tempdir().unwrap();
     let home = dir.path().join("v");
     let content = noise(5, LEN);
@@ -320,7 +323,7 @@ fn a_large_file_survives_a_crash_before_and_after_its_commit() {
         f.fsync(ino).unwrap();
     });
     assert!(bytes(&fs(&v), "big") == content);
-    assert_eq!(kind(&v, "big"), Kind::Large);
+    assert_eq!(kind(&v, "big"), FileKind::Large);
     // Crash after the commit.
     let f = fs(&v);
     put_bytes(&f, "more", &content);
@@ -367,7 +370,7 @@ fn a_large_file_survives_a_crash_before_and_after_its_commit() {
         f.fsync(walk(&f, "big")).unwrap();
     });
     assert!(bytes(&fs(&v), "big") == noise(8, LEN));
-    assert_eq!(kind(&v, "big"), Kind::Large);
+    assert_eq!(kind(&v, "big"), FileKind::Large);
     fsck(&v);
     v.stop().unwrap();
 }
@@ -413,7 +416,7 @@ fn a_file_of_3_gib_takes_no_memory() {
     }
     f.release(ino, true);
     v.flush_all().unwrap();
-    assert_eq!(kind(&v, "big"), Kind::Large);
+    assert_eq!(kind(&v, "big"), FileKind::Large);
     for (at, part) in (0..20).map(part) {
         assert!(f_read(&v, "big", at, 1 << 20) == part, "at {at}");
     }
@@ -431,8 +434,8 @@ fn a_file_of_3_gib_takes_no_memory() {
 }
 
 #[test]
-fn a_copy_of_a_large_file_copies_nothing() {
-    ABOVE.set(CUT);
+fn copy_of_large_file_shares_the_manifest() {
+    ABOVE.set(TEST_THRESHOLD);
     let dir = tempfile::tempdir().unwrap();
     let home = dir.path().join("v");
     let v = volume(&home, 1);
@@ -441,7 +444,7 @@ fn a_copy_of_a_large_file_copies_nothing() {
     let from = put_bytes(&f, "big", &content);
     v.flush_all().unwrap();
     let before = v.chunks().unwrap().stats();
-    let copy = move |f: &Fs, from, name: &str| {
+    let copy = move |f: &VolumeFs, from, name: &str| {
         let made = f.create(ROOT_INO, name.as_bytes(), 0o644, ME, true);
         let to = made.unwrap().ino;
         let n = f.copy_range((from, 0, 0), (to, 0), 1 << 40).unwrap();
@@ -466,7 +469,7 @@ fn a_copy_of_a_large_file_copies_nothing() {
     assert!(bytes(&f, "another") == content && bytes(&f, "big") == content);
     content[100..104].copy_from_slice(b"copy");
     assert!(bytes(&f, "copy") == content);
-    assert_eq!(kind(&v, "another"), Kind::Large);
+    assert_eq!(kind(&v, "another"), FileKind::Large);
     fsck(&v);
     v.stop().unwrap();
 }
@@ -490,7 +493,7 @@ fn git(v: &Volume, args: &[&str], stdin: &[u8]) -> String {
 
 /// Pushes a commit that sets `name` to `content`.
 fn push(v: &Volume, name: &str, content: &[u8]) {
-    let old = v.hand_out().unwrap().map(|id| id.to_string());
+    let old = v.publish_main().unwrap().map(|id| id.to_string());
     let blob = git(v, &["hash-object", "-w", "--stdin"], content);
     let mut tree = String::new();
     if let Some(old) = &old {
@@ -506,7 +509,7 @@ fn push(v: &Volume, name: &str, content: &[u8]) {
     }
     let new = git(v, &args, b"");
     let oid = |hex: &str| Oid::from_hex(hex.as_bytes()).unwrap();
-    let update = crate::volume::RefUpdate {
+    let update = crate::volume::RequestedRefUpdate {
         name: "refs/heads/main".to_owned(),
         old: old.as_deref().map(oid),
         new: Some(oid(&new)),
@@ -515,8 +518,8 @@ fn push(v: &Volume, name: &str, content: &[u8]) {
 }
 
 #[test]
-fn a_pointer_that_is_pushed_becomes_the_file_if_that_is_here() {
-    ABOVE.set(CUT);
+fn pushed_pointer_becomes_large_file_if_content_is_local() {
+    ABOVE.set(TEST_THRESHOLD);
     let dir = tempfile::tempdir().unwrap();
     let v = volume(&dir.path().join("v"), 1);
     let f = fs(&v);
@@ -526,7 +529,7 @@ fn a_pointer_that_is_pushed_becomes_the_file_if_that_is_here() {
     // Store the content like a git-lfs upload.
     let path = dir.path().join("uploaded");
     std::fs::write(&path, &content).unwrap();
-    let survey = crate::chunk::cut::survey(&std::fs::File::open(&path).unwrap()).unwrap();
+    let survey = crate::chunk::cut::chunk_file(&std::fs::File::open(&path).unwrap()).unwrap();
     v.chunks().unwrap().adopt(&path, &survey, true).unwrap();
     let text = |sha256| {
         format!("version https://git-lfs.github.com/spec/v1\noid sha256:{sha256}\nsize {LEN}\n")
@@ -535,18 +538,18 @@ fn a_pointer_that_is_pushed_becomes_the_file_if_that_is_here() {
     push(&v, "big", pointer.as_bytes());
     push(&v, "else", text(crate::chunk::Sha256([7; 32])).as_bytes());
     v.flush_all().unwrap();
-    assert_eq!(kind(&v, "big"), Kind::Large);
+    assert_eq!(kind(&v, "big"), FileKind::Large);
     assert!(bytes(&f, "big") == content);
     assert_eq!(in_git(&v, "big"), pointer.as_bytes());
-    assert_eq!(kind(&v, "else"), Kind::File);
+    assert_eq!(kind(&v, "else"), FileKind::File);
     // An unrelated push leaves the large file unchanged.
     push(&v, "small", b"by git");
-    assert_eq!(kind(&v, "big"), Kind::Large);
+    assert_eq!(kind(&v, "big"), FileKind::Large);
     assert_eq!(get(&f, "small"), "by git");
     assert!(bytes(&f, "big") == content);
     // Pushing regular content turns the file back into a blob.
     push(&v, "big", b"plain");
-    assert_eq!(kind(&v, "big"), Kind::File);
+    assert_eq!(kind(&v, "big"), FileKind::File);
     assert_eq!(get(&f, "big"), "plain");
     fsck(&v);
     v.stop().unwrap();

@@ -5,26 +5,26 @@ use std::collections::BTreeSet;
 
 /// Reference model: file contents, and a map from name to file.
 #[derive(Debug, Clone, Default)]
-struct Model {
+struct HardLinkModel {
     files: Vec<String>,
     names: BTreeMap<String, usize>,
 }
 
-impl Model {
+impl HardLinkModel {
     fn names_of(&self, file: usize) -> u32 {
         let all = self.names.values().filter(|f| **f == file);
         u32::try_from(all.count()).unwrap()
     }
 
-    fn check(&self, f: &Fs, said: &str) {
-        let found: BTreeSet<String> = manifest(f)
+    fn check(&self, f: &VolumeFs, said: &str) {
+        let found: BTreeSet<String> = tree_contents(f)
             .into_iter()
-            .filter(|(_, e)| e.0 == Kind::File)
+            .filter(|(_, e)| e.0 == FileKind::File)
             .map(|(n, _)| n.trim_start_matches('/').to_owned())
             .collect();
         let wanted: BTreeSet<String> = self.names.keys().cloned().collect();
         assert_eq!(found, wanted, "{said}");
-        let mut inos: BTreeMap<usize, Ino> = BTreeMap::new();
+        let mut inos: BTreeMap<usize, InodeNumber> = BTreeMap::new();
         for (name, file) in &self.names {
             assert_eq!(get(f, name), self.files[*file], "{name} {said}");
             let ino = walk(f, name);
@@ -36,7 +36,7 @@ impl Model {
                 "inode of {name} {said}"
             );
         }
-        let all: BTreeSet<Ino> = inos.values().copied().collect();
+        let all: BTreeSet<InodeNumber> = inos.values().copied().collect();
         assert_eq!(all.len(), inos.len(), "one inode a file {said}");
     }
 }
@@ -46,7 +46,7 @@ fn number(name: &str, default: u64) -> u64 {
     set.and_then(|s| s.parse().ok()).unwrap_or(default)
 }
 
-fn dir_and_name<'a>(f: &Fs, path: &'a str) -> (Ino, &'a [u8]) {
+fn dir_and_name<'a>(f: &VolumeFs, path: &'a str) -> (InodeNumber, &'a [u8]) {
     let (dir, name) = split(path);
     (walk(f, dir), name.as_bytes())
 }
@@ -65,7 +65,7 @@ fn history(seed: u64) {
         usize::try_from(chance >> 11).unwrap() % below
     };
     let paths = ["a", "b", "c", "d/a", "d/b"];
-    let mut m = Model::default();
+    let mut m = HardLinkModel::default();
     let mut said: Vec<String> = vec![format!("seed {seed}")];
     for step in 0..60 {
         let (one, two) = (paths[random(5)], paths[random(5)]);
@@ -136,14 +136,14 @@ fn history(seed: u64) {
     m.check(&fs(&other), &format!("elsewhere: {}", said.join(", ")));
     m.check(&f, &said.join(", "));
     for v in [&v, &other] {
-        v.hand_out().unwrap();
+        v.publish_main().unwrap();
         fsck(v);
         v.stop().unwrap();
     }
 }
 
 #[test]
-fn names_of_files_are_those_of_posix() {
+fn hard_links_match_the_posix_model() {
     let first = number("CELLFS_SEED", 0);
     for seed in first..first + number("CELLFS_HISTORIES", 6) {
         history(seed);
@@ -170,7 +170,7 @@ fn a_link_of_a_backup_stays_a_link_of_the_backup() {
 }
 
 #[test]
-fn what_is_removed_by_its_last_name_stays_removed_after_a_crash() {
+fn removing_the_last_link_survives_a_crash() {
     for way in ["removed", "replaced"] {
         let dir = tempfile::tempdir().unwrap();
         let v = volume(dir.path(), 1);
@@ -194,18 +194,18 @@ fn what_is_removed_by_its_last_name_stays_removed_after_a_crash() {
             let other = (ROOT_INO, b"other".as_slice());
             f.rename(other, b, RenameMode::Replace).unwrap();
         }
-        let before = manifest(&f);
+        let before = tree_contents(&f);
         drop(f);
         let v = crash(&v, dir.path(), 1);
         let f = fs(&v);
-        let names: Vec<String> = manifest(&f).into_keys().collect();
+        let names: Vec<String> = tree_contents(&f).into_keys().collect();
         assert_eq!(names, before.into_keys().collect::<Vec<_>>(), "{way}");
         v.stop().unwrap();
     }
 }
 
 #[test]
-fn a_link_of_what_two_files_show_is_of_one_file() {
+fn link_to_combined_identical_files_converges() {
     for turn in 0..4 {
         let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
         let (a, b) = (volume(dirs[0].path(), 1), volume(dirs[1].path(), 2));
@@ -222,8 +222,8 @@ fn a_link_of_what_two_files_show_is_of_one_file() {
             put(&fb, "f", "same");
         }
         sync(&a, &b);
-        assert_eq!(manifest(&fa), manifest(&fb), "{turn}");
-        let one = |f: &Fs| walk(f, "f") == walk(f, "g");
+        assert_eq!(tree_contents(&fa), tree_contents(&fb), "{turn}");
+        let one = |f: &VolumeFs| walk(f, "f") == walk(f, "g");
         assert_eq!(one(&fa), one(&fb), "{turn}");
         a.stop().unwrap();
         b.stop().unwrap();
@@ -231,7 +231,7 @@ fn a_link_of_what_two_files_show_is_of_one_file() {
 }
 
 #[test]
-fn a_copy_can_be_moved_while_what_was_done_above_it_waits_for_another_file() {
+fn conflict_copy_can_be_moved_while_changes_are_held_back() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let (a, b) = (volume(dirs[0].path(), 1), volume(dirs[1].path(), 2));
     let (fa, fb) = (fs(&a), fs(&b));
@@ -241,7 +241,9 @@ fn a_copy_can_be_moved_while_what_was_done_above_it_waits_for_another_file() {
     put(&fa, "f", "here");
     fa.link(walk(&fa, "f"), ROOT_INO, b"other").unwrap();
     sync(&a, &b);
-    let copy = manifest(&fa).into_keys().find(|n| n.contains("conflict"));
+    let copy = tree_contents(&fa)
+        .into_keys()
+        .find(|n| n.contains("conflict"));
     let copy = copy.unwrap().trim_start_matches('/').to_owned();
     assert_eq!(get(&fa, &copy), "there");
     // The open writer holds back the removal of the name.
@@ -258,7 +260,7 @@ fn a_copy_can_be_moved_while_what_was_done_above_it_waits_for_another_file() {
     fa.release(ino, true);
     sync(&a, &b);
     for f in [&fa, &fb] {
-        let names: Vec<String> = manifest(f).into_keys().collect();
+        let names: Vec<String> = tree_contents(f).into_keys().collect();
         assert_eq!(names, ["/f", "/g", "/other"]);
         assert_eq!((get(f, "f"), get(f, "g")), ("new".into(), "mine".into()));
         assert_eq!(get(f, "other"), "more");
@@ -268,7 +270,7 @@ fn a_copy_can_be_moved_while_what_was_done_above_it_waits_for_another_file() {
 }
 
 #[test]
-fn what_is_written_to_a_file_whose_last_name_went_with_a_commit_is_not_lost() {
+fn writes_survive_concurrent_removal_of_all_links() {
     let dir = tempfile::tempdir().unwrap();
     let at = |n: u8| dir.path().join(n.to_string());
     let (a, b) = (volume(&at(1), 1), volume(&at(2), 2));
@@ -284,7 +286,7 @@ fn what_is_written_to_a_file_whose_last_name_went_with_a_commit_is_not_lost() {
     let ino = walk(&g, "f");
     g.link(ino, ROOT_INO, b"g").unwrap();
     b.flush_all().unwrap();
-    b.be_still();
+    b.pause_commits();
     g.open(ino, true, false).unwrap();
     g.write(ino, 6, b"second\n").unwrap();
     pull(&a, &b);
@@ -295,8 +297,8 @@ fn what_is_written_to_a_file_whose_last_name_went_with_a_commit_is_not_lost() {
     g.write(ino, 13, b"fourth\n").unwrap();
     g.release(ino, true);
     sync(&a, &b);
-    let shown = manifest(&f);
-    assert_eq!(shown, manifest(&g));
+    let shown = tree_contents(&f);
+    assert_eq!(shown, tree_contents(&g));
     let text = String::from_utf8(shown.into_values().flat_map(|e| e.3).collect()).unwrap();
     for line in ["another", "second", "third", "fourth"] {
         assert!(text.contains(line), "{line}: {text}");

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::base::limit::SMALL_FILE_BYTES_MAX;
-use crate::volume::inode::Data;
+use crate::volume::inode::InodeContent;
 
 const LARGE: usize = 256 << 10;
 const _: () = assert!(LARGE as u64 > SMALL_FILE_BYTES_MAX);
@@ -26,7 +26,7 @@ fn wait_for_overlays(v: &Volume, at_most: usize) {
 }
 
 #[test]
-fn a_small_file_saved_over_a_large_one_that_is_written_survives_a_crash() {
+fn small_save_over_dirty_overlay_survives_a_crash() {
     let dir = tempfile::tempdir().unwrap();
     let home = dir.path().join("v");
     let v = volume(&home, 1);
@@ -52,7 +52,7 @@ fn a_small_file_saved_over_a_large_one_that_is_written_survives_a_crash() {
 }
 
 #[test]
-fn overlay_files_go_when_nothing_needs_them() {
+fn unused_overlay_files_are_deleted() {
     let dir = tempfile::tempdir().unwrap();
     let v = volume(dir.path(), 1);
     let f = fs(&v);
@@ -81,7 +81,7 @@ fn overlay_files_go_when_nothing_needs_them() {
 }
 
 #[test]
-fn a_large_file_that_is_written_again_and_again_keeps_its_overlay_file() {
+fn repeated_writes_reuse_the_overlay_file() {
     let dir = tempfile::tempdir().unwrap();
     let v = volume(dir.path(), 1);
     let f = fs(&v);
@@ -104,14 +104,14 @@ fn a_large_file_that_is_written_again_and_again_keeps_its_overlay_file() {
 }
 
 #[test]
-fn bytes_that_are_in_a_commit_are_not_kept_in_memory() {
+fn committed_content_is_freed_from_memory() {
     let dir = tempfile::tempdir().unwrap();
     let v = volume(dir.path(), 1);
     let f = fs(&v);
     let in_memory = |ino| {
         matches!(
             v.lock().inodes.get(&ino).map(|i| &i.data),
-            Some(Data::Memory(_))
+            Some(InodeContent::Memory(_))
         )
     };
     put(&f, "closed", "one");

@@ -1,12 +1,12 @@
 //! Tests of ACL merging, sparse files, range copies and inode stability.
 
 use super::*;
-use crate::fs::{Seek, SetXattr, errno};
+use crate::fs::{SeekTarget, SetXattrMode, errno};
 
 const ACCESS: &[u8] = b"system.posix_acl_access";
 
 /// Encodes an ACL with a single named user.
-fn list(owner: u16, user: u16, group: u16, mask: u16, others: u16) -> Vec<u8> {
+fn encode_acl(owner: u16, user: u16, group: u16, mask: u16, others: u16) -> Vec<u8> {
     let mut out = 2u32.to_le_bytes().to_vec();
     let none = u32::MAX;
     for (tag, perm, id) in [
@@ -23,7 +23,7 @@ fn list(owner: u16, user: u16, group: u16, mask: u16, others: u16) -> Vec<u8> {
     out
 }
 
-fn chmod(f: &Fs, path: &str, mode: u32) {
+fn chmod(f: &VolumeFs, path: &str, mode: u32) {
     let set = SetAttr {
         mode: Some(mode),
         ..SetAttr::default()
@@ -31,7 +31,7 @@ fn chmod(f: &Fs, path: &str, mode: u32) {
     f.setattr(walk(f, path), set).unwrap();
 }
 
-fn shown(f: &Fs, path: &str) -> (u32, Option<Vec<u8>>) {
+fn shown(f: &VolumeFs, path: &str) -> (u32, Option<Vec<u8>>) {
     let ino = walk(f, path);
     let mode = f.getattr(ino).unwrap().attr.mode;
     (mode, f.xattr(ino, ACCESS).ok())
@@ -39,7 +39,7 @@ fn shown(f: &Fs, path: &str) -> (u32, Option<Vec<u8>>) {
 
 /// In either order, the nodes converge and the mode agrees with the ACL.
 #[test]
-fn a_list_set_here_and_bits_set_there_agree() {
+fn concurrent_setfacl_and_chmod_stay_consistent() {
     let dir = tempfile::tempdir().unwrap();
     let home = |n: &str| dir.path().join(n);
     let (a, b) = (volume(&home("a"), 1), volume(&home("b"), 2));
@@ -47,37 +47,37 @@ fn a_list_set_here_and_bits_set_there_agree() {
     for name in ["x", "y", "z"] {
         put(&fa, name, name);
     }
-    let set = |f: &Fs, name: &str, acl: &[u8]| {
-        f.set_xattr(walk(f, name), ACCESS, acl, SetXattr::Any)
+    let set = |f: &VolumeFs, name: &str, acl: &[u8]| {
+        f.set_xattr(walk(f, name), ACCESS, acl, SetXattrMode::Any)
             .unwrap();
     };
-    set(&fa, "z", &list(6, 6, 4, 6, 0));
+    set(&fa, "z", &encode_acl(6, 6, 4, 6, 0));
     sync(&a, &b);
     assert_eq!(shown(&fb, "z").0, 0o660);
     // x: chmod is later. y: setfacl is later. z: the ACL is removed concurrently with a chmod.
-    set(&fa, "x", &list(6, 6, 4, 6, 0));
+    set(&fa, "x", &encode_acl(6, 6, 4, 6, 0));
     a.flush_all().unwrap();
     chmod(&fb, "x", 0o604);
     chmod(&fb, "y", 0o604);
     chmod(&fb, "z", 0o640);
     b.flush_all().unwrap();
-    set(&fa, "y", &list(7, 6, 5, 7, 1));
+    set(&fa, "y", &encode_acl(7, 6, 5, 7, 1));
     fa.remove_xattr(walk(&fa, "z"), ACCESS).unwrap();
     sync(&a, &b);
     for f in [&fa, &fb] {
-        assert_eq!(shown(f, "x"), (0o604, Some(list(6, 6, 4, 0, 4))));
-        assert_eq!(shown(f, "y"), (0o771, Some(list(7, 6, 5, 7, 1))));
+        assert_eq!(shown(f, "x"), (0o604, Some(encode_acl(6, 6, 4, 0, 4))));
+        assert_eq!(shown(f, "y"), (0o771, Some(encode_acl(7, 6, 5, 7, 1))));
         assert_eq!(shown(f, "z"), (0o640, None));
     }
     // Setting the currently reported ACL is a no-op.
     let before = a.journal().last();
-    set(&fa, "x", &list(6, 6, 4, 0, 4));
+    set(&fa, "x", &encode_acl(6, 6, 4, 0, 4));
     assert_eq!(a.journal().last(), before);
     // A minimal ACL removes the stored ACL.
     let bits = [
-        &list(6, 0, 4, 0, 0)[..12],
-        &list(6, 0, 4, 0, 0)[20..28],
-        &list(6, 0, 4, 0, 4)[36..],
+        &encode_acl(6, 0, 4, 0, 0)[..12],
+        &encode_acl(6, 0, 4, 0, 0)[20..28],
+        &encode_acl(6, 0, 4, 0, 4)[36..],
     ];
     set(&fa, "x", &bits.concat());
     assert_eq!(shown(&fa, "x"), (0o644, None));
@@ -88,25 +88,30 @@ fn a_list_set_here_and_bits_set_there_agree() {
 }
 
 #[test]
-fn lists_that_are_none_are_refused_and_take_room() {
+fn acls_are_validated_and_count_towards_xattr_limit() {
     let dir = tempfile::tempdir().unwrap();
     let v = volume(dir.path(), 1);
     let f = fs(&v);
     put(&f, "f", "f");
     let ino = walk(&f, "f");
     let no = |name: &[u8], value: &[u8]| {
-        errno(&f.set_xattr(ino, name, value, SetXattr::Any).unwrap_err())
+        errno(
+            &f.set_xattr(ino, name, value, SetXattrMode::Any)
+                .unwrap_err(),
+        )
     };
-    let good = list(7, 7, 7, 7, 7);
+    let good = encode_acl(7, 7, 7, 7, 7);
     assert_eq!(no(ACCESS, b""), libc::EINVAL);
     assert_eq!(no(ACCESS, &good[..good.len() - 1]), libc::EINVAL);
     assert_eq!(no(b"system.posix_acl_default", &good), libc::EINVAL);
     assert_eq!(no(b"system.posix_acl_", &good), libc::EOPNOTSUPP);
     let most = vec![0; (16 << 10) - 6];
-    f.set_xattr(ino, b"user.x", &most, SetXattr::Any).unwrap();
+    f.set_xattr(ino, b"user.x", &most, SetXattrMode::Any)
+        .unwrap();
     assert_eq!(no(ACCESS, &good), libc::ENOSPC);
-    f.set_xattr(ino, b"user.x", b"", SetXattr::Any).unwrap();
-    f.set_xattr(ino, ACCESS, &good, SetXattr::Create).unwrap();
+    f.set_xattr(ino, b"user.x", b"", SetXattrMode::Any).unwrap();
+    f.set_xattr(ino, ACCESS, &good, SetXattrMode::Create)
+        .unwrap();
     assert_eq!(
         f.xattrs(ino, false).unwrap(),
         [ACCESS, b"\0user.x\0"].concat()
@@ -117,7 +122,7 @@ fn lists_that_are_none_are_refused_and_take_room() {
 }
 
 #[test]
-fn holes_are_found_in_the_overlay_once_nobody_writes() {
+fn holes_are_reported_after_the_last_writer_closes() {
     const MIB: u64 = 1 << 20;
     let dir = tempfile::tempdir().unwrap();
     let v = volume(dir.path(), 1);
@@ -131,21 +136,21 @@ fn holes_are_found_in_the_overlay_once_nobody_writes() {
     f.setattr(ino, set).unwrap();
     let blocks = f.getattr(ino).unwrap().blocks;
     assert!((8..=64).contains(&blocks), "{blocks} blocks");
-    let seek = |f: &Fs, what, at| f.seek(ino, 0, what, at).map_err(|e| errno(&e));
+    let seek = |f: &VolumeFs, what, at| f.seek(ino, 0, what, at).map_err(|e| errno(&e));
     // Holes are hidden while a writer may have dirty mapped pages.
-    assert_eq!(seek(&f, Seek::Data, 5), Ok(5));
-    assert_eq!(seek(&f, Seek::Hole, 5), Ok(8 * MIB));
-    assert_eq!(seek(&f, Seek::Hole, 8 * MIB), Err(libc::ENXIO));
+    assert_eq!(seek(&f, SeekTarget::Data, 5), Ok(5));
+    assert_eq!(seek(&f, SeekTarget::Hole, 5), Ok(8 * MIB));
+    assert_eq!(seek(&f, SeekTarget::Hole, 8 * MIB), Err(libc::ENXIO));
     let g = f.clone();
-    let found = v.while_still(move || {
+    let found = v.while_quiescent(move || {
         g.release(ino, true);
         let at = 4 * MIB;
         [
-            g.seek(ino, 0, Seek::Data, 5).unwrap() == at,
-            g.seek(ino, 0, Seek::Hole, 5).unwrap() == 5,
-            g.seek(ino, 0, Seek::Hole, at).unwrap() == at + 4096,
-            errno(&g.seek(ino, 0, Seek::Data, 5 * MIB).unwrap_err()) == libc::ENXIO,
-            errno(&g.seek(ino, 0, Seek::Hole, 8 * MIB).unwrap_err()) == libc::ENXIO,
+            g.seek(ino, 0, SeekTarget::Data, 5).unwrap() == at,
+            g.seek(ino, 0, SeekTarget::Hole, 5).unwrap() == 5,
+            g.seek(ino, 0, SeekTarget::Hole, at).unwrap() == at + 4096,
+            errno(&g.seek(ino, 0, SeekTarget::Data, 5 * MIB).unwrap_err()) == libc::ENXIO,
+            errno(&g.seek(ino, 0, SeekTarget::Hole, 8 * MIB).unwrap_err()) == libc::ENXIO,
         ]
     });
     assert_eq!(found.unwrap(), [true; 5]);
@@ -153,10 +158,10 @@ fn holes_are_found_in_the_overlay_once_nobody_writes() {
     v.flush_all().unwrap();
     let again = walk(&f, "f");
     let seek = |what, at| f.seek(again, 0, what, at).map_err(|e| errno(&e));
-    let data = seek(Seek::Data, 4 * MIB).unwrap();
+    let data = seek(SeekTarget::Data, 4 * MIB).unwrap();
     assert_eq!(data, 4 * MIB);
-    assert_eq!(seek(Seek::Data, 9 * MIB), Err(libc::ENXIO));
-    let no = f.seek(ROOT_INO, 0, Seek::Data, 0).unwrap_err();
+    assert_eq!(seek(SeekTarget::Data, 9 * MIB), Err(libc::ENXIO));
+    let no = f.seek(ROOT_INO, 0, SeekTarget::Data, 0).unwrap_err();
     assert_eq!(errno(&no), libc::EISDIR);
     v.stop().unwrap();
 }
@@ -184,7 +189,7 @@ fn a_range_is_copied_within_files_and_between_them() {
     wanted.extend(&bytes[..100]);
     let end = u32::try_from(wanted.len()).unwrap();
     assert!(f.read(to, 0, end + 1).unwrap() == wanted);
-    let no = |r: super::super::Result<u32>| errno(&r.unwrap_err());
+    let no = |r: super::super::FsResult<u32>| errno(&r.unwrap_err());
     let far = f.copy_range((from, 0, 0), (to, 1 << 40), 10);
     assert_eq!(no(far), libc::EFBIG);
     assert_eq!(
@@ -201,10 +206,10 @@ fn a_range_is_copied_within_files_and_between_them() {
 
 /// Passthrough writes reach the overlay file directly, so holes can be reported.
 #[test]
-fn a_file_that_programs_have_is_looked_into_while_they_write() {
+fn seek_and_copy_see_passthrough_writes() {
     use std::os::unix::fs::FileExt;
 
-    use crate::fs::{Access, Allocate, Opened};
+    use crate::fs::{AllocateMode, OpenAccess, OpenMode};
     const MIB: u64 = 1 << 20;
     let dir = tempfile::tempdir().unwrap();
     let v = volume(dir.path(), 1);
@@ -213,24 +218,24 @@ fn a_file_that_programs_have_is_looked_into_while_they_write() {
     put(&f, "f", std::str::from_utf8(&old).unwrap());
     v.flush_all().unwrap();
     let ino = walk(&f, "f");
-    let access = Access {
+    let access = OpenAccess {
         write: true,
-        keeps: true,
-        direct: true,
+        keeps_content: true,
+        passthrough: true,
     };
-    let Opened::Direct(s) = f.open_as(ino, access).unwrap() else {
+    let OpenMode::Passthrough(s) = f.open_with_access(ino, access).unwrap() else {
         panic!("not handed over");
     };
     let program = std::fs::OpenOptions::new().write(true).open(s.path());
     let program = program.unwrap();
-    f.allocate(ino, Allocate::Punch, MIB, 2 * MIB).unwrap();
+    f.allocate(ino, AllocateMode::Punch, MIB, 2 * MIB).unwrap();
     program.write_all_at(b"past", 2 * MIB).unwrap();
     program.write_all_at(b"the end", 6 * MIB).unwrap();
     let seek = |what, at| f.seek(ino, 0, what, at).map_err(|e| errno(&e));
-    assert_eq!(seek(Seek::Hole, 0), Ok(MIB));
-    assert_eq!(seek(Seek::Data, MIB), Ok(2 * MIB));
-    assert_eq!(seek(Seek::Data, 5 * MIB), Ok(6 * MIB));
-    assert_eq!(seek(Seek::Hole, 6 * MIB + 7), Err(libc::ENXIO));
+    assert_eq!(seek(SeekTarget::Hole, 0), Ok(MIB));
+    assert_eq!(seek(SeekTarget::Data, MIB), Ok(2 * MIB));
+    assert_eq!(seek(SeekTarget::Data, 5 * MIB), Ok(6 * MIB));
+    assert_eq!(seek(SeekTarget::Hole, 6 * MIB + 7), Err(libc::ENXIO));
     let to = f.create(ROOT_INO, b"to", 0o600, ME, true).unwrap().ino;
     let all = f.copy_range((ino, 0, 0), (to, 0), 10 * MIB).unwrap();
     assert_eq!(u64::from(all), 6 * MIB + 7);
@@ -262,7 +267,7 @@ fn a_file_that_programs_have_is_looked_into_while_they_write() {
 
 /// Programs treat a file with 0 blocks as a single hole.
 #[test]
-fn what_has_bytes_takes_room() {
+fn non_empty_file_reports_at_least_one_block() {
     let dir = tempfile::tempdir().unwrap();
     let v = volume(dir.path(), 1);
     let f = fs(&v);
@@ -281,7 +286,7 @@ fn what_has_bytes_takes_room() {
 
 /// The atime is local, and a remote rename must not reset the atime.
 #[test]
-fn a_file_that_others_move_keeps_its_time_of_access() {
+fn remote_rename_keeps_atime() {
     let dir = tempfile::tempdir().unwrap();
     let v = volume(&dir.path().join("v"), 1);
     let other = volume(&dir.path().join("other"), 2);
@@ -314,13 +319,14 @@ fn a_file_that_others_move_keeps_its_time_of_access() {
 
 /// The kernel evicts inodes under memory pressure, but programs compare inode numbers.
 #[test]
-fn what_the_kernel_forgets_is_the_same_when_it_asks_again() {
+fn forgotten_inode_keeps_number_and_attributes() {
     let dir = tempfile::tempdir().unwrap();
     let v = volume(dir.path(), 1);
     let f = fs(&v);
     f.mkdir(ROOT_INO, b"d", 0o755, ME).unwrap();
     put(&f, "d/f", "text");
-    f.mknod(ROOT_INO, b"fifo", Kind::Fifo, 0o600, ME).unwrap();
+    f.mknod(ROOT_INO, b"fifo", FileKind::Fifo, 0o600, ME)
+        .unwrap();
     let names = ["d/f", "fifo", "d"];
     let set = SetAttr {
         atime: Some(1_900_000_000),
@@ -354,8 +360,8 @@ fn what_the_kernel_forgets_is_the_same_when_it_asks_again() {
 
 /// Prefilling is useless for cached pages and unsafe with a concurrent reader.
 #[test]
-fn the_bytes_of_a_small_file_are_offered_to_who_opens_it_first_and_alone() {
-    use crate::fs::Access;
+fn page_cache_is_prefilled_only_on_first_sole_open() {
+    use crate::fs::OpenAccess;
     let dir = tempfile::tempdir().unwrap();
     let v = volume(dir.path(), 1);
     let f = fs(&v);
@@ -371,14 +377,14 @@ fn the_bytes_of_a_small_file_are_offered_to_who_opens_it_first_and_alone() {
     v.flush_all().unwrap();
     let offered = |ino| {
         let mut given = None;
-        f.offer(ino, |b| {
+        f.prefill_page_cache(ino, |b| {
             given = Some(String::from_utf8(b.to_vec()).unwrap());
         });
         given
     };
     let opened = |name| {
         let ino = walk(&f, name);
-        f.open_as(ino, Access::default()).unwrap();
+        f.open_with_access(ino, OpenAccess::default()).unwrap();
         ino
     };
     let ino = opened("f");

@@ -6,57 +6,62 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Barrier};
 use std::time::Duration;
 
-use super::anything::{Rng, lines, number, viewed};
+use super::random_ops::{SplitMixRng, describe_root, env_number, lines};
 use super::*;
 use crate::base::name::EntryName;
-use crate::volume::Invalidate;
-use crate::volume::live::Stale;
+use crate::volume::CacheInvalidator;
+use crate::volume::inode_table::CacheInvalidation;
 
 /// Edits per writer between checks.
 const EDITS: usize = 10;
 const LINES_MAX: usize = 60;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum How {
+enum SaveMethod {
     InPlace,
     Renamed,
     Truncated,
     Append,
 }
 
-const ALL: [How; 4] = [How::InPlace, How::Renamed, How::Truncated, How::Append];
+const ALL: [SaveMethod; 4] = [
+    SaveMethod::InPlace,
+    SaveMethod::Renamed,
+    SaveMethod::Truncated,
+    SaveMethod::Append,
+];
 
 /// A fake kernel that caches names and delays invalidations, forgets and releases.
-struct Kernel {
-    fs: Fs,
-    table: Mutex<Table>,
+struct LaggingKernel {
+    fs: VolumeFs,
+    table: Mutex<LaggingKernelState>,
 }
 
 #[derive(Default)]
-struct Table {
-    names: BTreeMap<EntryName, Ino>,
+struct LaggingKernelState {
+    names: BTreeMap<EntryName, InodeNumber>,
     /// Lookup counts by inode.
-    lookups: BTreeMap<Ino, u64>,
+    lookups: BTreeMap<InodeNumber, u64>,
     /// Invalidations not applied yet.
-    told: Vec<EntryName>,
+    invalidated: Vec<EntryName>,
     /// Closed handles not released yet.
-    closed: Vec<(Ino, bool)>,
+    closed: Vec<(InodeNumber, bool)>,
 }
 
-impl Invalidate for Kernel {
-    fn invalidate(&self, stale: &[Stale]) {
+impl CacheInvalidator for LaggingKernel {
+    fn invalidate(&self, stale: &[CacheInvalidation]) {
         let mut t = self.table.lock().unwrap();
         for s in stale {
-            if let Stale::Entry { dir, name } = s
+            if let CacheInvalidation::Entry { dir, name } = s
                 && *dir == ROOT_INO
             {
-                t.told.push(name.clone());
+                t.invalidated.push(name.clone());
             }
         }
     }
 }
 
-impl Kernel {
+impl LaggingKernel {
     fn new(v: &Arc<Volume>) -> Arc<Self> {
         let k = Arc::new(Self {
             fs: fs(v),
@@ -66,32 +71,32 @@ impl Kernel {
         k
     }
 
-    fn lookup(&self, name: &EntryName) -> Option<Ino> {
+    fn lookup(&self, name: &EntryName) -> Option<InodeNumber> {
         if let Some(ino) = self.table.lock().unwrap().names.get(name) {
             return Some(*ino);
         }
         let ino = self.fs.lookup(ROOT_INO, name.as_bytes()).unwrap()?.ino;
-        self.knows(ino);
+        self.count_lookup(ino);
         self.table.lock().unwrap().names.insert(name.clone(), ino);
         Some(ino)
     }
 
-    fn knows(&self, ino: Ino) {
+    fn count_lookup(&self, ino: InodeNumber) {
         *self.table.lock().unwrap().lookups.entry(ino).or_default() += 1;
     }
 
-    fn close(&self, ino: Ino, write: bool) {
+    fn close(&self, ino: InodeNumber, write: bool) {
         self.table.lock().unwrap().closed.push((ino, write));
     }
 
     /// Applies the delayed invalidations, releases and forgets.
-    fn later(&self, held: &[Ino]) {
+    fn catch_up(&self, held: &[InodeNumber]) {
         let mut t = self.table.lock().unwrap();
-        for name in std::mem::take(&mut t.told) {
+        for name in std::mem::take(&mut t.invalidated) {
             t.names.remove(&name);
         }
         let closed = std::mem::take(&mut t.closed);
-        let named: BTreeSet<Ino> = t.names.values().copied().collect();
+        let named: BTreeSet<InodeNumber> = t.names.values().copied().collect();
         let mut gone = Vec::new();
         t.lookups.retain(|ino, n| {
             let kept = named.contains(ino) || held.contains(ino);
@@ -120,16 +125,16 @@ impl Kernel {
     }
 }
 
-struct Writer {
-    k: Arc<Kernel>,
-    rng: Rng,
+struct RacingEditor {
+    k: Arc<LaggingKernel>,
+    rng: SplitMixRng,
     name: &'static str,
     count: u64,
     made: BTreeSet<String>,
     /// Lines that the editor read and then removed.
     gone: BTreeSet<String>,
     blind: bool,
-    told: Vec<String>,
+    log: Vec<String>,
 }
 
 fn text(of: &[String]) -> Vec<u8> {
@@ -138,17 +143,17 @@ fn text(of: &[String]) -> Vec<u8> {
         .collect()
 }
 
-impl Writer {
+impl RacingEditor {
     fn new(v: &Arc<Volume>, name: &'static str, seed: u64) -> Self {
         Self {
-            k: Kernel::new(v),
-            rng: Rng(seed),
+            k: LaggingKernel::new(v),
+            rng: SplitMixRng(seed),
             name,
             count: 0,
             made: BTreeSet::new(),
             gone: BTreeSet::new(),
             blind: false,
-            told: Vec::new(),
+            log: Vec::new(),
         }
     }
 
@@ -160,7 +165,7 @@ impl Writer {
         }
     }
 
-    fn read(&self, ino: Ino) -> Vec<String> {
+    fn read(&self, ino: InodeNumber) -> Vec<String> {
         lines(&self.k.fs.read(ino, 0, u32::MAX).unwrap())
     }
 
@@ -189,14 +194,14 @@ impl Writer {
         all
     }
 
-    fn sync(&mut self, ino: Ino) {
+    fn sync(&mut self, ino: InodeNumber) {
         if self.rng.below(5) == 0 {
             self.k.fs.fsync(ino).unwrap();
         }
     }
 
     /// Describes an inode for the failure log.
-    fn state(&self, ino: Ino) -> String {
+    fn state(&self, ino: InodeNumber) -> String {
         let live = self.k.fs.volume.lock();
         let told = live.inodes.get(&ino).map(|i| {
             let versions: Vec<_> = i
@@ -205,19 +210,19 @@ impl Writer {
                 .iter()
                 .map(|v| (v.content.branch.0 % 1000, v.content.seq))
                 .collect();
-            let dirty = i.dirty.map(|d| d.settled);
+            let dirty = i.dirty.map(|d| d.flushed);
             format!(
                 "place {} removed {} born {} dirty {dirty:?} writers {} {versions:?}",
                 i.place.is_some(),
                 i.removed,
-                i.born,
+                i.is_new,
                 i.writers
             )
         });
         format!("{told:?}")
     }
 
-    fn edit(&mut self, how: How) {
+    fn edit(&mut self, how: SaveMethod) {
         let k = self.k.clone();
         let f = &k.fs;
         let name = EntryName::new("f").unwrap();
@@ -228,14 +233,14 @@ impl Writer {
         };
         let before = self.count;
         let was = self.state(ino);
-        let late = |k: &Kernel, rng: &mut Rng, held: &[Ino]| {
+        let late = |k: &LaggingKernel, rng: &mut SplitMixRng, held: &[InodeNumber]| {
             if rng.below(3) == 0 {
-                k.later(held);
+                k.catch_up(held);
             }
         };
         late(&k, &mut self.rng, &[ino]);
         match how {
-            How::InPlace => {
+            SaveMethod::InPlace => {
                 f.open(ino, true, false).unwrap();
                 let seen = self.read(ino);
                 let all = self.change(&seen);
@@ -255,7 +260,7 @@ impl Writer {
                 self.sync(ino);
                 k.close(ino, true);
             }
-            How::Renamed => {
+            SaveMethod::Renamed => {
                 let before = (self.made.clone(), self.gone.clone());
                 f.open(ino, false, false).unwrap();
                 let seen = self.read(ino);
@@ -263,10 +268,10 @@ impl Writer {
                 let tmp = EntryName::new(format!(".tmp-{}", self.name)).unwrap();
                 let new = f.create(ROOT_INO, tmp.as_bytes(), 0o644, ME, true);
                 let new = new.unwrap_or_else(|e| {
-                    eprintln!("{e}: {tmp} {}\n{:#?}", viewed(&f.volume), self.told);
+                    eprintln!("{e}: {tmp} {}\n{:#?}", describe_root(&f.volume), self.log);
                     std::process::exit(1)
                 });
-                k.knows(new.ino);
+                k.count_lookup(new.ino);
                 k.table.lock().unwrap().names.insert(tmp.clone(), new.ino);
                 f.write(new.ino, 0, &text(&all)).unwrap();
                 self.sync(new.ino);
@@ -274,7 +279,7 @@ impl Writer {
                 self.wait();
                 late(&k, &mut self.rng, &[ino, new.ino]);
                 let now = f.lookup(ROOT_INO, name.as_bytes()).unwrap().expect("f").ino;
-                k.knows(now);
+                k.count_lookup(now);
                 // A remote append keeps the inode.
                 if now == ino && self.read(ino) == seen {
                     k.rename(&tmp, &name);
@@ -287,7 +292,7 @@ impl Writer {
                 }
                 k.close(ino, false);
             }
-            How::Truncated => {
+            SaveMethod::Truncated => {
                 f.open(ino, false, false).unwrap();
                 let seen = self.read(ino);
                 let all = self.change(&seen);
@@ -303,7 +308,7 @@ impl Writer {
                 k.close(ino, false);
                 self.blind |= new != ino;
             }
-            How::Append => {
+            SaveMethod::Append => {
                 f.open(ino, true, false).unwrap();
                 let line = self.token();
                 self.wait();
@@ -315,7 +320,7 @@ impl Writer {
             }
         }
         let now = self.state(ino);
-        self.told.push(format!(
+        self.log.push(format!(
             "{} {how:?} {ino} {} to {}, blind {} was {was} now {now}",
             self.name,
             before + 1,
@@ -326,24 +331,24 @@ impl Writer {
 }
 
 /// Replicates heads until `stop` is set.
-fn travel(from: &Volume, to: &Volume, stop: &AtomicBool, seed: u64) {
-    let mut rng = Rng(seed);
+fn replicate_until_stopped(from: &Volume, to: &Volume, stop: &AtomicBool, seed: u64) {
+    let mut rng = SplitMixRng(seed);
     while !stop.load(Ordering::Acquire) {
-        from.settle().unwrap();
+        from.flush_held().unwrap();
         pull(from, to);
         std::thread::sleep(Duration::from_micros(rng.below(3_000) as u64));
     }
 }
 
-fn round(v: [&Arc<Volume>; 2], w: &mut [Writer; 2], hows: [How; 2], seed: u64) {
+fn round(v: [&Arc<Volume>; 2], w: &mut [RacingEditor; 2], hows: [SaveMethod; 2], seed: u64) {
     let stop = AtomicBool::new(false);
     let start = Barrier::new(2);
     let (stop, start) = (&stop, &start);
     std::thread::scope(|s| {
-        s.spawn(move || travel(v[0], v[1], stop, seed));
-        s.spawn(move || travel(v[1], v[0], stop, !seed));
+        s.spawn(move || replicate_until_stopped(v[0], v[1], stop, seed));
+        s.spawn(move || replicate_until_stopped(v[1], v[0], stop, !seed));
         let [a, b] = w;
-        let run = move |w: &mut Writer, how| {
+        let run = move |w: &mut RacingEditor, how| {
             for _ in 0..EDITS {
                 start.wait();
                 w.edit(how);
@@ -359,12 +364,15 @@ fn round(v: [&Arc<Volume>; 2], w: &mut [Writer; 2], hows: [How; 2], seed: u64) {
 }
 
 #[test]
-fn no_line_is_lost_when_two_save_one_file_at_once() {
-    let first = number("CELLFS_SEED", 0);
-    for seed in first..first + number("CELLFS_HISTORIES", 3) {
+fn concurrent_saves_lose_no_line() {
+    let first = env_number("CELLFS_SEED", 0);
+    for seed in first..first + env_number("CELLFS_HISTORIES", 3) {
         let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
         let [a, b] = [volume(dirs[0].path(), 1), volume(dirs[1].path(), 2)];
-        let mut w = [Writer::new(&a, "a", seed), Writer::new(&b, "b", seed + 1)];
+        let mut w = [
+            RacingEditor::new(&a, "a", seed),
+            RacingEditor::new(&b, "b", seed + 1),
+        ];
         let begin: Vec<String> = (0..30).map(|_| w[0].token()).collect();
         put(&fs(&a), "f", &String::from_utf8(text(&begin)).unwrap());
         sync(&a, &b);
@@ -373,10 +381,10 @@ fn no_line_is_lost_when_two_save_one_file_at_once() {
         for n in 0..16 {
             let hows = [ALL[n % 4], ALL[n / 4 % 4]];
             round([&a, &b], &mut w, hows, seed + n as u64);
-            w.iter().for_each(|w| w.k.later(&[]));
+            w.iter().for_each(|w| w.k.catch_up(&[]));
             sync(&a, &b);
-            let shown = manifest(&w[0].k.fs);
-            assert_eq!(shown, manifest(&w[1].k.fs));
+            let shown = tree_contents(&w[0].k.fs);
+            assert_eq!(shown, tree_contents(&w[1].k.fs));
             let all: BTreeMap<String, Vec<String>> = shown
                 .iter()
                 .map(|(n, e)| (n.clone(), lines(&e.3)))
@@ -392,13 +400,13 @@ fn no_line_is_lost_when_two_save_one_file_at_once() {
             assert!(
                 lost.is_empty() || blind,
                 "seed {seed}, {hows:?}: {lost:?}\n{:#?}\n{all:#?}",
-                w.each_ref().map(|w| &w.told),
+                w.each_ref().map(|w| &w.log),
             );
             excused.extend(lost);
             blind_looks += usize::from(blind);
             for w in &mut w {
                 w.blind = false;
-                w.told.clear();
+                w.log.clear();
             }
             for copy in shown.keys().filter(|n| n.contains(".conflict-")) {
                 let name = EntryName::new(copy.trim_start_matches('/')).unwrap();

@@ -2,7 +2,7 @@
 
 use super::*;
 
-fn rename(f: &Fs, from: &str, to: &str) {
+fn rename(f: &VolumeFs, from: &str, to: &str) {
     let (from, to) = ((ROOT_INO, from.as_bytes()), (ROOT_INO, to.as_bytes()));
     f.rename(from, to, RenameMode::Replace).unwrap();
 }
@@ -12,20 +12,20 @@ fn lines(count: usize) -> String {
 }
 
 /// Asserts that the nodes show only the file `name`, containing `parts`.
-fn both_have(a: &Fs, b: &Fs, name: &str, parts: &[&str]) {
+fn both_have(a: &VolumeFs, b: &VolumeFs, name: &str, parts: &[&str]) {
     for f in [a, b] {
         let got = get(f, name);
         for part in parts {
             assert!(got.contains(part), "{part:?} in {name}");
         }
-        let names: Vec<String> = manifest(f).into_keys().collect();
+        let names: Vec<String> = tree_contents(f).into_keys().collect();
         assert_eq!(names.len(), 1, "{names:?}");
     }
-    assert_eq!(manifest(a), manifest(b));
+    assert_eq!(tree_contents(a), tree_contents(b));
 }
 
 #[test]
-fn a_new_file_renamed_over_another_is_a_save_of_it() {
+fn save_by_rename_merges_with_remote_edits() {
     // Small and large files, with and without a commit before the rename.
     for (count, between) in [(40, false), (40, true), (40_000, false), (40_000, true)] {
         let (da, db) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
@@ -64,7 +64,7 @@ fn a_new_file_renamed_over_another_is_a_save_of_it() {
 }
 
 #[test]
-fn a_file_made_again_where_one_was_removed_can_be_removed_again() {
+fn recreated_file_can_be_removed_again() {
     for commits in 0..16 {
         let dir = tempfile::tempdir().unwrap();
         let v = volume(dir.path(), 1);
@@ -83,13 +83,13 @@ fn a_file_made_again_where_one_was_removed_can_be_removed_again() {
         f.unlink(ROOT_INO, b"f").unwrap();
         maybe_commit(3);
         v.flush_all().unwrap();
-        assert_eq!(manifest(&f), BTreeMap::new(), "commits {commits:b}");
+        assert_eq!(tree_contents(&f), BTreeMap::new(), "commits {commits:b}");
         v.stop().unwrap();
     }
 }
 
 #[test]
-fn what_is_written_to_a_file_moved_aside_survives_a_crash() {
+fn writes_to_a_backup_survive_a_crash() {
     let dir = tempfile::tempdir().unwrap();
     let v = volume(dir.path(), 1);
     let f = fs(&v);
@@ -126,20 +126,20 @@ fn a_save_survives_a_crash_with_its_mode_and_its_bytes() {
         rename(&f, "tmp", "text");
         let ino = walk(&f, "text");
         f.fsync(ino).unwrap();
-        let before = manifest(&f);
+        let before = tree_contents(&f);
         assert_eq!(f.getattr(ino).unwrap().attr.mode, 0o640);
         drop(f);
         let v = crash(&v, dir.path(), 1);
         let f = fs(&v);
         assert!(get(&f, "text") == text, "{} lines", count);
-        let (now, then) = (&manifest(&f)["/text"], &before["/text"]);
+        let (now, then) = (&tree_contents(&f)["/text"], &before["/text"]);
         assert_eq!((now.0, now.1), (then.0, then.1));
         v.stop().unwrap();
     }
 }
 
 #[test]
-fn who_has_the_new_file_open_goes_on_writing_to_the_saved_one() {
+fn open_handle_follows_a_save_by_rename() {
     let dir = tempfile::tempdir().unwrap();
     let v = volume(dir.path(), 1);
     let f = fs(&v);
@@ -164,7 +164,7 @@ fn who_has_the_new_file_open_goes_on_writing_to_the_saved_one() {
 }
 
 #[test]
-fn a_file_moved_aside_or_removed_and_made_again_is_the_file_that_it_was() {
+fn recreated_file_keeps_its_identity() {
     // Try a commit after every step, with the backup kept or removed.
     for mask in 0..32_u32 {
         let (da, db) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
@@ -200,8 +200,8 @@ fn a_file_moved_aside_or_removed_and_made_again_is_the_file_that_it_was() {
         }
         eprintln!(
             "{mask} {:?} {:?}",
-            manifest(&fa).into_keys().collect::<Vec<_>>(),
-            manifest(&fb).into_keys().collect::<Vec<_>>()
+            tree_contents(&fa).into_keys().collect::<Vec<_>>(),
+            tree_contents(&fb).into_keys().collect::<Vec<_>>()
         );
         both_have(&fa, &fb, "text", &["LINE 3\n", "LINE 33\n"]);
         a.stop().unwrap();
@@ -230,13 +230,13 @@ fn a_backup_and_a_new_file_survive_a_crash() {
             (get(&f, "text"), get(&f, "text~")),
             ("new".into(), "old".into())
         );
-        assert_eq!(manifest(&f).len(), 2);
+        assert_eq!(tree_contents(&f).len(), 2);
         v.stop().unwrap();
     }
 }
 
 #[test]
-fn an_edited_file_that_was_removed_made_again_and_removed_stays_gone() {
+fn recreate_and_remove_in_one_commit_leaves_no_file() {
     let dir = tempfile::tempdir().unwrap();
     let v = volume(dir.path(), 1);
     let f = fs(&v);
@@ -250,7 +250,7 @@ fn an_edited_file_that_was_removed_made_again_and_removed_stays_gone() {
     let still = v.clone();
     let (began, go_on) = (std::sync::mpsc::channel(), std::sync::mpsc::channel::<()>());
     let held = std::thread::spawn(move || {
-        still.while_still(move || {
+        still.while_quiescent(move || {
             began.0.send(()).unwrap();
             go_on.1.recv().unwrap();
         })
@@ -261,12 +261,12 @@ fn an_edited_file_that_was_removed_made_again_and_removed_stays_gone() {
     go_on.0.send(()).unwrap();
     held.join().unwrap().unwrap();
     v.flush_all().unwrap();
-    assert_eq!(manifest(&f).keys().collect::<Vec<_>>(), [""; 0]);
+    assert_eq!(tree_contents(&f).keys().collect::<Vec<_>>(), [""; 0]);
     v.stop().unwrap();
 }
 
 #[test]
-fn a_save_of_the_bytes_that_were_there_before_the_last_one_is_a_change() {
+fn save_that_reverts_the_previous_save_is_committed() {
     let dir = tempfile::tempdir().unwrap();
     let v = volume(dir.path(), 1);
     let f = fs(&v);
@@ -287,7 +287,7 @@ fn a_save_of_the_bytes_that_were_there_before_the_last_one_is_a_change() {
         let view = v.view();
         let name = crate::base::name::EntryName::new("f").unwrap();
         let dirs = [crate::base::id::FileId::ROOT];
-        let shown = crate::merge::shown::lookup(v.source(&view), &view.state, &dirs, &name);
+        let shown = crate::merge::visible::lookup(v.source(&view), &view.state, &dirs, &name);
         let blob = shown.unwrap().unwrap().blob;
         assert_eq!(f.read(ino, 0, 100).unwrap(), b"first", "round {round}");
         assert_eq!(v.repo().size(&blob).unwrap(), 5, "round {round}");
@@ -296,7 +296,7 @@ fn a_save_of_the_bytes_that_were_there_before_the_last_one_is_a_change() {
 }
 
 #[test]
-fn a_copy_that_becomes_a_file_of_its_own_keeps_its_mode() {
+fn split_off_conflict_copy_keeps_its_mode() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let (a, b) = (volume(dirs[0].path(), 1), volume(dirs[1].path(), 2));
     let (fa, fb) = (fs(&a), fs(&b));
@@ -310,7 +310,9 @@ fn a_copy_that_becomes_a_file_of_its_own_keeps_its_mode() {
     put(&fa, "f", "here\n");
     put(&fb, "f", "there\n");
     sync(&a, &b);
-    let copy = manifest(&fa).into_keys().find(|n| n.contains("conflict"));
+    let copy = tree_contents(&fa)
+        .into_keys()
+        .find(|n| n.contains("conflict"));
     let copy = copy.unwrap().trim_start_matches('/').to_owned();
     fa.link(walk(&fa, &copy), ROOT_INO, b"linked").unwrap();
     let from = (ROOT_INO, copy.as_bytes());
@@ -328,7 +330,7 @@ fn a_copy_that_becomes_a_file_of_its_own_keeps_its_mode() {
 }
 
 #[test]
-fn a_file_that_was_removed_here_and_moved_there_is_not_what_is_made_at_its_name() {
+fn remotely_moved_file_is_not_resumed() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let (a, b) = (volume(dirs[0].path(), 1), volume(dirs[1].path(), 2));
     let (fa, fb) = (fs(&a), fs(&b));
@@ -342,7 +344,10 @@ fn a_file_that_was_removed_here_and_moved_there_is_not_what_is_made_at_its_name(
     put(&fa, "f", "new");
     sync(&a, &b);
     for f in [&fa, &fb] {
-        assert_eq!(manifest(f).into_keys().collect::<Vec<_>>(), ["/f", "/g"]);
+        assert_eq!(
+            tree_contents(f).into_keys().collect::<Vec<_>>(),
+            ["/f", "/g"]
+        );
         assert_eq!((get(f, "f"), get(f, "g")), ("new".into(), "old".into()));
     }
     a.stop().unwrap();
@@ -350,7 +355,7 @@ fn a_file_that_was_removed_here_and_moved_there_is_not_what_is_made_at_its_name(
 }
 
 #[test]
-fn a_file_that_was_removed_here_and_linked_there_is_not_what_is_made_at_its_name() {
+fn remotely_linked_file_is_not_resumed() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let (a, b) = (volume(dirs[0].path(), 1), volume(dirs[1].path(), 2));
     let (fa, fb) = (fs(&a), fs(&b));
@@ -359,7 +364,7 @@ fn a_file_that_was_removed_here_and_linked_there_is_not_what_is_made_at_its_name
     fb.link(walk(&fb, "f"), ROOT_INO, b"g").unwrap();
     fa.unlink(ROOT_INO, b"f").unwrap();
     sync(&a, &b);
-    let names: Vec<String> = manifest(&fa).into_keys().collect();
+    let names: Vec<String> = tree_contents(&fa).into_keys().collect();
     assert_eq!(names, ["/g"]);
     put(&fa, "f", "new");
     sync(&a, &b);

@@ -8,12 +8,13 @@ use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use super::script::ReplayScript;
 use crate::base::event_helper::HelperRequest;
+use crate::base::sync::lock;
 
 /// A helper that takes longer for one call is replaced.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -32,7 +33,7 @@ impl HelperProcess {
 
     /// Has the helper make one call. Returns the call's error number, or 0.
     pub(super) fn call(&self, script: &ReplayScript, request: &HelperRequest) -> io::Result<u8> {
-        let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut running = lock(&self.running);
         if self.is_suspended.load(Ordering::SeqCst) {
             return Err(io::ErrorKind::Interrupted.into());
         }
@@ -48,7 +49,7 @@ impl HelperProcess {
 
     /// Returns when the helper has exited. The next call starts a new helper.
     pub(super) fn stop(&self, script: &ReplayScript) {
-        let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut running = lock(&self.running);
         if let Some((mut child, _)) = running.take() {
             if let Err(error) = child.kill().and_then(|()| child.wait()) {
                 tracing::warn!(%error, "cannot end the helper that raises inotify events");

@@ -7,7 +7,7 @@ use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
 
 use super::ChangeBatch;
-use crate::record::model::Kind;
+use crate::record::model::FileKind;
 use crate::volume::name_change::NameChange;
 
 /// What happened at the name of a change.
@@ -40,7 +40,7 @@ pub(super) fn plan_events(
             moved.insert((to.dir, &to.name));
         } else if change
             .after
-            .is_some_and(|after| after.kind == Kind::File && before.kind == Kind::File)
+            .is_some_and(|after| after.kind == FileKind::File && before.kind == FileKind::File)
         {
             continue;
         } else {
@@ -56,8 +56,8 @@ pub(super) fn plan_events(
         let is_new = (change.before.is_none() || vacated.contains(&key)) && !moved.contains(&key);
         let is_replaced = change.before.is_some_and(|before| before != after);
         let is_written = match after.kind {
-            Kind::File => is_new || is_replaced || change.is_written,
-            kind => kind == Kind::Symlink && !is_new && change.is_written,
+            FileKind::File => is_new || is_replaced || change.is_written,
+            kind => kind == FileKind::Symlink && !is_new && change.is_written,
         };
         events.extend(is_new.then_some((change, WatchEvent::Created)));
         events.extend(is_written.then_some((change, WatchEvent::Written)));

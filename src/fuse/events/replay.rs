@@ -17,9 +17,9 @@ use super::script::ScriptedEntry;
 use super::{ChangeBatch, NameKey, WatchEvents};
 use crate::base::event_helper::{HelperCall, HelperPath, HelperRequest};
 use crate::base::name::EntryName;
-use crate::fs::Fs;
-use crate::record::model::Kind;
-use crate::volume::inode::{Ino, ROOT_INO};
+use crate::fs::VolumeFs;
+use crate::record::model::FileKind;
+use crate::volume::inode::{InodeNumber, ROOT_INO};
 use crate::volume::name_change::NameChange;
 
 /// A call fails if another program's lookup puts the real entry in its way.
@@ -31,17 +31,22 @@ type ScriptedNames = Vec<(NameKey, ScriptedEntry)>;
 /// The state of a mount's event thread.
 pub(super) struct EventReplayer<'a> {
     events: &'a WatchEvents,
-    fs: Fs,
+    fs: VolumeFs,
     mount: &'a Path,
     kernel: Notifier,
     /// The watched inodes that have or had each name.
-    watched_at: BTreeMap<NameKey, BTreeSet<Ino>>,
+    watched_at: BTreeMap<NameKey, BTreeSet<InodeNumber>>,
     /// The names that inodes had before the current batch.
-    former_names: HashMap<Ino, NameKey>,
+    former_names: HashMap<InodeNumber, NameKey>,
 }
 
 impl<'a> EventReplayer<'a> {
-    pub(super) fn new(events: &'a WatchEvents, fs: Fs, mount: &'a Path, kernel: Notifier) -> Self {
+    pub(super) fn new(
+        events: &'a WatchEvents,
+        fs: VolumeFs,
+        mount: &'a Path,
+        kernel: Notifier,
+    ) -> Self {
         Self {
             events,
             fs,
@@ -53,7 +58,7 @@ impl<'a> EventReplayer<'a> {
     }
 
     /// Raises the events of a batch that concern the `watched` inodes.
-    pub(super) fn replay(&mut self, batch: ChangeBatch, watched: &HashSet<Ino>) {
+    pub(super) fn replay(&mut self, batch: ChangeBatch, watched: &HashSet<InodeNumber>) {
         self.watched_at.retain(|_, inodes| {
             inodes.retain(|ino| watched.contains(ino));
             !inodes.is_empty()
@@ -90,7 +95,7 @@ impl<'a> EventReplayer<'a> {
         &mut self,
         change: &NameChange,
         event: WatchEvent<'_>,
-        watched: &HashSet<Ino>,
+        watched: &HashSet<InodeNumber>,
     ) -> io::Result<()> {
         let inodes = match event {
             WatchEvent::Removed | WatchEvent::MovedTo(_) => self.watched_at.remove(&key_of(change)),
@@ -114,7 +119,7 @@ impl<'a> EventReplayer<'a> {
             _ if !is_watched => Ok(()),
             WatchEvent::Removed => self.raise_removal(change, inodes),
             WatchEvent::Created => {
-                let is_dir = change.after.is_some_and(|file| file.kind == Kind::Dir);
+                let is_dir = change.after.is_some_and(|file| file.kind == FileKind::Dir);
                 let call = if is_dir {
                     HelperCall::CreateDir
                 } else {
@@ -136,7 +141,7 @@ impl<'a> EventReplayer<'a> {
         &self,
         from: &NameChange,
         to: &NameChange,
-        inodes: &BTreeSet<Ino>,
+        inodes: &BTreeSet<InodeNumber>,
     ) -> io::Result<()> {
         let source = inodes
             .first()
@@ -148,8 +153,8 @@ impl<'a> EventReplayer<'a> {
         }
     }
 
-    fn raise_removal(&self, change: &NameChange, inodes: BTreeSet<Ino>) -> io::Result<()> {
-        let is_dir = change.before.is_some_and(|file| file.kind == Kind::Dir);
+    fn raise_removal(&self, change: &NameChange, inodes: BTreeSet<InodeNumber>) -> io::Result<()> {
+        let is_dir = change.before.is_some_and(|file| file.kind == FileKind::Dir);
         let call = if is_dir {
             HelperCall::RemoveDir
         } else {
@@ -177,21 +182,22 @@ impl<'a> EventReplayer<'a> {
     fn raise_in_place(
         &self,
         change: &NameChange,
-        inodes: &BTreeSet<Ino>,
+        inodes: &BTreeSet<InodeNumber>,
         calls: &[HelperCall],
     ) -> io::Result<()> {
         let current = self.fs.peek(change.dir, &change.name);
-        let is_current = |ino: Ino| current.is_some_and(|stat| stat.ino == ino);
+        let is_current = |ino: InodeNumber| current.is_some_and(|stat| stat.ino == ino);
         // An event on a former inode reaches the watchers of the directory as well.
         let mut targets: Vec<_> = inodes
             .iter()
             .map(|ino| (!is_current(*ino)).then_some(ScriptedEntry::Former(*ino)))
             .collect();
-        let placeholder = ScriptedEntry::Placeholder(Kind::File);
+        let placeholder = ScriptedEntry::Placeholder(FileKind::File);
         if targets.is_empty() {
             // Opening a program for writing would make its start fail with ETXTBSY.
-            let is_program =
-                |stat: crate::fs::Stat| stat.kind == Kind::File && stat.attr.mode & 0o111 != 0;
+            let is_program = |stat: crate::fs::InodeStat| {
+                stat.kind == FileKind::File && stat.attr.mode & 0o111 != 0
+            };
             targets.push(current.is_some_and(is_program).then_some(placeholder));
         }
         for (target, call) in targets
@@ -204,7 +210,7 @@ impl<'a> EventReplayer<'a> {
                 .collect();
             // The real file refuses the call if it is read-only or open in passthrough mode.
             if !self.call(change, call.clone(), names)?
-                && change.after.is_some_and(|file| file.kind == Kind::File)
+                && change.after.is_some_and(|file| file.kind == FileKind::File)
             {
                 self.call(change, call.clone(), vec![(key_of(change), placeholder)])?;
             }
@@ -289,6 +295,10 @@ fn key_of(change: &NameChange) -> NameKey {
 }
 
 fn placeholder_for(change: &NameChange) -> ScriptedEntry {
-    let is_dir = change.before.is_some_and(|file| file.kind == Kind::Dir);
-    ScriptedEntry::Placeholder(if is_dir { Kind::Dir } else { Kind::File })
+    let is_dir = change.before.is_some_and(|file| file.kind == FileKind::Dir);
+    ScriptedEntry::Placeholder(if is_dir {
+        FileKind::Dir
+    } else {
+        FileKind::File
+    })
 }

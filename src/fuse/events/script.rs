@@ -8,17 +8,18 @@
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use fuser::{Errno, FopenFlags, ReplyAttr, ReplyEntry, Request};
 
 use super::NameKey;
-use crate::fs::{Fs, Stat};
+use crate::base::sync::lock;
+use crate::fs::{InodeStat, VolumeFs};
 use crate::fuse::reply::{GENERATION, attr, fail};
-use crate::record::model::Kind;
-use crate::volume::inode::Ino;
+use crate::record::model::FileKind;
+use crate::volume::inode::InodeNumber;
 
 /// The handle of a file that the helper opens. The release does not name the process.
 pub(in crate::fuse) const HELPER_HANDLE: u64 = 1 << 31;
@@ -31,9 +32,9 @@ pub(in crate::fuse) const OPEN_FLAGS: FopenFlags =
 pub(super) enum ScriptedEntry {
     Absent,
     /// An inode of the table that has lost the name; its watchers get the event.
-    Former(Ino),
+    Former(InodeNumber),
     /// An inode that exists only for this call.
-    Placeholder(Kind),
+    Placeholder(FileKind),
 }
 
 /// The helper's process id, and the names that are scripted for its current call.
@@ -50,7 +51,7 @@ impl ReplayScript {
     }
 
     pub(super) fn set_entries(&self, entries: Vec<(NameKey, ScriptedEntry)>) {
-        *self.entries.lock().unwrap_or_else(PoisonError::into_inner) = entries;
+        *lock(&self.entries) = entries;
     }
 
     /// Returns whether a request comes from the helper, and so must change nothing.
@@ -58,8 +59,8 @@ impl ReplayScript {
         request.pid() != 0 && request.pid() == self.helper.load(Ordering::SeqCst)
     }
 
-    fn entry(&self, dir: Ino, name: &OsStr) -> Option<ScriptedEntry> {
-        let entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+    fn entry(&self, dir: InodeNumber, name: &OsStr) -> Option<ScriptedEntry> {
+        let entries = lock(&self.entries);
         let found = entries
             .iter()
             .find(|((d, n), _)| *d == dir && n.as_bytes() == name.as_bytes());
@@ -69,9 +70,9 @@ impl ReplayScript {
     /// Answers the lookup of a scripted name. Hands the reply back for any other name.
     pub(in crate::fuse) fn lookup(
         &self,
-        fs: &Fs,
+        fs: &VolumeFs,
         request: &Request,
-        (dir, name): (Ino, &OsStr),
+        (dir, name): (InodeNumber, &OsStr),
         reply: ReplyEntry,
     ) -> Option<ReplyEntry> {
         let Some(entry) = self.entry(dir, name) else {
@@ -96,8 +97,8 @@ impl ReplayScript {
 }
 
 /// Answers with an inode that the kernel drops at the next use of the name.
-pub(in crate::fuse) fn reply_placeholder(fs: &Fs, kind: Kind, reply: ReplyEntry) {
-    let stat: Stat = fs.placeholder(kind);
+pub(in crate::fuse) fn reply_placeholder(fs: &VolumeFs, kind: FileKind, reply: ReplyEntry) {
+    let stat: InodeStat = fs.placeholder(kind);
     reply.entry_with_ttls(
         &crate::fuse::FOREVER,
         &Duration::ZERO,
@@ -108,22 +109,27 @@ pub(in crate::fuse) fn reply_placeholder(fs: &Fs, kind: Kind, reply: ReplyEntry)
 
 /// Answers the helper's `mkdir`. A process may already work in the real directory, whose kernel
 /// entry this answer attaches again.
-pub(in crate::fuse) fn reply_directory(fs: &Fs, dir: Ino, name: &OsStr, reply: ReplyEntry) {
+pub(in crate::fuse) fn reply_directory(
+    fs: &VolumeFs,
+    dir: InodeNumber,
+    name: &OsStr,
+    reply: ReplyEntry,
+) {
     match fs.lookup(dir, name.as_bytes()) {
-        Ok(Some(stat)) if stat.kind == Kind::Dir => {
+        Ok(Some(stat)) if stat.kind == FileKind::Dir => {
             return reply.entry(&Duration::ZERO, &attr(&stat), GENERATION);
         }
         Ok(Some(other)) => fs.forget(other.ino, 1),
         Ok(None) | Err(_) => {}
     }
-    reply_placeholder(fs, Kind::Dir, reply);
+    reply_placeholder(fs, FileKind::Dir, reply);
 }
 
 /// Answers the helper's `setattr` with the attributes as they are.
-pub(in crate::fuse) fn reply_unchanged(fs: &Fs, ino: Ino, reply: ReplyAttr) {
-    let stat = fs.getattr(ino).unwrap_or_else(|_| Stat {
+pub(in crate::fuse) fn reply_unchanged(fs: &VolumeFs, ino: InodeNumber, reply: ReplyAttr) {
+    let stat = fs.getattr(ino).unwrap_or_else(|_| InodeStat {
         ino,
-        ..fs.placeholder(Kind::File)
+        ..fs.placeholder(FileKind::File)
     });
     reply.attr(&Duration::ZERO, &attr(&stat));
 }

@@ -8,7 +8,7 @@ use std::path::Path;
 use rustix::fs::{Dir, Mode, OFlags};
 
 use crate::base::mount_table;
-use crate::volume::inode::Ino;
+use crate::volume::inode::InodeNumber;
 
 /// Returns the kernel's internal device number of the topmost mount at `dir`.
 pub(super) fn device_of(dir: &Path) -> Option<u64> {
@@ -18,7 +18,7 @@ pub(super) fn device_of(dir: &Path) -> Option<u64> {
 }
 
 /// Returns the inodes of a device that the processes visible to this user watch.
-pub(super) fn watched_inodes(device: u64) -> HashSet<Ino> {
+pub(super) fn watched_inodes(device: u64) -> HashSet<InodeNumber> {
     let mut watched = HashSet::new();
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids = processes.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
@@ -51,7 +51,7 @@ fn inotify_descriptors(pid: u32) -> rustix::io::Result<Vec<u32>> {
     Ok(found)
 }
 
-fn parse_watch(line: &str, device: u64) -> Option<Ino> {
+fn parse_watch(line: &str, device: u64) -> Option<InodeNumber> {
     let field = |key| {
         let hex = line.split(' ').find_map(|word| word.strip_prefix(key))?;
         u64::from_str_radix(hex, 16).ok()

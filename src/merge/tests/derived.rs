@@ -2,25 +2,25 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::history::{Disk, Flavour, History, disk_of};
+use super::history::{HistoryFlavour, RandomHistory, TextListing, disk_of};
 use super::laws::for_all;
-use super::world::World;
+use super::world::MergeTestWorld;
 use crate::base::id::{BranchId, FileId, Oid};
 use crate::base::name::EntryName;
 use crate::base::stamp::{Hlc, Stamp};
-use crate::merge::ahead::Ahead;
 use crate::merge::diff::diff;
+use crate::merge::git_import::{PushedCommit, import_commit};
 use crate::merge::project::project;
-use crate::merge::shown::{Role, Shown};
-use crate::merge::stock::{Stock, meant};
+use crate::merge::unrecorded::UnrecordedCommits;
+use crate::merge::visible::{EntryRole, VisibleEntry};
 use crate::record::change::apply;
 use crate::record::git_tree;
-use crate::record::model::Kind;
-use crate::record::state::State;
+use crate::record::model::FileKind;
+use crate::record::state::RecordState;
 
 /// Samples states of a history, including merges of several heads.
-fn states(h: &mut History, sets: &[Vec<usize>]) -> Vec<State> {
-    let mut out: Vec<State> = sets.iter().map(|s| h.world.state(s)).collect();
+fn states(h: &mut RandomHistory, sets: &[Vec<usize>]) -> Vec<RecordState> {
+    let mut out: Vec<RecordState> = sets.iter().map(|s| h.world.state(s)).collect();
     for _ in 0..4 {
         let commit = h.rng.below(h.world.heads.len());
         out.push(h.world.state(&[commit]));
@@ -29,8 +29,8 @@ fn states(h: &mut History, sets: &[Vec<usize>]) -> Vec<State> {
 }
 
 /// Returns the file contents of a git tree by path.
-fn files(w: &World, tree: Oid) -> Disk {
-    let mut out = Disk::new();
+fn files(w: &MergeTestWorld, tree: Oid) -> TextListing {
+    let mut out = TextListing::new();
     let mut todo = vec![(String::new(), tree)];
     while let Some((path, tree)) = todo.pop() {
         for e in git_tree::read(&w.objs, &tree).expect("a tree") {
@@ -46,8 +46,8 @@ fn files(w: &World, tree: Oid) -> Disk {
 }
 
 #[test]
-fn a_tree_made_from_another_is_the_tree_made_from_nothing() {
-    for flavour in [Flavour::Drivers, Flavour::Links] {
+fn incremental_projection_matches_full_projection() {
+    for flavour in [HistoryFlavour::Drivers, HistoryFlavour::Links] {
         for_all(25, flavour, |h, sets, seed| {
             let states = states(h, sets);
             let w = &h.world;
@@ -75,9 +75,9 @@ fn a_tree_made_from_another_is_the_tree_made_from_nothing() {
     }
 }
 
-type Listing = BTreeMap<(FileId, EntryName), Shown>;
+type Listing = BTreeMap<(FileId, EntryName), VisibleEntry>;
 
-fn listing(w: &World, state: &State) -> Listing {
+fn listing(w: &MergeTestWorld, state: &RecordState) -> Listing {
     let tree = w.tree(state);
     let entries = tree.into_values().map(|s| {
         let dir = s.parents.first().copied().unwrap_or(FileId::ROOT);
@@ -87,12 +87,12 @@ fn listing(w: &World, state: &State) -> Listing {
 }
 
 /// Returns the unified ids of `dir`, or an empty list unless `dir` is visible and canonical.
-fn unified_if_placed(w: &World, state: &State, dir: FileId) -> Vec<FileId> {
+fn unified_if_placed(w: &MergeTestWorld, state: &RecordState, dir: FileId) -> Vec<FileId> {
     let record = state.record(w.src(), dir).expect("reads");
-    if dir != FileId::ROOT && record.and_then(|r| r.place()).is_none() {
+    if dir != FileId::ROOT && record.and_then(|r| r.name_entry()).is_none() {
         return Vec::new();
     }
-    let group = crate::merge::shown::unified(w.src(), state, dir).expect("reads");
+    let group = crate::merge::visible::unified_dir_ids(w.src(), state, dir).expect("reads");
     if group.first() == Some(&dir) {
         group
     } else {
@@ -102,7 +102,7 @@ fn unified_if_placed(w: &World, state: &State, dir: FileId) -> Vec<FileId> {
 
 #[test]
 fn differences_turn_one_listing_into_the_other() {
-    for flavour in [Flavour::Drivers, Flavour::Links] {
+    for flavour in [HistoryFlavour::Drivers, HistoryFlavour::Links] {
         for_all(25, flavour, |h, sets, seed| {
             let states = states(h, sets);
             let w = &h.world;
@@ -134,10 +134,10 @@ fn differences_turn_one_listing_into_the_other() {
 }
 
 #[test]
-fn a_stock_commit_is_shown_as_it_was_made() {
+fn imported_commit_projects_to_the_pushed_tree() {
     let mut exact = 0;
     let mut all = 0;
-    for flavour in [Flavour::Drivers, Flavour::Links] {
+    for flavour in [HistoryFlavour::Drivers, HistoryFlavour::Links] {
         for_all(25, flavour, |h, sets, seed| {
             let states = states(h, sets);
             let w = &h.world;
@@ -148,43 +148,43 @@ fn a_stock_commit_is_shown_as_it_was_made() {
             };
             for base in &states {
                 for wanted in &states {
-                    let stock = Stock {
+                    let pushed = PushedCommit {
                         base,
                         base_tree: project(w.src(), None, base).expect("projects"),
                         commit: base.ids,
                         tree: project(w.src(), None, wanted).expect("projects"),
-                        now: base,
-                        ahead: &Ahead::default(),
+                        current: base,
+                        unrecorded: &UnrecordedCommits::default(),
                     };
-                    let meant = meant(w.src(), stock).expect("reads");
-                    assert!(meant.refused.is_empty());
-                    let state = apply(w.src(), w, base, stamp, &meant.changes).expect("applies");
+                    let imported = import_commit(w.src(), pushed).expect("reads");
+                    assert!(imported.refused.is_empty());
+                    let state = apply(w.src(), w, base, stamp, &imported.changes).expect("applies");
                     let tree = project(w.src(), None, &state).expect("projects");
                     all += 1;
-                    exact += usize::from(tree == stock.tree);
-                    let (made, wanted_files) = (files(w, tree), files(w, stock.tree));
-                    let copies = w.tree(base).values().any(|s| s.role != Role::Main);
+                    exact += usize::from(tree == pushed.tree);
+                    let (made, wanted_files) = (files(w, tree), files(w, pushed.tree));
+                    let copies = w.tree(base).values().any(|s| s.role != EntryRole::Main);
                     // Changed attributes can change the merge result of multi-version files.
                     let rules = |tree| {
                         let rules = files(w, tree).into_iter();
                         let rules = rules.filter(|(path, _)| path.ends_with(".gitattributes"));
-                        rules.collect::<Disk>()
+                        rules.collect::<TextListing>()
                     };
-                    let ruled = || rules(stock.base_tree) != rules(stock.tree);
+                    let ruled = || rules(pushed.base_tree) != rules(pushed.tree);
                     assert!(
-                        tree == stock.tree || copies || ruled(),
+                        tree == pushed.tree || copies || ruled(),
                         "seed {seed}: {made:?} for {wanted_files:?} on {:?}\n{:?}\n{}",
                         disk_of(w, &w.tree(base)),
-                        meant.changes,
+                        imported.changes,
                         w.notes.join("\n")
                     );
                     // Conflict copies may change names, but no content may be lost.
-                    let texts = |d: &Disk| d.values().cloned().collect::<BTreeSet<String>>();
+                    let texts = |d: &TextListing| d.values().cloned().collect::<BTreeSet<String>>();
                     assert!(
                         ruled() || texts(&made).is_superset(&texts(&wanted_files)),
                         "seed {seed}: {made:?} for {wanted_files:?} on {:?}\n{:?}\n{}",
                         disk_of(w, &w.tree(base)),
-                        meant.changes,
+                        imported.changes,
                         w.notes.join("\n")
                     );
                 }
@@ -196,12 +196,12 @@ fn a_stock_commit_is_shown_as_it_was_made() {
 
 #[test]
 fn trees_follow_modes_links_and_refused_names() {
-    let mut w = World::default();
+    let mut w = MergeTestWorld::default();
     let o = w.act(0, &[], 1, &["+/run=x", "+/.git=x", "^/d", "^/empty"]);
     let o = w.act(0, &[o], 2, &["+/d/git~1=y"]);
     let state = w.state(&[o]);
     let run = &w.tree(&state)["/run"];
-    let mode = crate::record::change::SetField::SetMode(0o700);
+    let mode = crate::record::change::MetadataUpdate::SetMode(0o700);
     let changes = crate::merge::intent::set_fields(run, &[mode]);
     let c = w.commit(0, &[o], 3, "chmod", &changes);
     let tree = project(w.src(), None, &w.state(&[c])).expect("projects");
@@ -219,14 +219,14 @@ fn trees_follow_modes_links_and_refused_names() {
     assert!(files(&w, tree).contains_key("/d/%67it~1"));
     // Importing an unchanged tree yields no changes.
     let base = w.state(&[c]);
-    let stock = Stock {
+    let pushed = PushedCommit {
         base: &base,
         base_tree: tree,
         commit: tree,
         tree,
-        now: &base,
-        ahead: &Ahead::default(),
+        current: &base,
+        unrecorded: &UnrecordedCommits::default(),
     };
-    assert_eq!(meant(w.src(), stock).expect("reads").changes, []);
-    assert!(w.tree(&base).values().any(|s| s.kind == Kind::Dir));
+    assert_eq!(import_commit(w.src(), pushed).expect("reads").changes, []);
+    assert!(w.tree(&base).values().any(|s| s.kind == FileKind::Dir));
 }

@@ -1,9 +1,9 @@
 //! Merge examples with several nodes and steps. See `cases` for two-node examples.
 
-use super::world::{World, copies};
+use super::world::{MergeTestWorld, copies};
 
 /// Returns the content at `path` and the contents of the conflict copies.
-fn at(w: &World, commits: &[usize], path: &str) -> (Option<String>, Vec<String>) {
+fn at(w: &MergeTestWorld, commits: &[usize], path: &str) -> (Option<String>, Vec<String>) {
     let tree = w.tree(&w.state(commits));
     let main = tree.get(path).map(|s| w.text(&s.blob));
     let beside = copies(&tree);
@@ -23,15 +23,15 @@ fn some(main: &str, copies: &[&str]) -> (Option<String>, Vec<String>) {
     )
 }
 
-fn start(acts: &[&str]) -> (World, usize) {
-    let mut w = World::default();
+fn start(acts: &[&str]) -> (MergeTestWorld, usize) {
+    let mut w = MergeTestWorld::default();
     let o = w.act(0, &[], 1, acts);
     (w, o)
 }
 
 #[test]
-fn two_commits_of_one_name_end_nothing_of_each_other() {
-    let mut w = World::default();
+fn commits_with_a_duplicate_dot_both_survive() {
+    let mut w = MergeTestWorld::default();
     let o = w.act(0, &[], 1, &["+/p=O", "+/q=O"]);
     let a = w.act(1, &[o], 3, &["=/p=v1"]);
     w.roll_back(1);
@@ -44,7 +44,7 @@ fn two_commits_of_one_name_end_nothing_of_each_other() {
 }
 
 #[test]
-fn writing_what_is_shown_is_no_operation_and_writing_over_a_merge_ends_both_sides() {
+fn write_replaces_the_visible_version_unless_unchanged() {
     // b is later than a: c's write of v1 replaces the visible v2.
     let (mut w, o) = start(&["+/p=O"]);
     let a = w.act(1, &[o], 2, &["=/p=v1"]);
@@ -62,11 +62,11 @@ fn writing_what_is_shown_is_no_operation_and_writing_over_a_merge_ends_both_side
 }
 
 #[test]
-fn a_seal_does_not_hide_who_wrote_what() {
+fn checkpoint_commit_preserves_version_identity() {
     let (mut w, o) = start(&["+/p=O"]);
     let a = w.act(1, &[o], 2, &["=/p=v1"]);
     let b = w.act(2, &[o], 3, &["=/p=v2"]);
-    let s = w.seal(3, &[a, b], 4);
+    let s = w.checkpoint(3, &[a, b], 4);
     let e = w.act(2, &[b], 5, &["=/p=v3"]);
     assert_eq!(at(&w, &[s, e], "/p"), some("v3", &["v1"]));
 }
@@ -88,7 +88,7 @@ fn attributes_of_the_merged_tree_decide_how_files_merge() {
     let b = w.act(2, &[o], 3, &["=/p=v2\n", "=/d/p=v2\n"]);
     assert_eq!(at(&w, &[a, b], "/p"), some("v2\n", &["v1\n"]));
     // Attributes from a third node also apply to previously merged files.
-    let s = w.seal(4, &[a, b], 4);
+    let s = w.checkpoint(4, &[a, b], 4);
     let c = w.act(3, &[o], 5, &["+/.gitattributes=d/* merge=union\n"]);
     for set in [[a, b, c].as_slice(), &[s, c]] {
         assert_eq!(at(&w, set, "/p"), some("v2\n", &["v1\n"]));
@@ -111,7 +111,7 @@ fn attributes_of_the_merged_tree_decide_how_files_merge() {
 }
 
 #[test]
-fn a_merged_copy_stays_one_when_the_name_beside_it_is_moved_away() {
+fn merged_copy_stays_merged_when_the_main_entry_moves() {
     let base = "1\n2\n3\n4\n5\n6\n";
     let (mut w, o) = start(&[&format!("+/p={base}"), "+/q=v"]);
     let a = w.act(1, &[o], 2, &[&format!("=/p={}", base.replace('1', "a"))]);

@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::world::{World, name};
-use crate::merge::shown::{Role, Shown};
-use crate::record::change::Change;
+use super::world::{MergeTestWorld, name};
+use crate::merge::visible::{EntryRole, VisibleEntry};
+use crate::record::change::RecordChange;
 use crate::record::conflict;
-use crate::record::model::Kind;
-use crate::record::state::State;
+use crate::record::model::FileKind;
+use crate::record::state::RecordState;
 
 /// A portable pseudorandom generator (splitmix64).
 pub(super) struct Rng(pub(super) u64);
@@ -35,18 +35,18 @@ impl Rng {
 }
 
 /// The listing expected after a commit: path to content, with `/` for a directory.
-pub(super) type Disk = BTreeMap<String, String>;
+pub(super) type TextListing = BTreeMap<String, String>;
 
 /// A generated history with the listing expected after every commit.
-pub(super) struct History {
-    pub(super) world: World,
-    pub(super) expected: Vec<(usize, Disk)>,
+pub(super) struct RandomHistory {
+    pub(super) world: MergeTestWorld,
+    pub(super) expected: Vec<(usize, TextListing)>,
     pub(super) rng: Rng,
 }
 
 /// Selects the kind of generated files.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Flavour {
+pub(super) enum HistoryFlavour {
     /// Single words: nothing merges.
     Words,
     /// Several lines: edits may merge.
@@ -57,13 +57,13 @@ pub(super) enum Flavour {
     Links,
 }
 
-impl Flavour {
+impl HistoryFlavour {
     fn has_texts(self) -> bool {
         matches!(self, Self::Texts | Self::Drivers)
     }
 }
 
-impl From<bool> for Flavour {
+impl From<bool> for HistoryFlavour {
     fn from(texts: bool) -> Self {
         if texts { Self::Texts } else { Self::Words }
     }
@@ -96,12 +96,12 @@ const WEIGHTS: [(&str, usize); 11] = [
     ("seal", 2),
 ];
 
-impl History {
+impl RandomHistory {
     /// Generates the history for `seed`.
-    pub(super) fn random(seed: u64, flavour: Flavour) -> Self {
+    pub(super) fn random(seed: u64, flavour: HistoryFlavour) -> Self {
         let texts = flavour.has_texts();
         let mut h = Self {
-            world: World::default(),
+            world: MergeTestWorld::default(),
             expected: Vec::new(),
             rng: Rng(seed),
         };
@@ -135,7 +135,13 @@ impl History {
         latest.max().unwrap_or(0) + 1 + self.rng.below(4) as u64
     }
 
-    fn step(&mut self, node: u64, parents: &[usize], step: usize, flavour: Flavour) -> usize {
+    fn step(
+        &mut self,
+        node: u64,
+        parents: &[usize],
+        step: usize,
+        flavour: HistoryFlavour,
+    ) -> usize {
         let time = self.time_after(parents);
         let state = self.world.state(parents);
         let sum: usize = WEIGHTS.iter().map(|(_, w)| w).sum();
@@ -150,11 +156,11 @@ impl History {
                 at -= weight;
             }
             if kind == "seal" && parents.len() > 1 {
-                return self.world.seal(node, parents, time);
+                return self.world.checkpoint(node, parents, time);
             }
             if let Some((note, changes, disk)) = self.act(kind, &state, step, flavour) {
                 let commit = self.world.commit(node, parents, time, &note, &changes);
-                if flavour != Flavour::Links {
+                if flavour != HistoryFlavour::Links {
                     self.expected.push((commit, disk));
                 }
                 return commit;
@@ -166,15 +172,15 @@ impl History {
     fn act(
         &mut self,
         kind: &str,
-        state: &State,
+        state: &RecordState,
         step: usize,
-        flavour: Flavour,
-    ) -> Option<(String, Vec<Change>, Disk)> {
+        flavour: HistoryFlavour,
+    ) -> Option<(String, Vec<RecordChange>, TextListing)> {
         let tree = self.world.tree(state);
         let mut disk = disk_of(&self.world, &tree);
-        let files: Vec<String> = paths(&tree, |s| s.kind != Kind::Dir);
-        let copies: Vec<String> = paths(&tree, |s| s.role != Role::Main);
-        let dirs: Vec<String> = paths(&tree, |s| s.kind == Kind::Dir);
+        let files: Vec<String> = paths(&tree, |s| s.kind != FileKind::Dir);
+        let copies: Vec<String> = paths(&tree, |s| s.role != EntryRole::Main);
+        let dirs: Vec<String> = paths(&tree, |s| s.kind == FileKind::Dir);
         let free = |names: &[&str], rng: &mut Rng| {
             let mut all = vec![String::new()];
             all.extend(dirs.iter().filter(|d| d.matches('/').count() < 3).cloned());
@@ -185,7 +191,7 @@ impl History {
         let w = &mut self.world;
         let rng = &mut self.rng;
         let texts = flavour.has_texts();
-        let rules = flavour == Flavour::Drivers && rng.chance(30);
+        let rules = flavour == HistoryFlavour::Drivers && rng.chance(30);
         match kind {
             "write" => {
                 let path = rng.pick(&files)?;
@@ -240,7 +246,7 @@ impl History {
                 follow(&mut disk, &tree, &from, &to);
                 Some((format!("mv {from} {to}"), changes, disk))
             }
-            "link" if flavour == Flavour::Links => {
+            "link" if flavour == HistoryFlavour::Links => {
                 let from = rng.pick(&files)?;
                 let to = free(&["p", "q", "r"], rng)?;
                 let changes = w.link(state, &from, &to);
@@ -288,25 +294,31 @@ fn new_text(rng: &mut Rng, old: &str, step: usize, texts: bool) -> String {
     }
 }
 
-pub(super) fn disk_of(world: &World, tree: &BTreeMap<String, Shown>) -> Disk {
-    let text = |s: &Shown| match s.kind {
-        Kind::Dir => "/".to_owned(),
+pub(super) fn disk_of(
+    world: &MergeTestWorld,
+    tree: &BTreeMap<String, VisibleEntry>,
+) -> TextListing {
+    let text = |s: &VisibleEntry| match s.kind {
+        FileKind::Dir => "/".to_owned(),
         _ => world.text(&s.blob),
     };
     tree.iter().map(|(p, s)| (p.clone(), text(s))).collect()
 }
 
-fn paths(tree: &BTreeMap<String, Shown>, keep: impl Fn(&Shown) -> bool) -> Vec<String> {
+fn paths(
+    tree: &BTreeMap<String, VisibleEntry>,
+    keep: impl Fn(&VisibleEntry) -> bool,
+) -> Vec<String> {
     let kept = tree.iter().filter(|(_, s)| keep(s));
     kept.map(|(p, _)| p.clone()).collect()
 }
 
 /// Updates the expected listing for a rename. The file's conflict copies move along.
-fn follow(disk: &mut Disk, tree: &BTreeMap<String, Shown>, from: &str, to: &str) {
+fn follow(disk: &mut TextListing, tree: &BTreeMap<String, VisibleEntry>, from: &str, to: &str) {
     let moved = &tree[from];
     let keeper = match moved.role {
-        Role::Main => moved.versions.first(),
-        Role::Copy { .. } => moved.versions.iter().find(|v| v.first),
+        EntryRole::Main => moved.versions.first(),
+        EntryRole::Copy { .. } => moved.versions.iter().find(|v| v.is_latest),
     };
     let over = tree.get(to).map(|s| s.versions.clone()).unwrap_or_default();
     let text = disk.remove(from).expect("it is there");
@@ -318,7 +330,7 @@ fn follow(disk: &mut Disk, tree: &BTreeMap<String, Shown>, from: &str, to: &str)
         for (n, (path, s)) in tree.iter().enumerate() {
             let follows = s.versions.iter().any(|v| v.id == keeper.id);
             let stays = s.versions.iter().any(|v| v.id != keeper.id);
-            if s.role == Role::Main || path == from || path == to || !follows {
+            if s.role == EntryRole::Main || path == from || path == to || !follows {
                 continue;
             }
             let (dir, last) = to.rsplit_once('/').expect("absolute");

@@ -3,16 +3,16 @@
 
 use std::collections::BTreeSet;
 
-use super::history::{Disk, Flavour, History, disk_of};
-use super::world::{World, name};
+use super::history::{HistoryFlavour, RandomHistory, TextListing, disk_of};
+use super::world::{MergeTestWorld, name};
 use crate::base::id::{FileId, Oid};
 use crate::merge::join::join;
-use crate::merge::shown::{Role, list, lookup};
+use crate::merge::visible::{EntryRole, list, lookup};
 use crate::record::conflict;
-use crate::record::draft::mark;
-use crate::record::model::{Kind, Record};
-use crate::record::state::{CONTESTED, DISPLACED, Placed, State, listed};
-use crate::record::trie::{self, Edit};
+use crate::record::draft::list_entry;
+use crate::record::model::{FileKind, Record};
+use crate::record::state::{DISPLACED, MULTI_VERSION, NameEntry, RecordState, read_list};
+use crate::record::trie::{self, TrieEdit};
 
 fn histories(default: u64) -> u64 {
     let set = std::env::var("CELLFS_HISTORIES").ok();
@@ -20,7 +20,7 @@ fn histories(default: u64) -> u64 {
 }
 
 /// Seeds of past failures.
-const FOUND: [u64; 8] = [
+const REGRESSION_SEEDS: [u64; 8] = [
     118_277, 121_332, 200_012, 200_829, 408_345, 425_895, 710_383, 718_973,
 ];
 
@@ -33,17 +33,17 @@ fn seeds(count: u64) -> Vec<u64> {
     match set.and_then(|s| s.parse::<u64>().ok()) {
         Some(first) => (first..first + histories(count)).collect(),
         None => (0..histories(count))
-            .chain(FOUND)
+            .chain(REGRESSION_SEEDS)
             .chain(DISPLACING_SEEDS)
             .collect(),
     }
 }
 
-const ALL: [Flavour; 4] = [
-    Flavour::Words,
-    Flavour::Texts,
-    Flavour::Drivers,
-    Flavour::Links,
+const ALL: [HistoryFlavour; 4] = [
+    HistoryFlavour::Words,
+    HistoryFlavour::Texts,
+    HistoryFlavour::Drivers,
+    HistoryFlavour::Links,
 ];
 
 /// Asserts a property and prints the history on failure.
@@ -57,12 +57,12 @@ macro_rules! law {
 
 pub(super) fn for_all(
     count: u64,
-    flavour: impl Into<Flavour>,
-    mut check: impl FnMut(&mut History, &[Vec<usize>], u64),
+    flavour: impl Into<HistoryFlavour>,
+    mut check: impl FnMut(&mut RandomHistory, &[Vec<usize>], u64),
 ) {
     let flavour = flavour.into();
     for seed in seeds(count) {
-        let mut h = History::random(seed, flavour);
+        let mut h = RandomHistory::random(seed, flavour);
         let all: BTreeSet<usize> = (0..h.world.heads.len()).collect();
         let mut sets = vec![h.world.maximal(&all)];
         for _ in 0..2 {
@@ -78,7 +78,11 @@ pub(super) fn for_all(
 
 #[test]
 fn order_repetition_and_ancestors_of_heads_do_not_matter() {
-    for flavour in [Flavour::Words, Flavour::Drivers, Flavour::Links] {
+    for flavour in [
+        HistoryFlavour::Words,
+        HistoryFlavour::Drivers,
+        HistoryFlavour::Links,
+    ] {
         for_all(30, flavour, |h, sets, seed| {
             for set in sets {
                 let w = &h.world;
@@ -100,7 +104,7 @@ fn order_repetition_and_ancestors_of_heads_do_not_matter() {
 }
 
 #[test]
-fn a_seal_changes_nothing() {
+fn checkpoint_commit_changes_nothing() {
     for texts in ALL {
         for_all(30, texts, |h, sets, seed| {
             for set in sets.iter().filter(|s| s.len() > 1) {
@@ -112,7 +116,7 @@ fn a_seal_changes_nothing() {
                 let time = h.time_after(&sealed);
                 let mut heads: Vec<usize> = set.clone();
                 heads.retain(|c| !sealed.contains(c));
-                heads.push(h.world.seal(9, &sealed, time));
+                heads.push(h.world.checkpoint(9, &sealed, time));
                 let w = &h.world;
                 let again = w.state(&heads);
                 let (a, b) = (w.tree(&state), w.tree(&again));
@@ -134,13 +138,17 @@ fn a_seal_changes_nothing() {
     }
 }
 
-fn differing(w: &World, a: &State, b: &State) -> Vec<(FileId, Vec<Option<Record>>)> {
+fn differing(
+    w: &MergeTestWorld,
+    a: &RecordState,
+    b: &RecordState,
+) -> Vec<(FileId, Vec<Option<Record>>)> {
     trie::differing::<Record>(w.src(), &[a.ids, b.ids]).expect("reads")
 }
 
 #[test]
-fn no_write_is_lost_and_what_was_ended_stays_ended() {
-    for flavour in [Flavour::Words, Flavour::Links] {
+fn no_write_is_lost_and_deletes_persist() {
+    for flavour in [HistoryFlavour::Words, HistoryFlavour::Links] {
         let mut back = 0;
         for_all(50, flavour, |h, sets, seed| {
             for set in sets {
@@ -149,14 +157,14 @@ fn no_write_is_lost_and_what_was_ended_stays_ended() {
                 let mut shown: BTreeSet<Oid> = w.tree(&state).values().map(|s| s.blob).collect();
                 // The inputs of a text merge count as visible.
                 for r in state.records(w.src()).expect("reads") {
-                    let text = r.filled.text.as_ref();
+                    let text = r.derived.text.as_ref();
                     let text = text.map(|t| t.versions.clone()).unwrap_or_default();
                     let within = r.content.iter().filter(|c| text.contains(&c.stamp.dot()));
                     shown.extend(within.map(|c| c.blob));
                     // Concurrent unlinks removed every name, so the content is legitimately gone.
-                    let hidden = r.place().is_none() || !r.filled.content.is_empty();
-                    if hidden && r.filled.links == 0 {
-                        let ended = r.content.iter().filter(|c| !c.gone_from.is_empty());
+                    let hidden = r.name_entry().is_none() || !r.derived.content.is_empty();
+                    if hidden && r.derived.links == 0 {
+                        let ended = r.content.iter().filter(|c| !c.unlinked_from.is_empty());
                         shown.extend(ended.map(|c| c.blob));
                     }
                 }
@@ -198,7 +206,7 @@ fn no_write_is_lost_and_what_was_ended_stays_ended() {
 }
 
 /// Normalizes a listing to main entries and distinct conflict copies, keyed by original name.
-fn outline(disk: &Disk) -> BTreeSet<(String, bool, String)> {
+fn outline(disk: &TextListing) -> BTreeSet<(String, bool, String)> {
     let split = |path: &str| {
         let (dir, last) = path.rsplit_once('/').expect("absolute");
         conflict::parse(&name(last))
@@ -214,7 +222,7 @@ fn outline(disk: &Disk) -> BTreeSet<(String, bool, String)> {
 }
 
 #[test]
-fn an_author_sees_what_he_did() {
+fn commit_yields_the_listing_its_author_expects() {
     for texts in [false, true] {
         for_all(50, texts, |h, _, seed| {
             for (commit, disk) in &h.expected {
@@ -233,7 +241,7 @@ fn an_author_sees_what_he_did() {
 }
 
 #[test]
-fn work_elsewhere_changes_nothing_here() {
+fn unrelated_change_leaves_other_entries_alone() {
     for texts in [false, true] {
         for_all(30, texts, |h, sets, seed| {
             for set in sets {
@@ -262,8 +270,8 @@ fn work_elsewhere_changes_nothing_here() {
 }
 
 #[test]
-fn states_are_whole() {
-    for flavour in [Flavour::Drivers, Flavour::Links] {
+fn records_names_and_lookups_are_consistent() {
+    for flavour in [HistoryFlavour::Drivers, HistoryFlavour::Links] {
         for_all(50, flavour, |h, sets, seed| {
             let commits = (0..h.world.heads.len()).map(|c| vec![c]);
             for set in commits.chain(sets.iter().cloned()) {
@@ -280,11 +288,14 @@ fn states_are_whole() {
                     .values()
                     .flat_map(|s| s.versions.iter().map(|v| v.id))
                     .collect();
-                let names = tree.values().flat_map(|s| s.link.iter().map(|l| l.id));
+                let names = tree
+                    .values()
+                    .flat_map(|s| s.link_records.iter().map(|l| l.id));
                 let shown: BTreeSet<FileId> = shown.into_iter().chain(names).collect();
                 for r in &records {
-                    let unlinked = r.place().is_none() && r.filled.links == 0;
-                    let is_shown = shown.contains(&r.id) || unlinked && flavour == Flavour::Links;
+                    let unlinked = r.name_entry().is_none() && r.derived.links == 0;
+                    let is_shown =
+                        shown.contains(&r.id) || unlinked && flavour == HistoryFlavour::Links;
                     law!(h, is_shown, "seed {seed} {set:?} hides {r:?}");
                 }
                 // Lookups find exactly the listed entries.
@@ -313,30 +324,35 @@ fn states_are_whole() {
     }
 }
 
-fn rebuilt_names(w: &World, state: &State, records: &[Record]) -> Oid {
-    let mut edits: Vec<Edit<Placed>> = records
+fn rebuilt_names(w: &MergeTestWorld, state: &RecordState, records: &[Record]) -> Oid {
+    let mut edits: Vec<TrieEdit<NameEntry>> = records
         .iter()
-        .filter_map(Record::place)
-        .map(Edit::Put)
+        .filter_map(Record::name_entry)
+        .map(TrieEdit::Put)
         .collect();
-    for id in listed(w.src(), state, DISPLACED).expect("reads") {
-        edits.push(Edit::Put(mark(DISPLACED, id)));
+    for id in read_list(w.src(), state, DISPLACED).expect("reads") {
+        edits.push(TrieEdit::Put(list_entry(DISPLACED, id)));
     }
-    edits.extend(records.iter().filter_map(Record::link_entry).map(Edit::Put));
-    let contested = records.iter().filter(|r| r.is_contested());
-    edits.extend(contested.map(|r| Edit::Put(mark(CONTESTED, r.id))));
-    let empty = trie::empty::<Placed>(w.src()).expect("memory");
+    edits.extend(
+        records
+            .iter()
+            .filter_map(Record::link_entry)
+            .map(TrieEdit::Put),
+    );
+    let contested = records.iter().filter(|r| r.has_multiple_versions());
+    edits.extend(contested.map(|r| TrieEdit::Put(list_entry(MULTI_VERSION, r.id))));
+    let empty = trie::empty::<NameEntry>(w.src()).expect("memory");
     trie::edit(w.src(), empty, edits).expect("memory")
 }
 
 #[test]
-fn directories_hold_names_of_their_own() {
+fn listings_have_unique_names() {
     // Name collisions must never produce duplicate entries.
     for_all(50, false, |h, sets, seed| {
         for set in sets {
             let w = &h.world;
             let state = w.state(set);
-            for s in w.tree(&state).values().filter(|s| s.kind == Kind::Dir) {
+            for s in w.tree(&state).values().filter(|s| s.kind == FileKind::Dir) {
                 let all = list(w.src(), &state, &s.dirs).expect("lists");
                 law!(
                     h,
@@ -349,7 +365,7 @@ fn directories_hold_names_of_their_own() {
 }
 
 #[test]
-fn the_histories_are_hard_enough() {
+fn random_histories_cover_conflicts() {
     // The properties are meaningful only if the histories contain conflicts.
     let (mut copies, mut merged, mut standing_in, mut fallen_back) = (0, 0, 0, 0);
     for texts in [false, true] {
@@ -358,11 +374,11 @@ fn the_histories_are_hard_enough() {
             for set in sets {
                 let state = w.state(set);
                 let tree = w.tree(&state);
-                copies += usize::from(tree.values().any(|s| s.role != Role::Main));
+                copies += usize::from(tree.values().any(|s| s.role != EntryRole::Main));
                 merged += usize::from(tree.values().any(|s| s.merged));
                 let records = state.records(w.src()).expect("reads");
-                standing_in += usize::from(records.iter().any(|r| !r.has_dots()));
-                let moved = listed(w.src(), &state, DISPLACED).expect("reads");
+                standing_in += usize::from(records.iter().any(|r| !r.is_asserted()));
+                let moved = read_list(w.src(), &state, DISPLACED).expect("reads");
                 fallen_back += usize::from(!moved.is_empty());
             }
         });

@@ -1,31 +1,32 @@
 //! Merge tests for hard links.
 
-use super::world::World;
+use super::world::MergeTestWorld;
 use crate::base::id::FileId;
-use crate::merge::shown::Shown;
+use crate::merge::visible::VisibleEntry;
 
 /// Returns the paths with the content `text`.
-fn paths(w: &World, commits: &[usize], text: &str) -> Vec<String> {
+fn paths(w: &MergeTestWorld, commits: &[usize], text: &str) -> Vec<String> {
     let disk = w.disk(commits);
     let same = disk.into_iter().filter(|(_, t)| t == text);
     same.map(|(p, _)| p).collect()
 }
 
-fn file(w: &World, commits: &[usize], path: &str) -> Option<(FileId, u32)> {
+fn file(w: &MergeTestWorld, commits: &[usize], path: &str) -> Option<(FileId, u32)> {
     let tree = w.tree(&w.state(commits));
-    tree.get(path).map(|s: &Shown| (s.versions[0].id, s.links))
+    tree.get(path)
+        .map(|s: &VisibleEntry| (s.versions[0].id, s.links))
 }
 
 /// Creates `/p` with the hard link `/d/q`.
-fn start() -> (World, usize) {
-    let mut w = World::default();
+fn start() -> (MergeTestWorld, usize) {
+    let mut w = MergeTestWorld::default();
     let o = w.act(0, &[], 1, &["+/p=O", "^/d"]);
     let o = w.act(0, &[o], 2, &["/p~~/d/q"]);
     (w, o)
 }
 
 #[test]
-fn both_names_show_one_file_and_an_edit_by_either_is_seen_by_both() {
+fn hard_links_share_content() {
     let (mut w, o) = start();
     assert_eq!(paths(&w, &[o], "O"), ["/d/q", "/p"]);
     assert_eq!(file(&w, &[o], "/p"), file(&w, &[o], "/d/q"));
@@ -51,7 +52,7 @@ fn both_names_show_one_file_and_an_edit_by_either_is_seen_by_both() {
 }
 
 #[test]
-fn an_edit_meets_an_unlink_of_the_other_name() {
+fn edit_does_not_revive_another_unlinked_name() {
     let (mut w, o) = start();
     for (edited, unlinked) in [("/p", "/d/q"), ("/d/q", "/p")] {
         let a = w.act(1, &[o], 3, &[&format!("={edited}=v1")]);
@@ -62,12 +63,12 @@ fn an_edit_meets_an_unlink_of_the_other_name() {
 }
 
 #[test]
-fn unlinks_of_all_names_are_a_delete_and_an_edit_meanwhile_brings_one_back() {
+fn unlinking_all_names_deletes_unless_concurrently_edited() {
     let (mut w, o) = start();
     let a = w.act(1, &[o], 3, &["-/p"]);
     let b = w.act(2, &[o], 4, &["-/d/q"]);
     assert_eq!(paths(&w, &[a, b], "O"), [""; 0]);
-    let s = w.seal(4, &[a, b], 5);
+    let s = w.checkpoint(4, &[a, b], 5);
     assert_eq!(paths(&w, &[s], "O"), [""; 0]);
     let c = w.act(3, &[o], 6, &["=/p=v1"]);
     for set in [[a, b, c].as_slice(), &[s, c]] {
@@ -76,8 +77,8 @@ fn unlinks_of_all_names_are_a_delete_and_an_edit_meanwhile_brings_one_back() {
 }
 
 #[test]
-fn a_new_name_meets_a_delete_and_a_move() {
-    let mut w = World::default();
+fn new_link_survives_concurrent_delete_or_move() {
+    let mut w = MergeTestWorld::default();
     let o = w.act(0, &[], 1, &["+/p=O", "^/d"]);
     let a = w.act(1, &[o], 2, &["/p~~/d/q"]);
     let b = w.act(2, &[o], 3, &["-/p"]);
@@ -94,8 +95,8 @@ fn a_new_name_meets_a_delete_and_a_move() {
 }
 
 #[test]
-fn two_new_names_and_files_of_one_name() {
-    let mut w = World::default();
+fn concurrent_links_at_one_name_unify_or_conflict() {
+    let mut w = MergeTestWorld::default();
     let o = w.act(0, &[], 1, &["+/p=O", "+/r=R"]);
     // Identical links form a single entry.
     let a = w.act(1, &[o], 2, &["/p~~/q"]);
@@ -117,7 +118,7 @@ fn two_new_names_and_files_of_one_name() {
 }
 
 #[test]
-fn two_versions_of_a_file_of_several_names_are_both_shown() {
+fn conflicting_versions_of_a_linked_file_are_visible() {
     let (mut w, o) = start();
     let a = w.act(1, &[o], 3, &["=/p=v1"]);
     let b = w.act(2, &[o], 4, &["=/d/q=v2"]);
@@ -139,7 +140,7 @@ fn two_versions_of_a_file_of_several_names_are_both_shown() {
 }
 
 #[test]
-fn a_rename_over_one_of_several_names_leaves_the_others() {
+fn rename_over_a_link_keeps_other_links() {
     for (over, left) in [("/p", "/d/q"), ("/d/q", "/p")] {
         let (mut w, o) = start();
         let o = w.act(0, &[o], 3, &["+/n=N"]);

@@ -5,24 +5,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::base::id::{BranchId, FileId, NodeId, Oid};
 use crate::base::name::EntryName;
 use crate::base::stamp::{Dot, Hlc, Stamp};
-use crate::merge::intent::{self, Sight, Target};
-use crate::merge::join::{Head, join};
-use crate::merge::shown::{Role, Shown, Version, list};
-use crate::record::cache::Cache;
-use crate::record::change::{Change, SetField, apply};
-use crate::record::commit::{self, NewCommit, join_seen};
-use crate::record::draft::Dots;
-use crate::record::model::Kind;
-use crate::record::state::State;
-use crate::record::{Result, Source};
-use crate::store::objects::{Memory, ObjectKind, Objects};
+use crate::merge::intent::{self, EntryTarget, IntentContext};
+use crate::merge::join::{MergeHead, join};
+use crate::merge::visible::{EntryRole, VersionRef, VisibleEntry, list};
+use crate::record::cache::TrieCache;
+use crate::record::change::{MetadataUpdate, RecordChange, apply};
+use crate::record::commit::{self, NewRecordCommit, join_seen};
+use crate::record::draft::DotResolver;
+use crate::record::model::FileKind;
+use crate::record::state::RecordState;
+use crate::record::{RecordResult, RecordStore};
+use crate::store::objects::{MemoryStore, ObjectKind, ObjectStore};
 
 /// An in-memory volume history. Commits are addressed by index.
 #[derive(Default)]
-pub(super) struct World {
-    pub(super) objs: Memory,
-    pub(super) cache: Cache,
-    pub(super) heads: Vec<Head>,
+pub(super) struct MergeTestWorld {
+    pub(super) objs: MemoryStore,
+    pub(super) cache: TrieCache,
+    pub(super) heads: Vec<MergeHead>,
     pub(super) ancestors: Vec<BTreeSet<usize>>,
     dots: BTreeMap<Dot, Oid>,
     seqs: BTreeMap<BranchId, u64>,
@@ -37,8 +37,8 @@ pub(super) struct World {
     pub(super) ended: Vec<BTreeSet<(FileId, Oid)>>,
 }
 
-impl Dots for World {
-    fn record_commit(&self, dot: Dot) -> Result<Option<Oid>> {
+impl DotResolver for MergeTestWorld {
+    fn record_commit(&self, dot: Dot) -> RecordResult<Option<Oid>> {
         Ok(self.dots.get(&dot).copied())
     }
 }
@@ -52,9 +52,9 @@ fn split(path: &str) -> (&str, EntryName) {
     (dir, name(last))
 }
 
-impl World {
-    pub(super) fn src(&self) -> Source<'_> {
-        Source::new(&self.objs, &self.cache)
+impl MergeTestWorld {
+    pub(super) fn src(&self) -> RecordStore<'_> {
+        RecordStore::new(&self.objs, &self.cache)
     }
 
     pub(super) fn blob(&self, text: &str) -> Oid {
@@ -62,7 +62,7 @@ impl World {
         self.objs.put(ObjectKind::Blob, data).expect("memory")
     }
 
-    pub(super) fn heads(&self, commits: &[usize]) -> Vec<Head> {
+    pub(super) fn heads(&self, commits: &[usize]) -> Vec<MergeHead> {
         commits.iter().map(|c| self.heads[*c].clone()).collect()
     }
 
@@ -75,7 +75,7 @@ impl World {
         commits.iter().copied().filter(|a| !below(*a)).collect()
     }
 
-    pub(super) fn state(&self, commits: &[usize]) -> State {
+    pub(super) fn state(&self, commits: &[usize]) -> RecordState {
         join(self.src(), self, &self.heads(commits)).expect("joins")
     }
 
@@ -94,7 +94,7 @@ impl World {
         parents: &[usize],
         time: u64,
         note: &str,
-        changes: &[Change],
+        changes: &[RecordChange],
     ) -> usize {
         let before = self.state(parents);
         let branch = BranchId(node + 1);
@@ -110,16 +110,16 @@ impl World {
         let own = [(branch, seq)];
         let vectors = heads.iter().map(|h| h.seen.as_slice()).chain([&own[..]]);
         let seen = join_seen(vectors);
-        let head = commit::Head {
+        let head = commit::RecordHeader {
             stamp,
             node: NodeId([0; 32]),
             content: self.content,
-            births: self.births,
+            files_created: self.births,
             seen,
-            carried: Vec::new(),
+            unrecorded: Vec::new(),
             frontier: 0,
         };
-        let new = NewCommit {
+        let new = NewRecordCommit {
             head,
             state,
             frontier: heads.iter().map(|h| h.commit).collect(),
@@ -127,7 +127,7 @@ impl World {
         };
         let id = commit::encode(&self.objs, new).expect("encodes");
         let read = commit::decode(&self.objs, &id).expect("decodes");
-        self.heads.push(Head::from(&read));
+        self.heads.push(MergeHead::from(&read));
         self.dots.insert(stamp.dot(), id);
         let index = self.heads.len() - 1;
         let mut ancestors = BTreeSet::from([index]);
@@ -143,18 +143,24 @@ impl World {
     }
 
     /// Adds a checkpoint commit without changes.
-    pub(super) fn seal(&mut self, node: u64, parents: &[usize], time: u64) -> usize {
+    pub(super) fn checkpoint(&mut self, node: u64, parents: &[usize], time: u64) -> usize {
         self.commit(node, parents, time, "seal", &[])
     }
 
     /// Records the blobs written and removed by a commit.
-    fn account(&mut self, before: &State, after: &State, stamp: Stamp, changes: &[Change]) {
+    fn account(
+        &mut self,
+        before: &RecordState,
+        after: &RecordState,
+        stamp: Stamp,
+        changes: &[RecordChange],
+    ) {
         let mut written = Vec::new();
         let mut ended = BTreeSet::new();
         let meant: BTreeSet<FileId> = changes
             .iter()
             .filter_map(|c| match c {
-                Change::Born { id, .. } | Change::Write { id, .. } => Some(*id),
+                RecordChange::Create { id, .. } | RecordChange::Write { id, .. } => Some(*id),
                 _ => None,
             })
             .collect();
@@ -164,11 +170,11 @@ impl World {
         );
         for (id, row) in rows.expect("memory") {
             let (old, new) = (row[0].clone(), row[1].clone());
-            let new_content = new.as_ref().map_or(&[][..], |r| r.shown_content());
+            let new_content = new.as_ref().map_or(&[][..], |r| r.visible_versions());
             // Include hidden versions, because any operation on the file removes hidden versions.
             let hidden = old.as_ref().filter(|_| !new_content.is_empty());
             let hidden = hidden.map_or(&[][..], |r| &r.content);
-            let all = old.as_ref().map_or(&[][..], |r| r.shown_content());
+            let all = old.as_ref().map_or(&[][..], |r| r.visible_versions());
             for c in all.iter().chain(hidden) {
                 let kept = new.as_ref().map_or(&[][..], |r| &r.content);
                 let stays = new_content.iter().chain(kept).any(|n| n.stamp == c.stamp);
@@ -183,10 +189,14 @@ impl World {
                 .as_ref()
                 .is_some_and(|r| r.location.iter().any(|l| l.stamp == stamp));
             // A hard link keeps the content seen by the author alive.
-            for target in new_content.iter().filter_map(|c| c.kind.target()) {
+            for target in new_content.iter().filter_map(|c| c.kind.link_target()) {
                 let new = new_content.iter().any(|c| c.stamp == stamp) || moved;
                 let file = after.record(self.src(), target).expect("memory");
-                for c in file.iter().flat_map(|f| f.shown_content()).filter(|_| new) {
+                for c in file
+                    .iter()
+                    .flat_map(|f| f.visible_versions())
+                    .filter(|_| new)
+                {
                     written.push((target, c.blob, false));
                 }
             }
@@ -201,13 +211,13 @@ impl World {
     }
 
     /// Returns the visible entries by path.
-    pub(super) fn tree(&self, state: &State) -> BTreeMap<String, Shown> {
+    pub(super) fn tree(&self, state: &RecordState) -> BTreeMap<String, VisibleEntry> {
         let mut out = BTreeMap::new();
         let mut todo = vec![(String::new(), vec![FileId::ROOT])];
         while let Some((path, dirs)) = todo.pop() {
             for s in list(self.src(), state, &dirs).expect("lists") {
                 let at = format!("{path}/{}", s.name);
-                if s.kind == Kind::Dir {
+                if s.kind == FileKind::Dir {
                     todo.push((at.clone(), s.dirs.clone()));
                 }
                 out.insert(at, s);
@@ -219,8 +229,8 @@ impl World {
     /// Returns the visible content by path, with `/` as the content of a directory.
     pub(super) fn disk(&self, commits: &[usize]) -> BTreeMap<String, String> {
         let tree = self.tree(&self.state(commits));
-        let text = |s: &Shown| match s.kind {
-            Kind::Dir => "/".to_owned(),
+        let text = |s: &VisibleEntry| match s.kind {
+            FileKind::Dir => "/".to_owned(),
             _ => self.text(&s.blob),
         };
         tree.iter().map(|(p, s)| (p.clone(), text(s))).collect()
@@ -231,7 +241,7 @@ impl World {
         String::from_utf8_lossy(&data).into_owned()
     }
 
-    pub(super) fn dirs(&self, state: &State, path: &str) -> Vec<FileId> {
+    pub(super) fn dirs(&self, state: &RecordState, path: &str) -> Vec<FileId> {
         if path.is_empty() {
             return vec![FileId::ROOT];
         }
@@ -239,14 +249,19 @@ impl World {
     }
 
     /// Returns the changes for creating a file or directory.
-    pub(super) fn create(&mut self, state: &State, path: &str, text: Option<&str>) -> Vec<Change> {
+    pub(super) fn create(
+        &mut self,
+        state: &RecordState,
+        path: &str,
+        text: Option<&str>,
+    ) -> Vec<RecordChange> {
         let (dir, last) = split(path);
         let dirs = self.dirs(state, dir);
         let bytes = match text {
-            Some(text) => (Kind::File, self.blob(text)),
-            None => (Kind::Dir, Oid::null(gix::hash::Kind::Sha1)),
+            Some(text) => (FileKind::File, self.blob(text)),
+            None => (FileKind::Dir, Oid::null(gix::hash::Kind::Sha1)),
         };
-        let target = Target {
+        let target = EntryTarget {
             dirs: &dirs,
             name: &last,
         };
@@ -254,84 +269,101 @@ impl World {
     }
 
     /// Returns the changes for writing a file.
-    pub(super) fn write(&mut self, state: &State, path: &str, text: &str) -> Vec<Change> {
+    pub(super) fn write(
+        &mut self,
+        state: &RecordState,
+        path: &str,
+        text: &str,
+    ) -> Vec<RecordChange> {
         let fresh = self.fresh();
         let shown = &self.tree(state)[path];
-        let bytes = (Kind::File, self.blob(text));
-        intent::write(self.sight(state), shown, bytes, fresh).expect("reads")
+        let bytes = (FileKind::File, self.blob(text));
+        intent::write(self.intent_context(state), shown, bytes, fresh).expect("reads")
     }
 
-    fn sight<'a>(&'a self, state: &'a State) -> Sight<'a> {
-        Sight {
+    fn intent_context<'a>(&'a self, state: &'a RecordState) -> IntentContext<'a> {
+        IntentContext {
             src: self.src(),
             state,
         }
     }
 
     /// Returns the changes for a recursive delete.
-    pub(super) fn delete(&self, state: &State, path: &str) -> Vec<Change> {
+    pub(super) fn delete(&self, state: &RecordState, path: &str) -> Vec<RecordChange> {
         let tree = self.tree(state);
         let below = format!("{path}/");
         let inside = tree.iter().rev().filter(|(p, _)| p.starts_with(&below));
-        let all: Vec<&Shown> = inside.map(|(_, s)| s).chain([&tree[path]]).collect();
-        let versions: Vec<Version> = all.iter().flat_map(|s| s.versions.clone()).collect();
+        let all: Vec<&VisibleEntry> = inside.map(|(_, s)| s).chain([&tree[path]]).collect();
+        let versions: Vec<VersionRef> = all.iter().flat_map(|s| s.versions.clone()).collect();
         let each = all.into_iter().flat_map(|shown| {
-            intent::delete_with(self.sight(state), shown, &versions).expect("reads")
+            intent::delete_in_batch(self.intent_context(state), shown, &versions).expect("reads")
         });
         each.collect()
     }
 
     /// Returns the changes for a rename.
-    pub(super) fn rename(&mut self, state: &State, from: &str, to: &str) -> Vec<Change> {
+    pub(super) fn rename(
+        &mut self,
+        state: &RecordState,
+        from: &str,
+        to: &str,
+    ) -> Vec<RecordChange> {
         let fresh = self.fresh();
         let tree = self.tree(state);
         let (dir, last) = split(to);
         let dirs = self.dirs(state, dir);
-        let target = Target {
+        let target = EntryTarget {
             dirs: &dirs,
             name: &last,
         };
-        intent::rename(self.sight(state), &tree[from], target, tree.get(to), fresh).expect("reads")
+        intent::rename(
+            self.intent_context(state),
+            &tree[from],
+            target,
+            tree.get(to),
+            fresh,
+        )
+        .expect("reads")
     }
 
     /// Returns the changes for creating a hard link.
-    pub(super) fn link(&mut self, state: &State, from: &str, to: &str) -> Vec<Change> {
+    pub(super) fn link(&mut self, state: &RecordState, from: &str, to: &str) -> Vec<RecordChange> {
         let ids = (self.fresh(), self.fresh());
         let tree = self.tree(state);
         let (dir, last) = split(to);
         let dirs = self.dirs(state, dir);
-        let target = Target {
+        let target = EntryTarget {
             dirs: &dirs,
             name: &last,
         };
-        intent::link(self.sight(state), &tree[from], target, ids).expect("reads")
+        intent::link(self.intent_context(state), &tree[from], target, ids).expect("reads")
     }
 
     /// Returns the changes for a save-by-rename.
-    fn save(&mut self, state: &State, from: &str, to: &str) -> Vec<Change> {
+    fn save(&mut self, state: &RecordState, from: &str, to: &str) -> Vec<RecordChange> {
         let fresh = self.fresh();
         let tree = self.tree(state);
-        intent::save_over(self.sight(state), &tree[from], &tree[to], fresh).expect("reads")
+        intent::save_over(self.intent_context(state), &tree[from], &tree[to], fresh).expect("reads")
     }
 
     /// Returns the changes for creating a symbolic link.
-    fn symlink(&mut self, state: &State, path: &str, to: &str) -> Vec<Change> {
+    fn symlink(&mut self, state: &RecordState, path: &str, to: &str) -> Vec<RecordChange> {
         let (dir, last) = split(path);
         let dirs = self.dirs(state, dir);
-        let target = Target {
+        let target = EntryTarget {
             dirs: &dirs,
             name: &last,
         };
-        intent::create(target, self.fresh(), (Kind::Symlink, self.blob(to)))
+        intent::create(target, self.fresh(), (FileKind::Symlink, self.blob(to)))
     }
 
     /// Returns the changes for setting `mode` (octal), `mtime` or an extended attribute. An empty
     /// value removes the attribute.
-    fn set(&self, state: &State, path: &str, field: &str, value: &str) -> Vec<Change> {
+    fn set(&self, state: &RecordState, path: &str, field: &str, value: &str) -> Vec<RecordChange> {
         let field = match field {
-            "mode" => SetField::SetMode(u32::from_str_radix(value, 8).expect("octal")),
-            "mtime" => SetField::SetMtime(value.parse().expect("a number")),
-            _ => SetField::SetXattr {
+            "mode" => MetadataUpdate::SetMode(u32::from_str_radix(value, 8).expect("octal")),
+            "mtime" => MetadataUpdate::SetMtime(value.parse().expect("a number")),
+            _ => MetadataUpdate::SetXattr {
                 name: field.as_bytes().to_vec(),
                 value: (!value.is_empty()).then(|| value.as_bytes().to_vec()),
             },
@@ -357,7 +389,7 @@ impl World {
         *seq.expect("a commit of the node") -= 1;
     }
 
-    fn parse(&mut self, state: &State, act: &str) -> Vec<Change> {
+    fn parse(&mut self, state: &RecordState, act: &str) -> Vec<RecordChange> {
         if let Some((from, to)) = act.split_once(">>") {
             return self.save(state, from, to);
         }
@@ -383,19 +415,19 @@ impl World {
     }
 }
 
-fn is_bytes(kind: Kind) -> bool {
-    kind != Kind::Dir && kind.target().is_none()
+fn is_bytes(kind: FileKind) -> bool {
+    kind != FileKind::Dir && kind.link_target().is_none()
 }
 
 /// Returns the original path and the blob of every conflict copy.
-pub(super) fn copies(tree: &BTreeMap<String, Shown>) -> BTreeSet<(String, Oid)> {
+pub(super) fn copies(tree: &BTreeMap<String, VisibleEntry>) -> BTreeSet<(String, Oid)> {
     tree.iter()
         .filter_map(|(path, s)| match &s.role {
-            Role::Copy { of } => {
+            EntryRole::Copy { of } => {
                 let (dir, _) = path.rsplit_once('/')?;
                 Some((format!("{dir}/{of}"), s.blob))
             }
-            Role::Main => None,
+            EntryRole::Main => None,
         })
         .collect()
 }

@@ -12,9 +12,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::base::{durable, format};
-use crate::config::Keep;
+use crate::config::KeepPolicy;
 use crate::volume::VolumeResult;
-use crate::volume::place::{Places, is_below};
+use crate::volume::paths::{ViewPathResolver, is_below};
 
 const MAGIC: &[u8; 8] = b"cellfsP1";
 const _: () = assert!(MAGIC[7] == b'0' + format::PINS);
@@ -25,105 +25,114 @@ const ATTRIBUTE: &str = "keep";
 
 /// The pin rules of a volume.
 #[derive(Debug, Default)]
-pub(in crate::node) struct Rules {
+pub(in crate::node) struct PinRules {
     path: PathBuf,
-    said: BTreeMap<Vec<u8>, bool>,
+    by_path: BTreeMap<Vec<u8>, bool>,
 }
 
 /// Why a file is or is not retained locally.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::node) enum Reason {
+pub(in crate::node) enum RetentionReason {
     /// A rule pins or excludes the given path.
-    Said(Vec<u8>),
+    Rule(Vec<u8>),
     /// The file's `keep` attribute lists the given tag of the node.
     Tag(String),
     /// No tag of the node matches. Holds the file's `keep` attribute, if set.
     NoTag(Option<String>),
     /// The `--keep` default applies.
-    Keep(Keep),
+    Keep(KeepPolicy),
 }
 
-impl Rules {
+impl PinRules {
     pub(super) fn open(path: &Path) -> io::Result<Self> {
         let bytes = match std::fs::read(path) {
             Ok(bytes) => bytes,
             Err(e) if e.kind() == io::ErrorKind::NotFound => Vec::new(),
             Err(e) => return Err(e),
         };
-        let said = if bytes.is_empty() {
+        let rules = if bytes.is_empty() {
             Some(BTreeMap::new())
         } else {
             parse(&bytes)
         };
-        let said = said.ok_or_else(|| {
-            let why = format!("{} is damaged or has an unsupported version", path.display());
+        let rules = rules.ok_or_else(|| {
+            let why = format!(
+                "{} is damaged or has an unsupported version",
+                path.display()
+            );
             io::Error::other(why)
         })?;
         let path = path.to_owned();
-        Ok(Self { path, said })
+        Ok(Self {
+            path,
+            by_path: rules,
+        })
     }
 
     /// Returns whether there are no rules.
     pub(super) fn is_empty(&self) -> bool {
-        self.said.is_empty()
+        self.by_path.is_empty()
     }
 
     /// Durably pins a path, excludes the path or, with `None`, removes the rule.
-    pub(super) fn say(&mut self, path: &[u8], kept: Option<bool>) -> io::Result<()> {
-        let mut said = self.said.clone();
+    pub(super) fn set(&mut self, path: &[u8], kept: Option<bool>) -> io::Result<()> {
+        let mut rules = self.by_path.clone();
         match kept {
             Some(kept) => {
                 // The new rule replaces the rules below the path.
-                said.retain(|p, _| !is_below(p, path));
-                said.insert(path.to_vec(), kept);
+                rules.retain(|p, _| !is_below(p, path));
+                rules.insert(path.to_vec(), kept);
             }
-            None => drop(said.remove(path)),
+            None => drop(rules.remove(path)),
         }
-        if said == self.said {
+        if rules == self.by_path {
             return Ok(());
         }
-        if said.len() > RULES_MAX {
+        if rules.len() > RULES_MAX {
             let why = format!("a volume can have at most {RULES_MAX} pinned or dropped paths");
             return Err(io::Error::other(why));
         }
         let mut bytes = MAGIC.to_vec();
-        for (path, kept) in &said {
+        for (path, kept) in &rules {
             bytes.push(if *kept { b'+' } else { b'-' });
             bytes.extend_from_slice(path);
             bytes.push(0);
         }
         durable::replace(&self.path, &bytes, 0o600)?;
-        self.said = said;
+        self.by_path = rules;
         Ok(())
     }
 
     /// Returns the rule with the longest path matching `path`.
-    fn of(&self, path: &[u8]) -> Option<(&[u8], bool)> {
-        let all = self.said.iter().filter(|(above, _)| is_below(path, above));
+    fn longest_match(&self, path: &[u8]) -> Option<(&[u8], bool)> {
+        let all = self
+            .by_path
+            .iter()
+            .filter(|(above, _)| is_below(path, above));
         let longest = all.max_by_key(|(above, _)| above.len());
         longest.map(|(above, kept)| (above.as_slice(), *kept))
     }
 
     /// Returns whether the file at `path` is to be retained, and the reason.
-    pub(in crate::node) fn judge(
+    pub(in crate::node) fn evaluate(
         &self,
-        keep: Keep,
+        keep: KeepPolicy,
         tags: &BTreeSet<String>,
         path: &[u8],
-        places: &mut Places<'_>,
-    ) -> VolumeResult<(bool, Reason)> {
-        if let Some((above, kept)) = self.of(path) {
-            return Ok((kept, Reason::Said(above.to_vec())));
+        places: &mut ViewPathResolver<'_>,
+    ) -> VolumeResult<(bool, RetentionReason)> {
+        if let Some((above, kept)) = self.longest_match(path) {
+            return Ok((kept, RetentionReason::Rule(above.to_vec())));
         }
         Ok(match keep {
-            Keep::All => (true, Reason::Keep(keep)),
-            Keep::Pinned => (false, Reason::Keep(keep)),
-            Keep::Tagged => {
-                let said = places.attribute(path, ATTRIBUTE)?;
-                let ours = said.as_deref().into_iter().flat_map(|s| s.split(','));
+            KeepPolicy::All => (true, RetentionReason::Keep(keep)),
+            KeepPolicy::Pinned => (false, RetentionReason::Keep(keep)),
+            KeepPolicy::Tagged => {
+                let rules = places.attribute(path, ATTRIBUTE)?;
+                let ours = rules.as_deref().into_iter().flat_map(|s| s.split(','));
                 match ours.map(str::trim).find(|t| tags.contains(*t)) {
-                    Some(tag) => (true, Reason::Tag(tag.to_owned())),
-                    None => (false, Reason::NoTag(said)),
+                    Some(tag) => (true, RetentionReason::Tag(tag.to_owned())),
+                    None => (false, RetentionReason::NoTag(rules)),
                 }
             }
         })
@@ -132,7 +141,7 @@ impl Rules {
 
 fn parse(bytes: &[u8]) -> Option<BTreeMap<Vec<u8>, bool>> {
     let mut rest = bytes.strip_prefix(MAGIC)?;
-    let mut said = BTreeMap::new();
+    let mut rules = BTreeMap::new();
     while !rest.is_empty() {
         let end = rest.iter().position(|b| *b == 0)?;
         let (sign, path) = rest.get(..end)?.split_first()?;
@@ -141,10 +150,10 @@ fn parse(bytes: &[u8]) -> Option<BTreeMap<Vec<u8>, bool>> {
             b'-' => false,
             _ => return None,
         };
-        said.insert(path.to_vec(), kept);
+        rules.insert(path.to_vec(), kept);
         rest = rest.get(end + 1..)?;
     }
-    Some(said)
+    Some(rules)
 }
 
 #[cfg(test)]
@@ -152,47 +161,55 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_longest_path_counts_and_what_was_said_lasts() {
+    fn longest_rule_wins_and_rules_persist() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("pins");
-        let mut r = Rules::open(&path).unwrap();
+        let mut r = PinRules::open(&path).unwrap();
         assert!(r.is_empty() && !path.exists());
-        r.say(b"media", Some(false)).unwrap();
-        r.say(b"media/now", Some(true)).unwrap();
-        let r = Rules::open(&path).unwrap();
-        for (path, said) in [
+        r.set(b"media", Some(false)).unwrap();
+        r.set(b"media/now", Some(true)).unwrap();
+        let r = PinRules::open(&path).unwrap();
+        for (path, rules) in [
             ("media/a", Some(false)),
             ("media/now/b", Some(true)),
             ("media/now", Some(true)),
             ("mediaeval", None),
         ] {
-            assert_eq!(r.of(path.as_bytes()).map(|(_, kept)| kept), said, "{path}");
+            assert_eq!(
+                r.longest_match(path.as_bytes()).map(|(_, kept)| kept),
+                rules,
+                "{path}"
+            );
         }
     }
 
     #[test]
-    fn what_is_said_of_a_path_stands_over_what_was_said_below_it() {
+    fn new_rule_replaces_rules_below_it() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("pins");
-        let mut r = Rules::open(&path).unwrap();
-        r.say(b"a/b", Some(true)).unwrap();
-        r.say(b"ab", Some(true)).unwrap();
-        r.say(b"a", Some(false)).unwrap();
-        assert_eq!(r.of(b"a/b/c"), Some((&b"a"[..], false)));
-        assert_eq!(r.of(b"ab"), Some((&b"ab"[..], true)));
-        r.say(b"a", None).unwrap();
-        assert_eq!(Rules::open(&path).unwrap().of(b"a/b/c"), None);
-        r.say(b"", Some(true)).unwrap();
-        assert_eq!(r.of(b"x"), Some((&b""[..], true)), "the root is above all");
+        let mut r = PinRules::open(&path).unwrap();
+        r.set(b"a/b", Some(true)).unwrap();
+        r.set(b"ab", Some(true)).unwrap();
+        r.set(b"a", Some(false)).unwrap();
+        assert_eq!(r.longest_match(b"a/b/c"), Some((&b"a"[..], false)));
+        assert_eq!(r.longest_match(b"ab"), Some((&b"ab"[..], true)));
+        r.set(b"a", None).unwrap();
+        assert_eq!(PinRules::open(&path).unwrap().longest_match(b"a/b/c"), None);
+        r.set(b"", Some(true)).unwrap();
+        assert_eq!(
+            r.longest_match(b"x"),
+            Some((&b""[..], true)),
+            "the root is above all"
+        );
     }
 
     #[test]
-    fn what_is_no_list_is_an_error() {
+    fn malformed_pins_file_is_an_error() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("pins");
         for bytes in [&b"cellfsP9"[..], b"cellfsP1*a\0", b"cellfsP1+a", b"x"] {
             std::fs::write(&path, bytes).unwrap();
-            assert!(Rules::open(&path).is_err(), "{bytes:?}");
+            assert!(PinRules::open(&path).is_err(), "{bytes:?}");
         }
     }
 }

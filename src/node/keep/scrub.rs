@@ -8,17 +8,17 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::base::id::VolumeName;
-use crate::control::failure::{Answer, Failure};
-use crate::control::wire::Scrubbed;
+use crate::control::failure::{CommandError, CommandResult};
+use crate::control::wire::VolumeScrubReport;
 use crate::node::NodeInner;
 use crate::volume::{Volume, VolumeResult};
 
 /// Interval between scrub steps.
-const EVERY: Duration = Duration::from_secs(60);
+const STEP_INTERVAL: Duration = Duration::from_secs(60);
 /// Target duration of a full pass, subject to `STEP_BYTES_RANGE`.
-const ROUND: Duration = Duration::from_secs(30 * 24 * 3600);
+const FULL_PASS: Duration = Duration::from_secs(30 * 24 * 3600);
 /// Minimum and maximum bytes per background step.
-const BYTES: (u64, u64) = (4 << 20, 1 << 30);
+const STEP_BYTES_RANGE: (u64, u64) = (4 << 20, 1 << 30);
 /// Bytes per step of `cellfs scrub`.
 const STEP_BYTES: u64 = 64 << 20;
 
@@ -29,14 +29,14 @@ pub(in crate::node) async fn run(node: Arc<NodeInner>) {
     loop {
         tokio::select! {
             () = node.stop.cancelled() => return,
-            () = tokio::time::sleep(EVERY) => {}
+            () = tokio::time::sleep(STEP_INTERVAL) => {}
         }
         for v in node.all_volumes() {
             let before = found.get(v.name()).copied().unwrap_or(0);
             let volume = v.clone();
             let done = node.blocking(move |n| {
-                let damage = n.scrub_some(&volume, before);
-                damage.map_err(Failure::failed)
+                let damage = n.scrub_step(&volume, before);
+                damage.map_err(CommandError::failed)
             });
             match done.await {
                 Ok(damage) => drop(found.insert(v.name().clone(), damage)),
@@ -48,17 +48,17 @@ pub(in crate::node) async fn run(node: Arc<NodeInner>) {
 
 impl NodeInner {
     /// Runs a scrub step. Returns the damage count since the volume was opened.
-    fn scrub_some(&self, v: &Arc<Volume>, before: u64) -> VolumeResult<u64> {
+    fn scrub_step(&self, v: &Arc<Volume>, before: u64) -> VolumeResult<u64> {
         if !v.has_chunks() {
             return Ok(before);
         }
         let chunks = v.chunks()?;
         let stats = chunks.stats();
         let all = stats.live_bytes + stats.container_bytes;
-        let (least, most) = BYTES;
-        let part = all.saturating_mul(EVERY.as_secs()) / ROUND.as_secs();
+        let (least, most) = STEP_BYTES_RANGE;
+        let part = all.saturating_mul(STEP_INTERVAL.as_secs()) / FULL_PASS.as_secs();
         let done = chunks.scrub(part.clamp(least, most));
-        let damage = chunks.damage();
+        let damage = chunks.damaged_count();
         if damage != before {
             self.repair(v)?;
         }
@@ -68,38 +68,38 @@ impl NodeInner {
 
     /// Starts fetching the missing chunks of wanted files.
     fn repair(&self, v: &Arc<Volume>) -> VolumeResult<()> {
-        v.meet_anew();
-        self.look_now(v)
+        v.reset_large_file_changes();
+        self.scan_now(v)
     }
 
     /// Verifies the large-file content of every volume. Blocking.
-    pub(in crate::node) fn scrub_all(&self) -> Answer<Vec<Scrubbed>> {
+    pub(in crate::node) fn scrub_all(&self) -> CommandResult<Vec<VolumeScrubReport>> {
         let mut out = Vec::new();
         for v in self.all_volumes() {
             if v.has_chunks() {
-                out.push(self.scrub_volume(&v).map_err(Failure::failed)?);
+                out.push(self.scrub_volume(&v).map_err(CommandError::failed)?);
             }
         }
         Ok(out)
     }
 
-    fn scrub_volume(&self, v: &Arc<Volume>) -> VolumeResult<Scrubbed> {
+    fn scrub_volume(&self, v: &Arc<Volume>) -> VolumeResult<VolumeScrubReport> {
         let begin = Instant::now();
         let chunks = v.chunks()?;
-        let before = chunks.damage();
+        let before = chunks.damaged_count();
         let mut bytes = 0;
         let mut rounds = 0;
         // The scrub cursor may be anywhere, so finish the current pass and then run a full pass.
         while rounds < 2 {
             let some = chunks.scrub(STEP_BYTES)?;
             bytes += some.bytes;
-            rounds += u32::from(some.is_round);
+            rounds += u32::from(some.pass_complete);
         }
-        let damaged = chunks.damage() - before;
+        let damaged = chunks.damaged_count() - before;
         if damaged > 0 {
             self.repair(v)?;
         }
-        Ok(Scrubbed {
+        Ok(VolumeScrubReport {
             volume: v.name().to_string(),
             bytes,
             damaged,

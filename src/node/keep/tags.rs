@@ -5,8 +5,9 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
+use crate::base::sync::lock;
 use crate::base::{durable, text_file};
 
 /// Gossip key for a node's tags.
@@ -19,29 +20,33 @@ const TAG_BYTES_MAX: usize = 64;
 
 /// The local node's tags, stored in a file with a tag per line.
 #[derive(Debug)]
-pub(in crate::node) struct Tags {
+pub(in crate::node) struct NodeTags {
     path: PathBuf,
     own: Mutex<BTreeSet<String>>,
 }
 
 /// Returns an error message if the tag is invalid.
-fn fault(tag: &str) -> Option<String> {
+fn validation_error(tag: &str) -> Option<String> {
     let is_good = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
     let good = (1..=TAG_BYTES_MAX).contains(&tag.len()) && tag.chars().all(is_good);
     let shown = tag.escape_debug();
     (!good).then(|| {
-        format!("'{shown}' is not a valid tag: use 1 to {TAG_BYTES_MAX} letters, digits, '.', '_' \
-             and '-'")
+        format!(
+            "'{shown}' is not a valid tag: use 1 to {TAG_BYTES_MAX} letters, digits, '.', '_' \
+             and '-'"
+        )
     })
 }
 
 /// Parses a gossiped tag list, skipping invalid tags.
-pub(in crate::node) fn parse(told: &str) -> Vec<String> {
-    let all = told.split(',').filter(|t| fault(t).is_none());
+pub(in crate::node) fn parse(gossiped: &str) -> Vec<String> {
+    let all = gossiped
+        .split(',')
+        .filter(|t| validation_error(t).is_none());
     all.take(TAGS_MAX).map(str::to_owned).collect()
 }
 
-impl Tags {
+impl NodeTags {
     pub(in crate::node) fn open(path: PathBuf) -> io::Result<Self> {
         let text = match text_file::read(&path) {
             Ok(text) => text,
@@ -54,7 +59,7 @@ impl Tags {
             .filter(|line| !line.is_empty())
             .map(str::to_owned)
             .collect();
-        if let Some(why) = own.iter().find_map(|t| fault(t)) {
+        if let Some(why) = own.iter().find_map(|t| validation_error(t)) {
             return Err(io::Error::other(format!("{}: {why}", path.display())));
         }
         let own = Mutex::new(own);
@@ -63,25 +68,25 @@ impl Tags {
 
     /// Returns the local node's tags.
     pub(in crate::node) fn own(&self) -> BTreeSet<String> {
-        let own = self.own.lock().unwrap_or_else(PoisonError::into_inner);
+        let own = lock(&self.own);
         own.clone()
     }
 
     /// Formats the tags for gossip.
-    pub(in crate::node) fn told(&self) -> String {
+    pub(in crate::node) fn to_gossip(&self) -> String {
         self.own().into_iter().collect::<Vec<_>>().join(",")
     }
 
     /// Replaces the node's tags. Blocking.
     pub(in crate::node) fn set(&self, tags: Vec<String>) -> Result<(), String> {
-        if let Some(why) = tags.iter().find_map(|t| fault(t)) {
+        if let Some(why) = tags.iter().find_map(|t| validation_error(t)) {
             return Err(why);
         }
         let tags: BTreeSet<String> = tags.into_iter().collect();
         if tags.len() > TAGS_MAX {
             return Err(format!("a node has at most {TAGS_MAX} tags"));
         }
-        let mut own = self.own.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut own = lock(&self.own);
         let text: String = tags.iter().map(|t| format!("{t}\n")).collect();
         durable::replace(&self.path, text.as_bytes(), 0o600).map_err(|e| e.to_string())?;
         *own = tags;
@@ -94,25 +99,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tags_last_and_what_is_no_tag_is_refused() {
+    fn tags_persist_and_invalid_tags_are_refused() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("tags");
-        let t = Tags::open(path.clone()).unwrap();
+        let t = NodeTags::open(path.clone()).unwrap();
         t.set(vec!["ssd".into(), "eu-1".into(), "ssd".into()])
             .unwrap();
-        let again = Tags::open(path.clone()).unwrap();
-        assert_eq!((again.told().as_str(), again.own()), ("eu-1,ssd", t.own()));
+        let again = NodeTags::open(path.clone()).unwrap();
+        assert_eq!(
+            (again.to_gossip().as_str(), again.own()),
+            ("eu-1,ssd", t.own())
+        );
         for bad in ["", "a b", "a,b", "ü", &"x".repeat(65)] {
             assert!(t.set(vec![bad.to_owned()]).is_err(), "{bad}");
         }
         assert!(t.set((0..33).map(|n| format!("t{n}")).collect()).is_err());
-        assert_eq!(t.told(), "eu-1,ssd");
+        assert_eq!(t.to_gossip(), "eu-1,ssd");
         t.set(Vec::new()).unwrap();
-        assert_eq!(t.told(), "");
+        assert_eq!(t.to_gossip(), "");
         assert_eq!(parse("a,b c,,d"), ["a", "d"]);
         std::fs::write(&path, "\u{feff}a \r\n\r\nb").unwrap();
-        assert_eq!(Tags::open(path.clone()).unwrap().told(), "a,b");
+        assert_eq!(NodeTags::open(path.clone()).unwrap().to_gossip(), "a,b");
         std::fs::write(&path, "a b\n").unwrap();
-        assert!(Tags::open(path).is_err());
+        assert!(NodeTags::open(path).is_err());
     }
 }

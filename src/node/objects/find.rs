@@ -22,54 +22,58 @@ use tokio_util::io::SyncIoBridge;
 
 use crate::base::cid::Cid;
 use crate::base::id::{NodeId, Oid, VolumeName};
-use crate::base::limit::{FILE_BYTES_MAX, LOGGED_COMMIT_BYTES_MAX};
+use crate::base::limit::{FILE_BYTES_MAX, JOURNALED_COMMIT_BYTES_MAX};
 use crate::chunk::Sha256;
-use crate::chunk::manifest::{self, HEAD_BYTES, Head};
+use crate::chunk::manifest::{self, HEAD_BYTES, ManifestHead};
 use crate::node::NodeInner;
-use crate::peers::{Peers, RecvStream, SendStream};
-use crate::store::objects::{Object, ObjectKind, Objects, id_of};
+use crate::peers::{PeerNetwork, RecvStream, SendStream};
+use crate::store::objects::{GitObject, ObjectKind, ObjectStore, id_of};
 use crate::store::{incoming, pack};
-use crate::swarm::wire::{ABSENT, GIVEN};
+use crate::transfer::scheduler::wire::{ABSENT, GIVEN};
 use crate::volume::Volume;
-use crate::volume::chain::Disk;
+use crate::volume::chain::CommitStorage;
 
 /// Request kind for a lookup by content id.
 pub(in crate::node) const KIND_FIND: u8 = 5;
 /// Maximum request size, excluding the length prefix.
 const REQUEST_BYTES_MAX: usize = 512;
 /// Timeout for the status byte of the response.
-const ANSWER: Duration = Duration::from_secs(9);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(9);
 /// Timeout for a single read.
-const STALLED: Duration = Duration::from_secs(20);
+const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// Packs up to this size go to the journal first.
-const SMALL_PACK_BYTES: u64 = LOGGED_COMMIT_BYTES_MAX as u64;
+const SMALL_PACK_BYTES: u64 = JOURNALED_COMMIT_BYTES_MAX as u64;
 
 #[derive(Debug, Serialize, Deserialize)]
-struct Ask {
+struct FindRequest {
     volume: VolumeName,
     id: Cid,
 }
 
 /// The body of a response, after the status byte. Reads block, so use a blocking thread.
-pub(super) struct Given {
+pub(super) struct FindResponse {
     from: RecvStream,
     runtime: Handle,
 }
 
-impl Read for Given {
+impl Read for FindResponse {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        let read = timeout(STALLED, self.from.read(buf));
+        let read = timeout(STALL_TIMEOUT, self.from.read(buf));
         let silent = || io::Error::new(io::ErrorKind::TimedOut, "the peer stopped sending");
         self.runtime.block_on(read).map_err(|_| silent())?
     }
 }
 
-async fn ask(peers: &Peers, peer: NodeId, frame: &[u8]) -> io::Result<Option<Given>> {
+async fn send_request(
+    peers: &PeerNetwork,
+    peer: NodeId,
+    frame: &[u8],
+) -> io::Result<Option<FindResponse>> {
     let (mut to, mut from) = peers.request(peer).await.map_err(io::Error::other)?;
     to.write_all(frame).await?;
     to.finish();
     let runtime = Handle::current();
-    Ok((from.read_u8().await? == GIVEN).then_some(Given { from, runtime }))
+    Ok((from.read_u8().await? == GIVEN).then_some(FindResponse { from, runtime }))
 }
 
 impl NodeInner {
@@ -79,7 +83,7 @@ impl NodeInner {
         &self,
         volume: &Volume,
         id: Cid,
-        take: impl Fn(Given) -> Result<T, String> + Send + Sync + 'static,
+        take: impl Fn(FindResponse) -> Result<T, String> + Send + Sync + 'static,
     ) -> Result<T, String> {
         let Some(peers) = self.peers() else {
             return Err("the node is still starting".to_owned());
@@ -89,7 +93,7 @@ impl NodeInner {
             return Err("no other node is connected".to_owned());
         }
         let volume = volume.name().clone();
-        let body = postcard::to_extend(&Ask { volume, id }, vec![KIND_FIND]);
+        let body = postcard::to_extend(&FindRequest { volume, id }, vec![KIND_FIND]);
         let body = body.map_err(|e| e.to_string())?;
         let mut frame = u32::try_from(body.len())
             .unwrap_or(u32::MAX)
@@ -97,7 +101,12 @@ impl NodeInner {
             .to_vec();
         frame.extend_from_slice(&body);
         let frame = &frame;
-        let one = |(peer, _)| async move { (peer, timeout(ANSWER, ask(peers, peer, frame)).await) };
+        let one = |(peer, _)| async move {
+            (
+                peer,
+                timeout(RESPONSE_TIMEOUT, send_request(peers, peer, frame)).await,
+            )
+        };
         let mut answers: FuturesUnordered<_> = connected.into_iter().map(one).collect();
         let take = Arc::new(take);
         let mut lack = 0;
@@ -110,9 +119,9 @@ impl NodeInner {
                     lack += 1;
                     continue;
                 }
-                Ok(Ok(Some(given))) => {
+                Ok(Ok(Some(response))) => {
                     let take = take.clone();
-                    let work = tokio::task::spawn_blocking(move || take(given));
+                    let work = tokio::task::spawn_blocking(move || take(response));
                     work.await.map_err(|e| e.to_string()).flatten()
                 }
             };
@@ -130,50 +139,53 @@ impl NodeInner {
     }
 }
 
-fn said(e: impl std::fmt::Display) -> String {
+fn error_text(e: impl std::fmt::Display) -> String {
     e.to_string()
 }
 
 /// Durably stores a received manifest. Does not verify that the chunks match the SHA-256.
-pub(super) fn take_manifest(
+pub(super) fn receive_manifest(
     volume: &Volume,
     sha256: Sha256,
-    mut given: impl Read,
-) -> Result<Head, String> {
+    mut response: impl Read,
+) -> Result<ManifestHead, String> {
     let mut bytes = [0; HEAD_BYTES];
-    given.read_exact(&mut bytes).map_err(said)?;
-    let head = manifest::head(&bytes).map_err(said)?;
+    response.read_exact(&mut bytes).map_err(error_text)?;
+    let head = manifest::parse_head(&bytes).map_err(error_text)?;
     if head.sha256 != sha256 {
         return Err("the peer sent the wrong file".to_owned());
     }
     let want = [id_of(ObjectKind::Blob, &bytes), head.top];
     let repo = &**volume.repo();
-    let is_here = |id| repo.has(id).map_err(said);
+    let is_here = |id| repo.has(id).map_err(error_text);
     if is_here(&want[0])? && is_here(&want[1])? {
         return Ok(head);
     }
     let mut small = Vec::new();
-    let begin = given.by_ref().take(SMALL_PACK_BYTES);
-    let n = { begin }.read_to_end(&mut small).map_err(said)?;
+    let begin = response.by_ref().take(SMALL_PACK_BYTES);
+    let n = { begin }.read_to_end(&mut small).map_err(error_text)?;
     if (n as u64) < SMALL_PACK_BYTES {
-        let parsed = incoming::parse(&small).map_err(said)?;
-        let objects = parsed.verified(repo, &want).map_err(said)?;
-        volume.hold(small, objects).map_err(said)?;
-        volume.sync(volume.last()).map_err(said)?;
+        let parsed = incoming::parse(&small).map_err(error_text)?;
+        let objects = parsed.verified(repo, &want).map_err(error_text)?;
+        volume.hold(small, objects).map_err(error_text)?;
+        volume.sync(volume.last()).map_err(error_text)?;
     } else {
-        let came = incoming::receive(repo, Read::chain(&small[..], given)).map_err(said)?;
-        let held_lasts = || volume.sync(volume.last()).map_err(io::Error::other);
-        came.admit(repo, &want, held_lasts).map_err(said)?;
+        let received =
+            incoming::receive(repo, Read::chain(&small[..], response)).map_err(error_text)?;
+        let sync_journal = || volume.sync(volume.last()).map_err(io::Error::other);
+        received
+            .admit(repo, &want, sync_journal)
+            .map_err(error_text)?;
     }
     Ok(head)
 }
 
 /// Reads and verifies a git object from a member's response.
-pub(super) fn take_object(id: &Oid, given: impl Read) -> Result<Object, String> {
+pub(super) fn receive_object(id: &Oid, response: impl Read) -> Result<GitObject, String> {
     let mut bytes = Vec::new();
-    let mut given = given.take(FILE_BYTES_MAX);
-    given.read_to_end(&mut bytes).map_err(said)?;
-    let parsed = incoming::parse(&bytes).map_err(said)?;
+    let mut response = response.take(FILE_BYTES_MAX);
+    response.read_to_end(&mut bytes).map_err(error_text)?;
+    let parsed = incoming::parse(&bytes).map_err(error_text)?;
     let found = parsed.into_objects().into_iter().find(|(o, _)| o == id);
     found
         .map(|(_, o)| o)
@@ -192,11 +204,11 @@ pub(in crate::node) async fn serve(
         return Err(io::Error::other("invalid request length"));
     }
     let mut body = vec![0; len - 1];
-    timeout(STALLED, request.read_exact(&mut body)).await??;
-    let ask: Ask = postcard::from_bytes(&body).map_err(io::Error::other)?;
+    timeout(STALL_TIMEOUT, request.read_exact(&mut body)).await??;
+    let ask: FindRequest = postcard::from_bytes(&body).map_err(io::Error::other)?;
     let work = tokio::task::spawn_blocking(move || {
         let mut to = io::BufWriter::with_capacity(64 << 10, SyncIoBridge::new(reply));
-        give(&node, &ask, &mut to)?;
+        write_response(&node, &ask, &mut to)?;
         to.flush()?;
         to.into_inner()
             .map_err(io::IntoInnerError::into_error)?
@@ -205,15 +217,15 @@ pub(in crate::node) async fn serve(
     work.await.map_err(io::Error::other)?
 }
 
-fn give(node: &NodeInner, ask: &Ask, to: &mut dyn Write) -> io::Result<()> {
+fn write_response(node: &NodeInner, ask: &FindRequest, to: &mut dyn Write) -> io::Result<()> {
     let Some(volume) = node.volume(&ask.volume) else {
         return to.write_all(&[ABSENT]);
     };
     let repo = &**volume.repo();
     match ask.id {
         Cid::File(sha256) => {
-            let shelf = node.shelf(&volume).map_err(io::Error::other)?;
-            let chosen = shelf.choose(&Sha256(sha256));
+            let shelf = node.large_file_index(&volume).map_err(io::Error::other)?;
+            let chosen = shelf.select_manifest(&Sha256(sha256));
             let Some(head) = chosen.map_err(io::Error::other)? else {
                 return to.write_all(&[ABSENT]);
             };

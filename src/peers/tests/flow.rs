@@ -4,8 +4,8 @@ use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_nodes_join_announce_and_ask() {
-    let a = Node::found("a").await;
-    let b = Node::join("b", &a.ticket(1).await).await;
+    let a = PeerTestNode::found("a").await;
+    let b = PeerTestNode::join("b", &a.ticket(1).await).await;
     until("link", || a.has_link(&b) && b.has_link(&a)).await;
     assert_eq!(a.peers.cell(), b.peers.cell());
     a.peers.announce(b"from a".to_vec()).unwrap();
@@ -26,7 +26,7 @@ async fn two_nodes_join_announce_and_ask() {
     assert!(a.peers.announce(vec![0; ANNOUNCE_BYTES_MAX + 1]).is_err());
     let members = b.peers.members();
     assert_eq!(members.len(), 2);
-    let at = |n: &Node| members.iter().find(|m| m.node == n.id()).unwrap().clone();
+    let at = |n: &PeerTestNode| members.iter().find(|m| m.node == n.id()).unwrap().clone();
     assert_eq!(
         (at(&a).state, at(&b).state),
         (MemberState::Alive, MemberState::Us)
@@ -34,25 +34,25 @@ async fn two_nodes_join_announce_and_ask() {
     assert_eq!((at(&a).name.as_str(), at(&b).name.as_str()), ("a", "b"));
     assert!(at(&a).rtt_ms.is_some() && at(&a).clock_skew_ms.unwrap().abs() < 60_000);
     assert_eq!(
-        a.saw(|e| matches!(e, Event::Joined { node, .. } if *node == b.id())),
+        a.saw(|e| matches!(e, PeerEvent::Joined { node, .. } if *node == b.id())),
         1
     );
     assert_eq!(at(&a).addr, Some(a.peers.local_addr()));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_says_reaches_c_through_b() {
-    let a = Node::found("a").await;
-    let b = Node::join("b", &a.ticket(1).await).await;
+async fn announcements_and_state_are_relayed() {
+    let a = PeerTestNode::found("a").await;
+    let b = PeerTestNode::join("b", &a.ticket(1).await).await;
     let ticket = b.ticket(1).await;
     let dir = TempDir::new().unwrap();
     let config = config(&dir, "c");
-    a.peers.set_cut(config.key.node(), true);
-    let cell = Cell::join_with_ticket(&config, &ticket.to_string())
+    a.peers.set_blocked(config.key.node(), true);
+    let cell = CellMembership::join_with_ticket(&config, &ticket.to_string())
         .await
         .unwrap();
-    let c = Node::start(dir, config, cell).await;
-    c.peers.set_cut(a.id(), true);
+    let c = PeerTestNode::start(dir, config, cell).await;
+    c.peers.set_blocked(a.id(), true);
     let chained = || [&a, &c].iter().all(|n| n.has_link(&b) && b.has_link(n));
     // Announcements of a node whose certificate has not come yet are dropped.
     until("chain", || chained() && a.peers.is_member(c.id())).await;
@@ -69,15 +69,15 @@ async fn what_a_says_reaches_c_through_b() {
         c.value(&a, "head/cell").as_deref() == Some("abc")
     })
     .await;
-    let told = |e: &Event| {
-        matches!(e, Event::State { node, key, value }
+    let told = |e: &PeerEvent| {
+        matches!(e, PeerEvent::State { node, key, value }
             if *node == a.id() && key == "head/cell" && value.as_deref() == Some("abc"))
     };
     until("state told", || c.saw(told) == 1).await;
     a.peers.delete_state("head/cell").unwrap();
     until("deletion", || {
         c.value(&a, "head/cell").is_none()
-            && c.saw(|e| matches!(e, Event::State { node, value: None, .. } if *node == a.id()))
+            && c.saw(|e| matches!(e, PeerEvent::State { node, value: None, .. } if *node == a.id()))
                 == 1
     })
     .await;
@@ -87,15 +87,15 @@ async fn what_a_says_reaches_c_through_b() {
     .await;
     assert!(!c.has_link(&a) && !a.has_link(&c));
     // Once unblocked, a and c connect using the addresses gossiped through b.
-    a.peers.set_cut(c.id(), false);
-    c.peers.set_cut(a.id(), false);
+    a.peers.set_blocked(c.id(), false);
+    c.peers.set_blocked(a.id(), false);
     until("full mesh", || a.has_link(&c) && c.has_link(&a)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restarted_node_is_found_again_and_its_new_state_wins() {
-    let a = Node::found("a").await;
-    let mut b = Node::join("b", &a.ticket(1).await).await;
+    let a = PeerTestNode::found("a").await;
+    let mut b = PeerTestNode::join("b", &a.ticket(1).await).await;
     until("link", || a.has_link(&b) && b.has_link(&a)).await;
     b.peers.set_state("k", "old").unwrap();
     until("old state", || a.value(&b, "k").as_deref() == Some("old")).await;
@@ -119,16 +119,16 @@ async fn a_restarted_node_is_found_again_and_its_new_state_wins() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leaving_is_told_and_the_node_can_come_back() {
-    let a = Node::found("a").await;
-    let b = Node::join("b", &a.ticket(1).await).await;
-    let c = Node::join("c", &b.ticket(1).await).await;
+async fn leave_is_reported_and_the_node_can_rejoin() {
+    let a = PeerTestNode::found("a").await;
+    let b = PeerTestNode::join("b", &a.ticket(1).await).await;
+    let c = PeerTestNode::join("c", &b.ticket(1).await).await;
     until("mesh", || {
         a.has_link(&b) && b.has_link(&c) && a.has_link(&c)
     })
     .await;
     b.peers.leave().await.unwrap();
-    let gone = |e: &Event| matches!(e, Event::Left { node, graceful: true, .. } if *node == b.id());
+    let gone = |e: &PeerEvent| matches!(e, PeerEvent::Left { node, graceful: true, .. } if *node == b.id());
     until("farewell", || a.saw(gone) == 1 && c.saw(gone) == 1).await;
     assert_eq!(c.state_of(b.id()), Some(MemberState::Left));
     assert_eq!(
@@ -136,18 +136,20 @@ async fn leaving_is_told_and_the_node_can_come_back() {
         Some(MemberState::Alive),
         "whom b let in stays"
     );
-    let error = Cell::load(&b.config.key, b.dir.path()).unwrap_err();
+    let error = CellMembership::load(&b.config.key, b.dir.path()).unwrap_err();
     assert!(error.to_string().contains("left the cell"), "{error}");
     let ticket = a.ticket(1).await.to_string();
-    let cell = Cell::join_with_ticket(&b.config, &ticket).await.unwrap();
-    let b = Node::start(b.dir, b.config, cell).await;
+    let cell = CellMembership::join_with_ticket(&b.config, &ticket)
+        .await
+        .unwrap();
+    let b = PeerTestNode::start(b.dir, b.config, cell).await;
     until("back", || a.has_link(&b) && c.has_link(&b)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_reader_that_is_slow_gets_all() {
-    let one = Node::found("one").await;
-    let two = Node::join("two", &one.ticket(1).await).await;
+async fn slow_reader_receives_the_whole_response() {
+    let one = PeerTestNode::found("one").await;
+    let two = PeerTestNode::join("two", &one.ticket(1).await).await;
     until("linked", || one.has_link(&two) && two.has_link(&one)).await;
     let mut bytes = vec![0; 24_000_000];
     blake3::Hasher::new().finalize_xof().fill(&mut bytes);

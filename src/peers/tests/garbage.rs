@@ -3,7 +3,7 @@
 use tokio::net::UdpSocket;
 
 use super::*;
-use crate::peers::key::{dice, random};
+use crate::peers::key::{random, random_below};
 use crate::peers::transport::{ALPN_JOIN, ALPN_PEER};
 
 const DATAGRAMS: usize = 10_000;
@@ -21,15 +21,15 @@ fn resident_kib() -> usize {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn random_datagrams_and_connections_change_nothing() {
-    let a = Node::found("a").await;
-    let b = Node::join("b", &a.ticket(1).await).await;
+    let a = PeerTestNode::found("a").await;
+    let b = PeerTestNode::join("b", &a.ticket(1).await).await;
     until("link", || a.has_link(&b) && b.has_link(&a)).await;
     let before = resident_kib();
     let to = a.peers.local_addr();
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     for n in 0..DATAGRAMS {
         let mut bytes: Vec<u8> = (0..40).flat_map(|_| random::<32>().unwrap()).collect();
-        bytes.truncate(usize::try_from(dice(1280)).unwrap());
+        bytes.truncate(usize::try_from(random_below(1280)).unwrap());
         // Some look like the start of a QUIC handshake.
         if n % 3 == 0 {
             bytes.resize(1200, 0);
@@ -43,10 +43,10 @@ async fn random_datagrams_and_connections_change_nothing() {
     a.peers.announce(b"still here".to_vec()).unwrap();
     until("announcement", || b.heard(&a, b"still here") == 1).await;
     assert_eq!(a.peers.members().len(), 2);
-    let late = Node::join("late", &a.ticket(1).await).await;
+    let late = PeerTestNode::join("late", &a.ticket(1).await).await;
     until("link", || a.has_link(&late)).await;
     assert_eq!(
-        b.saw(|e| matches!(e, Event::Down { node } if *node == a.id())),
+        b.saw(|e| matches!(e, PeerEvent::Down { node } if *node == a.id())),
         0
     );
     // Concurrent tests share the process, so the limit only catches a leak per connection.
@@ -55,16 +55,16 @@ async fn random_datagrams_and_connections_change_nothing() {
 }
 
 /// Connects with valid TLS and unknown keys, and sends garbage.
-async fn connections(to: &Node, prefix: &'static [u8]) {
+async fn connections(to: &PeerTestNode, prefix: &'static [u8]) {
     let node = to.id();
     let addr = to.peers.local_addr();
     let slots = Arc::new(tokio::sync::Semaphore::new(AT_ONCE));
-    let endpoints: Vec<Transport> = {
+    let endpoints: Vec<QuicTransport> = {
         let mut all = Vec::new();
         for _ in 0..4 {
             let any = "127.0.0.1:0".parse().unwrap();
             all.push(
-                Transport::bind(&NodeKey::draw().unwrap(), any)
+                QuicTransport::bind(&NodeKey::generate().unwrap(), any)
                     .await
                     .unwrap(),
             );
@@ -99,10 +99,10 @@ async fn connections(to: &Node, prefix: &'static [u8]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_talks_nonsense_hurts_only_itself() {
-    let a = Node::found("a").await;
-    let b = Node::join("b", &a.ticket(1).await).await;
-    let c = Node::join("c", &a.ticket(1).await).await;
+async fn garbage_from_a_member_does_not_disrupt_the_cell() {
+    let a = PeerTestNode::found("a").await;
+    let b = PeerTestNode::join("b", &a.ticket(1).await).await;
+    let c = PeerTestNode::join("c", &a.ticket(1).await).await;
     until("mesh", || {
         a.has_link(&b) && a.has_link(&c) && b.has_link(&c)
     })

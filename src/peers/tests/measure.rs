@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use super::*;
 
-fn line(what: &str, mut all: Vec<Duration>) {
+fn print_percentiles(what: &str, mut all: Vec<Duration>) {
     all.sort();
     let at = |q: usize| {
         all.get((all.len() - 1) * q / 100)
@@ -25,14 +25,14 @@ fn line(what: &str, mut all: Vec<Duration>) {
 #[ignore = "measures"]
 async fn latencies_of_a_small_cell() {
     let start = Instant::now();
-    let a = Node::found("a").await;
+    let a = PeerTestNode::found("a").await;
     println!("found and start: {:?}", start.elapsed());
     let ticket = a.ticket(100).await;
     let mut nodes = vec![a];
     let (mut joins, mut meshes) = (Vec::new(), Vec::new());
     for n in 1..12 {
         let start = Instant::now();
-        let node = Node::join(&format!("n{n}"), &ticket).await;
+        let node = PeerTestNode::join(&format!("n{n}"), &ticket).await;
         joins.push(start.elapsed());
         let start = Instant::now();
         until("mesh", || {
@@ -42,8 +42,8 @@ async fn latencies_of_a_small_cell() {
         meshes.push(start.elapsed());
         nodes.push(node);
     }
-    line("join with ticket, start included", joins);
-    line("then linked to all", meshes);
+    print_percentiles("join with ticket, start included", joins);
+    print_percentiles("then linked to all", meshes);
     let (mut floods, mut states, mut asks) = (Vec::new(), Vec::new(), Vec::new());
     for n in 0..50_u8 {
         let from = &nodes[usize::from(n) % nodes.len()];
@@ -64,9 +64,9 @@ async fn latencies_of_a_small_cell() {
         ask(from, to, b"x").await;
         asks.push(start.elapsed());
     }
-    line("announcement to all of 12", floods);
-    line("state to all of 12 (gossip each 100 ms)", states);
-    line("request and answer", asks);
+    print_percentiles("announcement to all of 12", floods);
+    print_percentiles("state to all of 12 (gossip each 100 ms)", states);
+    print_percentiles("request and answer", asks);
     let start = Instant::now();
     let large = vec![7; 64 << 20];
     ask(&nodes[0], &nodes[1], &large).await;
@@ -82,14 +82,14 @@ async fn latencies_of_a_small_cell() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "measures"]
 async fn how_soon_a_silent_peer_is_noticed() {
-    let a = Node::found("a").await;
+    let a = PeerTestNode::found("a").await;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
         .enable_all()
         .build()
         .unwrap();
     let ticket = a.ticket(1).await;
-    let b = runtime.spawn(async move { Node::join("b", &ticket).await });
+    let b = runtime.spawn(async move { PeerTestNode::join("b", &ticket).await });
     let b = b.await.unwrap();
     until("link", || a.has_link(&b)).await;
     tokio::time::sleep(Duration::from_secs(3)).await;
@@ -112,7 +112,7 @@ async fn how_soon_a_silent_peer_is_noticed() {
 #[test]
 #[ignore = "measures"]
 fn cost_of_a_signature() {
-    let key = NodeKey::draw().unwrap();
+    let key = NodeKey::generate().unwrap();
     let start = Instant::now();
     let sig = key.sign(b"x");
     println!("sign: {:?}", start.elapsed());

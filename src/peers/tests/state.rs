@@ -4,8 +4,8 @@ use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn state_is_bounded_with_a_typed_error() {
-    let a = Node::found("a").await;
-    let b = Node::join("b", &a.ticket(1).await).await;
+    let a = PeerTestNode::found("a").await;
+    let b = PeerTestNode::join("b", &a.ticket(1).await).await;
     let big = "x".repeat(STATE_VALUE_BYTES_MAX + 1);
     let too_large = |r: Result<(), PeersError>| matches!(r, Err(PeersError::TooLarge { .. }));
     assert!(too_large(a.peers.set_state("k", &big)));
@@ -44,9 +44,9 @@ async fn state_is_bounded_with_a_typed_error() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn gossip_that_dies_is_started_again() {
-    let a = Node::found("a").await;
-    let b = Node::join("b", &a.ticket(1).await).await;
+async fn gossip_restarts_after_a_crash() {
+    let a = PeerTestNode::found("a").await;
+    let b = PeerTestNode::join("b", &a.ticket(1).await).await;
     a.peers.set_state("k", "1").unwrap();
     until("state", || b.value(&a, "k").as_deref() == Some("1")).await;
     for n in 2..4 {
@@ -60,25 +60,25 @@ async fn gossip_that_dies_is_started_again() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_stops_is_lost_and_comes_back() {
-    let a = Node::found("a").await;
-    let b = Node::join("b", &a.ticket(1).await).await;
+    let a = PeerTestNode::found("a").await;
+    let b = PeerTestNode::join("b", &a.ticket(1).await).await;
     let id = b.id();
     until("alive", || {
-        a.saw(|e| matches!(e, Event::Alive { node } if *node == id)) == 1
+        a.saw(|e| matches!(e, PeerEvent::Alive { node } if *node == id)) == 1
     })
     .await;
     b.peers.shutdown().await;
     until("down", || {
-        a.saw(|e| matches!(e, Event::Down { node } if *node == id)) == 1
+        a.saw(|e| matches!(e, PeerEvent::Down { node } if *node == id)) == 1
     })
     .await;
     until("lost", || {
-        a.saw(|e| matches!(e, Event::Lost { node } if *node == id)) == 1
+        a.saw(|e| matches!(e, PeerEvent::Lost { node } if *node == id)) == 1
     })
     .await;
     assert_eq!(a.state_of(id), Some(MemberState::Unreachable));
     assert!(
-        a.saw(|e| matches!(e, Event::Left { .. })) == 0,
+        a.saw(|e| matches!(e, PeerEvent::Left { .. })) == 0,
         "it stays a member"
     );
     let b = b.restart().await;
@@ -87,12 +87,12 @@ async fn a_node_that_stops_is_lost_and_comes_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_listens_everywhere_knows_addresses_to_give_out() {
+async fn wildcard_listener_advertises_concrete_addresses() {
     let dir = TempDir::new().unwrap();
     let mut all = config(&dir, "all");
     all.listen = "0.0.0.0:0".parse().unwrap();
-    let cell = Cell::found(&all.key, dir.path(), "all").unwrap();
-    let a = Node::start(dir, all, cell).await;
+    let cell = CellMembership::found(&all.key, dir.path(), "all").unwrap();
+    let a = PeerTestNode::start(dir, all, cell).await;
     let addrs = a.peers.node_info().addresses;
     assert!(
         !addrs.is_empty()
@@ -100,7 +100,7 @@ async fn a_node_that_listens_everywhere_knows_addresses_to_give_out() {
                 .iter()
                 .all(|a| !a.ip().is_unspecified() && a.port() != 0)
     );
-    let b = Node::join("b", &a.ticket(1).await).await;
+    let b = PeerTestNode::join("b", &a.ticket(1).await).await;
     until("link", || a.has_link(&b)).await;
     println!("{addrs:?}");
 }

@@ -4,32 +4,36 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::base::id::Oid;
-use crate::record::trie::key::Key;
-use crate::record::trie::{Branch, Entry, Leaf, Link, Node, load, load_root};
-use crate::record::{Result, Source};
+use crate::record::trie::key::TrieKey;
+use crate::record::trie::{TrieBranch, TrieEntry, TrieLeaf, TrieLink, TrieNode, load, load_root};
+use crate::record::{RecordResult, RecordStore};
 
 /// The part of a trie below the current key prefix.
 #[derive(Clone)]
-enum Part<T: Entry> {
-    Nothing,
-    Stored(Link),
+enum TrieDiffPart<T: TrieEntry> {
+    Empty,
+    Stored(TrieLink),
     /// A branch and the number of prefix digits consumed.
-    Within(Arc<Branch>, usize),
+    Branch(Arc<TrieBranch>, usize),
     /// The leaf entries matching the current prefix.
-    Some(Arc<Leaf<T>>, Vec<(Key, usize)>),
+    Leaf(Arc<TrieLeaf<T>>, Vec<(TrieKey, usize)>),
 }
 
 /// An entry id and the corresponding entry of every trie.
-pub type Row<T> = (<T as Entry>::Id, Vec<Option<T>>);
+pub type TrieDiffRow<T> = (<T as TrieEntry>::Id, Vec<Option<T>>);
 
 /// Receives an entry id and the corresponding entry of every trie.
-type Visitor<'a, T> = dyn FnMut(<T as Entry>::Id, &[Option<&T>]) -> Result<()> + 'a;
+type TrieDiffVisitor<'a, T> =
+    dyn FnMut(<T as TrieEntry>::Id, &[Option<&T>]) -> RecordResult<()> + 'a;
 
 /// Returns the entries differing between the tries, in key order.
 ///
 /// # Errors
 /// Fails if a trie cannot be read.
-pub fn differing<T: Entry>(src: Source<'_>, roots: &[Oid]) -> Result<Vec<Row<T>>> {
+pub fn differing<T: TrieEntry>(
+    src: RecordStore<'_>,
+    roots: &[Oid],
+) -> RecordResult<Vec<TrieDiffRow<T>>> {
     let mut out = Vec::new();
     visit_differing(src, roots, &mut |id, row: &[Option<&T>]| {
         out.push((id, row.iter().map(|e| e.cloned()).collect()));
@@ -42,11 +46,11 @@ pub fn differing<T: Entry>(src: Source<'_>, roots: &[Oid]) -> Result<Vec<Row<T>>
 ///
 /// # Errors
 /// Fails if a trie cannot be read or `f` fails.
-pub fn visit_differing<T: Entry>(
-    src: Source<'_>,
+pub fn visit_differing<T: TrieEntry>(
+    src: RecordStore<'_>,
     roots: &[Oid],
-    f: &mut Visitor<'_, T>,
-) -> Result<()> {
+    f: &mut TrieDiffVisitor<'_, T>,
+) -> RecordResult<()> {
     if roots.windows(2).all(|w| matches!(w, [a, b] if a == b)) {
         return Ok(());
     }
@@ -57,36 +61,36 @@ pub fn visit_differing<T: Entry>(
     walk(src, parts, 0, f)
 }
 
-fn part<T: Entry>(node: Node<T>) -> Part<T> {
+fn part<T: TrieEntry>(node: TrieNode<T>) -> TrieDiffPart<T> {
     match node {
-        Node::Leaf(leaf) => {
+        TrieNode::Leaf(leaf) => {
             let all = leaf.ids().iter().map(T::key).zip(0..).collect();
-            Part::Some(leaf, all)
+            TrieDiffPart::Leaf(leaf, all)
         }
-        Node::Branch(b) => Part::Within(b, 0),
+        TrieNode::Branch(b) => TrieDiffPart::Branch(b, 0),
     }
 }
 
-fn walk<T: Entry>(
-    src: Source<'_>,
-    mut parts: Vec<Part<T>>,
+fn walk<T: TrieEntry>(
+    src: RecordStore<'_>,
+    mut parts: Vec<TrieDiffPart<T>>,
     depth: usize,
-    f: &mut Visitor<'_, T>,
-) -> Result<()> {
+    f: &mut TrieDiffVisitor<'_, T>,
+) -> RecordResult<()> {
     if parts.windows(2).all(|w| matches!(w, [a, b] if same(a, b))) {
         return Ok(());
     }
     for p in &mut parts {
-        if let Part::Stored(link) = p {
+        if let TrieDiffPart::Stored(link) = p {
             *p = part(load(src, *link, depth)?);
         }
     }
-    if !parts.iter().any(|p| matches!(p, Part::Within(..))) {
+    if !parts.iter().any(|p| matches!(p, TrieDiffPart::Branch(..))) {
         return compare(&parts, f);
     }
-    let mut below: Vec<Vec<Part<T>>> = (0..8).map(|_| Vec::new()).collect();
+    let mut below: Vec<Vec<TrieDiffPart<T>>> = (0..8).map(|_| Vec::new()).collect();
     for p in parts {
-        for (row, p) in below.iter_mut().zip(step(p, depth)) {
+        for (row, p) in below.iter_mut().zip(split_by_digit(p, depth)) {
             row.push(p);
         }
     }
@@ -96,34 +100,34 @@ fn walk<T: Entry>(
     Ok(())
 }
 
-fn same<T: Entry>(a: &Part<T>, b: &Part<T>) -> bool {
+fn same<T: TrieEntry>(a: &TrieDiffPart<T>, b: &TrieDiffPart<T>) -> bool {
     match (a, b) {
-        (Part::Nothing, Part::Nothing) => true,
-        (Part::Stored(a), Part::Stored(b)) => a == b,
-        (Part::Within(a, n), Part::Within(b, m)) => n == m && Arc::ptr_eq(a, b),
+        (TrieDiffPart::Empty, TrieDiffPart::Empty) => true,
+        (TrieDiffPart::Stored(a), TrieDiffPart::Stored(b)) => a == b,
+        (TrieDiffPart::Branch(a, n), TrieDiffPart::Branch(b, m)) => n == m && Arc::ptr_eq(a, b),
         _ => false,
     }
 }
 
 /// Splits a part by the next key digit.
-fn step<T: Entry>(part: Part<T>, depth: usize) -> [Part<T>; 8] {
-    let mut out: [Part<T>; 8] = std::array::from_fn(|_| Part::Nothing);
+fn split_by_digit<T: TrieEntry>(part: TrieDiffPart<T>, depth: usize) -> [TrieDiffPart<T>; 8] {
+    let mut out: [TrieDiffPart<T>; 8] = std::array::from_fn(|_| TrieDiffPart::Empty);
     match part {
-        Part::Nothing | Part::Stored(_) => {}
-        Part::Within(b, used) => match b.skip.get(used) {
+        TrieDiffPart::Empty | TrieDiffPart::Stored(_) => {}
+        TrieDiffPart::Branch(b, used) => match b.skip.get(used) {
             Some(d) => {
                 if let Some(slot) = out.get_mut(usize::from(*d)) {
-                    *slot = Part::Within(b, used + 1);
+                    *slot = TrieDiffPart::Branch(b, used + 1);
                 }
             }
             None => {
-                for (slot, kid) in out.iter_mut().zip(&b.kids) {
-                    *slot = kid.map_or(Part::Nothing, Part::Stored);
+                for (slot, child) in out.iter_mut().zip(&b.children) {
+                    *slot = child.map_or(TrieDiffPart::Empty, TrieDiffPart::Stored);
                 }
             }
         },
-        Part::Some(entries, picked) => {
-            let mut split: [Vec<(Key, usize)>; 8] = Default::default();
+        TrieDiffPart::Leaf(entries, picked) => {
+            let mut split: [Vec<(TrieKey, usize)>; 8] = Default::default();
             for (key, i) in picked {
                 if let Some(s) = split.get_mut(usize::from(key.digit(depth))) {
                     s.push((key, i));
@@ -131,7 +135,7 @@ fn step<T: Entry>(part: Part<T>, depth: usize) -> [Part<T>; 8] {
             }
             for (slot, picked) in out.iter_mut().zip(split) {
                 if !picked.is_empty() {
-                    *slot = Part::Some(Arc::clone(&entries), picked);
+                    *slot = TrieDiffPart::Leaf(Arc::clone(&entries), picked);
                 }
             }
         }
@@ -140,23 +144,26 @@ fn step<T: Entry>(part: Part<T>, depth: usize) -> [Part<T>; 8] {
 }
 
 /// An undecoded entry: leaf and index.
-type Cell<'a, T> = Option<(&'a Leaf<T>, usize)>;
+type LeafEntryRef<'a, T> = Option<(&'a TrieLeaf<T>, usize)>;
 
-fn compare<T: Entry>(parts: &[Part<T>], f: &mut Visitor<'_, T>) -> Result<()> {
+fn compare<T: TrieEntry>(
+    parts: &[TrieDiffPart<T>],
+    f: &mut TrieDiffVisitor<'_, T>,
+) -> RecordResult<()> {
     if let Some(all) = aligned(parts) {
         let len = all.first().map_or(0, |(_, picked)| picked.len());
-        let mut row: Vec<Cell<'_, T>> = Vec::with_capacity(all.len());
+        let mut row: Vec<LeafEntryRef<'_, T>> = Vec::with_capacity(all.len());
         for n in 0..len {
             row.clear();
-            let at = |(leaf, picked): &(_, &[(Key, usize)])| Some((*leaf, picked.get(n)?.1));
+            let at = |(leaf, picked): &(_, &[(TrieKey, usize)])| Some((*leaf, picked.get(n)?.1));
             row.extend(all.iter().map(at));
-            show(&row, f)?;
+            emit_row(&row, f)?;
         }
         return Ok(());
     }
-    let mut rows: BTreeMap<(Key, &T::Id), Vec<Cell<'_, T>>> = BTreeMap::new();
+    let mut rows: BTreeMap<(TrieKey, &T::Id), Vec<LeafEntryRef<'_, T>>> = BTreeMap::new();
     for (n, p) in parts.iter().enumerate() {
-        let Part::Some(leaf, picked) = p else {
+        let TrieDiffPart::Leaf(leaf, picked) = p else {
             continue;
         };
         for (key, i) in picked {
@@ -171,29 +178,30 @@ fn compare<T: Entry>(parts: &[Part<T>], f: &mut Visitor<'_, T>) -> Result<()> {
             }
         }
     }
-    rows.values().try_for_each(|row| show(row, f))
+    rows.values().try_for_each(|row| emit_row(row, f))
 }
 
 /// A leaf with the sorted keys and indexes of the selected entries.
-type Picked<'a, T> = (&'a Leaf<T>, &'a [(Key, usize)]);
+type LeafSelection<'a, T> = (&'a TrieLeaf<T>, &'a [(TrieKey, usize)]);
 
 /// Returns the selections if every part has the same entry ids, allowing comparison by position.
-fn aligned<T: Entry>(parts: &[Part<T>]) -> Option<Vec<Picked<'_, T>>> {
-    let mut out: Vec<Picked<'_, T>> = Vec::with_capacity(parts.len());
+fn aligned<T: TrieEntry>(parts: &[TrieDiffPart<T>]) -> Option<Vec<LeafSelection<'_, T>>> {
+    let mut out: Vec<LeafSelection<'_, T>> = Vec::with_capacity(parts.len());
     for p in parts {
-        let Part::Some(leaf, picked) = p else {
+        let TrieDiffPart::Leaf(leaf, picked) = p else {
             return None;
         };
         out.push((leaf, picked));
     }
     let (first, of_first) = out.first().copied()?;
-    let same = |(leaf, picked): &Picked<'_, T>| {
-        let ids =
-            |(a, b): (&(Key, usize), &(Key, usize))| leaf.ids().get(a.1) == first.ids().get(b.1);
+    let same = |(leaf, picked): &LeafSelection<'_, T>| {
+        let ids = |(a, b): (&(TrieKey, usize), &(TrieKey, usize))| {
+            leaf.ids().get(a.1) == first.ids().get(b.1)
+        };
         picked.len() == of_first.len() && picked.iter().zip(of_first).all(ids)
     };
     // The entries must be strictly ascending.
-    let rises = |w: &[(Key, usize)]| match w {
+    let rises = |w: &[(TrieKey, usize)]| match w {
         [a, b] => (a.0, first.ids().get(a.1)) < (b.0, first.ids().get(b.1)),
         _ => true,
     };
@@ -201,8 +209,11 @@ fn aligned<T: Entry>(parts: &[Part<T>]) -> Option<Vec<Picked<'_, T>>> {
 }
 
 /// Passes a row to `f` unless the entries are equal.
-fn show<T: Entry>(row: &[Cell<'_, T>], f: &mut Visitor<'_, T>) -> Result<()> {
-    let alike = |a: &Cell<'_, T>, b: &Cell<'_, T>| match (a, b) {
+fn emit_row<T: TrieEntry>(
+    row: &[LeafEntryRef<'_, T>],
+    f: &mut TrieDiffVisitor<'_, T>,
+) -> RecordResult<()> {
+    let alike = |a: &LeafEntryRef<'_, T>, b: &LeafEntryRef<'_, T>| match (a, b) {
         (None, None) => true,
         (Some((a, i)), Some((b, j))) => a.bytes(*i) == b.bytes(*j),
         _ => false,
@@ -211,7 +222,7 @@ fn show<T: Entry>(row: &[Cell<'_, T>], f: &mut Visitor<'_, T>) -> Result<()> {
         return Ok(());
     }
     // Most heads share the same entry, so decode distinct encodings only once.
-    let (mut known, mut values) = (Vec::<&Cell<'_, T>>::new(), Vec::<T>::new());
+    let (mut known, mut values) = (Vec::<&LeafEntryRef<'_, T>>::new(), Vec::<T>::new());
     let mut at: Vec<Option<usize>> = Vec::with_capacity(row.len());
     for cell in row {
         let found = known.iter().position(|k| alike(k, cell));

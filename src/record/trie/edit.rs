@@ -1,16 +1,16 @@
 //! Applies batches of insertions, replacements and removals, rewriting only the affected nodes.
 
 use crate::base::id::Oid;
-use crate::record::trie::key::{DIGITS, Key};
-use crate::record::trie::leaf::Item;
+use crate::record::trie::key::{DIGITS, TrieKey};
+use crate::record::trie::leaf::TrieLeafItem;
 use crate::record::trie::{
-    Branch, Entry, LEAF_MAX, Link, Node, load, load_root, put_branch, put_leaf,
+    LEAF_MAX, TrieBranch, TrieEntry, TrieLink, TrieNode, load, load_root, put_branch, put_leaf,
 };
-use crate::record::{Result, Source};
+use crate::record::{RecordResult, RecordStore};
 
 /// An edit of a trie.
 #[derive(Clone, Debug)]
-pub enum Edit<T: Entry> {
+pub enum TrieEdit<T: TrieEntry> {
     /// Inserts an entry, replacing any entry with the same id.
     Put(T),
     /// Removes an entry if present.
@@ -18,43 +18,46 @@ pub enum Edit<T: Entry> {
 }
 
 /// An edit with a precomputed key.
-struct Keyed<T: Entry> {
-    key: Key,
+struct KeyedTrieEdit<T: TrieEntry> {
+    key: TrieKey,
     id: T::Id,
     entry: Option<T>,
 }
 
 /// A subtree under modification. Untouched children remain links.
-enum Work<T: Entry> {
-    Leaf(Vec<Item<T>>),
-    Branch { skip: Vec<u8>, kids: Kids<T> },
+enum MutableTrieNode<T: TrieEntry> {
+    Leaf(Vec<TrieLeafItem<T>>),
+    Branch {
+        skip: Vec<u8>,
+        children: MutableTrieChildren<T>,
+    },
 }
 
-enum Kid<T: Entry> {
-    Stored(Link),
-    Fresh(Work<T>),
+enum MutableTrieChild<T: TrieEntry> {
+    Stored(TrieLink),
+    Loaded(MutableTrieNode<T>),
 }
 
 /// Edits per batch. Bounds the number of nodes unpacked in memory.
-const AT_ONCE: usize = 1 << 14;
+const BATCH_SIZE: usize = 1 << 14;
 
 /// Applies edits to the trie at `root` and returns the new root. The last edit of an id wins.
 ///
 /// # Errors
 /// Fails if the trie cannot be read or written.
-pub fn edit<T: Entry>(
-    src: Source<'_>,
+pub fn edit<T: TrieEntry>(
+    src: RecordStore<'_>,
     mut root: Oid,
-    edits: impl IntoIterator<Item = Edit<T>>,
-) -> Result<Oid> {
-    let mut keyed: Vec<Keyed<T>> = edits
+    edits: impl IntoIterator<Item = TrieEdit<T>>,
+) -> RecordResult<Oid> {
+    let mut keyed: Vec<KeyedTrieEdit<T>> = edits
         .into_iter()
         .map(|e| {
             let (id, entry) = match e {
-                Edit::Put(entry) => (entry.id(), Some(entry)),
-                Edit::Remove(id) => (id, None),
+                TrieEdit::Put(entry) => (entry.id(), Some(entry)),
+                TrieEdit::Remove(id) => (id, None),
             };
-            Keyed {
+            KeyedTrieEdit {
                 key: T::key(&id),
                 id,
                 entry,
@@ -65,7 +68,7 @@ pub fn edit<T: Entry>(
     keyed.sort_by(|a, b| (a.key, &a.id).cmp(&(b.key, &b.id)));
     let mut rest = keyed.into_iter();
     loop {
-        let part: Vec<Keyed<T>> = rest.by_ref().take(AT_ONCE).collect();
+        let part: Vec<KeyedTrieEdit<T>> = rest.by_ref().take(BATCH_SIZE).collect();
         if part.is_empty() {
             return Ok(root);
         }
@@ -73,9 +76,13 @@ pub fn edit<T: Entry>(
     }
 }
 
-fn edit_sorted<T: Entry>(src: Source<'_>, root: Oid, keyed: &[Keyed<T>]) -> Result<Oid> {
+fn edit_sorted<T: TrieEntry>(
+    src: RecordStore<'_>,
+    root: Oid,
+    keyed: &[KeyedTrieEdit<T>],
+) -> RecordResult<Oid> {
     let work = unpack(load_root(src, root)?);
-    let keyed: Vec<&Keyed<T>> = keyed.iter().collect();
+    let keyed: Vec<&KeyedTrieEdit<T>> = keyed.iter().collect();
     let work = apply(src, Some(work), 0, &keyed)?;
     let link = match work {
         Some(work) => store(src, work)?,
@@ -84,78 +91,88 @@ fn edit_sorted<T: Entry>(src: Source<'_>, root: Oid, keyed: &[Keyed<T>]) -> Resu
     Ok(link.id)
 }
 
-fn unpack<T: Entry>(node: Node<T>) -> Work<T> {
+fn unpack<T: TrieEntry>(node: TrieNode<T>) -> MutableTrieNode<T> {
     match node {
-        Node::Leaf(leaf) => Work::Leaf(Item::all(&leaf)),
-        Node::Branch(b) => Work::Branch {
+        TrieNode::Leaf(leaf) => MutableTrieNode::Leaf(TrieLeafItem::all(&leaf)),
+        TrieNode::Branch(b) => MutableTrieNode::Branch {
             skip: b.skip.clone(),
-            kids: b.kids.map(|k| k.map(|link| Box::new(Kid::Stored(link)))),
+            children: b
+                .children
+                .map(|k| k.map(|link| Box::new(MutableTrieChild::Stored(link)))),
         },
     }
 }
 
-fn store<T: Entry>(src: Source<'_>, work: Work<T>) -> Result<Link> {
+fn store<T: TrieEntry>(src: RecordStore<'_>, work: MutableTrieNode<T>) -> RecordResult<TrieLink> {
     match work {
-        Work::Leaf(entries) => put_leaf(src, &entries),
-        Work::Branch { skip, kids } => {
+        MutableTrieNode::Leaf(entries) => put_leaf(src, &entries),
+        MutableTrieNode::Branch { skip, children } => {
             let mut links = [None; 8];
-            for (slot, kid) in links.iter_mut().zip(kids) {
-                *slot = match kid.map(|k| *k) {
+            for (slot, child) in links.iter_mut().zip(children) {
+                *slot = match child.map(|k| *k) {
                     None => None,
-                    Some(Kid::Stored(link)) => Some(link),
-                    Some(Kid::Fresh(work)) => Some(store(src, work)?),
+                    Some(MutableTrieChild::Stored(link)) => Some(link),
+                    Some(MutableTrieChild::Loaded(work)) => Some(store(src, work)?),
                 };
             }
-            put_branch::<T>(src, Branch { skip, kids: links })
+            put_branch::<T>(
+                src,
+                TrieBranch {
+                    skip,
+                    children: links,
+                },
+            )
         }
     }
 }
 
 /// Applies edits to the subtree at `depth` digits. Returns `None` if the subtree becomes empty.
-fn apply<T: Entry>(
-    src: Source<'_>,
-    work: Option<Work<T>>,
+fn apply<T: TrieEntry>(
+    src: RecordStore<'_>,
+    work: Option<MutableTrieNode<T>>,
     depth: usize,
-    edits: &[&Keyed<T>],
-) -> Result<Option<Work<T>>> {
-    let (skip, mut kids) = match work {
+    edits: &[&KeyedTrieEdit<T>],
+) -> RecordResult<Option<MutableTrieNode<T>>> {
+    let (skip, mut children) = match work {
         None => return Ok(build(merge(Vec::new(), edits), depth)),
-        Some(Work::Leaf(entries)) => return Ok(build(merge(entries, edits), depth)),
-        Some(Work::Branch { skip, kids }) => make_room(skip, kids, depth, edits),
+        Some(MutableTrieNode::Leaf(entries)) => return Ok(build(merge(entries, edits), depth)),
+        Some(MutableTrieNode::Branch { skip, children }) => {
+            split_prefix(skip, children, depth, edits)
+        }
     };
     let at = depth + skip.len();
     // Edits outside the prefix can now only be removals of absent entries.
-    let edits: Vec<&Keyed<T>> = edits
+    let edits: Vec<&KeyedTrieEdit<T>> = edits
         .iter()
         .copied()
-        .filter(|e| common(&skip, &e.key, depth) == skip.len())
+        .filter(|e| matching_digits(&skip, &e.key, depth) == skip.len())
         .collect();
     for group in edits.chunk_by(|a, b| a.key.digit(at) == b.key.digit(at)) {
         let digit = group.first().map_or(0, |e| e.key.digit(at));
-        let Some(slot) = kids.get_mut(usize::from(digit)) else {
+        let Some(slot) = children.get_mut(usize::from(digit)) else {
             continue;
         };
-        let kid = match slot.take().map(|k| *k) {
+        let child = match slot.take().map(|k| *k) {
             None => None,
-            Some(Kid::Fresh(work)) => Some(work),
-            Some(Kid::Stored(link)) => Some(unpack(load(src, link, at + 1)?)),
+            Some(MutableTrieChild::Loaded(work)) => Some(work),
+            Some(MutableTrieChild::Stored(link)) => Some(unpack(load(src, link, at + 1)?)),
         };
-        *slot = apply(src, kid, at + 1, group)?.map(|w| Box::new(Kid::Fresh(w)));
+        *slot = apply(src, child, at + 1, group)?.map(|w| Box::new(MutableTrieChild::Loaded(w)));
     }
     if edits.iter().any(|e| e.entry.is_none()) {
-        return shrink(src, skip, kids, depth);
+        return shrink(src, skip, children, depth);
     }
-    Ok(Some(Work::Branch { skip, kids }))
+    Ok(Some(MutableTrieNode::Branch { skip, children }))
 }
 
-type Kids<T> = [Option<Box<Kid<T>>>; 8];
+type MutableTrieChildren<T> = [Option<Box<MutableTrieChild<T>>>; 8];
 
-fn no_kids<T: Entry>() -> Kids<T> {
+fn no_children<T: TrieEntry>() -> MutableTrieChildren<T> {
     std::array::from_fn(|_| None)
 }
 
 /// Counts the leading digits of `skip` matching `key` from `depth`.
-fn common(skip: &[u8], key: &Key, depth: usize) -> usize {
+fn matching_digits(skip: &[u8], key: &TrieKey, depth: usize) -> usize {
     skip.iter()
         .zip(depth..)
         .take_while(|(d, i)| key.digit(*i) == **d)
@@ -163,37 +180,46 @@ fn common(skip: &[u8], key: &Key, depth: usize) -> usize {
 }
 
 /// Shortens the prefix of a branch to cover every inserted key.
-fn make_room<T: Entry>(
+fn split_prefix<T: TrieEntry>(
     mut skip: Vec<u8>,
-    kids: Kids<T>,
+    children: MutableTrieChildren<T>,
     depth: usize,
-    edits: &[&Keyed<T>],
-) -> (Vec<u8>, Kids<T>) {
+    edits: &[&KeyedTrieEdit<T>],
+) -> (Vec<u8>, MutableTrieChildren<T>) {
     let shared = edits
         .iter()
         .filter(|e| e.entry.is_some())
-        .map(|e| common(&skip, &e.key, depth))
+        .map(|e| matching_digits(&skip, &e.key, depth))
         .min()
         .unwrap_or(skip.len());
     let mut below = skip.split_off(shared);
     if below.is_empty() {
-        return (skip, kids);
+        return (skip, children);
     }
     let digit = usize::from(below.remove(0));
-    let mut above = no_kids();
+    let mut above = no_children();
     if let Some(slot) = above.get_mut(digit) {
-        *slot = Some(Box::new(Kid::Fresh(Work::Branch { skip: below, kids })));
+        *slot = Some(Box::new(MutableTrieChild::Loaded(
+            MutableTrieNode::Branch {
+                skip: below,
+                children,
+            },
+        )));
     }
     (skip, above)
 }
 
 /// Merges edits into entries. The inputs must be sorted by key and id.
-fn merge<T: Entry>(old: Vec<Item<T>>, edits: &[&Keyed<T>]) -> Vec<(Key, Item<T>)> {
-    let mut out: Vec<(Key, Item<T>)> = Vec::with_capacity(old.len() + edits.len());
-    let mut old = old.into_iter().map(|e| (e.place(), e)).peekable();
+fn merge<T: TrieEntry>(
+    old: Vec<TrieLeafItem<T>>,
+    edits: &[&KeyedTrieEdit<T>],
+) -> Vec<(TrieKey, TrieLeafItem<T>)> {
+    let mut out: Vec<(TrieKey, TrieLeafItem<T>)> = Vec::with_capacity(old.len() + edits.len());
+    let mut old = old.into_iter().map(|e| (e.trie_key(), e)).peekable();
     let mut edits = edits.iter().peekable();
     while let Some(edit) = edits.next() {
-        let order = |key: Key, e: &Item<T>| key.cmp(&edit.key).then_with(|| e.cmp_id(&edit.id));
+        let order =
+            |key: TrieKey, e: &TrieLeafItem<T>| key.cmp(&edit.key).then_with(|| e.cmp_id(&edit.id));
         while let Some(e) = old.next_if(|(key, e)| order(*key, e).is_lt()) {
             out.push(e);
         }
@@ -202,7 +228,7 @@ fn merge<T: Entry>(old: Vec<Item<T>>, edits: &[&Keyed<T>]) -> Vec<(Key, Item<T>)
             continue;
         }
         if let Some(entry) = &edit.entry {
-            out.push((edit.key, Item::New(entry.clone())));
+            out.push((edit.key, TrieLeafItem::New(entry.clone())));
         }
     }
     out.extend(old);
@@ -210,78 +236,90 @@ fn merge<T: Entry>(old: Vec<Item<T>>, edits: &[&Keyed<T>]) -> Vec<(Key, Item<T>)
 }
 
 /// Builds the canonical subtree for sorted entries.
-fn build<T: Entry>(entries: Vec<(Key, Item<T>)>, depth: usize) -> Option<Work<T>> {
+fn build<T: TrieEntry>(
+    entries: Vec<(TrieKey, TrieLeafItem<T>)>,
+    depth: usize,
+) -> Option<MutableTrieNode<T>> {
     let (first, last) = (entries.first()?.0, entries.last()?.0);
-    let shared = first.common(&last, depth);
+    let shared = first.common_digits(&last, depth);
     let at = depth + shared;
     if entries.len() <= LEAF_MAX || at >= DIGITS {
-        return Some(Work::Leaf(entries.into_iter().map(|(_, e)| e).collect()));
+        return Some(MutableTrieNode::Leaf(
+            entries.into_iter().map(|(_, e)| e).collect(),
+        ));
     }
     let skip = (depth..at).map(|i| first.digit(i)).collect();
-    let mut groups: [Vec<(Key, Item<T>)>; 8] = std::array::from_fn(|_| Vec::new());
+    let mut groups: [Vec<(TrieKey, TrieLeafItem<T>)>; 8] = std::array::from_fn(|_| Vec::new());
     for e in entries {
         if let Some(group) = groups.get_mut(usize::from(e.0.digit(at))) {
             group.push(e);
         }
     }
-    let kids = groups.map(|g| build(g, at + 1).map(|w| Box::new(Kid::Fresh(w))));
-    Some(Work::Branch { skip, kids })
+    let children = groups.map(|g| build(g, at + 1).map(|w| Box::new(MutableTrieChild::Loaded(w))));
+    Some(MutableTrieNode::Branch { skip, children })
 }
 
 /// Restores the canonical form of a branch after removals.
-fn shrink<T: Entry>(
-    src: Source<'_>,
+fn shrink<T: TrieEntry>(
+    src: RecordStore<'_>,
     mut skip: Vec<u8>,
-    mut kids: Kids<T>,
+    mut children: MutableTrieChildren<T>,
     depth: usize,
-) -> Result<Option<Work<T>>> {
+) -> RecordResult<Option<MutableTrieNode<T>>> {
     let at = depth + skip.len();
-    let mut live = (0_u8..8).filter(|d| kids.get(usize::from(*d)).is_some_and(Option::is_some));
+    let mut live = (0_u8..8).filter(|d| children.get(usize::from(*d)).is_some_and(Option::is_some));
     let (first, second) = (live.next(), live.next());
     let Some(digit) = first else { return Ok(None) };
     // A single child replaces the branch.
     if second.is_none() {
-        let Some(kid) = kids.get_mut(usize::from(digit)).and_then(Option::take) else {
+        let Some(child) = children.get_mut(usize::from(digit)).and_then(Option::take) else {
             return Ok(None);
         };
-        return Ok(Some(match open(src, *kid, at + 1)? {
-            Work::Leaf(entries) => Work::Leaf(entries),
-            Work::Branch { skip: below, kids } => {
+        return Ok(Some(match open(src, *child, at + 1)? {
+            MutableTrieNode::Leaf(entries) => MutableTrieNode::Leaf(entries),
+            MutableTrieNode::Branch {
+                skip: below,
+                children,
+            } => {
                 skip.push(digit);
                 skip.extend(below);
-                Work::Branch { skip, kids }
+                MutableTrieNode::Branch { skip, children }
             }
         }));
     }
-    let is_branch = |kid: &Kid<T>| match kid {
-        Kid::Stored(link) => link.is_tree,
-        Kid::Fresh(work) => matches!(work, Work::Branch { .. }),
+    let is_branch = |child: &MutableTrieChild<T>| match child {
+        MutableTrieChild::Stored(link) => link.is_tree,
+        MutableTrieChild::Loaded(work) => matches!(work, MutableTrieNode::Branch { .. }),
     };
-    if kids.iter().flatten().any(|k| is_branch(k)) {
-        return Ok(Some(Work::Branch { skip, kids }));
+    if children.iter().flatten().any(|k| is_branch(k)) {
+        return Ok(Some(MutableTrieNode::Branch { skip, children }));
     }
     // The children (at most eight) are leaves. Collapse the branch if the entries fit in a single
     // leaf.
     let mut all = Vec::new();
-    for slot in &mut kids {
-        let Some(kid) = slot.take() else { continue };
-        let opened = open(src, *kid, at + 1)?;
-        if let Work::Leaf(entries) = &opened
+    for slot in &mut children {
+        let Some(child) = slot.take() else { continue };
+        let opened = open(src, *child, at + 1)?;
+        if let MutableTrieNode::Leaf(entries) = &opened
             && all.len() <= LEAF_MAX
         {
             all.extend(entries.iter().cloned());
         }
-        *slot = Some(Box::new(Kid::Fresh(opened)));
+        *slot = Some(Box::new(MutableTrieChild::Loaded(opened)));
     }
     if all.len() <= LEAF_MAX {
-        return Ok(Some(Work::Leaf(all)));
+        return Ok(Some(MutableTrieNode::Leaf(all)));
     }
-    Ok(Some(Work::Branch { skip, kids }))
+    Ok(Some(MutableTrieNode::Branch { skip, children }))
 }
 
-fn open<T: Entry>(src: Source<'_>, kid: Kid<T>, depth: usize) -> Result<Work<T>> {
-    match kid {
-        Kid::Fresh(work) => Ok(work),
-        Kid::Stored(link) => Ok(unpack(load(src, link, depth)?)),
+fn open<T: TrieEntry>(
+    src: RecordStore<'_>,
+    child: MutableTrieChild<T>,
+    depth: usize,
+) -> RecordResult<MutableTrieNode<T>> {
+    match child {
+        MutableTrieChild::Loaded(work) => Ok(work),
+        MutableTrieChild::Stored(link) => Ok(unpack(load(src, link, depth)?)),
     }
 }

@@ -10,9 +10,9 @@ pub const PARENT_DIGITS: usize = 43;
 
 /// The position of an entry in a trie. Sorts by digits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct Key([u8; 24]);
+pub struct TrieKey([u8; 24]);
 
-impl Key {
+impl TrieKey {
     /// Returns the key of a record: a zero bit, the id, then zeros. The last six id bits form two
     /// whole digits, so an aligned run of 64 ids shares a leaf.
     #[must_use]
@@ -52,7 +52,7 @@ impl Key {
 
     /// Counts the consecutive equal digits starting at `from`.
     #[must_use]
-    pub fn common(&self, other: &Self, from: usize) -> usize {
+    pub fn common_digits(&self, other: &Self, from: usize) -> usize {
         (from..DIGITS)
             .take_while(|i| self.digit(*i) == other.digit(*i))
             .count()
@@ -64,8 +64,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn digits_spell_the_bits() {
-        let key = Key::of_id(FileId {
+    fn digits_are_octal_groups_of_the_id() {
+        let key = TrieKey::of_id(FileId {
             branch: u64::MAX,
             n: 0b101_001,
         });
@@ -78,9 +78,9 @@ mod tests {
     #[test]
     fn names_of_one_directory_share_their_prefix() {
         let dir = FileId { branch: 9, n: 7 };
-        let a = Key::of_name(dir, &EntryName::new("a").expect("valid"));
-        let b = Key::of_name(dir, &EntryName::new("b").expect("valid"));
-        assert!(a.common(&b, 0) >= PARENT_DIGITS && a != b);
-        assert!(Key::of_id(dir).common(&a, 0) >= PARENT_DIGITS);
+        let a = TrieKey::of_name(dir, &EntryName::new("a").expect("valid"));
+        let b = TrieKey::of_name(dir, &EntryName::new("b").expect("valid"));
+        assert!(a.common_digits(&b, 0) >= PARENT_DIGITS && a != b);
+        assert!(TrieKey::of_id(dir).common_digits(&a, 0) >= PARENT_DIGITS);
     }
 }

@@ -8,13 +8,13 @@ use std::cmp::Ordering;
 use std::sync::Arc;
 
 use crate::base::id::Oid;
-use crate::record::trie::key::Key;
-use crate::record::trie::{Entry, LEAF_VERSION};
-use crate::record::{RecordError, Result};
+use crate::record::trie::key::TrieKey;
+use crate::record::trie::{LEAF_VERSION, TrieEntry};
+use crate::record::{RecordError, RecordResult};
 
 /// An encoded leaf with an index of the entries.
-pub struct Leaf<T: Entry> {
-    of: Oid,
+pub struct TrieLeaf<T: TrieEntry> {
+    oid: Oid,
     data: Arc<Vec<u8>>,
     /// Entry ids in stored order.
     ids: Vec<T::Id>,
@@ -22,18 +22,18 @@ pub struct Leaf<T: Entry> {
     bounds: Vec<usize>,
 }
 
-impl<T: Entry> std::fmt::Debug for Leaf<T> {
+impl<T: TrieEntry> std::fmt::Debug for TrieLeaf<T> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Leaf")
-            .field("of", &self.of)
+            .field("of", &self.oid)
             .finish_non_exhaustive()
     }
 }
 
-impl<T: Entry> Leaf<T> {
+impl<T: TrieEntry> TrieLeaf<T> {
     /// Indexes the entries of a leaf blob.
-    pub(crate) fn parse(of: Oid, data: Arc<Vec<u8>>) -> Result<Self> {
-        let bad = |why: &str| RecordError::malformed(of, "a trie leaf", why);
+    pub(crate) fn parse(oid: Oid, data: Arc<Vec<u8>>) -> RecordResult<Self> {
+        let bad = |why: &str| RecordError::malformed(oid, "a trie leaf", why);
         let (version, body) = data.split_first().ok_or_else(|| bad("it is empty"))?;
         if *version != LEAF_VERSION {
             return Err(bad("another version of cellfs wrote it, in another format"));
@@ -41,12 +41,17 @@ impl<T: Entry> Leaf<T> {
         let (count, mut rest): (usize, _) =
             postcard::take_from_bytes(body).map_err(|e| bad(&e.to_string()))?;
         // A forged count must not cause a large allocation.
-        let room = count.min(rest.len());
-        let (mut ids, mut bounds) = (Vec::with_capacity(room), Vec::with_capacity(room + 1));
+        let capacity = count.min(rest.len());
+        let (mut ids, mut bounds) = (
+            Vec::with_capacity(capacity),
+            Vec::with_capacity(capacity + 1),
+        );
         bounds.push(data.len() - rest.len());
         for _ in 0..count {
-            let (id, len) = T::take(rest).ok_or_else(|| bad("its entries do not parse"))?;
-            rest = rest.get(len..).ok_or_else(|| bad("an entry is truncated"))?;
+            let (id, len) = T::scan(rest).ok_or_else(|| bad("its entries do not parse"))?;
+            rest = rest
+                .get(len..)
+                .ok_or_else(|| bad("an entry is truncated"))?;
             ids.push(id);
             bounds.push(data.len() - rest.len());
         }
@@ -54,7 +59,7 @@ impl<T: Entry> Leaf<T> {
             return Err(bad("trailing bytes after the last entry"));
         }
         Ok(Self {
-            of,
+            oid,
             data,
             ids,
             bounds,
@@ -67,7 +72,7 @@ impl<T: Entry> Leaf<T> {
     }
 
     /// Estimates the memory use in bytes.
-    pub(crate) fn memory(&self) -> usize {
+    pub(crate) fn memory_size(&self) -> usize {
         let each = size_of::<T::Id>() + size_of::<usize>();
         self.data.len() + self.ids.len() * each + size_of::<Self>() + super::NODE_BYTES
     }
@@ -85,21 +90,21 @@ impl<T: Entry> Leaf<T> {
     }
 
     /// Decodes entry `i` and calls `f` with the result.
-    pub(crate) fn show(&self, i: usize, f: &mut dyn FnMut(&T)) -> Result<()> {
+    pub(crate) fn with_entry(&self, i: usize, f: &mut dyn FnMut(&T)) -> RecordResult<()> {
         let id = self.ids.get(i);
-        id.map_or(Ok(()), |id| T::show(id, self.bytes(i), f))
-            .map_err(|e| RecordError::malformed(self.of, "a trie leaf", e.to_string()))
+        id.map_or(Ok(()), |id| T::with_decoded(id, self.bytes(i), f))
+            .map_err(|e| RecordError::malformed(self.oid, "a trie leaf", e.to_string()))
     }
 
     /// Decodes entry `i`.
-    pub(crate) fn entry(&self, i: usize) -> Result<Option<T>> {
+    pub(crate) fn entry(&self, i: usize) -> RecordResult<Option<T>> {
         let mut found = None;
-        self.show(i, &mut |e| found = Some(e.clone()))?;
+        self.with_entry(i, &mut |e| found = Some(e.clone()))?;
         Ok(found)
     }
 
     /// Looks up an entry by id.
-    pub(crate) fn find(&self, id: &T::Id) -> Result<Option<T>> {
+    pub(crate) fn find(&self, id: &T::Id) -> RecordResult<Option<T>> {
         match self.ids.iter().rposition(|i| i == id) {
             Some(i) => self.entry(i),
             None => Ok(None),
@@ -109,24 +114,24 @@ impl<T: Entry> Leaf<T> {
 
 /// An entry of a leaf under construction.
 #[derive(Clone)]
-pub(crate) enum Item<T: Entry> {
+pub(crate) enum TrieLeafItem<T: TrieEntry> {
     /// An entry copied verbatim from an existing leaf.
-    Kept(Arc<Leaf<T>>, usize),
+    Kept(Arc<TrieLeaf<T>>, usize),
     /// A new entry.
     New(T),
 }
 
-impl<T: Entry> Item<T> {
+impl<T: TrieEntry> TrieLeafItem<T> {
     /// Returns the entries of `leaf` as items.
-    pub(crate) fn all(leaf: &Arc<Leaf<T>>) -> Vec<Self> {
+    pub(crate) fn all(leaf: &Arc<TrieLeaf<T>>) -> Vec<Self> {
         let each = (0..leaf.ids.len()).map(|i| Self::Kept(Arc::clone(leaf), i));
         each.collect()
     }
 
-    pub(crate) fn place(&self) -> Key {
+    pub(crate) fn trie_key(&self) -> TrieKey {
         match self {
             Self::Kept(leaf, i) => T::key(leaf.id(*i)),
-            Self::New(e) => e.place(),
+            Self::New(e) => e.trie_key(),
         }
     }
 
@@ -140,16 +145,16 @@ impl<T: Entry> Item<T> {
 }
 
 /// Encodes `items` as a leaf.
-pub(crate) fn encode<T: Entry>(items: &[Item<T>]) -> Result<Vec<u8>> {
+pub(crate) fn encode<T: TrieEntry>(items: &[TrieLeafItem<T>]) -> RecordResult<Vec<u8>> {
     let mut data = vec![LEAF_VERSION];
     data = postcard::to_extend(&items.len(), data).map_err(RecordError::Encode)?;
     for item in items {
         data = match item {
-            Item::Kept(leaf, i) => {
+            TrieLeafItem::Kept(leaf, i) => {
                 data.extend_from_slice(leaf.bytes(*i));
                 data
             }
-            Item::New(e) => postcard::to_extend(e, data).map_err(RecordError::Encode)?,
+            TrieLeafItem::New(e) => postcard::to_extend(e, data).map_err(RecordError::Encode)?,
         };
     }
     Ok(data)

@@ -6,19 +6,19 @@ use proptest::collection::vec;
 use proptest::prelude::{ProptestConfig, any, prop_oneof, proptest};
 use proptest::strategy::{Just, Strategy};
 
-use super::{Edit, Node, differing, edit, empty, get, load_root, visit};
+use super::{TrieEdit, TrieNode, differing, edit, empty, get, load_root, visit};
 use crate::base::id::{FileId, Oid};
 use crate::base::name::EntryName;
-use crate::record::cache::Cache;
+use crate::record::cache::TrieCache;
 use crate::record::model::Record;
-use crate::record::state::{Placed, State};
-use crate::record::trie::key::Key;
-use crate::record::{Source, refs};
-use crate::store::objects::{Memory, ObjectKind, Objects};
+use crate::record::state::{NameEntry, RecordState};
+use crate::record::trie::key::TrieKey;
+use crate::record::{RecordStore, refs};
+use crate::store::objects::{MemoryStore, ObjectKind, ObjectStore};
 
 fn record(branch: u64, n: u64, mode: u32) -> Record {
     let mut r = Record::new(FileId { branch, n });
-    r.fields.mode = Some(crate::record::model::Lww {
+    r.fields.mode = Some(crate::record::model::LwwRegister {
         stamp: crate::base::stamp::Stamp::default(),
         value: mode,
     });
@@ -32,14 +32,14 @@ fn ids() -> impl Strategy<Value = (u64, u64)> {
     (branch, n)
 }
 
-fn build(src: Source<'_>, edits: Vec<Edit<Record>>) -> Oid {
+fn build(src: RecordStore<'_>, edits: Vec<TrieEdit<Record>>) -> Oid {
     let root = empty::<Record>(src).expect("memory");
     edit(src, root, edits).expect("memory")
 }
 
-fn all(src: Source<'_>, root: Oid) -> Vec<Record> {
+fn all(src: RecordStore<'_>, root: Oid) -> Vec<Record> {
     let mut out = Vec::new();
-    let any = Key::of_id(FileId::ROOT);
+    let any = TrieKey::of_id(FileId::ROOT);
     visit(src, root, &any, 0, &mut |r: &Record| out.push(r.clone())).expect("memory");
     out
 }
@@ -48,11 +48,11 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 60, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn equal_sets_of_entries_have_equal_ids_whatever_was_done_to_make_them(
+    fn root_id_is_independent_of_edit_history(
         steps in vec(vec((ids(), 0_u32..3), 1..120), 1..8),
     ) {
-        let (objs, cache) = (Memory::default(), Cache::default());
-        let src = Source::new(&objs, &cache);
+        let (objs, cache) = (MemoryStore::default(), TrieCache::default());
+        let src = RecordStore::new(&objs, &cache);
         let mut model: BTreeMap<FileId, Record> = BTreeMap::new();
         let mut root = empty::<Record>(src).expect("memory");
         let mut roots = vec![(root, model.clone())];
@@ -62,20 +62,20 @@ proptest! {
                 let r = record(branch, n, what);
                 if what == 0 {
                     model.remove(&r.id);
-                    edits.push(Edit::Remove(r.id));
+                    edits.push(TrieEdit::Remove(r.id));
                 } else {
                     model.insert(r.id, r.clone());
-                    edits.push(Edit::Put(r));
+                    edits.push(TrieEdit::Put(r));
                 }
             }
             root = edit(src, root, edits).expect("memory");
             roots.push((root, model.clone()));
         }
-        let rebuilt = build(src, model.values().rev().cloned().map(Edit::Put).collect());
+        let rebuilt = build(src, model.values().rev().cloned().map(TrieEdit::Put).collect());
         assert_eq!(root, rebuilt);
         // Use a fresh cache to read from the stored objects.
-        let cache = Cache::default();
-        let src = Source::new(&objs, &cache);
+        let cache = TrieCache::default();
+        let src = RecordStore::new(&objs, &cache);
         assert_eq!(all(src, root), model.values().cloned().collect::<Vec<_>>());
         for (a, then) in &roots {
             let rows = differing::<Record>(src, &[*a, root]).expect("memory");
@@ -103,12 +103,12 @@ proptest! {
     fn removing_everything_leaves_the_empty_trie(
         some in vec(ids(), 1..300),
     ) {
-        let (objs, cache) = (Memory::default(), Cache::default());
-        let src = Source::new(&objs, &cache);
-        let puts = some.iter().map(|(b, n)| Edit::Put(record(*b, *n, 1))).collect();
+        let (objs, cache) = (MemoryStore::default(), TrieCache::default());
+        let src = RecordStore::new(&objs, &cache);
+        let puts = some.iter().map(|(b, n)| TrieEdit::Put(record(*b, *n, 1))).collect();
         let root = build(src, puts);
         let gone = some.iter().map(|(branch, n)| {
-            Edit::<Record>::Remove(FileId { branch: *branch, n: *n })
+            TrieEdit::<Record>::Remove(FileId { branch: *branch, n: *n })
         });
         let end = edit(src, root, gone).expect("memory");
         assert_eq!(end, empty::<Record>(src).expect("memory"));
@@ -120,13 +120,13 @@ fn name(i: usize) -> EntryName {
 }
 
 #[test]
-fn a_listing_is_one_range_and_a_lookup_one_descent() {
-    let (objs, cache) = (Memory::default(), Cache::default());
-    let src = Source::new(&objs, &cache);
+fn name_trie_supports_listing_and_lookup() {
+    let (objs, cache) = (MemoryStore::default(), TrieCache::default());
+    let src = RecordStore::new(&objs, &cache);
     let dir = |n| FileId { branch: 3, n };
     let mut edits = Vec::new();
     for i in 0..1000 {
-        edits.push(Edit::Put(Placed {
+        edits.push(TrieEdit::Put(NameEntry {
             parent: dir(i as u64 % 3),
             name: name(i),
             id: FileId {
@@ -135,78 +135,82 @@ fn a_listing_is_one_range_and_a_lookup_one_descent() {
             },
         }));
     }
-    let names = edit(src, empty::<Placed>(src).expect("memory"), edits).expect("memory");
-    let state = State {
+    let names = edit(src, empty::<NameEntry>(src).expect("memory"), edits).expect("memory");
+    let state = RecordState {
         names,
         ids: empty::<Record>(src).expect("memory"),
-        refs: refs::put(&objs, &refs::Refs::default()).expect("memory"),
+        refs: refs::put(&objs, &refs::VolumeRefs::default()).expect("memory"),
     };
-    assert_eq!(state.placed_in(src, dir(1)).expect("memory").len(), 333);
-    assert_eq!(state.placed_in(src, dir(9)).expect("memory").len(), 0);
-    let found = state.placed(src, dir(2), &name(500)).expect("memory");
+    assert_eq!(state.children(src, dir(1)).expect("memory").len(), 333);
+    assert_eq!(state.children(src, dir(9)).expect("memory").len(), 0);
+    let found = state.files_at(src, dir(2), &name(500)).expect("memory");
     assert_eq!(found, [FileId { branch: 4, n: 500 }]);
     assert!(
         state
-            .placed(src, dir(1), &name(500))
+            .files_at(src, dir(1), &name(500))
             .expect("memory")
             .is_empty()
     );
 }
 
 #[test]
-fn more_edits_than_are_done_at_once_make_the_same_trie() {
-    let (objs, cache) = (Memory::default(), Cache::default());
-    let src = Source::new(&objs, &cache);
+fn batching_does_not_change_the_result() {
+    let (objs, cache) = (MemoryStore::default(), TrieCache::default());
+    let src = RecordStore::new(&objs, &cache);
     let empty = empty::<Record>(src).expect("memory");
     let count = 40_000;
-    let puts = (0..count).map(|n| Edit::Put(record(n % 7, n, 1)));
+    let puts = (0..count).map(|n| TrieEdit::Put(record(n % 7, n, 1)));
     let all = edit(src, empty, puts).expect("memory");
     let mut one_by_one = empty;
     for part in 0..8 {
         let puts = (part..count)
             .step_by(8)
-            .map(|n| Edit::Put(record(n % 7, n, 1)));
+            .map(|n| TrieEdit::Put(record(n % 7, n, 1)));
         one_by_one = edit(src, one_by_one, puts).expect("memory");
     }
     assert_eq!(all, one_by_one);
     // The last edit of an id wins regardless of batch boundaries.
     let gone = (0..count).flat_map(|n| {
         let id = FileId { branch: n % 7, n };
-        [Edit::Put(record(n % 7, n, 2)), Edit::Remove(id)]
+        [TrieEdit::Put(record(n % 7, n, 2)), TrieEdit::Remove(id)]
     });
     assert_eq!(edit(src, all, gone).expect("memory"), empty);
 }
 
 #[test]
 fn many_files_at_one_name_share_one_leaf() {
-    let (objs, cache) = (Memory::default(), Cache::default());
-    let src = Source::new(&objs, &cache);
-    let at = |n| Placed {
+    let (objs, cache) = (MemoryStore::default(), TrieCache::default());
+    let src = RecordStore::new(&objs, &cache);
+    let at = |n| NameEntry {
         parent: FileId::ROOT,
         name: name(0),
         id: FileId { branch: 1, n },
     };
-    let root = empty::<Placed>(src).expect("memory");
-    let full = edit(src, root, (0..100).map(|n| Edit::Put(at(n)))).expect("memory");
-    assert!(matches!(load_root::<Placed>(src, full), Ok(Node::Leaf(e)) if e.ids().len() == 100));
-    let other = Placed {
+    let root = empty::<NameEntry>(src).expect("memory");
+    let full = edit(src, root, (0..100).map(|n| TrieEdit::Put(at(n)))).expect("memory");
+    assert!(
+        matches!(load_root::<NameEntry>(src, full), Ok(TrieNode::Leaf(e)) if e.ids().len() == 100)
+    );
+    let other = NameEntry {
         name: name(1),
         ..at(0)
     };
-    let split = edit(src, full, vec![Edit::Put(other.clone())]).expect("memory");
+    let split = edit(src, full, vec![TrieEdit::Put(other.clone())]).expect("memory");
     assert!(matches!(
-        load_root::<Placed>(src, split),
-        Ok(Node::Branch(_))
+        load_root::<NameEntry>(src, split),
+        Ok(TrieNode::Branch(_))
     ));
-    let back = edit(src, split, vec![Edit::<Placed>::Remove(other)]).expect("memory");
+    let back = edit(src, split, vec![TrieEdit::<NameEntry>::Remove(other)]).expect("memory");
     assert_eq!(back, full);
 }
 
 #[test]
-fn foreign_bytes_are_refused_without_a_panic() {
-    let (objs, cache) = (Memory::default(), Cache::default());
-    let src = Source::new(&objs, &cache);
-    let records: Vec<Edit<Record>> = (0..70).map(|n| Edit::Put(record(1, n * 999, 1))).collect();
+fn corrupt_nodes_never_panic() {
+    let (objs, cache) = (MemoryStore::default(), TrieCache::default());
+    let src = RecordStore::new(&objs, &cache);
+    let records: Vec<TrieEdit<Record>> = (0..70)
+        .map(|n| TrieEdit::Put(record(1, n * 999, 1)))
+        .collect();
     let root = build(src, records);
     let tree = objs.get(&root, ObjectKind::Tree).expect("a branch");
     let leaf = objs.put(ObjectKind::Blob, vec![9, 9, 9]).expect("memory");

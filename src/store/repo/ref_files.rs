@@ -4,11 +4,11 @@ use std::fs;
 use std::io::{self, ErrorKind, Write};
 use std::path::Path;
 
-use super::Repo;
+use super::BareRepo;
 use crate::base::durable;
 use crate::base::id::Oid;
 
-impl Repo {
+impl BareRepo {
     /// Sets or removes a ref file. Refs are a projection of the head records, so they are
     /// replaced atomically but not fsynced.
     ///

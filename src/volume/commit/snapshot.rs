@@ -5,28 +5,28 @@
 
 use std::collections::{BTreeSet, HashSet};
 
-use super::{Batch, Over, Reach, Written, is_due};
+use super::{CommitBatch, CommitScope, WriteBase, WrittenFile, is_due};
 use crate::base::clock;
 use crate::base::id::FileId;
 use crate::base::stamp::Dot;
-use crate::merge::intent::{self, Sight};
-use crate::merge::shown::{self, Role};
-use crate::record::change::Change;
+use crate::merge::intent::{self, IntentContext};
+use crate::merge::visible::{self, EntryRole};
+use crate::record::change::RecordChange;
 use crate::volume::Volume;
-use crate::volume::inode::{Data, Ino, Inode};
-use crate::volume::live::{Live, Pending};
+use crate::volume::inode::{InodeContent, InodeNumber, VolumeInode};
+use crate::volume::inode_table::{InodeTable, PendingChange};
 
 /// Returns the dirty inodes that can be committed now.
-fn ready(volume: &Volume, live: &Live, what: Reach) -> BTreeSet<Ino> {
-    let (all, len_max) = (what == Reach::All, volume.file_bytes_max());
+fn ready_inodes(volume: &Volume, live: &InodeTable, what: CommitScope) -> BTreeSet<InodeNumber> {
+    let (all, len_max) = (what == CommitScope::All, volume.file_bytes_max());
     let now = clock::now_ms();
     let mut ids = HashSet::new();
-    let fit = |ino: &Ino| {
+    let fit = |ino: &InodeNumber| {
         let i = live.inodes.get(ino)?;
         // A pending change already sets the file's content. Passthrough writes made since go into
         // the following commit.
-        let next = i.is_shared() && live.rewritten.contains(&i.id());
-        let is_read = what != Reach::Read || volume.to_be_read(i).is_none();
+        let next = i.is_write_passthrough() && live.rewritten.contains(&i.id());
+        let is_read = what != CommitScope::Prehashed || volume.needs_prehash(i).is_none();
         if next || i.data.len() > len_max || !is_read {
             return None;
         }
@@ -43,8 +43,11 @@ fn ready(volume: &Volume, live: &Live, what: Reach) -> BTreeSet<Ino> {
 
 /// Removes and returns the pending changes, except for changes to held files. Also returns the
 /// numbers of the journal entries held back.
-fn split(live: &mut Live, held: &mut BTreeSet<FileId>) -> (Vec<Change>, BTreeSet<u64>) {
-    let is_field = |c: &Change| matches!(c, Change::Field { .. });
+fn split_pending(
+    live: &mut InodeTable,
+    held: &mut BTreeSet<FileId>,
+) -> (Vec<RecordChange>, BTreeSet<u64>) {
+    let is_field = |c: &RecordChange| matches!(c, RecordChange::Field { .. });
     let mut entries: BTreeSet<u64> = BTreeSet::new();
     // A journal entry is atomic: holding back a file holds back every file in the same entry,
     // transitively.
@@ -58,8 +61,8 @@ fn split(live: &mut Live, held: &mut BTreeSet<FileId>) -> (Vec<Change>, BTreeSet
                 entries.insert(p.entry);
             }
             // A new hard link is held back with the target file.
-            if let Change::Born { kind, .. } = &p.change
-                && kind.target().is_some_and(|file| held.contains(&file))
+            if let RecordChange::Create { kind, .. } = &p.change
+                && kind.link_target().is_some_and(|file| held.contains(&file))
             {
                 entries.insert(p.entry);
             }
@@ -67,12 +70,12 @@ fn split(live: &mut Live, held: &mut BTreeSet<FileId>) -> (Vec<Change>, BTreeSet
             held.extend(p.change.id().filter(|_| bound));
         }
     }
-    let stays = |p: &Pending| p.change.id().is_some_and(|id| held.contains(&id));
+    let stays = |p: &PendingChange| p.change.id().is_some_and(|id| held.contains(&id));
     let (keep, go): (Vec<_>, Vec<_>) = live.pending.drain(..).partition(stays);
     let held_entries = keep.iter().map(|p| p.entry).collect();
     live.pending = keep;
     let waits = live.pending.iter().filter_map(|p| match &p.change {
-        Change::Write { id, .. } => Some(*id),
+        RecordChange::Write { id, .. } => Some(*id),
         _ => None,
     });
     live.rewritten = waits.collect();
@@ -80,26 +83,35 @@ fn split(live: &mut Live, held: &mut BTreeSet<FileId>) -> (Vec<Change>, BTreeSet
 }
 
 /// Returns the ids of a file's hard-link records, whose changes are held back with the file.
-fn links_of(live: &Live, file: FileId) -> Vec<FileId> {
+fn links_of(live: &InodeTable, file: FileId) -> Vec<FileId> {
     let ino = live.by_id.get(&file);
     let Some(i) = ino.and_then(|ino| live.inodes.get(ino)) else {
         return Vec::new();
     };
-    let others = i.others.iter().flat_map(|o| &o.link);
-    i.shown.link.iter().chain(others).map(|l| l.id).collect()
+    let others = i.other_names.iter().flat_map(|o| &o.link);
+    i.shown
+        .link_records
+        .iter()
+        .chain(others)
+        .map(|l| l.id)
+        .collect()
 }
 
 /// Takes a snapshot of the changes that are ready to commit.
-pub(in crate::volume) fn take(volume: &Volume, live: &mut Live, what: Reach) -> Batch {
-    let ready = ready(volume, live, what);
+pub(in crate::volume) fn take_batch(
+    volume: &Volume,
+    live: &mut InodeTable,
+    what: CommitScope,
+) -> CommitBatch {
+    let ready = ready_inodes(volume, live, what);
     let mut held = files_held_back(live, &ready);
-    let (changes, held_entries) = split(live, &mut held);
-    let stamp = live.numbers.next(clock::now_ms());
-    live.taken = volume.journal().last();
-    let mut batch = Batch {
+    let (changes, held_entries) = split_pending(live, &mut held);
+    let stamp = live.counters.peek_stamp(clock::now_ms());
+    live.last_taken_entry = volume.journal().last();
+    let mut batch = CommitBatch {
         stamp,
         births: 0,
-        upto: live.taken,
+        upto: live.last_taken_entry,
         held,
         held_entries,
         changes,
@@ -107,7 +119,7 @@ pub(in crate::volume) fn take(volume: &Volume, live: &mut Live, what: Reach) -> 
         detached: false,
     };
     let view = live.view.clone();
-    let sight = Sight {
+    let sight = IntentContext {
         src: volume.source(&view),
         state: &view.state,
     };
@@ -115,18 +127,18 @@ pub(in crate::volume) fn take(volume: &Volume, live: &mut Live, what: Reach) -> 
         take_content(volume, live, sight, ino, what, &mut batch);
     }
     if !batch.is_empty() {
-        batch.births = live.numbers.births;
-        live.numbers.took(stamp);
+        batch.births = live.counters.births;
+        live.counters.consume_stamp(stamp);
         take_touched_inodes(live, &batch);
     }
     batch
 }
 
 /// Returns the files that are still being written, whose changes wait for a later commit.
-fn files_held_back(live: &Live, ready: &BTreeSet<Ino>) -> BTreeSet<FileId> {
+fn files_held_back(live: &InodeTable, ready: &BTreeSet<InodeNumber>) -> BTreeSet<FileId> {
     let ids: HashSet<FileId> = ready
         .iter()
-        .filter_map(|i| live.inodes.get(i).map(Inode::id))
+        .filter_map(|i| live.inodes.get(i).map(VolumeInode::id))
         .collect();
     let waits = live.dirty.iter().filter(|i| !ready.contains(*i));
     // If the commit already has content for a file, passthrough writes to the file go into the next
@@ -134,24 +146,28 @@ fn files_held_back(live: &Live, ready: &BTreeSet<Ino>) -> BTreeSet<FileId> {
     let is_next = |id: FileId| ids.contains(&id) || live.rewritten.contains(&id);
     waits
         .filter_map(|i| live.inodes.get(i))
-        .filter(|i| !(i.is_shared() && is_next(i.id())))
-        .map(Inode::id)
+        .filter(|i| !(i.is_write_passthrough() && is_next(i.id())))
+        .map(VolumeInode::id)
         .collect()
 }
 
 /// Adds the content of a dirty inode to the batch, unless its file is held back.
 fn take_content(
     volume: &Volume,
-    live: &mut Live,
-    sight: Sight<'_>,
-    ino: Ino,
-    what: Reach,
-    batch: &mut Batch,
+    live: &mut InodeTable,
+    sight: IntentContext<'_>,
+    ino: InodeNumber,
+    what: CommitScope,
+    batch: &mut CommitBatch,
 ) {
-    let fresh = live.mint();
-    if live.inodes.get(&ino).is_some_and(|i| i.is_shared()) {
+    let fresh = live.allocate_file_id();
+    if live
+        .inodes
+        .get(&ino)
+        .is_some_and(|i| i.is_write_passthrough())
+    {
         // Passthrough writes made after the prehash go into the next commit.
-        live.observe(ino);
+        live.detect_writes(ino);
     }
     let Some(i) = live.inodes.get_mut(&ino) else {
         return;
@@ -163,38 +179,38 @@ fn take_content(
     i.dirty = None;
     live.dirty.remove(&ino);
     live.committing.insert(ino);
-    live.sealing.insert(ino, None);
+    live.committing_blobs.insert(ino, None);
     batch.detached |= i.place.is_none();
     let mut look = None;
-    if let Data::Spilled(s) = &i.data {
-        let is_idle = i.writers == 0 && volume.is_for_container(i.kind, &i.data);
+    if let InodeContent::Overlay(s) = &i.data {
+        let is_idle = i.writers == 0 && volume.qualifies_as_container(i.kind, &i.data);
         // A file in use cannot be frozen, and is chunked into packs instead.
-        if !(is_idle && s.seal()) {
-            look = s.take_look();
+        if !(is_idle && s.try_freeze()) {
+            look = s.take_prehash();
         }
     }
-    let is_copy = !i.born && i.shown.role != Role::Main && i.shown.link.is_empty();
+    let is_copy = !i.is_new && i.shown.role != EntryRole::Main && i.shown.link_records.is_empty();
     // An error here recurs, and is reported, when the batch is written.
-    let apart = is_copy && intent::goes_apart(sight, &i.shown).unwrap_or(false);
+    let apart = is_copy && intent::needs_new_file(sight, &i.shown).unwrap_or(false);
     // If the conflict copy is still shown, the copy's name becomes the file's real name.
     let is_there = || {
-        let now = shown::lookup(sight.src, sight.state, &i.shown.parents, &i.shown.name);
+        let now = visible::lookup(sight.src, sight.state, &i.shown.parents, &i.shown.name);
         now.is_ok_and(|now| now.is_some_and(|n| n.versions == i.shown.versions))
     };
     let named = apart || (is_copy && is_there());
-    batch.written.push(Written {
+    batch.written.push(WrittenFile {
         ino,
         id: i.id(),
-        fresh,
-        apart,
-        over: if i.born {
-            Over::Nothing
+        spare_id: fresh,
+        splits_off: apart,
+        base: if i.is_new {
+            WriteBase::Nothing
         } else {
-            Over::Shown(Box::new(i.shown.clone()))
+            WriteBase::Shown(Box::new(i.shown.clone()))
         },
         kind: i.kind,
         data: i.data.clone(),
-        made_of: None,
+        prehashed: None,
         mtime: i.attr.mtime,
     });
     let was = i.id();
@@ -207,18 +223,19 @@ fn take_content(
         live.writing.insert(fresh, ino);
     }
     if let (Some((survey, went_on)), Some(wrote)) = (look, wrote)
-        && (!went_on || (what == Reach::Read && volume.goes_on(live, ino, wrote)))
+        && (!went_on
+            || (what == CommitScope::Prehashed && volume.carry_over_writes(live, ino, wrote)))
         && let Some(w) = batch.written.last_mut()
     {
-        w.made_of = Some(survey);
+        w.prehashed = Some(survey);
     }
 }
 
 /// Makes an inode show the version that the commit `dot` writes. An edited conflict copy takes its
 /// name for good if `keeps_name`, and may become the file `new_id`.
-fn show_new_version(inode: &mut Inode, dot: Dot, keeps_name: bool, new_id: Option<FileId>) {
-    inode.born = false;
-    inode.remember();
+fn show_new_version(inode: &mut VolumeInode, dot: Dot, keeps_name: bool, new_id: Option<FileId>) {
+    inode.is_new = false;
+    inode.remember_versions();
     inode.shown.versions.truncate(1);
     for version in &mut inode.shown.versions {
         version.content = dot;
@@ -226,31 +243,32 @@ fn show_new_version(inode: &mut Inode, dot: Dot, keeps_name: bool, new_id: Optio
             version.location = dot;
         }
         if let Some(id) = new_id {
-            (version.id, version.first) = (id, true);
+            (version.id, version.is_latest) = (id, true);
         }
     }
     if keeps_name {
-        inode.shown.role = Role::Main;
+        inode.shown.role = EntryRole::Main;
         inode.shown.merged = false;
     }
 }
 
 /// Marks the inodes whose names or attributes are in the batch as being committed.
-fn take_touched_inodes(live: &mut Live, batch: &Batch) {
+fn take_touched_inodes(live: &mut InodeTable, batch: &CommitBatch) {
     // Held files keep placeholder dots until a later commit.
-    let touched: Vec<Ino> = live.touched.iter().copied().collect();
-    let (stay, go): (HashSet<Ino>, HashSet<Ino>) = touched.into_iter().partition(|i| {
-        live.inodes
-            .get(i)
-            .is_some_and(|i| batch.held.contains(&i.id()))
-    });
+    let touched: Vec<InodeNumber> = live.touched.iter().copied().collect();
+    let (stay, go): (HashSet<InodeNumber>, HashSet<InodeNumber>) =
+        touched.into_iter().partition(|i| {
+            live.inodes
+                .get(i)
+                .is_some_and(|i| batch.held.contains(&i.id()))
+        });
     live.committing.extend(&go);
     for ino in &go {
         if let Some(i) = live.inodes.get_mut(ino) {
-            i.born = false;
+            i.is_new = false;
         }
     }
     live.touched = go;
-    live.settle_dots(batch.stamp.dot());
+    live.resolve_placeholder_dots(batch.stamp.dot());
     live.touched = stay;
 }

@@ -15,13 +15,13 @@ use crate::base::id::{FileId, Oid};
 use crate::base::name::EntryName;
 use crate::merge::pushed_tree::have_same_files;
 use crate::merge::view::{EXPORT_HEADER, IDS_HEADER, MERGE_HEADER, dot_of};
-use crate::merge::{escape, shown};
+use crate::merge::{escape, visible};
 use crate::record::git_commit::{self, GitCommit};
-use crate::record::model::Kind;
-use crate::record::state::State;
-use crate::record::{Result, Source, commit, git_tree};
-use crate::store::objects::Objects;
-use crate::store::repo::Repo;
+use crate::record::model::FileKind;
+use crate::record::state::RecordState;
+use crate::record::{RecordResult, RecordStore, commit, git_tree};
+use crate::store::objects::ObjectStore;
+use crate::store::repo::BareRepo;
 use crate::volume::view::HeadInfo;
 
 /// The value of [`EXPORT_HEADER`] in a rewritten commit, which is never rewritten again.
@@ -30,8 +30,8 @@ const REWRITTEN: &[u8] = b"done";
 /// Where the export reads and writes.
 #[derive(Clone, Copy)]
 pub(super) struct ExportSource<'a> {
-    pub(super) src: Source<'a>,
-    pub(super) repo: &'a Repo,
+    pub(super) src: RecordStore<'a>,
+    pub(super) repo: &'a BareRepo,
     pub(super) heads: &'a [HeadInfo],
 }
 
@@ -40,7 +40,7 @@ pub(super) struct ExportInput {
     pub(super) id: Oid,
     commit: GitCommit,
     /// The records that were committed with it. A derived merge has none.
-    state: Option<State>,
+    state: Option<RecordState>,
     /// Its parents, and the commits that it replaces if it applies a forced push. These must be
     /// in the index before the commit is exported.
     pub(super) predecessors: Vec<Oid>,
@@ -63,7 +63,7 @@ impl CommitExporter {
         }
     }
 
-    pub(super) fn read(&mut self, from: ExportSource<'_>, id: Oid) -> Result<ExportInput> {
+    pub(super) fn read(&mut self, from: ExportSource<'_>, id: Oid) -> RecordResult<ExportInput> {
         let objects = from.src.objs;
         let commit = git_commit::read(objects, &id)?;
         let (mut state, mut predecessors) = (None, Vec::new());
@@ -99,7 +99,7 @@ impl CommitExporter {
         &mut self,
         from: ExportSource<'_>,
         input: &ExportInput,
-    ) -> Result<ExportedCommit> {
+    ) -> RecordResult<ExportedCommit> {
         let (id, commit) = (input.id, &input.commit);
         if !is_folder_commit(commit) {
             return Ok(ExportedCommit {
@@ -169,8 +169,8 @@ impl CommitExporter {
         &self,
         from: ExportSource<'_>,
         id: Oid,
-        state: State,
-    ) -> Result<bool> {
+        state: RecordState,
+    ) -> RecordResult<bool> {
         let commit = git_commit::read(from.src.objs, &id)?;
         let input = ExportInput {
             id,
@@ -186,7 +186,7 @@ impl CommitExporter {
         from: ExportSource<'_>,
         input: &ExportInput,
         is_refresh: bool,
-    ) -> Result<(Oid, ExportFindings)> {
+    ) -> RecordResult<(Oid, ExportFindings)> {
         let objects = from.src.objs;
         // A forced push can also go back to a commit of the folder.
         let is_forced = input.commit.parents.len() == 1 && input.predecessors.len() > 1;
@@ -228,7 +228,11 @@ impl CommitExporter {
 
     /// Skips legacy commits, which contain ignored files whether or not a client added them. If
     /// no other commit is left, returns the nearest pushed ancestors.
-    fn comparable_commits(&self, objects: &dyn Objects, predecessors: &[Oid]) -> Result<Vec<Oid>> {
+    fn comparable_commits(
+        &self,
+        objects: &dyn ObjectStore,
+        predecessors: &[Oid],
+    ) -> RecordResult<Vec<Oid>> {
         let mut level = predecessors.to_vec();
         let mut visited = HashSet::new();
         loop {
@@ -272,12 +276,12 @@ fn kept_commit(commit: &GitCommit) -> Option<Oid> {
 
 /// Writes a commit with another tree and other parents, unless clients would see no change.
 fn rewrite(
-    objects: &dyn Objects,
+    objects: &dyn ObjectStore,
     original: &GitCommit,
     tree: Oid,
     parents: Vec<Oid>,
     findings: &ExportFindings,
-) -> Result<Oid> {
+) -> RecordResult<Oid> {
     if let [parent] = parents.as_slice()
         && have_same_files(objects, git_commit::read(objects, parent)?.tree, tree)?
     {
@@ -305,7 +309,11 @@ fn rewrite(
 
 /// Whether the nearest folder commit among the first parents of `base` contains `path`. Moves
 /// `base` to that commit, so that further calls need no walk.
-fn was_cloned(objects: &dyn Objects, base: &Cell<Option<Oid>>, path: &[u8]) -> Result<bool> {
+fn was_cloned(
+    objects: &dyn ObjectStore,
+    base: &Cell<Option<Oid>>,
+    path: &[u8],
+) -> RecordResult<bool> {
     while let Some(id) = base.get() {
         let commit = git_commit::read(objects, &id)?;
         if dot_of(&commit).is_none() {
@@ -324,16 +332,16 @@ fn was_cloned(objects: &dyn Objects, base: &Cell<Option<Oid>>, path: &[u8]) -> R
     Ok(false)
 }
 
-fn is_large(src: Source<'_>, state: &State, path: &[u8]) -> Result<bool> {
-    let (mut directories, mut kind) = (vec![FileId::ROOT], Kind::Dir);
+fn is_large(src: RecordStore<'_>, state: &RecordState, path: &[u8]) -> RecordResult<bool> {
+    let (mut directories, mut kind) = (vec![FileId::ROOT], FileKind::Dir);
     for name in path.split(|byte| *byte == b'/') {
         let Ok(name) = EntryName::new(escape::unescape(name)) else {
             return Ok(false);
         };
-        let Some(entry) = shown::lookup(src, state, &directories, &name)? else {
+        let Some(entry) = visible::lookup(src, state, &directories, &name)? else {
             return Ok(false);
         };
         (directories, kind) = (entry.dirs, entry.kind);
     }
-    Ok(kind == Kind::Large)
+    Ok(kind == FileKind::Large)
 }

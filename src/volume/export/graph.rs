@@ -6,8 +6,8 @@ use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 use crate::base::id::Oid;
 use crate::base::stamp::Dot;
 use crate::record::commit::{self, RecordCommit};
-use crate::record::{Result, git_commit};
-use crate::store::objects::Objects;
+use crate::record::{RecordResult, git_commit};
+use crate::store::objects::ObjectStore;
 use crate::volume::view::HeadInfo;
 
 /// The length of each commit's longest path to a root commit.
@@ -15,7 +15,7 @@ use crate::volume::view::HeadInfo;
 pub(super) struct CommitGenerations(HashMap<Oid, u32>);
 
 impl CommitGenerations {
-    fn generation(&mut self, objects: &dyn Objects, tip: Oid) -> Result<u32> {
+    fn generation(&mut self, objects: &dyn ObjectStore, tip: Oid) -> RecordResult<u32> {
         let mut stack = vec![tip];
         while let Some(id) = stack.pop() {
             if self.0.contains_key(&id) {
@@ -38,9 +38,9 @@ impl CommitGenerations {
     /// Removes the commits that are ancestors of other commits of the set.
     pub(super) fn remove_ancestors(
         &mut self,
-        objects: &dyn Objects,
+        objects: &dyn ObjectStore,
         commits: &mut BTreeSet<Oid>,
-    ) -> Result<()> {
+    ) -> RecordResult<()> {
         if commits.len() < 2 {
             return Ok(());
         }
@@ -76,11 +76,11 @@ impl RecordFinder {
     /// Searches the history of `heads`, newest commits first.
     pub(super) fn find(
         &mut self,
-        objects: &dyn Objects,
+        objects: &dyn ObjectStore,
         heads: &[HeadInfo],
         dot: Dot,
         content: Oid,
-    ) -> Result<Option<RecordCommit>> {
+    ) -> RecordResult<Option<RecordCommit>> {
         self.queue.extend(
             heads
                 .iter()

@@ -10,8 +10,8 @@ use super::listing::{self, ATTRIBUTES_FILE, ListedObject, TreeListing};
 use super::rules::DirectoryRules;
 use crate::base::id::Oid;
 use crate::chunk::pointer::parse_pointer;
-use crate::record::Result;
-use crate::store::objects::{ObjectKind, Objects};
+use crate::record::RecordResult;
+use crate::store::objects::{ObjectKind, ObjectStore};
 
 /// A directory whose import is in progress.
 struct ImportFrame {
@@ -29,11 +29,11 @@ struct ImportFrame {
 
 /// Applies the difference between `exported` and `pushed` to `content`.
 pub(super) fn import_tree(
-    objects: &dyn Objects,
+    objects: &dyn ObjectStore,
     content: Oid,
     exported: Oid,
     pushed: Oid,
-) -> Result<Oid> {
+) -> RecordResult<Oid> {
     let trees = [content, exported, pushed].map(Some);
     let mut frame = ImportFrame::open(objects, Vec::new(), trees, DirectoryRules::default())?;
     let mut stack = Vec::new();
@@ -68,11 +68,11 @@ pub(super) fn import_tree(
 
 impl ImportFrame {
     fn open(
-        objects: &dyn Objects,
+        objects: &dyn ObjectStore,
         name: Vec<u8>,
         trees: [Option<Oid>; 3],
         mut rules: DirectoryRules,
-    ) -> Result<Self> {
+    ) -> RecordResult<Self> {
         let [content, exported, pushed] = trees.map(|tree| listing::read(objects, tree));
         let (content, exported, pushed) = (content?, exported?, pushed?);
         rules.load(objects, &pushed)?;
@@ -104,7 +104,7 @@ impl ImportFrame {
     }
 
     /// Imports a changed name as far as it is not a directory.
-    fn import_leaf(&mut self, objects: &dyn Objects, name: &[u8]) -> Result<()> {
+    fn import_leaf(&mut self, objects: &dyn ObjectStore, name: &[u8]) -> RecordResult<()> {
         let [content, mut exported, mut pushed] = [&self.content, &self.exported, &self.pushed]
             .map(|entries| entries.get(name).copied().filter(|entry| !entry.is_tree()));
         if name == ATTRIBUTES_FILE {
@@ -156,12 +156,12 @@ impl ImportFrame {
 
     fn import_file(
         &self,
-        objects: &dyn Objects,
+        objects: &dyn ObjectStore,
         name: &[u8],
         pushed: ListedObject,
         content: Option<ListedObject>,
         exported: Option<ListedObject>,
-    ) -> Result<ListedObject> {
+    ) -> RecordResult<ListedObject> {
         let normalized = content.filter(|_| exported.is_some() && content != exported);
         if let Some(old) = normalized
             && exported.is_some_and(|entry| entry.id == pushed.id)
@@ -190,9 +190,9 @@ impl ImportFrame {
 
 /// Returns the user's part of a `.gitattributes`; `None` if the whole file is generated.
 fn without_generated_lines(
-    objects: &dyn Objects,
+    objects: &dyn ObjectStore,
     entry: Option<ListedObject>,
-) -> Result<Option<ListedObject>> {
+) -> RecordResult<Option<ListedObject>> {
     let bytes = listing::read_file(objects, entry.as_ref())?;
     let text = generated::split(&bytes).0;
     if text == bytes {

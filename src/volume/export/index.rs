@@ -9,7 +9,7 @@ use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
 use crate::base::id::Oid;
-use crate::store::objects::Objects;
+use crate::store::objects::ObjectStore;
 
 const MAGIC: &[u8] = b"cellfsX1";
 const RECORD_BYTES: usize = 45;
@@ -47,7 +47,7 @@ pub(super) struct ExportIndex {
 
 impl ExportIndex {
     /// Loads the records up to the first damaged one.
-    pub(super) fn load(path: PathBuf, objects: &dyn Objects) -> Self {
+    pub(super) fn load(path: PathBuf, objects: &dyn ObjectStore) -> Self {
         let bytes = std::fs::read(&path).unwrap_or_default();
         let mut index = Self {
             path,

@@ -7,8 +7,8 @@ use gix::bstr::ByteSlice;
 use crate::base::id::Oid;
 use crate::base::name::EntryName;
 use crate::record::git_tree::{self, GITLINK, TREE, TreeEntry};
-use crate::record::{Result, conflict};
-use crate::store::objects::{ObjectKind, Objects};
+use crate::record::{RecordResult, conflict};
+use crate::store::objects::{ObjectKind, ObjectStore};
 
 pub(super) const IGNORE_FILE: &[u8] = b".gitignore";
 pub(super) const ATTRIBUTES_FILE: &[u8] = b".gitattributes";
@@ -43,13 +43,13 @@ impl ListedObject {
 pub(super) type TreeListing = BTreeMap<Vec<u8>, ListedObject>;
 
 /// Reads a tree; `None` reads as an empty tree.
-pub(super) fn read(objects: &dyn Objects, tree: Option<Oid>) -> Result<TreeListing> {
+pub(super) fn read(objects: &dyn ObjectStore, tree: Option<Oid>) -> RecordResult<TreeListing> {
     let entries = tree.map(|id| git_tree::read(objects, &id)).transpose()?;
     let split = |TreeEntry { mode, name, id }| (name, ListedObject { mode, id });
     Ok(entries.into_iter().flatten().map(split).collect())
 }
 
-pub(super) fn write(objects: &dyn Objects, entries: TreeListing) -> Result<Oid> {
+pub(super) fn write(objects: &dyn ObjectStore, entries: TreeListing) -> RecordResult<Oid> {
     let join = |(name, ListedObject { mode, id })| TreeEntry { mode, name, id };
     git_tree::put(objects, entries.into_iter().map(join).collect())
 }
@@ -62,7 +62,10 @@ pub(super) fn subtree(entries: &TreeListing, name: &[u8]) -> Option<Oid> {
 }
 
 /// Reads a regular file; any other entry reads as empty.
-pub(super) fn read_file(objects: &dyn Objects, entry: Option<&ListedObject>) -> Result<Vec<u8>> {
+pub(super) fn read_file(
+    objects: &dyn ObjectStore,
+    entry: Option<&ListedObject>,
+) -> RecordResult<Vec<u8>> {
     match entry.filter(|entry| entry.is_file()) {
         Some(entry) => Ok(objects.get(&entry.id, ObjectKind::Blob)?.to_vec()),
         None => Ok(Vec::new()),
@@ -76,7 +79,10 @@ pub(super) fn original_name(name: &[u8]) -> Option<Vec<u8>> {
 
 /// Returns the new name of an ignored entry whose name a push takes.
 pub(super) fn displaced_name(name: &[u8], id: Oid) -> Vec<u8> {
-    let digits = format!("{DISPLACED_DIGITS}{}", id.to_hex_with_len(conflict::HEX));
+    let digits = format!(
+        "{DISPLACED_DIGITS}{}",
+        id.to_hex_with_len(conflict::HEX_DIGITS)
+    );
     match EntryName::new(name.to_vec()) {
         Ok(name) => conflict::name(&name, &digits).as_bytes().to_vec(),
         Err(_) => format!("ignored.conflict-{digits}").into_bytes(),
@@ -87,6 +93,7 @@ pub(super) fn displaced_name(name: &[u8], id: Oid) -> Vec<u8> {
 pub(super) fn is_displaced(name: &[u8]) -> bool {
     name.rsplit_once_str(".conflict-")
         .is_some_and(|(_, digits)| {
-            digits.starts_with(DISPLACED_DIGITS.as_bytes()) && digits.len() >= 2 * conflict::HEX
+            digits.starts_with(DISPLACED_DIGITS.as_bytes())
+                && digits.len() >= 2 * conflict::HEX_DIGITS
         })
 }

@@ -9,10 +9,10 @@ use super::read_pointer;
 use crate::base::id::Oid;
 use crate::chunk::Sha256;
 use crate::record::git_tree::{self, GITLINK};
-use crate::record::{Result, git_commit};
+use crate::record::{RecordResult, git_commit};
 use crate::store::closure;
-use crate::store::objects::{ObjectKind, Objects};
-use crate::store::repo::Repo;
+use crate::store::objects::{ObjectKind, ObjectStore};
+use crate::store::repo::BareRepo;
 
 /// A partly finished walk. After an error the walk has gaps and must be discarded.
 #[derive(Debug, Default)]
@@ -26,7 +26,7 @@ pub(super) struct ReachableObjects {
 
 impl ReachableObjects {
     /// Moves the tips, and starts over if an old tip may have become unreachable.
-    pub(super) fn set_tips(&mut self, repo: &Repo, tips: HashSet<Oid>) -> Result<()> {
+    pub(super) fn set_tips(&mut self, repo: &BareRepo, tips: HashSet<Oid>) -> RecordResult<()> {
         let mut lost: HashSet<Oid> = self.tips.difference(&tips).copied().collect();
         let mut queue: VecDeque<Oid> = tips.difference(&self.tips).copied().collect();
         let mut trees = Vec::new();
@@ -63,7 +63,7 @@ impl ReachableObjects {
         Ok(())
     }
 
-    pub(super) fn contains(&mut self, repo: &Repo, id: &Oid) -> Result<bool> {
+    pub(super) fn contains(&mut self, repo: &BareRepo, id: &Oid) -> RecordResult<bool> {
         let may_be_in_tree = |kind| matches!(kind, ObjectKind::Tree | ObjectKind::Blob);
         if !self.found.contains(id)
             && repo
@@ -76,7 +76,7 @@ impl ReachableObjects {
     }
 
     /// Whether a reachable pointer names this git-lfs file.
-    pub(super) fn points_to(&mut self, repo: &Repo, file: &Sha256) -> Result<bool> {
+    pub(super) fn points_to(&mut self, repo: &BareRepo, file: &Sha256) -> RecordResult<bool> {
         while !self.files.contains(file) {
             if let Some(blob) = self.unread_blobs.pop_front() {
                 self.files.extend(read_pointer(repo, &blob)?);
@@ -88,7 +88,7 @@ impl ReachableObjects {
     }
 
     /// Reads one more tree; returns `false` if none is left.
-    fn read_tree(&mut self, repo: &Repo) -> Result<bool> {
+    fn read_tree(&mut self, repo: &BareRepo) -> RecordResult<bool> {
         let Some(tree) = self.unread_trees.pop() else {
             return Ok(false);
         };

@@ -18,8 +18,8 @@ use gix::glob::{Pattern, wildmatch};
 use super::listing::{ATTRIBUTES_FILE, IGNORE_FILE, TreeListing, is_displaced, original_name};
 use super::text::{TextConversion, TextMode};
 use super::{generated, listing};
-use crate::record::Result;
-use crate::store::objects::Objects;
+use crate::record::RecordResult;
+use crate::store::objects::ObjectStore;
 
 /// Paths with this attribute are exported even if `.gitignore` names them.
 const CLONE_IGNORED: &str = "clone-ignored";
@@ -68,7 +68,11 @@ pub(super) struct DirectoryRules {
 
 impl DirectoryRules {
     /// Adds the directory's own rule files.
-    pub(super) fn load(&mut self, objects: &dyn Objects, entries: &TreeListing) -> Result<()> {
+    pub(super) fn load(
+        &mut self,
+        objects: &dyn ObjectStore,
+        entries: &TreeListing,
+    ) -> RecordResult<()> {
         let ignore = listing::read_file(objects, entries.get(IGNORE_FILE))?;
         let attributes = listing::read_file(objects, entries.get(ATTRIBUTES_FILE))?;
         let attributes = generated::split(&attributes).0;

@@ -8,9 +8,9 @@ use super::generated::{self, FilterOverride, GeneratedLines};
 use super::listing::{self, ATTRIBUTES_FILE, IGNORE_FILE, ListedObject, TreeListing};
 use super::rules::DirectoryRules;
 use crate::base::id::Oid;
-use crate::record::Result;
+use crate::record::RecordResult;
 use crate::record::git_tree::FILE;
-use crate::store::objects::{ObjectKind, Objects};
+use crate::store::objects::{ObjectKind, ObjectStore};
 
 /// A tree of an earlier commit in both forms.
 #[derive(Clone, Copy)]
@@ -23,17 +23,17 @@ pub(super) struct ParentTree {
 
 /// The inputs of one tree's export.
 pub(super) struct TreeExport<'a> {
-    pub(super) objects: &'a dyn Objects,
+    pub(super) objects: &'a dyn ObjectStore,
     pub(super) parents: &'a [ParentTree],
     /// Whether the commit applies a push. The pushed tree then decides which files are tracked.
     pub(super) applies_push: bool,
     /// Whether to decide every entry afresh, which releases files that are no longer ignored.
     pub(super) is_refresh: bool,
-    pub(super) is_pointer: &'a dyn Fn(&Oid) -> Result<bool>,
+    pub(super) is_pointer: &'a dyn Fn(&Oid) -> RecordResult<bool>,
     /// Whether the record at a path is a large file; `None` if the commit has no records.
-    pub(super) is_large: &'a dyn Fn(&[u8]) -> Result<Option<bool>>,
+    pub(super) is_large: &'a dyn Fn(&[u8]) -> RecordResult<Option<bool>>,
     /// Whether the pusher received a path with a commit of the folder.
-    pub(super) was_cloned: &'a dyn Fn(&[u8]) -> Result<bool>,
+    pub(super) was_cloned: &'a dyn Fn(&[u8]) -> RecordResult<bool>,
 }
 
 /// Observations from one tree's export.
@@ -94,7 +94,7 @@ struct ExportFrame {
 
 impl TreeExport<'_> {
     /// Writes the exported form of `tree` and returns its id.
-    pub(super) fn run(&self, tree: Oid) -> Result<(Oid, ExportFindings)> {
+    pub(super) fn run(&self, tree: Oid) -> RecordResult<(Oid, ExportFindings)> {
         let mut findings = ExportFindings::default();
         let parents = self
             .parents
@@ -127,7 +127,7 @@ impl TreeExport<'_> {
         tree: Oid,
         mut rules: DirectoryRules,
         parent_trees: impl Iterator<Item = (ParentTree, DirectoryRules)>,
-    ) -> Result<ExportFrame> {
+    ) -> RecordResult<ExportFrame> {
         let entries = listing::read(self.objects, Some(tree))?;
         rules.load(self.objects, &entries)?;
         let mut parents = Vec::new();
@@ -171,7 +171,7 @@ impl TreeExport<'_> {
         name: Vec<u8>,
         entry: ListedObject,
         findings: &mut ExportFindings,
-    ) -> Result<Option<ExportFrame>> {
+    ) -> RecordResult<Option<ExportFrame>> {
         let (exported, line) = if entry.is_submodule() {
             (Some(entry), None)
         } else if let Some(parent) = self.reusable_parent(frame, &name, entry) {
@@ -195,7 +195,7 @@ impl TreeExport<'_> {
         Ok(None)
     }
 
-    fn descend(&self, frame: &ExportFrame, name: Vec<u8>, tree: Oid) -> Result<ExportFrame> {
+    fn descend(&self, frame: &ExportFrame, name: Vec<u8>, tree: Oid) -> RecordResult<ExportFrame> {
         let parents = frame.parents.iter().map(|parent| {
             let trees = ParentTree {
                 content: listing::subtree(&parent.content, &name),
@@ -243,7 +243,7 @@ impl TreeExport<'_> {
         name: &[u8],
         entry: ListedObject,
         findings: &mut ExportFindings,
-    ) -> Result<bool> {
+    ) -> RecordResult<bool> {
         let parents = || frame.parents.iter();
         let is_ignored = frame.rules.ignores(name, entry.is_tree());
         if entry.is_tree() {
@@ -270,7 +270,12 @@ impl TreeExport<'_> {
     }
 
     /// Whether a git client committed this ignored file on purpose, as with `git add --force`.
-    fn is_tracked(&self, frame: &ExportFrame, name: &[u8], entry: ListedObject) -> Result<bool> {
+    fn is_tracked(
+        &self,
+        frame: &ExportFrame,
+        name: &[u8],
+        entry: ListedObject,
+    ) -> RecordResult<bool> {
         let tracks = |p: &ParentDirectory| p.exports_file(name) && p.rules.ignores(name, false);
         if !self.applies_push {
             return Ok(frame.parents.iter().any(tracks));
@@ -301,7 +306,7 @@ impl TreeExport<'_> {
         frame: &ExportFrame,
         name: &[u8],
         entry: ListedObject,
-    ) -> Result<(Oid, Option<FilterOverride>)> {
+    ) -> RecordResult<(Oid, Option<FilterOverride>)> {
         let attributes = frame.rules.attributes(name);
         let holders = || frame.parents.iter().filter(|p| p.has(name, entry));
         if (self.is_pointer)(&entry.id)? {
@@ -332,7 +337,7 @@ impl TreeExport<'_> {
         Ok((self.objects.put(ObjectKind::Blob, bytes)?, line))
     }
 
-    fn write_attributes(&self, frame: &mut ExportFrame) -> Result<()> {
+    fn write_attributes(&self, frame: &mut ExportFrame) -> RecordResult<()> {
         let own = frame.output.get(ATTRIBUTES_FILE).copied();
         let (text, stale_lines) =
             generated::split(&listing::read_file(self.objects, own.as_ref())?);

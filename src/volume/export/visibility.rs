@@ -4,15 +4,16 @@
 //! gateways therefore ask here first. Callers run on threads that may block.
 
 use std::collections::HashSet;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use super::reachable::ReachableObjects;
 use super::{listing, read_pointer};
 use crate::base::id::Oid;
+use crate::base::sync::lock;
 use crate::chunk::Sha256;
 use crate::record::{self, git_commit};
 use crate::store::closure::peeled_commit;
-use crate::store::objects::Objects;
+use crate::store::objects::ObjectStore;
 use crate::volume::{Volume, VolumeResult};
 
 impl Volume {
@@ -47,7 +48,7 @@ impl Volume {
             return Ok(files);
         }
         // The client may have its pointer from another node, ahead of this node's refs.
-        self.hand_out()?;
+        self.publish_main()?;
         let heads = self.view().heads.iter().map(|head| head.id).collect();
         self.select(
             &self.export.recorded,
@@ -62,7 +63,7 @@ impl Volume {
     /// # Errors
     /// Fails if a commit or tree cannot be read.
     pub fn brings_pointers(&self, wants: &[Oid], have: Option<Oid>) -> VolumeResult<bool> {
-        let objects: &dyn Objects = &*self.repo;
+        let objects: &dyn ObjectStore = &*self.repo;
         let tree_of = |id| -> VolumeResult<Option<Oid>> {
             let commit = peeled_commit(objects, id)?.map(|id| git_commit::read(objects, &id));
             Ok(commit.transpose()?.map(|commit| commit.tree))
@@ -105,12 +106,12 @@ impl Volume {
         walk: &Mutex<ReachableObjects>,
         tips: HashSet<Oid>,
         items: Vec<T>,
-        query: impl Fn(&mut ReachableObjects, &T) -> record::Result<bool>,
+        query: impl Fn(&mut ReachableObjects, &T) -> record::RecordResult<bool>,
     ) -> VolumeResult<Vec<T>> {
         if items.is_empty() {
             return Ok(items);
         }
-        let mut slot = walk.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut slot = lock(&walk);
         let mut walk = std::mem::take(&mut *slot);
         walk.set_tips(&self.repo, tips)?;
         let mut selected = Vec::new();

@@ -10,14 +10,14 @@ use super::import::BranchUpdate;
 use super::lineage::marked_tips;
 use crate::base::id::Oid;
 use crate::base::stamp::Dot;
-use crate::merge::ahead::Ahead;
+use crate::merge::unrecorded::UnrecordedCommits;
 use crate::merge::view::dot_of;
 use crate::record::commit::{self as record_commit, has_seen};
 use crate::record::git_commit::{self, GitCommit};
 use crate::record::ref_markers::{PUSHED, PUSHED_STATE};
-use crate::store::objects::{Memory, Objects};
+use crate::store::objects::{MemoryStore, ObjectStore};
 use crate::volume::view::{HeadInfo, View};
-use crate::volume::worker::Worker;
+use crate::volume::worker::VolumeWorker;
 use crate::volume::{VolumeResult, derive};
 
 /// Finds record commits by their content commit or by their dot.
@@ -64,7 +64,7 @@ struct ClientHistory {
     new: Vec<(Oid, GitCommit)>,
 }
 
-impl Worker<'_> {
+impl VolumeWorker<'_> {
     /// Works out what an accepted update of the default branch from `old` to `new` is based on.
     pub(super) fn find_push_base(
         &mut self,
@@ -89,7 +89,7 @@ impl Worker<'_> {
         forced |= !rewritten.is_empty();
         history.known.extend(rewritten);
 
-        let scratch = Arc::new(Memory::over(view.stage.clone()));
+        let scratch = Arc::new(MemoryStore::over(view.stage.clone()));
         let mut parts = self.recorded_parts(view, &history.known)?;
         for tip in tips.iter().filter(|tip| !marked.contains(tip)) {
             parts.extend(self.replay_unmarked_push(view, &scratch, *tip, &marked)?);
@@ -113,7 +113,7 @@ impl Worker<'_> {
             } else {
                 base
             },
-            ahead: Ahead::read(graph.objs, &history.new)?,
+            ahead: UnrecordedCommits::read(graph.objs, &history.new)?,
             forced,
         })
     }
@@ -170,7 +170,7 @@ impl Worker<'_> {
         Ok(parts)
     }
 
-    fn join_parts(&self, scratch: &Arc<Memory>, parts: &[BasePart]) -> VolumeResult<View> {
+    fn join_parts(&self, scratch: &Arc<MemoryStore>, parts: &[BasePart]) -> VolumeResult<View> {
         let is_covered = |(dot, head): &BasePart| {
             parts
                 .iter()
@@ -180,10 +180,10 @@ impl Worker<'_> {
             .iter()
             .filter(|part| !is_covered(part))
             .map(|(_, head)| head.clone());
-        let base = derive::derive(
+        let base = derive::derive_view(
             scratch.clone(),
             self.volume.cache(),
-            derive::maximal(heads.collect()),
+            derive::frontier_of(heads.collect()),
         )?;
         base.stage.absorb(scratch);
         Ok(base)
@@ -193,7 +193,7 @@ impl Worker<'_> {
     fn replay_unmarked_push(
         &self,
         view: &View,
-        scratch: &Arc<Memory>,
+        scratch: &Arc<MemoryStore>,
         tip: Oid,
         marked: &[Oid],
     ) -> VolumeResult<Option<BasePart>> {
@@ -212,7 +212,7 @@ impl Worker<'_> {
                 let update = BranchUpdate {
                     commit: tip,
                     base,
-                    ahead: Ahead::default(),
+                    ahead: UnrecordedCommits::default(),
                     forced: false,
                 };
                 let changes = update.file_changes(volume, &update.base, scratch)?;
@@ -230,7 +230,7 @@ impl Worker<'_> {
 /// An amended commit keeps its dot header. A rebased commit keeps only author and message, as a
 /// cherry-pick does, so that evidence counts only if the push is known to be forced.
 fn find_rewritten(
-    objs: &dyn Objects,
+    objs: &dyn ObjectStore,
     new: &[(Oid, GitCommit)],
     unknown: &[Oid],
     forced: bool,

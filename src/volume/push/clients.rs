@@ -11,9 +11,9 @@ use crate::base::id::Oid;
 use crate::base::ref_update::{FetchReport, PushAdvertisement};
 use crate::record::commit_graph::CommitGraph;
 use crate::record::ref_markers::PUSHED;
-use crate::store::objects::Objects;
+use crate::store::objects::ObjectStore;
 use crate::volume::view::View;
-use crate::volume::worker::Worker;
+use crate::volume::worker::VolumeWorker;
 use crate::volume::{Volume, VolumeResult};
 
 const FILE_NAME: &str = "git-clients";
@@ -53,7 +53,7 @@ impl ClientPositions {
         })
     }
 
-    fn parse(text: &str, objs: &dyn Objects) -> Option<Self> {
+    fn parse(text: &str, objs: &dyn ObjectStore) -> Option<Self> {
         let id = |hex: &str| {
             Oid::from_hex(hex.as_bytes())
                 .ok()
@@ -161,7 +161,7 @@ impl Volume {
     /// # Errors
     /// If the store or the journal fails.
     pub fn advertise_for_push(&self) -> VolumeResult<PushAdvertisement> {
-        self.run(|worker| worker.advertise_for_push())?
+        self.run_on_worker(|worker| worker.advertise_for_push())?
     }
 
     /// Notes that a client with write access is receiving a pack.
@@ -169,11 +169,11 @@ impl Volume {
     /// # Errors
     /// If the store fails.
     pub fn note_fetch(&self, fetch: FetchReport) -> VolumeResult<()> {
-        self.run(move |worker| worker.note_fetch(&fetch))?
+        self.run_on_worker(move |worker| worker.note_fetch(&fetch))?
     }
 }
 
-impl Worker<'_> {
+impl VolumeWorker<'_> {
     /// Prepares the view and the ref files for a client that fetches.
     pub(in crate::volume) fn prepare_fetch(&mut self) -> VolumeResult<()> {
         // A clone of an empty volume receives no pack, so the clone is never counted.
@@ -186,7 +186,7 @@ impl Worker<'_> {
     /// Cuts off replaced history and writes the ref files, retrying those that failed earlier.
     fn update_ref_files(&mut self) -> VolumeResult<()> {
         self.drop_replaced_history()?;
-        self.settle()?;
+        self.flush_held()?;
         self.volume.project_refs(&self.volume.view());
         Ok(())
     }
@@ -215,10 +215,10 @@ impl Worker<'_> {
         if let Some(commit) = view.commit
             && !self.volume.repo().has(&commit)?
         {
-            self.seal(&view)?;
+            self.checkpoint(&view)?;
         }
         let exported = view.commit.map(|id| self.volume.exported(id)).transpose()?;
-        self.settle()?;
+        self.flush_held()?;
         Ok((self.volume.view(), exported))
     }
 

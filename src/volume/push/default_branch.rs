@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::import::BranchUpdate;
 use super::verdict::check_folder_can_show;
 use crate::base::ref_name::{self, BRANCHES};
-use crate::merge::ahead::Ahead;
 use crate::merge::ref_table::RefTable;
+use crate::merge::unrecorded::UnrecordedCommits;
 use crate::record::ref_markers::{DEFAULT, MAIN, put_note};
-use crate::store::objects::Memory;
+use crate::store::objects::MemoryStore;
 use crate::volume::view::View;
-use crate::volume::worker::Worker;
+use crate::volume::worker::VolumeWorker;
 use crate::volume::{RefVerdict, Volume, VolumeResult};
 
 /// Returns whether the next pushed branch becomes the default branch.
@@ -34,13 +34,13 @@ impl Volume {
             "{BRANCHES}{}",
             branch.strip_prefix(BRANCHES).unwrap_or(branch)
         );
-        let verdict = self.run(move |worker| worker.switch_default(&name))?;
-        self.shown();
+        let verdict = self.run_on_worker(move |worker| worker.switch_default(&name))?;
+        self.wait_for_invalidations();
         verdict
     }
 }
 
-impl Worker<'_> {
+impl VolumeWorker<'_> {
     fn switch_default(&mut self, name: &str) -> VolumeResult<RefVerdict> {
         if let Err(why) = ref_name::check(name) {
             return Ok(Err(why));
@@ -70,7 +70,7 @@ impl Worker<'_> {
             .collect();
         updates.insert(table.default.clone(), previous);
         updates.insert(name.to_owned(), None);
-        let stage = Memory::over(view.stage.clone());
+        let stage = MemoryStore::over(view.stage.clone());
         let mut changes = table.plan_updates(self.volume.graph(&stage), updates)?;
         changes.push(
             table
@@ -80,11 +80,11 @@ impl Worker<'_> {
         let update = target.map(|commit| BranchUpdate {
             commit,
             base: view.clone(),
-            ahead: Ahead::default(),
+            ahead: UnrecordedCommits::default(),
             forced: true,
         });
         self.record_push(&view, &stage, changes, update.as_ref())?;
-        self.promote()?;
+        self.promote_lfs_pointers()?;
         Ok(Ok(()))
     }
 }

@@ -3,18 +3,18 @@
 use super::lineage::note_replaced;
 use crate::base::id::{BranchId, FileId, Oid};
 use crate::base::stamp::{Dot, Stamp};
-use crate::merge::ahead::Ahead;
 use crate::merge::pushed_tree::have_same_files;
 use crate::merge::retarget::retarget;
-use crate::merge::{project, stock, view as merge_view};
-use crate::record::change::{self, Change};
-use crate::record::commit::{self as record_commit, Carried};
+use crate::merge::unrecorded::UnrecordedCommits;
+use crate::merge::{git_import, project, view as merge_view};
+use crate::record::change::{self, RecordChange};
+use crate::record::commit::{self as record_commit, UnrecordedCommit};
 use crate::record::git_commit;
-use crate::record::model::Kind;
+use crate::record::model::FileKind;
 use crate::record::ref_markers::{PUSHED, PUSHED_STATE, REPLACED};
-use crate::store::objects::Memory;
-use crate::volume::chain::{self, Deed, Sealed};
-use crate::volume::dots::Ancestry;
+use crate::store::objects::MemoryStore;
+use crate::volume::chain::{self, CommitRequest, PreparedCommit};
+use crate::volume::dots::HeadAncestry;
 use crate::volume::view::View;
 use crate::volume::{Volume, VolumeResult};
 
@@ -25,7 +25,7 @@ pub(super) struct BranchUpdate {
     /// The state that the pusher knew. The push means the difference to this state.
     pub(super) base: View,
     /// Commits of other nodes that the pusher brought before their records arrived.
-    pub(super) ahead: Ahead,
+    pub(super) ahead: UnrecordedCommits,
     /// Whether the commit replaces the branch's history.
     pub(super) forced: bool,
 }
@@ -33,7 +33,7 @@ pub(super) struct BranchUpdate {
 /// The results of an import besides the new state.
 pub(super) struct ImportOutcome {
     /// Changes of the marker refs.
-    pub(super) markers: Vec<Change>,
+    pub(super) markers: Vec<RecordChange>,
     /// The written files, which may be git-lfs pointers.
     pub(super) files: Vec<(FileId, Dot, Oid)>,
 }
@@ -44,12 +44,12 @@ impl BranchUpdate {
         &self,
         volume: &Volume,
         view: &View,
-        stage: &Memory,
-        next: &mut Sealed,
+        stage: &MemoryStore,
+        next: &mut PreparedCommit,
     ) -> VolumeResult<ImportOutcome> {
         let changes = self.file_changes(volume, view, stage)?;
         apply_changes(volume, view, stage, &changes, next)?;
-        next.carried.clone_from(&self.ahead.commits);
+        next.unrecorded.clone_from(&self.ahead.commits);
         let mut parents = vec![self.commit];
         if !self.forced {
             parents.extend(view.heads.iter().filter_map(|head| head.content));
@@ -58,13 +58,13 @@ impl BranchUpdate {
 
         let mut pusher_state = None;
         if next.content != Some(self.commit) {
-            let request = Deed {
+            let request = CommitRequest {
                 stamp: next.stamp,
                 births: next.births,
                 changes: &changes,
                 message: "",
             };
-            next.kept = chain::keep(view, stage, next.content, &request)?;
+            next.keep_commit = chain::create_keep_commit(view, stage, next.content, &request)?;
             if self.base.state != view.state {
                 pusher_state = Some(self.store_pusher_state(
                     volume,
@@ -84,7 +84,7 @@ impl BranchUpdate {
             let note = note_replaced(volume.graph(stage), refs, view.commit, self.commit)?;
             markers.push(refs.replace_all(REPLACED, Some(note)));
         }
-        let written = changes.iter().filter(|c| c.kind() == Some(Kind::File));
+        let written = changes.iter().filter(|c| c.kind() == Some(FileKind::File));
         let files = written.filter_map(|c| Some((c.id()?, next.stamp.dot(), c.blob()?)));
         Ok(ImportOutcome {
             markers,
@@ -97,24 +97,27 @@ impl BranchUpdate {
         &self,
         volume: &Volume,
         view: &View,
-        stage: &Memory,
-    ) -> VolumeResult<Vec<Change>> {
+        stage: &MemoryStore,
+    ) -> VolumeResult<Vec<RecordChange>> {
         stage.absorb(&self.base.stage);
         let src = volume.source_of(stage);
         let tree = git_commit::read(stage, &self.commit)?.tree;
         let tree = volume.import_tree(stage, &self.base, tree)?;
-        let pushed = stock::Stock {
+        let pushed = git_import::PushedCommit {
             base: &self.base.state,
             base_tree: self.base.tree,
             commit: self.commit,
             tree,
-            now: &view.state,
-            ahead: &self.ahead,
+            current: &view.state,
+            unrecorded: &self.ahead,
         };
-        let meant = stock::meant(src, pushed)?;
+        let meant = git_import::import_commit(src, pushed)?;
         for path in meant.refused {
             let path = String::from_utf8_lossy(&path).into_owned();
-            tracing::warn!(path, "a pushed path cannot be shown in mounts and exists only in git");
+            tracing::warn!(
+                path,
+                "a pushed path cannot be shown in mounts and exists only in git"
+            );
         }
         Ok(retarget(src, &self.base.state, &view.state, meant.changes)?)
     }
@@ -127,11 +130,11 @@ impl BranchUpdate {
         &self,
         volume: &Volume,
         view: &View,
-        stage: &Memory,
-        changes: &[Change],
+        stage: &MemoryStore,
+        changes: &[RecordChange],
         (stamp, content): (Stamp, Option<Oid>),
     ) -> VolumeResult<Oid> {
-        let mut alone = Sealed::seal(&self.base, stamp, 0);
+        let mut alone = PreparedCommit::checkpoint(&self.base, stamp, 0);
         apply_changes(volume, view, stage, changes, &mut alone)?;
         mint_content(volume, stage, &mut alone, vec![self.commit])?;
         // Under the real dot, the state would claim to have seen the folder writes before the
@@ -139,26 +142,30 @@ impl BranchUpdate {
         let branch = BranchId(stamp.branch.0 & !1);
         let seen = record_commit::join_seen([&self.base.seen()[..], &[(branch, stamp.seq)]]);
         // Listing the pushes as carried makes a join drop the versions that later pushes replaced.
-        let push = content.map(|content| Carried {
+        let push = content.map(|content| UnrecordedCommit {
             dot: stamp.dot(),
             content,
         });
-        let earlier = self.base.heads.iter().map(|head| head.carried.as_slice());
-        let carried = record_commit::join_carried(
+        let earlier = self
+            .base
+            .heads
+            .iter()
+            .map(|head| head.unrecorded.as_slice());
+        let carried = record_commit::join_unrecorded(
             earlier.chain([push.as_slice(), &self.ahead.commits]),
             &seen,
         );
-        let head = record_commit::Head {
+        let head = record_commit::RecordHeader {
             stamp: Stamp { branch, ..stamp },
             node: volume.node(),
             content: alone.content,
-            births: 0,
+            files_created: 0,
             seen,
-            carried,
+            unrecorded: carried,
             frontier: 0,
         };
         let frontier = self.base.heads.iter().map(|head| head.id).collect();
-        let new = record_commit::NewCommit {
+        let new = record_commit::NewRecordCommit {
             head,
             state: alone.state,
             frontier,
@@ -171,12 +178,12 @@ impl BranchUpdate {
 fn apply_changes(
     volume: &Volume,
     view: &View,
-    stage: &Memory,
-    changes: &[Change],
-    next: &mut Sealed,
+    stage: &MemoryStore,
+    changes: &[RecordChange],
+    next: &mut PreparedCommit,
 ) -> VolumeResult<()> {
     let src = volume.source_of(stage);
-    let dots = Ancestry::new(volume.repo().clone(), &view.heads);
+    let dots = HeadAncestry::new(volume.repo().clone(), &view.heads);
     let state = change::apply(src, &dots, &next.state, next.stamp, changes)?;
     next.tree = project::project(src, Some((&next.state, next.tree)), &state)?;
     next.state = state;
@@ -187,8 +194,8 @@ fn apply_changes(
 /// the same files is used as it is.
 pub(super) fn mint_content(
     volume: &Volume,
-    stage: &Memory,
-    next: &mut Sealed,
+    stage: &MemoryStore,
+    next: &mut PreparedCommit,
     parents: Vec<Oid>,
 ) -> VolumeResult<()> {
     if let [only] = volume.graph(stage).independent(&parents)?[..] {
@@ -198,8 +205,8 @@ pub(super) fn mint_content(
             return Ok(());
         }
     }
-    let author = volume.who();
-    let new = merge_view::NewContent {
+    let author = volume.author();
+    let new = merge_view::NewContentCommit {
         tree: next.tree,
         parents,
         dot: next.stamp.dot(),
@@ -209,6 +216,6 @@ pub(super) fn mint_content(
         message: "merge a push",
         placed: Vec::new(),
     };
-    next.content = Some(merge_view::mint(stage, new)?);
+    next.content = Some(merge_view::write_content_commit(stage, new)?);
     Ok(())
 }

@@ -10,12 +10,12 @@ use super::import::mint_content;
 use crate::base::id::Oid;
 use crate::record::commit_graph::CommitGraph;
 use crate::record::ref_markers::{PUSHED, REPLACED, put_note};
-use crate::record::refs::Refs;
-use crate::store::objects::Memory;
+use crate::record::refs::VolumeRefs;
+use crate::store::objects::MemoryStore;
 use crate::volume::VolumeResult;
-use crate::volume::chain::Sealed;
+use crate::volume::chain::PreparedCommit;
 use crate::volume::view::View;
-use crate::volume::worker::Worker;
+use crate::volume::worker::VolumeWorker;
 
 /// Commits of earlier forced pushes that the [`REPLACED`] note keeps.
 const EARLIER_REPLACED_MAX: usize = 1024;
@@ -29,14 +29,14 @@ pub(super) struct LineageCache {
     tips: Option<(Oid, Oid, Vec<Oid>)>,
 }
 
-pub(super) fn marked_tips(refs: &Refs) -> Vec<Oid> {
+pub(super) fn marked_tips(refs: &VolumeRefs) -> Vec<Oid> {
     refs.values(PUSHED).iter().map(|value| value.to).collect()
 }
 
 /// Writes the [`REPLACED`] note for a forced push of `new` over the content commit `old`.
 pub(super) fn note_replaced(
     graph: CommitGraph<'_>,
-    refs: &Refs,
+    refs: &VolumeRefs,
     old: Option<Oid>,
     new: Oid,
 ) -> VolumeResult<Oid> {
@@ -61,7 +61,7 @@ pub(super) fn note_replaced(
     Ok(put_note(graph.objs, &lines.join("\n"), Some(new))?)
 }
 
-impl Worker<'_> {
+impl VolumeWorker<'_> {
     /// Returns the latest pushed commits: several after concurrent pushes to different nodes.
     pub(super) fn pushed_tips(&mut self, view: &View) -> VolumeResult<Vec<Oid>> {
         let Some(commit) = view.commit else {
@@ -140,9 +140,9 @@ impl Worker<'_> {
             return Ok(());
         }
         let (stamp, births) = self.next_stamp();
-        let stage = Memory::over(view.stage.clone());
-        let mut next = Sealed::seal(&view, stamp, births);
+        let stage = MemoryStore::over(view.stage.clone());
+        let mut next = PreparedCommit::checkpoint(&view, stamp, births);
         mint_content(volume, &stage, &mut next, graph.independent(&kept)?)?;
-        self.publish(&view, &stage, next)
+        self.install_commit(&view, &stage, next)
     }
 }

@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 
 use super::{RefVerdict, default_branch};
 use crate::base::id::Oid;
-use crate::base::name::OWN_NAME;
+use crate::base::name::SNAPSHOT_DIR_NAME;
 use crate::base::ref_name::{self, BRANCHES};
 use crate::merge::pushed_tree::{REPEATED_PATHS_MAX, count_repeated_paths};
 use crate::merge::ref_table::RefTable;
 use crate::record::{git_commit, git_tree};
 use crate::volume::view::View;
-use crate::volume::worker::Worker;
-use crate::volume::{RefUpdate, VolumeResult};
+use crate::volume::worker::VolumeWorker;
+use crate::volume::{RequestedRefUpdate, VolumeResult};
 
 /// The decision on a whole push.
 pub(super) struct PushDecision {
@@ -21,12 +21,12 @@ pub(super) struct PushDecision {
     pub(super) default: Option<String>,
 }
 
-impl Worker<'_> {
+impl VolumeWorker<'_> {
     pub(super) fn decide_push(
         &mut self,
         view: &View,
         table: &RefTable,
-        updates: &[RefUpdate],
+        updates: &[RequestedRefUpdate],
         atomic: bool,
     ) -> VolumeResult<PushDecision> {
         let graph = self.volume.graph(&*view.stage);
@@ -81,7 +81,7 @@ impl Worker<'_> {
     fn check_default_update(
         &mut self,
         view: &View,
-        update: &RefUpdate,
+        update: &RequestedRefUpdate,
     ) -> VolumeResult<RefVerdict> {
         let Some(new) = update.new else {
             return Ok(Err(
@@ -113,7 +113,7 @@ impl Worker<'_> {
 fn check_other_update(
     table: &RefTable,
     taken: &BTreeSet<String>,
-    update: &RefUpdate,
+    update: &RequestedRefUpdate,
 ) -> RefVerdict {
     let name = &update.name;
     if ref_name::is_internal(name) {
@@ -133,7 +133,7 @@ fn check_other_update(
     }
 }
 
-fn describe_stale(update: &RefUpdate, current: Option<Oid>) -> String {
+fn describe_stale(update: &RequestedRefUpdate, current: Option<Oid>) -> String {
     let cause = match (current, update.old) {
         (Some(current), Some(old)) => format!("is at {current} but expected {old}"),
         (Some(_), None) => "reference already exists".to_owned(),
@@ -146,7 +146,8 @@ fn describe_stale(update: &RefUpdate, current: Option<Oid>) -> String {
 pub(super) fn check_folder_can_show(view: &View, commit: Oid) -> VolumeResult<RefVerdict> {
     let objs = &*view.stage;
     let tree = git_commit::read(objs, &commit)?.tree;
-    let has_reserved = |tree| git_tree::find(objs, tree, OWN_NAME).is_ok_and(|e| e.is_some());
+    let has_reserved =
+        |tree| git_tree::find(objs, tree, SNAPSHOT_DIR_NAME).is_ok_and(|e| e.is_some());
     // A volume that already has the reserved name may keep the name.
     if has_reserved(&tree) && !has_reserved(&view.tree) {
         return Ok(Err(

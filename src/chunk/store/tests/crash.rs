@@ -6,26 +6,26 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 
-use super::tape::{self, Op};
+use super::tape::{self, ChunkDiskOp};
 use super::*;
 use crate::chunk::manifest;
 
 #[derive(Debug, Default, Clone)]
-struct Bytes {
+struct SimulatedFile {
     kept: Vec<u8>,
-    waiting: Vec<Op>,
+    waiting: Vec<ChunkDiskOp>,
 }
 
-fn apply(op: &Op, to: &mut Vec<u8>) {
+fn apply(op: &ChunkDiskOp, to: &mut Vec<u8>) {
     match op {
-        Op::Write(_, at, b) => {
+        ChunkDiskOp::Write(_, at, b) => {
             let at = usize::try_from(*at).unwrap();
             if to.len() < at + b.len() {
                 to.resize(at + b.len(), 0);
             }
             to[at..at + b.len()].copy_from_slice(b);
         }
-        Op::Length(_, n) => to.resize(usize::try_from(*n).unwrap(), 0),
+        ChunkDiskOp::Length(_, n) => to.resize(usize::try_from(*n).unwrap(), 0),
         _ => unreachable!("no change of bytes"),
     }
 }
@@ -33,11 +33,11 @@ fn apply(op: &Op, to: &mut Vec<u8>) {
 type Change = (PathBuf, Option<usize>);
 
 #[derive(Debug, Default)]
-struct Power {
+struct PowerLossModel {
     now: BTreeMap<PathBuf, usize>,
     kept: BTreeMap<PathBuf, usize>,
     waiting: Vec<Vec<Change>>,
-    files: Vec<Bytes>,
+    files: Vec<SimulatedFile>,
 }
 
 fn rename(names: &mut BTreeMap<PathBuf, usize>, changes: &[Change]) {
@@ -49,32 +49,34 @@ fn rename(names: &mut BTreeMap<PathBuf, usize>, changes: &[Change]) {
     }
 }
 
-impl Power {
+impl PowerLossModel {
     fn name(&mut self, changes: Vec<Change>) {
         rename(&mut self.now, &changes);
         self.waiting.push(changes);
     }
 
-    fn step(&mut self, op: &Op) {
+    fn step(&mut self, op: &ChunkDiskOp) {
         match op {
-            Op::Create(path) => match self.now.get(path) {
-                Some(n) => self.files[*n].waiting.push(Op::Length(path.clone(), 0)),
+            ChunkDiskOp::Create(path) => match self.now.get(path) {
+                Some(n) => self.files[*n]
+                    .waiting
+                    .push(ChunkDiskOp::Length(path.clone(), 0)),
                 None => {
-                    self.files.push(Bytes::default());
+                    self.files.push(SimulatedFile::default());
                     self.name(vec![(path.clone(), Some(self.files.len() - 1))]);
                 }
             },
-            Op::Write(path, ..) | Op::Length(path, _) => {
+            ChunkDiskOp::Write(path, ..) | ChunkDiskOp::Length(path, _) => {
                 let n = self.now[path];
                 self.files[n].waiting.push(op.clone());
             }
-            Op::Sync(path) => {
+            ChunkDiskOp::Sync(path) => {
                 let f = &mut self.files[self.now[path]];
                 for op in f.waiting.drain(..) {
                     apply(&op, &mut f.kept);
                 }
             }
-            Op::SyncDir(dir) => {
+            ChunkDiskOp::SyncDir(dir) => {
                 let here = |(p, _): &Change| p.parent() == Some(dir);
                 for changes in std::mem::take(&mut self.waiting) {
                     if changes.iter().any(here) {
@@ -84,11 +86,11 @@ impl Power {
                     }
                 }
             }
-            Op::Rename(from, to) => {
+            ChunkDiskOp::Rename(from, to) => {
                 let n = self.now[from];
                 self.name(vec![(from.clone(), None), (to.clone(), Some(n))]);
             }
-            Op::Remove(path) => {
+            ChunkDiskOp::Remove(path) => {
                 if self.now.contains_key(path) {
                     self.name(vec![(path.clone(), None)]);
                 }
@@ -97,7 +99,7 @@ impl Power {
     }
 
     /// Writes a post-crash image to `to`. `chance` selects the surviving unsynced operations.
-    fn leave(&self, base: &Path, to: &Path, chance: &mut dyn FnMut(bool) -> bool) {
+    fn write_crash_image(&self, base: &Path, to: &Path, chance: &mut dyn FnMut(bool) -> bool) {
         for sub in ["packs", "containers", "lost"] {
             fs::create_dir(to.join(sub)).unwrap();
         }
@@ -121,7 +123,7 @@ impl Power {
 }
 
 #[derive(Debug, Default, Clone)]
-struct Promise {
+struct DurableSet {
     /// Chunks guaranteed to survive.
     chunks: BTreeSet<u64>,
     /// Files guaranteed to be complete containers.
@@ -129,14 +131,14 @@ struct Promise {
 }
 
 /// Runs a workload. Returns the disk operations and the durability guarantees by operation index.
-fn live(dir: &Path) -> (Vec<Op>, Vec<(usize, Promise)>) {
-    let mut log: Vec<(usize, Promise)> = Vec::new();
-    let mut p = Promise::default();
+fn run_workload(dir: &Path) -> (Vec<ChunkDiskOp>, Vec<(usize, DurableSet)>) {
+    let mut log: Vec<(usize, DurableSet)> = Vec::new();
+    let mut p = DurableSet::default();
     tape::record();
     let mut c = open(dir);
-    let mut say = |p: &Promise| log.push((tape::len(), p.clone()));
+    let mut say = |p: &DurableSet| log.push((tape::len(), p.clone()));
     let given = dir.join("given");
-    let adopt = |c: &Chunks, ns: &[u64]| {
+    let adopt = |c: &ChunkStore, ns: &[u64]| {
         let (survey, bytes) = file_of(ns);
         let file = disk::create(&given).unwrap();
         disk::write(&given, &file, &bytes, 0).unwrap();
@@ -168,7 +170,7 @@ fn live(dir: &Path) -> (Vec<Op>, Vec<(usize, Promise)>) {
     say(&p);
     c.remove(&gone.map(|n| chunk(n).0)).unwrap();
     let (second, _) = file_of(&[20, 22, 23]);
-    c.begin(second.sha256, &second.pieces).unwrap();
+    c.create_container(second.sha256, &second.chunks).unwrap();
     for (index, n) in [(0, 20), (1, 22)] {
         c.fill(&second.sha256, index, &chunk(n).1).unwrap();
     }
@@ -189,7 +191,7 @@ fn live(dir: &Path) -> (Vec<Op>, Vec<(usize, Promise)>) {
     say(&p);
     // Adopt a file over a partial container. The container supersedes the packed copies.
     let (third, _) = file_of(&[10, 24, 25]);
-    c.begin(third.sha256, &third.pieces).unwrap();
+    c.create_container(third.sha256, &third.chunks).unwrap();
     c.fill(&third.sha256, 1, &chunk(24).1).unwrap();
     c.flush().unwrap();
     p.chunks.insert(24);
@@ -203,7 +205,7 @@ fn live(dir: &Path) -> (Vec<Op>, Vec<(usize, Promise)>) {
     // container.
     let (named, _) = file_of(&[26, 27]);
     let (other, _) = file_of(&[13, 28]);
-    c.begin(named.sha256, &other.pieces).unwrap();
+    c.create_container(named.sha256, &other.chunks).unwrap();
     for (index, n) in [(0, 13), (1, 28)] {
         c.fill(&named.sha256, index, &chunk(n).1).unwrap();
     }
@@ -217,7 +219,7 @@ fn live(dir: &Path) -> (Vec<Op>, Vec<(usize, Promise)>) {
     (tape::stop(), log)
 }
 
-fn check(dir: &Path, p: &Promise, what: &str) {
+fn check(dir: &Path, p: &DurableSet, what: &str) {
     let c = open(dir);
     for n in 0..29 {
         let (id, bytes) = chunk(n);
@@ -234,8 +236,8 @@ fn check(dir: &Path, p: &Promise, what: &str) {
     ] {
         let (survey, bytes) = file_of(&ns);
         // A lookup by SHA-256 alone could return the false container.
-        let head = manifest::name(&survey);
-        let got = c.container_of(&survey.sha256, &head).unwrap();
+        let head = manifest::head_id(&survey);
+        let got = c.container_matching(&survey.sha256, &head).unwrap();
         let is_complete = got.is_some_and(|(file, is_complete)| {
             if is_complete {
                 let mut all = vec![0; bytes.len()];
@@ -261,11 +263,11 @@ fn check(dir: &Path, p: &Promise, what: &str) {
 }
 
 #[test]
-fn a_loss_of_power_at_any_change_loses_nothing_that_was_flushed() {
+fn flushed_data_survives_power_loss_at_any_point() {
     let dir = folder();
-    let (ops, log) = live(dir.path());
+    let (ops, log) = run_workload(dir.path());
     assert!(ops.len() > 120, "{}", ops.len());
-    let mut power = Power::default();
+    let mut power = PowerLossModel::default();
     let mut seed = noise(9, 8).iter().fold(1u64, |s, b| s * 31 + u64::from(*b));
     let mut random = move || {
         seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
@@ -283,7 +285,7 @@ fn a_loss_of_power_at_any_change_loses_nothing_that_was_flushed() {
                 _ => random(),
             };
             let to = folder();
-            power.leave(dir.path(), to.path(), &mut chance);
+            power.write_crash_image(dir.path(), to.path(), &mut chance);
             check(
                 to.path(),
                 &promise,

@@ -1,12 +1,12 @@
 //! Kinds of files, modes, times and extended attributes.
 
-use super::{shows, start};
+use super::{assert_listing, start};
 use crate::merge::project::mode_of;
-use crate::record::model::Kind;
+use crate::record::model::FileKind;
 
 /// The later entry wins the name, and the entries keep the original types.
 #[test]
-fn a_symbolic_link_and_a_file() {
+fn symlink_and_file_conflict() {
     for (ta, tb) in [(2, 3), (3, 2)] {
         let (mut w, o) = start(&["+/o=O"]);
         let a = w.act(1, &[o], ta, &["@/x=o"]);
@@ -14,45 +14,45 @@ fn a_symbolic_link_and_a_file() {
         let later_a = ["/o = O", "/x -> o", "/x.conflict-1f7a7b45 = B, copy of x"];
         let later_b = ["/o = O", "/x = B", "/x.conflict-c64e0c20 -> o, copy of x"];
         let expected = if ta > tb { later_a } else { later_b };
-        shows(&mut w, &[a, b], &expected);
+        assert_listing(&mut w, &[a, b], &expected);
     }
 }
 
 /// The file type is part of a version's identity.
 #[test]
-fn a_symbolic_link_and_a_file_of_equal_bytes() {
+fn symlink_and_file_with_equal_bytes_conflict() {
     let (mut w, o) = start(&["+/o=O"]);
     let a = w.act(1, &[o], 2, &["@/x=o"]);
     let b = w.act(2, &[o], 3, &["+/x=o"]);
     let expected = ["/o = O", "/x = o", "/x.conflict-c64e0c20 -> o, copy of x"];
-    shows(&mut w, &[a, b], &expected);
+    assert_listing(&mut w, &[a, b], &expected);
 }
 
 /// Symlink targets are never merged as text.
 #[test]
-fn a_symbolic_link_and_a_symbolic_link() {
+fn symlinks_with_different_targets_conflict() {
     let (mut w, o) = start(&["+/o=O"]);
     let a = w.act(1, &[o], 2, &["@/x=a"]);
     let b = w.act(2, &[o], 3, &["@/x=b"]);
     let expected = ["/o = O", "/x -> b", "/x.conflict-0b71e528 -> a, copy of x"];
-    shows(&mut w, &[a, b], &expected);
+    assert_listing(&mut w, &[a, b], &expected);
     let c = w.act(3, &[o], 4, &["@/x=b"]);
-    shows(&mut w, &[b, c], &["/o = O", "/x -> b"]);
+    assert_listing(&mut w, &[b, c], &["/o = O", "/x -> b"]);
 }
 
 #[test]
-fn a_file_edited_and_replaced_by_a_symbolic_link() {
+fn edit_survives_replacement_by_a_symlink() {
     let (mut w, o) = start(&["+/x=O"]);
     let a = w.act(1, &[o], 2, &["-/x"]);
     let a = w.act(1, &[a], 4, &["@/x=y"]);
     let b = w.act(2, &[o], 3, &["=/x=B"]);
     let expected = ["/x -> y", "/x.conflict-1f7a7b45 = B, copy of x"];
-    shows(&mut w, &[a, b], &expected);
+    assert_listing(&mut w, &[a, b], &expected);
 }
 
 /// Modes never conflict and merge independently of content.
 #[test]
-fn modes() {
+fn later_chmod_wins_and_combines_with_an_edit() {
     // 644 is the mode that the file has already, so setting it is no change.
     for (ta, tb, chmod, mode) in [
         (2, 3, "!/x:mode=640", 0o700),
@@ -63,17 +63,17 @@ fn modes() {
         let a = w.act(1, &[o], ta, &[chmod]);
         let b = w.act(2, &[o], tb, &["!/x:mode=700"]);
         let c = w.act(3, &[o], 1, &["=/x=C"]);
-        shows(&mut w, &[a, b, c], &["/x = C"]);
+        assert_listing(&mut w, &[a, b, c], &["/x = C"]);
         let shown = &w.tree(&w.state(&[a, b, c]))["/x"];
         assert_eq!(shown.mode, mode);
         let git = if mode == 0o700 { 0o100_755 } else { 0o100_644 };
         assert_eq!(mode_of(shown), git);
-        assert_eq!(shown.kind, Kind::File);
+        assert_eq!(shown.kind, FileKind::File);
     }
 }
 
 #[test]
-fn a_mode_and_a_delete() {
+fn chmod_does_not_revive_a_deleted_file() {
     let (mut w, o) = start(&["+/x=O", "^/d"]);
     let a = w.act(
         1,
@@ -82,12 +82,12 @@ fn a_mode_and_a_delete() {
         &["!/x:mode=700", "!/d:mode=700", "!/d:user.a=A"],
     );
     let b = w.act(2, &[o], 2, &["-/x", "-/d"]);
-    shows(&mut w, &[a, b], &[]);
+    assert_listing(&mut w, &[a, b], &[]);
 }
 
 /// The later value or removal wins per attribute. Losing values remain only in history.
 #[test]
-fn extended_attributes_and_times() {
+fn xattrs_and_times_merge_independently() {
     let (mut w, o) = start(&["+/x=O"]);
     let o = w.act(0, &[o], 2, &["!/x:user.gone=1", "!/x:user.kept=1"]);
     let a = w.act(
@@ -103,7 +103,7 @@ fn extended_attributes_and_times() {
         &["!/x:user.b=B", "!/x:user.both=B", "!/x:user.gone="],
     );
     let c = w.act(3, &[o], 5, &["!/x:mtime=5", "!/x:mode=600"]);
-    shows(&mut w, &[a, b, c], &["/x = O"]);
+    assert_listing(&mut w, &[a, b, c], &["/x = O"]);
     let shown = &w.tree(&w.state(&[a, b, c]))["/x"];
     let all = shown
         .xattrs
@@ -115,7 +115,7 @@ fn extended_attributes_and_times() {
     // Concurrent removal and update: the later operation wins.
     let d = w.act(4, &[o], 3, &["!/x:user.gone=2"]);
     let e = w.act(5, &[o], 6, &["!/x:user.gone=3"]);
-    let gone = |w: &super::World, heads: &[usize]| {
+    let gone = |w: &super::MergeTestWorld, heads: &[usize]| {
         let shown = &w.tree(&w.state(heads))["/x"];
         shown.xattrs.get(b"user.gone".as_slice()).cloned()
     };
@@ -124,13 +124,13 @@ fn extended_attributes_and_times() {
 }
 
 #[test]
-fn a_create_and_a_create_with_modes() {
+fn conflicting_creates_keep_separate_modes() {
     let (mut w, o) = start(&["+/o=O"]);
     let a = w.act(1, &[o], 2, &["+/x=A"]);
     let a = w.act(1, &[a], 5, &["!/x:mode=755"]);
     let b = w.act(2, &[o], 3, &["+/x=B"]);
     let copy = "/x.conflict-f6787c85";
-    shows(
+    assert_listing(
         &mut w,
         &[a, b],
         &["/o = O", "/x = B", &format!("{copy} = A, copy of x")],

@@ -1,29 +1,29 @@
 //! Concurrent edits, creates and deletes of a file.
 
-use super::{listing, shows, start};
+use super::{assert_listing, listing, start};
 use crate::base::id::Oid;
 use crate::merge::join::join;
-use crate::merge::tests::world::World;
-use crate::record::Source;
-use crate::record::cache::Cache;
-use crate::store::objects::{Memory, Object, ObjectError, ObjectKind, Objects};
+use crate::merge::tests::world::MergeTestWorld;
+use crate::record::RecordStore;
+use crate::record::cache::TrieCache;
+use crate::store::objects::{GitObject, MemoryStore, ObjectError, ObjectKind, ObjectStore};
 use std::collections::BTreeSet;
 use std::sync::Mutex;
 
 #[test]
-fn the_same_edit_and_the_same_file_twice() {
+fn identical_edits_and_creates_do_not_conflict() {
     let (mut w, o) = start(&["+/x=O", "+/y=O"]);
     let a = w.act(1, &[o], 2, &["=/x=v", "+/new=n", "!/y:mode=755"]);
     let b = w.act(2, &[o], 3, &["=/x=v", "+/new=n", "!/y:mode=755"]);
-    shows(&mut w, &[a, b], &["/new = n", "/x = v", "/y = O"]);
+    assert_listing(&mut w, &[a, b], &["/new = n", "/x = v", "/y = O"]);
     // An edit of the entry replaces the two identical versions.
     let c = w.act(3, &[a, b], 4, &["=/x=v2", "=/new=n2"]);
-    shows(&mut w, &[c, a, b], &["/new = n2", "/x = v2", "/y = O"]);
+    assert_listing(&mut w, &[c, a, b], &["/new = n2", "/x = v2", "/y = O"]);
 }
 
 /// The earlier edit becomes a conflict copy with a content-derived name.
 #[test]
-fn an_edit_and_an_edit() {
+fn later_edit_wins_the_name() {
     for (ta, tb) in [(2, 3), (3, 2), (2, 2)] {
         let (mut w, o) = start(&["+/x.txt=O"]);
         let a = w.act(1, &[o], ta, &["=/x.txt=A"]);
@@ -32,18 +32,18 @@ fn an_edit_and_an_edit() {
         let later_b = ["/x.conflict-f6787c85.txt = A, copy of x.txt", "/x.txt = B"];
         // On equal times the larger branch id wins.
         let expected = if ta > tb { later_a } else { later_b };
-        shows(&mut w, &[a, b], &expected);
+        assert_listing(&mut w, &[a, b], &expected);
     }
 }
 
 #[test]
-fn four_edits_of_three_kinds() {
+fn identical_losing_edits_share_a_copy() {
     let (mut w, o) = start(&["+/x=O"]);
     let a = w.act(1, &[o], 2, &["=/x=A"]);
     let b = w.act(2, &[o], 3, &["=/x=B"]);
     let c = w.act(3, &[o], 4, &["=/x=A"]);
     let d = w.act(4, &[o], 5, &["=/x=D"]);
-    shows(
+    assert_listing(
         &mut w,
         &[a, b, c, d],
         &[
@@ -55,11 +55,11 @@ fn four_edits_of_three_kinds() {
 }
 
 #[test]
-fn an_edit_and_an_edit_elsewhere_in_the_file() {
+fn edits_of_different_lines_merge() {
     let (mut w, o) = start(&["+/x=1\n2\n3\n4\n5\n"]);
     let a = w.act(1, &[o], 2, &["=/x=1a\n2\n3\n4\n5\n"]);
     let b = w.act(2, &[o], 3, &["=/x=1\n2\n3\n4\n5b\n"]);
-    shows(&mut w, &[a, b], &["/x = 1a\n2\n3\n4\n5b\n"]);
+    assert_listing(&mut w, &[a, b], &["/x = 1a\n2\n3\n4\n5b\n"]);
     // A third, conflicting edit undoes the merge and makes the three versions visible.
     let c = w.act(3, &[o], 4, &["=/x=1c\n2\n3\n4\n5\n"]);
     let three = [
@@ -67,31 +67,31 @@ fn an_edit_and_an_edit_elsewhere_in_the_file() {
         "/x.conflict-1f06c1b1 = 1\n2\n3\n4\n5b\n, copy of x",
         "/x.conflict-e6ba6299 = 1a\n2\n3\n4\n5\n, copy of x",
     ];
-    shows(&mut w, &[a, b, c], &three);
+    assert_listing(&mut w, &[a, b, c], &three);
     // Overwriting the merged text replaces the two source versions.
     let d = w.act(1, &[a, b], 5, &["=/x=done\n"]);
-    shows(&mut w, &[a, d], &["/x = done\n"]);
+    assert_listing(&mut w, &[a, d], &["/x = done\n"]);
 }
 
 #[test]
-fn a_create_and_a_create() {
+fn later_create_wins_the_name() {
     for (ta, tb) in [(2, 3), (3, 2)] {
         let (mut w, o) = start(&["+/o=O"]);
         let a = w.act(1, &[o], ta, &["+/x=A"]);
         let b = w.act(2, &[o], tb, &["+/x=B"]);
         let later_a = ["/o = O", "/x = A", "/x.conflict-1f7a7b45 = B, copy of x"];
         let later_b = ["/o = O", "/x = B", "/x.conflict-f6787c85 = A, copy of x"];
-        shows(&mut w, &[a, b], if ta > tb { &later_a } else { &later_b });
+        assert_listing(&mut w, &[a, b], if ta > tb { &later_a } else { &later_b });
     }
 }
 
 /// New files have no merge base.
 #[test]
-fn a_create_and_a_create_of_texts_that_would_merge() {
+fn concurrent_creates_are_never_text_merged() {
     let (mut w, o) = start(&["+/other=O"]);
     let a = w.act(1, &[o], 2, &["+/x=1a\n2\n3\n"]);
     let b = w.act(2, &[o], 3, &["+/x=1\n2\n3b\n"]);
-    shows(
+    assert_listing(
         &mut w,
         &[a, b],
         &[
@@ -104,40 +104,40 @@ fn a_create_and_a_create_of_texts_that_would_merge() {
 
 /// The edit wins even if the delete is later.
 #[test]
-fn a_delete_and_an_edit() {
+fn edit_wins_over_delete() {
     for (ta, tb) in [(2, 3), (3, 2)] {
         let (mut w, o) = start(&["+/x=O"]);
         let a = w.act(1, &[o], ta, &["-/x"]);
         let b = w.act(2, &[o], tb, &["=/x=B"]);
-        shows(&mut w, &[a, b], &["/x = B"]);
+        assert_listing(&mut w, &[a, b], &["/x = B"]);
         // A delete made after seeing the edit succeeds.
         let c = w.act(1, &[a, b], 4, &["-/x"]);
-        shows(&mut w, &[c, b], &[]);
+        assert_listing(&mut w, &[c, b], &[]);
     }
 }
 
 #[test]
-fn a_delete_of_one_edit_and_another_edit() {
+fn delete_removes_only_seen_versions() {
     let (mut w, o) = start(&["+/x=O", "+/y=O"]);
     let a = w.act(1, &[o], 2, &["=/x=A", "=/y=A"]);
     let b = w.act(2, &[o], 3, &["=/x=B"]);
     let c = w.act(3, &[a], 4, &["-/x", "-/y"]);
-    shows(&mut w, &[b, c], &["/x = B"]);
+    assert_listing(&mut w, &[b, c], &["/x = B"]);
 }
 
 #[test]
-fn a_delete_and_a_delete() {
+fn concurrent_deletes_remove_the_file() {
     let (mut w, o) = start(&["+/x=O", "+/y=O"]);
     let a = w.act(1, &[o], 2, &["-/x"]);
     let b = w.act(2, &[o], 3, &["-/x"]);
-    shows(&mut w, &[a, b], &["/y = O"]);
+    assert_listing(&mut w, &[a, b], &["/y = O"]);
     // A re-created file survives the concurrent delete.
     let c = w.act(1, &[a], 4, &["+/x=O"]);
-    shows(&mut w, &[c, b], &["/x = O", "/y = O"]);
+    assert_listing(&mut w, &[c, b], &["/x = O", "/y = O"]);
 }
 
 #[test]
-fn a_delete_and_somebody_who_never_heard_of_the_file() {
+fn unaware_head_does_not_revive_a_deleted_file() {
     // Varying the time changes the commit ids and thus the order of the heads.
     for time in 3..15 {
         let (mut w, o) = start(&["+/o=O"]);
@@ -146,29 +146,29 @@ fn a_delete_and_somebody_who_never_heard_of_the_file() {
         let kept = w.act(3, &[made], time, &["+/k=K"]);
         let unaware = w.act(4, &[o], time, &["+/u=U"]);
         let expected = ["/k = K", "/o = O", "/u = U"];
-        shows(&mut w, &[gone, kept, unaware], &expected);
+        assert_listing(&mut w, &[gone, kept, unaware], &expected);
     }
 }
 
 /// Appends touch the same position, like two edits of the same line.
 #[test]
-fn an_append_and_an_append() {
+fn appends_conflict_unless_merged_by_union() {
     let (mut w, o) = start(&["+/x=1\n"]);
     let a = w.act(1, &[o], 2, &["=/x=1\na\n"]);
     let b = w.act(2, &[o], 3, &["=/x=1\nb\n"]);
     let expected = ["/x = 1\nb\n", "/x.conflict-a8b02fba = 1\na\n, copy of x"];
-    shows(&mut w, &[a, b], &expected);
+    assert_listing(&mut w, &[a, b], &expected);
     let (mut w, o) = start(&["+/x=1\n", "+/.gitattributes=x merge=union\n"]);
     let a = w.act(1, &[o], 2, &["=/x=1\na\n"]);
     let b = w.act(2, &[o], 3, &["=/x=1\nb\n"]);
     let c = w.act(3, &[o], 4, &["=/x=1\nc\n"]);
     let expected = ["/.gitattributes = x merge=union\n", "/x = 1\na\nb\nc\n"];
-    shows(&mut w, &[a, b, c], &expected);
+    assert_listing(&mut w, &[a, b, c], &expected);
 }
 
 /// A version covers the whole file, so byte ranges of different versions never mix.
 #[test]
-fn a_write_and_a_truncation() {
+fn write_and_truncation_conflict() {
     for (ta, tb) in [(2, 3), (3, 2)] {
         let (mut w, o) = start(&["+/x=0123456789"]);
         let a = w.act(1, &[o], ta, &["=/x=01234"]);
@@ -181,21 +181,21 @@ fn a_write_and_a_truncation() {
             "/x = 0123456789abc",
             "/x.conflict-e6241b38 = 01234, copy of x",
         ];
-        shows(&mut w, &[a, b], if ta > tb { &short } else { &long });
+        assert_listing(&mut w, &[a, b], if ta > tb { &short } else { &long });
         let c = w.act(3, &[o], 4, &["=/x="]);
         let empty = ["/x = ", "/x.conflict-e6241b38 = 01234, copy of x"];
-        shows(&mut w, &[a, c], &empty);
+        assert_listing(&mut w, &[a, c], &empty);
     }
     // Truncating a text at a line boundary is an ordinary line edit.
     let (mut w, o) = start(&["+/x=1\n2\n3\n4\n5\n"]);
     let a = w.act(1, &[o], 2, &["=/x=1\n2\n3\n"]);
     let b = w.act(2, &[o], 3, &["=/x=1b\n2\n3\n4\n5\n"]);
-    shows(&mut w, &[a, b], &["/x = 1b\n2\n3\n"]);
+    assert_listing(&mut w, &[a, b], &["/x = 1b\n2\n3\n"]);
 }
 
 /// Two nodes resolve the same conflict differently. The resolutions replace the original edits.
 #[test]
-fn two_who_settle_the_same_two_edits_apart() {
+fn different_resolutions_conflict() {
     let (mut w, o) = start(&["+/x=O"]);
     let a = w.act(1, &[o], 2, &["=/x=A"]);
     let b = w.act(2, &[o], 3, &["=/x=B"]);
@@ -203,41 +203,41 @@ fn two_who_settle_the_same_two_edits_apart() {
     let c = w.act(3, &[a, b], 4, &["=/x=C", &format!("-{copy}")]);
     let d = w.act(4, &[a, b], 5, &["=/x=D", &format!("-{copy}")]);
     let expected = ["/x = D", "/x.conflict-136d02c9 = C, copy of x"];
-    shows(&mut w, &[c, d], &expected);
+    assert_listing(&mut w, &[c, d], &expected);
     // Choosing the copy wins over merely deleting the copy.
     let c = w.act(3, &[a, b], 4, &[&format!("{copy}>/x")]);
     let d = w.act(4, &[a, b], 5, &[&format!("-{copy}")]);
-    shows(&mut w, &[c, d], &["/x = A"]);
+    assert_listing(&mut w, &[c, d], &["/x = A"]);
     // Identical resolutions do not conflict.
     let d = w.act(4, &[a, b], 5, &[&format!("{copy}>/x")]);
-    shows(&mut w, &[c, d], &["/x = A"]);
+    assert_listing(&mut w, &[c, d], &["/x = A"]);
 }
 
 #[test]
-fn edits_on_both_merges_of_two_edits() {
+fn criss_cross_merge_uses_the_merged_base() {
     let (mut w, o) = start(&["+/x=1\n2\n3\n4\n5\n6\n7\n"]);
     let a = w.act(1, &[o], 2, &["=/x=1a\n2\n3\n4\n5\n6\n7\n"]);
     let b = w.act(2, &[o], 3, &["=/x=1\n2\n3\n4\n5\n6\n7b\n"]);
     let c = w.act(3, &[a, b], 4, &["=/x=1a\n2\n3c\n4\n5\n6\n7b\n"]);
     let d = w.act(4, &[b, a], 5, &["=/x=1a\n2\n3\n4\n5d\n6\n7b\n"]);
-    shows(&mut w, &[c, d], &["/x = 1a\n2\n3c\n4\n5d\n6\n7b\n"]);
+    assert_listing(&mut w, &[c, d], &["/x = 1a\n2\n3c\n4\n5d\n6\n7b\n"]);
     // A revert of the first edit is preserved.
     let e = w.act(3, &[a, b], 6, &["=/x=1\n2\n3\n4\n5\n6\n7b\n"]);
-    shows(&mut w, &[e, d], &["/x = 1\n2\n3\n4\n5d\n6\n7b\n"]);
+    assert_listing(&mut w, &[e, d], &["/x = 1\n2\n3\n4\n5d\n6\n7b\n"]);
     // An edit based on the merge, and an edit based on a single side.
     let f = w.act(1, &[a], 7, &["=/x=1a\n2\n3f\n4\n5\n6\n7\n"]);
-    shows(&mut w, &[f, d], &["/x = 1a\n2\n3f\n4\n5d\n6\n7b\n"]);
+    assert_listing(&mut w, &[f, d], &["/x = 1a\n2\n3f\n4\n5d\n6\n7b\n"]);
 }
 
 /// An object store hiding a chosen object and logging reads.
-struct Without<'a> {
-    objs: &'a Memory,
+struct StoreWithMissingObject<'a> {
+    objs: &'a MemoryStore,
     lacks: Option<Oid>,
     asked: Mutex<BTreeSet<Oid>>,
 }
 
-impl Objects for Without<'_> {
-    fn find(&self, id: &Oid) -> Result<Option<Object>, ObjectError> {
+impl ObjectStore for StoreWithMissingObject<'_> {
+    fn find(&self, id: &Oid) -> Result<Option<GitObject>, ObjectError> {
         if self.lacks == Some(*id) {
             return Ok(None);
         }
@@ -255,21 +255,21 @@ impl Objects for Without<'_> {
 
 /// A missing input must fail the merge instead of producing a different or unreadable view.
 #[test]
-fn bytes_that_are_not_here_yet() {
+fn merge_fails_if_any_needed_object_is_missing() {
     let attributes = "+/.gitattributes=t merge=union\n";
     let (mut w, o) = start(&["+/x=O", "+/t=1\n2\n", attributes, "^/d"]);
     let o = w.act(0, &[o], 2, &["+/d/y=O"]);
     let a = w.act(1, &[o], 3, &["=/x=A", "=/t=1a\n2\n", "/d>/e"]);
     let b = w.act(2, &[o], 4, &["=/x=B", "=/t=1b\n2\n", "-/d"]);
     let heads = w.heads(&[a, b]);
-    let merge = |w: &World, lacks| {
-        let objs = Without {
+    let merge = |w: &MergeTestWorld, lacks| {
+        let objs = StoreWithMissingObject {
             objs: &w.objs,
             lacks,
             asked: Mutex::default(),
         };
-        let cache = Cache::default();
-        let state = join(Source::new(&objs, &cache), w, &heads);
+        let cache = TrieCache::default();
+        let state = join(RecordStore::new(&objs, &cache), w, &heads);
         (state, objs.asked.into_inner().expect("whole"))
     };
     let (whole, asked) = merge(&w, None);

@@ -1,10 +1,10 @@
 //! Operations on conflict copies, and copies of copies.
 
-use super::{id, shows, start};
-use crate::merge::tests::world::World;
+use super::{assert_listing, id, start};
+use crate::merge::tests::world::MergeTestWorld;
 
 /// Builds a conflict: `/x.txt` holds B, and a conflict copy holds A.
-fn two() -> (World, [usize; 2], &'static str) {
+fn conflicting_edits() -> (MergeTestWorld, [usize; 2], &'static str) {
     let (mut w, o) = start(&["+/x.txt=O"]);
     let a = w.act(1, &[o], 2, &["=/x.txt=A"]);
     let b = w.act(2, &[o], 3, &["=/x.txt=B"]);
@@ -12,50 +12,50 @@ fn two() -> (World, [usize; 2], &'static str) {
 }
 
 #[test]
-fn a_copy_edited_moved_deleted_or_chosen() {
-    let (mut w, both, copy) = two();
+fn conflict_copy_behaves_like_an_ordinary_file() {
+    let (mut w, both, copy) = conflicting_edits();
     let edited = w.act(3, &both, 4, &[&format!("={copy}=C")]);
-    shows(&mut w, &[edited], &[&format!("{copy} = C"), "/x.txt = B"]);
+    assert_listing(&mut w, &[edited], &[&format!("{copy} = C"), "/x.txt = B"]);
     let deleted = w.act(3, &both, 4, &[&format!("-{copy}")]);
-    shows(&mut w, &[deleted], &["/x.txt = B"]);
+    assert_listing(&mut w, &[deleted], &["/x.txt = B"]);
     let moved = w.act(3, &both, 4, &[&format!("{copy}>/kept")]);
-    shows(&mut w, &[moved], &["/kept = A", "/x.txt = B"]);
+    assert_listing(&mut w, &[moved], &["/kept = A", "/x.txt = B"]);
     let chosen = w.act(3, &both, 4, &[&format!("{copy}>/x.txt")]);
-    shows(&mut w, &[chosen], &["/x.txt = A"]);
+    assert_listing(&mut w, &[chosen], &["/x.txt = A"]);
     // Editing the main entry leaves the copy in place.
     let written = w.act(3, &both, 4, &["=/x.txt=C"]);
     let left = ["/x.conflict-f6787c85.txt = A, copy of x.txt", "/x.txt = C"];
-    shows(&mut w, &[written], &left);
+    assert_listing(&mut w, &[written], &left);
     // Deleting the main entry does not promote the copy.
     let cleared = w.act(3, &both, 4, &["-/x.txt"]);
-    shows(&mut w, &[cleared], &left[..1]);
+    assert_listing(&mut w, &[cleared], &left[..1]);
 }
 
 #[test]
-fn a_copy_settled_and_a_name_edited() {
-    let (mut w, both, copy) = two();
+fn resolution_and_concurrent_edit_both_apply() {
+    let (mut w, both, copy) = conflicting_edits();
     let e = w.act(4, &both, 5, &["=/x.txt=E"]);
     let deleted = w.act(3, &both, 4, &[&format!("-{copy}")]);
-    shows(&mut w, &[deleted, e], &["/x.txt = E"]);
+    assert_listing(&mut w, &[deleted, e], &["/x.txt = E"]);
     let chosen = w.act(3, &both, 4, &[&format!("{copy}>/x.txt")]);
     let expected = ["/x.conflict-f6787c85.txt = A, copy of x.txt", "/x.txt = E"];
-    shows(&mut w, &[chosen, e], &expected);
+    assert_listing(&mut w, &[chosen, e], &expected);
 }
 
 #[test]
-fn a_copy_deleted_and_deleted_or_edited() {
-    let (mut w, both, copy) = two();
+fn copy_deletes_agree_and_lose_to_an_edit() {
+    let (mut w, both, copy) = conflicting_edits();
     let a = w.act(3, &both, 4, &[&format!("-{copy}")]);
     let b = w.act(4, &both, 5, &[&format!("-{copy}")]);
-    shows(&mut w, &[a, b], &["/x.txt = B"]);
+    assert_listing(&mut w, &[a, b], &["/x.txt = B"]);
     let c = w.act(5, &both, 6, &[&format!("={copy}=C")]);
-    shows(&mut w, &[a, c], &[&format!("{copy} = C"), "/x.txt = B"]);
+    assert_listing(&mut w, &[a, c], &[&format!("{copy} = C"), "/x.txt = B"]);
 }
 
 /// The later edit keeps the copy's name. The earlier edit gets a single 16-digit suffix.
 #[test]
-fn a_copy_edited_and_edited() {
-    let (mut w, both, copy) = two();
+fn concurrent_edits_of_a_copy_conflict() {
+    let (mut w, both, copy) = conflicting_edits();
     let a = w.act(3, &both, 4, &[&format!("={copy}=C")]);
     let b = w.act(4, &both, 5, &[&format!("={copy}=D")]);
     let expected = [
@@ -63,16 +63,16 @@ fn a_copy_edited_and_edited() {
         "/x.conflict-f6787c85.txt = D",
         "/x.txt = B",
     ];
-    shows(&mut w, &[a, b], &expected);
+    assert_listing(&mut w, &[a, b], &expected);
 }
 
 #[test]
-fn copies_of_copies_of_copies() {
-    let (mut w, both, copy) = two();
+fn nested_conflict_names_do_not_grow() {
+    let (mut w, both, copy) = conflicting_edits();
     let a = w.act(3, &both, 4, &[&format!("={copy}=C")]);
     let c = w.act(3, &[a], 5, &[&format!("={copy}=C1")]);
     let d = w.act(4, &[a], 6, &[&format!("={copy}=C2")]);
-    shows(
+    assert_listing(
         &mut w,
         &[c, d],
         &[
@@ -83,7 +83,7 @@ fn copies_of_copies_of_copies() {
     );
     let second = "/x.conflict-195cfcf2d87538a4.txt";
     let e = w.act(3, &[c, d], 7, &[&format!("={second}=E1")]);
-    shows(
+    assert_listing(
         &mut w,
         &[e],
         &[
@@ -94,7 +94,7 @@ fn copies_of_copies_of_copies() {
     );
     let e1 = w.act(3, &[e], 8, &[&format!("={second}=E2")]);
     let e2 = w.act(4, &[e], 9, &[&format!("={second}=E3")]);
-    shows(
+    assert_listing(
         &mut w,
         &[e1, e2],
         &[
@@ -108,11 +108,11 @@ fn copies_of_copies_of_copies() {
 
 /// Every round of concurrent edits adds a copy of the original name.
 #[test]
-fn conflicts_that_nobody_settles() {
-    let (mut w, both, _) = two();
+fn unresolved_conflicts_accumulate_copies() {
+    let (mut w, both, _) = conflicting_edits();
     let c = w.act(3, &both, 4, &["=/x.txt=C"]);
     let d = w.act(4, &both, 5, &["=/x.txt=D"]);
-    shows(
+    assert_listing(
         &mut w,
         &[c, d],
         &[
@@ -123,7 +123,7 @@ fn conflicts_that_nobody_settles() {
     );
     let e = w.act(3, &[c, d], 6, &["=/x.txt=E"]);
     let f = w.act(4, &[c, d], 7, &["=/x.txt=F"]);
-    shows(
+    assert_listing(
         &mut w,
         &[e, f],
         &[
@@ -136,10 +136,10 @@ fn conflicts_that_nobody_settles() {
 }
 
 #[test]
-fn a_file_with_the_name_that_a_copy_would_have() {
-    let (mut w, [a, b], copy) = two();
+fn copy_gets_more_digits_when_the_name_is_taken() {
+    let (mut w, [a, b], copy) = conflicting_edits();
     let c = w.act(3, &[a], 4, &[&format!("+{copy}=mine")]);
-    shows(
+    assert_listing(
         &mut w,
         &[b, c],
         &[
@@ -151,10 +151,10 @@ fn a_file_with_the_name_that_a_copy_would_have() {
 }
 
 #[test]
-fn a_name_that_gets_the_bytes_of_its_copy() {
-    let (mut w, both, _) = two();
+fn copy_disappears_when_the_main_entry_matches() {
+    let (mut w, both, _) = conflicting_edits();
     let c = w.act(3, &both, 4, &["=/x.txt=A"]);
-    shows(&mut w, &[c], &["/x.txt = A"]);
+    assert_listing(&mut w, &[c], &["/x.txt = A"]);
     let before = id(&w, &both, "/x.txt");
     assert_eq!(id(&w, &[c], "/x.txt"), before);
 }

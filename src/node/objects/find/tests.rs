@@ -2,51 +2,57 @@
 
 use super::*;
 use crate::base::limit::VOLUME_NAME_BYTES_MAX;
-use crate::chunk::manifest::NodeKind;
-use crate::chunk::{ChunkId, Piece, Survey};
-use crate::store::objects::Memory;
+use crate::chunk::manifest::ManifestNodeKind;
+use crate::chunk::{ChunkId, ChunkRef, ChunkedFile};
+use crate::store::objects::MemoryStore;
 use crate::volume::view::HeadInfo;
-use crate::volume::{Identity, Outlet};
+use crate::volume::{AuthorIdentity, CommitListener};
 
-struct Nobody;
+struct NullFindListener;
 
-impl Outlet for Nobody {
+impl CommitListener for NullFindListener {
     fn committed(&self, _: &VolumeName, _: &HeadInfo, _: Option<Vec<u8>>) {}
 }
 
 fn open(dir: &std::path::Path) -> Arc<Volume> {
-    let who = Identity {
+    let who = AuthorIdentity {
         node: NodeId([1; 32]),
         name: "n1".to_owned(),
     };
-    Volume::open(dir, "cell".parse().unwrap(), who, Arc::new(Nobody)).unwrap()
+    Volume::open(
+        dir,
+        "cell".parse().unwrap(),
+        who,
+        Arc::new(NullFindListener),
+    )
+    .unwrap()
 }
 
 /// Returns the SHA-256 of a random file with the given chunk count, and a member's response for the
 /// file.
-fn given(pieces: usize) -> (Sha256, Vec<u8>) {
+fn manifest_response(pieces: usize) -> (Sha256, Vec<u8>) {
     let piece = |_| {
         let mut id = [0; 32];
         getrandom::fill(&mut id).unwrap();
-        Piece {
+        ChunkRef {
             id: ChunkId(id),
             len: 100_000,
         }
     };
     let mut sha256 = [0; 32];
     getrandom::fill(&mut sha256).unwrap();
-    let survey = Survey {
+    let survey = ChunkedFile {
         len: pieces as u64 * 100_000,
         sha256: Sha256(sha256),
-        pieces: (0..pieces).map(piece).collect(),
+        chunks: (0..pieces).map(piece).collect(),
     };
-    let objects = Memory::default();
+    let objects = MemoryStore::default();
     let mut last = Vec::new();
     let mut put = |kind, bytes: Vec<u8>| {
         last.clone_from(&bytes);
         match kind {
-            NodeKind::Blob => objects.put(ObjectKind::Blob, bytes),
-            NodeKind::Tree => objects.put(ObjectKind::Tree, bytes),
+            ManifestNodeKind::Blob => objects.put(ObjectKind::Blob, bytes),
+            ManifestNodeKind::Tree => objects.put(ObjectKind::Tree, bytes),
         }
     };
     let (head, top) = manifest::write(&survey, &mut put).unwrap();
@@ -56,19 +62,19 @@ fn given(pieces: usize) -> (Sha256, Vec<u8>) {
 }
 
 #[test]
-fn a_request_is_as_long_as_may_be_read() {
+fn longest_request_fits_the_limit() {
     let volume: VolumeName = "v".repeat(VOLUME_NAME_BYTES_MAX).parse().unwrap();
     let id = Cid::File([7; 32]);
-    let body = postcard::to_stdvec(&Ask { volume, id }).unwrap();
+    let body = postcard::to_stdvec(&FindRequest { volume, id }).unwrap();
     assert!(body.len() < REQUEST_BYTES_MAX, "{}", body.len());
     for n in 0..body.len() {
-        assert!(postcard::from_bytes::<Ask>(&body[..n]).is_err());
+        assert!(postcard::from_bytes::<FindRequest>(&body[..n]).is_err());
     }
 }
 
 #[test]
-fn an_object_is_taken_only_if_it_is_the_one() {
-    let object = |text: &[u8]| Object {
+fn only_the_requested_object_is_accepted() {
+    let object = |text: &[u8]| GitObject {
         kind: ObjectKind::Blob,
         data: Arc::new(text.to_vec()),
     };
@@ -76,22 +82,22 @@ fn an_object_is_taken_only_if_it_is_the_one() {
     let this = pack::encode(&[(id, object(b"this"))]).unwrap();
     let other = id_of(ObjectKind::Blob, b"that");
     let that = pack::encode(&[(other, object(b"that"))]).unwrap();
-    assert_eq!(*take_object(&id, &this[..]).unwrap().data, b"this");
-    assert!(take_object(&id, &that[..]).is_err());
+    assert_eq!(*receive_object(&id, &this[..]).unwrap().data, b"this");
+    assert!(receive_object(&id, &that[..]).is_err());
     for n in 0..this.len() {
-        assert!(take_object(&id, &this[..n]).is_err(), "{n}");
+        assert!(receive_object(&id, &this[..n]).is_err(), "{n}");
     }
 }
 
 #[test]
-fn a_manifest_is_taken_whole_or_not_at_all() {
+fn truncated_or_corrupt_manifest_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let volume = open(&dir.path().join("v"));
     // The largest manifest bypasses the journal.
     for pieces in [0, 1, 300, 4_000] {
-        let (sha256, bytes) = given(pieces);
+        let (sha256, bytes) = manifest_response(pieces);
         assert_eq!(bytes.len() as u64 > 2 * SMALL_PACK_BYTES, pieces == 4_000);
-        let take = |bytes: &[u8]| take_manifest(&volume, sha256, bytes);
+        let take = |bytes: &[u8]| receive_manifest(&volume, sha256, bytes);
         let step = (bytes.len() / 50).max(1);
         for n in (0..bytes.len()).step_by(step) {
             assert!(take(&bytes[..n]).is_err(), "{n} of {}", bytes.len());
@@ -104,17 +110,17 @@ fn a_manifest_is_taken_whole_or_not_at_all() {
         let repo = &**volume.repo();
         let mut get = |id: &Oid, kind| {
             let kind = match kind {
-                NodeKind::Blob => ObjectKind::Blob,
-                NodeKind::Tree => ObjectKind::Tree,
+                ManifestNodeKind::Blob => ObjectKind::Blob,
+                ManifestNodeKind::Tree => ObjectKind::Tree,
             };
             repo.get(id, kind)
         };
-        let listed = manifest::pieces(&head, &mut get).map(Result::unwrap);
+        let listed = manifest::iter_chunks(&head, &mut get).map(Result::unwrap);
         assert_eq!(listed.count(), pieces);
         // Once the manifest is stored, the head is enough.
         assert!(take(&bytes[..HEAD_BYTES]).is_ok());
         // A manifest for a different SHA-256 is rejected.
-        let (other, _) = given(1);
-        assert!(take_manifest(&volume, other, &bytes[..]).is_err());
+        let (other, _) = manifest_response(1);
+        assert!(receive_manifest(&volume, other, &bytes[..]).is_err());
     }
 }

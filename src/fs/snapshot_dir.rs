@@ -1,0 +1,431 @@
+//! The virtual, read-only `.cellfs` directory at the root of a mount: snapshots under `at/`, and
+//! the `conflicts` file. The directory is hidden from listings, so tree walks do not descend into
+//! the history.
+//!
+//! Inode numbers come from a reserved range and are hashes of the snapshot, the parent and the
+//! name. The inode table can therefore be a fixed-size cache. After an unopened inode is evicted,
+//! the kernel gets `ESTALE` and looks up the path again.
+
+use std::collections::{BTreeMap, HashMap};
+use std::num::NonZeroUsize;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+
+use lru::LruCache;
+
+use super::dir::{ReaddirEntry, cookie};
+use super::holes::blocks_of;
+use super::{CallerCredentials, FsResult, InodeStat, xattr};
+use crate::base::clock;
+use crate::base::id::Oid;
+use crate::base::name::{EntryName, SNAPSHOT_DIR_NAME};
+use crate::base::sync::lock;
+use crate::history::snapshot::{SnapshotEntry, VolumeSnapshot};
+use crate::history::{HistoryError, HistoryTip, VolumeHistory};
+use crate::record::model::{FileKind, XattrName};
+use crate::volume::error::VolumeError;
+use crate::volume::inode::{InodeAttr, InodeContent, InodeNumber, ROOT_INO};
+use crate::volume::{Volume, view::View};
+
+/// The two top bits, set together only in inode numbers under `.cellfs`.
+const RANGE: InodeNumber = 3 << 62;
+const TOP: InodeNumber = RANGE | 1;
+const AT: InodeNumber = RANGE | 2;
+const CONFLICTS: InodeNumber = RANGE | 3;
+/// Capacity of the cache of unopened inodes.
+const NODES_MAX: usize = 65_536;
+/// Capacity and lifetime of the cache of resolved names under `at/`.
+const SPECS_MAX: usize = 16;
+const SPEC_TTL: Duration = Duration::from_secs(1);
+/// First handle number for generated files. Lower handles belong to regular files.
+const FIRST_HANDLE: u64 = 1 << 32;
+
+/// Whether an inode is in `.cellfs`, or `.cellfs` itself.
+pub(super) fn is_snapshot_inode(ino: InodeNumber) -> bool {
+    ino & RANGE == RANGE
+}
+
+/// Returns whether the entry is `.cellfs` in the root directory.
+pub(super) fn is_snapshot_dir_name(dir: InodeNumber, name: &[u8]) -> bool {
+    dir == ROOT_INO && name == SNAPSHOT_DIR_NAME
+}
+
+/// Converts a view into the starting point for history queries.
+#[must_use]
+pub fn history_tip(view: &View) -> HistoryTip {
+    HistoryTip {
+        heads: view.heads.iter().map(|h| h.id).collect(),
+        state: view.state,
+        commit: view.commit,
+        stage: view.stage.clone(),
+    }
+}
+
+/// An inode in a snapshot.
+#[derive(Debug, Clone)]
+struct SnapshotInode {
+    snapshot: VolumeSnapshot,
+    entry: Arc<SnapshotEntry>,
+    parent: InodeNumber,
+    size: u64,
+}
+
+#[derive(Debug)]
+struct SnapshotInodeCache {
+    nodes: LruCache<InodeNumber, SnapshotInode>,
+    /// Open inodes with handle counts. Exempt from eviction.
+    open: HashMap<InodeNumber, (u32, SnapshotInode)>,
+    /// The generated content of `conflicts`, by handle.
+    texts: HashMap<u64, Arc<Vec<u8>>>,
+    /// Recently resolved names under `at/`, with the time and the heads at resolution.
+    specs: LruCache<Vec<u8>, (Instant, Vec<Oid>, VolumeSnapshot)>,
+}
+
+/// The `.cellfs` directory of a mount. See the module documentation.
+#[derive(Debug)]
+pub(super) struct SnapshotDir {
+    volume: Arc<Volume>,
+    history: VolumeHistory,
+    owner: CallerCredentials,
+    since: i64,
+    table: Mutex<SnapshotInodeCache>,
+    next: AtomicU64,
+}
+
+impl From<HistoryError> for VolumeError {
+    fn from(e: HistoryError) -> Self {
+        match e {
+            HistoryError::Records(e) => Self::Records(e),
+            other => {
+                tracing::debug!(error = %other, "no such snapshot");
+                Self::NotFound
+            }
+        }
+    }
+}
+
+fn inode_number(parent: InodeNumber, name: &[u8], snapshot_key: &[u8]) -> InodeNumber {
+    let mut h = blake3::Hasher::new();
+    h.update(&parent.to_le_bytes())
+        .update(name)
+        .update(b"/")
+        .update(snapshot_key);
+    let mut b = [0; 8];
+    h.finalize_xof().fill(&mut b);
+    // The lowest numbers are reserved for the fixed inodes.
+    RANGE | u64::from_le_bytes(b).max(16)
+}
+
+impl SnapshotDir {
+    pub(super) fn new(volume: Arc<Volume>, owner: CallerCredentials) -> Self {
+        let n = |n| NonZeroUsize::new(n).unwrap_or(NonZeroUsize::MIN);
+        Self {
+            history: VolumeHistory::new(volume.repo().clone()),
+            volume,
+            owner,
+            since: clock::now_ns(),
+            table: Mutex::new(SnapshotInodeCache {
+                nodes: LruCache::new(n(NODES_MAX)),
+                open: HashMap::new(),
+                texts: HashMap::new(),
+                specs: LruCache::new(n(SPECS_MAX)),
+            }),
+            next: AtomicU64::new(FIRST_HANDLE),
+        }
+    }
+
+    fn table(&self) -> MutexGuard<'_, SnapshotInodeCache> {
+        lock(&self.table)
+    }
+
+    fn node(&self, ino: InodeNumber) -> FsResult<SnapshotInode> {
+        let mut t = self.table();
+        if let Some(n) = t.nodes.get(&ino) {
+            return Ok(n.clone());
+        }
+        let open = t.open.get(&ino).map(|(_, n)| n.clone());
+        open.ok_or(VolumeError::Stale)
+    }
+
+    fn fixed_inode_stat(&self, ino: InodeNumber) -> Option<InodeStat> {
+        let (kind, mode) = match ino {
+            TOP | AT => (FileKind::Dir, 0o555),
+            CONFLICTS => (FileKind::File, 0o444),
+            _ => return None,
+        };
+        let at = self.since;
+        let attr = InodeAttr {
+            mode,
+            uid: None,
+            gid: None,
+            mtime: at,
+            ctime: at,
+            atime: at,
+        };
+        Some(InodeStat {
+            ino,
+            kind,
+            attr,
+            size: 0,
+            blocks: 0,
+            nlink: if kind == FileKind::Dir { 2 } else { 1 },
+            uid: self.owner.uid,
+            gid: self.owner.gid,
+        })
+    }
+
+    fn stat(&self, ino: InodeNumber, n: &SnapshotInode) -> InodeStat {
+        let e = &n.entry;
+        let attr = InodeAttr {
+            mode: e.mode,
+            uid: e.uid,
+            gid: e.gid,
+            mtime: e.mtime,
+            ctime: e.mtime,
+            atime: e.mtime,
+        };
+        InodeStat {
+            ino,
+            kind: e.kind.posix_kind(),
+            attr,
+            size: n.size,
+            blocks: blocks_of(n.size),
+            nlink: if e.kind == FileKind::Dir { 2 } else { 1 },
+            uid: e.uid.unwrap_or(self.owner.uid),
+            gid: e.gid.unwrap_or(self.owner.gid),
+        }
+    }
+
+    pub(super) fn getattr(&self, ino: InodeNumber) -> FsResult<InodeStat> {
+        match self.fixed_inode_stat(ino) {
+            Some(s) => Ok(s),
+            None => Ok(self.stat(ino, &self.node(ino)?)),
+        }
+    }
+
+    pub(super) fn top(&self) -> FsResult<Option<InodeStat>> {
+        Ok(self.fixed_inode_stat(TOP))
+    }
+
+    /// Returns whether the kernel may cache a directory's entries. Snapshots are immutable, but a
+    /// relative name such as `at/10min` resolves differently over time.
+    pub(super) fn may_cache_entries(dir: InodeNumber) -> bool {
+        dir != AT
+    }
+
+    pub(super) fn lookup(&self, dir: InodeNumber, name: &[u8]) -> FsResult<Option<InodeStat>> {
+        let name = EntryName::new(name)?;
+        match (dir, name.as_bytes()) {
+            (TOP, b"at") => return Ok(self.fixed_inode_stat(AT)),
+            (TOP, b"conflicts") => return Ok(self.fixed_inode_stat(CONFLICTS)),
+            (TOP, _) => return Ok(None),
+            (AT, spec) => {
+                let Some(snapshot) = self.resolve_snapshot(spec)? else {
+                    return Ok(None);
+                };
+                let entry = snapshot.root_entry()?;
+                return self.bind(AT, &snapshot, entry, &snapshot.key()).map(Some);
+            }
+            (CONFLICTS, _) => return Err(VolumeError::NotDir),
+            _ => {}
+        }
+        let parent = self.node(dir)?;
+        let Some(d) = &parent.entry.dir else {
+            return Err(VolumeError::NotDir);
+        };
+        match parent.snapshot.lookup(d, &name)? {
+            Some(e) => self.bind(dir, &parent.snapshot, e, &[]).map(Some),
+            None => Ok(None),
+        }
+    }
+
+    fn bind(
+        &self,
+        parent: InodeNumber,
+        snapshot: &VolumeSnapshot,
+        e: SnapshotEntry,
+        snapshot_key: &[u8],
+    ) -> FsResult<InodeStat> {
+        let ino = inode_number(parent, e.name.as_bytes(), snapshot_key);
+        let node = SnapshotInode {
+            size: snapshot.size(&e)?,
+            snapshot: snapshot.clone(),
+            entry: Arc::new(e),
+            parent,
+        };
+        let stat = self.stat(ino, &node);
+        self.table().nodes.put(ino, node);
+        Ok(stat)
+    }
+
+    /// Resolves a name under `at/` to a snapshot, if valid.
+    fn resolve_snapshot(&self, spec: &[u8]) -> FsResult<Option<VolumeSnapshot>> {
+        let Ok(text) = std::str::from_utf8(spec) else {
+            return Ok(None);
+        };
+        let now = history_tip(&self.volume.view());
+        if let Some((since, heads, snapshot)) = self.table().specs.get(spec)
+            && since.elapsed() < SPEC_TTL
+            && *heads == now.heads
+        {
+            return Ok(Some(snapshot.clone()));
+        }
+        match self.history.snapshot_at(&now, text) {
+            Ok(snapshot) => {
+                let kept = (Instant::now(), now.heads, snapshot.clone());
+                self.table().specs.put(spec.to_vec(), kept);
+                Ok(Some(snapshot))
+            }
+            Err(HistoryError::Records(e)) => Err(e.into()),
+            Err(e) => {
+                tracing::debug!(spec = text, error = %e, "no such snapshot");
+                Ok(None)
+            }
+        }
+    }
+
+    pub(super) fn list(&self, dir: InodeNumber) -> FsResult<Vec<ReaddirEntry>> {
+        let entry = |ino, name: &EntryName, kind| ReaddirEntry {
+            cookie: cookie(name),
+            ino,
+            name: name.clone(),
+            kind,
+        };
+        let mut out = Vec::new();
+        match dir {
+            TOP => {
+                for (ino, name, kind) in [
+                    (AT, &b"at"[..], FileKind::Dir),
+                    (CONFLICTS, b"conflicts", FileKind::File),
+                ] {
+                    out.push(entry(ino, &EntryName::new(name)?, kind));
+                }
+            }
+            AT => {}
+            CONFLICTS => return Err(VolumeError::NotDir),
+            _ => {
+                let n = self.node(dir)?;
+                let d = n.entry.dir.as_ref().ok_or(VolumeError::NotDir)?;
+                for e in n.snapshot.list(d)? {
+                    let ino = inode_number(dir, e.name.as_bytes(), &[]);
+                    out.push(entry(ino, &e.name, e.kind));
+                }
+            }
+        }
+        out.sort_unstable_by_key(|e| e.cookie);
+        Ok(out)
+    }
+
+    pub(super) fn parent(&self, dir: InodeNumber) -> FsResult<InodeNumber> {
+        Ok(match dir {
+            TOP => ROOT_INO,
+            AT | CONFLICTS => TOP,
+            _ => self.node(dir)?.parent,
+        })
+    }
+
+    /// Returns the extended attributes as reported to programs.
+    pub(super) fn xattrs(&self, ino: InodeNumber) -> FsResult<BTreeMap<XattrName, Vec<u8>>> {
+        if self.fixed_inode_stat(ino).is_some() {
+            return Ok(BTreeMap::new());
+        }
+        let n = self.node(ino)?;
+        Ok(xattr::effective_xattrs(&n.entry.xattrs, n.entry.mode))
+    }
+
+    /// Opens a file for reading. Returns a handle if the content is generated per open.
+    pub(super) fn open(&self, ino: InodeNumber) -> FsResult<Option<u64>> {
+        if ino == CONFLICTS {
+            let now = history_tip(&self.volume.view());
+            let all = self.history.conflicts(&now)?;
+            let json = serde_json::json!({ "conflicts": *all, "v": 1 });
+            let mut text = serde_json::to_vec_pretty(&json).map_err(std::io::Error::other)?;
+            text.push(b'\n');
+            let handle = self.next.fetch_add(1, Ordering::Relaxed);
+            self.table().texts.insert(handle, Arc::new(text));
+            return Ok(Some(handle));
+        }
+        if self.fixed_inode_stat(ino).is_some() {
+            return Err(VolumeError::IsDir);
+        }
+        let n = self.node(ino)?;
+        self.table().open.entry(ino).or_insert((0, n)).0 += 1;
+        Ok(None)
+    }
+
+    pub(super) fn release(&self, ino: InodeNumber, handle: u64) {
+        let mut t = self.table();
+        t.texts.remove(&handle);
+        if let Some((n, _)) = t.open.get_mut(&ino) {
+            *n -= 1;
+            if *n == 0 {
+                t.open.remove(&ino);
+            }
+        }
+    }
+
+    pub(super) fn read(
+        &self,
+        ino: InodeNumber,
+        handle: u64,
+        at: u64,
+        len: u32,
+    ) -> FsResult<Vec<u8>> {
+        if ino == CONFLICTS {
+            let text = self.table().texts.get(&handle).cloned();
+            let data = InodeContent::Memory(text.ok_or(VolumeError::Stale)?);
+            return self.volume.read(&data, at, len);
+        }
+        let n = self.node(ino)?;
+        if n.entry.kind == FileKind::Dir {
+            return Err(VolumeError::IsDir);
+        }
+        let data = data_of(&n);
+        self.volume
+            .retry_with_fetch(|| self.volume.read(&data, at, len))
+    }
+
+    /// See [`super::VolumeFs::may_need_fetch`].
+    pub(super) fn may_need_fetch(&self, ino: InodeNumber) -> bool {
+        let has_bytes = ino != CONFLICTS && self.fixed_inode_stat(ino).is_none();
+        let n = self.node(ino).ok().filter(|_| has_bytes);
+        n.is_some_and(|n| self.volume.may_need_fetch(&data_of(&n)).unwrap_or(false))
+    }
+
+    /// Returns the size of the content readable through a handle.
+    pub(super) fn len(&self, ino: InodeNumber, handle: u64) -> FsResult<u64> {
+        if ino == CONFLICTS {
+            let text = self.table().texts.get(&handle).map(|t| t.len() as u64);
+            return text.ok_or(VolumeError::Stale);
+        }
+        let n = self.node(ino)?;
+        match n.entry.kind {
+            FileKind::Dir => Err(VolumeError::IsDir),
+            _ => Ok(n.size),
+        }
+    }
+
+    pub(super) fn readlink(&self, ino: InodeNumber) -> FsResult<Vec<u8>> {
+        if self.fixed_inode_stat(ino).is_some() || self.node(ino)?.entry.kind != FileKind::Symlink {
+            return Err(VolumeError::Invalid("not a symbolic link"));
+        }
+        self.read(ino, 0, 0, u32::MAX)
+    }
+
+    pub(super) fn forget(&self, ino: InodeNumber) {
+        self.table().nodes.pop(&ino);
+    }
+}
+
+/// Returns the content of a file or symlink in a snapshot.
+fn data_of(n: &SnapshotInode) -> InodeContent {
+    match n.snapshot.staged(&n.entry.blob) {
+        Some(bytes) if n.entry.kind != FileKind::Large => InodeContent::Memory(bytes),
+        _ => InodeContent::Blob {
+            id: n.entry.blob,
+            len: n.size,
+            chunked: n.entry.kind == FileKind::Large,
+        },
+    }
+}

@@ -1,0 +1,141 @@
+//! Answers hook requests by calling the host. Adds two guarantees missing from git: atomic pushes
+//! stay atomic, and objects are durable before refs move.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::{UnixListener, UnixStream};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::hook::{HookKind, HookReply, HookRequest, LINE_BYTES_MAX, SOCKET_NAME};
+use super::session::{ActivePush, PushSessions};
+use super::{GitHost, RequestedRefUpdate};
+use crate::base::id::Oid;
+use crate::control::socket::SocketPath;
+
+/// Timeout for reading a hook request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Binds `hook.sock` in `dir` and answers hooks until the handle is dropped.
+pub(super) fn start(
+    dir: &Path,
+    host: Arc<dyn GitHost>,
+    sessions: Arc<PushSessions>,
+) -> io::Result<(PathBuf, AbortOnDropHandle<()>)> {
+    let path = SocketPath::new(dir, SOCKET_NAME)?;
+    match std::fs::remove_file(path.path()) {
+        Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
+        _ => {}
+    }
+    let listener = UnixListener::bind(path.path())?;
+    std::fs::set_permissions(path.path(), std::fs::Permissions::from_mode(0o600))?;
+    let task = tokio::spawn(async move {
+        loop {
+            let Ok((stream, _)) = listener.accept().await else {
+                tokio::time::sleep(Duration::from_millis(50)).await;
+                continue;
+            };
+            let (host, sessions) = (Arc::clone(&host), Arc::clone(&sessions));
+            tokio::spawn(async move {
+                if let Err(error) = serve(stream, host.as_ref(), &sessions).await {
+                    tracing::warn!(%error, "a git hook could not be answered");
+                }
+            });
+        }
+    });
+    Ok((dir.to_owned(), AbortOnDropHandle::new(task)))
+}
+
+async fn serve(stream: UnixStream, host: &dyn GitHost, sessions: &PushSessions) -> io::Result<()> {
+    let (read, mut write) = stream.into_split();
+    let mut line = Vec::new();
+    let mut read = BufReader::new(read).take(LINE_BYTES_MAX);
+    tokio::time::timeout(REQUEST_TIMEOUT, read.read_until(b'\n', &mut line)).await??;
+    let request: HookRequest = serde_json::from_slice(&line)?;
+    drop(line);
+    let reply = handle_request(request, host, sessions).await;
+    let mut bytes = serde_json::to_vec(&reply.unwrap_or_else(|why| HookReply {
+        refused: Some(why),
+        verdicts: Vec::new(),
+    }))?;
+    bytes.push(b'\n');
+    write.write_all(&bytes).await
+}
+
+/// Handles a hook request. An error rejects the whole push.
+async fn handle_request(
+    request: HookRequest,
+    host: &dyn GitHost,
+    sessions: &PushSessions,
+) -> Result<HookReply, String> {
+    let gone = || "this push is no longer running".to_owned();
+    let push = sessions.find(&request.push).ok_or_else(gone)?;
+    let updates = parse(request.updates)?;
+    if request.hook == HookKind::PreReceive {
+        sessions.set_ref_count(&request.push, updates.len());
+        host.precheck_push(&push.volume, &updates).await?;
+        return Ok(HookReply::default());
+    }
+    if request.atomic && push.ref_count != Some(updates.len()) {
+        // git omits refs rejected by git's checks, but still runs the hook for the remaining refs.
+        return Err("another ref of this atomic push was refused".to_owned());
+    }
+    sync_packs(&push).await?;
+    tracing::info!(
+        volume = %push.volume, refs = updates.len(), atomic = request.atomic,
+        options = ?request.options, "push"
+    );
+    let asked = updates.len();
+    let mut verdicts = host.push(&push.volume, updates, request.atomic).await;
+    if verdicts.len() != asked {
+        tracing::error!(
+            asked,
+            got = verdicts.len(),
+            "the host returned the wrong number of ref results"
+        );
+        verdicts.resize(
+            asked,
+            Err("the node returned no result for this ref".to_owned()),
+        );
+    }
+    Ok(HookReply {
+        refused: None,
+        verdicts: verdicts.into_iter().map(Result::err).collect(),
+    })
+}
+
+fn parse(updates: Vec<(String, String, String)>) -> Result<Vec<RequestedRefUpdate>, String> {
+    let id = |hex: String| {
+        Oid::from_hex(hex.as_bytes())
+            .map(|id| (!id.is_null()).then_some(id))
+            .map_err(|_| format!("{hex} is not the id of an object"))
+    };
+    updates
+        .into_iter()
+        .map(|(old, new, name)| {
+            Ok(RequestedRefUpdate {
+                name,
+                old: id(old)?,
+                new: id(new)?,
+            })
+        })
+        .collect()
+}
+
+/// Syncs the object directories. git syncs only the pack files.
+async fn sync_packs(push: &ActivePush) -> Result<(), String> {
+    let objects = push.repo.join("objects");
+    let sync = move || {
+        File::open(objects.join("pack"))?.sync_all()?;
+        File::open(&objects)?.sync_all()
+    };
+    let done = tokio::task::spawn_blocking(sync).await;
+    done.map_err(io::Error::other)
+        .flatten()
+        .map_err(|e| format!("the pushed objects could not be made durable: {e}"))
+}

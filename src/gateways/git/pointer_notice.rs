@@ -1,0 +1,73 @@
+//! Tells a fetching client that it receives git-lfs pointers.
+//!
+//! The notice is a progress message inserted before the first side-band packet of git's answer.
+//! An answer without a pack or without side-band passes unchanged.
+
+use bytes::{Bytes, BytesMut};
+
+use super::pkt::{self, PeekedPktLine};
+
+const NOTICE: &str = "\x02Large files arrive as git-lfs pointers. If a file contains three lines of text\n\
+     instead of its content, install git-lfs and run: git lfs install && git lfs pull\n";
+
+/// A filter for the output of `git upload-pack`.
+pub(super) struct PointerNotice {
+    is_due: bool,
+    incomplete: BytesMut,
+}
+
+impl PointerNotice {
+    pub(super) fn new(is_due: bool) -> Self {
+        Self {
+            is_due,
+            incomplete: BytesMut::new(),
+        }
+    }
+
+    /// Takes the next bytes from git and returns the next bytes for the client.
+    pub(super) fn filter(&mut self, piece: Bytes) -> Bytes {
+        if !self.is_due {
+            return piece;
+        }
+        self.incomplete.extend_from_slice(&piece);
+        let mut output = Vec::new();
+        while self.is_due {
+            let length = match pkt::peek(&self.incomplete) {
+                PeekedPktLine::Partial => break,
+                PeekedPktLine::Data([1 | 2, ..]) => {
+                    output.extend(pkt::line(NOTICE).bytes());
+                    None
+                }
+                PeekedPktLine::Data(line) => Some(4 + line.len()),
+                PeekedPktLine::Special => pkt::starts_with_delimiter(&self.incomplete).then_some(4),
+            };
+            self.is_due = length.is_some();
+            let length = length.unwrap_or(self.incomplete.len());
+            output.extend_from_slice(&self.incomplete.split_to(length));
+        }
+        output.into()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_notice_precedes_the_pack_however_the_output_is_split() {
+        let with_notice = format!("0001000dpackfile\n{}0009\x01PACK0000", pkt::line(NOTICE));
+        for expected in [
+            with_notice.as_str(),
+            "0008NAK\nPACK0005\x01",
+            "0008NAK\n0000",
+        ] {
+            let answer = expected.replace(&pkt::line(NOTICE), "");
+            for size in 1..=answer.len() {
+                let mut notice = PointerNotice::new(true);
+                let pieces = answer.as_bytes().chunks(size).map(Bytes::copy_from_slice);
+                let output: Vec<u8> = pieces.flat_map(|piece| notice.filter(piece)).collect();
+                assert_eq!(output, expected.as_bytes());
+            }
+        }
+    }
+}

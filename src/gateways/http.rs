@@ -1,0 +1,310 @@
+//! The TCP listener: access policy, routing and input limits.
+//!
+//! `GET /v1/node` is public. Git and `GET /v1/status` are served to loopback and TLS clients.
+//! Remote plain HTTP exposes tokens and requires `--plain-http`. The first byte distinguishes TLS
+//! from plain HTTP, so `GET /v1/node` works either way on a TLS port.
+//!
+//! Bulk connections from peer nodes share the port and are recognized by ALPN
+//! ([`BulkConnectionHandler`]).
+//!
+//! Invariant: headers, connections and waits are bounded, and no input causes a panic.
+
+mod connection;
+mod reply;
+mod tls;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use hyper::body::Incoming;
+use hyper::{Method, Request, Response, StatusCode};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::task::JoinSet;
+use tokio_rustls::server::StartHandshake;
+use tokio_util::sync::CancellationToken;
+
+use crate::control::failure::CommandError;
+
+pub use reply::{
+    BasicCredentials, ResponseBody, basic_password, build_response, json, parse_basic_auth, stream,
+    text, unauthorized, with_allow,
+};
+pub use tls::{TlsError, load as load_tls};
+
+/// Maximum number of HTTP connections. Excess connections are closed.
+pub const CONNECTIONS_MAX: usize = 512;
+/// Maximum number of remote HTTP connections. The remainder is reserved for loopback.
+pub const REMOTE_CONNECTIONS_MAX: usize = 384;
+/// Extra slots usable only by bulk connections from peer nodes.
+const CONNECTIONS_SPARE: usize = 16;
+/// Timeout for a request head and for a TLS handshake.
+pub const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
+/// Largest request head, in bytes.
+pub const HEAD_BYTES_MAX: usize = 64 << 10;
+/// Grace period for open requests at shutdown.
+const DRAIN: Duration = Duration::from_secs(5);
+
+/// The origin of a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HttpPeer {
+    /// The client address.
+    pub addr: SocketAddr,
+    /// Whether the connection uses TLS.
+    pub secure: bool,
+}
+
+impl HttpPeer {
+    /// Returns whether the client connects over loopback.
+    #[must_use]
+    pub fn is_local(&self) -> bool {
+        self.addr.ip().to_canonical().is_loopback()
+    }
+}
+
+/// Supplies the node's `/v1` endpoints.
+#[async_trait]
+pub trait NodeEndpoints: Send + Sync + 'static {
+    /// Returns the public body of `GET /v1/node`.
+    fn node(&self) -> serde_json::Value;
+    /// Body of `GET /v1/status`.
+    async fn status(&self) -> serde_json::Value;
+    /// Returns whether `token` grants read access. Remote status requests need such a token.
+    async fn may_read(&self, token: &str) -> bool;
+}
+
+/// Handles the requests not covered by [`NodeEndpoints`].
+#[async_trait]
+pub trait HttpGateway: Send + Sync + 'static {
+    /// Handles a request already admitted by the transport policy. The gateway checks tokens.
+    async fn call(&self, request: Request<Incoming>, peer: HttpPeer) -> Response<ResponseBody>;
+}
+
+/// Accepts non-HTTP bulk connections from peer nodes on the shared port.
+#[async_trait]
+pub trait BulkConnectionHandler: Send + Sync + 'static {
+    /// Returns the ALPN identifier of bulk connections.
+    fn alpn(&self) -> &[u8];
+    /// Takes over a connection. Returning frees the port's slot, so the handler's limits must apply
+    /// by then.
+    async fn accept_bulk(&self, begun: StartHandshake<TcpStream>);
+}
+
+/// The handlers and access policy of the port.
+#[derive(Clone)]
+pub struct HttpSite {
+    /// The node's `/v1` endpoints.
+    pub endpoints: Arc<dyn NodeEndpoints>,
+    /// The handler for the remaining requests.
+    pub gateway: Arc<dyn HttpGateway>,
+    /// The handler for connections from peer nodes.
+    pub bulk_connections: Option<Arc<dyn BulkConnectionHandler>>,
+    /// The TLS configuration, if enabled. See [`load_tls`].
+    pub tls: Option<Arc<tokio_rustls::rustls::ServerConfig>>,
+    /// Whether remote clients may use every route without TLS.
+    pub plain_http: bool,
+}
+
+impl std::fmt::Debug for HttpSite {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("HttpSite")
+            .field("tls", &self.tls.is_some())
+            .field("plain_http", &self.plain_http)
+            .finish_non_exhaustive()
+    }
+}
+
+/// Binding the TCP port failed.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot listen on TCP {addr}: {source}")]
+pub struct HttpBindError {
+    /// The requested address.
+    pub addr: SocketAddr,
+    /// The underlying error.
+    pub source: std::io::Error,
+}
+
+impl From<HttpBindError> for CommandError {
+    fn from(e: HttpBindError) -> Self {
+        if e.source.kind() == std::io::ErrorKind::AddrInUse {
+            let port = e.addr.port();
+            return Self::failed(format!("TCP port {port} is taken by another program")).hint(
+                format!(
+                    "choose another: --listen {}:{}",
+                    e.addr.ip(),
+                    port.wrapping_add(1)
+                ),
+            );
+        }
+        Self::failed(&e).hint("choose another address: --listen ADDR:PORT")
+    }
+}
+
+/// Binds the port. Requires a tokio runtime.
+///
+/// # Errors
+/// Fails if the address is in use or not permitted.
+pub async fn bind(addr: SocketAddr) -> Result<TcpListener, HttpBindError> {
+    TcpListener::bind(addr)
+        .await
+        .map_err(|source| HttpBindError { addr, source })
+}
+
+/// Serves until `stop`, then gives open requests a few seconds to finish.
+pub async fn serve(listener: TcpListener, site: HttpSite, stop: CancellationToken) {
+    let slots = HttpConnectionSlots::default();
+    let site = Arc::new(site);
+    let mut open = JoinSet::new();
+    loop {
+        let accepted = tokio::select! {
+            () = stop.cancelled() => break,
+            a = listener.accept() => a,
+            Some(_) = open.join_next(), if !open.is_empty() => continue,
+        };
+        let (stream, addr) = match accepted {
+            Ok(pair) => pair,
+            Err(error) => {
+                tracing::warn!(%error, "the HTTP port could not accept");
+                tokio::time::sleep(Duration::from_millis(50)).await;
+                continue;
+            }
+        };
+        let Some(slot) = slots.take(addr) else {
+            tracing::debug!(%addr, "closed: too many connections are open");
+            continue;
+        };
+        let (site, stop) = (Arc::clone(&site), stop.clone());
+        open.spawn(async move {
+            connection::serve(stream, addr, site, slot.is_spare, stop).await;
+            drop(slot);
+        });
+    }
+    drop(listener);
+    let all = async { while open.join_next().await.is_some() {} };
+    let _ = tokio::time::timeout(DRAIN, all).await;
+}
+
+/// Enforces the connection limits.
+struct HttpConnectionSlots {
+    all: Arc<Semaphore>,
+    remote: Arc<Semaphore>,
+    spare: Arc<Semaphore>,
+}
+
+impl Default for HttpConnectionSlots {
+    fn default() -> Self {
+        Self {
+            all: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
+            remote: Arc::new(Semaphore::new(REMOTE_CONNECTIONS_MAX)),
+            spare: Arc::new(Semaphore::new(CONNECTIONS_SPARE)),
+        }
+    }
+}
+
+/// Permits held for the lifetime of a connection.
+struct HttpConnectionSlot {
+    /// The HTTP slots are exhausted, so only a bulk connection may proceed.
+    is_spare: bool,
+    _permits: [Option<OwnedSemaphorePermit>; 2],
+}
+
+impl HttpConnectionSlots {
+    fn take(&self, addr: SocketAddr) -> Option<HttpConnectionSlot> {
+        self.take_for_http(addr).or_else(|| {
+            let permit = Arc::clone(&self.spare).try_acquire_owned().ok()?;
+            Some(HttpConnectionSlot {
+                is_spare: true,
+                _permits: [Some(permit), None],
+            })
+        })
+    }
+
+    fn take_for_http(&self, addr: SocketAddr) -> Option<HttpConnectionSlot> {
+        let take = |s: &Arc<Semaphore>| Arc::clone(s).try_acquire_owned().ok();
+        let secure = false;
+        let other = if (HttpPeer { addr, secure }).is_local() {
+            None
+        } else {
+            Some(take(&self.remote)?)
+        };
+        Some(HttpConnectionSlot {
+            is_spare: false,
+            _permits: [Some(take(&self.all)?), other],
+        })
+    }
+}
+
+/// Routes a request.
+async fn route(
+    request: Request<Incoming>,
+    peer: HttpPeer,
+    site: &HttpSite,
+) -> Response<ResponseBody> {
+    if request.uri().path() == "/v1/node" {
+        return reject_unless_get(&request).unwrap_or_else(|| json(&site.endpoints.node()));
+    }
+    if !(peer.is_local() || peer.secure || site.plain_http) {
+        return text(
+            StatusCode::FORBIDDEN,
+            plain_http_refusal(site.tls.is_some()),
+        );
+    }
+    if request.uri().path() != "/v1/status" {
+        return site.gateway.call(request, peer).await;
+    }
+    if let Some(wrong) = reject_unless_get(&request) {
+        return wrong;
+    }
+    // Check the Host header, because a web page can reach loopback through DNS rebinding.
+    let open = peer.is_local() && host_is_localhost_or_ip(&request);
+    let token = basic_password(request.headers());
+    if open
+        || match token {
+            Some(token) => site.endpoints.may_read(&token).await,
+            None => false,
+        }
+    {
+        return json(&site.endpoints.status().await);
+    }
+    unauthorized()
+}
+
+fn reject_unless_get(request: &Request<Incoming>) -> Option<Response<ResponseBody>> {
+    let get = matches!(*request.method(), Method::GET | Method::HEAD);
+    (!get).then(|| {
+        with_allow(
+            text(
+                StatusCode::METHOD_NOT_ALLOWED,
+                "method not allowed: use GET\n",
+            ),
+            "GET, HEAD",
+        )
+    })
+}
+
+fn plain_http_refusal(tls_is_on: bool) -> &'static str {
+    if tls_is_on {
+        "This node answers other machines over TLS only, because tokens would travel in \
+         clear: use https:// here, or start the node with --plain-http on a network that \
+         you trust.\n"
+    } else {
+        "This node answers other machines on this port only with GET /v1/node, because \
+         tokens would travel in clear: start it with --tls-cert FILE and --tls-key FILE, or \
+         with --plain-http on a network that you trust.\n"
+    }
+}
+
+fn host_is_localhost_or_ip(request: &Request<Incoming>) -> bool {
+    let host = request.headers().get(hyper::header::HOST);
+    let Some(host) = host.and_then(|h| h.to_str().ok()) else {
+        return true;
+    };
+    let host = match host.rsplit_once(':') {
+        Some((name, port)) if port.bytes().all(|b| b.is_ascii_digit()) => name,
+        _ => host,
+    };
+    let bare = host.trim_start_matches('[').trim_end_matches(']');
+    host.eq_ignore_ascii_case("localhost") || bare.parse::<std::net::IpAddr>().is_ok()
+}

@@ -1,0 +1,92 @@
+//! Serves a connection: detects TLS by the first byte and bulk connections by ALPN, and otherwise
+//! speaks HTTP/1.1.
+
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::sync::Arc;
+
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use tokio_rustls::LazyConfigAcceptor;
+use tokio_rustls::rustls::server::Acceptor;
+use tokio_util::sync::CancellationToken;
+
+use super::{HEAD_BYTES_MAX, HEAD_TIMEOUT, HttpPeer, HttpSite, route};
+
+/// First byte of every TLS connection: a handshake record.
+const TLS_HANDSHAKE: u8 = 0x16;
+
+/// Serves a connection. On a spare slot, only a bulk connection is accepted.
+pub(super) async fn serve(
+    stream: TcpStream,
+    addr: SocketAddr,
+    site: Arc<HttpSite>,
+    is_spare: bool,
+    stop: CancellationToken,
+) {
+    let _ = stream.set_nodelay(true);
+    let mut first = [0; 1];
+    let secure = match timeout(HEAD_TIMEOUT, stream.peek(&mut first)).await {
+        Ok(Ok(1)) => first == [TLS_HANDSHAKE],
+        _ => return,
+    };
+    let peer = HttpPeer { addr, secure };
+    if !secure {
+        if !is_spare {
+            http(stream, peer, site, stop).await;
+        }
+        return;
+    }
+    let hello = LazyConfigAcceptor::new(Acceptor::default(), stream);
+    let handshake = match timeout(HEAD_TIMEOUT, hello).await {
+        Ok(Ok(handshake)) => handshake,
+        Ok(Err(error)) => return tracing::debug!(%addr, %error, "invalid TLS ClientHello"),
+        Err(_) => return tracing::debug!(%addr, "timed out waiting for the TLS ClientHello"),
+    };
+    if let Some(bulk) = &site.bulk_connections {
+        let offered = handshake.client_hello().alpn();
+        if offered.is_some_and(|mut all| all.any(|a| a == bulk.alpn())) {
+            return bulk.accept_bulk(handshake).await;
+        }
+    }
+    match site.tls.clone() {
+        _ if is_spare => tracing::debug!(%addr, "closed: too many connections are open"),
+        Some(tls) => match timeout(HEAD_TIMEOUT, handshake.into_stream(tls)).await {
+            Ok(Ok(stream)) => http(stream, peer, site, stop).await,
+            Ok(Err(error)) => tracing::debug!(%addr, %error, "TLS handshake failed"),
+            Err(_) => tracing::debug!(%addr, "TLS handshake took too long"),
+        },
+        None => tracing::debug!(%addr, "TLS was tried on a port without TLS"),
+    }
+}
+
+async fn http<S>(stream: S, peer: HttpPeer, site: Arc<HttpSite>, stop: CancellationToken)
+where
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
+    let service = service_fn(move |request| {
+        let site = Arc::clone(&site);
+        async move { Ok::<_, Infallible>(route(request, peer, &site).await) }
+    });
+    let connection = http1::Builder::new()
+        .timer(TokioTimer::new())
+        .header_read_timeout(HEAD_TIMEOUT)
+        .max_buf_size(HEAD_BYTES_MAX)
+        .serve_connection(TokioIo::new(stream), service);
+    let mut connection = pin!(connection);
+    let ended = tokio::select! {
+        ended = &mut connection => ended,
+        () = stop.cancelled() => {
+            connection.as_mut().graceful_shutdown();
+            connection.await
+        }
+    };
+    if let Err(error) = ended {
+        tracing::debug!(addr = %peer.addr, %error, "an HTTP connection ended early");
+    }
+}

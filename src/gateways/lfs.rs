@@ -1,0 +1,269 @@
+//! The git-lfs gateway: serves large files to unmodified git-lfs.
+//!
+//! `/VOLUME.git/info/lfs` implements the batch API, basic transfers with ranges and verification,
+//! and file locks. Unrelated requests go to a fallback gateway. The node stores the content
+//! ([`LfsHost`]). The gateway stores locks in a file per volume, without replication.
+//!
+//! Invariants: the host receives only complete, hash-verified objects, and failed uploads leave no
+//! files. Lock changes are durable before the response. A request holds at most [`QUEUED_BUFFERS`]
+//! buffers or a small JSON body in memory. Transfers are limited in number and abort when the
+//! client stalls.
+
+mod batch;
+mod locking;
+mod locks;
+mod range;
+mod route;
+mod transfer;
+mod volume_state;
+mod wire;
+
+use std::collections::HashMap;
+use std::fmt;
+use std::io;
+use std::path::PathBuf;
+use std::str::FromStr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use hyper::body::Incoming;
+use hyper::{Request, Response};
+use tempfile::TempPath;
+use tokio::sync::{Mutex, Semaphore};
+
+use super::git::TokenAccess;
+use super::http::{HttpGateway, HttpPeer, ResponseBody};
+use crate::base::id::{InvalidId, VolumeName};
+
+/// Maximum number of concurrent uploads. Further uploads wait.
+pub const UPLOADS_MAX: usize = 16;
+/// Maximum number of concurrent downloads. Further downloads wait.
+pub const DOWNLOADS_MAX: usize = 64;
+/// Maximum number of objects per batch request. git-lfs sends 100.
+pub const BATCH_OBJECTS_MAX: usize = 1_000;
+/// Maximum size of a JSON request body.
+pub const JSON_BYTES_MAX: usize = 1 << 20;
+/// Largest object.
+pub const OBJECT_BYTES_MAX: u64 = 1 << 40;
+/// Maximum number of locks per volume.
+pub const LOCKS_MAX: usize = 10_000;
+/// Maximum length of a locked path.
+pub const LOCK_PATH_BYTES_MAX: usize = 4096;
+/// Maximum number of locks per response.
+pub const LOCKS_LISTED_MAX: usize = 1_000;
+
+/// Timeout for a free transfer slot and for reading a JSON body.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+/// A client idle for this long counts as disconnected.
+const STALL_TIMEOUT: Duration = Duration::from_secs(300);
+/// Size of a transfer buffer.
+const BUFFER_BYTES: usize = 64 << 10;
+/// Number of buffers queued between disk and network.
+pub const QUEUED_BUFFERS: usize = 4;
+
+/// A git-lfs object id: the SHA-256 of the content.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct LfsId(pub [u8; 32]);
+
+impl LfsId {
+    /// The empty object. Always available without being stored.
+    pub const EMPTY: Self = Self([
+        0xe3, 0xb0, 0xc4, 0x42, 0x98, 0xfc, 0x1c, 0x14, 0x9a, 0xfb, 0xf4, 0xc8, 0x99, 0x6f, 0xb9,
+        0x24, 0x27, 0xae, 0x41, 0xe4, 0x64, 0x9b, 0x93, 0x4c, 0xa4, 0x95, 0x99, 0x1b, 0x78, 0x52,
+        0xb8, 0x55,
+    ]);
+}
+
+impl fmt::Display for LfsId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&data_encoding::HEXLOWER.encode(&self.0))
+    }
+}
+
+impl fmt::Debug for LfsId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+impl FromStr for LfsId {
+    type Err = InvalidId;
+
+    fn from_str(s: &str) -> Result<Self, InvalidId> {
+        let bytes = data_encoding::HEXLOWER.decode(s.as_bytes());
+        let bytes = bytes.ok().and_then(|b| <[u8; 32]>::try_from(b).ok());
+        let bad = || InvalidId("a SHA-256", s.chars().take(80).collect());
+        bytes.map(Self).ok_or_else(bad)
+    }
+}
+
+/// The local availability of an object, with the length if known.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LfsPresence {
+    /// Stored completely.
+    Complete(u64),
+    /// Known, but not stored completely.
+    Partial(u64),
+    /// Not stored completely, but possibly available from connected nodes.
+    Fetchable(u64),
+    /// Unknown.
+    Absent,
+}
+
+/// Error from an [`LfsHost`] operation.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum LfsRefusal {
+    /// There is no such volume.
+    #[error("there is no volume {0}")]
+    NotFound(VolumeName),
+    /// The object is not stored locally.
+    #[error("object {0} is not on this node")]
+    Absent(LfsId),
+    /// The object is stored only partially.
+    #[error("not all of object {0} is on this node")]
+    Partial(LfsId),
+    /// The uploaded content does not match the object id.
+    #[error("the uploaded bytes are not those of object {0}")]
+    HashMismatch(LfsId),
+    /// The disk is full.
+    #[error("the disk of this node is full")]
+    Full,
+    /// A temporary failure. The client should retry.
+    #[error("{0}")]
+    Busy(String),
+    /// The node failed.
+    #[error("{0}")]
+    Failed(String),
+}
+
+/// A blocking reader for the content of an object.
+pub trait LfsObjectReader: Send {
+    /// Returns the object size in bytes.
+    fn len(&self) -> u64;
+
+    /// Returns whether the object is empty.
+    fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Reads 1 to `max_len` bytes at offset `at`. The offset must be below the length.
+    ///
+    /// # Errors
+    /// Fails on I/O errors. Earlier reads remain valid.
+    fn read(&mut self, at: u64, most: usize) -> io::Result<Bytes>;
+}
+
+/// The node operations needed by the git-lfs gateway.
+#[async_trait]
+pub trait LfsHost: Send + Sync + 'static {
+    /// Returns the permissions of `token`, as for git. Must compare in constant time or by hash.
+    async fn access(&self, token: &str) -> TokenAccess;
+
+    /// Returns the gateway's private directory for a volume, on the same file system as the
+    /// objects. With `create`, creates a missing volume, because git-lfs uploads before git pushes.
+    async fn dir(&self, volume: &VolumeName, create: bool) -> Result<PathBuf, LfsRefusal>;
+
+    /// Returns the availability of `ids`, in order. With `proven`, an object counts only if the
+    /// SHA-256 of the whole content was verified. Uploads need the proof because the client skips
+    /// present objects.
+    async fn presence(
+        &self,
+        volume: &VolumeName,
+        ids: Vec<LfsId>,
+        proven: bool,
+    ) -> Result<Vec<LfsPresence>, LfsRefusal>;
+
+    /// Like [`LfsHost::presence`], for a download: an object that clones must not reveal is absent,
+    /// and an object that only other nodes know is near.
+    async fn downloadable(
+        &self,
+        volume: &VolumeName,
+        ids: Vec<LfsId>,
+    ) -> Result<Vec<LfsPresence>, LfsRefusal> {
+        self.presence(volume, ids, false).await
+    }
+
+    /// Opens an object for reading.
+    async fn open(
+        &self,
+        volume: &VolumeName,
+        id: LfsId,
+    ) -> Result<Box<dyn LfsObjectReader>, LfsRefusal>;
+
+    /// Durably stores `file` as the object `id`. The file lies under [`LfsHost::dir`], matches the
+    /// hash and has no writers.
+    async fn store_upload(
+        &self,
+        volume: &VolumeName,
+        id: LfsId,
+        file: TempPath,
+    ) -> Result<(), LfsRefusal>;
+}
+
+/// The git-lfs gateway of a node.
+pub struct LfsGateway {
+    host: Arc<dyn LfsHost>,
+    /// Handles requests outside the git-lfs API.
+    fallback: Arc<dyn HttpGateway>,
+    uploads: Arc<Semaphore>,
+    downloads: Arc<Semaphore>,
+    volumes: Mutex<HashMap<VolumeName, Arc<volume_state::LfsVolumeState>>>,
+}
+
+impl fmt::Debug for LfsGateway {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LfsGateway").finish_non_exhaustive()
+    }
+}
+
+impl LfsGateway {
+    /// Creates a gateway forwarding unrelated requests to `fallback`.
+    #[must_use]
+    pub fn new(fallback: Arc<dyn HttpGateway>, host: Arc<dyn LfsHost>) -> Self {
+        Self {
+            host,
+            fallback,
+            uploads: Arc::new(Semaphore::new(UPLOADS_MAX)),
+            downloads: Arc::new(Semaphore::new(DOWNLOADS_MAX)),
+            volumes: Mutex::default(),
+        }
+    }
+}
+
+#[async_trait]
+impl HttpGateway for LfsGateway {
+    async fn call(&self, request: Request<Incoming>, peer: HttpPeer) -> Response<ResponseBody> {
+        if route::is_lfs(request.uri().path()) {
+            route::call(self, request, peer).await
+        } else {
+            self.fallback.call(request, peer).await
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn id_is_64_lowercase_hex_digits() {
+        let empty = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
+        assert_eq!(LfsId::EMPTY.to_string(), empty);
+        assert_eq!(empty.parse::<LfsId>().ok(), Some(LfsId::EMPTY));
+        for bad in [
+            "",
+            "..",
+            "../../../../etc/passwd",
+            &empty.to_uppercase(),
+            &empty[1..],
+            &format!("{empty}0"),
+            &format!("{}/", &empty[1..]),
+            &format!("{}é", &empty[2..]),
+        ] {
+            assert!(bad.parse::<LfsId>().is_err(), "{bad}");
+        }
+    }
+}

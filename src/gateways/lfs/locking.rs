@@ -1,0 +1,268 @@
+//! The git-lfs locking API. Write access allows locking and forced unlocking; read access allows
+//! listing. Locks are advisory: the git-lfs client checks the locks before a push.
+
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use hyper::body::Incoming;
+use hyper::{Request, StatusCode, Uri};
+use serde::Deserialize;
+use serde_json::json;
+
+use super::locks::{LfsLock, LfsLockError, LfsLockPage, LfsLockTable};
+use super::route::LfsCaller;
+use super::wire::{
+    self, LfsErrorResponse, LfsHandlerResult, error_response, io_refusal, read_json_body,
+    refusal_response,
+};
+use super::{LOCKS_LISTED_MAX, LfsGateway, LfsRefusal};
+use crate::base::id::VolumeName;
+
+/// Number of locks per page if the request sets no limit.
+const DEFAULT_PAGE_SIZE: usize = 100;
+
+#[derive(Debug, Deserialize)]
+struct LfsLockRequest {
+    path: String,
+}
+
+#[derive(Debug, Deserialize)]
+struct LfsUnlockRequest {
+    #[serde(default)]
+    force: bool,
+}
+
+#[derive(Debug, Deserialize)]
+struct LfsVerifyLocksRequest {
+    cursor: Option<String>,
+    limit: Option<usize>,
+}
+
+/// The query parameters of a lock listing.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct LfsLockFilter {
+    path: Option<String>,
+    id: Option<u64>,
+    from: u64,
+    limit: Option<usize>,
+}
+
+pub(super) async fn lock(
+    gateway: &LfsGateway,
+    request: Request<Incoming>,
+    volume: &VolumeName,
+    caller: &LfsCaller,
+) -> LfsHandlerResult {
+    let params: LfsLockRequest = read_json_body(request).await?;
+    let owner = caller.name.clone();
+    let done = with_locks(gateway, volume, move |locks| {
+        locks.lock(&params.path, &owner, now())
+    });
+    let (id, lock) = done.await?;
+    Ok(wire::json(
+        StatusCode::CREATED,
+        &json!({ "lock": lock.to_api_json(id) }),
+    ))
+}
+
+pub(super) async fn unlock(
+    gateway: &LfsGateway,
+    request: Request<Incoming>,
+    volume: &VolumeName,
+    caller: &LfsCaller,
+    id: u64,
+) -> LfsHandlerResult {
+    let params: LfsUnlockRequest = read_json_body(request).await?;
+    let owner = caller.name.clone();
+    let done = with_locks(gateway, volume, move |locks| {
+        locks.unlock(id, &owner, params.force)
+    });
+    let lock = done.await?;
+    Ok(wire::json(
+        StatusCode::OK,
+        &json!({ "lock": lock.to_api_json(id) }),
+    ))
+}
+
+pub(super) async fn list(gateway: &LfsGateway, uri: &Uri, volume: &VolumeName) -> LfsHandlerResult {
+    let filter = parse_filter(uri.query().unwrap_or_default())?;
+    let page = with_locks(gateway, volume, move |locks| {
+        Ok(
+            locks.list(filter.from, page_size(filter.limit), |id, lock| {
+                filter.id.is_none_or(|want| want == id)
+                    && filter.path.as_ref().is_none_or(|want| *want == lock.path)
+            }),
+        )
+    });
+    let page = page.await?;
+    let response = with_next(json!({ "locks": locks_to_json(&page.locks) }), &page);
+    Ok(wire::json(StatusCode::OK, &response))
+}
+
+pub(super) async fn verify(
+    gateway: &LfsGateway,
+    request: Request<Incoming>,
+    volume: &VolumeName,
+    caller: &LfsCaller,
+) -> LfsHandlerResult {
+    let params: LfsVerifyLocksRequest = read_json_body(request).await?;
+    let from = cursor(params.cursor.as_deref())?;
+    let page = match gateway.host.dir(volume, false).await {
+        // git-lfs verifies locks before the first push, when the volume does not exist yet.
+        Err(LfsRefusal::NotFound(_)) => LfsLockPage::default(),
+        _ => {
+            let all = with_locks(gateway, volume, move |locks| {
+                Ok(locks.list(from, page_size(params.limit), |_, _| true))
+            });
+            all.await?
+        }
+    };
+    let (ours, theirs): (Vec<_>, Vec<_>) = page
+        .locks
+        .iter()
+        .cloned()
+        .partition(|(_, lock)| lock.owner == caller.name);
+    let response = json!({ "ours": locks_to_json(&ours), "theirs": locks_to_json(&theirs) });
+    Ok(wire::json(StatusCode::OK, &with_next(response, &page)))
+}
+
+/// Runs `work` on a volume's locks on a blocking thread.
+async fn with_locks<T: Send + 'static>(
+    gateway: &LfsGateway,
+    volume: &VolumeName,
+    work: impl FnOnce(&mut LfsLockTable) -> Result<T, LfsLockError> + Send + 'static,
+) -> Result<T, LfsErrorResponse> {
+    let state = gateway.volume_state(volume, false).await;
+    let state = state.map_err(|r| refusal_response(&r))?;
+    let done = tokio::task::spawn_blocking(move || state.with_locks(work)).await;
+    match done {
+        Ok(done) => done.map_err(|e| lock_error_response(&e)),
+        Err(e) => Err(refusal_response(&LfsRefusal::Failed(e.to_string()))),
+    }
+}
+
+fn lock_error_response(e: &LfsLockError) -> LfsErrorResponse {
+    let status = match e {
+        LfsLockError::AlreadyLocked(id, lock) => {
+            let response = json!({ "lock": lock.to_api_json(*id), "message": e.to_string() });
+            return Box::new(wire::json(StatusCode::CONFLICT, &response));
+        }
+        LfsLockError::Path(_) => StatusCode::UNPROCESSABLE_ENTITY,
+        LfsLockError::TooMany => StatusCode::INSUFFICIENT_STORAGE,
+        LfsLockError::Absent(_) => StatusCode::NOT_FOUND,
+        LfsLockError::NotOwner(_) => StatusCode::FORBIDDEN,
+        LfsLockError::Io(what, e) => return refusal_response(&io_refusal(what, e)),
+    };
+    error_response(status, e.to_string())
+}
+
+fn now() -> i64 {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH);
+    since.map_or(0, |d| i64::try_from(d.as_secs()).unwrap_or(i64::MAX))
+}
+
+fn locks_to_json(locks: &[(u64, LfsLock)]) -> Vec<serde_json::Value> {
+    locks
+        .iter()
+        .map(|(id, lock)| lock.to_api_json(*id))
+        .collect()
+}
+
+fn with_next(mut response: serde_json::Value, page: &LfsLockPage) -> serde_json::Value {
+    if let (Some(next), Some(all)) = (page.next, response.as_object_mut()) {
+        all.insert("next_cursor".to_owned(), next.to_string().into());
+    }
+    response
+}
+
+/// Returns the page size. Never 0, so pagination always advances.
+fn page_size(limit: Option<usize>) -> usize {
+    match limit {
+        None | Some(0) => DEFAULT_PAGE_SIZE,
+        Some(n) => n.min(LOCKS_LISTED_MAX),
+    }
+}
+
+fn cursor(text: Option<&str>) -> Result<u64, LfsErrorResponse> {
+    match text {
+        None | Some("") => Ok(0),
+        Some(text) => text.parse().map_err(|_| invalid_parameter("cursor")),
+    }
+}
+
+fn invalid_parameter(what: &str) -> LfsErrorResponse {
+    error_response(StatusCode::UNPROCESSABLE_ENTITY, format!("invalid {what}"))
+}
+
+fn parse_filter(query: &str) -> Result<LfsLockFilter, LfsErrorResponse> {
+    let mut out = LfsLockFilter::default();
+    for pair in query.split('&').filter(|p| !p.is_empty()) {
+        let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
+        let value = decode(value).ok_or_else(|| invalid_parameter("query"))?;
+        if value.is_empty() {
+            continue;
+        }
+        match name {
+            "path" => out.path = Some(value),
+            // Ids start at 1, so an unparsable id matches no lock.
+            "id" => out.id = Some(value.parse().unwrap_or(0)),
+            "cursor" => out.from = cursor(Some(&value))?,
+            "limit" => out.limit = Some(value.parse().map_err(|_| invalid_parameter("limit"))?),
+            _ => {}
+        }
+    }
+    Ok(out)
+}
+
+/// Decodes a form-urlencoded value.
+fn decode(value: &str) -> Option<String> {
+    let mut out = Vec::with_capacity(value.len());
+    let mut rest = value.as_bytes();
+    while let Some((first, after)) = rest.split_first() {
+        rest = after;
+        out.push(match first {
+            b'+' => b' ',
+            b'%' => {
+                let (digits, after) = rest.split_first_chunk::<2>()?;
+                rest = after;
+                let byte = data_encoding::HEXLOWER_PERMISSIVE.decode(digits).ok()?;
+                *byte.first()?
+            }
+            other => *other,
+        });
+    }
+    String::from_utf8(out).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parses_go_style_query_strings() {
+        let want = LfsLockFilter {
+            path: Some("a b/ü+.bin".to_owned()),
+            id: Some(7),
+            from: 3,
+            limit: Some(20),
+        };
+        let query = "cursor=3&id=7&limit=20&path=a+b%2F%C3%BC%2B.bin&refspec=refs%2Fheads%2Fmain";
+        assert_eq!(parse_filter(query).ok(), Some(want));
+        assert_eq!(
+            parse_filter("path=&id=&cursor=&limit=").ok(),
+            Some(LfsLockFilter::default())
+        );
+        assert_eq!(parse_filter("").ok(), Some(LfsLockFilter::default()));
+        assert_eq!(parse_filter("id=x").ok().and_then(|f| f.id), Some(0));
+        for bad in ["path=%", "path=%zz", "path=%ff", "limit=-1", "cursor=x"] {
+            assert!(parse_filter(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn page_size_is_bounded() {
+        assert_eq!(page_size(None), 100);
+        assert_eq!(page_size(Some(0)), 100);
+        assert_eq!(page_size(Some(1)), 1);
+        assert_eq!(page_size(Some(1_000_000)), LOCKS_LISTED_MAX);
+    }
+}

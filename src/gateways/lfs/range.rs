@@ -1,0 +1,80 @@
+//! Parses `Range` headers (RFC 9110). Supports only single ranges.
+
+/// The part of an object to send.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum RequestedRange {
+    /// The whole object: the header is absent or unsupported.
+    All,
+    /// Start offset and exclusive end offset.
+    Part(u64, u64),
+    /// The range selects no bytes.
+    Unsatisfiable,
+}
+
+/// Parses a `Range` header for an object of `len` bytes.
+pub(super) fn parse_range(header: &str, len: u64) -> RequestedRange {
+    let Some(range) = header.strip_prefix("bytes=").map(str::trim) else {
+        return RequestedRange::All;
+    };
+    let Some((first, last)) = range.split_once('-') else {
+        return RequestedRange::All;
+    };
+    match (number(first), number(last)) {
+        (Some(first), Some(last)) if last < first => RequestedRange::All,
+        (Some(first), Some(last)) => part(first, last.saturating_add(1).min(len), len),
+        (Some(first), None) if last.is_empty() => part(first, len, len),
+        (None, Some(count)) if first.is_empty() => part(len.saturating_sub(count), len, len),
+        _ => RequestedRange::All,
+    }
+}
+
+fn part(from: u64, to: u64, len: u64) -> RequestedRange {
+    if from < len && from < to {
+        RequestedRange::Part(from, to)
+    } else {
+        RequestedRange::Unsatisfiable
+    }
+}
+
+/// Parses an unsigned number, saturating on overflow.
+fn number(digits: &str) -> Option<u64> {
+    let all = !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit());
+    all.then(|| digits.parse().unwrap_or(u64::MAX))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ranges_follow_rfc_9110() {
+        for (header, want) in [
+            ("bytes=0-0", RequestedRange::Part(0, 1)),
+            ("bytes=3-9", RequestedRange::Part(3, 10)),
+            (
+                "bytes=3-99999999999999999999999",
+                RequestedRange::Part(3, 10),
+            ),
+            ("bytes=3-", RequestedRange::Part(3, 10)),
+            ("bytes=-3", RequestedRange::Part(7, 10)),
+            ("bytes=-30", RequestedRange::Part(0, 10)),
+            ("bytes=-0", RequestedRange::Unsatisfiable),
+            ("bytes=10-", RequestedRange::Unsatisfiable),
+            ("bytes=10-12", RequestedRange::Unsatisfiable),
+            (
+                "bytes=99999999999999999999999-",
+                RequestedRange::Unsatisfiable,
+            ),
+            ("bytes=5-3", RequestedRange::All),
+            ("bytes=0-1,3-4", RequestedRange::All),
+            ("bytes=+1-2", RequestedRange::All),
+            ("bytes=-", RequestedRange::All),
+            ("bytes=", RequestedRange::All),
+            ("lines=0-1", RequestedRange::All),
+            ("", RequestedRange::All),
+        ] {
+            assert_eq!(parse_range(header, 10), want, "{header}");
+        }
+        assert_eq!(parse_range("bytes=0-", 0), RequestedRange::Unsatisfiable);
+    }
+}

@@ -1,0 +1,82 @@
+//! Per-volume disk state of the git-lfs gateway: partial uploads and locks.
+//!
+//! Invariant: partial uploads from an earlier run are removed before the first new upload.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+
+use super::locks::{LfsLockError, LfsLockTable};
+use super::wire::io_refusal;
+use super::{LfsGateway, LfsRefusal};
+use crate::base::durable;
+use crate::base::id::VolumeName;
+use crate::base::sync::lock;
+
+/// The upload directory and lock table of a volume.
+#[derive(Debug)]
+pub(super) struct LfsVolumeState {
+    incoming: PathBuf,
+    locks_path: PathBuf,
+    /// Loaded lazily, so a damaged lock file does not block uploads.
+    locks: Mutex<Option<LfsLockTable>>,
+}
+
+impl LfsVolumeState {
+    fn open(dir: &Path) -> io::Result<Self> {
+        let incoming = dir.join("incoming");
+        durable::create_dirs_with_mode(&incoming, 0o700)?;
+        for e in std::fs::read_dir(&incoming)? {
+            std::fs::remove_file(e?.path())?;
+        }
+        Ok(Self {
+            incoming,
+            locks_path: dir.join("locks"),
+            locks: Mutex::default(),
+        })
+    }
+
+    /// Returns the directory for uploads in progress.
+    pub(super) fn incoming(&self) -> &Path {
+        &self.incoming
+    }
+
+    /// Runs `work` on the lock table. Blocks on disk I/O, so must not run on an async worker
+    /// thread.
+    pub(super) fn with_locks<T>(
+        &self,
+        work: impl FnOnce(&mut LfsLockTable) -> Result<T, LfsLockError>,
+    ) -> Result<T, LfsLockError> {
+        let mut locks = lock(&self.locks);
+        match &mut *locks {
+            Some(locks) => work(locks),
+            none => {
+                let read = LfsLockTable::open(&self.locks_path);
+                work(none.insert(read.map_err(|e| LfsLockError::Io("read the locks", e))?))
+            }
+        }
+    }
+}
+
+impl LfsGateway {
+    /// Returns the state of a volume, opened on first use. With `create`, creates a missing volume.
+    pub(super) async fn volume_state(
+        &self,
+        volume: &VolumeName,
+        create: bool,
+    ) -> Result<Arc<LfsVolumeState>, LfsRefusal> {
+        let dir = self.host.dir(volume, create).await?;
+        let mut volumes = self.volumes.lock().await;
+        if let Some(state) = volumes.get(volume) {
+            return Ok(Arc::clone(state));
+        }
+        let opened = tokio::task::spawn_blocking(move || LfsVolumeState::open(&dir));
+        let opened = opened.await.map_err(io::Error::other);
+        let state = opened
+            .flatten()
+            .map_err(|e| io_refusal("open the git-lfs directory of the volume", &e))?;
+        let state = Arc::new(state);
+        volumes.insert(volume.clone(), Arc::clone(&state));
+        Ok(state)
+    }
+}

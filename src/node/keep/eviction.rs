@@ -1,0 +1,275 @@
+//! Evicts unwanted large files. A file is marked as cached once peers promise to retain the file.
+//! When the cache is too large, the least recently used files are deleted.
+//!
+//! Invariants: a file is marked as cached only if [`crate::copies`] allows the drop, or if the
+//! local copy was never complete. Only cached content is deleted. Tasks: a single task, working on
+//! blocking threads.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use crate::base::id::Oid;
+use crate::base::sync::lock;
+use crate::chunk::Sha256;
+use crate::config::KeepPolicy;
+use crate::control::failure::{CommandError, CommandResult};
+use crate::node::NodeInner;
+use crate::node::copies::DropCopyError;
+use crate::volume::evict::KnownFilesFn;
+use crate::volume::{Volume, VolumeResult};
+
+/// Interval between eviction passes. A pass also runs when a file becomes unwanted.
+const PASS_INTERVAL: Duration = Duration::from_secs(20);
+/// Maximum number of concurrent drop attempts.
+const CONCURRENT_DROPS: usize = 32;
+/// Initial delay before retrying a failed drop. Doubles with every failure.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(600);
+/// Lower and upper bound of the free-space target, which is 5 % of the disk.
+const FREE_BYTES: (u64, u64) = (256 << 20, 2 << 30);
+
+/// Runs eviction passes until the node stops.
+pub(in crate::node) async fn run(node: Arc<NodeInner>) {
+    loop {
+        tokio::select! {
+            () = node.stop.cancelled() => return,
+            () = node.eviction_needed.notified() => {}
+            () = tokio::time::sleep(PASS_INTERVAL) => {}
+        }
+        for v in node.all_volumes() {
+            evict_unwanted(&node, &v).await;
+        }
+    }
+}
+
+async fn evict_unwanted(node: &Arc<NodeInner>, v: &Arc<Volume>) {
+    let volume = v.clone();
+    let surplus = node
+        .blocking(move |n| n.surplus_copies(&volume).map_err(CommandError::failed))
+        .await;
+    match surplus {
+        Ok(surplus) => {
+            for some in surplus.chunks(CONCURRENT_DROPS) {
+                let asked = some.iter().map(|head| node.drop_copy(v, *head));
+                let done = futures::future::join_all(asked).await;
+                let (dropped, refused) = partition_by_outcome(some, &done);
+                node.schedule_drop_retry(v, &refused);
+                let volume = v.clone();
+                let work = move |n: &NodeInner| {
+                    let gone = n.free_packs(&volume, dropped);
+                    gone.map_err(CommandError::failed)
+                };
+                if let Err(e) = node.blocking(work).await {
+                    tracing::warn!(volume = %v.name(), error = %e, "cannot delete the content of dropped files");
+                }
+            }
+        }
+        Err(e) => tracing::warn!(volume = %v.name(), error = %e, "cannot list unwanted files"),
+    }
+    let volume = v.clone();
+    let freed = node
+        .blocking(move |n| n.free_cache(&volume).map_err(CommandError::failed))
+        .await;
+    if let Err(e) = freed {
+        tracing::warn!(volume = %v.name(), error = %e, "cannot shrink the cache");
+    }
+}
+
+/// Splits the files into dropped and still retained.
+fn partition_by_outcome(all: &[Oid], done: &[Result<(), DropCopyError>]) -> (Vec<Oid>, Vec<Oid>) {
+    let (dropped, refused): (Vec<_>, Vec<_>) = all.iter().zip(done).partition(|(_, d)| d.is_ok());
+    let heads = |of: Vec<(&Oid, _)>| of.into_iter().map(|(head, _)| *head).collect();
+    (heads(dropped), heads(refused))
+}
+
+impl NodeInner {
+    /// Returns the retained files that are no longer wanted. Marks unwanted files that were never
+    /// complete as cached.
+    fn surplus_copies(&self, v: &Arc<Volume>) -> VolumeResult<Vec<Oid>> {
+        let state = self.retention_state(v)?;
+        let (wanted, shown) = {
+            let state = lock(&state);
+            if self.wants_all(&state) {
+                return Ok(Vec::new());
+            }
+            (state.wanted(), state.visible())
+        };
+        let all = match self.options.keep {
+            // Past versions stay retained, so only files in the view are candidates.
+            KeepPolicy::All => shown.into_iter().collect::<Vec<Oid>>(),
+            KeepPolicy::Pinned | KeepPolicy::Tagged => {
+                let known: Vec<Oid> = (self.known_files(v)?)();
+                let mut all: HashSet<Oid> = known.into_iter().collect();
+                all.extend(v.retained_files());
+                all.into_iter().collect::<Vec<Oid>>()
+            }
+        };
+        let mut out = Vec::new();
+        let mut incomplete = Vec::new();
+        for head in all {
+            if wanted.contains(&head) || v.is_cached_only(&head) {
+                lock(&state).drop_retries.remove(&head);
+                continue;
+            }
+            if lock(&state).is_backing_off(&head) {
+                continue;
+            }
+            // Dropping a damaged copy needs promises, like dropping a complete copy.
+            if v.is_retained(&head) || v.missing_chunks(&head, 1)?.is_empty() {
+                out.push(head);
+            } else {
+                incomplete.push(head);
+            }
+        }
+        self.mark_incomplete_as_cached(v, &incomplete)?;
+        Ok(out)
+    }
+
+    fn schedule_drop_retry(&self, v: &Volume, heads: &[Oid]) {
+        let Ok(state) = self.retention_state(v) else {
+            return;
+        };
+        let mut state = lock(&state);
+        for head in heads {
+            let (_, tries) = state
+                .drop_retries
+                .get(head)
+                .copied()
+                .unwrap_or_else(|| (Instant::now(), 0));
+            // Add jitter: nodes retrying at the same moment would refuse each other again.
+            let mut random = [0; 2];
+            let _fixed_without = getrandom::fill(&mut random);
+            let jitter = 0.5 + f64::from(u16::from_le_bytes(random)) / 65_536.0;
+            let wait = RETRY_DELAY
+                .saturating_mul(1 << tries.min(16))
+                .min(RETRY_DELAY_MAX);
+            let until = Instant::now() + wait.mul_f64(jitter);
+            state.drop_retries.insert(*head, (until, tries + 1));
+        }
+    }
+
+    /// Returns a function listing the manifest heads of the volume's known large files.
+    pub(in crate::node) fn known_files(&self, v: &Arc<Volume>) -> VolumeResult<KnownFilesFn> {
+        let shelf = self.large_file_index(v).map_err(std::io::Error::other)?;
+        Ok(Arc::new(move || shelf.head_ids()))
+    }
+
+    /// Marks the given unwanted files as cached if the local copy was never complete.
+    pub(super) fn mark_incomplete_as_cached(
+        &self,
+        v: &Arc<Volume>,
+        heads: &[Oid],
+    ) -> VolumeResult<()> {
+        let copies = self.copies.lock_promises();
+        let mut cached_files = Vec::new();
+        for head in heads {
+            let is_known = v.is_cached_only(head) || v.is_retained(head);
+            let is_free = !is_known && !copies.is_bound(v.name(), head);
+            if is_free && !v.missing_chunks(head, 1)?.is_empty() {
+                cached_files.push(*head);
+            }
+        }
+        v.mark_cached_unless_retained(&cached_files)
+    }
+
+    /// Shrinks the cache to the limit. Returns the number of bytes freed.
+    fn free_cache(&self, v: &Arc<Volume>) -> VolumeResult<u64> {
+        let cached_files: HashSet<Oid> = v.cached_only_files().into_iter().collect();
+        if cached_files.is_empty() {
+            return Ok(0);
+        }
+        let mut named: HashMap<Sha256, Oid> = HashMap::new();
+        for head in cached_files {
+            match v.manifest_head(&head) {
+                Ok(h) => drop(named.insert(h.sha256, head)),
+                Err(e) => {
+                    tracing::debug!(%head, error = %e, "cannot read the manifest of a cached file")
+                }
+            }
+        }
+        let mut by_use: BTreeMap<(SystemTime, Sha256), (Oid, u64)> = BTreeMap::new();
+        for c in v.chunks()?.containers() {
+            if let Some(head) = named.get(&c.sha256) {
+                by_use.insert((c.last_used, c.sha256), (*head, c.bytes));
+            }
+        }
+        let cached: u64 = by_use.values().map(|(_, bytes)| *bytes).sum();
+        let excess = match self.options.cache_bytes {
+            Some(most) => cached.saturating_sub(most),
+            None => 0,
+        };
+        let excess = excess.max(free_space_shortfall(v)?);
+        let mut freed = 0;
+        let known = self.known_files(v)?;
+        for (head, bytes) in by_use.into_values() {
+            if freed >= excess {
+                break;
+            }
+            if !v.evict(vec![head], &known)?.is_empty() {
+                freed += bytes;
+                tracing::debug!(volume = %v.name(), %head, bytes, "evicted from the cache");
+            }
+        }
+        Ok(freed)
+    }
+
+    /// Deletes dropped files without a container right away. Chunks in packs have no access time to
+    /// order eviction by.
+    fn free_packs(&self, v: &Arc<Volume>, mut dropped: Vec<Oid>) -> VolumeResult<()> {
+        let chunks = v.chunks()?;
+        let mut fault = Ok(());
+        dropped.retain(|head| match v.manifest_head(head) {
+            Ok(h) => !matches!(chunks.container(&h.sha256), Ok(Some(_))),
+            Err(e) => {
+                fault = Err(e);
+                false
+            }
+        });
+        if !dropped.is_empty() {
+            v.evict(dropped, &self.known_files(v)?)?;
+        }
+        fault
+    }
+
+    /// Drops and deletes local copies once enough peers have promised to retain the files. Returns
+    /// the reason for every file not dropped.
+    pub(in crate::node) async fn drop_files(
+        &self,
+        v: &Arc<Volume>,
+        heads: Vec<Oid>,
+    ) -> CommandResult<HashMap<Oid, String>> {
+        let mut refused = HashMap::new();
+        for some in heads.chunks(CONCURRENT_DROPS) {
+            let retained = some.iter().filter(|h| !v.is_cached_only(h));
+            let asked = retained.map(|head| async move { (*head, self.drop_copy(v, *head).await) });
+            for (head, done) in futures::future::join_all(asked).await {
+                if let Err(why) = done {
+                    refused.insert(head, why.0);
+                }
+            }
+        }
+        let dropped: Vec<Oid> = heads
+            .into_iter()
+            .filter(|h| !refused.contains_key(h))
+            .collect();
+        let (volume, all) = (v.clone(), dropped.clone());
+        let gone = self.blocking(move |n| {
+            let known = n.known_files(&volume).map_err(CommandError::failed)?;
+            volume.evict(all, &known).map_err(CommandError::failed)
+        });
+        let gone: HashSet<Oid> = gone.await?.into_iter().collect();
+        let open = dropped.into_iter().filter(|h| !gone.contains(h));
+        refused.extend(open.map(|h| (h, "a program has it open".to_owned())));
+        Ok(refused)
+    }
+}
+
+/// Returns how many bytes the disk is short of the free-space target.
+fn free_space_shortfall(v: &Volume) -> VolumeResult<u64> {
+    let s = rustix::fs::statvfs(v.dir()).map_err(std::io::Error::from)?;
+    let (least, most) = FREE_BYTES;
+    let size = s.f_blocks.saturating_mul(s.f_frsize);
+    let target = (size / 20).clamp(least, most);
+    Ok(target.saturating_sub(s.f_bavail.saturating_mul(s.f_frsize)))
+}

@@ -1,0 +1,140 @@
+//! Adds and looks up files by content hash.
+//!
+//! Small files go into chunk packs, because a container costs two files on disk. Large files become
+//! containers without copying. In addition to the index's invariants, an incoming file stays in
+//! `adding` until complete, and opening the index empties `adding`.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+
+use tempfile::{NamedTempFile, TempPath};
+
+use super::source::ChunkedSource;
+use super::{LargeFileIndex, LargeFileIndexError, chunker, failed, head_id};
+use crate::base::durable;
+use crate::base::sha256::Sha256Hasher;
+use crate::chunk::manifest::{self, ManifestHead};
+use crate::chunk::{ChunkedFile, Sha256};
+use crate::gateways::lfs::LfsObjectReader;
+use crate::node::LARGE_FILE_THRESHOLD;
+use crate::volume::Volume;
+
+/// How much of a file is stored locally, in chunks and bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::node) struct LocalChunkCounts {
+    pub(in crate::node) chunks: u64,
+    pub(in crate::node) local_chunks: u64,
+    pub(in crate::node) local_bytes: u64,
+}
+
+/// Removes incomplete files left by an earlier run.
+pub(super) fn sweep(volume: &Volume) -> io::Result<()> {
+    let dir = volume.dir().join("adding");
+    match std::fs::remove_dir_all(&dir) {
+        Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
+        _ => {}
+    }
+    durable::create_dirs_with_mode(&dir, 0o700)
+}
+
+impl LargeFileIndex {
+    /// Creates a temporary file for incoming content.
+    pub(in crate::node) fn create_temp_file(&self) -> Result<NamedTempFile, LargeFileIndexError> {
+        let made = NamedTempFile::new_in(self.volume.dir().join("adding"));
+        made.map_err(failed("store the incoming file"))
+    }
+
+    /// Durably stores a file under its hash. Returns the SHA-256 and the length.
+    pub(in crate::node) fn add(
+        &self,
+        path: TempPath,
+    ) -> Result<(Sha256, u64), LargeFileIndexError> {
+        let open = || File::open(&path).map_err(failed("read the received file"));
+        let survey = chunker::chunk_file(open()?).map_err(failed("read the received file"))?;
+        let named = (survey.sha256, survey.len);
+        if survey.len > LARGE_FILE_THRESHOLD {
+            self.store_as_container(&survey, path)?;
+            return Ok(named);
+        }
+        let head = self.store_manifest(&survey)?;
+        let _eviction_guard = self.volume.block_eviction();
+        self.insert_verified(head)?;
+        self.mark_retained(&head)?;
+        self.store_chunks(&open()?, &survey)?;
+        Ok(named)
+    }
+
+    /// Durably writes a file's chunks to packs.
+    fn store_chunks(&self, file: &File, survey: &ChunkedFile) -> Result<(), LargeFileIndexError> {
+        let mut at = 0;
+        for piece in &survey.chunks {
+            let mut bytes = vec![0; piece.len as usize];
+            let read = file.read_exact_at(&mut bytes, at);
+            read.map_err(failed("read the received file"))?;
+            self.chunks.put(&piece.id, &bytes)?;
+            at += u64::from(piece.len);
+        }
+        Ok(self.chunks.flush()?)
+    }
+
+    /// Counts the locally stored chunks and bytes of a file.
+    pub(in crate::node) fn count_local_chunks(
+        &self,
+        head: &ManifestHead,
+    ) -> Result<LocalChunkCounts, LargeFileIndexError> {
+        let mut part = LocalChunkCounts {
+            chunks: 0,
+            local_chunks: 0,
+            local_bytes: 0,
+        };
+        let mut get = |id: &_, kind| self.read_manifest_node(id, kind);
+        for place in manifest::iter_chunks(head, &mut get) {
+            let piece = place?.chunk;
+            part.chunks += 1;
+            if self.chunks.has(&piece.id) {
+                part.local_chunks += 1;
+                part.local_bytes += u64::from(piece.len);
+            }
+        }
+        Ok(part)
+    }
+
+    /// Fetches the first missing chunk, to confirm that a peer can serve the file.
+    pub(in crate::node) fn probe_peers(
+        &self,
+        head: &ManifestHead,
+    ) -> Result<(), LargeFileIndexError> {
+        let id = head_id(head);
+        match self.volume.missing_chunks(&id, 1)?.first() {
+            Some(p) => Ok(self
+                .volume
+                .fetch_range(&id, p.at..p.at + u64::from(p.chunk.len))?),
+            None => Ok(()),
+        }
+    }
+
+    /// Fetches and hashes a whole file, and durably indexes the untrusted `head` if the SHA-256
+    /// matches. Hashing overlaps with the download.
+    pub(in crate::node) fn fetch_and_verify(
+        self: &Arc<Self>,
+        head: &ManifestHead,
+    ) -> Result<(), LargeFileIndexError> {
+        let mut bytes = ChunkedSource::new(self.clone(), head);
+        let (mut hash, mut at) = (Sha256Hasher::default(), 0);
+        while at < head.len {
+            let some = bytes.read(at, usize::MAX);
+            let some = some.map_err(failed("fetch and read the whole file"))?;
+            hash.update(&some);
+            at += some.len() as u64;
+        }
+        let hash_matches = Sha256(hash.finish()) == head.sha256;
+        self.record_verdict(head, hash_matches);
+        if !hash_matches {
+            return Err(LargeFileIndexError::HashMismatch(head.sha256));
+        }
+        self.chunks.flush()?;
+        self.insert_verified(*head)
+    }
+}

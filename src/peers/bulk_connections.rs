@@ -1,0 +1,178 @@
+//! Bulk connections: TCP connections beside a link, for large-file content.
+//!
+//! QUIC costs three times the CPU time of TLS over TCP, and has larger headers. Chunk requests to a
+//! nearby member therefore use a small pool of TCP connections, with one request at a time per
+//! connection. The remaining traffic stays on the link. The pool is dialled in the background, and
+//! requests use the link while the pool is empty.
+//!
+//! Invariants: a bulk connection closes as soon as its link closes. The handshake authenticates the
+//! two node keys. Per member, at most [`DIALLED_MAX`] connections are dialled and [`SERVED_MAX`]
+//! served. An urgent request never waits for a bulk connection.
+//!
+//! Tasks: a task per link while dialling, and a task per served connection.
+
+pub(super) mod exchange;
+pub(super) mod keys;
+
+use std::sync::{Arc, Mutex, Weak};
+use std::time::{Duration, Instant};
+
+use tokio::sync::{Notify, Semaphore};
+
+use self::exchange::BulkConnection;
+pub(crate) use self::exchange::BulkExchange;
+pub(crate) use self::keys::{ALPN_BULK, TlsIdentity};
+use crate::base::sync::lock;
+
+/// Maximum number of outgoing bulk connections per member.
+pub(super) const DIALLED_MAX: usize = 8;
+/// Maximum number of connections used for non-urgent requests. Matches the number of chunks a
+/// member serves to a peer concurrently.
+const NON_URGENT_MAX: usize = 4;
+/// Maximum number of incoming connections per member. Allows for leftovers from the member's
+/// previous run.
+pub(crate) const SERVED_MAX: usize = 2 * DIALLED_MAX;
+/// Initial backoff after a failed dial. Doubles with every failure.
+pub(super) const PAUSE_MIN: Duration = Duration::from_secs(1);
+/// The dialling side closes a connection after this idle time.
+pub(crate) const IDLE_MAX: Duration = Duration::from_secs(30);
+
+/// The bulk connections of a link.
+#[derive(Debug)]
+pub(crate) struct BulkPool {
+    pub(super) outgoing: Mutex<OutgoingBulkConnections>,
+    /// Notified when a connection becomes idle or the pool becomes empty.
+    pub(super) freed: Notify,
+    /// Permits for incoming connections.
+    pub(super) served: Arc<Semaphore>,
+    #[cfg(test)]
+    pub(crate) sent: Arc<std::sync::atomic::AtomicU64>,
+}
+
+/// The connections dialled by the local node.
+#[derive(Debug)]
+pub(super) struct OutgoingBulkConnections {
+    pub(super) idle: Vec<(BulkConnection, Instant)>,
+    pub(super) busy: Vec<Weak<BulkExchange>>,
+    /// Number of busy connections with non-urgent requests.
+    non_urgent: usize,
+    pub(super) open: usize,
+    pub(super) is_dialling: bool,
+    /// The earliest time for the next dial. `pause` is the following backoff.
+    pub(super) try_at: Instant,
+    pub(super) pause: Duration,
+    /// The link has ended.
+    pub(super) is_closed: bool,
+}
+
+impl Default for BulkPool {
+    fn default() -> Self {
+        Self {
+            outgoing: Mutex::new(OutgoingBulkConnections {
+                idle: Vec::new(),
+                busy: Vec::new(),
+                non_urgent: 0,
+                open: 0,
+                is_dialling: false,
+                try_at: Instant::now(),
+                pause: PAUSE_MIN,
+                is_closed: false,
+            }),
+            freed: Notify::new(),
+            served: Arc::new(Semaphore::new(SERVED_MAX)),
+            #[cfg(test)]
+            sent: Arc::default(),
+        }
+    }
+}
+
+impl OutgoingBulkConnections {
+    /// Takes the most recently used idle connection, if the limits allow.
+    pub(super) fn take(&mut self, is_urgent: bool) -> Option<BulkConnection> {
+        if !is_urgent && self.non_urgent >= NON_URGENT_MAX {
+            return None;
+        }
+        while let Some((mut conn, _)) = self.idle.pop() {
+            if conn.is_quiet() {
+                self.non_urgent += usize::from(!is_urgent);
+                return Some(conn);
+            }
+            // The peer closed the idle connection.
+            self.open -= 1;
+        }
+        None
+    }
+}
+
+impl BulkPool {
+    /// Returns a connection to the pool after a request.
+    pub(super) fn release(&self, mut conn: BulkConnection, is_urgent: bool) {
+        let is_good = conn.try_complete_exchange();
+        let mut outgoing = lock(&self.outgoing);
+        outgoing.non_urgent -= usize::from(!is_urgent);
+        outgoing.busy.retain(|b| b.strong_count() > 0);
+        if is_good && !outgoing.is_closed {
+            outgoing.idle.push((conn, Instant::now()));
+        } else {
+            outgoing.open -= 1;
+        }
+        let is_none_left = outgoing.open == 0;
+        drop(outgoing);
+        if is_none_left {
+            self.freed.notify_waiters();
+        } else {
+            self.freed.notify_one();
+        }
+    }
+
+    /// Closes connections idle for `idle_max`.
+    pub(crate) fn close_idle(&self, idle_max: Duration) {
+        let mut outgoing = lock(&self.outgoing);
+        let before = outgoing.idle.len();
+        outgoing
+            .idle
+            .retain(|(_, since)| since.elapsed() < idle_max);
+        outgoing.open -= before - outgoing.idle.len();
+    }
+
+    /// Returns how many more incoming connections are allowed.
+    #[cfg(test)]
+    pub(crate) fn available_permits(&self) -> usize {
+        self.served.available_permits()
+    }
+
+    /// Closes the pool after the link has ended.
+    pub(crate) fn close(&self) {
+        lock(&self.outgoing).is_closed = true;
+        self.hang_up();
+    }
+
+    /// Closes the outgoing connections and delays the next dial.
+    ///
+    /// The connections share a network path, so the first failure condemns the rest. Trying them
+    /// in turn would cost a TCP timeout per connection.
+    pub(crate) fn suspend(&self) {
+        {
+            let mut outgoing = lock(&self.outgoing);
+            outgoing.try_at = outgoing.try_at.max(Instant::now() + PAUSE_MIN);
+        }
+        self.hang_up();
+    }
+
+    /// Closes the outgoing connections, including busy connections.
+    pub(crate) fn hang_up(&self) {
+        let (idle, busy) = {
+            let mut outgoing = lock(&self.outgoing);
+            outgoing.open -= outgoing.idle.len();
+            (
+                std::mem::take(&mut outgoing.idle),
+                std::mem::take(&mut outgoing.busy),
+            )
+        };
+        drop(idle);
+        for exchange in busy.iter().filter_map(Weak::upgrade) {
+            exchange.hang_up();
+        }
+        self.freed.notify_waiters();
+    }
+}

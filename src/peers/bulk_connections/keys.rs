@@ -1,0 +1,236 @@
+//! Authentication of bulk connections: mutual TLS 1.3 with the node keys as raw public keys (RFC
+//! 7250).
+//!
+//! Invariant: every handshake proves and authorizes the peer's key. Session resumption is disabled.
+
+use std::fmt;
+use std::sync::Arc;
+
+use tokio_rustls::rustls::client::danger::{
+    HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
+};
+use tokio_rustls::rustls::client::{AlwaysResolvesClientRawPublicKeys, Resumption};
+use tokio_rustls::rustls::crypto::{
+    CryptoProvider, WebPkiSupportedAlgorithms, ring, verify_tls13_signature_with_raw_key,
+};
+use tokio_rustls::rustls::pki_types::{
+    CertificateDer, PrivatePkcs8KeyDer, ServerName, SubjectPublicKeyInfoDer, UnixTime,
+};
+use tokio_rustls::rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use tokio_rustls::rustls::server::{AlwaysResolvesServerRawPublicKeys, NoServerSessionStorage};
+use tokio_rustls::rustls::sign::CertifiedKey;
+use tokio_rustls::rustls::{
+    self, CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName,
+    PeerIncompatible, ServerConfig, SignatureScheme, version,
+};
+
+use crate::base::id::NodeId;
+use crate::peers::key::NodeKey;
+
+/// The ALPN protocol name of bulk connections.
+pub(crate) const ALPN_BULK: &[u8] = b"cellfs/lane/1";
+/// The PKCS #8 prefix of a 32-byte ed25519 seed.
+const SEED_HEAD: [u8; 16] = [
+    0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20,
+];
+/// The `SubjectPublicKeyInfo` prefix of a 32-byte ed25519 key.
+const KEY_HEAD: [u8; 12] = [
+    0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00,
+];
+
+/// The node's TLS identity for bulk connections.
+#[derive(Debug)]
+pub(crate) struct TlsIdentity {
+    key: Arc<CertifiedKey>,
+    provider: Arc<CryptoProvider>,
+}
+
+impl TlsIdentity {
+    pub(crate) fn new(key: &NodeKey) -> Result<Self, rustls::Error> {
+        let mut provider = ring::default_provider();
+        // List the fastest cipher first, since a few connections carry the entire large-file
+        // traffic.
+        provider.cipher_suites = vec![
+            ring::cipher_suite::TLS13_AES_128_GCM_SHA256,
+            ring::cipher_suite::TLS13_CHACHA20_POLY1305_SHA256,
+        ];
+        let seed = PrivatePkcs8KeyDer::from([&SEED_HEAD[..], &key.seed()].concat());
+        let signing = ring::sign::any_eddsa_type(&seed)?;
+        let public_key = CertificateDer::from([&KEY_HEAD[..], &key.node().0].concat());
+        Ok(Self {
+            key: Arc::new(CertifiedKey::new(vec![public_key], signing)),
+            provider: Arc::new(provider),
+        })
+    }
+
+    /// Builds a client configuration accepting only the node `to`.
+    pub(crate) fn client(&self, to: NodeId) -> Result<ClientConfig, rustls::Error> {
+        let verifier = self.verifier(move |node| node == to);
+        let mut config = ClientConfig::builder_with_provider(self.provider.clone())
+            .with_protocol_versions(&[&version::TLS13])?
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(verifier))
+            .with_client_cert_resolver(Arc::new(AlwaysResolvesClientRawPublicKeys::new(
+                self.key.clone(),
+            )));
+        config.alpn_protocols = vec![ALPN_BULK.to_vec()];
+        config.resumption = Resumption::disabled();
+        config.enable_sni = false;
+        Ok(config)
+    }
+
+    /// Builds a server configuration accepting the nodes approved by `is_allowed`.
+    pub(crate) fn server(
+        &self,
+        is_allowed: impl Fn(NodeId) -> bool + Send + Sync + 'static,
+    ) -> Result<ServerConfig, rustls::Error> {
+        let mut config = ServerConfig::builder_with_provider(self.provider.clone())
+            .with_protocol_versions(&[&version::TLS13])?
+            .with_client_cert_verifier(Arc::new(self.verifier(is_allowed)))
+            .with_cert_resolver(Arc::new(AlwaysResolvesServerRawPublicKeys::new(
+                self.key.clone(),
+            )));
+        config.alpn_protocols = vec![ALPN_BULK.to_vec()];
+        config.session_storage = Arc::new(NoServerSessionStorage {});
+        config.send_tls13_tickets = 0;
+        Ok(config)
+    }
+
+    fn verifier(
+        &self,
+        is_allowed: impl Fn(NodeId) -> bool + Send + Sync + 'static,
+    ) -> NodeKeyVerifier {
+        NodeKeyVerifier {
+            algorithms: self.provider.signature_verification_algorithms,
+            is_allowed: Box::new(is_allowed),
+        }
+    }
+}
+
+/// Extracts the node id from a raw public key.
+pub(crate) fn node_of(public_key: &CertificateDer<'_>) -> Option<NodeId> {
+    let key = public_key.strip_prefix(&KEY_HEAD)?;
+    key.try_into().ok().map(NodeId)
+}
+
+/// Accepts the raw public keys of allowed nodes.
+struct NodeKeyVerifier {
+    algorithms: WebPkiSupportedAlgorithms,
+    is_allowed: Box<dyn Fn(NodeId) -> bool + Send + Sync>,
+}
+
+impl fmt::Debug for NodeKeyVerifier {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("NodeKeyVerifier").finish_non_exhaustive()
+    }
+}
+
+impl NodeKeyVerifier {
+    fn check_key(
+        &self,
+        key: &CertificateDer<'_>,
+        more: &[CertificateDer<'_>],
+    ) -> Result<(), rustls::Error> {
+        match node_of(key) {
+            Some(node) if more.is_empty() && (self.is_allowed)(node) => Ok(()),
+            _ => Err(CertificateError::ApplicationVerificationFailure.into()),
+        }
+    }
+
+    fn verify_signature(
+        &self,
+        message: &[u8],
+        key: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        let key = SubjectPublicKeyInfoDer::from(key.as_ref());
+        verify_tls13_signature_with_raw_key(message, &key, signed, &self.algorithms)
+    }
+}
+
+/// Returns the error rejecting TLS 1.2.
+fn tls12_unsupported() -> rustls::Error {
+    PeerIncompatible::Tls12NotOfferedOrEnabled.into()
+}
+
+impl ServerCertVerifier for NodeKeyVerifier {
+    fn verify_server_cert(
+        &self,
+        key: &CertificateDer<'_>,
+        more: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        self.check_key(key, more)
+            .map(|()| ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        Err(tls12_unsupported())
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        key: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.verify_signature(message, key, signed)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        vec![SignatureScheme::ED25519]
+    }
+
+    fn requires_raw_public_keys(&self) -> bool {
+        true
+    }
+}
+
+impl ClientCertVerifier for NodeKeyVerifier {
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        &[]
+    }
+
+    fn verify_client_cert(
+        &self,
+        key: &CertificateDer<'_>,
+        more: &[CertificateDer<'_>],
+        _: UnixTime,
+    ) -> Result<ClientCertVerified, rustls::Error> {
+        self.check_key(key, more)
+            .map(|()| ClientCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        Err(tls12_unsupported())
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        key: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.verify_signature(message, key, signed)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        vec![SignatureScheme::ED25519]
+    }
+
+    fn requires_raw_public_keys(&self) -> bool {
+        true
+    }
+}

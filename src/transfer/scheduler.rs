@@ -1,0 +1,646 @@
+//! Schedules chunk downloads from many peers. A deterministic state machine without I/O:
+//! `handle(input, now) -> outputs`.
+//!
+//! Chunks that block a reader are requested first, from the peer expected to deliver soonest, and
+//! from a second peer when late. Read-ahead comes next, then the rarest chunks of background
+//! downloads. Every peer has a request window (`peer.rs`). A silent, failing or lying peer is
+//! suspended for a while, and its requests are reassigned.
+//!
+//! Invariants: a chunk is requested from a single peer at a time, or from two peers if urgent and
+//! late. Bytes in flight, per peer and in total, and memory are bounded. A wanted chunk eventually
+//! arrives if an honest holder stays connected. The scheduler has no persistent state: after a
+//! restart, the caller reports the missing chunks.
+//!
+//! A chunk may arrive as a smaller delta. Bytes in flight, windows and rates count the full chunk
+//! length, so a window holds as many chunks as arrive in the window's time. Per-peer totals count
+//! the transmitted bytes.
+//!
+//! A single task owns the scheduler, supplies monotonic time in milliseconds, and sends
+//! [`SchedulerInput::Tick`] about every 50 ms. [`wire`] defines the messages, and [`upload_queue`]
+//! orders uploads.
+
+pub mod chunk_set;
+mod file;
+mod peer;
+mod plan;
+#[cfg(test)]
+mod tests;
+pub mod upload_queue;
+pub mod wire;
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+
+use crate::base::id::NodeId;
+use chunk_set::{ChunkAvailability, ChunkSet};
+use file::ScheduledFile;
+use peer::ScheduledPeer;
+
+/// A caller-assigned file number. Lower numbers are downloaded first.
+pub type DownloadId = u64;
+/// A caller-assigned number for a reader waiting for part of a file.
+pub type ReaderId = u64;
+
+/// Maximum number of open files. The caller queues further files.
+pub const FILES_MAX: usize = 64;
+/// Maximum number of waiting readers.
+pub const READERS_MAX: usize = 256;
+/// Maximum bytes in flight across peers.
+pub const IN_FLIGHT_BYTES_MAX: u64 = 32 << 20;
+/// Additional bytes in flight allowed for urgent chunks.
+pub const URGENT_BYTES_MAX: u64 = 8 << 20;
+/// Maximum number of files per availability query.
+pub const QUERY_FILES_MAX: usize = 64;
+/// Maximum number of tracked peers.
+const PEERS_MAX: usize = 4096;
+
+/// The priority of a chunk request, most urgent first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum RequestClass {
+    /// A reader is blocked on the chunk.
+    Urgent,
+    /// Read-ahead.
+    Ahead,
+    /// Part of a background download.
+    Background,
+}
+
+/// Why a chunk request failed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ChunkFailure {
+    /// The peer does not have the chunk.
+    Absent,
+    /// The peer's upload queue is full.
+    Busy,
+    /// The response was malformed or failed the hash check.
+    Corrupt,
+    /// The connection or the response broke off.
+    Interrupted,
+    /// Writing the chunk to the local disk failed.
+    Disk,
+}
+
+/// An event for the scheduler.
+#[derive(Debug, Clone)]
+pub enum SchedulerInput {
+    /// Registers a file. Without `keep`, only chunks needed by readers are downloaded.
+    Open {
+        /// The file.
+        file: DownloadId,
+        /// The chunk lengths.
+        lens: Arc<[u32]>,
+        /// The chunks missing locally.
+        missing: ChunkSet,
+        /// Whether to download the whole file.
+        keep: bool,
+    },
+    /// Turns the background download of a file on or off.
+    Keep(DownloadId, bool),
+    /// Removes a file and its readers.
+    Drop(DownloadId),
+    /// A reader waits.
+    Need {
+        /// The reader.
+        reader: ReaderId,
+        /// The file being read.
+        file: DownloadId,
+        /// The required chunks.
+        chunks: Range<u32>,
+        /// The chunks to read ahead.
+        ahead: Range<u32>,
+        /// The time at which the reader gives up.
+        deadline: u64,
+    },
+    /// Removes a reader and its read-ahead.
+    CancelReader(ReaderId),
+    /// A connection to a peer is up.
+    Up(NodeId),
+    /// A peer disconnected. Its outstanding requests are lost.
+    Down(NodeId),
+    /// A peer answered an availability query.
+    Availability {
+        /// The responding peer.
+        peer: NodeId,
+        /// The file.
+        file: DownloadId,
+        /// The peer's chunks.
+        held: ChunkAvailability,
+    },
+    /// An availability query failed.
+    QueryFailed {
+        /// The queried peer.
+        peer: NodeId,
+        /// The queried files.
+        files: Vec<DownloadId>,
+    },
+    /// A peer is sending bytes.
+    Alive(NodeId),
+    /// A chunk was received, verified and stored.
+    Received {
+        /// The sending peer.
+        peer: NodeId,
+        /// The file.
+        file: DownloadId,
+        /// The chunk index.
+        chunk: u32,
+        /// The transmitted bytes. A delta is shorter than the chunk.
+        bytes: u32,
+    },
+    /// A chunk was found in the local store.
+    FoundLocally {
+        /// The file.
+        file: DownloadId,
+        /// The chunk index.
+        chunk: u32,
+    },
+    /// A chunk request failed.
+    Failed {
+        /// The requested peer.
+        peer: NodeId,
+        /// The file.
+        file: DownloadId,
+        /// The chunk index.
+        chunk: u32,
+        /// The cause.
+        why: ChunkFailure,
+    },
+    /// Time passed.
+    Tick,
+}
+
+/// An action for the caller to execute.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum SchedulerOutput {
+    /// Ask a peer for its chunks of the files.
+    QueryAvailability {
+        /// The peer to query.
+        peer: NodeId,
+        /// The files to query.
+        files: Vec<DownloadId>,
+    },
+    /// Request a chunk from a peer.
+    Request {
+        /// The peer to ask.
+        peer: NodeId,
+        /// The file.
+        file: DownloadId,
+        /// The chunk index.
+        chunk: u32,
+        /// The request's priority.
+        class: RequestClass,
+    },
+    /// Cancel a request. A chunk arriving anyway is still accepted.
+    Cancel {
+        /// The requested peer.
+        peer: NodeId,
+        /// The file.
+        file: DownloadId,
+        /// The chunk index.
+        chunk: u32,
+    },
+    /// A reader's chunks are stored. Read-ahead continues until the reader's deadline.
+    Ready(ReaderId),
+    /// A file is complete.
+    Done(DownloadId),
+    /// No peer can supply a file's missing chunks. Reported once per stall.
+    Stuck(DownloadId, StallReason),
+}
+
+/// Why a download is stalled.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StallReason {
+    /// No peer is connected.
+    NoPeer,
+    /// No connected peer has the missing chunks.
+    NoHolder,
+    /// The peers with the missing chunks are suspended after failures.
+    HoldersSuspended,
+    /// Writes to the local disk fail.
+    Disk,
+}
+
+/// The download progress of a file.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DownloadProgress {
+    /// Bytes missing when the file was opened.
+    pub total: u64,
+    /// Bytes still missing.
+    pub left: u64,
+    /// Recent rate in chunk bytes per second.
+    pub rate: u64,
+    /// Bytes received per peer.
+    pub from: Vec<(NodeId, u64)>,
+    /// The reason, if the download is stalled.
+    pub stuck: Option<StallReason>,
+}
+
+/// Download statistics for a peer.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PeerDownloadStats {
+    /// The peer.
+    pub peer: NodeId,
+    /// Recent rate in chunk bytes per second.
+    pub rate: u64,
+    /// Total bytes received.
+    pub bytes: u64,
+    /// Bytes requested and not yet received.
+    pub in_flight: u64,
+    /// The current limit on bytes in flight.
+    pub window: u64,
+    /// Whether the peer is suspended for sending corrupt data.
+    pub lied: bool,
+}
+
+#[derive(Debug)]
+struct WaitingReader {
+    file: DownloadId,
+    chunks: Range<u32>,
+    ahead: Range<u32>,
+    deadline: u64,
+    /// The reader was notified. Only the read-ahead remains.
+    is_ready: bool,
+}
+
+/// Decides when to request a chunk and from which peer.
+#[derive(Debug)]
+pub struct ChunkScheduler {
+    files: BTreeMap<DownloadId, ScheduledFile>,
+    peers: BTreeMap<NodeId, ScheduledPeer>,
+    readers: BTreeMap<ReaderId, WaitingReader>,
+    /// The peers with an outstanding request, per chunk.
+    requested_from: BTreeMap<(DownloadId, u32), Vec<NodeId>>,
+    in_flight: u64,
+    /// Remaining byte budget for duplicate requests to a second peer.
+    hedge_budget: u64,
+    /// Set when availability queries may be due.
+    queries_due: bool,
+    rng_state: u64,
+}
+
+impl ChunkScheduler {
+    /// Creates a scheduler whose random choices follow from `seed`.
+    #[must_use]
+    pub fn new(seed: u64) -> Self {
+        Self {
+            files: BTreeMap::new(),
+            peers: BTreeMap::new(),
+            readers: BTreeMap::new(),
+            requested_from: BTreeMap::new(),
+            in_flight: 0,
+            hedge_budget: HEDGE_BYTES_MAX,
+            queries_due: false,
+            rng_state: seed | 1,
+        }
+    }
+
+    /// Handles an input at time `now`, in milliseconds, and returns the actions to execute.
+    pub fn handle(&mut self, input: SchedulerInput, now: u64) -> Vec<SchedulerOutput> {
+        let mut out = Vec::new();
+        match input {
+            SchedulerInput::Open {
+                file,
+                lens,
+                missing,
+                keep,
+            } => self.open(file, lens, missing, keep, now, &mut out),
+            SchedulerInput::Keep(file, keep) => {
+                if let Some(f) = self.files.get_mut(&file) {
+                    f.keep = keep;
+                    self.clear_exhausted();
+                }
+            }
+            SchedulerInput::Drop(file) => self.drop_file(file, &mut out),
+            SchedulerInput::Need {
+                reader,
+                file,
+                chunks,
+                ahead,
+                deadline,
+            } => {
+                let need = WaitingReader {
+                    file,
+                    chunks,
+                    ahead,
+                    deadline,
+                    is_ready: false,
+                };
+                self.add_reader(reader, need, &mut out);
+            }
+            SchedulerInput::CancelReader(reader) => {
+                self.readers.remove(&reader);
+            }
+            SchedulerInput::Up(peer) => self.on_peer_up(peer, now),
+            SchedulerInput::Down(peer) => self.on_peer_down(peer),
+            SchedulerInput::Availability { peer, file, held } => {
+                self.on_availability(peer, file, held, now)
+            }
+            SchedulerInput::QueryFailed { peer, files } => {
+                for file in files {
+                    if let Some(f) = self.files.get_mut(&file) {
+                        f.on_query_failed(peer, now);
+                    }
+                }
+            }
+            SchedulerInput::Alive(peer) => {
+                if let Some(p) = self.peers.get_mut(&peer) {
+                    p.last_active = now;
+                }
+            }
+            SchedulerInput::Received {
+                peer,
+                file,
+                chunk,
+                bytes,
+            } => self.on_chunk_stored(file, chunk, Some((peer, bytes)), now, &mut out),
+            SchedulerInput::FoundLocally { file, chunk } => {
+                self.on_chunk_stored(file, chunk, None, now, &mut out)
+            }
+            SchedulerInput::Failed {
+                peer,
+                file,
+                chunk,
+                why,
+            } => self.on_chunk_failed(peer, file, chunk, why, now, &mut out),
+            SchedulerInput::Tick => self.tick(now, &mut out),
+        }
+        self.plan(now, &mut out);
+        out
+    }
+
+    fn open(
+        &mut self,
+        file: DownloadId,
+        lens: Arc<[u32]>,
+        missing: ChunkSet,
+        keep: bool,
+        now: u64,
+        out: &mut Vec<SchedulerOutput>,
+    ) {
+        let has_slot = self.files.len() < FILES_MAX && !self.files.contains_key(&file);
+        if missing.len() as usize != lens.len() || !has_slot {
+            return;
+        }
+        if missing.is_empty() {
+            out.push(SchedulerOutput::Done(file));
+        }
+        let wanted = ScheduledFile::new(lens, missing, keep, now);
+        self.files.insert(file, wanted);
+        self.queries_due = true;
+    }
+
+    fn drop_file(&mut self, file: DownloadId, out: &mut Vec<SchedulerOutput>) {
+        self.files.remove(&file);
+        self.readers.retain(|_, n| n.file != file);
+        let all = (file, 0)..=(file, u32::MAX);
+        let asked: Vec<u32> = self
+            .requested_from
+            .range(all)
+            .map(|((_, n), _)| *n)
+            .collect();
+        for chunk in asked {
+            self.cancel_all(file, chunk, out);
+        }
+    }
+
+    fn add_reader(
+        &mut self,
+        reader: ReaderId,
+        need: WaitingReader,
+        out: &mut Vec<SchedulerOutput>,
+    ) {
+        if !self.files.contains_key(&need.file) {
+            return;
+        }
+        if self.readers.len() < READERS_MAX || self.readers.contains_key(&reader) {
+            self.readers.insert(reader, need);
+            self.update_readers(out);
+            self.queries_due = true;
+        }
+    }
+
+    /// Notifies satisfied readers, and removes readers whose read-ahead is complete.
+    fn update_readers(&mut self, out: &mut Vec<SchedulerOutput>) {
+        let files = &self.files;
+        self.readers.retain(|reader, n| {
+            let Some(f) = files.get(&n.file) else {
+                return false;
+            };
+            let lacks = |r: &Range<u32>| f.missing.next(r.start).is_some_and(|l| l < r.end);
+            if !n.is_ready && !lacks(&n.chunks) {
+                n.is_ready = true;
+                out.push(SchedulerOutput::Ready(*reader));
+            }
+            !n.is_ready || lacks(&n.ahead)
+        });
+    }
+
+    fn on_peer_up(&mut self, peer: NodeId, now: u64) {
+        if self.peers.len() >= PEERS_MAX && !self.peers.contains_key(&peer) {
+            self.peers.retain(|_, p| p.up);
+            if self.peers.len() >= PEERS_MAX {
+                return;
+            }
+        }
+        // Requests on a previous connection are lost.
+        self.on_peer_down(peer);
+        let p = self
+            .peers
+            .entry(peer)
+            .or_insert_with(|| ScheduledPeer::new(now));
+        p.on_connected(now);
+        self.queries_due = true;
+    }
+
+    fn on_peer_down(&mut self, peer: NodeId) {
+        self.forget_peer_requests(peer);
+        if let Some(p) = self.peers.get_mut(&peer) {
+            p.up = false;
+        }
+        for f in self.files.values_mut() {
+            f.forget_peer(peer);
+        }
+    }
+
+    fn on_availability(
+        &mut self,
+        peer: NodeId,
+        file: DownloadId,
+        held: ChunkAvailability,
+        now: u64,
+    ) {
+        let Some(p) = self.peers.get_mut(&peer).filter(|p| p.up) else {
+            return;
+        };
+        p.is_exhausted = false;
+        let Some(f) = self.files.get_mut(&file) else {
+            return;
+        };
+        if let Some(took) = f.record_availability(peer, held, now) {
+            p.record_rtt(took);
+        }
+    }
+
+    fn on_chunk_stored(
+        &mut self,
+        file: DownloadId,
+        chunk: u32,
+        from: Option<(NodeId, u32)>,
+        now: u64,
+        out: &mut Vec<SchedulerOutput>,
+    ) {
+        if let Some((peer, bytes)) = from {
+            let len = self.files.get(&file).map_or(0, |f| f.len_of(chunk));
+            self.forget_request(peer, file, chunk);
+            if let Some(p) = self.peers.get_mut(&peer) {
+                p.on_received(len, bytes, now);
+            }
+            self.hedge_budget =
+                (self.hedge_budget + u64::from(bytes) / HEDGE_RATIO).min(HEDGE_BYTES_MAX);
+        }
+        self.cancel_all(file, chunk, out);
+        let Some(f) = self.files.get_mut(&file) else {
+            return;
+        };
+        if !f.mark_stored(chunk, from, now) {
+            return;
+        }
+        if f.missing.is_empty() {
+            out.push(SchedulerOutput::Done(file));
+        }
+        if !self.readers.is_empty() {
+            self.update_readers(out);
+        }
+    }
+
+    fn on_chunk_failed(
+        &mut self,
+        peer: NodeId,
+        file: DownloadId,
+        chunk: u32,
+        why: ChunkFailure,
+        now: u64,
+        out: &mut Vec<SchedulerOutput>,
+    ) {
+        let was_asked = self.forget_request(peer, file, chunk);
+        let (Some(p), Some(f)) = (self.peers.get_mut(&peer), self.files.get_mut(&file)) else {
+            return;
+        };
+        match why {
+            ChunkFailure::Absent => {
+                f.mark_absent(peer, chunk);
+                p.on_absent(now);
+            }
+            ChunkFailure::Busy => p.suspend(now, BUSY_MS),
+            // Do not blame the peer for a request cancelled locally.
+            ChunkFailure::Interrupted if was_asked => p.on_failure(now),
+            ChunkFailure::Interrupted => {}
+            ChunkFailure::Disk => f.disk_failed(now),
+            ChunkFailure::Corrupt => {
+                p.on_corrupt(now);
+                self.cancel_peer_requests(peer, out);
+            }
+        }
+    }
+
+    /// Forgets a peer's outstanding requests.
+    fn forget_peer_requests(&mut self, peer: NodeId) {
+        let asked = self.peers.get(&peer).map(|p| p.requests.keys().copied());
+        let asked: Vec<_> = asked.into_iter().flatten().collect();
+        for (file, chunk) in asked {
+            self.forget_request(peer, file, chunk);
+        }
+    }
+
+    fn cancel_peer_requests(&mut self, peer: NodeId, out: &mut Vec<SchedulerOutput>) {
+        let asked = self.peers.get(&peer).map(|p| p.requests.keys().copied());
+        let asked: Vec<_> = asked.into_iter().flatten().collect();
+        for (file, chunk) in asked {
+            self.forget_request(peer, file, chunk);
+            out.push(SchedulerOutput::Cancel { peer, file, chunk });
+        }
+    }
+
+    /// Forgets a request. Returns whether the request was outstanding.
+    fn forget_request(&mut self, peer: NodeId, file: DownloadId, chunk: u32) -> bool {
+        let p = self.peers.get_mut(&peer);
+        let Some(asked) = p.and_then(|p| p.remove_request(file, chunk)) else {
+            return false;
+        };
+        self.in_flight -= u64::from(asked.len);
+        let of = self.requested_from.entry((file, chunk)).or_default();
+        of.retain(|p| *p != peer);
+        if of.is_empty() {
+            self.requested_from.remove(&(file, chunk));
+            if let Some(f) = self.files.get_mut(&file) {
+                f.requested.remove(chunk);
+            }
+            self.clear_exhausted();
+        }
+        true
+    }
+
+    fn cancel_all(&mut self, file: DownloadId, chunk: u32, out: &mut Vec<SchedulerOutput>) {
+        let of = self.requested_from.get(&(file, chunk)).cloned();
+        for peer in of.unwrap_or_default() {
+            self.forget_request(peer, file, chunk);
+            out.push(SchedulerOutput::Cancel { peer, file, chunk });
+        }
+    }
+
+    fn clear_exhausted(&mut self) {
+        for p in self.peers.values_mut() {
+            p.is_exhausted = false;
+        }
+    }
+
+    fn next_random(&mut self) -> u32 {
+        // xorshift64*: enough to spread load, and the same in every run of a seed.
+        self.rng_state ^= self.rng_state >> 12;
+        self.rng_state ^= self.rng_state << 25;
+        self.rng_state ^= self.rng_state >> 27;
+        let n = self.rng_state.wrapping_mul(0x2545_f491_4f6c_dd1d) >> 32;
+        u32::try_from(n).unwrap_or(0)
+    }
+
+    /// Returns a file's download progress.
+    #[must_use]
+    pub fn progress(&self, file: DownloadId, now: u64) -> Option<DownloadProgress> {
+        let f = self.files.get(&file)?;
+        Some(DownloadProgress {
+            total: f.total,
+            left: f.left,
+            rate: f.rate,
+            from: f.from.iter().map(|(p, n)| (*p, *n)).collect(),
+            stuck: f.stuck_since.and_then(|_| self.stall_reason(f, now)),
+        })
+    }
+
+    /// Returns statistics for the connected peers.
+    #[must_use]
+    pub fn peer_stats(&self, now: u64) -> Vec<PeerDownloadStats> {
+        let up = self.peers.iter().filter(|(_, p)| p.up);
+        up.map(|(peer, p)| PeerDownloadStats {
+            peer: *peer,
+            rate: p.measured_rate(),
+            bytes: p.bytes,
+            in_flight: p.in_flight,
+            window: p.window(),
+            lied: p.is_suspended_for_corruption(now),
+        })
+        .collect()
+    }
+
+    /// Returns the total bytes in flight.
+    #[must_use]
+    pub fn in_flight(&self) -> u64 {
+        self.in_flight
+    }
+}
+
+/// The budget for duplicate requests grows by the received bytes divided by this ratio. The budget
+/// starts at its maximum.
+const HEDGE_RATIO: u64 = 20;
+const HEDGE_BYTES_MAX: u64 = 8 << 20;
+/// Backoff for a peer reporting a full queue.
+const BUSY_MS: u64 = 200;

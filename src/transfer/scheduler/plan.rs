@@ -1,0 +1,473 @@
+//! Assigns chunk requests to peers, and handles timeouts.
+
+use super::peer::{OutstandingRequest, ScheduledPeer};
+use super::{
+    ChunkScheduler, DownloadId, IN_FLIGHT_BYTES_MAX, NodeId, QUERY_FILES_MAX, RequestClass,
+    ScheduledFile, SchedulerOutput, StallReason, URGENT_BYTES_MAX,
+};
+
+/// Number of a reader's chunks requested as urgent at a time. The reader's further chunks are
+/// treated as read-ahead.
+const URGENT_CHUNKS: usize = 4;
+/// Maximum number of urgent chunks across readers. Earlier deadlines go first.
+const URGENT_CHUNKS_MAX: usize = 128;
+/// Maximum number of read-ahead chunks per reader.
+const AHEAD_CHUNKS: usize = 64;
+/// A peer with outstanding requests is suspended after this much silence.
+const SILENT_MS: u64 = 8_000;
+/// A request overdue by this time is cancelled and reassigned.
+const LATE_MS: u64 = 30_000;
+/// An urgent chunk is requested from a second peer after twice the expected time plus this slack.
+const SLACK_MS: u64 = 50;
+/// Minimum time gain for moving a request to an idle peer.
+const STEAL_MS: u64 = 200;
+/// Timeout for an availability query.
+const QUERY_TIMEOUT_MS: u64 = 10_000;
+/// A stall is reported after this time.
+const STUCK_MS: u64 = 2_000;
+/// Query interval while a reader waits for a chunk without a known holder.
+const URGENT_REQUERY_MS: u64 = 500;
+
+impl ChunkScheduler {
+    /// Issues as many queries and requests as the limits allow.
+    pub(super) fn plan(&mut self, now: u64, out: &mut Vec<SchedulerOutput>) {
+        if std::mem::take(&mut self.queries_due) {
+            self.query_availability(now, out);
+        }
+        if !self.readers.is_empty() {
+            self.serve_readers(now, out);
+        }
+        self.request_background(now, out);
+    }
+
+    /// Handles timeouts and periodic work.
+    pub(super) fn tick(&mut self, now: u64, out: &mut Vec<SchedulerOutput>) {
+        self.cancel_timed_out(now, out);
+        self.readers.retain(|_, n| n.deadline > now);
+        for f in self.files.values_mut() {
+            f.update_rate(now);
+            for (peer, h) in &mut f.holders {
+                if h.asked_at.is_some_and(|at| at + QUERY_TIMEOUT_MS <= now) {
+                    tracing::trace!(?peer, "availability query timed out");
+                    h.asked_at = None;
+                    h.next = now + QUERY_TIMEOUT_MS;
+                }
+            }
+        }
+        // Backoffs may have expired, so reconsider every peer.
+        self.clear_exhausted();
+        self.expedite_queries(now);
+        self.query_availability(now, out);
+        self.report_stalls(now, out);
+        self.steal(now, out);
+    }
+
+    fn cancel_timed_out(&mut self, now: u64, out: &mut Vec<SchedulerOutput>) {
+        let silent = |p: &ScheduledPeer| !p.requests.is_empty() && p.last_active + SILENT_MS <= now;
+        let all = self.peers.iter().filter(|(_, p)| silent(p));
+        let silent: Vec<NodeId> = all.map(|(n, _)| *n).collect();
+        for peer in silent {
+            self.cancel_peer_requests(peer, out);
+            if let Some(p) = self.peers.get_mut(&peer) {
+                p.on_failure(now);
+                p.suspend(now, SILENT_MS);
+            }
+        }
+        let late = self.peers.iter().flat_map(|(n, p)| {
+            let late = p.requests.iter().filter(|(_, a)| a.due + LATE_MS <= now);
+            late.map(|((file, chunk), _)| (*n, *file, *chunk))
+        });
+        let late: Vec<_> = late.collect();
+        for (peer, file, chunk) in late {
+            self.forget_request(peer, file, chunk);
+            out.push(SchedulerOutput::Cancel { peer, file, chunk });
+            if let Some(p) = self.peers.get_mut(&peer) {
+                p.on_failure(now);
+            }
+        }
+    }
+
+    /// Shortens the query interval for files where a reader waits for a chunk without a known
+    /// holder.
+    fn expedite_queries(&mut self, now: u64) {
+        for n in self.readers.values() {
+            let Some(f) = self.files.get_mut(&n.file) else {
+                continue;
+            };
+            let Some(first) = f.missing.next(n.chunks.start) else {
+                continue;
+            };
+            let held = f.holders.values().any(|h| h.held.has(first));
+            if !held {
+                for h in f.holders.values_mut() {
+                    h.next = h.next.min(now + URGENT_REQUERY_MS);
+                }
+            }
+        }
+    }
+
+    fn query_availability(&mut self, now: u64, out: &mut Vec<SchedulerOutput>) {
+        for (peer, p) in &self.peers {
+            if !p.is_available(now) {
+                continue;
+            }
+            let mut files = Vec::new();
+            for (file, f) in &mut self.files {
+                if f.missing.is_empty() || files.len() == QUERY_FILES_MAX {
+                    continue;
+                }
+                let h = f.holders.entry(*peer).or_default();
+                let is_whole = h.held == super::ChunkAvailability::Whole;
+                if !is_whole && h.asked_at.is_none() && h.next <= now {
+                    h.asked_at = Some(now);
+                    files.push(*file);
+                }
+            }
+            if !files.is_empty() {
+                let peer = *peer;
+                out.push(SchedulerOutput::QueryAvailability { peer, files });
+            }
+        }
+    }
+
+    fn serve_readers(&mut self, now: u64, out: &mut Vec<SchedulerOutput>) {
+        let mut order: Vec<_> = self.readers.iter().map(|(r, n)| (n.deadline, *r)).collect();
+        order.sort_unstable();
+        let mut left = URGENT_CHUNKS_MAX;
+        for (deadline, reader) in &order {
+            let Some((file, chunks)) = self.urgent_chunks(*reader, now) else {
+                continue;
+            };
+            for chunk in chunks {
+                if left == 0 {
+                    break;
+                }
+                left -= 1;
+                self.expedite(file, chunk, *deadline, now, out);
+            }
+        }
+        for (_, reader) in &order {
+            let Some((file, chunks)) = self.read_ahead_chunks(*reader, now) else {
+                continue;
+            };
+            for chunk in chunks {
+                let Some(peer) = self.fastest_peer(file, chunk, RequestClass::Ahead, None, now)
+                else {
+                    break;
+                };
+                self.request_chunk(peer, file, chunk, RequestClass::Ahead, now, out);
+            }
+        }
+    }
+
+    fn urgent_chunks(&self, reader: u64, now: u64) -> Option<(DownloadId, Vec<u32>)> {
+        let n = self.readers.get(&reader)?;
+        let f = self.files.get(&n.file).filter(|f| f.paused_until <= now)?;
+        let missing = f.missing.iter_from(n.chunks.start);
+        let wanted = missing.take_while(|p| *p < n.chunks.end);
+        Some((n.file, wanted.take(URGENT_CHUNKS).collect()))
+    }
+
+    /// Returns a reader's unrequested chunks after the urgent chunks.
+    fn read_ahead_chunks(&self, reader: u64, now: u64) -> Option<(DownloadId, Vec<u32>)> {
+        let n = self.readers.get(&reader)?;
+        let f = self.files.get(&n.file).filter(|f| f.paused_until <= now)?;
+        let missing = f.missing.iter_from(n.chunks.start);
+        let rest = missing.take_while(|p| *p < n.chunks.end);
+        let rest = rest.skip(URGENT_CHUNKS).take(AHEAD_CHUNKS);
+        let ahead = f.missing.iter_from(n.ahead.start);
+        let ahead = ahead.take_while(|p| *p < n.ahead.end);
+        let open = rest.chain(ahead).take(AHEAD_CHUNKS);
+        Some((n.file, open.filter(|p| f.needs_request(*p)).collect()))
+    }
+
+    /// Requests an urgent chunk, or speeds up the existing request.
+    fn expedite(
+        &mut self,
+        file: DownloadId,
+        chunk: u32,
+        deadline: u64,
+        now: u64,
+        out: &mut Vec<SchedulerOutput>,
+    ) {
+        let of = self
+            .requested_from
+            .get(&(file, chunk))
+            .cloned()
+            .unwrap_or_default();
+        // Request an unrequested chunk. A chunk already requested from two peers is left alone.
+        let [peer] = of[..] else {
+            if of.is_empty()
+                && let Some(best) = self.fastest_peer(file, chunk, RequestClass::Urgent, None, now)
+            {
+                self.request_chunk(best, file, chunk, RequestClass::Urgent, now, out);
+            }
+            return;
+        };
+        let Some(p) = self.peers.get(&peer) else {
+            return;
+        };
+        let Some(request) = p.requests.get(&(file, chunk)).copied() else {
+            return;
+        };
+        if request.class == RequestClass::Urgent {
+            let expected = request.due.saturating_sub(request.at);
+            let is_late = now > request.due + expected + SLACK_MS;
+            let is_near_deadline = deadline < now + 2 * expected && now > request.due;
+            if is_late || is_near_deadline {
+                self.hedge_request(peer, file, chunk, now, out);
+            }
+            return;
+        }
+        // The request is queued with a lower priority. Reissue the request as urgent if clearly
+        // faster.
+        let ahead = p.ahead_of(&request);
+        let will_take = p.transfer_ms(ahead + u64::from(request.len));
+        if ahead == 0 {
+            // The peer is already sending the chunk.
+            if now > request.due + SLACK_MS {
+                self.hedge_request(peer, file, chunk, now, out);
+            }
+            return;
+        }
+        let Some(best) = self.fastest_peer(file, chunk, RequestClass::Urgent, None, now) else {
+            return;
+        };
+        let Some(b) = self.peers.get(&best) else {
+            return;
+        };
+        if 2 * b.expected_ms(request.len, RequestClass::Urgent) + SLACK_MS < will_take {
+            self.forget_request(peer, file, chunk);
+            out.push(SchedulerOutput::Cancel { peer, file, chunk });
+            self.request_chunk(best, file, chunk, RequestClass::Urgent, now, out);
+        }
+    }
+
+    /// Requests a late chunk from a second peer, within the budget. Unlimited duplicates would
+    /// worsen general congestion.
+    fn hedge_request(
+        &mut self,
+        peer: NodeId,
+        file: DownloadId,
+        chunk: u32,
+        now: u64,
+        out: &mut Vec<SchedulerOutput>,
+    ) {
+        let len = self.files.get(&file).map_or(0, |f| f.len_of(chunk)).into();
+        if self.hedge_budget < len {
+            return;
+        }
+        if let Some(other) = self.fastest_peer(file, chunk, RequestClass::Urgent, Some(peer), now) {
+            self.hedge_budget -= len;
+            self.request_chunk(other, file, chunk, RequestClass::Urgent, now, out);
+        }
+    }
+
+    /// Returns the available holder expected to deliver a chunk soonest.
+    fn fastest_peer(
+        &self,
+        file: DownloadId,
+        chunk: u32,
+        class: RequestClass,
+        except: Option<NodeId>,
+        now: u64,
+    ) -> Option<NodeId> {
+        let f = self.files.get(&file)?;
+        let len = f.len_of(chunk);
+        let most = match class {
+            RequestClass::Urgent => IN_FLIGHT_BYTES_MAX + URGENT_BYTES_MAX,
+            _ => IN_FLIGHT_BYTES_MAX,
+        };
+        if self.in_flight + u64::from(len) > most {
+            return None;
+        }
+        let may = self.peers.iter().filter(|(n, p)| {
+            Some(**n) != except
+                && p.is_available(now)
+                && p.has_capacity(len, class)
+                && f.holds(**n, chunk)
+        });
+        let soonest = may.min_by_key(|(_, p)| p.expected_ms(len, class));
+        soonest.map(|(n, _)| *n)
+    }
+
+    fn request_chunk(
+        &mut self,
+        peer: NodeId,
+        file: DownloadId,
+        chunk: u32,
+        class: RequestClass,
+        now: u64,
+        out: &mut Vec<SchedulerOutput>,
+    ) {
+        let (Some(p), Some(f)) = (self.peers.get_mut(&peer), self.files.get_mut(&file)) else {
+            return;
+        };
+        let len = f.len_of(chunk);
+        p.add_request(file, chunk, len, class, now);
+        f.requested.insert(chunk);
+        self.in_flight += u64::from(len);
+        self.requested_from
+            .entry((file, chunk))
+            .or_default()
+            .push(peer);
+        out.push(SchedulerOutput::Request {
+            peer,
+            file,
+            chunk,
+            class,
+        });
+    }
+
+    /// Fills the peers' windows with background requests, round-robin.
+    fn request_background(&mut self, now: u64, out: &mut Vec<SchedulerOutput>) {
+        let may = |p: &ScheduledPeer| p.is_available(now) && !p.is_exhausted;
+        let up = self.peers.iter().filter(|(_, p)| may(p)).map(|(n, _)| *n);
+        let mut peers: Vec<NodeId> = up.collect();
+        if peers.len() > 1 {
+            let first = self.next_random() as usize % peers.len();
+            peers.rotate_left(first);
+        }
+        while !peers.is_empty() {
+            peers.retain(|peer| {
+                let Some((file, chunk)) = self.next_background_chunk(*peer, now) else {
+                    return false;
+                };
+                self.request_chunk(*peer, file, chunk, RequestClass::Background, now, out);
+                true
+            });
+        }
+    }
+
+    /// Returns the next background chunk for a peer, if the window has capacity.
+    fn next_background_chunk(&mut self, peer: NodeId, now: u64) -> Option<(DownloadId, u32)> {
+        let random = self.next_random();
+        let p = self.peers.get_mut(&peer)?;
+        let current_run = p.run.and_then(|(file, chunk, left)| {
+            let f = self.files.get(&file)?;
+            let good = left > 0 && f.keep && f.paused_until <= now;
+            (good && f.needs_request(chunk) && f.holds(peer, chunk)).then_some((file, chunk, left))
+        });
+        let found = current_run.or_else(|| {
+            let mut kept = self
+                .files
+                .iter()
+                .filter(|(_, f)| f.keep && f.paused_until <= now);
+            kept.find_map(|(file, f)| {
+                let (chunk, count) = f.rarest(peer, random)?;
+                Some((*file, chunk, count))
+            })
+        });
+        let Some((file, chunk, left)) = found else {
+            p.is_exhausted = true;
+            p.run = None;
+            return None;
+        };
+        p.run = Some((file, chunk, left));
+        let len = self.files.get(&file)?.len_of(chunk);
+        let fits = self.in_flight + u64::from(len) <= IN_FLIGHT_BYTES_MAX;
+        if !fits || !p.has_capacity(len, RequestClass::Background) {
+            return None;
+        }
+        p.run = Some((file, chunk + 1, left - 1));
+        Some((file, chunk))
+    }
+
+    /// Moves requests queued at slow peers to idle peers, to speed up the end of a download. A
+    /// chunk in transmission moves only if the transfer has stalled.
+    fn steal(&mut self, now: u64, out: &mut Vec<SchedulerOutput>) {
+        let idle = |p: &ScheduledPeer| p.is_available(now) && p.requests.is_empty();
+        let all = self.peers.iter().filter(|(_, p)| idle(p)).map(|(n, _)| *n);
+        let idle: Vec<NodeId> = all.collect();
+        for thief in idle {
+            let Some((peer, file, chunk)) = self.find_request_to_steal(thief, now) else {
+                continue;
+            };
+            self.forget_request(peer, file, chunk);
+            out.push(SchedulerOutput::Cancel { peer, file, chunk });
+            self.request_chunk(thief, file, chunk, RequestClass::Background, now, out);
+        }
+    }
+
+    fn find_request_to_steal(&self, thief: NodeId, now: u64) -> Option<(NodeId, DownloadId, u32)> {
+        let t = self.peers.get(&thief)?;
+        let mut best: Option<(u64, (NodeId, DownloadId, u32))> = None;
+        for (peer, p) in self.peers.iter().filter(|(n, _)| **n != thief) {
+            let last = p.requests.iter().max_by_key(|(_, a)| (a.class, a.number));
+            let last = last.filter(|(_, a)| a.class == RequestClass::Background);
+            let Some(((file, chunk), request)) = last else {
+                continue;
+            };
+            let first = p.requests.values().map(|a| (a.class, a.number)).min();
+            let is_sent_now = first == Some((request.class, request.number));
+            let is_stalled = p.last_active + STEAL_MS < now && request.due + STEAL_MS < now;
+            if is_sent_now && !is_stalled {
+                continue;
+            }
+            let is_asked_once = self
+                .requested_from
+                .get(&(*file, *chunk))
+                .is_some_and(|of| of.len() == 1);
+            let can = self.files.get(file).is_some_and(|f| f.holds(thief, *chunk));
+            if !is_asked_once || !can {
+                continue;
+            }
+            let current_ms = self.remaining_ms(p, request, now);
+            let thief_ms = t.expected_ms(request.len, RequestClass::Background);
+            if current_ms > 2 * thief_ms + STEAL_MS
+                && best.is_none_or(|(most, _)| current_ms > most)
+            {
+                best = Some((current_ms, (*peer, *file, *chunk)));
+            }
+        }
+        best.map(|(_, what)| what)
+    }
+
+    /// Estimates a request's remaining time: the expected transfer time plus the time overdue.
+    #[expect(clippy::unused_self, reason = "reads as a question to the plan")]
+    fn remaining_ms(&self, p: &ScheduledPeer, request: &OutstandingRequest, now: u64) -> u64 {
+        let late = now.saturating_sub(request.due);
+        p.transfer_ms(p.ahead_of(request) + u64::from(request.len)) + late
+    }
+
+    fn report_stalls(&mut self, now: u64, out: &mut Vec<SchedulerOutput>) {
+        let mut found = Vec::new();
+        for (file, f) in &self.files {
+            let is_wanted = f.keep || self.readers.values().any(|n| n.file == *file);
+            let is_idle = is_wanted && !f.missing.is_empty() && f.requested.is_empty();
+            let why = is_idle.then(|| self.stall_reason(f, now)).flatten();
+            found.push((*file, why));
+        }
+        for (file, why) in found {
+            let Some(f) = self.files.get_mut(&file) else {
+                continue;
+            };
+            let Some(why) = why else {
+                (f.stuck_since, f.stuck_reported) = (None, false);
+                continue;
+            };
+            let since = *f.stuck_since.get_or_insert(now);
+            if since + STUCK_MS <= now && !f.stuck_reported {
+                f.stuck_reported = true;
+                out.push(SchedulerOutput::Stuck(file, why));
+            }
+        }
+    }
+
+    /// Returns why no missing chunk can be requested, or `None` if a peer is available.
+    pub(super) fn stall_reason(&self, f: &ScheduledFile, now: u64) -> Option<StallReason> {
+        if f.paused_until > now {
+            return Some(StallReason::Disk);
+        }
+        let mut up = self.peers.iter().filter(|(_, p)| p.up).peekable();
+        if up.peek().is_none() {
+            return Some(StallReason::NoPeer);
+        }
+        let mut holders = up.filter(|(n, _)| f.can_supply(**n)).peekable();
+        if holders.peek().is_none() {
+            return Some(StallReason::NoHolder);
+        }
+        let is_served = holders.any(|(_, p)| p.is_available(now));
+        (!is_served).then_some(StallReason::HoldersSuspended)
+    }
+}

@@ -1,0 +1,65 @@
+//! What a swarm promises, in virtual time (`tests/world.rs`).
+//!
+//! | variable | what it sets | without it |
+//! |---|---|---|
+//! | `CELLFS_SWARM_SEEDS` | seeds of `whatever_goes_wrong` | 40 |
+//! | `CELLFS_SWARM_FIRST` | the first of them | 1 |
+//! | `CELLFS_SWARM_WATCH` | prints what goes on | |
+
+mod faults;
+mod seeds;
+mod speed;
+mod world;
+
+use world::{CHUNK_MAX, SchedulerSim};
+
+const MS: u64 = 1000;
+const SECOND: u64 = 1_000_000;
+const MB: u64 = 1 << 20;
+
+/// A deterministic random number generator.
+struct SchedulerTestRng(u64);
+
+impl SchedulerTestRng {
+    fn below(&mut self, n: u64) -> u64 {
+        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mut z = self.0;
+        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        (z ^ (z >> 31)) % n.max(1)
+    }
+
+    fn one_in(&mut self, n: u64) -> bool {
+        self.below(n) == 0
+    }
+}
+
+/// Returns `count` chunk lengths typical for random content.
+fn typical_lengths(world: &mut SchedulerSim, count: usize) -> Vec<u32> {
+    let len = |w: &mut SchedulerSim| (64 << 10) + u32::try_from(w.rng.below(512 << 10)).unwrap();
+    let mut out: Vec<u32> = (0..count).map(|_| len(world)).collect();
+    if let Some(last) = out.last_mut() {
+        *last = (*last).min(CHUNK_MAX) / 3;
+    }
+    out
+}
+
+/// Builds a simulation with `holders` copies of a file of `count` chunks and a single downloader.
+/// `rate` is in bytes per millisecond.
+fn single_downloader(
+    holders: usize,
+    count: usize,
+    rate: u64,
+    latency: u64,
+) -> (SchedulerSim, usize) {
+    let mut w = SchedulerSim::new(7, latency);
+    let lens = typical_lengths(&mut w, count);
+    let file = w.file(lens);
+    for _ in 0..holders {
+        let n = w.node(rate, rate * 100);
+        w.seed_file(n, file);
+    }
+    let n = w.node(rate, rate * 100);
+    w.nodes[n].wants.insert(file);
+    (w, n)
+}

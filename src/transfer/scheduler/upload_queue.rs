@@ -1,0 +1,173 @@
+//! Orders uploads: urgent requests first, then round-robin across peers.
+//!
+//! Invariants: at most [`SERVED_MAX`] uploads run concurrently, and at most [`SERVED_PER_PEER_MAX`]
+//! per peer. Requests beyond [`QUEUED_PER_PEER_MAX`] are refused. A peer's requests of a class are
+//! served in arrival order. A busy peer delays the remaining peers by at most its turn. The module
+//! runs no threads.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use super::RequestClass;
+use crate::base::id::NodeId;
+
+/// Maximum number of concurrent uploads. An upload holds a chunk in memory.
+pub const SERVED_MAX: usize = 16;
+/// Maximum number of concurrent uploads per peer.
+pub const SERVED_PER_PEER_MAX: usize = 4;
+/// Maximum number of queued requests per peer. Exceeds a peer's limit on outstanding requests.
+pub const QUEUED_PER_PEER_MAX: usize = 128;
+
+/// A caller-assigned request number.
+pub type UploadTicket = u64;
+
+#[derive(Debug, Default)]
+struct PeerUploadQueue {
+    waiting: BTreeMap<RequestClass, VecDeque<UploadTicket>>,
+    served: usize,
+}
+
+impl PeerUploadQueue {
+    fn first(&self) -> Option<RequestClass> {
+        let there = |(_, q): &(&RequestClass, &VecDeque<UploadTicket>)| !q.is_empty();
+        self.waiting.iter().find(there).map(|(c, _)| *c)
+    }
+
+    fn len(&self) -> usize {
+        self.waiting.values().map(VecDeque::len).sum()
+    }
+}
+
+/// A fair priority queue of chunk requests.
+#[derive(Debug, Default)]
+pub struct UploadQueue {
+    peers: BTreeMap<NodeId, PeerUploadQueue>,
+    /// The peer served last.
+    last: Option<NodeId>,
+    served: usize,
+}
+
+impl UploadQueue {
+    /// Queues a request. Returns false if the peer's queue is full.
+    pub fn enqueue(&mut self, peer: NodeId, class: RequestClass, ticket: UploadTicket) -> bool {
+        let queue = self.peers.entry(peer).or_default();
+        if queue.len() >= QUEUED_PER_PEER_MAX {
+            return false;
+        }
+        queue.waiting.entry(class).or_default().push_back(ticket);
+        true
+    }
+
+    /// Removes a queued request.
+    pub fn withdraw(&mut self, peer: NodeId, ticket: UploadTicket) {
+        if let Some(queue) = self.peers.get_mut(&peer) {
+            for q in queue.waiting.values_mut() {
+                q.retain(|t| *t != ticket);
+            }
+        }
+        self.remove_if_idle(peer);
+    }
+
+    /// Releases the slot of a finished upload.
+    pub fn finish(&mut self, peer: NodeId) {
+        if let Some(queue) = self.peers.get_mut(&peer)
+            && queue.served > 0
+        {
+            queue.served -= 1;
+            self.served -= 1;
+        }
+        self.remove_if_idle(peer);
+    }
+
+    /// Returns whether no request is queued or running.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.peers.is_empty()
+    }
+
+    fn remove_if_idle(&mut self, peer: NodeId) {
+        let idle = |l: &PeerUploadQueue| l.served == 0 && l.len() == 0;
+        if self.peers.get(&peer).is_some_and(idle) {
+            self.peers.remove(&peer);
+        }
+    }
+
+    /// Starts the next request, if a slot is free.
+    pub fn start_next(&mut self) -> Option<UploadTicket> {
+        if self.served >= SERVED_MAX {
+            return None;
+        }
+        let eligible = self
+            .peers
+            .iter()
+            .filter(|(_, l)| l.served < SERVED_PER_PEER_MAX);
+        let last = self.last;
+        // Pick the most urgent class, and break ties by round-robin order.
+        let (class, _, peer) = eligible
+            .filter_map(|(n, l)| Some((l.first()?, Some(*n) <= last, *n)))
+            .min()?;
+        let queue = self.peers.get_mut(&peer)?;
+        let ticket = queue.waiting.get_mut(&class)?.pop_front()?;
+        queue.served += 1;
+        self.served += 1;
+        self.last = Some(peer);
+        Some(ticket)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn peer(n: u8) -> NodeId {
+        NodeId([n; 32])
+    }
+
+    #[test]
+    fn peers_are_served_round_robin() {
+        let mut t = UploadQueue::default();
+        for n in 0..100 {
+            assert!(t.enqueue(peer(1), RequestClass::Background, n));
+        }
+        assert!(t.enqueue(peer(2), RequestClass::Background, 1000));
+        assert!(t.enqueue(peer(3), RequestClass::Background, 1001));
+        let first: Vec<_> = std::iter::from_fn(|| t.start_next()).take(3).collect();
+        assert_eq!(first, [0, 1000, 1001]);
+        let more = std::iter::from_fn(|| t.start_next()).count();
+        assert_eq!(more, SERVED_PER_PEER_MAX - 1, "one peer has but its share");
+    }
+
+    #[test]
+    fn urgent_requests_go_first() {
+        let mut t = UploadQueue::default();
+        t.enqueue(peer(1), RequestClass::Background, 1);
+        t.enqueue(peer(1), RequestClass::Ahead, 2);
+        t.enqueue(peer(2), RequestClass::Background, 3);
+        t.enqueue(peer(2), RequestClass::Urgent, 4);
+        t.enqueue(peer(1), RequestClass::Urgent, 5);
+        let order: Vec<_> = std::iter::from_fn(|| t.start_next()).collect();
+        assert_eq!(order, [5, 4, 2, 3, 1]);
+    }
+
+    #[test]
+    fn queued_and_running_requests_are_bounded() {
+        let mut t = UploadQueue::default();
+        for p in 0..40 {
+            for n in 0..QUEUED_PER_PEER_MAX as u64 {
+                assert!(t.enqueue(peer(p), RequestClass::Background, n));
+            }
+            assert!(!t.enqueue(peer(p), RequestClass::Urgent, 0));
+        }
+        assert_eq!(std::iter::from_fn(|| t.start_next()).count(), SERVED_MAX);
+        t.finish(peer(0));
+        assert!(t.start_next().is_some() && t.start_next().is_none());
+        for p in 0..40 {
+            for n in 0..QUEUED_PER_PEER_MAX as u64 {
+                t.withdraw(peer(p), n);
+            }
+            for _ in 0..SERVED_PER_PEER_MAX {
+                t.finish(peer(p));
+            }
+        }
+        assert!(t.is_empty() && t.served == 0, "{t:?}");
+    }
+}

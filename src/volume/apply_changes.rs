@@ -1,0 +1,154 @@
+//! Commits requested by commands such as `restore`, rather than by a mount or a git client.
+
+use super::chain::{self, CommitRequest};
+use super::view::View;
+use super::worker::VolumeWorker;
+use super::{Volume, VolumeResult, WorkerRequest};
+use crate::base::id::{FileId, Oid};
+use crate::record::change::RecordChange;
+use crate::store::gc::{self, RepoSize};
+use crate::store::objects::MemoryStore;
+use std::sync::mpsc::sync_channel;
+
+use super::error::VolumeError;
+
+/// A closure to run on the volume's worker thread.
+pub(super) type WorkerJob = Box<dyn FnOnce(&mut VolumeWorker<'_>) + Send>;
+
+/// Changes to commit, with the commit message and a result for the caller.
+#[derive(Debug)]
+pub struct ChangeRequest<T> {
+    /// Changes relative to the view passed to the callback. If empty, no commit is made.
+    pub changes: Vec<RecordChange>,
+    /// The commit message.
+    pub message: String,
+    /// The value returned to the caller.
+    pub output: T,
+}
+
+impl Volume {
+    /// Commits closed files, then commits the changes that `make` computes from the view.
+    ///
+    /// `make` may add objects to the given stage and allocate file ids. Returns the request's
+    /// output and the content commit, or `None` for the commit if nothing changes.
+    ///
+    /// # Errors
+    /// Fails on an object store or journal error, without applying any change. The inner error
+    /// comes from `make`.
+    pub fn apply_changes<T: Send + 'static, E: Send + 'static>(
+        &self,
+        make: impl FnOnce(
+            &View,
+            &MemoryStore,
+            &mut dyn FnMut() -> FileId,
+        ) -> Result<ChangeRequest<T>, E>
+        + Send
+        + 'static,
+    ) -> VolumeResult<Result<(T, Option<Oid>), E>> {
+        let done = self.run_on_worker(move |w| w.apply_changes(make))?;
+        // The caller is likely to read the mount next, and must see the changes.
+        self.wait_for_invalidations();
+        done
+    }
+
+    /// Writes objects held only in the journal to a pack, so git commands run in the repository
+    /// find every visible commit.
+    ///
+    /// # Errors
+    /// Fails on an object store error.
+    pub fn flush_held(&self) -> VolumeResult<()> {
+        self.run_on_worker(|w| w.flush_held())?
+    }
+
+    /// Waits until every file closed so far is committed.
+    pub(crate) fn commit_now(&self) -> VolumeResult<()> {
+        self.run_on_worker(|w| w.commit(false))?
+    }
+
+    /// Repacks the repository into a single, well compressed pack. Returns the sizes before and
+    /// after. Takes minutes for millions of objects, but blocks only the caller.
+    ///
+    /// # Errors
+    /// Fails on an object store or git error. No data is lost.
+    pub fn gc(&self) -> VolumeResult<(RepoSize, RepoSize)> {
+        self.flush_held()?;
+        Ok(gc::gc(self.repo())?)
+    }
+
+    /// Disables background commits. Explicitly requested commits still run.
+    #[cfg(test)]
+    pub(crate) fn pause_commits(&self) {
+        self.paused
+            .store(true, std::sync::atomic::Ordering::Release);
+    }
+
+    /// Runs `work` while no commit, prehash or repack is in progress.
+    #[cfg(test)]
+    pub(crate) fn while_quiescent<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> VolumeResult<T> {
+        self.run_on_worker(|w| {
+            w.await_repack();
+            w.prehash.wait();
+            work()
+        })
+    }
+
+    pub(super) fn run_on_worker<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&mut VolumeWorker<'_>) -> T + Send + 'static,
+    ) -> VolumeResult<T> {
+        let (tx, rx) = sync_channel(1);
+        self.queue_on_worker(move |w| {
+            if tx.try_send(work(w)).is_err() {
+                tracing::debug!("dropping a job's result: the caller stopped waiting");
+            }
+        })?;
+        rx.recv().map_err(|_| VolumeError::Stopped)
+    }
+
+    /// Queues `work` for the worker thread without waiting for the result.
+    pub(super) fn queue_on_worker(
+        &self,
+        work: impl FnOnce(&mut VolumeWorker<'_>) + Send + 'static,
+    ) -> VolumeResult<()> {
+        let job: WorkerJob = Box::new(work);
+        let sent = self.work.send(WorkerRequest::Run(job));
+        sent.map_err(|_| VolumeError::Stopped)
+    }
+}
+
+impl VolumeWorker<'_> {
+    pub(super) fn apply_changes<T, E>(
+        &mut self,
+        make: impl FnOnce(
+            &View,
+            &MemoryStore,
+            &mut dyn FnMut() -> FileId,
+        ) -> Result<ChangeRequest<T>, E>,
+    ) -> VolumeResult<Result<(T, Option<Oid>), E>> {
+        self.commit(false)?;
+        let v = self.volume;
+        let base = v.view();
+        let stage = MemoryStore::over(base.stage.clone());
+        let made = match make(&base, &stage, &mut || v.lock().allocate_file_id()) {
+            Ok(made) => made,
+            Err(e) => return Ok(Err(e)),
+        };
+        if made.changes.is_empty() {
+            return Ok(Ok((made.output, None)));
+        }
+        let (stamp, births) = self.next_stamp();
+        let request = CommitRequest {
+            stamp,
+            births,
+            changes: &made.changes,
+            message: &made.message,
+        };
+        let prepared = chain::prepare_commit(&v.commit_context(), &base, &stage, &request)?;
+        let content = prepared.content;
+        self.install_commit(&base, &stage, prepared)?;
+        Ok(Ok((made.output, content)))
+    }
+}

@@ -1,0 +1,331 @@
+//! Converts overlay files into chunk store containers, and back when a write arrives.
+//!
+//! - A new file without writers becomes a container at commit time. The overlay file is frozen,
+//!   hashed and hard-linked into the chunk store. The next write thaws the file: the chunks move
+//!   into packs and the container is removed.
+//! - A modified copy of an earlier version becomes a container only after an idle period. Otherwise
+//!   every rewrite would move the whole content.
+//! - A container can back passthrough reads, for a single inode at a time, because a writer turns
+//!   the container into the inode's overlay file.
+//!
+//! Invariants: a frozen file is never written. The overlay file named in the journal stays until
+//! the content is committed, so after a crash the content is in the overlay or in the store.
+//!
+//! Threads: any, with no lock held unless noted. The worker and the prehash thread create
+//! containers. Lock order: the freeze lock comes before the locks of the chunk store and of
+//! [`super::large::LargeFileState`].
+
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use super::inode::{InodeContent, InodeNumber};
+use super::large::read_manifest_node;
+use super::overlay_file::{FreezeState, OverlayFile};
+use super::{Volume, VolumeResult, prehash};
+use crate::base::id::Oid;
+use crate::base::sync::lock;
+use crate::chunk::store::{AdoptOutcome, ChunkError, ContainerEviction};
+use crate::chunk::{ChunkedFile, Sha256, manifest};
+use crate::record::model::FileKind;
+
+/// Idle time after which a modified copy becomes a container.
+const CONTAIN_AFTER: Duration = match cfg!(test) {
+    true => Duration::from_millis(500),
+    false => Duration::from_secs(60),
+};
+/// With more candidates than this limit, the oldest is converted immediately.
+const CONTAIN_MAX: usize = 8;
+
+impl Volume {
+    /// Returns whether content without writers becomes a container at commit time. Only new files
+    /// qualify, because a repeatedly rewritten file would be moved on every write.
+    pub(super) fn qualifies_as_container(&self, kind: FileKind, data: &InodeContent) -> bool {
+        match data {
+            InodeContent::Overlay(s) => {
+                self.is_large(kind, None, data)
+                    && !s.is_derived()
+                    && !s.is_watched()
+                    && !s.has_reservation()
+            }
+            _ => false,
+        }
+    }
+
+    /// Durably links a frozen overlay file into the store as a container. Returns false if the file
+    /// was thawed since `generation`, when `survey` was computed.
+    pub(super) fn make_container(
+        &self,
+        s: &Arc<OverlayFile>,
+        generation: u64,
+        survey: &ChunkedFile,
+    ) -> VolumeResult<bool> {
+        let chunks = self.chunks()?;
+        self.sync_overlay(s)?;
+        let mut freeze_state = s.lock_freeze_state();
+        match *freeze_state {
+            FreezeState::Frozen if s.prehash_generation() == generation => {}
+            FreezeState::Container(..) => return Ok(true),
+            _ => return Ok(false),
+        }
+        let link = s.path().with_extension("link");
+        match fs::remove_file(&link) {
+            Err(e) if e.kind() != ErrorKind::NotFound => return Err(e.into()),
+            _ => {}
+        }
+        fs::hard_link(s.path(), &link)?;
+        let adopted = chunks.adopt(&link, survey, true);
+        let adopted = match adopted {
+            Ok(adopted) => adopted,
+            Err(e) => {
+                let _first_error_counts = fs::remove_file(&link);
+                return Err(e.into());
+            }
+        };
+        // If the store already had the content, the overlay file was not linked.
+        if adopted == AdoptOutcome::Container {
+            let head = manifest::head_id(survey);
+            *freeze_state = FreezeState::Container(survey.sha256, head);
+            lock(&self.large.claimed).insert((survey.sha256, head), Arc::downgrade(s));
+        }
+        Ok(true)
+    }
+
+    /// Makes a frozen overlay file writable again. If the file is a container, first moves the
+    /// chunks into packs. The caller must not hold the table lock.
+    pub(crate) fn thaw_overlay(&self, s: &Arc<OverlayFile>) -> VolumeResult<()> {
+        let freeze_state = s.lock_freeze_state();
+        if let FreezeState::Container(sha256, head) = *freeze_state {
+            let chunks = self.chunks()?;
+            if let Err(e) = fs::metadata(s.path()) {
+                if e.kind() != ErrorKind::NotFound {
+                    return Err(e.into());
+                }
+                self.link_container_into_overlay(s, &sha256)?;
+                self.register_overlay(s);
+            }
+            let is_first = lock(&self.large.removing).insert(sha256);
+            self.large.close_container(&sha256);
+            let moved = chunks.evict_matching(&sha256, &head, &mut |_| true);
+            if is_first {
+                lock(&self.large.removing).remove(&sha256);
+            }
+            let moved = match moved {
+                // The container was already removed, or replaced by the file that really has the
+                // SHA-256.
+                Err(ChunkError::NoSuchContainer(..)) => ContainerEviction::default(),
+                moved => moved?,
+            };
+            if !moved.lost.is_empty() {
+                tracing::error!(file = %sha256, pieces = moved.lost.len(), "an older version of a file is damaged");
+            }
+            lock(&self.large.claimed).remove(&(sha256, head));
+        }
+        s.thaw(freeze_state);
+        Ok(())
+    }
+
+    /// Hard-links a container that is open for passthrough into the overlay directory.
+    ///
+    /// Fails with `ResourceBusy` if the file that really has the SHA-256 has replaced the
+    /// container. The old container has no path then, and writes must wait until the readers close.
+    fn link_container_into_overlay(&self, s: &OverlayFile, sha256: &Sha256) -> VolumeResult<()> {
+        let busy = || io::Error::from(ErrorKind::ResourceBusy);
+        let linked = fs::hard_link(self.container_path(sha256), s.path());
+        linked.map_err(|e| match e.kind() {
+            ErrorKind::NotFound => busy(),
+            _ => e,
+        })?;
+        let (named, had) = (fs::metadata(s.path())?, s.metadata()?);
+        if (named.dev(), named.ino()) != (had.dev(), had.ino()) {
+            fs::remove_file(s.path())?;
+            return Err(busy().into());
+        }
+        Ok(())
+    }
+
+    fn container_path(&self, sha256: &Sha256) -> PathBuf {
+        let dir = self.dir.join("chunks/containers");
+        dir.join(format!("{sha256}.data"))
+    }
+
+    /// Opens a large file's container for passthrough reads of a single inode. Returns `None` if
+    /// the container is incomplete or already in use.
+    pub(crate) fn claim_container(&self, head: &Oid) -> VolumeResult<Option<Arc<OverlayFile>>> {
+        let sha256 = self.open_large(head)?.head.sha256;
+        let mut held = lock(&self.large.claimed);
+        let is_held = held
+            .get(&(sha256, *head))
+            .is_some_and(|s| s.strong_count() > 0);
+        if is_held || lock(&self.large.removing).contains(&sha256) {
+            return Ok(None);
+        }
+        let Some((file, true)) = self.chunks()?.container_matching(&sha256, head)? else {
+            return Ok(None);
+        };
+        let number = self.next_overlay_number();
+        let s = OverlayFile::container(&self.overlay_dir(), number, file, (sha256, *head));
+        let s = Arc::new(s);
+        held.insert((sha256, *head), Arc::downgrade(&s));
+        Ok(Some(s))
+    }
+
+    /// Queues a committed inode's overlay file for conversion to a container.
+    pub(super) fn queue_container_candidate(&self, ino: InodeNumber) {
+        lock(&self.large.container_candidates).insert(ino, Instant::now());
+    }
+
+    /// Dequeues the next inode that is due for conversion to a container.
+    pub(super) fn next_container_candidate(&self) -> Option<InodeNumber> {
+        let mut waiting = lock(&self.large.container_candidates);
+        let (ino, since) = waiting.iter().min_by_key(|(_, since)| **since)?;
+        let (ino, is_due) = (*ino, since.elapsed() >= CONTAIN_AFTER);
+        (is_due || waiting.len() > CONTAIN_MAX).then(|| {
+            waiting.remove(&ino);
+            ino
+        })
+    }
+
+    /// Converts an inode's overlay file to a container if the inode is still clean. Logs failures.
+    pub(super) fn convert_or_warn(&self, ino: InodeNumber, should_continue: &dyn Fn() -> bool) {
+        match self.convert_to_container(ino, should_continue) {
+            Err(e) if should_continue() => {
+                tracing::warn!(ino, error = %e, "cannot convert a large file to a container; keeping its overlay file");
+            }
+            _ => {}
+        }
+    }
+
+    /// Converts the queued files to containers, within `timeout`. Runs at shutdown: the next
+    /// process has no overlay files and would have to read the files chunk by chunk.
+    pub(super) fn convert_all_candidates(&self, timeout: Duration) {
+        let began = Instant::now();
+        let should_continue = || began.elapsed() < timeout;
+        let waiting = std::mem::take(&mut *lock(&self.large.container_candidates));
+        for ino in waiting.into_keys() {
+            if should_continue() {
+                self.convert_or_warn(ino, &should_continue);
+            }
+        }
+    }
+
+    /// Returns and clears the flag that packs may duplicate a container's chunks. Duplicates come
+    /// from commits made while the file was still being written.
+    pub(super) fn take_duplicates_flag(&self) -> bool {
+        self.large.has_duplicates.swap(false, Ordering::Relaxed)
+    }
+
+    /// Removes chunks from packs if a container also holds the chunks.
+    pub(super) fn reclaim_or_warn(&self) {
+        if let Err(e) = self.chunks().and_then(|c| Ok(c.reclaim()?)) {
+            tracing::warn!(error = %e, "cannot remove duplicate chunks from packs");
+        }
+    }
+
+    fn convert_to_container(
+        &self,
+        ino: InodeNumber,
+        should_continue: &dyn Fn() -> bool,
+    ) -> VolumeResult<()> {
+        let (s, blob) = {
+            let table = self.lock();
+            let is_clean = Self::is_clean(&table, ino);
+            let Some(i) = table.inodes.get(&ino).filter(|_| is_clean) else {
+                return Ok(());
+            };
+            let InodeContent::Overlay(s) = &i.data else {
+                return Ok(());
+            };
+            if i.shown.kind != FileKind::Large || s.has_reservation() || !s.try_freeze() {
+                return Ok(());
+            }
+            (s.clone(), i.shown.blob)
+        };
+        if s.container_id().is_none() {
+            let generation = s.prehash_generation();
+            let survey = prehash::hash_overlay(&s, should_continue)?;
+            if manifest::head_id(&survey) != blob {
+                // The file changed after the commit. The writer has marked the inode dirty by now.
+                return self.thaw_overlay(&s);
+            }
+            self.make_container(&s, generation, &survey)?;
+        }
+        drop(s);
+        self.release_overlay_if_clean(&mut self.lock(), ino);
+        self.dissolve_superseded(ino, &blob)?;
+        self.chunks()?.reclaim()?;
+        Ok(())
+    }
+
+    /// Records that the inode's content supersedes the version with manifest `head`.
+    pub(super) fn note_superseded(&self, ino: InodeNumber, head: Oid) {
+        lock(&self.large.superseded)
+            .entry(ino)
+            .or_default()
+            .push(head);
+    }
+
+    /// Dissolves the containers of superseded versions that mostly overlap the inode's current
+    /// version.
+    fn dissolve_superseded(&self, ino: InodeNumber, now: &Oid) -> VolumeResult<()> {
+        let olds = lock(&self.large.superseded)
+            .remove(&ino)
+            .unwrap_or_default();
+        for old in olds.iter().filter(|o| *o != now) {
+            self.dissolve_if_mostly_shared(old, now)?;
+        }
+        Ok(())
+    }
+
+    /// Dissolves the container of `old` if version `now` shares at least half of the content. The
+    /// unshared chunks move into packs.
+    ///
+    /// # Errors
+    /// Fails on a chunk store error.
+    pub fn dissolve_if_mostly_shared(&self, old: &Oid, now: &Oid) -> VolumeResult<()> {
+        let (from, to) = (self.open_large(now)?.head, self.open_large(old)?.head);
+        if self
+            .chunks()?
+            .container_matching(&to.sha256, old)?
+            .is_none()
+        {
+            return Ok(());
+        }
+        let mut get = |id: &Oid, kind| read_manifest_node(&*self.repo, id, kind);
+        let unique_bytes = manifest::diff(&from, &to, &mut get)?.bytes();
+        if unique_bytes <= to.len / 2 {
+            self.dissolve_container(&to.sha256)?;
+        }
+        Ok(())
+    }
+
+    /// Moves a container's unshared chunks into packs and removes the container, unless open for
+    /// passthrough. Use this method to free disk space: the chunk store does not track open
+    /// containers.
+    ///
+    /// # Errors
+    /// Fails on a chunk store error.
+    pub fn dissolve_container(&self, sha256: &Sha256) -> VolumeResult<()> {
+        let sha256 = *sha256;
+        if !self.begin_container_removal(&sha256) {
+            return Ok(());
+        }
+        let done = self.move_into_packs(&sha256);
+        lock(&self.large.removing).remove(&sha256);
+        done
+    }
+
+    fn move_into_packs(&self, sha256: &Sha256) -> VolumeResult<()> {
+        let chunks = self.chunks()?;
+        if chunks.container(sha256)?.is_none() {
+            return Ok(());
+        }
+        self.large.close_container(sha256);
+        chunks.evict(sha256, &mut |_| true)?;
+        Ok(())
+    }
+}

@@ -1,0 +1,336 @@
+//! What large files are to this node: whether what is here of one counts as a copy.
+//!
+//! A file *counts* when all of it was here once, written, added or kept: its bytes stay until others
+//! have promised to keep theirs ([`crate::copies`]), also if some of them were damaged since. It is
+//! *away* when they have, or when never all of it was here and it is not wanted: what is here of it
+//! is a cache, and may go at any time. Of all others nothing is known: they are on their way, or
+//! were whole before this was noted.
+//!
+//! Invariant: what is committed or added here counts, durable, before anybody is told that it lasts.
+//! That a file went away may be forgotten by a crash: it counts then as it did. Threads: any.
+//!
+//! The file `away` is `cellfsA1`, then records of 25 bytes: 1 if the file is away, 2 if it counts, 0
+//! if nothing is known any more, the head of its manifest, and the CRC-32 of both. What follows the
+//! last sound record is cut off by the next write.
+
+use std::collections::HashMap;
+use std::io;
+use std::path::PathBuf;
+use std::sync::{Mutex, MutexGuard};
+
+use super::{Volume, VolumeResult};
+use crate::base::format;
+use crate::base::id::Oid;
+use crate::base::record_file::RecordFile;
+use crate::base::sync::lock;
+
+const MAGIC: &[u8; 8] = b"cellfsA1";
+const _: () = assert!(MAGIC[7] == b'0' + format::COPY_STATES);
+const BODY_BYTES: usize = 21;
+/// The log is compacted when records outnumber files by more than this number.
+const COMPACTION_SLACK: u64 = 4096;
+
+/// Whether the local content of a large file is evictable or counts as a replica.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum CopyState {
+    Cached,
+    Retained,
+}
+
+fn encode_record(head: &Oid, state: Option<CopyState>) -> [u8; BODY_BYTES] {
+    let mut out = [0; BODY_BYTES];
+    let [first, id @ ..] = &mut out;
+    *first = match state {
+        None => 0,
+        Some(CopyState::Cached) => 1,
+        Some(CopyState::Retained) => 2,
+    };
+    id.copy_from_slice(head.as_slice());
+    out
+}
+
+fn decode_record(body: &[u8; BODY_BYTES]) -> Option<(Oid, Option<CopyState>)> {
+    let [first, id @ ..] = *body;
+    let state = match first {
+        0 => None,
+        1 => Some(CopyState::Cached),
+        2 => Some(CopyState::Retained),
+        _ => return None,
+    };
+    Some((Oid::from(id), state))
+}
+
+#[derive(Debug)]
+struct CopyStateTable {
+    heads: HashMap<Oid, CopyState>,
+    file: RecordFile<BODY_BYTES>,
+}
+
+impl CopyStateTable {
+    fn set(&mut self, head: Oid, state: Option<CopyState>) {
+        match state {
+            Some(state) => drop(self.heads.insert(head, state)),
+            None => drop(self.heads.remove(&head)),
+        }
+    }
+}
+
+/// Persistent map from manifest head to `CopyState`. See the module documentation.
+#[derive(Debug)]
+pub(super) struct CopyStateLog {
+    list: Mutex<CopyStateTable>,
+}
+
+impl CopyStateLog {
+    pub(super) fn open(path: PathBuf) -> io::Result<Self> {
+        let mut records = Vec::new();
+        let file = RecordFile::open(path, *MAGIC, |body| {
+            decode_record(body).map(|r| records.push(r))
+        })?;
+        let heads = HashMap::new();
+        let mut list = CopyStateTable { heads, file };
+        for (head, state) in records {
+            list.set(head, state);
+        }
+        let list = Mutex::new(list);
+        Ok(Self { list })
+    }
+
+    fn list(&self) -> MutexGuard<'_, CopyStateTable> {
+        lock(&self.list)
+    }
+
+    fn state_of(&self, head: &Oid) -> Option<CopyState> {
+        self.list().heads.get(head).copied()
+    }
+
+    /// Sets the state of every file in `heads` whose current state satisfies the predicate.
+    fn set(
+        &self,
+        heads: &[Oid],
+        state: Option<CopyState>,
+        of: fn(Option<CopyState>) -> bool,
+    ) -> io::Result<()> {
+        let mut list = self.list();
+        let mut new: Vec<Oid> = heads.to_vec();
+        new.sort_unstable();
+        new.dedup();
+        new.retain(|h| {
+            let previous = list.heads.get(h).copied();
+            previous != state && of(previous)
+        });
+        if new.is_empty() {
+            return Ok(());
+        }
+        // Update memory even if the write fails: a released copy must stop counting as a replica.
+        if state == Some(CopyState::Cached) {
+            new.iter().for_each(|h| list.set(*h, state));
+        }
+        write(&mut list, &new, state)?;
+        new.iter().for_each(|h| list.set(*h, state));
+        Ok(())
+    }
+}
+
+fn write(list: &mut CopyStateTable, new: &[Oid], state: Option<CopyState>) -> io::Result<()> {
+    let mut records: Vec<_> = new.iter().map(|head| encode_record(head, state)).collect();
+    let is_long = list.file.records() > list.heads.len() as u64 + COMPACTION_SLACK;
+    // After a failed write, memory may hold changes that the file lacks.
+    if !list.file.is_torn() && !is_long {
+        return list.file.append(&records);
+    }
+    if state.is_none() {
+        records.clear();
+    }
+    let unchanged = (list.heads.iter()).filter(|(head, _)| new.binary_search(head).is_err());
+    records.extend(unchanged.map(|(head, previous)| encode_record(head, Some(*previous))));
+    list.file.replace(&records)
+}
+
+impl Volume {
+    /// Returns whether the local content of a large file is only cached and may be evicted.
+    #[must_use]
+    pub fn is_cached_only(&self, head: &Oid) -> bool {
+        self.copy_states.state_of(head) == Some(CopyState::Cached)
+    }
+
+    /// Returns whether a large file counts as a replica and must stay until peers promise to keep a
+    /// copy.
+    #[must_use]
+    pub fn is_retained(&self, head: &Oid) -> bool {
+        self.copy_states.state_of(head) == Some(CopyState::Retained)
+    }
+
+    /// Returns the manifest heads of the retained files.
+    #[must_use]
+    pub fn retained_files(&self) -> Vec<Oid> {
+        let list = self.copy_states.list();
+        let counted = list
+            .heads
+            .iter()
+            .filter(|(_, state)| **state == CopyState::Retained);
+        counted.map(|(head, _)| *head).collect()
+    }
+
+    /// Returns the manifest heads of the cached-only files.
+    #[must_use]
+    pub fn cached_only_files(&self) -> Vec<Oid> {
+        let list = self.copy_states.list();
+        let away = list
+            .heads
+            .iter()
+            .filter(|(_, state)| **state == CopyState::Cached);
+        away.map(|(head, _)| *head).collect()
+    }
+
+    /// Marks large files that the caller found incomplete as cached. Skips files retained since,
+    /// for example by a local write.
+    ///
+    /// # Errors
+    /// Fails on an I/O error. The files then have no state after a restart.
+    pub fn mark_cached_unless_retained(&self, heads: &[Oid]) -> VolumeResult<()> {
+        let unknown = |previous: Option<CopyState>| previous.is_none();
+        Ok(self
+            .copy_states
+            .set(heads, Some(CopyState::Cached), unknown)?)
+    }
+
+    /// Marks large files as cached. The caller must hold promises from peers to keep the files.
+    ///
+    /// # Errors
+    /// Fails on an I/O error. The files are then retained again after a restart.
+    pub fn mark_cached(&self, heads: &[Oid]) -> VolumeResult<()> {
+        Ok(self
+            .copy_states
+            .set(heads, Some(CopyState::Cached), |_| true)?)
+    }
+
+    /// Clears the cached state of large files, so fetched content is no longer evicted.
+    ///
+    /// # Errors
+    /// Fails on an I/O error, leaving the states unchanged.
+    pub fn unmark_cached(&self, heads: &[Oid]) -> VolumeResult<()> {
+        let away = |previous| previous == Some(CopyState::Cached);
+        Ok(self.copy_states.set(heads, None, away)?)
+    }
+
+    /// Durably marks complete large files as retained. Skips cached-only files.
+    ///
+    /// # Errors
+    /// Fails on an I/O error, leaving the states unchanged.
+    pub fn mark_retained_unless_cached(&self, heads: &[Oid]) -> VolumeResult<()> {
+        let unknown = |previous: Option<CopyState>| previous.is_none();
+        Ok(self
+            .copy_states
+            .set(heads, Some(CopyState::Retained), unknown)?)
+    }
+
+    /// Durably marks a locally written or added large file as retained, regardless of the previous
+    /// state.
+    ///
+    /// # Errors
+    /// Fails on an I/O error, leaving the state unchanged.
+    pub fn mark_retained(&self, head: &Oid) -> VolumeResult<()> {
+        Ok(self
+            .copy_states
+            .set(&[*head], Some(CopyState::Retained), |_| true)?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const RECORD_BYTES: usize = 25;
+
+    fn head(n: u8) -> Oid {
+        Oid::from([n; 20])
+    }
+
+    fn all(a: &CopyStateLog, state: CopyState) -> Vec<Oid> {
+        let list = a.list();
+        let of = list.heads.iter().filter(|(_, i)| **i == state);
+        let mut all: Vec<Oid> = of.map(|(h, _)| *h).collect();
+        all.sort();
+        all
+    }
+
+    fn any(_: Option<CopyState>) -> bool {
+        true
+    }
+
+    const CACHED: Option<CopyState> = Some(CopyState::Cached);
+    const RETAINED: Option<CopyState> = Some(CopyState::Retained);
+
+    #[test]
+    fn states_survive_restart_and_torn_tail_is_discarded() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("away");
+        let a = CopyStateLog::open(path.clone()).unwrap();
+        assert!(a.list().heads.is_empty() && !path.exists());
+        a.set(&[head(1), head(2)], CACHED, any).unwrap();
+        a.set(&[head(4), head(2)], RETAINED, any).unwrap();
+        a.set(&[head(3), head(2)], CACHED, any).unwrap();
+        a.set(&[head(1)], None, any).unwrap();
+        let again = CopyStateLog::open(path.clone()).unwrap();
+        assert_eq!(all(&again, CopyState::Cached), [head(2), head(3)]);
+        assert_eq!(all(&again, CopyState::Retained), [head(4)]);
+        let whole = std::fs::read(&path).unwrap();
+        for cut in 1..RECORD_BYTES {
+            std::fs::write(&path, &whole[..whole.len() - cut]).unwrap();
+            let cut = CopyStateLog::open(path.clone()).unwrap();
+            assert_eq!(all(&cut, CopyState::Cached), [head(1), head(2), head(3)]);
+            // New records must not be appended after the torn record.
+            cut.set(&[head(9)], RETAINED, any).unwrap();
+            cut.set(&[head(3)], None, any).unwrap();
+            let again = CopyStateLog::open(path.clone()).unwrap();
+            assert_eq!(all(&again, CopyState::Cached), [head(1), head(2)]);
+            assert_eq!(all(&again, CopyState::Retained), [head(4), head(9)]);
+        }
+        let mut other = whole;
+        other[7] = b'9';
+        std::fs::write(&path, other).unwrap();
+        assert!(CopyStateLog::open(path).is_err());
+    }
+
+    #[test]
+    fn log_size_stays_bounded() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("away");
+        let a = CopyStateLog::open(path.clone()).unwrap();
+        a.set(&[head(7)], CACHED, any).unwrap();
+        let many: Vec<Oid> = (0..200).map(head).filter(|h| *h != head(7)).collect();
+        for _ in 0..50 {
+            a.set(&many, CACHED, any).unwrap();
+            a.set(&many, None, any).unwrap();
+        }
+        let most = (COMPACTION_SLACK + 600) * RECORD_BYTES as u64;
+        assert!(std::fs::metadata(&path).unwrap().len() < most);
+        assert_eq!(
+            all(&CopyStateLog::open(path).unwrap(), CopyState::Cached),
+            [head(7)]
+        );
+    }
+
+    #[test]
+    fn failed_write_never_marks_a_file_retained() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("none/away");
+        let a = CopyStateLog::open(path.clone()).unwrap();
+        assert!(a.set(&[head(1)], CACHED, any).is_err());
+        assert_eq!(a.state_of(&head(1)), CACHED, "it does not count any more");
+        for state in [None, RETAINED] {
+            assert!(a.set(&[head(1), head(3)], state, any).is_err());
+            assert_eq!(a.state_of(&head(1)), CACHED, "nothing says that it lasts");
+            assert_eq!(a.state_of(&head(3)), None);
+        }
+        std::fs::create_dir(dir.path().join("none")).unwrap();
+        a.set(&[head(1)], RETAINED, any).unwrap();
+        a.set(&[head(2)], CACHED, any).unwrap();
+        let again = CopyStateLog::open(path).unwrap();
+        assert_eq!(
+            (again.state_of(&head(1)), again.state_of(&head(2))),
+            (RETAINED, CACHED)
+        );
+    }
+}

@@ -1,0 +1,164 @@
+//! Starts a volume on a full disk: the previous run's data is readable, and recovery completes once
+//! space is available.
+//!
+//! Recovery commits the journal's entries, which needs disk space. Without space, the commit is
+//! made only in memory: the mounts show the commit's state, but peers are not told. Writes are
+//! rejected, and the journal and the overlay files stay untouched.
+//!
+//! Invariant: the view's heads are durable even then. Threads: the worker; any thread may check the
+//! state.
+
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, PoisonError};
+
+use super::chain::{CommitContext, CommitStorage};
+use super::derive;
+use super::inode::InodeContent;
+use super::recover::{self, PreviousRunState};
+use super::view::View;
+use super::worker::VolumeWorker;
+use super::{Volume, VolumeResult};
+use crate::base::id::Oid;
+use crate::base::sync::lock;
+use crate::chunk::ChunkedFile;
+use crate::journal::{JournalEntry, JournalError};
+use crate::store::objects::{GitObject, ObjectStore};
+
+/// Commit storage that writes nothing to disk.
+struct FullDiskStorage<'a>(&'a Volume);
+
+impl CommitStorage for FullDiskStorage<'_> {
+    fn hold(&self, _: Vec<u8>, objects: Vec<(Oid, GitObject)>) -> VolumeResult<()> {
+        self.flush(objects)
+    }
+
+    fn flush(&self, objects: Vec<(Oid, GitObject)>) -> VolumeResult<()> {
+        // The objects derive from journal entries, which stay until the objects are in a pack.
+        self.0.repo().hold(objects, || Ok(self.last()))
+    }
+
+    fn append(&self, _: &JournalEntry) -> VolumeResult<u64> {
+        Ok(self.last())
+    }
+
+    fn last(&self) -> u64 {
+        self.0.journal().last()
+    }
+
+    fn sync(&self, _: u64) -> VolumeResult<()> {
+        Ok(())
+    }
+}
+
+/// The recovery step that failed for lack of disk space.
+#[derive(Debug, Clone)]
+pub(super) enum DeferredRecovery {
+    /// The previous run's changes are not committed yet.
+    Commit(Arc<PreviousRunState>),
+    /// The commit is durable, but the journal still needs cleaning up.
+    Cleanup(Arc<PreviousRunState>),
+}
+
+/// Shows the previous run's changes from memory and defers the commit.
+pub(super) fn recover_in_memory(
+    volume: &Volume,
+    previous_run: PreviousRunState,
+) -> VolumeResult<()> {
+    let storage = FullDiskStorage(volume);
+    let context = CommitContext {
+        disk: &storage,
+        ..volume.commit_context()
+    };
+    let heads = recover::known_heads(&context, &previous_run.replay_input())?;
+    let base = derive::derive_view(context.objects.clone(), context.cache, heads)?;
+    let keep = |stage: &dyn ObjectStore, what, data: &InodeContent, _: Option<&ChunkedFile>| {
+        volume.store_provisionally(stage, what, data)
+    };
+    let (done, _) = recover::replay_previous_run(volume, &context, &previous_run, &keep)?;
+    volume.lock().view = View {
+        state: done.view.state,
+        stage: done.view.stage,
+        ..base
+    };
+    defer_recovery(volume, DeferredRecovery::Commit(Arc::new(previous_run)));
+    Ok(())
+}
+
+/// Rejects writes until the given step completes.
+pub(super) fn defer_recovery(volume: &Volume, what: DeferredRecovery) {
+    *lock(&volume.deferred_recovery) = Some(what);
+    volume.recovery_deferred.store(true, Ordering::Release);
+}
+
+impl Volume {
+    /// Returns whether recovery is waiting for disk space. Meanwhile the volume is readable but
+    /// rejects writes.
+    #[must_use]
+    pub fn is_waiting_for_space(&self) -> bool {
+        self.recovery_deferred.load(Ordering::Acquire)
+    }
+
+    /// Fails if recovery is deferred or the journal is poisoned.
+    pub(crate) fn check_writable(&self) -> Result<(), JournalError> {
+        if self.is_waiting_for_space() {
+            return Err(JournalError::Full);
+        }
+        match self.journal().poisoned() {
+            Some(why) => Err(JournalError::Poisoned(why)),
+            None => Ok(()),
+        }
+    }
+}
+
+impl VolumeWorker<'_> {
+    /// Retries a deferred recovery, if any.
+    pub(super) fn retry_deferred_recovery(&mut self) -> VolumeResult<()> {
+        let volume = self.volume;
+        if !volume.is_waiting_for_space() {
+            return Ok(());
+        }
+        let deferred = volume.deferred_recovery.lock();
+        let deferred = deferred.unwrap_or_else(PoisonError::into_inner).clone();
+        let (previous_run, recovered_files) = match deferred {
+            None => return Ok(()),
+            Some(DeferredRecovery::Cleanup(previous_run)) => (previous_run, None),
+            Some(DeferredRecovery::Commit(previous_run)) => {
+                let recovered_files = self.recover_now(&previous_run)?;
+                // Do not commit a second time if the cleanup fails.
+                defer_recovery(volume, DeferredRecovery::Cleanup(previous_run.clone()));
+                (previous_run, recovered_files)
+            }
+        };
+        recover::finish(volume, &previous_run, recovered_files)?;
+        *lock(&volume.deferred_recovery) = None;
+        volume.recovery_deferred.store(false, Ordering::Release);
+        tracing::info!(volume = %volume.name(), "disk space is available again; recovery is complete");
+        Ok(())
+    }
+
+    /// Makes the recovery commit, if needed, and updates the view. Returns the number of recovered
+    /// files.
+    fn recover_now(&mut self, previous_run: &PreviousRunState) -> VolumeResult<Option<usize>> {
+        let volume = self.volume;
+        // The objects created in memory must be durable before the head record.
+        volume.repo().flush_held()?;
+        let keep = recover::recovery_store_fn(volume);
+        let (done, counters) =
+            recover::replay_previous_run(volume, &volume.commit_context(), previous_run, &keep)?;
+        let base = volume.view();
+        let mut stale = Vec::new();
+        {
+            let mut table = volume.lock();
+            table.counters = counters;
+            table.view = done.view.clone();
+            table.last_committed = done.committed;
+            self.reconcile_all(&mut table, &base, &done.view, &mut stale)?;
+        }
+        volume.clear_provisional();
+        volume.invalidate_mounts(None, stale);
+        if let (Some(_), Some(head)) = (done.recovered_files, done.view.heads.first()) {
+            volume.listener.committed(volume.name(), head, None);
+        }
+        Ok(done.recovered_files)
+    }
+}

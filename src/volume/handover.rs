@@ -1,0 +1,330 @@
+//! Hands the inode table to the next process on a restart. The new process takes over the FUSE
+//! connection, and so must know every inode number that the kernel holds.
+//!
+//! [`Volume::freeze`] commits everything, writes the table to a file and pauses the worker until
+//! [`FrozenVolume`] is dropped. The new process calls [`Volume::open_after_handover`]. Overlay
+//! files in use stay in place, and passthrough writes during the handover are detected by timestamp
+//! as usual. If the new process dies midway, normal recovery from the journal still works.
+//!
+//! The file consists of length-prefixed frames: a header, then the inodes. The reader must have the
+//! same [`crate::base::format::HANDOVER`] version; increase the version when [`VolumeInode`] or a type in
+//! this module changes. The file is never synced, since the file is not read after a reboot.
+//!
+//! Invariant: the caller ensures that no mount operation runs between writing and restoring the
+//! table. Threads: any thread that may block, and the worker.
+
+use std::collections::HashSet;
+use std::fs::{self, File};
+use std::io::{self, BufReader, BufWriter, Read, Write};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::error::VolumeError;
+use super::inode::{InodeContent, InodeNumber, VolumeInode};
+use super::inode_table::{ForgottenInode, InodeTable};
+use super::overlay_file::{OverlayFile, OverlayTimes};
+use super::recover::restore_objects;
+use super::worker::VolumeWorker;
+use super::{Volume, VolumeResult, derive};
+use crate::base::id::{FileId, Oid};
+use crate::base::name::EntryName;
+use crate::journal::{JournalEntry, JournalError, RecoveredJournal};
+use crate::record::model::{FileKind, oid_bytes};
+use crate::store::objects::{ObjectKind, id_of};
+
+/// Name of the handover file in the volume's directory.
+const FILE: &str = "handed";
+/// Maximum frame size. Must fit an inode with in-memory content.
+const FRAME_BYTES_MAX: u32 = 1 << 30;
+
+/// The first frame of the handover file.
+#[derive(Debug, Serialize, Deserialize)]
+struct InodeTableHeader {
+    /// The frontier that the table reflects.
+    heads: Vec<[u8; 20]>,
+    by_id: Vec<(FileId, InodeNumber)>,
+    stale: Vec<(InodeNumber, EntryName)>,
+    forgotten: Vec<(FileId, ForgottenInode)>,
+    next_ino: InodeNumber,
+    next_overlay_number: u64,
+    inodes: usize,
+}
+
+/// The serialized location of an inode's content.
+#[derive(Debug, Serialize, Deserialize)]
+enum HandoverContent {
+    None,
+    Blob {
+        #[serde(with = "oid_bytes")]
+        id: Oid,
+        len: u64,
+        chunked: bool,
+    },
+    /// Content that exists only in memory.
+    Inline(Vec<u8>),
+    Overlay {
+        number: u64,
+        derived: bool,
+        /// For a writable passthrough file, the timestamps at the last check for writes.
+        watched: Option<Option<OverlayTimes>>,
+    },
+    /// A large file whose container is open for passthrough.
+    Container(#[serde(with = "oid_bytes")] Oid),
+}
+
+/// Guard that keeps the volume's worker paused until dropped.
+#[derive(Debug)]
+pub struct FrozenVolume {
+    _thaws: SyncSender<()>,
+}
+
+fn write_frame(to: &mut impl Write, value: &impl Serialize) -> io::Result<()> {
+    let bytes = postcard::to_stdvec(value).map_err(io::Error::other)?;
+    let len = u32::try_from(bytes.len()).map_err(io::Error::other)?;
+    to.write_all(&len.to_le_bytes())?;
+    to.write_all(&bytes)
+}
+
+fn read_frame<T: DeserializeOwned>(from: &mut impl Read) -> io::Result<T> {
+    let mut len = [0; 4];
+    from.read_exact(&mut len)?;
+    let len = u32::from_le_bytes(len);
+    if len > FRAME_BYTES_MAX {
+        return Err(io::Error::other("a frame is too long"));
+    }
+    let mut bytes = Vec::new();
+    from.take(len.into()).read_to_end(&mut bytes)?;
+    postcard::from_bytes(&bytes).map_err(io::Error::other)
+}
+
+impl Volume {
+    /// Commits everything, writes the handover file, and pauses the worker until the guard is
+    /// dropped.
+    ///
+    /// # Errors
+    /// Fails if the commit or the write fails. The volume then keeps running.
+    pub fn freeze(&self) -> VolumeResult<FrozenVolume> {
+        let (result_tx, result_rx) = sync_channel(1);
+        let (thaws, frozen) = sync_channel::<()>(0);
+        self.queue_on_worker(move |w| w.freeze(&result_tx, &frozen))?;
+        result_rx.recv().map_err(|_| VolumeError::Stopped)??;
+        Ok(FrozenVolume { _thaws: thaws })
+    }
+
+    /// Returns where the next process finds an inode's content.
+    fn export_content(&self, i: &VolumeInode) -> VolumeResult<HandoverContent> {
+        let (id, chunked) = (i.shown.blob, i.shown.kind == FileKind::Large);
+        // A merge result may exist only in the memory of the current process.
+        let is_stored = || Ok::<_, VolumeError>(!i.removed && self.is_stored(&id)?);
+        Ok(match &i.data {
+            InodeContent::None => HandoverContent::None,
+            InodeContent::Blob { id, len, chunked } => HandoverContent::Blob {
+                id: *id,
+                len: *len,
+                chunked: *chunked,
+            },
+            InodeContent::Memory(m) => {
+                match !chunked && id_of(ObjectKind::Blob, m) == id && is_stored()? {
+                    true => HandoverContent::Blob {
+                        id,
+                        len: m.len() as u64,
+                        chunked,
+                    },
+                    false => HandoverContent::Inline(m.as_ref().clone()),
+                }
+            }
+            InodeContent::Overlay(s) => match s.container_id() {
+                Some((_, head)) if i.passthrough.is_some() => HandoverContent::Container(head),
+                Some((_, head)) => HandoverContent::Blob {
+                    id: head,
+                    len: s.len(),
+                    chunked: true,
+                },
+                None if i.opens == 0 && i.passthrough.is_none() && is_stored()? => {
+                    HandoverContent::Blob {
+                        id,
+                        len: s.len(),
+                        chunked,
+                    }
+                }
+                None => HandoverContent::Overlay {
+                    number: s.number,
+                    derived: s.is_derived(),
+                    // Omit the timestamps of a dirty file, so the next process detects the writes
+                    // again.
+                    watched: s
+                        .is_watched()
+                        .then(|| s.baseline().filter(|_| i.dirty.is_none())),
+                },
+            },
+        })
+    }
+
+    fn import_content(
+        &self,
+        i: &VolumeInode,
+        bytes: HandoverContent,
+    ) -> VolumeResult<InodeContent> {
+        Ok(match bytes {
+            HandoverContent::None => InodeContent::None,
+            HandoverContent::Blob { id, len, chunked } => InodeContent::Blob { id, len, chunked },
+            HandoverContent::Inline(bytes) => InodeContent::Memory(Arc::new(bytes)),
+            HandoverContent::Overlay {
+                number,
+                derived,
+                watched,
+            } => {
+                let s = Arc::new(OverlayFile::open(&self.overlay_dir(), number)?);
+                if derived {
+                    s.set_derived();
+                }
+                if let Some(noted) = watched {
+                    s.detector.resume(&*s.file()?, noted);
+                }
+                self.register_overlay(&s);
+                InodeContent::Overlay(s)
+            }
+            HandoverContent::Container(head) => match self.claim_container(&head)? {
+                Some(s) => InodeContent::Overlay(s),
+                None => {
+                    tracing::error!(ino = i.ino, %head, "a container that was open for passthrough is missing after the restart");
+                    let (len, chunked) = (self.manifest_head(&head)?.len, true);
+                    let id = head;
+                    InodeContent::Blob { id, len, chunked }
+                }
+            },
+        })
+    }
+
+    /// Restores the view and the inode table from the handover file.
+    pub(super) fn take_over(&self, found: &RecoveredJournal) -> VolumeResult<()> {
+        restore_objects(self, found)?;
+        let mut from = BufReader::new(File::open(self.dir.join(FILE))?);
+        let head: InodeTableHeader = read_frame(&mut from)?;
+        let context = self.commit_context();
+        let mut heads = Vec::new();
+        for id in &head.heads {
+            let src = context.source(&*context.objects);
+            heads.push(derive::read_head(src, Oid::from(*id))?);
+        }
+        let view = derive::derive_view(context.objects.clone(), context.cache, heads)?;
+        self.overlay_counter
+            .store(head.next_overlay_number, Ordering::Relaxed);
+        let mut inodes = Vec::new();
+        let mut overlays = HashSet::new();
+        for _ in 0..head.inodes {
+            let (i, bytes): (VolumeInode, HandoverContent) = read_frame(&mut from)?;
+            if let HandoverContent::Overlay { number, .. } = &bytes {
+                overlays.insert(number.to_string());
+            }
+            let data = self.import_content(&i, bytes)?;
+            inodes.push(VolumeInode { data, ..i });
+        }
+        let committed = found.entries.iter().rev().find_map(|(_, e)| match e {
+            JournalEntry::Committed(c) => Some(c.clone()),
+            _ => None,
+        });
+        let mut table = self.lock();
+        table.counters.observe_heads(&view.heads);
+        self.journal()
+            .append(&JournalEntry::Started(table.counters.branch))?;
+        table.view = view;
+        table.last_committed = committed;
+        table.last_taken_entry = self.journal().last();
+        table.take_over(inodes, head);
+        drop(table);
+        // Delete the overlay files that no restored inode references.
+        for e in fs::read_dir(self.overlay_dir())? {
+            let e = e?;
+            if !overlays.contains(&*e.file_name().to_string_lossy()) {
+                fs::remove_file(e.path())?;
+            }
+        }
+        self.remove_handover_file();
+        Ok(())
+    }
+
+    /// Deletes the handover file, if present.
+    pub(super) fn remove_handover_file(&self) {
+        match fs::remove_file(self.dir.join(FILE)) {
+            Err(e) if e.kind() != io::ErrorKind::NotFound => {
+                tracing::warn!(error = %e, "cannot delete the old handover file");
+            }
+            _ => {}
+        }
+    }
+}
+
+impl VolumeWorker<'_> {
+    fn freeze(&mut self, result_tx: &SyncSender<VolumeResult<()>>, frozen: &Receiver<()>) {
+        self.prehash.cancel();
+        let done = self.commit(true).and_then(|()| self.flush_held());
+        self.prehash.cancel();
+        let done = done.and_then(|()| self.write_table());
+        let stays = done.is_ok();
+        if result_tx.try_send(done).is_ok() && stays {
+            // Blocks until the `FrozenVolume` guard is dropped.
+            let _thawed = frozen.recv();
+        }
+    }
+
+    fn write_table(&self) -> VolumeResult<()> {
+        let v = self.volume;
+        if v.is_waiting_for_space() {
+            return Err(io::Error::from(io::ErrorKind::StorageFull).into());
+        }
+        // The next process would continue the same journal. After a failed fsync, entries may exist
+        // only in the page cache, so only a regular start with a new journal is safe.
+        if let Some(why) = v.journal().poisoned() {
+            return Err(JournalError::Poisoned(why).into());
+        }
+        let mut to = BufWriter::new(File::create(v.dir.join(FILE))?);
+        let table = v.lock();
+        let heads = table.view.heads.iter();
+        let heads = heads.map(|h| <[u8; 20]>::try_from(h.id.as_slice()).unwrap_or([0; 20]));
+        let head = InodeTableHeader {
+            heads: heads.collect(),
+            by_id: table.by_id.iter().map(|(id, ino)| (*id, *ino)).collect(),
+            stale: table.stale.iter().cloned().collect(),
+            forgotten: table
+                .forgotten
+                .iter()
+                .rev()
+                .map(|(id, f)| (*id, *f))
+                .collect(),
+            next_ino: table.next_ino,
+            next_overlay_number: v.overlay_counter.load(Ordering::Relaxed),
+            inodes: table.inodes.values().count(),
+        };
+        write_frame(&mut to, &head)?;
+        for i in table.inodes.values() {
+            let waits = i.dirty.is_some() && !i.is_write_passthrough();
+            if waits || !table.is_metadata_committed(i.ino) {
+                return Err(io::Error::from(io::ErrorKind::ResourceBusy).into());
+            }
+            write_frame(&mut to, &(i, v.export_content(i)?))?;
+        }
+        Ok(to.flush()?)
+    }
+}
+
+impl InodeTable {
+    fn take_over(&mut self, inodes: Vec<VolumeInode>, head: InodeTableHeader) {
+        for i in inodes {
+            if i.is_write_passthrough() {
+                self.write_passthrough.insert(i.ino);
+            }
+            self.inodes.insert(i.ino, i);
+        }
+        self.by_id = head.by_id.into_iter().collect();
+        self.stale = head.stale.into_iter().collect();
+        for (id, f) in head.forgotten {
+            self.forgotten.put(id, f);
+        }
+        self.next_ino = head.next_ino;
+    }
+}

@@ -1,0 +1,668 @@
+//! The table behind the mount: inodes, the names that differ from the view, changes to commit.
+//!
+//! Invariant: what the mount shows = the view + the names and bytes marked here. An inode's
+//! bytes change only by writes through the mount and by remote appends; any other remote version
+//! gets an inode of its own.
+//!
+//! All of it is under one mutex of [`super::Volume`], which is never held
+//! while waiting for the kernel, the disk's fsync or the network.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::num::NonZeroUsize;
+use std::sync::Arc;
+
+use lru::LruCache;
+use serde::{Deserialize, Serialize};
+
+use super::error::VolumeError;
+use super::growth_checks::GrowthChecks;
+use super::inode::{
+    ChildEntry, InodeContent, InodeMap, InodeNumber, PageCacheState, ROOT_INO, SubdirCount,
+    VolumeInode, attr_of,
+};
+use super::name_change::NameChange;
+use super::numbers::BranchCounters;
+use super::view::View;
+use crate::base::id::{FileId, Oid};
+use crate::base::name::EntryName;
+use crate::base::stamp::Dot;
+use crate::merge::visible::{self, EntryRole, VisibleEntry};
+use crate::record::RecordStore;
+use crate::record::cache::TrieCache;
+use crate::record::change::RecordChange;
+use crate::record::model::{FileKind, oid_bytes};
+use crate::store::objects::{ObjectKind, id_of};
+use crate::store::repo::BareRepo;
+
+/// The stores that lookups read, in addition to the inode table.
+#[derive(Debug, Clone, Copy)]
+pub struct LookupContext<'a> {
+    /// The repository.
+    pub repo: &'a BareRepo,
+    /// Decoded records.
+    pub cache: &'a TrieCache,
+}
+
+/// A kernel cache entry that must be invalidated.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum CacheInvalidation {
+    /// A directory entry.
+    Entry {
+        /// The directory.
+        dir: InodeNumber,
+        /// The entry name.
+        name: EntryName,
+    },
+    /// Times and permissions of an inode.
+    Attr {
+        /// The inode.
+        ino: InodeNumber,
+    },
+    /// Times and permissions, and the bytes of a file or the listing of a directory.
+    Content {
+        /// The inode.
+        ino: InodeNumber,
+    },
+    /// The end of a file that grew on another node; see [`super::size_holds`].
+    Grown {
+        /// The inode.
+        ino: InodeNumber,
+        /// The new length.
+        len: u64,
+        /// Cached content before this offset is still valid.
+        from: u64,
+    },
+    /// Nothing to invalidate, but programs that watch the name must get an event.
+    Changed(Box<NameChange>),
+}
+
+impl CacheInvalidation {
+    /// Wraps a change for watchers.
+    #[must_use]
+    pub fn changed(change: NameChange) -> Self {
+        Self::Changed(Box::new(change))
+    }
+}
+
+/// An uncommitted change and the journal entry that holds the change.
+#[derive(Debug, Clone)]
+pub struct PendingChange {
+    /// Number of the journal entry.
+    pub entry: u64,
+    /// The change.
+    pub change: RecordChange,
+}
+
+/// An entry in a directory listing.
+#[derive(Debug)]
+pub struct ListedEntry {
+    /// The name.
+    pub name: EntryName,
+    /// The file type.
+    pub kind: FileKind,
+    /// The inode, if the name is bound.
+    pub ino: Option<InodeNumber>,
+    /// The view entry, if the name is not bound.
+    pub shown: Option<VisibleEntry>,
+}
+
+/// The inodes and uncommitted changes of a volume. See the module documentation.
+#[derive(Debug)]
+pub struct InodeTable {
+    /// The current view, identical on every node with the same heads.
+    pub view: View,
+    /// Inodes by number.
+    pub inodes: InodeMap,
+    /// The inode for a file id, while the inode is bound or can be rebound.
+    pub by_id: HashMap<FileId, InodeNumber>,
+    /// Metadata changes for the next commit, in order.
+    pub pending: Vec<PendingChange>,
+    /// Inodes with uncommitted writes.
+    pub dirty: BTreeSet<InodeNumber>,
+    /// Number of the last journal entry when the latest commit started.
+    pub last_taken_entry: u64,
+    /// Inodes in the commit in progress.
+    pub committing: BTreeSet<InodeNumber>,
+    /// Inodes open for passthrough writes.
+    pub write_passthrough: BTreeSet<InodeNumber>,
+    /// Inodes with content in the commit in progress, with the kind and object id once computed.
+    pub committing_blobs: HashMap<InodeNumber, Option<(FileKind, Oid)>>,
+    /// The inode through which a file was last written. Superseded versions and conflict copies
+    /// share the file's id, but only one inode per id may have uncommitted content.
+    pub writing: HashMap<FileId, InodeNumber>,
+    /// Files whose content a pending change sets. The same commit takes no further content for the
+    /// files.
+    pub rewritten: HashSet<FileId>,
+    /// Inodes with uncommitted name or attribute changes. The inodes may hold placeholder dots.
+    pub touched: HashSet<InodeNumber>,
+    /// Names that differ from the view, keyed by the journal entry of the change.
+    pub overrides: BTreeMap<u64, Vec<(InodeNumber, EntryName)>>,
+    /// Names that changed remotely during a local write and still need reconciling.
+    pub stale: HashSet<(InodeNumber, EntryName)>,
+    /// Counters of the current run's branch.
+    pub counters: BranchCounters,
+    /// The last head record in the journal.
+    pub last_committed: Option<crate::journal::HeadRecord>,
+    /// The state that the root's attributes were read from.
+    pub root_attr_state: Option<crate::record::state::RecordState>,
+    /// Names recently vacated by an unlink or a rename.
+    pub vacated: LruCache<(InodeNumber, EntryName), VacatedName>,
+    /// Inodes forgotten by the kernel whose numbers or times cannot be derived from the view.
+    pub(super) forgotten: LruCache<FileId, ForgottenInode>,
+    pub(super) next_ino: InodeNumber,
+    pub(super) growth: GrowthChecks,
+}
+
+/// The file that last occupied a vacated name.
+#[derive(Debug, Clone)]
+pub struct VacatedName {
+    /// The file's view entry.
+    pub shown: VisibleEntry,
+    /// The rename destination, or `None` if the file was unlinked.
+    pub moved: Option<(InodeNumber, EntryName)>,
+    /// When, in milliseconds since 1970.
+    pub at_ms: u64,
+    /// The last commit that changed the mode, the owner or an extended attribute.
+    pub attributes_set: Option<Dot>,
+    /// The length of the file.
+    pub len: u64,
+}
+
+/// Local-only attributes of an inode that the kernel has forgotten. The kernel evicts inodes at
+/// will, and programs must not notice.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(super) struct ForgottenInode {
+    /// The inode number.
+    ino: InodeNumber,
+    /// The content at eviction. Different content gets a different inode.
+    #[serde(with = "oid_bytes")]
+    blob: Oid,
+    /// Access time.
+    atime: i64,
+    /// Change time.
+    ctime: i64,
+}
+
+/// Maximum number of `ForgottenInode` entries, at about 100 bytes per entry.
+const FORGOTTEN_MAX: NonZeroUsize = NonZeroUsize::new(1 << 18).expect("not 0");
+
+/// Start of the sequentially allocated inode numbers. Lower numbers are hashes.
+pub(super) const FIRST_FRESH: InodeNumber = 1 << 63;
+
+/// Maximum number of remembered vacated names.
+const VACATED_MAX: NonZeroUsize = NonZeroUsize::new(256).expect("256");
+
+impl InodeTable {
+    /// Creates a table with only the root inode.
+    #[must_use]
+    pub fn new(view: View, counters: BranchCounters, first_ino: InodeNumber) -> Self {
+        let mut table = Self {
+            view,
+            inodes: InodeMap::default(),
+            by_id: HashMap::new(),
+            pending: Vec::new(),
+            dirty: BTreeSet::new(),
+            last_taken_entry: 0,
+            committing: BTreeSet::new(),
+            write_passthrough: BTreeSet::new(),
+            committing_blobs: HashMap::new(),
+            writing: HashMap::new(),
+            rewritten: HashSet::new(),
+            touched: HashSet::new(),
+            overrides: BTreeMap::new(),
+            stale: HashSet::new(),
+            counters,
+            last_committed: None,
+            root_attr_state: None,
+            vacated: LruCache::new(VACATED_MAX),
+            forgotten: LruCache::unbounded(),
+            next_ino: first_ino,
+            growth: GrowthChecks::default(),
+        };
+        table.inodes.insert(ROOT_INO, root_inode());
+        table.by_id.insert(FileId::ROOT, ROOT_INO);
+        table
+    }
+
+    /// Returns a lower bound on the numbers of journal entries with uncommitted changes.
+    pub(super) fn first_uncommitted_entry(&self) -> u64 {
+        if !self.committing.is_empty() {
+            return 0;
+        }
+        let bytes = self.dirty.iter().filter_map(|i| self.inodes.get(i)?.dirty);
+        let bytes = bytes.map(|d| d.after_entry + 1).min();
+        let changes = self.pending.iter().map(|p| p.entry).min();
+        bytes.into_iter().chain(changes).min().unwrap_or(u64::MAX)
+    }
+
+    /// Allocates an unused inode number.
+    pub fn fresh_ino(&mut self) -> InodeNumber {
+        self.next_ino += 1;
+        self.next_ino
+    }
+
+    /// Returns the inode number for a view entry: stable across lookups, and different for a new
+    /// version.
+    pub(super) fn ino_for(&mut self, s: &VisibleEntry) -> InodeNumber {
+        let ino = stable_ino(s);
+        if self.inodes.contains_key(&ino) {
+            return self.fresh_ino();
+        }
+        ino
+    }
+
+    /// Takes the number, atime and ctime of a forgotten inode, if the content is unchanged.
+    pub(super) fn take_forgotten(&mut self, s: &VisibleEntry) -> Option<(InodeNumber, i64, i64)> {
+        let f = self.forgotten.pop(&s.id())?;
+        let matches = f.blob == s.blob && !self.inodes.contains_key(&f.ino);
+        matches.then_some((f.ino, f.atime, f.ctime))
+    }
+
+    fn save_forgotten(&mut self, gone: &VolumeInode) {
+        let times = [gone.attr.atime, gone.attr.ctime];
+        let is_derivable = gone.ino < FIRST_FRESH && times == [gone.attr.mtime; 2];
+        if gone.removed || gone.place.is_none() || is_derivable {
+            return;
+        }
+        while self.forgotten.len() >= FORGOTTEN_MAX.get() {
+            self.forgotten.pop_lru();
+        }
+        let f = ForgottenInode {
+            ino: gone.ino,
+            blob: gone.shown.blob,
+            atime: gone.attr.atime,
+            ctime: gone.attr.ctime,
+        };
+        self.forgotten.put(gone.id(), f);
+    }
+
+    /// Allocates an id for a new file.
+    pub fn allocate_file_id(&mut self) -> FileId {
+        self.counters.allocate_file_id()
+    }
+
+    /// Returns the inode for a number received from the kernel.
+    ///
+    /// # Errors
+    /// Fails with `ESTALE` if the inode does not exist.
+    pub fn inode(&self, ino: InodeNumber) -> Result<&VolumeInode, VolumeError> {
+        self.inodes.get(&ino).ok_or(VolumeError::Stale)
+    }
+
+    /// Returns an inode for modification.
+    ///
+    /// # Errors
+    /// Fails with `ESTALE` if the inode does not exist.
+    pub fn inode_mut(&mut self, ino: InodeNumber) -> Result<&mut VolumeInode, VolumeError> {
+        self.inodes.get_mut(&ino).ok_or(VolumeError::Stale)
+    }
+
+    /// Lists a directory, sorted by name.
+    ///
+    /// # Errors
+    /// Fails with `NotDir`, or on an object store error.
+    pub fn list(
+        &self,
+        cx: LookupContext<'_>,
+        dir: InodeNumber,
+    ) -> Result<Vec<ListedEntry>, VolumeError> {
+        let d = self.inode(dir)?;
+        if d.kind != FileKind::Dir {
+            return Err(VolumeError::NotDir);
+        }
+        let src = RecordStore::new(&*self.view.stage, cx.cache);
+        let mut out = BTreeMap::new();
+        for s in visible::list(src, &self.view.state, &d.shown.dirs)? {
+            if let Some(s) = super::submodule::in_folder(s) {
+                out.insert(
+                    s.name.clone(),
+                    ListedEntry {
+                        name: s.name.clone(),
+                        kind: s.kind,
+                        ino: None,
+                        shown: Some(s),
+                    },
+                );
+            }
+        }
+        // The table's entries take precedence over the view.
+        for (name, child) in &d.children {
+            match child {
+                ChildEntry::Absent { .. } => {
+                    out.remove(name);
+                }
+                ChildEntry::Bound { ino, .. } => {
+                    if let Some(i) = self.inodes.get(ino) {
+                        let l = ListedEntry {
+                            name: name.clone(),
+                            kind: i.kind,
+                            ino: Some(*ino),
+                            shown: None,
+                        };
+                        out.insert(name.clone(), l);
+                    }
+                }
+            }
+        }
+        Ok(out.into_values().collect())
+    }
+
+    /// Marks a name as differing from the view since a journal entry.
+    pub fn set_child(&mut self, dir: InodeNumber, name: EntryName, child: ChildEntry) {
+        self.overrides
+            .entry(child.since())
+            .or_default()
+            .push((dir, name.clone()));
+        if let Some(d) = self.inodes.get_mut(&dir) {
+            d.children.insert(name, child);
+        }
+    }
+
+    /// Records changes of a journal entry for the next commit.
+    pub fn queue_changes(&mut self, entry: u64, changes: impl IntoIterator<Item = RecordChange>) {
+        for change in changes {
+            if let RecordChange::Write { id, .. } = &change {
+                self.rewritten.insert(*id);
+            }
+            self.pending.push(PendingChange { entry, change });
+        }
+    }
+
+    /// Drops `n` kernel references to an inode.
+    pub fn forget(&mut self, ino: InodeNumber, n: u64) {
+        if let Some(i) = self.inodes.get_mut(&ino) {
+            i.lookups = i.lookups.saturating_sub(n);
+        }
+        self.drop_if_idle(ino);
+    }
+
+    /// Frees the in-memory content of a closed, committed file. The caller must have checked that
+    /// the content equals the inode's blob.
+    fn free_buffer(&mut self, ino: InodeNumber) {
+        let Some(i) = self.inodes.get_mut(&ino) else {
+            return;
+        };
+        let id = i.shown.blob;
+        let clean = i.dirty.is_none() && !i.is_new && !i.removed && i.opens == 0;
+        let len = match &i.data {
+            InodeContent::Memory(bytes) if clean => bytes.len() as u64,
+            _ => return,
+        };
+        // A merge result exists only in the view's stage and cannot be reread from the store.
+        if self.committing.contains(&ino) || self.view.stage.staged(&id).is_some() {
+            return;
+        }
+        let chunked = i.shown.kind == FileKind::Large;
+        i.data = InodeContent::Blob { id, len, chunked };
+    }
+
+    /// Frees an inode's buffer if the buffer is still `written`, which was committed as `blob`.
+    pub(super) fn free_buffer_after_commit(
+        &mut self,
+        ino: InodeNumber,
+        written: &InodeContent,
+        blob: Oid,
+    ) {
+        let matches = |i: &VolumeInode| match (&i.data, written) {
+            (InodeContent::Memory(now), InodeContent::Memory(then)) => Arc::ptr_eq(now, then),
+            _ => false,
+        };
+        let i = self.inodes.get(&ino);
+        if i.is_some_and(|i| i.shown.blob == blob && matches(i)) {
+            self.free_buffer(ino);
+        }
+    }
+
+    /// Frees the buffer of a file that was committed while still open.
+    pub fn free_buffer_after_close(&mut self, ino: InodeNumber) {
+        let matches = |i: &VolumeInode| match &i.data {
+            InodeContent::Memory(m) if i.dirty.is_none() && i.opens == 0 => {
+                let merged = self.view.stage.staged(&i.shown.blob).is_some();
+                !merged && id_of(ObjectKind::Blob, m) == i.shown.blob
+            }
+            _ => false,
+        };
+        if self.inodes.get(&ino).is_some_and(matches) {
+            self.free_buffer(ino);
+        }
+    }
+
+    /// Removes an idle inode, then any ancestors that become idle.
+    pub fn drop_if_idle(&mut self, ino: InodeNumber) {
+        let mut at = ino;
+        loop {
+            let Some(i) = self.inodes.get(&at) else {
+                return;
+            };
+            let bound_by_journal = i.places().any(|(d, n)| {
+                let c = self.inodes.get(&d).and_then(|d| d.children.get(n));
+                c.is_some_and(|c| c.since() > 0)
+            });
+            let busy = self.committing.contains(&at) || self.touched.contains(&at);
+            if !i.is_idle() || bound_by_journal || busy {
+                return;
+            }
+            let id = i.id();
+            let Some(gone) = self.inodes.remove(&at) else {
+                return;
+            };
+            if self.by_id.get(&id) == Some(&at) {
+                self.by_id.remove(&id);
+            }
+            self.save_forgotten(&gone);
+            for o in &gone.other_names {
+                self.remove_child(o.dir, &o.name, at);
+                self.drop_if_idle(o.dir);
+            }
+            let Some((dir, name)) = gone.place else {
+                return;
+            };
+            self.remove_child(dir, &name, at);
+            at = dir;
+        }
+    }
+
+    /// Removes a directory's cached entry if the entry refers to inode `to`.
+    pub(super) fn remove_child(&mut self, dir: InodeNumber, name: &EntryName, to: InodeNumber) {
+        if let Some(d) = self.inodes.get_mut(&dir)
+            && matches!(d.children.get(name), Some(ChildEntry::Bound { ino, .. }) if *ino == to)
+        {
+            d.children.remove(name);
+        }
+    }
+
+    /// Replaces the placeholder dots of touched inodes with the commit's dot.
+    pub fn resolve_placeholder_dots(&mut self, dot: Dot) {
+        for ino in std::mem::take(&mut self.touched) {
+            if let Some(i) = self.inodes.get_mut(&ino) {
+                for d in i.dots_mut().filter(|d| **d == Dot::default()) {
+                    *d = dot;
+                }
+            }
+        }
+    }
+
+    /// Returns whether the view includes an inode's creation, names and attributes.
+    #[must_use]
+    pub fn is_metadata_committed(&self, ino: InodeNumber) -> bool {
+        let born = self.inodes.get(&ino).is_some_and(|i| i.is_new);
+        !born && !self.committing.contains(&ino) && !self.touched.contains(&ino)
+    }
+
+    /// Returns a different inode of the same file with uncommitted content, if any.
+    #[must_use]
+    pub fn other_writer(&self, ino: InodeNumber) -> Option<InodeNumber> {
+        let id = self.inodes.get(&ino)?.id();
+        self.writer_of(id).filter(|other| *other != ino)
+    }
+
+    /// Returns the inode that holds a file's uncommitted next version, if any.
+    #[must_use]
+    pub fn writer_of(&self, id: FileId) -> Option<InodeNumber> {
+        let ino = *self.writing.get(&id)?;
+        let i = self.inodes.get(&ino)?;
+        let waits = i.dirty.is_some() || self.committing.contains(&ino);
+        (waits && i.id() == id && !i.removed).then_some(ino)
+    }
+
+    pub(super) fn is_being_written(&self, ino: InodeNumber) -> bool {
+        let unsettled = self
+            .inodes
+            .get(&ino)
+            .is_some_and(|i| (i.dirty.is_some() || i.is_new) && !i.removed);
+        unsettled || self.committing.contains(&ino) || self.touched.contains(&ino)
+    }
+
+    /// Updates a directory's times after an entry is added or removed.
+    pub fn touch_dir(&mut self, dir: InodeNumber, now: i64) {
+        if let Some(d) = self.inodes.get_mut(&dir) {
+            d.attr.mtime = now;
+            d.attr.ctime = now;
+            self.touched.insert(dir);
+        }
+    }
+
+    /// Records a local unlink of an inode's primary name. After the last name is gone, the content
+    /// stays only for open handles.
+    pub fn mark_removed(&mut self, ino: InodeNumber, now: i64) {
+        if let Some(i) = self.inodes.get_mut(&ino) {
+            if i.has_other_names() {
+                if let Some((dir, name)) = i.place.clone() {
+                    i.unbind(dir, &name);
+                }
+                i.link_count = i.link_count.saturating_sub(1).max(1);
+                i.attr.ctime = now;
+                self.touched.insert(ino);
+                return;
+            }
+            i.removed = true;
+            i.link_count = 0;
+            i.place = None;
+            i.dirty = None;
+            i.attr.ctime = now;
+        }
+        self.dirty.remove(&ino);
+        self.drop_if_idle(ino);
+    }
+
+    /// Records a local rename of an inode.
+    pub fn mark_moved(&mut self, ino: InodeNumber, dir: InodeNumber, name: EntryName, now: i64) {
+        let parents = self.inodes.get(&dir).map(|d| d.shown.dirs.clone());
+        let Some(i) = self.inodes.get_mut(&ino) else {
+            return;
+        };
+        i.remember_versions();
+        i.place = Some((dir, name.clone()));
+        i.attr.ctime = now;
+        i.shown.name = name;
+        i.shown.role = EntryRole::Main;
+        i.shown.parents = parents.unwrap_or_default();
+        // The entry may have combined several files or links. A rename keeps only the first.
+        let first = i.shown.versions.first().map(|v| v.id);
+        i.shown.versions.retain(|v| Some(v.id) == first);
+        i.shown.link_records.truncate(1);
+        let moved = match i.shown.link_records.as_mut_slice() {
+            [] => i.shown.versions.as_mut_slice(),
+            link => link,
+        };
+        for v in moved {
+            v.location = Dot::default();
+        }
+        self.touched.insert(ino);
+    }
+
+    /// Returns the number of files with uncommitted changes.
+    #[must_use]
+    pub fn dirty_count(&self) -> usize {
+        let mut all: BTreeSet<FileId> = self.pending.iter().filter_map(|p| p.change.id()).collect();
+        let inos = self.dirty.iter().chain(&self.committing);
+        all.extend(inos.filter_map(|i| Some(self.inodes.get(i)?.id())));
+        all.len()
+    }
+}
+
+/// Derives an inode number from a directory's id, or from a file's id and versions. The upper half
+/// of the range is reserved for [`InodeTable::fresh_ino`].
+#[must_use]
+pub fn stable_ino(s: &VisibleEntry) -> InodeNumber {
+    let mut h = blake3::Hasher::new();
+    match s.dirs.first() {
+        Some(d) => {
+            h.update(&d.as_u128().to_le_bytes());
+        }
+        None => {
+            for v in &s.versions {
+                h.update(&v.id.as_u128().to_le_bytes());
+                h.update(&v.content.branch.0.to_le_bytes());
+                h.update(&v.content.seq.to_le_bytes());
+            }
+        }
+    }
+    let mut b = [0; 8];
+    h.finalize_xof().fill(&mut b);
+    (u64::from_le_bytes(b) >> 1).max(ROOT_INO + 1)
+}
+
+/// Default permission bits by kind.
+#[must_use]
+pub fn default_mode(kind: FileKind) -> u32 {
+    match kind {
+        FileKind::Dir | FileKind::Gitlink => 0o755,
+        FileKind::Symlink => 0o777,
+        _ => 0o644,
+    }
+}
+
+fn root_inode() -> VolumeInode {
+    let shown = VisibleEntry {
+        name: EntryName::new(b"root").expect("the literal is a valid entry name"),
+        role: EntryRole::Main,
+        dirs: vec![FileId::ROOT],
+        kind: FileKind::Dir,
+        blob: null_oid(),
+        mode: default_mode(FileKind::Dir),
+        mtime: 0,
+        uid: None,
+        gid: None,
+        parents: Vec::new(),
+        versions: Vec::new(),
+        merged: false,
+        link_records: Vec::new(),
+        links: 0,
+        xattrs: BTreeMap::new(),
+    };
+    VolumeInode {
+        ino: ROOT_INO,
+        kind: FileKind::Dir,
+        attr: attr_of(&shown),
+        shown,
+        place: None,
+        other_names: Vec::new(),
+        link_count: 1,
+        subdirs: SubdirCount::default(),
+        data: InodeContent::None,
+        passthrough: None,
+        pages: PageCacheState::None,
+        dirty: None,
+        is_new: false,
+        removed: false,
+        previous_versions: Vec::new(),
+        created_ms: 0,
+        lookups: 1,
+        opens: 0,
+        writers: 0,
+        children: HashMap::new(),
+    }
+}
+
+/// Returns the null object id, which means no content.
+#[must_use]
+pub fn null_oid() -> Oid {
+    Oid::null(gix::hash::Kind::Sha1)
+}
+
+/// Wraps bytes as in-memory inode content.
+#[must_use]
+pub fn memory(bytes: Vec<u8>) -> InodeContent {
+    InodeContent::Memory(Arc::new(bytes))
+}

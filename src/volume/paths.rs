@@ -1,0 +1,215 @@
+//! Resolves file paths and `.gitattributes` values, for path-based rules.
+//!
+//! Invariant: results depend only on the view. Threads: any.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use super::view::View;
+use super::{Volume, VolumeResult};
+use crate::base::id::{FileId, Oid};
+use crate::driver::BYTES_MAX;
+use crate::driver::attributes::{self, FILE_NAME, GitAttributesFile};
+use crate::record::git_tree;
+use crate::record::model::FileKind;
+use crate::store::objects::{ObjectKind, ObjectStore};
+
+/// Files nested deeper than this limit are treated as having no path.
+const DEPTH_MAX: usize = 4096;
+
+/// Resolves paths and attributes in a view, with a per-directory cache.
+pub struct ViewPathResolver<'a> {
+    volume: &'a Volume,
+    view: &'a View,
+    dirs: HashMap<FileId, Option<Arc<Vec<u8>>>>,
+    files: HashMap<Vec<u8>, Option<Arc<Vec<u8>>>>,
+}
+
+impl std::fmt::Debug for ViewPathResolver<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ViewPathResolver").finish_non_exhaustive()
+    }
+}
+
+impl<'a> ViewPathResolver<'a> {
+    /// Creates a resolver for `view`.
+    #[must_use]
+    pub fn new(volume: &'a Volume, view: &'a View) -> Self {
+        Self {
+            volume,
+            view,
+            dirs: HashMap::from([(FileId::ROOT, Some(Arc::default()))]),
+            files: HashMap::new(),
+        }
+    }
+
+    /// Returns a file's path from the root without a leading slash, or `None` if the file has no
+    /// name.
+    ///
+    /// # Errors
+    /// Fails on an object store error.
+    pub fn path(&mut self, id: FileId) -> VolumeResult<Option<Arc<Vec<u8>>>> {
+        let src = self.volume.source(self.view);
+        let mut below = Vec::new();
+        let mut at = id;
+        let mut path = loop {
+            if let Some(known) = self.dirs.get(&at) {
+                break known.clone();
+            }
+            let place = self
+                .view
+                .state
+                .record(src, at)?
+                .and_then(|r| r.name_entry());
+            let Some(place) = place.filter(|_| below.len() < DEPTH_MAX) else {
+                break None;
+            };
+            below.push((at, place.name));
+            at = place.parent;
+        };
+        while let Some((id, name)) = below.pop() {
+            path = path.map(|p| {
+                let mut longer = p.as_ref().clone();
+                if !longer.is_empty() {
+                    longer.push(b'/');
+                }
+                longer.extend_from_slice(name.as_bytes());
+                Arc::new(longer)
+            });
+            if !below.is_empty() {
+                self.dirs.insert(id, path.clone());
+            }
+        }
+        Ok(path)
+    }
+
+    /// Returns the value of a git attribute for a path.
+    ///
+    /// # Errors
+    /// Fails on an object store error.
+    pub fn attribute(&mut self, path: &[u8], name: &str) -> VolumeResult<Option<String>> {
+        let mut files: Vec<GitAttributesFile> = Vec::new();
+        let ends = path.iter().enumerate().filter(|(_, b)| **b == b'/');
+        let dirs = std::iter::once(0).chain(ends.map(|(n, _)| n));
+        for end in dirs {
+            let dir = path.get(..end).unwrap_or_default();
+            let found = match self.files.get(dir) {
+                Some(known) => known.clone(),
+                None => {
+                    let found = attributes_in(&*self.view.stage, &self.view.tree, dir)?;
+                    self.files.insert(dir.to_vec(), found.clone());
+                    found
+                }
+            };
+            if let Some(bytes) = found {
+                files.push((dir.to_vec(), bytes.as_ref().clone()));
+            }
+        }
+        Ok(attributes::value(&files, path, name))
+    }
+}
+
+/// Returns the content of a directory's `.gitattributes`, if present.
+pub(super) fn attributes_in(
+    objs: &dyn ObjectStore,
+    root: &Oid,
+    dir: &[u8],
+) -> VolumeResult<Option<Arc<Vec<u8>>>> {
+    let mut tree = *root;
+    for name in dir.split(|b| *b == b'/').filter(|n| !n.is_empty()) {
+        match git_tree::find(objs, &tree, name)? {
+            Some(e) if e.is_tree() => tree = e.id,
+            _ => return Ok(None),
+        }
+    }
+    let found = git_tree::find(objs, &tree, FILE_NAME.as_bytes())?;
+    let Some(e) = found.filter(|e| !e.is_tree()) else {
+        return Ok(None);
+    };
+    let bytes = objs.get(&e.id, ObjectKind::Blob)?;
+    Ok(Some(bytes).filter(|b| b.len() <= BYTES_MAX))
+}
+
+/// A large file at a path.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LargeFileAtPath {
+    /// The file.
+    pub id: FileId,
+    /// The path from the root, without a leading slash.
+    pub path: Vec<u8>,
+    /// The manifest head of the visible version.
+    pub head: Oid,
+    /// The manifest heads of every version.
+    pub heads: Vec<Oid>,
+}
+
+impl Volume {
+    /// Returns the large files at or below `path`, sorted by path. Scans the whole volume. `path`
+    /// has no leading or trailing slash, and is empty for the root.
+    ///
+    /// # Errors
+    /// Fails on an object store error.
+    pub fn large_files_below(
+        &self,
+        view: &View,
+        path: &[u8],
+    ) -> VolumeResult<Vec<LargeFileAtPath>> {
+        let mut files = Vec::new();
+        self.visit_changed_records(None, view, &mut |id, row| {
+            let record = row.last().copied().flatten();
+            let heads = super::large::manifest_heads(record);
+            let shown = record.and_then(crate::record::model::Record::kind);
+            if let (Some(FileKind::Large), Some(head)) = (shown, heads.first().copied()) {
+                files.push((id, head, heads));
+            }
+        })?;
+        let mut places = ViewPathResolver::new(self, view);
+        let mut out = Vec::new();
+        for (id, head, heads) in files {
+            if let Some(p) = places.path(id)?
+                && is_below(&p, path)
+            {
+                let path = p.as_ref().clone();
+                out.push(LargeFileAtPath {
+                    id,
+                    path,
+                    head,
+                    heads,
+                });
+            }
+        }
+        out.sort_by(|a, b| a.path.cmp(&b.path));
+        Ok(out)
+    }
+}
+
+/// Returns whether `path` equals or is inside `above`. An empty `above` is the root.
+#[must_use]
+pub fn is_below(path: &[u8], above: &[u8]) -> bool {
+    above.is_empty()
+        || path
+            .strip_prefix(above)
+            .is_some_and(|rest| rest.is_empty() || rest.starts_with(b"/"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::is_below;
+
+    #[test]
+    fn is_below_compares_whole_components() {
+        for (path, above, is) in [
+            ("a/b", "a", true),
+            ("a", "a", true),
+            ("ab", "a", false),
+            ("a", "a/b", false),
+            ("a", "", true),
+        ] {
+            assert_eq!(
+                is_below(path.as_bytes(), above.as_bytes()),
+                is,
+                "{path} {above}"
+            );
+        }
+    }
+}

@@ -1,0 +1,247 @@
+//! Hashes large files in the background, ahead of the commit.
+//!
+//! Chunking reads the whole file, at 1 to 2 GiB per second. To avoid delaying small files, a
+//! background commit takes only large files that are already hashed. A thread hashes one file at a
+//! time:
+//!
+//! - A file that becomes a container in place is frozen and then hashed ([`super::containers`]).
+//! - A file that may still change has the chunks copied into the store while hashing. Writes since
+//!   the start of hashing belong to the next commit, and are journaled as such before the current
+//!   commit ([`Volume::carry_over_writes`]).
+//!
+//! When idle, the thread converts unused overlay files to containers and removes duplicate chunks
+//! from packs. An explicit commit of closed files hashes on the worker instead, and the caller
+//! waits.
+//!
+//! Invariant: at most one prehash thread runs per volume, and the thread ends before the volume
+//! stops.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::JoinHandle;
+
+use super::commit::is_due;
+use super::inode::{DirtyState, InodeContent, InodeNumber, VolumeInode};
+use super::inode_table::{InodeTable, null_oid};
+use super::overlay_file::OverlayFile;
+use super::{Volume, VolumeResult};
+use crate::base::clock;
+use crate::chunk::{ChunkedFile, cut};
+use crate::journal::JournalPatch;
+
+/// Minimum size of a file for prehashing.
+const PREHASH_BYTES_MIN: u64 = if cfg!(test) { 30_000 } else { 32 << 20 };
+
+/// Handle of the prehash thread, if started.
+#[derive(Debug, Default)]
+pub(super) struct PrehashThread {
+    thread: Option<JoinHandle<()>>,
+    /// Tells the thread to stop early.
+    cancelled: Arc<AtomicBool>,
+}
+
+impl PrehashThread {
+    fn is_running(&self) -> bool {
+        self.thread.as_ref().is_some_and(|t| !t.is_finished())
+    }
+
+    /// Waits for the thread to finish.
+    #[cfg(test)]
+    pub(super) fn wait(&mut self) {
+        if let Some(Err(e)) = self.thread.take().map(JoinHandle::join) {
+            std::panic::resume_unwind(e);
+        }
+    }
+
+    /// Cancels the current task and joins the thread.
+    pub(super) fn cancel(&mut self) {
+        self.cancelled.store(true, Ordering::Relaxed);
+        if let Some(Err(_)) = self.thread.take().map(JoinHandle::join) {
+            tracing::error!("the prehash thread panicked");
+        }
+        self.cancelled.store(false, Ordering::Relaxed);
+    }
+}
+
+/// A task for the prehash thread.
+#[derive(Debug)]
+enum PrehashTask {
+    /// Hash an overlay file for a commit, at the given generation.
+    Commit(Arc<OverlayFile>, u64),
+    /// Passed-through files to compare with their commits.
+    Compare(Vec<InodeNumber>),
+    /// Convert an idle overlay file to a container.
+    Container(InodeNumber),
+    /// Remove chunks from packs that containers also hold.
+    Packs,
+}
+
+impl PrehashThread {
+    /// Starts the next background task, unless a task is running. The thread wakes the worker when
+    /// done.
+    pub(super) fn prehash_large_files(&mut self, volume: &Arc<Volume>) {
+        if self.is_running() {
+            return;
+        }
+        let for_commit = volume.begin_next_prehash();
+        let next = for_commit.or_else(|| {
+            let due = volume.due_comparisons(false);
+            (!due.is_empty()).then_some(PrehashTask::Compare(due))
+        });
+        let next = next.or_else(|| {
+            volume
+                .next_container_candidate()
+                .map(PrehashTask::Container)
+        });
+        let Some(next) =
+            next.or_else(|| volume.take_duplicates_flag().then_some(PrehashTask::Packs))
+        else {
+            return;
+        };
+        let (volume, cancelled) = (volume.clone(), self.cancelled.clone());
+        let of = match &next {
+            PrehashTask::Commit(s, generation) => Some((s.clone(), *generation)),
+            PrehashTask::Compare(_) | PrehashTask::Container(_) | PrehashTask::Packs => None,
+        };
+        let spawned = std::thread::Builder::new()
+            .name("vol-look".to_owned())
+            .spawn(move || {
+                let should_continue = || !cancelled.load(Ordering::Relaxed);
+                match next {
+                    PrehashTask::Commit(s, generation) => {
+                        volume.prehash_file(&s, generation, &should_continue)
+                    }
+                    PrehashTask::Compare(inos) => {
+                        volume.compare_with_commits(&inos, &should_continue)
+                    }
+                    PrehashTask::Container(ino) => volume.convert_or_warn(ino, &should_continue),
+                    PrehashTask::Packs => volume.reclaim_or_warn(),
+                }
+                volume.wake();
+            });
+        match spawned {
+            Ok(t) => self.thread = Some(t),
+            // The commit hashes the file instead.
+            Err(e) => {
+                tracing::warn!(error = %e, "cannot start the prehash thread");
+                if let Some((s, generation)) = of {
+                    s.finish_prehash(generation, None);
+                }
+            }
+        }
+    }
+}
+
+/// Chunks and hashes an overlay file. Aborts when `should_continue` returns false.
+pub(super) fn hash_overlay(
+    s: &OverlayFile,
+    should_continue: &dyn Fn() -> bool,
+) -> io::Result<ChunkedFile> {
+    cut::chunk_file_into(&*s.file()?, &mut |_, _| match should_continue() {
+        true => Ok(()),
+        false => Err(io::ErrorKind::Interrupted.into()),
+    })
+}
+
+impl Volume {
+    /// If the inode needs prehashing, returns the overlay file and whether the file becomes a
+    /// container in place.
+    pub(super) fn needs_prehash<'a>(
+        &self,
+        i: &'a VolumeInode,
+    ) -> Option<(&'a Arc<OverlayFile>, bool)> {
+        let InodeContent::Overlay(s) = &i.data else {
+            return None;
+        };
+        let is_large = || i.data.len() >= PREHASH_BYTES_MIN && self.is_large(i.kind, None, &i.data);
+        if !is_large() || s.container_id().is_some() {
+            return None;
+        }
+        let in_place = i.writers == 0 && self.qualifies_as_container(i.kind, &i.data);
+        let is_hashed = match in_place {
+            true => s.is_prehash_current(),
+            false => s.is_prehash_finished(),
+        };
+        (!is_hashed).then_some((s, in_place))
+    }
+
+    fn begin_next_prehash(&self) -> Option<PrehashTask> {
+        let mut table = self.lock();
+        let now = clock::now_ms();
+        let due: Vec<InodeNumber> = {
+            let waits = table.dirty.iter().filter_map(|ino| table.inodes.get(ino));
+            let due = waits.filter(|i| is_due(i, now) && self.needs_prehash(i).is_some());
+            due.map(|i| i.ino).collect()
+        };
+        due.into_iter().find_map(|ino| {
+            // Account for earlier passthrough writes now, since the hash will include the writes.
+            table.detect_writes(ino);
+            let (s, in_place) = self.needs_prehash(table.inodes.get(&ino)?)?;
+            if in_place && !s.try_freeze() {
+                return None;
+            }
+            Some(PrehashTask::Commit(s.clone(), s.begin_prehash()?))
+        })
+    }
+
+    fn prehash_file(
+        &self,
+        s: &Arc<OverlayFile>,
+        generation: u64,
+        should_continue: &dyn Fn() -> bool,
+    ) {
+        let sync = || {
+            if let Err(e) = self.sync_overlay(s) {
+                tracing::error!(error = %e, "cannot sync a large file");
+            }
+        };
+        let found = std::thread::scope(|scope| {
+            // Overlap the fsync with hashing.
+            scope.spawn(sync);
+            match s.is_frozen() {
+                true => hash_overlay(s, should_continue).map_err(Into::into),
+                false => self.store_chunks(s, should_continue),
+            }
+        });
+        let found = found.map_err(|e| tracing::warn!(error = %e, "cannot prehash a large file"));
+        // Sync data written in the meantime, so the fsync during the commit is quick.
+        if should_continue() {
+            sync();
+        }
+        s.finish_prehash(generation, found.ok());
+    }
+
+    /// Keeps an inode dirty when a commit takes the prehashed content and newer writes exist.
+    /// Returns false if journaling fails; the file must then be hashed again.
+    pub(super) fn carry_over_writes(
+        &self,
+        table: &mut InodeTable,
+        ino: InodeNumber,
+        wrote: DirtyState,
+    ) -> bool {
+        let mut again = || -> VolumeResult<()> {
+            let i = table.inode(ino)?;
+            let id = i.id();
+            // A passthrough file is already bound in the journal.
+            if let (InodeContent::Overlay(s), false) = (&i.data, i.is_write_passthrough()) {
+                let s = s.clone();
+                let (open, file) = (i.open_patch(null_oid()), s.number);
+                self.log(table, vec![open, JournalPatch::Overlay { id, file }])?;
+                s.mark_journaled();
+            }
+            let after_entry = table.last_taken_entry;
+            table.inode_mut(ino)?.dirty = Some(DirtyState {
+                since_ms: clock::now_ms(),
+                after_entry,
+                ..wrote
+            });
+            table.dirty.insert(ino);
+            table.writing.insert(id, ino);
+            Ok(())
+        };
+        let done = again();
+        done.map_err(|e| tracing::warn!(error = %e, "cannot journal later writes; hashing the large file again"))
+            .is_ok()
+    }
+}
