@@ -10,6 +10,7 @@ mod crash;
 mod dead_mount;
 mod demo;
 mod departed;
+mod docs;
 mod faults;
 mod fetches;
 mod gc;

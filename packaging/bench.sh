@@ -1,41 +1,50 @@
 #!/usr/bin/env bash
-# One run of each, or of those that are named:
+# Runs the named benchmarks, by default files, large, derive and growth.
 #
 #   packaging/bench.sh [files] [large] [reader] [derive] [growth] [mount] [big]
 #
-# files: 5,000 files and small edits through cellfs, an rsync daemon and Syncthing, on loopback.
-# large: a file of 1 GiB (CELLFS_BENCH_FILE_MIB) and 4 KiB inside it through the same. What goes through
-#   the loopback device is counted: nothing else should.
-# reader: a file of 1 GiB (CELLFS_BENCH_FILE_MIB) that another node has, for one reader: through the folder,
-#   by its id, and pinned. Run only when it is named.
-# derive: the view of heads that changed a tree of 100,000 files, beside git merge-tree.
-# growth: what 10,000 one-line edits take on the disk, before and after cellfs gc.
-# mount: what programs do in a folder, beside the same on ext4 and through bindfs. As root, for it
-#   mounts; run only when it is named.
-# big: a volume of a million files, and a directory of 200,000, on two nodes: minutes, and memory.
-#   Run only when it is named. CELLFS_BENCH_BIG_FILES and CELLFS_BENCH_WIDE_FILES are other numbers.
+# files   Replicates 5,000 files and small edits with cellfs, an rsync daemon and Syncthing, on
+#         loopback. A tool that is not available is skipped.
+# large   Does the same with a 1 GiB file and a 4 KiB edit. Counts all loopback traffic, so nothing
+#         else should use that device.
+# reader  Reads a remote 1 GiB file through the folder, by id, and after pinning.
+# derive  Merges changes to a tree of 100,000 files, and compares with git merge-tree.
+# growth  Measures the disk space of 10,000 one-line edits, before and after cellfs gc.
+# mount   Compares file system workloads on cellfs, ext4 and bindfs. Needs root.
+# big     Creates a million files and a directory of 200,000 on two nodes. Takes minutes and
+#         gigabytes of memory.
 #
-# mount makes an ext4 image in /dev/shm (CELLFS_BENCH_MEMORY=DIR: elsewhere) that holds the directory
-# for ext4, the node's state and what bindfs shows, so that no disk of the machine has a say; where
-# there is no loop device or less than 6 GiB of room, it takes a directory and says so. Each line is
-# measured CELLFS_BENCH_ROUNDS=5 times, on each of them in turn, so that what else the machine does
-# weighs on all of them: no figure is worth anything but beside those of its line. It prints what ext4
-# did at its best; of the others their speed as a part of ext4's, best by best, and in brackets median
-# by median; and the processor seconds of the node with its commits, at least.
-# What a line needs is made, in commits and on the disk before its clock starts. "First" is in a new
-# process and a new mount, with the disk below still in memory; for a large file after somebody read a
-# byte of it, for which a node unpacks what is in a commit.
-# CELLFS_BENCH_ONLY=WORDS,... runs the lines that begin so; CELLFS_BENCH_BESIDE=PROGRAM measures another
-# build of cellfs, too. Sizes: CELLFS_BENCH_SMALL (5000 files of 4 KiB), CELLFS_BENCH_LARGE_MIB (128),
-# CELLFS_BENCH_RANDOM (10000 pages), CELLFS_BENCH_TREE (4500 files), CELLFS_BENCH_THREADS (4) with
-# CELLFS_BENCH_MAILS (50) each.
+# Method of `mount`: one ext4 image in memory backs all three file systems, so the disk has no
+# effect. Without a loop device or 6 GiB of space, the benchmark uses a directory and says so. Each
+# round measures the three in turn, so background load affects them alike; compare figures only
+# within a row. A row shows ext4's best result, then the others as fractions of ext4's speed (best
+# by best, and in brackets median by median), then the node's lowest processor time with commits.
+# Input files are committed and synced before timing starts. "First" means a new process and a new
+# mount, with the underlying disk still cached. For a large file, one byte is read beforehand, which
+# makes the node unpack the file.
 #
-# CELLFS_BENCH_FILES=N derives in a tree of N files, CELLFS_BENCH_EDITS=N makes so many edits.
-# CELLFS_TEST_TREE=DIR copies that tree, CELLFS_TEST_FILES=N another number of files;
-# CELLFS_BENCH_SYNCTHING=PROGRAM takes that Syncthing. A rival that is not there is left out.
+# Variable                 Default   Meaning
+# CELLFS_TEST_FILES        5000      files: number of files
+# CELLFS_TEST_TREE                   files: directory to copy
+# CELLFS_BENCH_SYNCTHING             files, large: Syncthing program
+# CELLFS_BENCH_FILE_MIB    1024      large, reader: file size
+# CELLFS_BENCH_FILES       100000    derive: files in the tree
+# CELLFS_BENCH_EDITS       10000     growth: number of edits
+# CELLFS_BENCH_MEMORY      /dev/shm  mount: directory for the image
+# CELLFS_BENCH_ROUNDS      5         mount: rounds
+# CELLFS_BENCH_ONLY                  mount: comma-separated prefixes of the rows to run
+# CELLFS_BENCH_BESIDE                mount: another cellfs program to compare with
+# CELLFS_BENCH_SMALL       5000      mount: number of 4 KiB files
+# CELLFS_BENCH_LARGE_MIB   128       mount: size of the large file
+# CELLFS_BENCH_RANDOM      10000     mount: pages accessed at random
+# CELLFS_BENCH_TREE        4500      mount: files in the tree
+# CELLFS_BENCH_THREADS     4         mount: mail threads
+# CELLFS_BENCH_MAILS       50        mount: mails per thread
+# CELLFS_BENCH_BIG_FILES   1000000   big: files in the volume
+# CELLFS_BENCH_WIDE_FILES  200000    big: files in the wide directory
 set -euo pipefail
 cd "$(dirname "$0")/.."
-# Wherever settings put it.
+# Cargo's configuration can move the target directory.
 target=$(cargo metadata --locked --no-deps --format-version 1 | sed -n 's/.*"target_directory":"\([^"]*\)".*/\1/p')
 
 what=" ${*:-files large derive growth} "
@@ -52,7 +61,7 @@ fi
 if wanted files || wanted large; then
     cargo build --release --locked --quiet
 
-    # Debian's package, unpacked beside and not installed: it starts no service.
+    # Unpack Debian's package instead of installing it, so that no service starts.
     if [ -z "${CELLFS_BENCH_SYNCTHING-}" ] && ! command -v syncthing >/dev/null; then
         beside=$target/syncthing
         if [ ! -x "$beside/usr/bin/syncthing" ] && command -v apt-get >/dev/null; then
@@ -73,7 +82,7 @@ if wanted files || wanted large; then
     done
 fi
 
-# The library itself, so the tests are built as it is.
+# These benchmarks call the library directly, so the test program needs a release build.
 for one in derive::beside_git_merge_tree growth::small_edits; do
     wanted "${one%%::*}" || continue
     cargo test --release --locked --quiet --test integration --no-run

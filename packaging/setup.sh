@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# Sets a fresh Debian machine up: installs what cellfs needs, builds it, installs it.
+# Prepares a Debian machine to run or to test cellfs.
 #
-#   packaging/setup.sh              to run it: packages, Rust, build, /usr/local/bin/cellfs
-#   packaging/setup.sh --for-tests  to test it: packages, Rust, nextest, pjdfstest, fsx
+#   packaging/setup.sh              installs packages and Rust, builds and installs cellfs
+#   packaging/setup.sh --for-tests  installs packages, Rust, nextest, pjdfstest and fsx
 #
-# As root, or as somebody who may use sudo. An ordinary user's cellfs goes to ~/.local/bin;
-# PREFIX=/opt/cellfs sends it to /opt/cellfs/bin.
+# Needs root or sudo. The program goes to /usr/local/bin for root, and to ~/.local/bin for other
+# users. PREFIX=/opt/cellfs selects /opt/cellfs/bin.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -61,11 +61,11 @@ rust
 say "building cellfs"
 cargo build --release --locked
 if [ "$(id -u)" = 0 ]; then to=${PREFIX:-/usr/local}/bin; else to=${PREFIX:-$HOME/.local}/bin; fi
-# Wherever settings put it.
+# Cargo's configuration can move the target directory.
 target=$(cargo metadata --locked --no-deps --format-version 1 | sed -n 's/.*"target_directory":"\([^"]*\)".*/\1/p')
 install -D -m 755 "$target/release/cellfs" "$to/cellfs"
 if [ "$(id -u)" = 0 ] && [ -z "${PREFIX-}" ]; then
-    # By this name mount(8) and /etc/fstab find it.
+    # mount(8) looks for helpers with these names.
     ln -sfn "$to/cellfs" /sbin/mount.cellfs
     ln -sfn "$to/cellfs" /sbin/mount.fuse.cellfs
 fi

@@ -8,7 +8,7 @@
 //! Invariants: equal content yields equal chunks and an equal manifest on every node. Data returned
 //! by the store hashes to the requested id.
 //!
-//! The API is synchronous. Only [`cut::chunk_file`] starts a (scoped) thread. See `chunk/DESIGN.md`
+//! The API is synchronous. Only [`cut::chunk_file`] starts a (scoped) thread. See `docs/dev/chunks.md`
 //! for formats and rejected alternatives.
 
 pub mod cut;

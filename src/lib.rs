@@ -1,5 +1,6 @@
 //! cellfs: a replicated folder with git as the history store.
-#![doc = include_str!("ARCHITECTURE.md")]
+//!
+//! `docs/dev/architecture.md` describes the modules and the flow of data.
 
 pub mod base;
 pub mod chunk;

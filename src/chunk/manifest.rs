@@ -12,7 +12,7 @@
 //! threads.
 //!
 //! With n chunks, [`write()`] and [`read`] take O(n), [`chunk_at`] O(log n), and [`diff`] O(log n)
-//! per change. Nodes have 16 to 256 entries, 64 on average. See `chunk/DESIGN.md` for the byte
+//! per change. Nodes have 16 to 256 entries, 64 on average. See `docs/dev/chunks.md` for the byte
 //! layout.
 
 mod walk;

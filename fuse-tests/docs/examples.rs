@@ -1,0 +1,219 @@
+//! Runs the shell blocks of `docs/getting-started.md` and `docs/git.md`.
+//!
+//! The environment gives every machine of a page a temporary state directory and a loopback port.
+//! Only two words of the commands are replaced: the folder `/mnt/cell` and the placeholder `TICKET`.
+//! A block is skipped only if a line of [`SKIP_MARKERS`] precedes the block.
+
+use std::fs::{self, File, TryLockError};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use rustix::mount::UnmountFlags;
+use rustix::process::{Pid, Signal};
+use serde_json::Value;
+use tempfile::TempDir;
+
+use super::read_page;
+use crate::harness::{free_port, fuse, program, wait_until};
+
+const SKIP_MARKERS: [&str; 2] = [
+    "<!-- not run: changes the system -->",
+    "<!-- not run: needs a second machine -->",
+];
+/// Ends a hang. A script normally takes a few seconds.
+const HANG_TIMEOUT: Duration = Duration::from_secs(240);
+
+fn runnable_blocks(page: &str) -> Vec<&str> {
+    let mut blocks = Vec::new();
+    let mut rest = page;
+    while let Some((before, after)) = rest.split_once("\n```sh\n") {
+        let (block, tail) = after.split_once("```").expect("a closing fence");
+        if !SKIP_MARKERS.iter().any(|marker| before.ends_with(marker)) {
+            blocks.push(block);
+        }
+        rest = tail;
+    }
+    assert!(!blocks.is_empty(), "the page has no block to run");
+    blocks
+}
+
+/// A stand-in for a machine. Dropping the value unmounts the folders and kills the nodes.
+struct ExampleMachine {
+    name: &'static str,
+    home: TempDir,
+    port: u16,
+}
+
+impl ExampleMachine {
+    fn new(name: &'static str) -> Self {
+        // The mount table lists resolved paths.
+        let parent = std::env::temp_dir().canonicalize().expect("TMPDIR exists");
+        let home = TempDir::with_prefix_in("docs-", parent).expect("a temporary directory");
+        let machine = Self {
+            name,
+            home,
+            port: free_port(),
+        };
+        fs::create_dir(machine.path("bin")).expect("a directory for the program");
+        let program = program().canonicalize().expect("the program exists");
+        std::os::unix::fs::symlink(program, machine.path("bin/cellfs")).expect("a link");
+        machine
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.home.path().join(name)
+    }
+
+    /// Runs a script, asserts that every command succeeds, and returns the standard output.
+    fn run(&self, script: &str) -> String {
+        let script = script.replace("/mnt/cell", &self.path("cell").to_string_lossy());
+        let search_path = std::env::var("PATH").expect("PATH is set");
+        // Unlike a pipe, a file does not make the test wait for a process stuck in a mount.
+        let capture = |name| File::create(self.path(name)).expect("an output file");
+        let status = Command::new("timeout")
+            .args(["--kill-after=10", &HANG_TIMEOUT.as_secs().to_string()])
+            .args(["bash", "-euxo", "pipefail", "-c", &script])
+            .current_dir(self.home.path())
+            .env_clear()
+            .env(
+                "PATH",
+                format!("{}:{search_path}", self.path("bin").display()),
+            )
+            .env("HOME", self.home.path())
+            .env("TMPDIR", self.home.path())
+            .env("GIT_CONFIG_NOSYSTEM", "1")
+            .env("CELLFS_STATE", self.path("state"))
+            .env("CELLFS_LISTEN", format!("127.0.0.1:{}", self.port))
+            .env("CELLFS_NAME", self.name)
+            .stdin(Stdio::null())
+            .stdout(capture("stdout"))
+            .stderr(capture("stderr"))
+            .status()
+            .expect("bash starts");
+        let [stdout, trace] = ["stdout", "stderr"]
+            .map(|name| fs::read_to_string(self.path(name)).expect("text output"));
+        assert!(
+            status.success(),
+            "{}: {status}\n{stdout}\n{trace}",
+            self.name
+        );
+        stdout
+    }
+
+    /// Returns the view of a connected node without pending changes.
+    fn settled_view(&self) -> Option<Value> {
+        // A node that is shutting down gives no answer.
+        let status: Value = serde_json::from_str(&self.run("cellfs status --json || true")).ok()?;
+        let volume = &status["volumes"][0];
+        let connected = status["peers"][0]["state"] == "connected";
+        (connected && volume["dirty"] == 0 && volume["behind"] == 0).then(|| volume["view"].clone())
+    }
+
+    fn is_running(&self) -> bool {
+        node_process(&self.path("state")).is_some()
+    }
+}
+
+impl Drop for ExampleMachine {
+    fn drop(&mut self) {
+        // Unmount first, so that the search for nodes cannot block in a folder.
+        let mounts = fs::read("/proc/self/mounts").unwrap_or_default();
+        let mounts = String::from_utf8_lossy(&mounts);
+        for dir in mounts.lines().filter_map(|line| line.split(' ').nth(1)) {
+            if Path::new(dir).starts_with(self.home.path()) {
+                let _ = rustix::mount::unmount(dir, UnmountFlags::DETACH);
+            }
+        }
+        kill_nodes_below(self.home.path());
+    }
+}
+
+/// Returns the process that holds the lock of a state directory.
+fn node_process(state: &Path) -> Option<Pid> {
+    let lock = File::open(state.join("lock")).ok()?;
+    if !matches!(lock.try_lock(), Err(TryLockError::WouldBlock)) {
+        return None;
+    }
+    Pid::from_raw(std::io::read_to_string(lock).ok()?.trim().parse().ok()?)
+}
+
+fn kill_nodes_below(dir: &Path) {
+    if let Some(pid) = node_process(dir) {
+        let _ = rustix::process::kill_process(pid, Signal::KILL);
+        let log = fs::read_to_string(dir.join("log")).unwrap_or_default();
+        eprintln!("---- {}\n{log}", dir.display());
+    }
+    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+        if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+            kill_nodes_below(&entry.path());
+        }
+    }
+}
+
+/// Stands in for the time that a reader needs between two blocks.
+fn wait_for_replication(first: &ExampleMachine, second: &ExampleMachine) {
+    let in_sync = || {
+        let view = first.settled_view();
+        view.is_some() && view == second.settled_view()
+    };
+    wait_until(
+        HANG_TIMEOUT,
+        || !first.is_running() || !second.is_running() || in_sync(),
+        || [first, second].map(|m| m.run("cellfs status")).concat(),
+    );
+}
+
+fn assert_contains_all(output: &str, expected: &[&str]) {
+    for text in expected {
+        assert!(output.contains(text), "{text:?} is not in:\n{output}");
+    }
+}
+
+#[test]
+fn getting_started_examples_run() {
+    if !fuse() {
+        return;
+    }
+    let [desktop, laptop] = ["desktop", "laptop"].map(ExampleMachine::new);
+    let mut output = String::new();
+    for block in runnable_blocks(&read_page("getting-started.md")) {
+        let machines = match block.lines().next() {
+            Some("# On desktop") => vec![&desktop],
+            Some("# On laptop") => vec![&laptop],
+            Some("# On both machines") => vec![&desktop, &laptop],
+            _ => panic!("the block does not name its machine:\n{block}"),
+        };
+        let ticket = output.lines().rfind(|line| line.starts_with("cellfs1"));
+        let script = block.replace("TICKET", ticket.unwrap_or_default());
+        for machine in machines {
+            output += &machine.run(&script);
+            wait_for_replication(&desktop, &laptop);
+        }
+    }
+    assert_contains_all(
+        &output,
+        &["hello from desktop\n", "hello from laptop\n", "forgotten"],
+    );
+    // The troubleshooting table refers to these columns.
+    assert_contains_all(&output, &["STATE", "DIRTY", "BEHIND", "JOURNAL", "VIEW"]);
+    wait_until(
+        HANG_TIMEOUT,
+        || !desktop.is_running() && !laptop.is_running(),
+        || "the guide leaves a node running".to_owned(),
+    );
+}
+
+#[test]
+fn git_examples_run() {
+    if !fuse() {
+        return;
+    }
+    let script = runnable_blocks(&read_page("git.md")).concat();
+    let output = ExampleMachine::new("desktop").run(&script);
+    assert_contains_all(
+        &output,
+        &[r#"{"hello": "world"}"#, "greetings.json\nnotes.txt\n"],
+    );
+    assert!(!output.contains("notes.txt\nsecret\n"), "{output}");
+}
