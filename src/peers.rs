@@ -36,7 +36,6 @@ mod key;
 mod lane_dial;
 mod lane_serve;
 mod link;
-mod locks;
 mod members;
 mod membership_log;
 mod nodeinfo;
@@ -44,6 +43,7 @@ mod pending;
 mod proxy;
 mod session;
 mod statement;
+mod handshake_permits;
 #[cfg(test)]
 mod tests;
 mod ticket;

@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 use super::core::PeerContext;
-use super::dial::HandshakePermit;
+use super::handshake_permits::HandshakePermit;
 use super::error::{PeerRefusal, PeersError};
 use super::events::PeerEvent;
 use super::grant::{

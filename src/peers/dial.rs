@@ -5,16 +5,16 @@
 //! [`UNAUTHENTICATED_MAX`] connections are unauthenticated; further attempts are refused with a
 //! single packet. Above [`UNVALIDATED_MAX`], a client must first validate its address.
 
-use std::collections::{HashMap, HashSet};
-use std::net::{IpAddr, Ipv4Addr};
+use std::collections::HashSet;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
 use super::core::PeerContext;
 use super::error::{PeerRefusal, PeersError};
+use super::handshake_permits::{AddressLimiter, HandshakePermit};
 use super::hello::{HELLO_TIMEOUT, HandshakeError};
 use super::join::unreachable;
 use super::key::random_below;
@@ -33,8 +33,6 @@ const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
 /// Maximum number of unauthenticated connections.
 const UNAUTHENTICATED_MAX: usize = 256;
-/// Maximum number of unauthenticated connections per IP address.
-const UNAUTHENTICATED_PER_ADDR_MAX: usize = 128;
 /// Number of unauthenticated connections accepted without address validation.
 const UNVALIDATED_MAX: usize = 64;
 /// The node with the larger id delays the first dial, to avoid duplicate connections.
@@ -72,44 +70,6 @@ pub(crate) async fn accept(core: Arc<PeerContext>) {
         };
         let task_core = Arc::clone(&core);
         core.spawn(async move { handle_incoming(task_core, incoming, slot).await });
-    }
-}
-
-/// The permit for an unauthenticated connection, released on drop.
-pub(crate) struct HandshakePermit {
-    _place: AddressPermit,
-    _slot: OwnedSemaphorePermit,
-}
-
-/// Counts unauthenticated connections per IP address, so a single address cannot take every permit.
-#[derive(Debug, Default, Clone)]
-struct AddressLimiter(Arc<Mutex<HashMap<IpAddr, usize>>>);
-
-/// A connection counted against an IP address.
-struct AddressPermit(AddressLimiter, IpAddr);
-
-impl AddressLimiter {
-    fn acquire(&self, ip: Option<IpAddr>) -> Option<AddressPermit> {
-        let ip = ip.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
-        let mut per_address = lock(&self.0);
-        let count = per_address.entry(ip).or_default();
-        if *count >= UNAUTHENTICATED_PER_ADDR_MAX {
-            return None;
-        }
-        *count += 1;
-        Some(AddressPermit(self.clone(), ip))
-    }
-}
-
-impl Drop for AddressPermit {
-    fn drop(&mut self) {
-        let mut per_address = lock(&self.0.0);
-        if let Some(count) = per_address.get_mut(&self.1) {
-            *count -= 1;
-            if *count == 0 {
-                per_address.remove(&self.1);
-            }
-        }
     }
 }
 

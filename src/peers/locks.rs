@@ -1,3 +1,0 @@
-//! Locks the mutexes of this module.
-
-use std::sync::Mutex;
