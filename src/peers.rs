@@ -29,6 +29,7 @@ mod gossip_pace;
 mod gossip_tasks;
 mod grant;
 mod handler;
+mod handshake_permits;
 mod hello;
 mod invites;
 mod join;
@@ -43,7 +44,6 @@ mod pending;
 mod proxy;
 mod session;
 mod statement;
-mod handshake_permits;
 #[cfg(test)]
 mod tests;
 mod ticket;

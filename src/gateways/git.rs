@@ -31,7 +31,7 @@ use async_trait::async_trait;
 use hyper::body::Incoming;
 use hyper::{Request, Response};
 
-pub use self::screen::{FetchRequest, FetchVerdict};
+pub use self::screen::{FetchVerdict, UploadPackRequest};
 use self::slots::ProcessPool;
 use super::http::{HttpGateway, HttpPeer, ResponseBody};
 use crate::base::id::VolumeName;
@@ -87,7 +87,7 @@ pub trait GitHost: Send + Sync + 'static {
     async fn screen_fetch(
         &self,
         _volume: &VolumeName,
-        _fetch: FetchRequest,
+        _fetch: UploadPackRequest,
     ) -> Result<FetchVerdict, GitRefusal> {
         Ok(FetchVerdict::default())
     }

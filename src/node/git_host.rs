@@ -11,7 +11,7 @@ use super::NodeInner;
 use crate::base::id::VolumeName;
 use crate::base::ref_update::{FetchReport, PushAdvertisement};
 use crate::gateways::git::{
-    FetchRequest, FetchVerdict, GitHost, GitRefusal, RequestedRefUpdate, TokenAccess,
+    FetchVerdict, GitHost, GitRefusal, RequestedRefUpdate, TokenAccess, UploadPackRequest,
 };
 use crate::volume::{Volume, VolumeResult};
 
@@ -23,7 +23,7 @@ fn failed(e: impl std::fmt::Display) -> GitRefusal {
     GitRefusal::Failed(e.to_string())
 }
 
-fn screen_fetch(volume: &Volume, fetch: &FetchRequest) -> VolumeResult<FetchVerdict> {
+fn screen_fetch(volume: &Volume, fetch: &UploadPackRequest) -> VolumeResult<FetchVerdict> {
     let named = [fetch.wants.as_slice(), &fetch.haves].concat();
     let mut unexported = HashSet::from_iter(volume.unexported_objects(named.clone())?);
     let is_allowed =
@@ -82,7 +82,7 @@ impl GitHost for GatewayBackend {
     async fn screen_fetch(
         &self,
         name: &VolumeName,
-        fetch: FetchRequest,
+        fetch: UploadPackRequest,
     ) -> Result<FetchVerdict, GitRefusal> {
         let volume = self
             .0

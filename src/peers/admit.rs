@@ -11,13 +11,13 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 use super::core::PeerContext;
-use super::handshake_permits::HandshakePermit;
 use super::error::{PeerRefusal, PeersError};
 use super::events::PeerEvent;
 use super::grant::{
     EXPORTER_LABEL, ForwardedJoin, JoinMethod, JoinRequest, JoinResponse, PairingConfirmation,
     PairingOffer, REQUEST_BYTES_MAX, RESPONSE_BYTES_MAX,
 };
+use super::handshake_permits::HandshakePermit;
 use super::hello::{HELLO_TIMEOUT, HandshakeAbort, read_preamble};
 use super::link::LinkRequestKind;
 use super::membership_log::MemberStatus;

@@ -79,14 +79,14 @@ fn ids_after(request: &[u8], keywords: [&str; 2]) -> Vec<(usize, Oid)> {
 
 /// The objects that a fetch request names.
 #[derive(Clone, Debug)]
-pub struct FetchRequest {
+pub struct UploadPackRequest {
     /// The objects that the client asks for.
     pub wants: Vec<Oid>,
     /// The commits that the client says it has.
     pub haves: Vec<Oid>,
 }
 
-/// The host's answer to a [`FetchRequest`].
+/// The host's answer to a [`UploadPackRequest`].
 #[derive(Debug, Default)]
 pub struct FetchVerdict {
     /// The named objects that must appear not to exist.
@@ -97,7 +97,7 @@ pub struct FetchVerdict {
 
 const HAVE_KEYWORDS: [&str; 2] = ["have ", "shallow "];
 
-impl FetchRequest {
+impl UploadPackRequest {
     pub(super) fn parse(request: &[u8]) -> Self {
         let ids = |keywords| {
             ids_after(request, keywords)

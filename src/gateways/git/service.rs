@@ -14,7 +14,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::body::GitRequestBody;
 use super::child::{self, GitInvocation, GitOutput};
 use super::pointer_notice::PointerNotice;
-use super::screen::{self, FetchRequest};
+use super::screen::{self, UploadPackRequest};
 use super::session::ActivePush;
 use super::slots::ProcessPool;
 use super::{GitGateway, GitRefusal, TokenAccess, pkt, push_refs};
@@ -266,7 +266,7 @@ async fn upload_pack(
     if screen::uses_sha256(request) {
         return Err(git_error(GitService::UploadPack, screen::SHA256_REFUSAL));
     }
-    let fetch = FetchRequest::parse(request);
+    let fetch = UploadPackRequest::parse(request);
     let verdict = gateway
         .host
         .screen_fetch(volume, fetch.clone())
