@@ -275,7 +275,7 @@ fn end_all(running: &Mutex<CleanupList>) {
         kill_9(process.pid);
     }
     for dir in &running.dirs {
-        while rustix::mount::unmount(dir, UnmountFlags::DETACH).is_ok() {}
+        while rustix::mount::unmount(dir, UnmountFlags::FORCE | UnmountFlags::DETACH).is_ok() {}
     }
 }
 

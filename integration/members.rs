@@ -138,7 +138,7 @@ fn status_shows_how_far_a_peer_is_behind() {
     let wait_for_lag = |expected: fn(u64) -> bool| {
         wait_until(
             SOON,
-            || a.status().peers[0].behind.is_some_and(expected),
+            || a.status().peers[0].lag.is_some_and(expected),
             || a.cli(&["status"]),
         );
     };

@@ -49,7 +49,7 @@ pub use snapshot_dir::history_tip;
 pub use xattr::SetXattrMode;
 
 /// Result of an operation.
-pub type FsResult<T> = std::result::Result<T, VolumeError>;
+pub type FsResult<T> = Result<T, VolumeError>;
 
 /// Credentials of the calling process, which determine the owner and mode of new files.
 #[derive(Debug, Clone, Copy)]

@@ -36,7 +36,7 @@ pub use error::HistoryError;
 pub use timeline::CommitOrigin;
 
 /// Result of a history query.
-pub type HistoryResult<T> = std::result::Result<T, HistoryError>;
+pub type HistoryResult<T> = Result<T, HistoryError>;
 
 /// Callback that stages a blob for the next commit.
 pub type StageBlobFn<'a> = dyn FnMut(&Oid, Arc<Vec<u8>>) -> HistoryResult<()> + 'a;

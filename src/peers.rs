@@ -422,7 +422,7 @@ impl PeerNetwork {
     /// The members that refuse this node, with their reasons.
     #[must_use]
     pub fn refusals(&self) -> BTreeMap<NodeId, PeerRefusal> {
-        let mut refusals = locks::lock(&self.core.refusals).clone();
+        let mut refusals = crate::base::sync::lock(&self.core.refusals).clone();
         refusals.retain(|node, _| self.is_member(*node));
         refusals
     }

@@ -70,7 +70,7 @@ impl RecordError {
 }
 
 /// Result of record operations.
-pub type RecordResult<T> = std::result::Result<T, RecordError>;
+pub type RecordResult<T> = Result<T, RecordError>;
 
 /// An object store paired with a cache of decoded trie nodes.
 #[derive(Clone, Copy)]

@@ -50,7 +50,7 @@ done
 
 const REMOVE_DIRECTORY: &str = r#"
 findmnt --list --noheadings --output TARGET | tac | while IFS= read -r target; do
-    case $target in "${1:?}"/*) umount --lazy --no-canonicalize --internal-only "$target" ;; esac
+    case $target in "${1:?}"/*) umount --force --lazy --no-canonicalize --internal-only "$target" ;; esac
 done
 rm -rf --one-file-system "${1:?}"
 "#;

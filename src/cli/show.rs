@@ -55,7 +55,7 @@ pub(super) fn status(state: &Path, json: bool) -> CommandResult<()> {
         .map(|p| {
             let rtt = p.rtt_ms.map_or_else(String::new, |ms| format!("{ms} ms"));
             let addr = p.addr.clone().unwrap_or_default();
-            let behind = p.behind.map_or_else(|| "?".to_owned(), |n| n.to_string());
+            let behind = p.lag.map_or_else(|| "?".to_owned(), |n| n.to_string());
             vec![
                 short_id(&p.node),
                 p.name.clone(),

@@ -286,7 +286,7 @@ pub struct PeerStatus {
     pub rtt_ms: Option<u64>,
     /// Commits of the answering node that the peer lacked at its last report; absent if unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub behind: Option<u64>,
+    pub lag: Option<u64>,
 }
 
 /// A mounted folder.

@@ -91,7 +91,7 @@ fn member_info(m: peers::MemberInfo) -> MemberEntry {
 
 fn peer_status(m: peers::MemberInfo, lags: &BTreeMap<NodeId, u64>) -> PeerStatus {
     PeerStatus {
-        behind: lags.get(&m.node).copied(),
+        lag: lags.get(&m.node).copied(),
         node: m.node.to_string(),
         state: state_name(&m).to_owned(),
         name: m.name,

@@ -322,7 +322,7 @@ pub fn decode(objs: &dyn ObjectStore, id: &Oid) -> RecordResult<RecordCommit> {
     })
 }
 
-fn check_head(head: &RecordHeader) -> std::result::Result<(), &'static str> {
+fn check_head(head: &RecordHeader) -> Result<(), &'static str> {
     if head.stamp.seq == 0 {
         return Err("the sequence number is 0");
     }

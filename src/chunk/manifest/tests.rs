@@ -151,7 +151,7 @@ fn pieces_of<'a>(
     head: &ManifestHead,
     get: &'a mut ManifestNodeLoader<'a, ()>,
 ) -> impl Iterator<Item = Result<PositionedChunk, ManifestReadError<()>>> + use<'a> {
-    super::iter_chunks(head, get)
+    iter_chunks(head, get)
 }
 
 #[test]
@@ -603,10 +603,7 @@ fn measure_large_manifests() {
         let written = begin.elapsed();
         let bytes: usize = nodes.all.values().map(|(_, b)| b.len()).sum();
         let begin = std::time::Instant::now();
-        assert_eq!(
-            super::iter_chunks(&head, &mut nodes.get()).count() as u64,
-            n
-        );
+        assert_eq!(iter_chunks(&head, &mut nodes.get()).count() as u64, n);
         let read = begin.elapsed();
         nodes.asked();
         let begin = std::time::Instant::now();

@@ -33,12 +33,12 @@ impl CountingObjectStore {
 }
 
 impl ObjectStore for CountingObjectStore {
-    fn find(&self, id: &Oid) -> std::result::Result<Option<GitObject>, ObjectError> {
+    fn find(&self, id: &Oid) -> Result<Option<GitObject>, ObjectError> {
         self.reads.fetch_add(1, Ordering::Relaxed);
         self.inner.find(id)
     }
 
-    fn put(&self, kind: ObjectKind, data: Vec<u8>) -> std::result::Result<Oid, ObjectError> {
+    fn put(&self, kind: ObjectKind, data: Vec<u8>) -> Result<Oid, ObjectError> {
         self.writes.fetch_add(1, Ordering::Relaxed);
         self.inner.put(kind, data)
     }
