@@ -108,7 +108,7 @@ fn a_volume_of_a_million_files() {
         )
     };
     pair.timed(
-        &format!("{files} files, {FILES_A_DIRECTORY} in a directory, made"),
+        &format!("{files} files, {FILES_PER_DIRECTORY} in a directory, made"),
         |p| {
             make(p.here(), files);
         },

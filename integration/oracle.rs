@@ -32,7 +32,7 @@ use crate::harness::{TestCluster, rounds};
 struct ReadOnlyRepo(gix::ThreadSafeRepository);
 
 impl ObjectStore for ReadOnlyRepo {
-    fn find(&self, id: &Oid) -> std::result::Result<Option<GitObject>, ObjectError> {
+    fn find(&self, id: &Oid) -> Result<Option<GitObject>, ObjectError> {
         let repo = self.0.to_thread_local();
         let Ok(Some(o)) = repo.try_find_object(*id) else {
             return Ok(None);
@@ -47,7 +47,7 @@ impl ObjectStore for ReadOnlyRepo {
         Ok(Some(GitObject { kind, data }))
     }
 
-    fn put(&self, _: ObjectKind, _: Vec<u8>) -> std::result::Result<Oid, ObjectError> {
+    fn put(&self, _: ObjectKind, _: Vec<u8>) -> Result<Oid, ObjectError> {
         panic!("the history is only read")
     }
 }

@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use check::{RecoveryCache, WorkloadLog, find_violations};
 use disk::{CrashImage, CrashVariant, DiskModel};
-use trace::{Call, Step, Trace};
+use trace::{SyscallTrace, TraceStep, TracedCall};
 
 const ENV_BASE: &str = "CELLFS_POWER_BASE";
 const ENV_PHASE: &str = "CELLFS_POWER_PHASE";
@@ -58,20 +58,20 @@ fn workload_command() -> Command {
 }
 
 /// Runs the workload under strace in a temporary directory.
-fn record() -> (tempfile::TempDir, PathBuf, Trace) {
+fn record() -> (tempfile::TempDir, PathBuf, SyscallTrace) {
     for _ in 0..5 {
         let dir = tempfile::tempdir().expect("tempdir");
         let base = dir.path().canonicalize().expect("there");
         let trace = record_in(&base);
         // Retry if a process exited while a thread was inside a call.
-        if trace.cut == 0 {
+        if trace.interrupted == 0 {
             return (dir, base, trace);
         }
     }
     panic!("each run ended within a call");
 }
 
-fn record_in(base: &Path) -> Trace {
+fn record_in(base: &Path) -> SyscallTrace {
     std::fs::create_dir(base.join("states")).expect("made");
     let program = workload_command();
     let done = Command::new("strace")
@@ -115,8 +115,8 @@ struct ReplayFindings {
 /// changes, and stops at the first loss.
 fn replay(
     base: &Path,
-    t: &Trace,
-    omit: &dyn Fn(&Call) -> bool,
+    t: &SyscallTrace,
+    omit: &dyn Fn(&TracedCall) -> bool,
     every: usize,
     control: bool,
 ) -> (ReplayFindings, DiskModel) {
@@ -129,7 +129,7 @@ fn replay(
     // By default the variants take turns, because each recovery opens the volume twice.
     let all_variants = std::env::var_os("CELLFS_POWER_EVERY").is_some();
     let events = base.join("events");
-    let ours = |c: &Call| -> bool {
+    let ours = |c: &TracedCall| -> bool {
         // Only paths under `volumes` are modelled. The rest belongs to the test.
         let here = base.join("volumes");
         let is = |p: &Path| p.starts_with(&here) || p == base;
@@ -170,12 +170,12 @@ fn replay(
         let send = send;
         let mut changes = 0;
         for step in &t.steps {
-            let (Step::Began(n) | Step::Ended(n)) = *step;
+            let (TraceStep::Began(n) | TraceStep::Ended(n)) = *step;
             let c = &t.calls[n];
             if omit(c) {
                 continue;
             }
-            if *step == Step::Began(n) {
+            if *step == TraceStep::Began(n) {
                 disk.began(n, c);
                 continue;
             }
@@ -283,7 +283,7 @@ fn compare(base: &Path, disk: &DiskModel) {
     }
 }
 
-fn describe(t: &Trace, found: &ReplayFindings) -> String {
+fn describe(t: &SyscallTrace, found: &ReplayFindings) -> String {
     let mut out = String::new();
     for (at, wrong) in found.wrong.iter().take(12) {
         let c = &t.calls[*at];
@@ -296,7 +296,7 @@ fn describe(t: &Trace, found: &ReplayFindings) -> String {
     out
 }
 
-fn is_sync(c: &Call, below: &str) -> bool {
+fn is_sync(c: &TracedCall, below: &str) -> bool {
     let path = c.args.first().and_then(|a| a.path.as_deref());
     c.name.contains("sync") && path.is_some_and(|p| p.to_string_lossy().contains(below))
 }

@@ -9,7 +9,7 @@ use std::ffi::OsString;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
-use super::trace::{Arg, Call};
+use super::trace::{SyscallArg, TracedCall};
 
 pub(crate) type Bytes = Arc<Vec<u8>>;
 
@@ -95,7 +95,7 @@ pub(crate) struct DiskModel {
 
 const ROOT: usize = 0;
 
-fn is_dir_flag(a: Option<&Arg>) -> bool {
+fn is_dir_flag(a: Option<&SyscallArg>) -> bool {
     a.is_some_and(|a| a.text.contains("O_DIRECTORY"))
 }
 
@@ -190,7 +190,7 @@ impl DiskModel {
     }
 
     /// Records the start of a call.
-    pub(crate) fn began(&mut self, index: usize, c: &Call) {
+    pub(crate) fn began(&mut self, index: usize, c: &TracedCall) {
         if matches!(c.name.as_str(), "fsync" | "fdatasync")
             && let Some(path) = c.args.first().and_then(|a| a.path.as_deref())
             && let Some(n) = self.find(path)
@@ -237,7 +237,7 @@ impl DiskModel {
     }
 
     /// Applies a finished call. Returns whether the current or the durable state changed.
-    pub(crate) fn ended(&mut self, index: usize, c: &Call) -> bool {
+    pub(crate) fn ended(&mut self, index: usize, c: &TracedCall) -> bool {
         if c.ret < 0 {
             return false;
         }
@@ -277,7 +277,8 @@ impl DiskModel {
             "linkat" => at(0).zip(at(2)).map(|(a, b)| self.link(&a, &b)),
             "fsync" | "fdatasync" => Some(self.sync(index)),
             other => {
-                let ours = |a: &Arg| a.path.as_deref().is_some_and(|p| self.below(p).is_some());
+                let ours =
+                    |a: &SyscallArg| a.path.as_deref().is_some_and(|p| self.below(p).is_some());
                 assert!(!c.args.iter().any(ours), "{other} is not modelled");
                 None
             }
@@ -285,7 +286,12 @@ impl DiskModel {
         changed.unwrap_or(false)
     }
 
-    fn open(&mut self, path: Option<PathBuf>, flags: Option<&Arg>, c: &Call) -> Option<bool> {
+    fn open(
+        &mut self,
+        path: Option<PathBuf>,
+        flags: Option<&SyscallArg>,
+        c: &TracedCall,
+    ) -> Option<bool> {
         let path = c.ret_path.clone().or(path)?;
         let has = |f: &str| flags.is_some_and(|a| a.text.split('|').any(|x| x == f));
         assert!(
@@ -305,7 +311,7 @@ impl DiskModel {
         None
     }
 
-    fn append(&mut self, path: &Path, c: &Call) -> bool {
+    fn append(&mut self, path: &Path, c: &TracedCall) -> bool {
         let Some(f) = self.file(path) else {
             return false;
         };
@@ -447,7 +453,7 @@ impl File {
     }
 }
 
-fn path(dir: Option<&Path>, a: &Arg) -> PathBuf {
+fn path(dir: Option<&Path>, a: &SyscallArg) -> PathBuf {
     use std::os::unix::ffi::OsStrExt;
     let p = Path::new(std::ffi::OsStr::from_bytes(&a.bytes));
     let p = match dir {
