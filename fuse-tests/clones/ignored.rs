@@ -35,6 +35,22 @@ fn assert_no_secret(clone: &Path) {
 }
 
 #[test]
+fn a_push_keeps_released_files_that_the_pusher_has_not_pulled() {
+    if !harness::fuse() {
+        return;
+    }
+    let lab = TestCluster::new();
+    let node = lab.first("a");
+    fill(&node);
+    let work = clone(&lab, &node, "work");
+    write(&work, ".gitignore", "*.log\n");
+    assert_ne!(push(&work), tip(&node), "listing the refs releases .env");
+    write(&work, "pushed", "1\n");
+    push(&work);
+    assert_eq!(node.read(".env"), "SECRET\n");
+}
+
+#[test]
 fn all_nodes_export_the_same_history_without_ignored_files() {
     if !harness::fuse() {
         return;

@@ -109,7 +109,12 @@ impl VolumeWorker<'_> {
             commit: new,
             // If the folder shows exactly what the pusher knew, nothing is concurrent.
             base: if base.tree == view.tree {
-                view.clone()
+                // The view's commit may export files that were still hidden from the pusher.
+                View {
+                    commit: base.commit,
+                    stage: base.stage,
+                    ..view.clone()
+                }
             } else {
                 base
             },
