@@ -91,6 +91,24 @@ fn all_nodes_export_the_same_history_without_ignored_files() {
 }
 
 #[test]
+fn a_conflict_in_gitignore_reveals_nothing() {
+    if !harness::fuse() {
+        return;
+    }
+    let lab = TestCluster::new();
+    let node = lab.first("a");
+    node.write(".gitignore", "old\n");
+    let work = clone(&lab, &node, "work");
+    node.write(".gitignore", ".env\n");
+    node.wait_committed();
+    node.write(".env", "SECRET\n");
+    node.wait_committed();
+    write(&work, ".gitignore", "target\n");
+    push(&work);
+    assert_no_secret(&clone(&lab, &node, "other"));
+}
+
+#[test]
 fn ignored_files_cannot_be_fetched_by_id() {
     if !harness::fuse() {
         return;

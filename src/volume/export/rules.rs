@@ -73,7 +73,7 @@ impl DirectoryRules {
         objects: &dyn ObjectStore,
         entries: &TreeListing,
     ) -> RecordResult<()> {
-        let ignore = listing::read_file(objects, entries.get(IGNORE_FILE))?;
+        let ignore = read_ignore_files(objects, entries)?;
         let attributes = listing::read_file(objects, entries.get(ATTRIBUTES_FILE))?;
         let attributes = generated::split(&attributes).0;
         if ignore.is_empty() && attributes.is_empty() {
@@ -186,6 +186,26 @@ impl DirectoryRules {
             clone_ignored: matches!(clone_ignored, StateRef::Set),
         }
     }
+}
+
+/// Joins `.gitignore` and its conflict copies, so that a conflict reveals no file. `.gitignore`
+/// comes last and so takes precedence.
+fn read_ignore_files(objects: &dyn ObjectStore, entries: &TreeListing) -> RecordResult<Vec<u8>> {
+    let copies = entries
+        .iter()
+        .filter(|(name, _)| name.starts_with(IGNORE_FILE))
+        .filter(|(name, _)| original_name(name).as_deref() == Some(IGNORE_FILE))
+        .map(|(_, entry)| entry);
+    let mut text: Vec<u8> = Vec::new();
+    for entry in copies.chain(entries.get(IGNORE_FILE)) {
+        if !text.is_empty() {
+            text.push(b'\n');
+        }
+        let bytes = listing::read_file(objects, Some(entry))?;
+        let without_bom = bytes.strip_prefix("\u{feff}".as_bytes());
+        text.extend_from_slice(without_bom.unwrap_or(bytes.as_slice()));
+    }
+    Ok(text)
 }
 
 fn value(state: StateRef<'_>) -> Option<String> {
