@@ -169,6 +169,25 @@ fn ignored_files_cannot_be_fetched_by_id() {
 }
 
 #[test]
+fn a_pushed_file_does_not_reveal_the_ignored_file_of_its_name() {
+    if !harness::fuse() {
+        return;
+    }
+    let lab = TestCluster::new();
+    let node = lab.first("a");
+    node.write(".gitignore", ".env\n");
+    let work = clone(&lab, &node, "work");
+    write(&work, "pushed", "1\n");
+    push(&work);
+    node.write(".env", "SECRET\n");
+    node.wait_committed();
+    git(&work, &["rm", "-q", ".gitignore"]);
+    write(&work, ".env", "public\n");
+    push(&work);
+    assert_no_secret(&clone(&lab, &node, "other"));
+}
+
+#[test]
 fn a_push_neither_deletes_nor_reveals_ignored_files() {
     if !harness::fuse() {
         return;

@@ -266,7 +266,10 @@ impl TreeExport<'_> {
             let is_blind = self.applies_push && frame.lost_ignore_file;
             findings.needs_refresh |= !is_blind && parent.rules.ignores(name, false);
         }
-        Ok(stays_hidden)
+        // A hidden file that loses its name in a conflict stays hidden as the copy.
+        let was_hidden =
+            |old: Vec<u8>| parents().any(|p| p.has(&old, entry) && !p.exports_file(&old));
+        Ok(stays_hidden || listing::original_name(name).is_some_and(was_hidden))
     }
 
     /// Whether a git client committed this ignored file on purpose, as with `git add --force`.
