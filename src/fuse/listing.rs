@@ -100,7 +100,8 @@ impl FuseAdapter {
             given = true;
             let name = OsStr::from_bytes(e.name.as_bytes());
             let a = attr(&stat);
-            if reply.add(INodeNo(stat.ino), e.cookie, name, &FOREVER, &a, GENERATION) {
+            let ttl = self.shared.events.script.entry_ttl(ino.0, name);
+            if reply.add(INodeNo(stat.ino), e.cookie, name, &ttl, &a, GENERATION) {
                 self.fs.forget(stat.ino, 1);
                 break;
             }

@@ -252,6 +252,11 @@ impl<'a> EventReplayer<'a> {
             }
             tracing::debug!(?request.call, name = %change.name, ?answer, "an inotify event was not raised");
         }
+        // If a program has just created the old name, the kernel moved that file's entry instead.
+        let is_dir = change.before.is_some_and(|file| file.kind == FileKind::Dir);
+        if matches!(request.call, HelperCall::MoveTo(_)) && !is_dir {
+            self.forget_entries(&names);
+        }
         script.set_entries(Vec::new());
         answer.map(|errno| errno == 0)
     }

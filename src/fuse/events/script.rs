@@ -67,6 +67,14 @@ impl ReplayScript {
         found.map(|(_, entry)| *entry)
     }
 
+    /// Returns how long the kernel may cache a name from a listing.
+    pub(in crate::fuse) fn entry_ttl(&self, dir: InodeNumber, name: &OsStr) -> Duration {
+        match self.entry(dir, name) {
+            Some(_) => Duration::ZERO,
+            None => crate::fuse::FOREVER,
+        }
+    }
+
     /// Answers the lookup of a scripted name. Hands the reply back for any other name.
     pub(in crate::fuse) fn lookup(
         &self,
