@@ -77,6 +77,8 @@ struct SharedMountState {
     /// Serves uncached appends, which wait for the kernel but never for the network.
     appenders: wait::DeferredRequestPool,
     mount: mount_state::MountState,
+    /// The node runs with `--read-only`, which no remount lifts.
+    is_node_read_only: bool,
     /// Notifier for prefilling the page cache.
     pages: OnceLock<fuser::Notifier>,
     /// Counter for allocating directory handles.

@@ -99,6 +99,18 @@ fn the_mount_helper_takes_node_options_and_remounts_both_ways() {
 }
 
 #[test]
+fn a_read_only_node_refuses_writes_after_a_remount() {
+    if !harness::fuse() {
+        return;
+    }
+    let lab = TestCluster::new();
+    let node = lab.node("n1").args(["--read-only"]).start();
+    node.cli(&["mount", text(node.dir()), "-o", "remount,noatime"]);
+    let error = fs::write(node.at("f"), "text").expect_err("refused");
+    assert_eq!(error.raw_os_error(), Some(libc::EROFS));
+}
+
+#[test]
 fn an_ordinary_user_mounts_with_nodiratime() {
     if !harness::fuse() {
         return;

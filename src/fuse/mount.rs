@@ -85,12 +85,16 @@ impl FuseMount {
         dir: &Path,
         id: MountId,
         options: MountOptions,
+        is_node_read_only: bool,
     ) -> Result<Self, MountError> {
         if !Path::new("/dev/fuse").exists() {
             return Err(MountError::NoFuse("/dev/fuse does not exist".to_owned()));
         }
         let refused = |e: io::Error| refused(dir, &e);
-        let shared = Arc::new(SharedMountState::default());
+        let shared = Arc::new(SharedMountState {
+            is_node_read_only,
+            ..SharedMountState::default()
+        });
         let (adapter, mut config) = adapter(&volume, id, options, &shared);
         let session = if rustix::process::geteuid().is_root() {
             let source = format!("cellfs:{}", volume.name());
@@ -118,10 +122,14 @@ impl FuseMount {
         id: MountId,
         handover: &MountHandover,
         device: OwnedFd,
+        is_node_read_only: bool,
     ) -> Result<Self, MountError> {
         let (dir, options) = (handover.dir.as_path(), handover.options);
         let refused = |e: io::Error| refused(dir, &e);
-        let shared = Arc::new(SharedMountState::default());
+        let shared = Arc::new(SharedMountState {
+            is_node_read_only,
+            ..SharedMountState::default()
+        });
         shared.handles.store(handover.handles, Ordering::Relaxed);
         let (adapter, config) = adapter(&volume, id, options, &shared);
         let session = resume::session(adapter, &device, handover.offered, config.acl, config);
@@ -226,7 +234,7 @@ impl FuseMount {
     /// Whether writes are refused.
     #[must_use]
     pub fn is_read_only(&self) -> bool {
-        self.shared.mount.is_read_only()
+        self.shared.is_node_read_only || self.shared.mount.is_read_only()
     }
 
     /// Whether the folder is still on its directory. Open files can keep a detached mount alive.
@@ -287,7 +295,7 @@ fn adapter(
 ) -> (FuseAdapter, Config) {
     let owner = mount_owner();
     // The kernel enforces `ro`, and a remount can lift it without telling the node.
-    let fs = VolumeFs::new(volume.clone(), id, false, owner);
+    let fs = VolumeFs::new(volume.clone(), id, shared.is_node_read_only, owner);
     let mut config = Config::default();
     config.n_threads = Some(WORKERS);
     config.clone_fd = true;

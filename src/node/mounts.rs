@@ -48,7 +48,8 @@ impl NodeInner {
             }
         }
         let v: Arc<Volume> = self.open_volume(name)?;
-        let m = FuseMount::new(v, dir, self.next_mount_number(), options)?;
+        let id = self.next_mount_number();
+        let m = FuseMount::new(v, dir, id, options, self.options.read_only)?;
         std::fs::metadata(dir)
             .map_err(|e| CommandError::failed(format!("{} does not answer: {e}", dir.display())))?;
         let mut mounts = lock(&self.mounts);

@@ -213,7 +213,8 @@ impl NodeInner {
                 continue;
             };
             let done = self.open_volume(&name).and_then(|v| {
-                FuseMount::take_over(v, self.next_mount_number(), &handed, device)
+                let id = self.next_mount_number();
+                FuseMount::take_over(v, id, &handed, device, self.options.read_only)
                     .map_err(CommandError::from)
             });
             match done {
