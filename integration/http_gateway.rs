@@ -218,7 +218,7 @@ fn server_survives_malformed_connections() {
 fn connections_and_silent_clients_are_bounded() {
     let counter = Arc::new(BulkConnectionCounter(AtomicUsize::new(0)));
     let server = TestServer::start_with("127.0.0.1:0", |site| {
-        site.bulk_connections = Some(counter.clone())
+        site.bulk_connections = Some(counter.clone());
     });
     let connected = |_| TcpStream::connect(server.addr).expect("connected");
     let mut open: Vec<_> = (0..CONNECTIONS_MAX).map(connected).collect();

@@ -241,7 +241,7 @@ impl LocalCell {
                 mode,
                 name: name.into(),
                 id,
-            })
+            });
         };
         for (path, text) in files {
             match path.split_once('/') {

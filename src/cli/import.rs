@@ -313,7 +313,7 @@ fn run_worker(
 ) {
     let mut client = None;
     loop {
-        let next = lock(&paths).recv();
+        let next = lock(paths).recv();
         let Ok(path) = next else { return };
         let added = uploader.add(&path, &mut client);
         if results.send((path, added)).is_err() {

@@ -188,7 +188,7 @@ mod tests {
         assert!((50..=50 + THREADS_MAX).contains(&refused), "{refused}");
         assert!(most.load(Ordering::SeqCst) <= THREADS_MAX);
         w.submit(RequestingThread::default(), move |admitted| {
-            done.send(admitted).unwrap()
+            done.send(admitted).unwrap();
         });
         assert!(all.recv_timeout(soon).unwrap(), "it goes on");
     }

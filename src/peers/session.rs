@@ -85,7 +85,7 @@ async fn read_control(core: Arc<PeerContext>, link: Arc<PeerLink>, mut recv: Rec
     loop {
         match read_frame::<LinkControlFrame>(&mut recv, CONTROL_BYTES_MAX).await {
             Ok(LinkControlFrame::Statements(statements)) => {
-                core.add_statements(statements, Some(link.node))
+                core.add_statements(statements, Some(link.node));
             }
             Ok(LinkControlFrame::Have { ids, ask }) => core.answer_have(&link, &ids, ask),
             Err(error) => {

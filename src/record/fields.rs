@@ -23,13 +23,13 @@ impl FileMetadata {
         match field {
             MetadataUpdate::SetMtime(value) => self.mtime = Some(LwwRegister { stamp, value }),
             MetadataUpdate::SetMode(value) => {
-                self.mode = Some(stamp_if_changed(before.mode, value, stamp))
+                self.mode = Some(stamp_if_changed(before.mode, value, stamp));
             }
             MetadataUpdate::SetUid(value) => {
-                self.uid = Some(stamp_if_changed(before.uid, value, stamp))
+                self.uid = Some(stamp_if_changed(before.uid, value, stamp));
             }
             MetadataUpdate::SetGid(value) => {
-                self.gid = Some(stamp_if_changed(before.gid, value, stamp))
+                self.gid = Some(stamp_if_changed(before.gid, value, stamp));
             }
             MetadataUpdate::SetXattr { name, value } => {
                 let value = stamp_if_changed(before.xattrs.get(&name).cloned(), value, stamp);

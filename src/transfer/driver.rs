@@ -229,7 +229,7 @@ impl TransferDriver {
     fn execute(&mut self, output: SchedulerOutput) {
         match output {
             SchedulerOutput::QueryAvailability { peer, files } => {
-                self.query_availability(peer, &files)
+                self.query_availability(peer, &files);
             }
             SchedulerOutput::Request {
                 peer,

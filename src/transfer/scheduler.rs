@@ -333,7 +333,7 @@ impl ChunkScheduler {
             SchedulerInput::Up(peer) => self.on_peer_up(peer, now),
             SchedulerInput::Down(peer) => self.on_peer_down(peer),
             SchedulerInput::Availability { peer, file, held } => {
-                self.on_availability(peer, file, held, now)
+                self.on_availability(peer, file, held, now);
             }
             SchedulerInput::QueryFailed { peer, files } => {
                 for file in files {
@@ -354,7 +354,7 @@ impl ChunkScheduler {
                 bytes,
             } => self.on_chunk_stored(file, chunk, Some((peer, bytes)), now, &mut out),
             SchedulerInput::FoundLocally { file, chunk } => {
-                self.on_chunk_stored(file, chunk, None, now, &mut out)
+                self.on_chunk_stored(file, chunk, None, now, &mut out);
             }
             SchedulerInput::Failed {
                 peer,

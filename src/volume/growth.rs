@@ -83,7 +83,7 @@ impl Volume {
                 Ok(false) => return Ok(GrowthOutcome::Unchanged),
                 // A closed file has no reader that could see a mix: dropping the pages is enough.
                 Err(VolumeError::ContentMissing { .. }) if inode.opens == 0 && tail.offset > 0 => {
-                    proven = tail.offset
+                    proven = tail.offset;
                 }
                 Err(VolumeError::ContentMissing { .. })
                     if inode.opens > 0 && self.has_fetcher() =>

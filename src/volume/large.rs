@@ -485,7 +485,7 @@ impl Volume {
                 Ok(false) => {}
                 Err(e) if e.is_full() => return Err(e),
                 Err(e) => {
-                    tracing::warn!(error = %e, "cannot create a container; storing the large file in packs")
+                    tracing::warn!(error = %e, "cannot create a container; storing the large file in packs");
                 }
             }
         }

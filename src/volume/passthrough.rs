@@ -249,7 +249,7 @@ impl Volume {
             match File::open(&path) {
                 Ok(file) => self.orphans().push((path, file)),
                 Err(e) => {
-                    tracing::warn!(path = %path.display(), error = %e, "cannot check or delete a file in aside/; keeping the file")
+                    tracing::warn!(path = %path.display(), error = %e, "cannot check or delete a file in aside/; keeping the file");
                 }
             }
         }
@@ -342,7 +342,7 @@ impl Volume {
                          the data from this path (it is in no commit, and kept there)");
                 }
                 Err(e) => {
-                    tracing::warn!(path = %path.display(), error = %e, "cannot check or delete a file in aside/; keeping the file")
+                    tracing::warn!(path = %path.display(), error = %e, "cannot check or delete a file in aside/; keeping the file");
                 }
             }
         }

@@ -110,10 +110,10 @@ impl PrehashThread {
                 let should_continue = || !cancelled.load(Ordering::Relaxed);
                 match next {
                     PrehashTask::Commit(s, generation) => {
-                        volume.prehash_file(&s, generation, &should_continue)
+                        volume.prehash_file(&s, generation, &should_continue);
                     }
                     PrehashTask::Compare(inos) => {
-                        volume.compare_with_commits(&inos, &should_continue)
+                        volume.compare_with_commits(&inos, &should_continue);
                     }
                     PrehashTask::Container(ino) => volume.convert_or_warn(ino, &should_continue),
                     PrehashTask::Packs => volume.reclaim_or_warn(),

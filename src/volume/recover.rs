@@ -402,7 +402,7 @@ impl JournalTail {
                     for p in patches {
                         match p {
                             JournalPatch::Bind { .. } | JournalPatch::Unbind { .. } => {
-                                tail.bind(*n, p.clone())
+                                tail.bind(*n, p.clone());
                             }
                             p => waiting.push((*n, p)),
                         }

@@ -224,7 +224,7 @@ fn restore_undoes_random_changes() {
                     put(&f, &format!("{}/{name}", dir.1), &format!("{round} again"));
                 }
                 (2, Some(s)) if s.kind == FileKind::File => {
-                    f.unlink(dir.0, name.as_bytes()).unwrap()
+                    f.unlink(dir.0, name.as_bytes()).unwrap();
                 }
                 (2, Some(_)) => drop(f.rmdir(dir.0, name.as_bytes())),
                 (3, Some(s)) => {

@@ -184,7 +184,7 @@ impl NodeInner {
             match v.manifest_head(&head) {
                 Ok(h) => drop(named.insert(h.sha256, head)),
                 Err(e) => {
-                    tracing::debug!(%head, error = %e, "cannot read the manifest of a cached file")
+                    tracing::debug!(%head, error = %e, "cannot read the manifest of a cached file");
                 }
             }
         }

@@ -111,7 +111,7 @@ impl Volume {
         if items.is_empty() {
             return Ok(items);
         }
-        let mut slot = lock(&walk);
+        let mut slot = lock(walk);
         let mut walk = std::mem::take(&mut *slot);
         walk.set_tips(&self.repo, tips)?;
         let mut selected = Vec::new();

@@ -150,7 +150,7 @@ fn state_and_requests_are_bounded() {
         for o in out {
             match o {
                 SchedulerOutput::QueryAvailability { files, .. } => {
-                    assert!(files.len() <= QUERY_FILES_MAX)
+                    assert!(files.len() <= QUERY_FILES_MAX);
                 }
                 SchedulerOutput::Request { .. } => asked += 1,
                 _ => {}

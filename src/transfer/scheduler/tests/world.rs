@@ -476,7 +476,7 @@ impl SchedulerSim {
                 }
             }
             SchedulerSimEventKind::DelayElapsed(file, chunk, class) => {
-                self.queue(n, from, file, chunk, class)
+                self.queue(n, from, file, chunk, class);
             }
             SchedulerSimEventKind::Cancel(file, chunk) => {
                 if let Some(line) = self.nodes[n].queue.get_mut(&from) {
@@ -502,7 +502,7 @@ impl SchedulerSim {
                 self.arrive(n, from, file, chunk, good);
             }
             SchedulerSimEventKind::Refused(file, chunk) => {
-                self.fail(n, from, file, chunk, ChunkFailure::Absent)
+                self.fail(n, from, file, chunk, ChunkFailure::Absent);
             }
             SchedulerSimEventKind::Cut => self.cut(n, from),
             SchedulerSimEventKind::Link => self.link(n, from),
