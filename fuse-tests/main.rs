@@ -1,5 +1,5 @@
-//! Tests through real mounts, with the real program. They need `/dev/fuse` and root, and fail
-//! without.
+//! Tests of the real binary through kernel mounts. The tests need `/dev/fuse` and root, and fail
+//! otherwise.
 //!
 //! `docs/dev/testing.md` lists the variables that set sizes and seeds.
 

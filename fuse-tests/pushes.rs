@@ -1,4 +1,4 @@
-//! Pushes by stock git to running nodes: default branches, forced pushes, and recovery.
+//! Pushes by unmodified git to running nodes: default branches, forced pushes, and recovery.
 
 use std::fs;
 use std::path::Path;

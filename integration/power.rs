@@ -1,7 +1,7 @@
-//! Power loss: a workload is traced, and at every point of the trace the disk is put back as a
-//! power cut could have left it; the volume must open, and miss nothing that was acknowledged.
+//! Power-loss test. Traces a workload's system calls and, at every point, rebuilds the disk states
+//! that a power loss could leave. The volume must open and contain every acknowledged write.
 //!
-//! The default run samples the points; `packaging/test.sh --soak power::` checks all of them.
+//! The default run samples the points; `packaging/test.sh --soak power::` checks every point.
 
 mod check;
 mod disk;

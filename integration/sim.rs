@@ -1,14 +1,14 @@
-//! Many nodes in one thread, in virtual time, on a network and on disks that fail: the product's
-//! own replication, commits and merges, with everything around them simulated (`sim/world.rs`).
+//! Deterministic simulation of many nodes in a single thread, in virtual time. Replication, commits
+//! and merges use the production code; the network and the disks are simulated (`sim/world.rs`).
 //!
-//! A run follows from its seed. While it is busy, people write, and what the seed's plan
-//! (`sim/plan.rs`) has in store goes wrong: latency, loss, doubling, reordering, one-way cuts,
-//! partitions, crashes at any use of a disk, disks rolled back, clocks that are off, machines that
-//! share a key, members that lie, nodes that go for good and nodes that join. Then all is
-//! healed, and all that was promised must hold (`sim/check.rs`).
+//! A seed determines the run. During the busy phase, users write while the seed's plan
+//! (`sim/plan.rs`) injects faults: latency, loss, duplication, reordering, one-way cuts,
+//! partitions, crashes at any disk operation, disk rollbacks, clock skew, machines sharing a key,
+//! dishonest members, and nodes leaving and joining. Then the faults are healed and the invariants
+//! must hold (`sim/check.rs`).
 //!
-//! A failure prints the line that replays it. A bug that was found is mended in the product,
-//! and its seed joins [`REGRESSION_SEEDS`].
+//! A failure prints the command to replay the run. After fixing a bug, add the seed to
+//! [`REGRESSION_SEEDS`].
 //!
 //! `docs/dev/testing.md` lists the variables that set sizes and seeds.
 

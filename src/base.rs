@@ -1,8 +1,8 @@
-//! Words that all rooms share: ids, names, stamps, limits, clocks. No I/O but the clock,
-//! [`durable`] and [`text_file`].
+//! Basic types shared by every module: ids, names, stamps, limits and clocks. I/O is limited to the
+//! clock, [`durable`], [`text_file`] and thin system call wrappers.
 //!
-//! Invariant: a value of a type in this room is valid; text and bytes from outside are
-//! parsed into these types once, at the edge. No threads.
+//! Invariant: every value of a type in this module is valid. External text and bytes are parsed
+//! once, at the boundary. Starts no threads.
 
 pub mod bytes_lru;
 pub mod calendar;

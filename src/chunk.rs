@@ -8,8 +8,8 @@
 //! Invariants: equal content yields equal chunks and an equal manifest on every node. Data returned
 //! by the store hashes to the requested id.
 //!
-//! The API is synchronous. Only [`cut::chunk_file`] starts a (scoped) thread. See `docs/dev/chunks.md`
-//! for formats and rejected alternatives.
+//! The API is synchronous. Only [`cut::chunk_file`] starts a (scoped) thread. See
+//! `docs/dev/chunks.md` for formats and rejected alternatives.
 
 pub mod cut;
 pub mod manifest;

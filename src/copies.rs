@@ -103,7 +103,7 @@ pub enum CopyInput<F> {
         /// Whether the local copy is complete, intact, durable and retained.
         sound: bool,
     },
-    /// A peer's answer to [`CopyOutput::Request`].
+    /// A peer's answer to [`CopyOutput::Ask`].
     Answered {
         /// The sender.
         peer: NodeId,

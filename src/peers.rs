@@ -1,17 +1,16 @@
-//! The other nodes: who is a member, how to reach them, and what they say.
+//! Cell membership and communication between nodes.
 //!
-//! What it does: lets nodes into the cell and keeps all others out ([`CellMembership`], tickets, codes,
-//! the replicated membership log), keeps one encrypted connection to every member that can be
-//! reached, floods signed announcements, replicates small state, and carries requests. What
-//! travels in them is the owner's business: payloads are opaque here.
+//! Controls admission ([`CellMembership`], tickets, pairing codes, the replicated membership log),
+//! keeps an encrypted connection to every reachable member, floods signed announcements, gossips
+//! small state, and carries requests. Payloads are opaque to the module.
 //!
-//! Invariant: nobody without a valid certificate of the cell gets a byte beyond a refusal, and
-//! what members and strangers send is bounded before it is stored. Every queue has a bound
-//! and drops what is new when full; membership, state and announcements are repaired by later
-//! rounds. No clock decides who may do what, but the expiry of a ticket.
+//! Invariants: a node without a valid certificate receives nothing but a refusal. Remote input is
+//! bounded before being stored. Every queue is bounded and drops new items when full; later rounds
+//! repair membership, state and announcements. Authorization never depends on a clock, except for
+//! ticket expiry.
 //!
-//! Tasks, all on the caller's tokio runtime: acceptor, one dialler per member, five per live
-//! connection, chitchat and its observer, housekeeping, and the writer of the log. They end at
+//! Tasks, on the caller's tokio runtime: the acceptor, a dialler per member, five tasks per
+//! connection, chitchat and an observer, housekeeping, and the log writer. The tasks end on
 //! [`PeerNetwork::shutdown`] or when [`PeerNetwork`] is dropped.
 
 mod admit;

@@ -456,7 +456,7 @@ impl Volume {
     /// Fixes the view as a commit for git clients and points the default branch at it.
     ///
     /// # Errors
-    /// As the store.
+    /// If the store fails.
     pub fn publish_main(&self) -> VolumeResult<Option<Oid>> {
         self.export_heads()?;
         self.call_worker(WorkerRequest::PublishMain)

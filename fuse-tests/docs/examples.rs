@@ -1,8 +1,8 @@
 //! Runs the shell blocks of `docs/getting-started.md` and `docs/git.md`.
 //!
 //! The environment gives every machine of a page a temporary state directory and a loopback port.
-//! Only two words of the commands are replaced: the folder `/mnt/cell` and the placeholder `TICKET`.
-//! A block is skipped only if a line of [`SKIP_MARKERS`] precedes the block.
+//! Only two words of the commands are replaced: the folder `/mnt/cell` and the placeholder
+//! `TICKET`. A block is skipped only if a line of [`SKIP_MARKERS`] precedes the block.
 
 use std::fs::{self, File, TryLockError};
 use std::path::{Path, PathBuf};

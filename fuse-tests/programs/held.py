@@ -1,5 +1,5 @@
-"""Works in a folder, with files of all sorts open, until its standard input ends. Then it says how often,
-and how many milliseconds the slowest time took."""
+"""Works in a folder with many kinds of files open until standard input ends. Then prints the
+number of rounds and the duration of the slowest round in milliseconds."""
 import fcntl
 import mmap
 import os

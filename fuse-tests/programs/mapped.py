@@ -1,4 +1,4 @@
-"""Does to a mapped file what its standard input says, a line each, and answers `ok`."""
+"""Runs one command per line of standard input on a mapped file, and answers `ok`."""
 import mmap
 import os
 import sys

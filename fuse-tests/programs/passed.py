@@ -1,5 +1,5 @@
-"""Does to files what its standard input says, a line each, and answers `ok` and what it found, or
-`error` and its name. Descriptors and mappings have names."""
+"""Runs one file command per line of standard input. Answers `ok` with the result, or `error` with
+the error's name. Commands refer to descriptors and mappings by name."""
 import ctypes
 import errno
 import mmap
@@ -34,7 +34,7 @@ def call(name, *a):
 
 
 class Mapping:
-    """That of Python keeps a descriptor."""
+    """A mapping made through libc, because Python's mmap keeps a descriptor open."""
 
     def __init__(self, fd):
         self.len = os.fstat(fd).st_size

@@ -1,7 +1,7 @@
 """A program that keeps its data in SQLite.
 
-    sqlite.py write DB MODE WHO ACKS    transactions for ever; a line in ACKS for each that is committed
-    sqlite.py check DB ACKS             whether the database is whole and has all of those
+    sqlite.py write DB MODE WHO ACKS    runs transactions forever; logs each commit in ACKS
+    sqlite.py check DB ACKS             checks that DB is intact and has every commit in ACKS
 """
 import os
 import sqlite3
@@ -22,7 +22,7 @@ def write(db, mode, who, acks):
     with open(acks, "a") as out:
         while True:
             c.execute("begin immediate")
-            # Above the size from which a file is not in memory while it is written, and back.
+            # Crosses the size limit for in-memory writes in both directions.
             c.execute("insert into t values(?,?,?)", (who, n, os.urandom(n * 97 % 9000 + 100)))
             c.execute("update t set b=? where who=? and n=?", (os.urandom(50), who, n // 2))
             c.execute("commit")

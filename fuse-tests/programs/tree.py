@@ -1,4 +1,4 @@
-"""Makes a tree with all that a file system can hold, in a new directory."""
+"""Creates a tree with every kind of file system entry in a new directory."""
 import os
 import socket
 import sys
@@ -53,7 +53,7 @@ os.setxattr("d/e", "security.s", b"secure")
 os.setxattr("symbolic", "trusted.link", b"on the link", follow_symlinks=False)
 for n in range(0, 200, 3):
     put(f"d/e/{n}", os.urandom(n * 7))
-# None of this second: rsync leaves a time alone that differs by less.
+# Avoid the current second: rsync does not update a time that differs by less than a second.
 ns = 1_600_000_000_123_456_789
 for at, below, names in os.walk(".", topdown=False):
     for name in names + below + ["."]:

@@ -281,7 +281,8 @@ impl LocalCell {
     /// Fetches the default branch with a read token.
     pub(super) fn read_default(&self, node: usize) -> Option<Oid> {
         let volume = &self.nodes[node];
-        // Seal first, because publishing may return the previous commit to limit its seal rate.
+        // Make the checkpoint commit first: publishing limits the rate of checkpoint commits and
+        // may return the previous commit.
         let view = volume.view();
         if view.heads.len() > 1 {
             volume

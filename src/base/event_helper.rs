@@ -110,7 +110,8 @@ fn perform(request: &HelperRequest) -> Result<(), Errno> {
         HelperCall::MoveTo(to) => {
             fs::renameat(&dir, name, open_parent(&root, to)?, to.name.as_bytes())
         }
-        // The kernel reports a new modification time alone as a write, and both times as attributes.
+        // The kernel reports a new modification time alone as a write, and both times as
+        // attributes.
         HelperCall::Modify => set_times(&dir, name, fs::UTIME_OMIT),
         HelperCall::Retouch => set_times(&dir, name, fs::UTIME_NOW),
         HelperCall::CloseWrite => {

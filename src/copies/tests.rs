@@ -1,11 +1,11 @@
-//! What the room promises: each rule by itself, and all of them in worlds in which all sorts of
-//! things go wrong (`tests/world.rs`).
+//! Tests for the promise protocol: single rules, and simulations with random faults
+//! (`tests/world.rs`).
 //!
-//! | variable | what it sets | without it |
+//! | variable | meaning | default |
 //! |---|---|---|
-//! | `CELLFS_TEST_COPIES_SEEDS` | seeds of each test of worlds | 2,000 and 500 |
-//! | `CELLFS_TEST_COPIES_FIRST` | the first of them | 1 |
-//! | `CELLFS_TEST_COPIES_WATCH` | prints what went on in one that fails | |
+//! | `CELLFS_TEST_COPIES_SEEDS` | number of seeds per simulation test | 2,000 and 500 |
+//! | `CELLFS_TEST_COPIES_FIRST` | the first seed | 1 |
+//! | `CELLFS_TEST_COPIES_WATCH` | prints the trace of a failing seed | |
 
 mod rules;
 mod seeds;

@@ -78,7 +78,8 @@ impl VolumeFs {
             Some(file) => file.metadata()?.blocks() * 512,
             None => len,
         };
-        // A failing `fallocate` fills the disk first, which would fail the writes of other programs.
+        // A failing `fallocate` fills the disk first, which would fail the writes of other
+        // programs.
         let disk = self.statfs()?;
         let free = disk.f_bavail.saturating_mul(disk.f_frsize);
         if disk.f_blocks > 0 && (end - at).saturating_sub(allocated) > free {

@@ -1,4 +1,4 @@
-//! Removing names, and the changes of records that removing and renaming share.
+//! Removes names, and builds the record changes shared by removal and rename.
 
 use std::sync::MutexGuard;
 

@@ -1,7 +1,8 @@
 //! Routes each operation to the inode table or to the virtual `.cellfs` directory.
 //!
-//! Invariant: only this module tells the two apart. Every change passes [`VolumeFs::check_inode_writable`] or
-//! [`VolumeFs::check_name_writable`], or uses a handle whose open did. Threads: any.
+//! Invariant: only this module tells the two apart. Every change passes
+//! [`VolumeFs::check_inode_writable`] or [`VolumeFs::check_name_writable`], or uses a handle whose
+//! open did. Threads: any.
 
 use std::collections::BTreeMap;
 

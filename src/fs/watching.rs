@@ -26,7 +26,7 @@ impl VolumeFs {
     /// Counts a reference of the kernel to an inode that may have lost its name.
     ///
     /// # Errors
-    /// `CacheInvalidation`.
+    /// `Stale` if the inode is unknown.
     pub fn lookup_inode(&self, ino: InodeNumber) -> FsResult<InodeStat> {
         let mut live = self.volume.lock();
         let inode = live.inode_mut(ino)?;
@@ -89,7 +89,8 @@ impl VolumeFs {
             && holds.reveal(self.mount, ino, u64::MAX)
     }
 
-    /// Returns the notice for other mounts that a name led to `before` and now leads to `after`.
+    /// Returns the invalidation that tells other mounts that a name led to `before` and now leads
+    /// to `after`.
     pub(super) fn name_notice(
         &self,
         live: &InodeTable,
@@ -104,7 +105,8 @@ impl VolumeFs {
         NameChange::between(at, before, shown(before), shown(after)).map(CacheInvalidation::changed)
     }
 
-    /// Adds a notice for watchers of other mounts for each file that `stale` lists as changed.
+    /// Adds a change event for watchers of other mounts for each file that `stale` lists as
+    /// changed.
     pub(super) fn add_write_notices(&self, stale: &mut Vec<CacheInvalidation>) {
         let live = self.volume.lock();
         let inodes = stale.iter().filter_map(|notice| match notice {

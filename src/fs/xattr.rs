@@ -159,13 +159,13 @@ impl VolumeFs {
         Ok(())
     }
 
-    /// A file is written to: its capabilities end, and with `ids` its set-id bits, since whoever
-    /// writes may not give them.
+    /// Clears a file's capabilities before a modification. With `ids`, also clears the set-id bits,
+    /// as required for an unprivileged writer.
     ///
-    /// Returns whether the file lost anything.
+    /// Returns whether the file lost a privilege.
     ///
     /// # Errors
-    /// The journal's.
+    /// Fails on a journal error.
     pub fn clear_privileges(&self, ino: InodeNumber, ids: bool) -> FsResult<bool> {
         let mut table = self.volume.lock();
         let Some(i) = table.inodes.get(&ino) else {

@@ -1,14 +1,12 @@
-//! The git door: volumes as smart HTTP repositories for unmodified git.
+//! The git gateway: serves volumes to unmodified git over smart HTTP.
 //!
-//! Stock `git upload-pack` and `git receive-pack` do the talking; what they may show and
-//! whether refs move is decided by the node through [`GitHost`]. For a push, git unpacks
-//! into a quarantine and checks connectivity, then runs our `proc-receive` hook, which asks
-//! this process over `hook.sock`; [`GitHost::push`] moves the refs. A push whose connection
-//! has gone is no longer known here, so its hook is refused.
+//! `git upload-pack` and `git receive-pack` speak the protocol, while the node controls visibility
+//! and ref updates through [`GitHost`]. For a push, git quarantines the objects, checks
+//! connectivity and runs the `proc-receive` hook. The hook calls the node over `hook.sock`, and
+//! [`GitHost::push`] updates the refs. The hooks of a disconnected push are refused.
 //!
-//! Invariant: no pack is buffered whole; each kind of request runs at most [`CHILDREN_MAX`] git
-//! processes;
-//! a client that goes takes its git processes with it.
+//! Invariants: no pack is buffered whole, each kind of request runs at most [`CHILDREN_MAX`] git
+//! processes, and a disconnect terminates the client's git processes.
 
 mod body;
 mod child;
@@ -79,8 +77,8 @@ pub trait GitHost: Send + Sync + 'static {
     /// creates a missing volume. Peers need not learn of the volume before the first push.
     async fn repo(&self, volume: &VolumeName, create: bool) -> Result<PathBuf, GitRefusal>;
 
-    /// Called before refs are listed for a client that fetches: what is to be handed out is
-    /// sealed and the default branch set to it.
+    /// Fixes the current view with a checkpoint commit and points the default branch at the view.
+    /// Called before listing refs for a fetch.
     async fn publish_main(&self, volume: &VolumeName) -> Result<(), GitRefusal>;
 
     /// Checks the objects that a fetch names. By default the whole repository is exported.

@@ -1,17 +1,18 @@
-//! Files of a volume by their SHA-256: large ones of its folder, what came by git-lfs, what was added.
+//! Index from SHA-256 to manifest, for the large files of a volume: files in the mounted folder,
+//! git-lfs uploads, and files stored with `cellfs add`.
 //!
-//! The bytes are in the volume's store of chunks; the manifests are git objects in its
-//! repository, where nothing may name them; `lfs/heads` says which is of which file.
+//! Content lives in the chunk store. Manifests are git objects, possibly unreferenced by any
+//! commit. `lfs/heads` persists the index.
 //!
-//! Invariants: a manifest is durable before it is noted, and noted before the bytes are taken, so
-//! whatever bytes are here can be named again. A note says nothing about which bytes are here, nor
-//! that the list is of the file that it is called: members may lie. Of several lists of one file
-//! those are hashed that are here, and what is read of one that was not is hashed on the way
-//! (`verify.rs`).
-//! Threads: any, and one of its own, which surveys.
+//! Invariants: a manifest is durable before being indexed, and indexed before the content is
+//! stored, so stored content can always be found again. An index entry proves neither that the
+//! content is local nor that the manifest matches the SHA-256, because members may lie. If several
+//! manifests claim the same SHA-256, the node hashes the manifests whose chunks are on disk.
+//! Content of an unverified manifest is hashed while being read (`verify.rs`). Threads: any, plus a
+//! dedicated thread for chunking and hashing.
 //!
-//! `lfs/heads` is `cellfsL1`, then records of 66 bytes: a manifest's head and the CRC-32 of it.
-//! What follows the last sound record at the end is cut off by the next write.
+//! `lfs/heads` holds `cellfsL1`, then 66-byte records: a manifest head and its CRC-32. The next
+//! write truncates anything after the last valid record.
 
 mod add;
 mod chunker;

@@ -35,7 +35,8 @@ pub(super) enum PeerRequestKind {
 }
 
 impl PeerRequestKind {
-    /// Decodes the kind byte. A byte assigned twice is an unreachable pattern, which fails the lints.
+    /// Decodes the kind byte. A byte assigned twice is an unreachable pattern, which fails the
+    /// lints.
     pub(super) fn from_byte(byte: u8) -> Option<Self> {
         match byte {
             KIND_GIT_OBJECTS => Some(Self::GitObjects),

@@ -39,7 +39,7 @@ pub(crate) enum JoinMethod {
     /// variant as malformed.
     Signed {
         name: TokenName,
-        /// The signature of [`session_challenge`] by [`Token::signing_key`].
+        /// The signature of [`session_challenge`] by [`InviteToken::signing_key`].
         signature: Vec<u8>,
     },
 }
@@ -136,7 +136,8 @@ pub(crate) fn issuer_proof(
     )
 }
 
-/// The bytes that a joiner signs for [`JoinMethod::Signed`]; they are valid for one TLS session only.
+/// The bytes that a joiner signs for [`JoinMethod::Signed`]; they are valid for one TLS session
+/// only.
 pub(crate) fn session_challenge(exporter: &[u8; 32], joiner: NodeId, member: NodeId) -> Vec<u8> {
     [
         &b"cellfs join signature v1\0"[..],

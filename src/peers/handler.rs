@@ -8,8 +8,8 @@ use crate::base::id::NodeId;
 /// The application's handler for requests from members.
 #[async_trait]
 pub trait PeerRequestHandler: Send + Sync + 'static {
-    /// Serves a request that a member opened with `PeerNetwork::request`. Ends the reply with
-    /// [`SendStream::finish`] or `shutdown`; a reply dropped before is seen as broken off. What is
-    /// written is sure to be on its way after a flush, or the end.
+    /// Serves a request opened with `PeerNetwork::request`. The handler must end the reply with
+    /// [`SendStream::finish`] or `shutdown`, or the peer sees an aborted stream. Written bytes may
+    /// stay buffered until a flush or the end.
     async fn serve(&self, peer: NodeId, request: RecvStream, reply: SendStream);
 }

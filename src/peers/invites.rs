@@ -1,8 +1,8 @@
-//! The issuer's ledger of tickets: what was promised to whom, and what is spent.
+//! The issuer's ledger of tickets and redemptions.
 //!
-//! Invariant: a use is on disk before the certificate it pays for leaves this node, so a
-//! crash can waste a use and never grant one twice. The same node asking again gets the same
-//! answer for the same use. Uses at other members count through the membership log.
+//! Invariants: a redemption is durable before the certificate is sent, so a crash can waste a use
+//! but never grant a use twice. Redeeming is idempotent per node. Uses at other members count
+//! through the membership log.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

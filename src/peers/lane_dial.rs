@@ -1,5 +1,5 @@
-//! The client side of lanes: takes a lane from the pool of a link, and dials more lanes in the
-//! background.
+//! The client side of bulk connections: takes a connection from the pool of a link, and dials more
+//! connections in the background.
 
 use std::io;
 use std::net::SocketAddr;

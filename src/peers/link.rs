@@ -1,9 +1,9 @@
-//! A link: the one live connection to a member, with its queues.
+//! A link: the single live connection to a member, with its queues.
 //!
-//! Invariant: there is at most one link per member; of two connections the one whose dialler
-//! has the smaller id serves, of two by the same dialler the newer, and a restarted peer's
-//! always. Queues to a link are bounded and drop what is new when full: state, membership
-//! and announcements are repaired by later rounds, so a slow peer never slows the others.
+//! Invariants: a member has at most one link. Between two connections, the dialler with the smaller
+//! id wins; if the dialler is the same, the newer connection wins. A restarted peer's connection
+//! always wins. Queues are bounded and drop new items when full, so a slow peer never slows other
+//! peers. Later rounds repair state, membership and announcements.
 
 use std::sync::Arc;
 

@@ -1,8 +1,8 @@
-//! The list of members as people see it, and the room's housekeeping.
+//! The member list for display, and periodic housekeeping.
 //!
-//! Invariant: the list comes from the log (who), the links and gossip (whether alive) and the
-//! pending lists of all nodes (who waits); it decides nothing. One task: every
-//! few seconds it republishes our own facts and asks linked peers whose log differs.
+//! The list combines the membership log, liveness from links and gossip, and the pending lists of
+//! every node. No decision depends on the list. Every few seconds, a task republishes the local
+//! addresses and log digest, and syncs with connected peers whose log differs.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

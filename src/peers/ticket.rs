@@ -159,8 +159,8 @@ pub struct InviteTicket {
     pub nodes: Vec<NodeAddr>,
     /// The secret.
     pub token: InviteToken,
-    /// When it expires, in seconds since 1970 by the issuer's clock. For display: the
-    /// member that redeems the ticket checks the expiry.
+    /// Expiry in Unix seconds, by the issuer's clock. For display: the member that redeems the
+    /// ticket checks the expiry.
     pub expires_s: u64,
 }
 

@@ -51,8 +51,8 @@ const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 const SEND_WINDOW_BYTES: u64 = 8 << 20;
 /// Maximum number of concurrent streams per member and stream type.
 const MEMBER_STREAMS_MAX: u32 = 256;
-/// A silent connection is pinged this often and given up after this long.
-/// Pings are most of the cost of an idle node; iroh allows no interval above 5 s.
+/// Ping interval of an idle connection. The idle timeouts follow. Pings are most of the cost of an
+/// idle node; iroh allows no interval above 5 s.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
 const PATH_IDLE_MAX: Duration = Duration::from_secs(8);
 const IDLE_MAX: Duration = Duration::from_secs(8);

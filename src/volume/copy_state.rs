@@ -1,17 +1,18 @@
-//! What large files are to this node: whether what is here of one counts as a copy.
+//! Tracks whether the local content of a large file counts as a replica.
 //!
-//! A file *counts* when all of it was here once, written, added or kept: its bytes stay until others
-//! have promised to keep theirs ([`crate::copies`]), also if some of them were damaged since. It is
-//! *away* when they have, or when never all of it was here and it is not wanted: what is here of it
-//! is a cache, and may go at any time. Of all others nothing is known: they are on their way, or
-//! were whole before this was noted.
+//! A file is *retained* once the node has had the complete content, whether written, added or
+//! fetched to keep. The content stays, even if partly damaged, until peers promise to keep a copy
+//! ([`crate::copies`]). A file is *cached* after peers have promised, or if the file is unwanted
+//! and was never complete locally. Cached content may be evicted at any time. The remaining files
+//! have no state: the download is in progress, or finished before the state was recorded.
 //!
-//! Invariant: what is committed or added here counts, durable, before anybody is told that it lasts.
-//! That a file went away may be forgotten by a crash: it counts then as it did. Threads: any.
+//! Invariant: a file committed or added locally is durably marked as retained before the operation
+//! is acknowledged. A crash may lose a transition to cached, which only restores the previous
+//! state. Threads: any.
 //!
-//! The file `away` is `cellfsA1`, then records of 25 bytes: 1 if the file is away, 2 if it counts, 0
-//! if nothing is known any more, the head of its manifest, and the CRC-32 of both. What follows the
-//! last sound record is cut off by the next write.
+//! Format of the file `away`: the magic `cellfsA1`, then 25-byte records. A record is a state byte
+//! (0 no state, 1 cached, 2 retained), the id of the manifest head, and a CRC-32 of the two fields.
+//! The next write truncates anything after the last valid record.
 
 use std::collections::HashMap;
 use std::io;

@@ -230,7 +230,7 @@ fn read_pointer(repo: &BareRepo, blob: &Oid) -> record::RecordResult<Option<Sha2
         Ok(size) if POINTER_BYTES.contains(&size) => {
             Ok(parse_pointer(&repo.get(blob, ObjectKind::Blob)?).map(|(sha256, _)| sha256))
         }
-        // The merged text of an unsealed view is not in the repository.
+        // The merged text of a view without a checkpoint commit is not in the repository.
         Ok(_) | Err(ObjectError::Missing(_)) => Ok(None),
         Err(error) => Err(error.into()),
     }

@@ -24,7 +24,7 @@ pub(super) struct PublishState {
 }
 
 impl VolumeWorker<'_> {
-    /// See [`Volume::publish_main`].
+    /// See [`super::Volume::publish_main`].
     pub(super) fn publish_main(&mut self) -> VolumeResult<Option<Oid>> {
         self.commit(false)?;
         self.prepare_fetch()?;

@@ -7,8 +7,9 @@
 //! as usual. If the new process dies midway, normal recovery from the journal still works.
 //!
 //! The file consists of length-prefixed frames: a header, then the inodes. The reader must have the
-//! same [`crate::base::format::HANDOVER`] version; increase the version when [`VolumeInode`] or a type in
-//! this module changes. The file is never synced, since the file is not read after a reboot.
+//! same [`crate::base::format::HANDOVER`] version; increase the version when [`VolumeInode`] or a
+//! type in this module changes. The file is never synced, since the file is not read after a
+//! reboot.
 //!
 //! Invariant: the caller ensures that no mount operation runs between writing and restoring the
 //! table. Threads: any thread that may block, and the worker.

@@ -1,11 +1,10 @@
-//! The table behind the mount: inodes, the names that differ from the view, changes to commit.
+//! The inode table behind the mounts: inodes, names that differ from the view, and uncommitted
+//! changes.
 //!
-//! Invariant: what the mount shows = the view + the names and bytes marked here. An inode's
-//! bytes change only by writes through the mount and by remote appends; any other remote version
-//! gets an inode of its own.
-//!
-//! All of it is under one mutex of [`super::Volume`], which is never held
-//! while waiting for the kernel, the disk's fsync or the network.
+//! Invariant: a mount shows the view plus the names and content recorded in the table. An inode's
+//! content changes only by writes through a mount and by remote appends; any other remote version
+//! gets a new inode. A single mutex in [`super::Volume`] guards the table and is never held while
+//! waiting for the kernel, an fsync or the network.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::num::NonZeroUsize;

@@ -1,9 +1,9 @@
-//! An overlay file: the bytes of one inode that are too many for memory.
+//! Overlay files: on-disk storage for inode content that is too large for memory.
 //!
-//! Invariant: its number names it in the journal and is used once while the node runs. While the
-//! kernel hands programs the file itself, nobody is told of their writes: they are found by
-//! [`super::write_detector`]. One that is sealed is written to by nobody: it is
-//! becoming the container of a large file, or is one, by another name. Threads: any.
+//! Invariants: the journal refers to an overlay file by number, and numbers are unique within a
+//! run. Passthrough writes bypass the node, so [`super::write_detector`] has to find them. A frozen
+//! file is never written, because the file is, or is becoming, a hard link to a container. Threads:
+//! any.
 
 use std::fs::{File, Metadata};
 use std::io;
@@ -175,7 +175,8 @@ impl OverlayFile {
         self.reserved_end.fetch_min(len, Ordering::Relaxed);
     }
 
-    /// Whether reserved space is still unwritten. Such a file stays in the overlay after its commit.
+    /// Whether reserved space is still unwritten. Such a file stays in the overlay after its
+    /// commit.
     pub(super) fn has_reservation(&self) -> bool {
         let end = self.reserved_end.load(Ordering::Relaxed);
         let first_hole = |file| rustix::fs::seek(file, rustix::fs::SeekFrom::Hole(0)).unwrap_or(0);
@@ -294,7 +295,7 @@ impl OverlayFile {
         self.needs_journal_entry.store(false, Ordering::Release);
     }
 
-    /// To read from, and to make its bytes durable.
+    /// Returns a descriptor for reading and syncing.
     ///
     /// # Errors
     /// If the file has to be reopened and that fails.

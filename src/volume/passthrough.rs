@@ -3,8 +3,8 @@
 //! Passthrough reads and writes cause no FUSE request, and a mapping stays writable after the
 //! descriptor is closed and the inode forgotten. So for a writable passthrough file:
 //!
-//! - The journal durably binds the overlay file before the first write ([`JournalPatch::Bind`]). Recovery
-//!   compares the content with the bound blob.
+//! - The journal durably binds the overlay file before the first write ([`JournalPatch::Bind`]).
+//!   Recovery compares the content with the bound blob.
 //! - Writes are detected by timestamp ([`InodeTable::detect_writes`]): periodically, and on every
 //!   stat, sync, close or further operation on the file.
 //! - The file stays bound until the last close, and until a lease proves that no writable mapping

@@ -1,7 +1,7 @@
 //! Moves the inode table from one view to the next, and lists what the mounts must be told.
 //!
-//! Invariant: a name that cannot follow the view yet is in [`InodeTable::stale`], and is examined again
-//! after the next commit or merge. Threads: the volume's, under the table's lock.
+//! Invariant: a name that cannot follow the view yet is in [`InodeTable::stale`], and is examined
+//! again after the next commit or merge. Threads: the volume's, under the table's lock.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;

@@ -1,7 +1,8 @@
 //! Delays the new size of a grown file until a mount's kernel has dropped the old last page.
 //!
 //! The kernel pads the cached last page of a file with zeros. If the kernel learned the new size
-//! first, a reader would get that padding as content. Threads: any; no lock is taken under this one.
+//! first, a reader would get that padding as content. Threads: any; no lock is taken under this
+//! one.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};

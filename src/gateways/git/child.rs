@@ -38,7 +38,7 @@ pub(super) struct GitInvocation<'a> {
     pub(super) repo: &'a Path,
     /// The client's `Git-Protocol`.
     pub(super) protocol: Option<&'a str>,
-    /// Of a push: the gateway that its hooks call, and its session.
+    /// For a push: the gateway that the hooks call, and the push session.
     pub(super) push: Option<(&'a GitGateway, PushSession)>,
     pub(super) permit: OwnedSemaphorePermit,
 }

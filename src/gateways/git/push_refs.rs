@@ -1,7 +1,7 @@
 //! Replaces the default branch in the ref list of `git receive-pack`, and reports fetches.
 //!
-//! Fetching clients see the folder's latest commit. Pushing clients must not see that commit, or git
-//! would refuse their pushes because of folder writes. The host chooses another value, based on
+//! Fetching clients see the folder's latest commit. Pushing clients must not see that commit, or
+//! git would refuse their pushes because of folder writes. The host chooses another value, based on
 //! the fetches reported here.
 
 use std::io;

@@ -86,7 +86,7 @@ pub struct UploadPackRequest {
     pub haves: Vec<Oid>,
 }
 
-/// The host's answer to a [`UploadPackRequest`].
+/// The host's answer to an [`UploadPackRequest`].
 #[derive(Debug, Default)]
 pub struct FetchVerdict {
     /// The named objects that must appear not to exist.

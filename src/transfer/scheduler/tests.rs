@@ -1,10 +1,10 @@
-//! What a swarm promises, in virtual time (`tests/world.rs`).
+//! Scheduler tests in virtual time (`tests/world.rs`).
 //!
-//! | variable | what it sets | without it |
+//! | variable | meaning | default |
 //! |---|---|---|
-//! | `CELLFS_SWARM_SEEDS` | seeds of `whatever_goes_wrong` | 40 |
-//! | `CELLFS_SWARM_FIRST` | the first of them | 1 |
-//! | `CELLFS_SWARM_WATCH` | prints what goes on | |
+//! | `CELLFS_SWARM_SEEDS` | number of seeds for the random fault test | 40 |
+//! | `CELLFS_SWARM_FIRST` | the first seed | 1 |
+//! | `CELLFS_SWARM_WATCH` | prints inputs and outputs | |
 
 mod faults;
 mod seeds;
