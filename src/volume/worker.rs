@@ -96,9 +96,13 @@ pub(super) fn run(volume: &Arc<Volume>, inbox: &Receiver<WorkerRequest>) {
         pushes: super::push::PushState::load(volume),
     };
     let mut next: Option<WorkerRequest> = None;
+    let mut checked_at = Instant::now();
     loop {
         let work = match next.take() {
             Some(work) => Ok(work),
+            // A steady stream of requests never lets the timeout fire, but open files still need
+            // commits, and old overlay files need releasing.
+            None if checked_at.elapsed() >= IDLE_CHECK_EVERY => Ok(WorkerRequest::Wake),
             None => inbox.recv_timeout(w.idle_timeout()),
         };
         let began = Instant::now();
@@ -111,6 +115,7 @@ pub(super) fn run(volume: &Arc<Volume>, inbox: &Receiver<WorkerRequest>) {
                 volume.woken.store(false, Ordering::Release);
                 #[cfg(test)]
                 if volume.paused.load(Ordering::Acquire) {
+                    checked_at = Instant::now();
                     continue;
                 }
                 if let Err(e) = w.commit_prehashed() {
@@ -118,6 +123,7 @@ pub(super) fn run(volume: &Arc<Volume>, inbox: &Receiver<WorkerRequest>) {
                     std::thread::sleep(RETRY_AFTER);
                 }
                 next = w.pause_after_commit(inbox, began.elapsed());
+                checked_at = Instant::now();
             }
             Ok(WorkerRequest::AdmitHeads(heads, reply)) => {
                 // Drain consecutive admit requests, to derive the view only once.

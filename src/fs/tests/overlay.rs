@@ -139,3 +139,22 @@ fn committed_content_is_freed_from_memory() {
     assert_eq!(get(&f, "closed"), "one more");
     v.stop().unwrap();
 }
+
+#[test]
+fn a_stream_of_requests_does_not_starve_the_commit_of_an_open_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let v = volume(&dir.path().join("v"), 1);
+    let f = fs(&v);
+    let ino = large::put_bytes(&f, "log", b"first");
+    v.flush_all().unwrap();
+    let before = v.view().commit;
+    f.open(ino, true).unwrap();
+    f.write(ino, 0, b"again").unwrap();
+    let no_files: crate::volume::evict::KnownFilesFn = Arc::new(Vec::new);
+    large::soon("a commit", || {
+        // Evicting an unknown file is a request to the worker that commits nothing.
+        v.evict(Vec::from_iter(before), &no_files).unwrap();
+        v.view().commit != before
+    });
+    f.release(ino, true);
+}
