@@ -29,6 +29,7 @@ pub fn errno(e: &VolumeError) -> i32 {
             Some(libc::ENOSPC | libc::EDQUOT) => libc::ENOSPC,
             Some(libc::EMFILE | libc::ENFILE) => libc::EMFILE,
             Some(libc::EFBIG) => libc::EFBIG,
+            _ if io.kind() == std::io::ErrorKind::ResourceBusy => libc::EBUSY,
             _ => libc::EIO,
         },
         VolumeError::Chunks(_) if e.is_full() => libc::ENOSPC,

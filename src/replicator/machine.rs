@@ -494,11 +494,16 @@ mod tests {
             seen: vec![(BranchId(1), 1)],
             heads: vec![(NodeId([1; 32]), head(1, 1).id)],
         }];
-        m.handle(
-            ReplicationEvent::CheckHeads { shown, rank: 0 },
-            &TwoMemberCell,
-            now,
-        )
+        let event = ReplicationEvent::CheckHeads { shown, rank: 0 };
+        let mut effects = m.handle(event, &TwoMemberCell, now);
+        // Any event also drives the fetches, which have tests of their own.
+        effects.retain(|e| {
+            !matches!(
+                e,
+                ReplicationEffect::Fetch { .. } | ReplicationEffect::CancelFetch(_)
+            )
+        });
+        effects
     }
 
     #[test]
