@@ -8,12 +8,13 @@
 //! so history is never rewritten. Nodes with the same commits give the same answers. Threads: any.
 
 use std::num::NonZeroUsize;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use lru::LruCache;
 
 use crate::base::id::{NodeId, Oid};
 use crate::base::stamp::Stamp;
+use crate::base::sync::lock;
 use crate::chunk::manifest;
 use crate::record::cache::TrieCache;
 use crate::record::commit::{self, RecordCommit};
@@ -135,8 +136,7 @@ impl VolumeHistory {
     }
 
     fn listings(&self) -> MutexGuard<'_, snapshot::ListingCache> {
-        let l = self.caches.listings.lock();
-        l.unwrap_or_else(PoisonError::into_inner)
+        lock(&self.caches.listings)
     }
 
     /// Returns an empty stage for derived objects.
@@ -147,10 +147,7 @@ impl VolumeHistory {
 
     /// Loads a record commit through the cache.
     fn load_commit(&self, id: &Oid) -> HistoryResult<Arc<HistoryCommit>> {
-        let lock = || {
-            let steps = self.caches.commits.lock();
-            steps.unwrap_or_else(PoisonError::into_inner)
-        };
+        let lock = || lock(&self.caches.commits);
         if let Some(s) = lock().get(id) {
             return Ok(s.clone());
         }

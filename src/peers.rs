@@ -15,6 +15,8 @@
 
 mod admit;
 mod bulk_connections;
+mod bulk_dial;
+mod bulk_serve;
 mod cell;
 mod config;
 mod core;
@@ -33,8 +35,6 @@ mod hello;
 mod invites;
 mod join;
 mod key;
-mod lane_dial;
-mod lane_serve;
 mod link;
 mod members;
 mod membership_log;
@@ -241,7 +241,7 @@ impl PeerNetwork {
     /// Accepts a bulk connection on the node's TCP port and returns after the TLS handshake. The
     /// handshake fails unless the client is a connected member.
     pub async fn accept_bulk(&self, begun: StartHandshake<TcpStream>) {
-        lane_serve::accept(&self.core, begun).await;
+        bulk_serve::accept(&self.core, begun).await;
     }
 
     /// Returns the connected members with round-trip times, nearest first.

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock};
 use std::thread::JoinHandle;
 
 use crate::base::durable;
@@ -45,7 +45,6 @@ mod fetch_content;
 mod git;
 mod growth;
 mod growth_checks;
-mod hand_out;
 pub mod handover;
 pub mod inode;
 pub mod inode_table;
@@ -57,6 +56,7 @@ pub mod overlay_file;
 mod passthrough;
 pub mod paths;
 mod prehash;
+mod publish;
 mod push;
 mod reconcile;
 pub mod recover;
@@ -167,7 +167,7 @@ pub struct Volume {
     /// no commit references yet.
     eviction_lock: RwLock<()>,
     refs: ref_files::RefCache,
-    published: hand_out::PublishState,
+    published: publish::PublishState,
     warnings: warnings::WarningTable,
     overlay_counter: AtomicU64,
     export: export::ExportState,
@@ -268,7 +268,7 @@ impl Volume {
             size_holds: size_holds::SizeHolds::default(),
             listener,
             refs: ref_files::RefCache::default(),
-            published: hand_out::PublishState::default(),
+            published: publish::PublishState::default(),
             warnings: Mutex::default(),
             overlay_counter: AtomicU64::new(1),
             export: export::ExportState::default(),
@@ -520,8 +520,7 @@ impl Volume {
     /// journal.
     #[must_use]
     pub fn commit_error(&self) -> Option<String> {
-        let t = self.commit_error.lock();
-        t.unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.commit_error).clone()
     }
 
     /// Describes the journal corruption found at startup, if any.

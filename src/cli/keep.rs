@@ -84,8 +84,8 @@ pub(super) fn why(args: &PlacementArgs) -> CommandResult<()> {
             Some(how) => out.line(format_args!("  not all of it is here; {}", sanitize(how)))?,
         }
         match f.nodes.is_empty() {
-            true => out.line("  nobody who can be asked has any of it")?,
-            false => out.line(format_args!("  who has it: {}", holders(f).join(", ")))?,
+            true => out.line("  no connected node has any of its content")?,
+            false => out.line(format_args!("  stored on: {}", holders(f).join(", ")))?,
         }
     }
     print_omissions(&mut out, &report)

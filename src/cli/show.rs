@@ -203,8 +203,8 @@ pub(super) fn scrub(state: &Path, json: bool) -> CommandResult<()> {
         .map(|s| {
             let damaged = match s.damaged {
                 0 => "nothing".to_owned(),
-                1 => "1 piece, which comes again".to_owned(),
-                n => format!("{n} pieces, which come again"),
+                1 => "1 chunk, which is fetched again".to_owned(),
+                n => format!("{n} chunks, which are fetched again"),
             };
             let mb = s.bytes / 1_000_000;
             vec![

@@ -6,7 +6,7 @@
 //! until the state changes.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use serde::Serialize;
 
@@ -233,8 +233,7 @@ impl VolumeHistory {
     /// Fails if the records cannot be read.
     pub fn conflicts(&self, now: &HistoryTip) -> HistoryResult<Arc<Vec<PathConflict>>> {
         {
-            let kept = self.caches.conflicts.lock();
-            if let Some((state, all)) = &*kept.unwrap_or_else(PoisonError::into_inner)
+            if let Some((state, all)) = &*lock(&self.caches.conflicts)
                 && *state == now.state
             {
                 return Ok(all.clone());

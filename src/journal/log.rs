@@ -396,8 +396,7 @@ impl Journal {
     /// Returns whether an entry is durable.
     #[must_use]
     pub fn is_durable(&self, number: u64) -> bool {
-        let d = self.durable.lock();
-        d.unwrap_or_else(std::sync::PoisonError::into_inner).upto > number
+        lock(&self.durable).upto > number
     }
 
     /// Stops all further appends.

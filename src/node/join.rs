@@ -34,7 +34,7 @@ pub(super) async fn load_or_join_cell(
         }
         Err(PeersError::NoCell) => {}
         Err(e) if options.join.is_empty() => return Err(e.into()),
-        Err(e) => tracing::info!(error = %e, "joining anew"),
+        Err(e) => tracing::info!(error = %e, "joining again"),
     }
     let (targets, failures) = JoinTarget::parse_all(&options.join);
     for failure in failures {

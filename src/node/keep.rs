@@ -15,7 +15,7 @@ pub(super) mod tags;
 
 use std::collections::{BTreeSet, HashMap};
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
@@ -135,10 +135,8 @@ pub(super) async fn run(node: Arc<NodeInner>) {
                 continue;
             };
             let n = node.clone();
-            let scanned = tokio::task::spawn_blocking(move || {
-                let guard = n.scans.scan_lock.lock();
-                n.scan_locked(&v, &guard.unwrap_or_else(PoisonError::into_inner))
-            });
+            let scanned =
+                tokio::task::spawn_blocking(move || n.scan_locked(&v, &lock(&n.scans.scan_lock)));
             let scanned = scanned.await;
             let why = match scanned {
                 Ok(Ok(())) => continue,
@@ -158,8 +156,7 @@ pub(super) async fn run(node: Arc<NodeInner>) {
 impl NodeInner {
     /// Scans a volume immediately. Blocking.
     pub(super) fn scan_now(&self, v: &Arc<Volume>) -> VolumeResult<()> {
-        let guard = self.scans.scan_lock.lock();
-        self.scan_locked(v, &guard.unwrap_or_else(PoisonError::into_inner))
+        self.scan_locked(v, &lock(&self.scans.scan_lock))
     }
 
     /// Scans a volume under the scan lock, so a second caller finds the downloads already started.

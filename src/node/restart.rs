@@ -14,8 +14,8 @@ use std::os::fd::{OwnedFd, RawFd};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Mutex;
 use std::sync::atomic::Ordering;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -204,10 +204,8 @@ impl NodeInner {
 
     /// Resumes serving the previous process's mounts. Blocking.
     pub(super) fn take_over_mounts(&self) {
-        let InheritedMounts { all, mut devices } = {
-            let before = self.inherited.mounts.lock();
-            std::mem::take(&mut *before.unwrap_or_else(PoisonError::into_inner))
-        };
+        let InheritedMounts { all, mut devices } =
+            { std::mem::take(&mut *lock(&self.inherited.mounts)) };
         for (name, handed) in all {
             let Some(device) = devices.remove(&handed.device) else {
                 continue;

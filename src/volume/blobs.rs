@@ -10,7 +10,7 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
 use lru::LruCache;
@@ -121,8 +121,7 @@ impl Volume {
                     Some(b) => b,
                     None => {
                         let b = self.repo.get(id, ObjectKind::Blob)?;
-                        let memory = self.blobs.memory.lock();
-                        let mut m = memory.unwrap_or_else(PoisonError::into_inner);
+                        let mut m = lock(&self.blobs.memory);
                         m.put(*id, b.clone());
                         b
                     }
@@ -133,8 +132,7 @@ impl Volume {
     }
 
     fn lock_cache_files(&self) -> MutexGuard<'_, LruCache<Oid, (Arc<File>, u64)>> {
-        let open = self.blobs.open.lock();
-        open.unwrap_or_else(PoisonError::into_inner)
+        lock(&self.blobs.open)
     }
 
     /// Returns the cache file of a blob, creating the file if needed.
@@ -281,8 +279,7 @@ impl Volume {
     }
 
     fn overlays(&self) -> MutexGuard<'_, BTreeMap<u64, Weak<OverlayFile>>> {
-        let o = self.blobs.overlays.lock();
-        o.unwrap_or_else(PoisonError::into_inner)
+        lock(&self.blobs.overlays)
     }
 
     /// Syncs an overlay file and the overlay directory.

@@ -8,8 +8,8 @@
 //! Invariant: the view's heads are durable even then. Threads: the worker; any thread may check the
 //! state.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
 
 use super::chain::{CommitContext, CommitStorage};
 use super::derive;
@@ -117,8 +117,7 @@ impl VolumeWorker<'_> {
         if !volume.is_waiting_for_space() {
             return Ok(());
         }
-        let deferred = volume.deferred_recovery.lock();
-        let deferred = deferred.unwrap_or_else(PoisonError::into_inner).clone();
+        let deferred = lock(&volume.deferred_recovery).clone();
         let (previous_run, recovered_files) = match deferred {
             None => return Ok(()),
             Some(DeferredRecovery::Cleanup(previous_run)) => (previous_run, None),

@@ -1,6 +1,6 @@
 //! Commits that git requests cause, which contain nothing from the journal.
 //!
-//! Runs on the volume's thread. [`super::push`] decides pushes; [`super::hand_out`] serves fetches.
+//! Runs on the volume's thread. [`super::push`] decides pushes; [`super::publish`] serves fetches.
 
 use super::VolumeResult;
 use super::chain::{self, DurableCommit, JournalCoverage, PreparedCommit};

@@ -20,7 +20,7 @@
 use std::fs::File;
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 
 use super::commit::CommittedBlobs;
 use super::inode::{
@@ -312,8 +312,7 @@ impl Volume {
     }
 
     fn orphans(&self) -> MutexGuard<'_, Vec<(PathBuf, File)>> {
-        let all = self.blobs.orphans.lock();
-        all.unwrap_or_else(PoisonError::into_inner)
+        crate::base::sync::lock(&self.blobs.orphans)
     }
 
     /// Deletes the files of [`Self::set_orphans_aside`] that have no writers left and whose content

@@ -8,6 +8,8 @@ mod clients;
 mod default_branch;
 mod import;
 mod lineage;
+mod positions;
+pub(super) mod state;
 mod verdict;
 
 use std::collections::BTreeMap;
@@ -27,24 +29,6 @@ use import::BranchUpdate;
 
 /// The outcome of one ref update. The client shows the text of a refusal.
 pub type RefVerdict = Result<(), String>;
-
-/// What the volume's thread remembers between pushes.
-#[derive(Debug)]
-pub(super) struct PushState {
-    records: base::ContentIndex,
-    clients: clients::ClientPositions,
-    lineage: lineage::LineageCache,
-}
-
-impl PushState {
-    pub(super) fn load(volume: &Volume) -> Self {
-        Self {
-            records: base::ContentIndex::default(),
-            clients: clients::ClientPositions::load(volume),
-            lineage: lineage::LineageCache::default(),
-        }
-    }
-}
 
 impl Volume {
     /// Fails if a peer would refuse the pushed objects, which would stop replication for good.

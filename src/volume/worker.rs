@@ -75,7 +75,7 @@ pub(super) struct VolumeWorker<'a> {
     pub(super) prehash: PrehashThread,
     /// Files from the last push, to check for git-lfs pointers.
     pub(super) pushed: Vec<(FileId, Dot, Oid)>,
-    pub(super) pushes: super::push::PushState,
+    pub(super) pushes: super::push::state::PushState,
 }
 
 /// Runs the worker until a stop request arrives or the channel closes.
@@ -93,7 +93,7 @@ pub(super) fn run(volume: &Arc<Volume>, inbox: &Receiver<WorkerRequest>) {
         passthrough_polled_at: Instant::now(),
         prehash: PrehashThread::default(),
         pushed: Vec::new(),
-        pushes: super::push::PushState::load(volume),
+        pushes: super::push::state::PushState::load(volume),
     };
     let mut next: Option<WorkerRequest> = None;
     let mut checked_at = Instant::now();

@@ -210,13 +210,13 @@ fn forged_and_genuine_content_stay_separate() {
     let other = try_passthrough(&f, mine, false).expect("by the file itself");
     other.file().unwrap().read_exact_at(&mut read, 0).unwrap();
     assert!(read == t.truth);
-    let access = OpenAccess {
+    let access = crate::fs::OpenAccess {
         write: true,
         keeps_content: true,
         passthrough: true,
     };
     let refusal = f.open_with_access(lie, access).unwrap_err();
-    assert_eq!(errno(&refusal), libc::EBUSY);
+    assert_eq!(crate::fs::errno(&refusal), libc::EBUSY);
     other.file().unwrap().read_exact_at(&mut read, 0).unwrap();
     assert!(read == t.truth);
     let container = t.b.chunks().unwrap().container(&t.sha256).unwrap();

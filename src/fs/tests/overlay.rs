@@ -148,7 +148,7 @@ fn a_stream_of_requests_does_not_starve_the_commit_of_an_open_file() {
     let ino = large::put_bytes(&f, "log", b"first");
     v.flush_all().unwrap();
     let before = v.view().commit;
-    f.open(ino, true).unwrap();
+    f.open(ino, true, false).unwrap();
     f.write(ino, 0, b"again").unwrap();
     let no_files: crate::volume::evict::KnownFilesFn = Arc::new(Vec::new);
     large::soon("a commit", || {

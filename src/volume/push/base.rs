@@ -3,7 +3,7 @@
 //! A push means the difference between that state and the pushed tree, whether or not the push is
 //! forced. Folder writes outside that state are concurrent with the push and survive.
 
-use std::collections::{HashMap, HashSet, VecDeque};
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use super::import::BranchUpdate;
@@ -12,45 +12,13 @@ use crate::base::id::Oid;
 use crate::base::stamp::Dot;
 use crate::merge::unrecorded::UnrecordedCommits;
 use crate::merge::view::dot_of;
-use crate::record::commit::{self as record_commit, has_seen};
+use crate::record::commit::has_seen;
 use crate::record::git_commit::{self, GitCommit};
 use crate::record::ref_markers::{PUSHED, PUSHED_STATE};
 use crate::store::objects::{MemoryStore, ObjectStore};
 use crate::volume::view::{HeadInfo, View};
 use crate::volume::worker::VolumeWorker;
 use crate::volume::{VolumeResult, derive};
-
-/// Finds record commits by their content commit or by their dot.
-#[derive(Debug, Default)]
-pub(super) struct ContentIndex {
-    by_content: HashMap<Oid, Oid>,
-    by_dot: HashMap<Dot, Oid>,
-    indexed: HashSet<Oid>,
-}
-
-impl ContentIndex {
-    /// Adds the history of the view. A failure leaves the index unchanged.
-    fn extend(&mut self, view: &View) -> VolumeResult<()> {
-        let mut new = Self::default();
-        let mut queue: VecDeque<Oid> = view.heads.iter().map(|head| head.id).collect();
-        while let Some(id) = queue.pop_front() {
-            if self.indexed.contains(&id) || !new.indexed.insert(id) {
-                continue;
-            }
-            let record = record_commit::decode(&*view.stage, &id)?;
-            if let Some(content) = record.head.content {
-                // The walk meets the latest record of a content commit first.
-                new.by_content.entry(content).or_insert(id);
-            }
-            new.by_dot.insert(record.head.stamp.dot(), id);
-            queue.extend(record.frontier);
-        }
-        self.by_content.extend(new.by_content);
-        self.by_dot.extend(new.by_dot);
-        self.indexed.extend(new.indexed);
-        Ok(())
-    }
-}
 
 /// A state that is part of the base, with the dot of the real commit that introduced the state.
 type BasePart = (Dot, HeadInfo);

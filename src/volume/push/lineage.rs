@@ -20,15 +20,6 @@ use crate::volume::worker::VolumeWorker;
 /// Commits of earlier forced pushes that the [`REPLACED`] note keeps.
 const EARLIER_REPLACED_MAX: usize = 1024;
 
-/// Results that keep walks short. Each is valid for one blob of refs, whose id comes first.
-#[derive(Debug, Default)]
-pub(super) struct LineageCache {
-    /// A content commit that reaches no replaced commit.
-    clean: Option<(Oid, Oid)>,
-    /// A content commit and its pushed tips.
-    tips: Option<(Oid, Oid, Vec<Oid>)>,
-}
-
 pub(super) fn marked_tips(refs: &VolumeRefs) -> Vec<Oid> {
     refs.values(PUSHED).iter().map(|value| value.to).collect()
 }

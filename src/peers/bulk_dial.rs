@@ -103,7 +103,7 @@ impl BulkPool {
                 }
                 Ok(_) => {}
                 Err(error) => {
-                    tracing::debug!(peer = ?link.node, %error, pause = ?ours.pause, "no lane");
+                    tracing::debug!(peer = ?link.node, %error, pause = ?ours.pause, "cannot open a bulk connection");
                     ours.try_at = Instant::now() + ours.pause;
                     ours.pause = (2 * ours.pause).min(PAUSE_MAX);
                 }
@@ -174,7 +174,7 @@ impl super::PeerNetwork {
                     let hello = tokio_rustls::rustls::server::Acceptor::default();
                     let begun = tokio_rustls::LazyConfigAcceptor::new(hello, socket).await;
                     if let Ok(begun) = begun {
-                        super::lane_serve::accept(&core, begun).await;
+                        super::bulk_serve::accept(&core, begun).await;
                     }
                 });
             }

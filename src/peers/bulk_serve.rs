@@ -34,7 +34,7 @@ pub(crate) async fn accept(core: &Arc<PeerContext>, begun: StartHandshake<TcpStr
             core.spawn(async move {
                 tokio::select! {
                     ended = serve(&task_core, &link, lane) => {
-                        tracing::trace!(peer = ?link.node, ?ended, "a lane ended");
+                        tracing::trace!(peer = ?link.node, ?ended, "a bulk connection ended");
                     }
                     _ = link.conn.ended() => {}
                     () = task_core.stopped() => {}
@@ -42,7 +42,7 @@ pub(crate) async fn accept(core: &Arc<PeerContext>, begun: StartHandshake<TcpStr
                 drop(place);
             });
         }
-        Ok(Err(error)) => tracing::debug!(?addr, %error, "no lane for it"),
+        Ok(Err(error)) => tracing::debug!(?addr, %error, "cannot open a bulk connection"),
         Err(_) => tracing::debug!(?addr, "bulk connection handshake timed out"),
     }
 }

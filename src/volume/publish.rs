@@ -20,7 +20,7 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(200);
 /// State that outlives one request of a fetching client.
 #[derive(Debug, Default)]
 pub(super) struct PublishState {
-    sealed: Mutex<Option<Instant>>,
+    last_checkpoint: Mutex<Option<Instant>>,
 }
 
 impl VolumeWorker<'_> {
@@ -35,14 +35,14 @@ impl VolumeWorker<'_> {
         };
         if !v.repo().has(&commit)? {
             let recent = {
-                let s = lock(&v.published.sealed);
+                let s = lock(&v.published.last_checkpoint);
                 s.is_some_and(|t| t.elapsed() < CHECKPOINT_INTERVAL)
             };
             if recent && let Some(last) = v.repo().get_ref(&v.ref_table(&view)?.default) {
                 return Ok(Some(last));
             }
             self.checkpoint(&view)?;
-            let mut s = lock(&v.published.sealed);
+            let mut s = lock(&v.published.last_checkpoint);
             *s = Some(Instant::now());
         }
         let commit = v.exported(self.refresh_export(commit)?)?;

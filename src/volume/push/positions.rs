@@ -1,0 +1,149 @@
+//! Tracks the commits at which the clones of a volume stand.
+//!
+//! The positions are local hints in the file `git-clients`, which is not synced. Without the
+//! file, the node advertises the last pushed commit, which every acceptable push contains.
+
+use crate::base::id::Oid;
+use crate::base::ref_update::FetchReport;
+use crate::record::commit_graph::CommitGraph;
+use crate::store::objects::ObjectStore;
+use crate::volume::{Volume, VolumeResult};
+
+const FILE_NAME: &str = "git-clients";
+/// Most clones that are tracked, and most served commits that are remembered.
+const TRACKED_MAX: usize = 64;
+
+/// Where the clones stand that could push to the default branch.
+#[derive(Debug, Default, Clone, PartialEq, Eq)]
+pub(super) struct ClientPositions {
+    /// Identifies the pushes that the positions follow. Empty before the first push.
+    pub(super) epoch: String,
+    /// One commit for each clone, oldest first.
+    pub(super) positions: Vec<Oid>,
+    /// Commits that clients recently fetched or pushed, on any branch.
+    pub(super) served: Vec<Oid>,
+    /// Some clones were not counted, so the advertised value must not advance.
+    pub(super) uncounted: bool,
+    /// A shallow clone lacks the oldest position, so no value suits all clones.
+    pub(super) shallow: bool,
+    /// The next advertisement ignores `shallow`, to let a refused forced push succeed.
+    pub(super) reveal: bool,
+}
+
+impl ClientPositions {
+    pub(super) fn load(volume: &Volume) -> Self {
+        let text = std::fs::read_to_string(volume.dir().join(FILE_NAME)).unwrap_or_default();
+        Self::parse(&text, &**volume.repo()).unwrap_or_else(|| {
+            let table = volume.ref_table(&volume.view());
+            let was_served = table
+                .ok()
+                .and_then(|table| volume.repo().get_ref(&table.default));
+            Self {
+                served: was_served.into_iter().collect(),
+                uncounted: was_served.is_some(),
+                ..Self::default()
+            }
+        })
+    }
+
+    fn parse(text: &str, objs: &dyn ObjectStore) -> Option<Self> {
+        let id = |hex: &str| {
+            Oid::from_hex(hex.as_bytes())
+                .ok()
+                .filter(|id| objs.has(id).unwrap_or(false))
+        };
+        let ids = |line: &str| {
+            line.split_whitespace()
+                .map(id)
+                .collect::<Option<Vec<Oid>>>()
+        };
+        let mut lines = text.lines();
+        Some(Self {
+            epoch: lines.next()?.to_owned(),
+            positions: ids(lines.next()?)?,
+            served: ids(lines.next()?)?,
+            uncounted: lines.next()?.parse().ok()?,
+            shallow: lines.next()?.parse().ok()?,
+            reveal: false,
+        })
+    }
+
+    pub(super) fn save(&self, volume: &Volume) {
+        let (positions, served) = (join_ids(&self.positions), join_ids(&self.served));
+        let text = format!(
+            "{}\n{positions}\n{served}\n{}\n{}\n",
+            self.epoch, self.uncounted, self.shallow
+        );
+        if let Err(error) = std::fs::write(volume.dir().join(FILE_NAME), text) {
+            tracing::debug!(%error, "cannot save the positions of git clients");
+        }
+    }
+
+    /// Returns whether a clone stands at this commit.
+    pub(super) fn holds(&self, commit: Oid) -> bool {
+        self.positions.contains(&commit)
+    }
+
+    pub(super) fn reveal_once(&mut self) {
+        self.reveal = self.shallow;
+    }
+
+    pub(super) fn remember_served(&mut self, commits: &[Oid]) {
+        self.served.retain(|id| !commits.contains(id));
+        self.served.splice(..0, commits.iter().copied());
+        self.served.truncate(TRACKED_MAX);
+    }
+
+    /// Starts over after a push. Only the pusher has the commit, unless the node served it before.
+    pub(super) fn start_epoch(
+        &mut self,
+        graph: CommitGraph<'_>,
+        epoch: String,
+        tips: &[Oid],
+    ) -> VolumeResult<()> {
+        self.epoch = epoch;
+        self.uncounted = tips.len() == 1 && graph.range(tips, &self.served)?.is_empty();
+        self.shallow = false;
+        self.positions = if tips.len() == 1 {
+            tips.to_vec()
+        } else {
+            Vec::new()
+        };
+        self.remember_served(tips);
+        Ok(())
+    }
+
+    /// Moves the clone that reported one of the positions to `commit`, or counts a new clone.
+    pub(super) fn advance(
+        &mut self,
+        graph: CommitGraph<'_>,
+        commit: Oid,
+        fetch: &FetchReport,
+    ) -> VolumeResult<()> {
+        self.uncounted |= self.positions.len() >= TRACKED_MAX;
+        if !self.uncounted {
+            if let Some(at) = self
+                .positions
+                .iter()
+                .rposition(|id| fetch.haves.contains(id))
+            {
+                self.positions.remove(at);
+            }
+            let generation = graph.node(commit)?.generation;
+            let is_older = |id: &Oid| {
+                graph
+                    .node(*id)
+                    .is_ok_and(|node| node.generation <= generation)
+            };
+            self.positions
+                .insert(self.positions.partition_point(is_older), commit);
+        }
+        let is_ahead = self.positions.first() != Some(&commit);
+        self.shallow = is_ahead && (self.shallow || fetch.deepens);
+        Ok(())
+    }
+}
+
+pub(super) fn join_ids(ids: &[Oid]) -> String {
+    ids.iter().map(Oid::to_string).collect::<Vec<_>>().join(" ")
+}

@@ -1,0 +1,69 @@
+//! The indexes and caches that the volume's thread keeps between pushes.
+
+use std::collections::{HashMap, HashSet, VecDeque};
+
+use super::positions::ClientPositions;
+use crate::base::id::Oid;
+use crate::base::stamp::Dot;
+use crate::record::commit as record_commit;
+use crate::volume::view::View;
+use crate::volume::{Volume, VolumeResult};
+
+/// What the volume's thread remembers between pushes.
+#[derive(Debug)]
+pub(in crate::volume) struct PushState {
+    pub(super) records: ContentIndex,
+    pub(super) clients: ClientPositions,
+    pub(super) lineage: LineageCache,
+}
+
+impl PushState {
+    pub(in crate::volume) fn load(volume: &Volume) -> Self {
+        Self {
+            records: ContentIndex::default(),
+            clients: ClientPositions::load(volume),
+            lineage: LineageCache::default(),
+        }
+    }
+}
+
+/// Finds record commits by their content commit or by their dot.
+#[derive(Debug, Default)]
+pub(super) struct ContentIndex {
+    pub(super) by_content: HashMap<Oid, Oid>,
+    pub(super) by_dot: HashMap<Dot, Oid>,
+    indexed: HashSet<Oid>,
+}
+
+impl ContentIndex {
+    /// Adds the history of the view. A failure leaves the index unchanged.
+    pub(super) fn extend(&mut self, view: &View) -> VolumeResult<()> {
+        let mut new = Self::default();
+        let mut queue: VecDeque<Oid> = view.heads.iter().map(|head| head.id).collect();
+        while let Some(id) = queue.pop_front() {
+            if self.indexed.contains(&id) || !new.indexed.insert(id) {
+                continue;
+            }
+            let record = record_commit::decode(&*view.stage, &id)?;
+            if let Some(content) = record.head.content {
+                // The walk meets the latest record of a content commit first.
+                new.by_content.entry(content).or_insert(id);
+            }
+            new.by_dot.insert(record.head.stamp.dot(), id);
+            queue.extend(record.frontier);
+        }
+        self.by_content.extend(new.by_content);
+        self.by_dot.extend(new.by_dot);
+        self.indexed.extend(new.indexed);
+        Ok(())
+    }
+}
+
+/// Results that keep walks short. Each is valid for one blob of refs, whose id comes first.
+#[derive(Debug, Default)]
+pub(super) struct LineageCache {
+    /// A content commit that reaches no replaced commit.
+    pub(super) clean: Option<(Oid, Oid)>,
+    /// A content commit and its pushed tips.
+    pub(super) tips: Option<(Oid, Oid, Vec<Oid>)>,
+}
