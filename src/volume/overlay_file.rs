@@ -1,7 +1,7 @@
 //! Overlay files: on-disk storage for inode content that is too large for memory.
 //!
 //! Invariants: the journal refers to an overlay file by number, and numbers are unique within a
-//! run. Passthrough writes bypass the node, so [`super::write_detector`] has to find them. A frozen
+//! run. Passthrough writes bypass the node, so `write_detector.rs` has to find them. A frozen
 //! file is never written, because the file is, or is becoming, a hard link to a container. Threads:
 //! any.
 
