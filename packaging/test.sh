@@ -47,5 +47,6 @@ if [ "${1-}" = --soak ]; then
 fi
 
 export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
-cargo nextest run --locked "$@"
+cargo test --locked --no-run
 [ $# != 0 ] || cargo test --locked --doc
+cargo nextest run --locked "$@"
