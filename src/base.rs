@@ -4,6 +4,7 @@
 //! Invariant: every value of a type in this module is valid. External text and bytes are parsed
 //! once, at the boundary. Starts no threads.
 
+pub mod access;
 pub mod bytes_lru;
 pub mod calendar;
 pub mod cid;

@@ -29,6 +29,7 @@ use crate::volume::view::HeadInfo;
 use crate::volume::{AuthorIdentity, CommitListener, Volume};
 
 mod address;
+mod api_host;
 mod attribute_warnings;
 mod copies;
 mod fetch;

@@ -58,6 +58,13 @@ impl VolumePath {
         self.0.is_empty()
     }
 
+    /// Returns whether the path is `ancestor` or lies below `ancestor`.
+    #[must_use]
+    pub fn starts_with(&self, ancestor: &Self) -> bool {
+        let rest = self.0.strip_prefix(ancestor.0.as_slice());
+        ancestor.is_root() || matches!(rest, Some([] | [b'/', ..]))
+    }
+
     /// Returns the path quoted for a shell.
     #[must_use]
     pub fn for_shell(&self) -> String {

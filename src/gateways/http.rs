@@ -29,8 +29,8 @@ use tokio_util::sync::CancellationToken;
 use crate::control::failure::CommandError;
 
 pub use reply::{
-    BasicCredentials, ResponseBody, basic_password, build_response, json, parse_basic_auth, stream,
-    text, unauthorized, with_allow,
+    BasicCredentials, ResponseBody, basic_password, build_response, json, parse_basic_auth,
+    request_token, stream, text, unauthorized, with_allow,
 };
 pub use tls::{TlsError, load as load_tls};
 

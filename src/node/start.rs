@@ -25,6 +25,7 @@ use crate::control::failure::{CommandError, CommandResult};
 use crate::control::lock::StateLock;
 use crate::control::readiness::ReadinessReporter;
 use crate::control::server::ControlServer;
+use crate::gateways::api::ApiGateway;
 use crate::gateways::git::GitGateway;
 use crate::gateways::http::{self, HttpSite};
 use crate::gateways::lfs::LfsGateway;
@@ -256,9 +257,10 @@ async fn start_services(
             CommandError::failed(format!("cannot start the git gateway: {e}"))
                 .hint("apt-get install git")
         })?;
+    let lfs = Arc::new(LfsGateway::new(Arc::new(git), host.clone()));
     let site = HttpSite {
         endpoints: Arc::new(NodeHandlers(node.clone())),
-        gateway: Arc::new(LfsGateway::new(Arc::new(git), host)),
+        gateway: Arc::new(ApiGateway::new(lfs, host)),
         bulk_connections: Some(Arc::new(NodeHandlers(node.clone()))),
         tls: port.tls,
         plain_http: node.options.plain_http,

@@ -4,6 +4,8 @@
 use std::io;
 use std::path::Path;
 
+use super::NodeInner;
+use crate::base::access::{AccessGrant, AccessRights};
 use crate::base::{durable, text_file};
 use crate::gateways::git::TokenAccess;
 
@@ -54,5 +56,17 @@ impl AccessTokens {
         } else {
             TokenAccess::None
         }
+    }
+}
+
+impl NodeInner {
+    /// Returns what a token permits, or `None` if the token is not valid. Does not block.
+    pub(super) fn authorize(&self, token: &str) -> Option<AccessGrant> {
+        let rights = match self.tokens.access(token) {
+            TokenAccess::None => return None,
+            TokenAccess::Read => AccessRights::Read,
+            TokenAccess::Write => AccessRights::Write,
+        };
+        Some(AccessGrant::unscoped(&self.options.name, rights))
     }
 }

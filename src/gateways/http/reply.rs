@@ -124,6 +124,16 @@ pub fn basic_password(headers: &HeaderMap) -> Option<String> {
     parse_basic_auth(headers).map(|b| b.token)
 }
 
+/// Returns the token of a request: a Bearer token, or the password of Basic credentials.
+#[must_use]
+pub fn request_token(headers: &HeaderMap) -> Option<String> {
+    let value = headers.get(header::AUTHORIZATION)?.to_str().ok()?;
+    match value.split_once(' ')? {
+        (scheme, token) if scheme.eq_ignore_ascii_case("bearer") => Some(token.trim().to_owned()),
+        _ => basic_password(headers),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
