@@ -19,6 +19,7 @@ pub mod node;
 pub mod peers;
 pub mod record;
 pub mod replicator;
+pub mod settings;
 pub mod store;
 pub mod transfer;
 pub mod volume;

@@ -47,11 +47,13 @@ mod locate;
 mod mounts;
 mod objects;
 mod peer_lag;
+mod read_only;
 mod reconnect;
 mod replicate;
 mod request_wire;
 mod restart;
 mod serve;
+mod settings;
 mod start;
 mod tokens;
 mod volumes;
@@ -78,6 +80,7 @@ pub(crate) struct NodeInner {
     next_mount: AtomicU64,
     replicator: mpsc::Sender<replicate::ReplicatorMessage>,
     tokens: tokens::AccessTokens,
+    settings: settings::SettingsStore,
     behind: Mutex<BTreeMap<VolumeName, usize>>,
     /// The running fetch of git objects, per volume.
     fetches: Mutex<BTreeMap<VolumeName, Arc<fetching::FetchHandle>>>,

@@ -287,6 +287,12 @@ impl PeerNetwork {
         self.core.gossip.states(self.core.me)
     }
 
+    /// Returns one value of another member's last known gossiped state.
+    #[must_use]
+    pub fn state_value(&self, node: NodeId, key: &str) -> Option<String> {
+        self.core.gossip.value(node, key)
+    }
+
     /// Lists the members, including departed, forgotten and pending nodes.
     #[must_use]
     pub fn members(&self) -> Vec<MemberInfo> {
@@ -296,6 +302,12 @@ impl PeerNetwork {
     /// Returns whether a node is a member according to the local log.
     #[must_use]
     pub fn is_member(&self, node: NodeId) -> bool {
+        self.core.is_member(node)
+    }
+
+    /// Returns whether a node is a member whose changes count.
+    #[must_use]
+    pub fn may_write(&self, node: NodeId) -> bool {
         self.core.is_member(node)
     }
 

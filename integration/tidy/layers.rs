@@ -34,6 +34,7 @@ const LAYERS: &[ModuleLayer] = &[
     layer("gateways", 2, &["base", "control"]),
     layer("transfer", 2, &["base", "store::objects", "chunk", "peers"]),
     layer("copies", 2, &["base"]),
+    layer("settings", 2, &["base", "peers::NodeKey", "peers::verify"]),
     layer("merge", 3, &["base", "store::objects", "chunk", "record"]),
     layer("journal", 3, &["base", "record"]),
     layer(
@@ -69,6 +70,7 @@ const LAYERS: &[ModuleLayer] = &[
             "gateways",
             "transfer",
             "copies",
+            "settings",
             "replicator",
             "history",
             "volume",

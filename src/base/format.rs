@@ -30,12 +30,14 @@ pub const COPY_STATES: u8 = 1;
 pub const PINS: u8 = 1;
 /// Promises made to nodes dropping a copy. Stored as the first byte of the file.
 pub const PROMISES: u8 = 1;
+/// The cell's settings. Stored as the first byte of the file.
+pub const SETTINGS: u8 = 1;
 
 /// The inode tables passed from a restarting node to the next process.
 pub const HANDOVER: u8 = 2;
 
 /// Names and versions of the on-disk formats.
-pub const DISK: [(&str, u8); 14] = [
+pub const DISK: [(&str, u8); 15] = [
     ("away", COPY_STATES),
     ("cell", CELL),
     ("chunks", CHUNKS),
@@ -49,5 +51,6 @@ pub const DISK: [(&str, u8); 14] = [
     ("promises", PROMISES),
     ("records", RECORDS),
     ("refs", REFS),
+    ("settings", SETTINGS),
     ("tries", TRIES),
 ];

@@ -12,6 +12,7 @@ use std::io::{self, Read, Write};
 use serde::{Deserialize, Serialize};
 
 use super::objects::KIND_FIND;
+use super::settings::KIND_SETTINGS;
 use crate::base::id::{Oid, VolumeName};
 use crate::copies::wire::KIND_COPY;
 use crate::replicator::exchange::HaveSet;
@@ -32,6 +33,8 @@ pub(super) enum PeerRequestKind {
     ContentById,
     /// A promise to retain a copy.
     Copies,
+    /// An offer of the cell's settings.
+    Settings,
 }
 
 impl PeerRequestKind {
@@ -43,6 +46,7 @@ impl PeerRequestKind {
             KIND_AVAILABILITY | KIND_CHUNK => Some(Self::Chunks),
             KIND_FIND => Some(Self::ContentById),
             KIND_COPY => Some(Self::Copies),
+            KIND_SETTINGS => Some(Self::Settings),
             _ => None,
         }
     }

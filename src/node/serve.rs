@@ -12,7 +12,7 @@ use tokio::sync::Semaphore;
 use tokio_util::io::SyncIoBridge;
 
 use super::request_wire::{PeerRequestKind, read_request};
-use super::{NodeInner, copies, objects};
+use super::{NodeInner, copies, objects, settings};
 use crate::base::id::{NodeId, Oid};
 use crate::peers::{PeerRequestHandler, RecvStream, SendStream};
 use crate::replicator::exchange;
@@ -58,6 +58,7 @@ async fn route_request(
             node.transfers.serve(peer, request, reply).await;
         }
         Some(PeerRequestKind::Copies) => copies::serve(node, peer, len, request, reply).await?,
+        Some(PeerRequestKind::Settings) => settings::serve(node, peer, len, request, reply).await?,
         Some(PeerRequestKind::ContentById) => {
             let _permit = SERVE_PERMITS.acquire().await.map_err(io::Error::other)?;
             objects::serve(node, len, request, reply).await?;

@@ -17,6 +17,7 @@ use super::keep::{self, NodeVolumes};
 use super::replicate;
 use super::restart::{self, InheritedState};
 use super::serve::PeerRequestRouter;
+use super::settings::{self, SettingsStore};
 use super::tokens::AccessTokens;
 use super::{NodeInner, VolumeName};
 use crate::base::sync::lock;
@@ -88,7 +89,7 @@ async fn serve(
     );
     let (cell, joined) = super::join::load_or_join_cell(&options, &config, readiness).await?;
     let (core, messages) = mpsc::channel(replicate::QUEUE_CAPACITY);
-    let (node, inbox) = build_node(options, key, inherited, core)?;
+    let (node, inbox) = build_node(options, key, &cell, inherited, core)?;
     let tasks = NodeTasks::spawn(&node, config, cell, messages, inbox).await?;
     // Install the signal handlers before reporting readiness or mounting, so a signal cannot leave
     // a dead mount.
@@ -128,6 +129,7 @@ impl HttpPort {
 fn build_node(
     options: NodeOptions,
     key: NodeKey,
+    cell: &CellMembership,
     inherited: InheritedState,
     core: mpsc::Sender<replicate::ReplicatorMessage>,
 ) -> CommandResult<(Arc<NodeInner>, TransferInbox)> {
@@ -138,6 +140,7 @@ fn build_node(
         NodeTags::open(options.state.join("tags")).map_err(|e| state("the node's tags", e))?;
     let copies = PromiseService::open(options.state.join("promises"));
     let copies = copies.map_err(|e| state("the node's promises", e))?;
+    let settings = SettingsStore::open(&options.state, cell.id())?;
     let mut inbox = None;
     let node = Arc::new_cyclic(|me| NodeInner {
         transfers: {
@@ -160,6 +163,7 @@ fn build_node(
         next_mount: 1.into(),
         replicator: core,
         tokens,
+        settings,
         behind: Mutex::default(),
         fetches: Mutex::default(),
         clock_skews: Mutex::new(BTreeMap::new()),
@@ -204,6 +208,7 @@ impl NodeTasks {
         tokio::spawn(keep::eviction::run(node.clone()));
         tokio::spawn(keep::scrub::run(node.clone()));
         tokio::spawn(copies::run(node.clone()));
+        tokio::spawn(settings::run(node.clone(), peers.clone()));
         node.publish_tags()?;
         Ok(Self {
             peers,
