@@ -3,6 +3,7 @@
 //!
 //! `docs/dev/testing.md` lists the variables that set sizes and seeds.
 
+mod access;
 mod acl;
 mod clones;
 mod conflicts;

@@ -23,6 +23,7 @@ mod paths;
 mod screen;
 mod show;
 mod start;
+mod tokens;
 mod volumes;
 
 use std::ffi::OsString;
@@ -31,12 +32,11 @@ use std::process::{Command, ExitCode};
 
 use clap::Parser;
 
-use crate::base::{duration, pasted};
+use crate::base::pasted;
 use crate::config::NodeOptions;
 use crate::control::client::ControlClient;
 use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
 use crate::control::readiness::ReadinessReporter;
-use crate::control::wire::InviteRequest;
 use args::{CliArgs, CliCommand};
 use output::CommandOutput;
 
@@ -196,19 +196,8 @@ fn run(args: CliArgs, process: ProcessContext<'_>) -> CommandResult<()> {
         CliCommand::Scrub(a) => show::scrub(&a.state.dir(), a.json),
         CliCommand::Restart(a) => show::restart(&a.state.dir(), a.json),
         CliCommand::Version(a) => show::version(a.json),
-        CliCommand::Invite(a) => {
-            let expires_s = duration::parse(&a.expires).map_err(|why| {
-                CommandError::usage(format!("--expires {}: {why}", a.expires))
-                    .hint("for example: --expires 30m, --expires 24h, --expires 7d")
-            })?;
-            let request = InviteRequest {
-                uses: a.uses,
-                expires_s,
-                only_token: a.token,
-            };
-            let text = ControlClient::connect(&a.state.dir())?.invite(request)?;
-            CommandOutput::new().line(text)
-        }
+        CliCommand::Invite(a) => membership::invite(&a),
+        CliCommand::Token(command) => tokens::run(command),
         CliCommand::Url(a) => {
             let url = ControlClient::connect(&a.state.dir())?.url(a.to_request()?)?;
             CommandOutput::new().line(url)

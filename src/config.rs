@@ -99,6 +99,8 @@ pub struct ConfigLayer {
     pub tls_key: Option<PathBuf>,
     /// Whether other machines may use HTTP without TLS.
     pub plain_http: Option<bool>,
+    /// The shell command that may refuse a push or an HTTP write.
+    pub before_accept: Option<String>,
     /// The node's name.
     pub name: Option<String>,
     /// Whether writes through the mount are refused.
@@ -157,6 +159,8 @@ pub struct NodeOptions {
     pub tls: Option<TlsFiles>,
     /// Whether other machines may use HTTP without TLS.
     pub plain_http: bool,
+    /// The shell command that may refuse a push or an HTTP write.
+    pub before_accept: Option<String>,
     /// The node's display name.
     pub name: String,
     /// Whether writes through the mount are refused.
@@ -278,6 +282,7 @@ impl ConfigLayer {
             tls_cert: self.tls_cert.or(below.tls_cert),
             tls_key: self.tls_key.or(below.tls_key),
             plain_http: self.plain_http.or(below.plain_http),
+            before_accept: self.before_accept.or(below.before_accept),
             name: self.name.or(below.name),
             read_only: self.read_only.or(below.read_only),
             options: self.options.or(below.options),
@@ -318,6 +323,7 @@ impl ConfigLayer {
             listen: parse_listen(self.listen.as_deref().unwrap_or("").trim())?,
             tls,
             plain_http: self.plain_http.unwrap_or(false),
+            before_accept: before_accept(self.before_accept)?,
             name: node_name(self.name)?,
             read_only: self.read_only.unwrap_or(false),
             mount: mount_options(self.options)?,
@@ -359,6 +365,18 @@ fn cache_bytes(configured: Option<String>) -> Result<Option<u64>, ConfigError> {
         })
     };
     configured.map(parse).transpose()
+}
+
+fn before_accept(command: Option<String>) -> Result<Option<String>, ConfigError> {
+    match command {
+        // An unset shell variable must not turn the check off.
+        Some(value) if value.trim().is_empty() || value.contains('\0') => Err(ConfigError::Value {
+            key: "--before-accept",
+            value,
+            why: "not a shell command; `true` accepts everything".to_owned(),
+        }),
+        command => Ok(command),
+    }
 }
 
 fn copies(configured: Option<u32>) -> Result<u32, ConfigError> {

@@ -31,6 +31,7 @@ use crate::volume::{AuthorIdentity, CommitListener, Volume};
 mod address;
 mod api_host;
 mod attribute_warnings;
+mod before_accept;
 mod copies;
 mod fetch;
 mod fetching;
@@ -55,6 +56,7 @@ mod restart;
 mod serve;
 mod settings;
 mod start;
+mod token_commands;
 mod tokens;
 mod volumes;
 
@@ -109,6 +111,8 @@ pub(crate) struct NodeInner {
     inherited: restart::InheritedState,
     /// The prepared restart, if any.
     pending_restart: Mutex<Option<restart::PendingRestart>>,
+    /// Whether the node joined with a read-only ticket. Fixed while the node runs.
+    is_read_only: bool,
     /// Set while the node leaves the cell. New writes are refused.
     leaving: AtomicBool,
     stop: CancellationToken,
@@ -194,6 +198,9 @@ impl NodeInner {
         };
         let v = open(&dir, name.clone(), identity, outlet, LARGE_FILE_THRESHOLD)
             .map_err(|e| CommandError::failed(format!("volume {name} cannot be opened: {e}")))?;
+        if self.is_read_only {
+            v.refuse_commits();
+        }
         v.set_fetcher(Arc::new(keep::PeerContentFetcher {
             node: self.me.clone(),
             volume: name.clone(),

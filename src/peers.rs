@@ -65,6 +65,7 @@ use self::bulk_connections::BulkPool;
 use self::core::PeerContext;
 use self::events::PeerEventSender;
 use self::link::LinkRequestKind;
+use self::membership_log::MemberStatus;
 use self::statement::{
     CHAIN_MAX, ForgetStatement, HEADS_BYTES_MAX, KEEP_MAX, LeaveStatement, SignedStatement,
     StatementBody,
@@ -293,6 +294,12 @@ impl PeerNetwork {
         self.core.gossip.value(node, key)
     }
 
+    /// Returns whether another member's gossiped state has arrived since this node started.
+    #[must_use]
+    pub fn has_state(&self, node: NodeId) -> bool {
+        self.state_value(node, gossip::KEY_ADDRS).is_some()
+    }
+
     /// Lists the members, including departed, forgotten and pending nodes.
     #[must_use]
     pub fn members(&self) -> Vec<MemberInfo> {
@@ -308,7 +315,16 @@ impl PeerNetwork {
     /// Returns whether a node is a member whose changes count.
     #[must_use]
     pub fn may_write(&self, node: NodeId) -> bool {
-        self.core.is_member(node)
+        self.core.may_write(node)
+    }
+
+    /// Returns whether a node is a member, or was one until it left voluntarily.
+    #[must_use]
+    pub fn is_member_or_left(&self, node: NodeId) -> bool {
+        self.core.with_log(|r| {
+            r.status(node)
+                .is_some_and(|s| !matches!(s, MemberStatus::Forgotten { .. }))
+        })
     }
 
     /// The opaque heads given to [`Self::forget`] for a forgotten node, one per statement.
@@ -328,8 +344,31 @@ impl PeerNetwork {
         expires: Duration,
         addrs: &[SocketAddr],
     ) -> Result<InviteTicket, PeersError> {
-        self.may_invite()?;
         let token = InviteToken::generate(self.core.me)?;
+        self.issue(token, uses, expires, addrs).await
+    }
+
+    /// Issues a ticket for `uses` read-only members.
+    ///
+    /// # Errors
+    /// See [`Self::invite`].
+    pub async fn invite_read_only(
+        &self,
+        uses: u32,
+        expires: Duration,
+    ) -> Result<InviteTicket, PeersError> {
+        let token = InviteToken::generate(self.core.me)?.into_read_only();
+        self.issue(token, uses, expires, &[]).await
+    }
+
+    async fn issue(
+        &self,
+        token: InviteToken,
+        uses: u32,
+        expires: Duration,
+        addrs: &[SocketAddr],
+    ) -> Result<InviteTicket, PeersError> {
+        self.may_invite()?;
         let now_s = clock::now_ms() / 1000;
         let expires_s = now_s.saturating_add(expires.as_secs());
         let mut invites = self.core.invites.lock().await;
@@ -381,7 +420,15 @@ impl PeerNetwork {
         Ok(self.ticket(token, expires_s, &[]))
     }
 
+    fn refuse_if_read_only(&self) -> Result<(), PeersError> {
+        match self.core.with_log(|r| r.is_read_only(self.core.me)) {
+            true => Err(PeersError::ReadOnlyMember),
+            false => Ok(()),
+        }
+    }
+
     fn may_invite(&self) -> Result<(), PeersError> {
+        self.refuse_if_read_only()?;
         let core = &self.core;
         if core.with_log(|r| r.depth(core.me).is_none_or(|d| d >= CHAIN_MAX)) {
             return Err(PeerRefusal::ChainTooLong.into());
@@ -406,6 +453,8 @@ impl PeerNetwork {
         // Members that are down now may be up when the ticket is used.
         let mut others: Vec<NodeId> = self.connected().into_iter().map(|(n, _)| n).collect();
         core.with_log(|r| others.extend(r.statuses().keys().filter(|n| r.is_member(**n))));
+        // A read-only member cannot redeem a ticket while the issuer is down.
+        others.sort_by_cached_key(|node| !core.may_write(*node));
         for node in others {
             let addrs = core.addrs_of(node);
             let is_new = nodes.iter().all(|n| n.node != node);
@@ -443,6 +492,7 @@ impl PeerNetwork {
     /// # Errors
     /// Fails if no pending node has the code, or if the log cannot be written.
     pub async fn admit(&self, code: &str) -> Result<NodeId, PeersError> {
+        self.refuse_if_read_only()?;
         admit::admit(&self.core, code).await
     }
 
@@ -453,6 +503,7 @@ impl PeerNetwork {
     /// Fails if the node is unknown or is the local node, the note is too large, or the log cannot
     /// be written.
     pub async fn forget(&self, node: NodeId, heads: Vec<u8>) -> Result<(), PeersError> {
+        self.refuse_if_read_only()?;
         let core = &self.core;
         if node == core.me {
             return Err(PeersError::ForgetSelf);

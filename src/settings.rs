@@ -9,6 +9,7 @@
 
 #[cfg(test)]
 mod tests;
+pub mod tokens;
 
 use std::collections::{BTreeMap, HashSet};
 use std::ops::Bound;

@@ -58,6 +58,7 @@ pub mod paths;
 mod prehash;
 mod publish;
 mod push;
+mod read_only;
 mod reconcile;
 pub mod recover;
 mod ref_files;
@@ -177,6 +178,8 @@ pub struct Volume {
     /// Recovery work postponed until disk space is available; see [`disk_full`].
     deferred_recovery: Mutex<Option<disk_full::DeferredRecovery>>,
     recovery_deferred: AtomicBool,
+    /// Set on a read-only member; see [`read_only`].
+    refuses_commits: AtomicBool,
 }
 
 impl std::fmt::Debug for Volume {
@@ -277,6 +280,7 @@ impl Volume {
             journal_damage: OnceLock::new(),
             deferred_recovery: Mutex::default(),
             recovery_deferred: AtomicBool::new(false),
+            refuses_commits: AtomicBool::new(false),
         });
         match is_handover {
             true => volume.take_over(&found)?,
@@ -375,6 +379,7 @@ impl Volume {
         table: &mut InodeTable,
         mut patches: Vec<JournalPatch>,
     ) -> VolumeResult<u64> {
+        self.require_commits()?;
         let submodules = table.add_submodule_changes(self.source(&table.view), &mut patches)?;
         let changes: Vec<_> = patches
             .iter()

@@ -1,4 +1,4 @@
-//! Runs the shell blocks of `docs/getting-started.md` and `docs/git.md`.
+//! Runs the shell blocks of `docs/getting-started.md`, `docs/git.md` and other pages.
 //!
 //! The environment gives every machine of a page a temporary state directory and a loopback port.
 //! Only two words of the commands are replaced: the folder `/mnt/cell` and the placeholder
@@ -216,4 +216,24 @@ fn git_examples_run() {
         &[r#"{"hello": "world"}"#, "greetings.json\nnotes.txt\n"],
     );
     assert!(!output.contains("notes.txt\nsecret\n"), "{output}");
+}
+
+#[test]
+fn token_examples_run() {
+    if !fuse() {
+        return;
+    }
+    let script = runnable_blocks(&read_page("tokens.md")).concat();
+    let output = ExampleMachine::new("desktop").run(&script);
+    assert_contains_all(&output, &["hello\n", "403\n", "revoked website\n401\n"]);
+}
+
+#[test]
+fn before_accept_examples_run() {
+    if !fuse() {
+        return;
+    }
+    let script = runnable_blocks(&read_page("before-accept.md")).concat();
+    let output = ExampleMachine::new("desktop").run(&script);
+    assert_contains_all(&output, &["remote: Error: remove the private key"]);
 }

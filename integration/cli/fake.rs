@@ -21,9 +21,10 @@ use cellfs::control::wire::{
     ConflictReport, ConflictsRequest, DefaultBranchRequest, DeferredDrop, DiffExport, DiffRequest,
     FileHolder, FilePlacement, HeadStatus, InviteRequest, LogEntry, LogRequest, MemberEntry,
     MemberTags, MergesRequest, MergesResponse, MountStatus, NodeStatus, ObjectQuery, ObjectStat,
-    PathRequest, PinReport, PinRequest, PlacementReport, RepoSizeReport, ReportedMerge,
-    ReportedMergeSide, ResolveRequest, RestoreRequest, TagsRequest, UrlRequest, VersionReport,
-    VolumeGcReport, VolumeScrubReport, VolumeStatus, VolumeSummary,
+    PathRequest, PinReport, PinRequest, PlacementReport, ReadOnlyTicket, RepoSizeReport,
+    ReportedMerge, ReportedMergeSide, ResolveRequest, RestoreRequest, TagsRequest, TokenRequest,
+    TokenResponse, UrlRequest, VersionReport, VolumeGcReport, VolumeScrubReport, VolumeStatus,
+    VolumeSummary,
 };
 use sha2::Digest;
 use tokio::signal::unix::{SignalKind, signal};
@@ -191,6 +192,14 @@ impl ControlApi for FakeNode {
 
     async fn invite(&self, what: InviteRequest) -> CommandResult<String> {
         Ok(format!("TICKET-{}-{}", what.uses, what.expires_s))
+    }
+
+    async fn invite_read_only(&self, _: InviteRequest) -> CommandResult<ReadOnlyTicket> {
+        Ok(ReadOnlyTicket::default())
+    }
+
+    async fn token(&self, _: TokenRequest) -> CommandResult<TokenResponse> {
+        Ok(TokenResponse::default())
     }
 
     async fn url(&self, what: UrlRequest) -> CommandResult<String> {

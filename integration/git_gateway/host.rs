@@ -8,10 +8,9 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
+use cellfs::base::access::{AccessGrant, AccessRights};
 use cellfs::base::id::VolumeName;
-use cellfs::gateways::git::{
-    GitGateway, GitHost, GitRefusal, RequestedRefUpdate, TokenAccess, repo,
-};
+use cellfs::gateways::git::{GitGateway, GitHost, GitRefusal, RequestedRefUpdate, repo};
 use cellfs::gateways::http::{self, HttpSite, NodeEndpoints};
 use cellfs::gateways::lfs::LfsGateway;
 use tokio::runtime::Runtime;
@@ -76,12 +75,13 @@ impl FakeGatewayHost {
 
 #[async_trait]
 impl GitHost for FakeGatewayHost {
-    async fn access(&self, token: &str) -> TokenAccess {
-        match token {
-            READ => TokenAccess::Read,
-            WRITE => TokenAccess::Write,
-            _ => TokenAccess::None,
-        }
+    fn access(&self, token: &str) -> Option<AccessGrant> {
+        let rights = match token {
+            READ => AccessRights::Read,
+            WRITE => AccessRights::Admin,
+            _ => return None,
+        };
+        Some(AccessGrant::unscoped("node", rights))
     }
 
     async fn repo(&self, volume: &VolumeName, create: bool) -> Result<PathBuf, GitRefusal> {
@@ -100,13 +100,20 @@ impl GitHost for FakeGatewayHost {
         Ok(())
     }
 
-    async fn precheck_push(&self, _: &VolumeName, _: &[RequestedRefUpdate]) -> Result<(), String> {
+    async fn precheck_push(
+        &self,
+        _: &VolumeName,
+        _: &AccessGrant,
+        _: &[RequestedRefUpdate],
+        _: Option<&Path>,
+    ) -> Result<(), String> {
         self.veto.lock().expect("lock").clone().map_or(Ok(()), Err)
     }
 
     async fn push(
         &self,
         volume: &VolumeName,
+        _: &AccessGrant,
         updates: Vec<RequestedRefUpdate>,
         atomic: bool,
     ) -> Vec<Result<(), String>> {
@@ -157,8 +164,8 @@ impl NodeEndpoints for FakeGatewayHost {
         serde_json::json!({ "pid": 1 })
     }
 
-    async fn may_read(&self, token: &str) -> bool {
-        self.access(token).await >= TokenAccess::Read
+    fn access(&self, token: &str) -> Option<AccessGrant> {
+        GitHost::access(self, token)
     }
 }
 

@@ -8,8 +8,9 @@ use std::sync::atomic::Ordering;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use cellfs::base::access::AccessGrant;
 use cellfs::base::id::VolumeName;
-use cellfs::gateways::git::{GitHost, TokenAccess};
+use cellfs::gateways::git::GitHost;
 use cellfs::gateways::lfs::{LfsHost, LfsId, LfsObjectReader, LfsPresence, LfsRefusal};
 use tempfile::TempPath;
 
@@ -40,8 +41,8 @@ fn dir(host: &FakeGatewayHost, volume: &VolumeName) -> PathBuf {
 
 #[async_trait]
 impl LfsHost for FakeGatewayHost {
-    async fn access(&self, token: &str) -> TokenAccess {
-        GitHost::access(self, token).await
+    fn access(&self, token: &str) -> Option<AccessGrant> {
+        GitHost::access(self, token)
     }
 
     async fn dir(&self, volume: &VolumeName, create: bool) -> Result<PathBuf, LfsRefusal> {

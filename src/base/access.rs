@@ -5,6 +5,9 @@ use serde::{Deserialize, Serialize};
 use super::id::VolumeName;
 use super::path::VolumePath;
 
+/// Longest name of a token.
+const NAME_BYTES_MAX: usize = 64;
+
 /// A level of rights. Each level includes the levels before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -13,7 +16,7 @@ pub enum AccessRights {
     Read,
     /// Reading and writing.
     Write,
-    /// Reading, writing and administration.
+    /// Reading, writing, forced pushes of the default branch, and breaking git-lfs locks.
     Admin,
 }
 
@@ -28,6 +31,10 @@ pub struct AccessGrant {
     pub volume: Option<VolumeName>,
     /// The file or directory that the token is confined to. The root confines nothing.
     pub path: VolumePath,
+    /// Whether the token comes from `cellfs token create` rather than from `cellfs url`.
+    pub is_named: bool,
+    /// Whether this node is a read-only member, which lowers the rights of every token to reading.
+    pub is_node_read_only: bool,
 }
 
 impl AccessGrant {
@@ -39,6 +46,60 @@ impl AccessGrant {
             rights,
             volume: None,
             path: VolumePath::default(),
+            is_named: false,
+            is_node_read_only: false,
+        }
+    }
+
+    /// Checks that a name is safe as an author of commits and as a word of a command.
+    ///
+    /// # Errors
+    /// Returns the rule for names.
+    pub fn check_name(name: &str) -> Result<(), String> {
+        let is_plain = |c: char| c.is_alphanumeric() || "._-@+".contains(c);
+        let is_valid = name.len() <= NAME_BYTES_MAX
+            && name.starts_with(char::is_alphanumeric)
+            && name.chars().all(is_plain);
+        is_valid.then_some(()).ok_or_else(|| {
+            format!(
+                "a token's name starts with a letter or digit, may also contain . _ - @ +, and has \
+                 at most {NAME_BYTES_MAX} bytes"
+            )
+        })
+    }
+
+    /// Whether the grant covers every path of every volume. Reports about the whole node, which
+    /// name volumes and files, need such a grant.
+    #[must_use]
+    pub fn is_unscoped(&self) -> bool {
+        self.volume.is_none() && self.path.is_root()
+    }
+
+    /// Checks that the grant covers all of a volume, as git and git-lfs require.
+    ///
+    /// # Errors
+    /// Returns the refusal, which is the same whether or not the volume exists.
+    pub fn require_whole_volume(&self, volume: &VolumeName) -> Result<(), String> {
+        let cause = match self.covers(volume, &self.path) {
+            true if self.path.is_root() => return Ok(()),
+            true => "is confined to a path, but a commit covers the whole tree. Use /v1/files",
+            false => "is for another volume. Use that volume",
+        };
+        Err(format!(
+            "this token {cause}, or create a token without --path: cellfs token create NAME \
+             --volume {volume}"
+        ))
+    }
+
+    /// Tells a client that may not write how to get write access.
+    #[must_use]
+    pub fn write_hint(&self) -> &'static str {
+        if self.is_node_read_only {
+            "this node is a read-only member; write to another node"
+        } else if self.is_named {
+            "`cellfs token create NAME --rights write` prints a token that may write"
+        } else {
+            "`cellfs url --write` prints a URL that may write"
         }
     }
 

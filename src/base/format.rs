@@ -32,12 +32,14 @@ pub const PINS: u8 = 1;
 pub const PROMISES: u8 = 1;
 /// The cell's settings. Stored as the first byte of the file.
 pub const SETTINGS: u8 = 1;
+/// Named tokens. Stored as the first byte of a setting's value.
+pub const TOKENS: u8 = 1;
 
 /// The inode tables passed from a restarting node to the next process.
 pub const HANDOVER: u8 = 2;
 
 /// Names and versions of the on-disk formats.
-pub const DISK: [(&str, u8); 15] = [
+pub const DISK: [(&str, u8); 16] = [
     ("away", COPY_STATES),
     ("cell", CELL),
     ("chunks", CHUNKS),
@@ -52,5 +54,6 @@ pub const DISK: [(&str, u8); 15] = [
     ("records", RECORDS),
     ("refs", REFS),
     ("settings", SETTINGS),
+    ("tokens", TOKENS),
     ("tries", TRIES),
 ];

@@ -89,6 +89,9 @@ pub(super) enum CliCommand {
     Invite(InviteArgs),
     /// Print a volume's git URL, including an access token
     Url(UrlArgs),
+    /// Create, list and revoke access tokens
+    #[command(subcommand)]
+    Token(super::tokens::TokenCommand),
     /// Admit the pending node with the given pairing code
     Admit(AdmitArgs),
     /// Leave the cell
@@ -203,6 +206,14 @@ pub(super) struct NodeArgs {
     #[arg(long, env = "CELLFS_PLAIN_HTTP", value_name = "BOOL", num_args = 0..=1,
           require_equals = true, default_missing_value = "true", help_heading = "Network")]
     plain_http: Option<bool>,
+    /// Shell command that gets each push and HTTP write as JSON and may refuse it
+    #[arg(
+        long,
+        value_name = "CMD",
+        env = "CELLFS_BEFORE_ACCEPT",
+        help_heading = "Network"
+    )]
+    pub(super) before_accept: Option<String>,
     /// Display name of the node [default: the host name]
     #[arg(long, env = "CELLFS_NAME")]
     name: Option<String>,
@@ -318,6 +329,7 @@ impl NodeArgs {
             tls_cert: self.tls_cert.clone(),
             tls_key: self.tls_key.clone(),
             plain_http: self.plain_http,
+            before_accept: self.before_accept.clone(),
             name: self.name.clone(),
             read_only: self.read_only,
             options: None,
@@ -416,6 +428,9 @@ pub(super) struct InviteArgs {
     /// Print only the token, for `--join HOST --token TOKEN`
     #[arg(long)]
     pub(super) token: bool,
+    /// Admit the nodes as members that can read everything and change nothing
+    #[arg(long)]
+    pub(super) read_only: bool,
     #[command(flatten)]
     pub(super) state: StateArgs,
 }

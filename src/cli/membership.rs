@@ -1,15 +1,40 @@
-//! The command-line side of `cellfs leave`, and of `--join` while the node is running.
+//! The command-line side of `cellfs invite` and `cellfs leave`, and of `--join` while the node is running.
 
 use std::io::{self, IsTerminal, Write};
 use std::path::Path;
 
-use super::output::sanitize;
+use super::args::InviteArgs;
+use super::output::{CommandOutput, sanitize};
 use super::paths::lexical;
-use crate::base::pasted;
+use crate::base::{duration, pasted};
 use crate::config::NodeOptions;
 use crate::control::client::ControlClient;
 use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
-use crate::control::wire::{ControlRequest, LAST_MEMBER};
+use crate::control::wire::{ControlRequest, InviteRequest, LAST_MEMBER, ReadOnlyTicket};
+
+pub(super) fn invite(args: &InviteArgs) -> CommandResult<()> {
+    let expires_s = duration::parse(&args.expires).map_err(|why| {
+        CommandError::usage(format!("--expires {}: {why}", args.expires))
+            .hint("for example: --expires 30m, --expires 24h, --expires 7d")
+    })?;
+    let request = InviteRequest {
+        uses: args.uses,
+        expires_s,
+        only_token: args.token,
+    };
+    let mut client = ControlClient::connect(&args.state.dir())?;
+    if !args.read_only {
+        return CommandOutput::new().line(client.invite(request)?);
+    }
+    let issued: ReadOnlyTicket = client.call(ControlRequest::InviteReadOnly(request))?;
+    if !issued.outdated.is_empty() {
+        print_note(&format!(
+            "these members refuse connections of read-only members until they are upgraded: {}",
+            issued.outdated.join(", ")
+        ));
+    }
+    CommandOutput::new().line(issued.ticket)
+}
 
 /// Leaves the cell. On a terminal, the last member asks first.
 pub(super) fn leave(state: &Path, mut force: bool) -> CommandResult<()> {
@@ -80,6 +105,6 @@ pub(super) fn redact(failure: CommandError) -> CommandError {
     }
 }
 
-fn print_note(text: &str) {
+pub(super) fn print_note(text: &str) {
     let _ = writeln!(io::stderr(), "{}", sanitize(text));
 }

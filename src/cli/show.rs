@@ -141,10 +141,11 @@ pub(super) fn members(state: &Path, json: bool) -> CommandResult<()> {
             vec![
                 short_id(&m.node),
                 m.name.clone(),
-                if m.surplus {
-                    format!("{} (surplus)", m.state)
-                } else {
-                    m.state.clone()
+                match (m.read_only, m.surplus) {
+                    (true, true) => format!("{} (read-only, surplus)", m.state),
+                    (true, false) => format!("{} (read-only)", m.state),
+                    (false, true) => format!("{} (surplus)", m.state),
+                    (false, false) => m.state.clone(),
                 },
                 if m.since == 0 {
                     String::new()

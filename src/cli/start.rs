@@ -62,6 +62,11 @@ pub(super) fn start(
         return run_detached(options, args.yes.clone(), process);
     }
     if let Some(client) = ControlClient::try_connect(&options.state)? {
+        if args.before_accept.is_some() && options.dir.is_some() && !args.foreground {
+            super::membership::print_note(
+                "--before-accept applies when a node starts; the running node keeps its setting",
+            );
+        }
         return attach_to_running(client, options, names_volume, args.foreground);
     }
     if args.foreground {

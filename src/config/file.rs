@@ -7,7 +7,7 @@ use super::{ConfigError, ConfigLayer, OneOrMany, suggest};
 use crate::base::{pasted, text_file};
 
 /// The allowed keys: the long flags available in a file.
-pub const KEYS: [&str; 17] = [
+pub const KEYS: [&str; 18] = [
     "join",
     "join-timeout",
     "token",
@@ -17,6 +17,7 @@ pub const KEYS: [&str; 17] = [
     "tls-cert",
     "tls-key",
     "plain-http",
+    "before-accept",
     "name",
     "options",
     "read-only",

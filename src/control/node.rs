@@ -11,8 +11,9 @@ use super::wire::{
     AddRequest, AddResponse, AttachRequest, ChangeReport, ConflictCheckout, ConflictPage,
     ConflictsRequest, DefaultBranchRequest, DiffExport, DiffRequest, InviteRequest, LogEntry,
     LogRequest, MemberEntry, MemberTags, MergesRequest, MergesResponse, NodeStatus, ObjectQuery,
-    ObjectStat, PathRequest, PinReport, PinRequest, PlacementReport, ResolveRequest,
-    RestoreRequest, TagsRequest, UrlRequest, VolumeGcReport, VolumeScrubReport, VolumeSummary,
+    ObjectStat, PathRequest, PinReport, PinRequest, PlacementReport, ReadOnlyTicket,
+    ResolveRequest, RestoreRequest, TagsRequest, TokenRequest, TokenResponse, UrlRequest,
+    VolumeGcReport, VolumeScrubReport, VolumeSummary,
 };
 
 /// The operations offered to commands. Calls from several connections may run concurrently.
@@ -26,6 +27,10 @@ pub trait ControlApi: Send + Sync + 'static {
     async fn detach(&self, dir: PathBuf) -> CommandResult<()>;
     /// Issues a ticket. Returns the ticket line, or only the token.
     async fn invite(&self, what: InviteRequest) -> CommandResult<String>;
+    /// Issues a ticket for read-only members.
+    async fn invite_read_only(&self, what: InviteRequest) -> CommandResult<ReadOnlyTicket>;
+    /// Creates, lists or revokes tokens.
+    async fn token(&self, request: TokenRequest) -> CommandResult<TokenResponse>;
     /// Returns a git URL containing a token.
     async fn url(&self, what: UrlRequest) -> CommandResult<String>;
     /// Lists members and pending joiners.

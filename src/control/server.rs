@@ -181,6 +181,8 @@ async fn dispatch(
         ControlRequest::Attach(params) => to_json(node.attach(params).await?),
         ControlRequest::Detach { dir } => to_json(node.detach(dir).await?),
         ControlRequest::Invite(params) => to_json(node.invite(params).await?),
+        ControlRequest::InviteReadOnly(params) => to_json(node.invite_read_only(params).await?),
+        ControlRequest::Token(request) => to_json(node.token(request).await?),
         ControlRequest::Url(params) => to_json(node.url(params).await?),
         ControlRequest::Members => to_json(node.members().await?),
         ControlRequest::Admit { code } => to_json(node.admit(code).await?),

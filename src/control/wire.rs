@@ -13,6 +13,7 @@ mod copies;
 mod gc;
 mod history;
 mod objects;
+mod tokens;
 mod volumes;
 
 pub use copies::{
@@ -26,6 +27,7 @@ pub use history::{
     RequestedResolution, ResolveRequest, RestoreRequest, VersionReport,
 };
 pub use objects::{AddRequest, AddResponse, ObjectQuery, ObjectStat};
+pub use tokens::{NewTokenRequest, ReadOnlyTicket, TokenRequest, TokenResponse, TokenSummary};
 pub use volumes::{DefaultBranchRequest, VolumeSummary};
 
 /// Explains why the last member must confirm [`ControlRequest::Leave`].
@@ -70,6 +72,11 @@ pub enum ControlRequest {
     },
     /// Issues a ticket. Returns the ticket text.
     Invite(InviteRequest),
+    /// Returns a [`ReadOnlyTicket`]. An older node would ignore a field of [`Self::Invite`], and
+    /// would issue a ticket with full rights.
+    InviteReadOnly(InviteRequest),
+    /// Creates, lists or revokes tokens. Returns a [`TokenResponse`].
+    Token(TokenRequest),
     /// Returns a git URL containing a token.
     Url(UrlRequest),
     /// Returns a [`MemberEntry`] per member and pending joiner.
@@ -370,6 +377,9 @@ pub struct MemberEntry {
     /// Whether the member joined with a ticket that was used more often than it allows.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub surplus: bool,
+    /// Whether the member may only read.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub read_only: bool,
 }
 
 /// An entry of `cellfs log`.

@@ -32,22 +32,12 @@ use hyper::{Request, Response};
 pub use self::screen::{FetchVerdict, UploadPackRequest};
 use self::slots::ProcessPool;
 use super::http::{HttpGateway, HttpPeer, ResponseBody};
+use crate::base::access::AccessGrant;
 use crate::base::id::VolumeName;
 pub use crate::base::ref_update::{FetchReport, PushAdvertisement, RequestedRefUpdate};
 
 /// The most git processes for each of ref listings, fetches and pushes; further requests wait.
 pub const CHILDREN_MAX: usize = 32;
-
-/// The permissions granted by a token.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum TokenAccess {
-    /// No access.
-    None,
-    /// Clone and fetch.
-    Read,
-    /// Clone, fetch and push.
-    Write,
-}
 
 /// Why a volume is not served.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -71,7 +61,7 @@ pub enum GitRefusal {
 #[async_trait]
 pub trait GitHost: Send + Sync + 'static {
     /// Returns the permissions of `token`. Must compare in constant time or by hash.
-    async fn access(&self, token: &str) -> TokenAccess;
+    fn access(&self, token: &str) -> Option<AccessGrant>;
 
     /// Returns the path of the volume's repository, as set up by [`repo::create`]. With `create`,
     /// creates a missing volume. Peers need not learn of the volume before the first push.
@@ -102,11 +92,13 @@ pub trait GitHost: Send + Sync + 'static {
     async fn note_fetch(&self, _volume: &VolumeName, _fetch: FetchReport) {}
 
     /// Checks a push while the objects are in quarantine and not yet readable. A refusal leaves no
-    /// objects behind.
+    /// objects behind. `quarantine` is their directory, unless the push brings no objects.
     async fn precheck_push(
         &self,
         _volume: &VolumeName,
+        _grant: &AccessGrant,
         _updates: &[RequestedRefUpdate],
+        _quarantine: Option<&Path>,
     ) -> Result<(), String> {
         Ok(())
     }
@@ -117,6 +109,7 @@ pub trait GitHost: Send + Sync + 'static {
     async fn push(
         &self,
         volume: &VolumeName,
+        grant: &AccessGrant,
         updates: Vec<RequestedRefUpdate>,
         atomic: bool,
     ) -> Vec<Result<(), String>>;

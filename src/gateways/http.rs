@@ -11,6 +11,7 @@
 
 mod connection;
 mod reply;
+mod revocation;
 mod tls;
 
 use std::net::SocketAddr;
@@ -26,11 +27,12 @@ use tokio::task::JoinSet;
 use tokio_rustls::server::StartHandshake;
 use tokio_util::sync::CancellationToken;
 
+use crate::base::access::AccessGrant;
 use crate::control::failure::CommandError;
 
 pub use reply::{
-    BasicCredentials, ResponseBody, basic_password, build_response, json, parse_basic_auth,
-    request_token, stream, text, unauthorized, with_allow,
+    HttpCredentials, ResponseBody, build_response, json, parse_credentials, request_token, stream,
+    text, unauthorized, with_allow,
 };
 pub use tls::{TlsError, load as load_tls};
 
@@ -71,8 +73,8 @@ pub trait NodeEndpoints: Send + Sync + 'static {
     fn node(&self) -> serde_json::Value;
     /// Body of `GET /v1/status`.
     async fn status(&self) -> serde_json::Value;
-    /// Returns whether `token` grants read access. Remote status requests need such a token.
-    async fn may_read(&self, token: &str) -> bool;
+    /// Returns what a token permits, or `None` if the token is not valid. Must not block.
+    fn access(&self, token: &str) -> Option<AccessGrant>;
 }
 
 /// Handles the requests not covered by [`NodeEndpoints`].
@@ -251,24 +253,25 @@ async fn route(
             plain_http_refusal(site.tls.is_some()),
         );
     }
+    let token = request_token(request.headers());
     if request.uri().path() != "/v1/status" {
-        return site.gateway.call(request, peer).await;
+        let response = site.gateway.call(request, peer).await;
+        return revocation::guard(response, token, &site.endpoints);
     }
     if let Some(wrong) = reject_unless_get(&request) {
         return wrong;
     }
     // Check the Host header, because a web page can reach loopback through DNS rebinding.
     let open = peer.is_local() && host_is_localhost_or_ip(&request);
-    let token = basic_password(request.headers());
-    if open
-        || match token {
-            Some(token) => site.endpoints.may_read(&token).await,
-            None => false,
-        }
-    {
-        return json(&site.endpoints.status().await);
+    match token.and_then(|token| site.endpoints.access(&token)) {
+        Some(grant) if !grant.is_unscoped() => text(
+            StatusCode::FORBIDDEN,
+            "the status describes the whole node, but this token is confined to a volume or path: \
+             cellfs token create NAME --all-volumes\n",
+        ),
+        None if !open => unauthorized(),
+        _ => json(&site.endpoints.status().await),
     }
-    unauthorized()
 }
 
 fn reject_unless_get(request: &Request<Incoming>) -> Option<Response<ResponseBody>> {

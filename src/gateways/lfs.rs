@@ -33,8 +33,8 @@ use hyper::{Request, Response};
 use tempfile::TempPath;
 use tokio::sync::{Mutex, Semaphore};
 
-use super::git::TokenAccess;
 use super::http::{HttpGateway, HttpPeer, ResponseBody};
+use crate::base::access::AccessGrant;
 use crate::base::id::{InvalidId, VolumeName};
 
 /// Maximum number of concurrent uploads. Further uploads wait.
@@ -160,7 +160,7 @@ pub trait LfsObjectReader: Send {
 #[async_trait]
 pub trait LfsHost: Send + Sync + 'static {
     /// Returns the permissions of `token`, as for git. Must compare in constant time or by hash.
-    async fn access(&self, token: &str) -> TokenAccess;
+    fn access(&self, token: &str) -> Option<AccessGrant>;
 
     /// Returns the gateway's private directory for a volume, on the same file system as the
     /// objects. With `create`, creates a missing volume, because git-lfs uploads before git pushes.

@@ -1,17 +1,19 @@
 //! The node's backend for the git gateway.
 
 use std::collections::HashSet;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use async_trait::async_trait;
 
 use super::NodeInner;
+use super::before_accept::WriteProposal;
+use crate::base::access::{AccessGrant, AccessRights};
 use crate::base::id::VolumeName;
 use crate::base::ref_update::{FetchReport, PushAdvertisement};
 use crate::gateways::git::{
-    FetchVerdict, GitHost, GitRefusal, RequestedRefUpdate, TokenAccess, UploadPackRequest,
+    FetchVerdict, GitHost, GitRefusal, RequestedRefUpdate, UploadPackRequest,
 };
 use crate::volume::{Volume, VolumeResult};
 
@@ -44,8 +46,8 @@ fn screen_fetch(volume: &Volume, fetch: &UploadPackRequest) -> VolumeResult<Fetc
 
 #[async_trait]
 impl GitHost for GatewayBackend {
-    async fn access(&self, token: &str) -> TokenAccess {
-        self.0.tokens.access(token)
+    fn access(&self, token: &str) -> Option<AccessGrant> {
+        self.0.authorize(token)
     }
 
     async fn repo(&self, name: &VolumeName, create: bool) -> Result<PathBuf, GitRefusal> {
@@ -72,11 +74,7 @@ impl GitHost for GatewayBackend {
             .0
             .volume(name)
             .ok_or_else(|| GitRefusal::NotFound(name.clone()))?;
-        tokio::task::spawn_blocking(move || v.publish_main())
-            .await
-            .map_err(failed)?
-            .map_err(failed)?;
-        Ok(())
+        self.0.publish_main(&v).await.map_err(failed)
     }
 
     async fn screen_fetch(
@@ -112,9 +110,23 @@ impl GitHost for GatewayBackend {
         }
     }
 
+    async fn precheck_push(
+        &self,
+        name: &VolumeName,
+        grant: &AccessGrant,
+        updates: &[RequestedRefUpdate],
+        quarantine: Option<&Path>,
+    ) -> Result<(), String> {
+        let repo = self.repo(name, false).await.map_err(|e| e.to_string())?;
+        let proposal = WriteProposal::new("push", name, &grant.name);
+        let proposal = proposal.with_refs(updates, &repo, quarantine);
+        self.0.before_accept(&proposal).await
+    }
+
     async fn push(
         &self,
         name: &VolumeName,
+        grant: &AccessGrant,
         updates: Vec<RequestedRefUpdate>,
         atomic: bool,
     ) -> Vec<Result<(), String>> {
@@ -126,7 +138,15 @@ impl GitHost for GatewayBackend {
         let Some(v) = self.0.volume(name) else {
             return all(format!("there is no volume {name}"));
         };
-        let done = tokio::task::spawn_blocking(move || v.push(updates, atomic)).await;
+        let is_admin = grant.rights >= AccessRights::Admin;
+        let done = tokio::task::spawn_blocking(move || {
+            if !is_admin && v.rewrites_default_branch(&updates)? {
+                let why = "a forced push of the default branch needs a token with --rights admin";
+                return Ok(vec![Err(why.to_owned()); count]);
+            }
+            v.push(updates, atomic)
+        })
+        .await;
         match done {
             Ok(Ok(verdicts)) => verdicts,
             Ok(Err(e)) => all(e.to_string()),

@@ -10,6 +10,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::server::StartHandshake;
 
 use super::{NodeInner, address};
+use crate::base::access::AccessGrant;
 use crate::base::id::{NodeId, VolumeName};
 use crate::base::sync::lock;
 use crate::control::byte_stream::ByteStream;
@@ -21,10 +22,10 @@ use crate::control::wire::{
     ConflictsRequest, DefaultBranchRequest, DiffExport, DiffRequest, HeadStatus, InviteRequest,
     LogEntry, LogRequest, MemberEntry, MemberTags, MergesRequest, MergesResponse, MountStatus,
     NodeStatus, ObjectQuery, ObjectStat, PathRequest, PeerStatus, PinReport, PinRequest,
-    PlacementReport, RepoSizeReport, ResolveRequest, RestoreRequest, TagsRequest, TransferSource,
-    TransferStatus, UrlRequest, VolumeGcReport, VolumeScrubReport, VolumeStatus, VolumeSummary,
+    PlacementReport, ReadOnlyTicket, RepoSizeReport, ResolveRequest, RestoreRequest, TagsRequest,
+    TokenRequest, TokenResponse, TransferSource, TransferStatus, UrlRequest, VolumeGcReport,
+    VolumeScrubReport, VolumeStatus, VolumeSummary,
 };
-use crate::gateways::git::TokenAccess;
 use crate::gateways::http::{BulkConnectionHandler, NodeEndpoints};
 use crate::peers::{self, MemberState, PeerNetwork, PeersError};
 use crate::volume::Volume;
@@ -43,7 +44,7 @@ impl From<PeersError> for CommandError {
     fn from(e: PeersError) -> Self {
         match e {
             PeersError::Refused(r) => Self::refused(r),
-            PeersError::CellEnded(_) => Self::refused(e),
+            PeersError::CellEnded(_) | PeersError::ReadOnlyMember => Self::refused(e),
             e => Self::failed(e),
         }
     }
@@ -85,6 +86,7 @@ fn member_info(m: peers::MemberInfo) -> MemberEntry {
         code,
         addr: m.addr.map(|a| a.to_string()),
         surplus: m.surplus,
+        read_only: m.read_only,
         since: i64::try_from(m.since_ms / 1000).unwrap_or(0),
     }
 }
@@ -203,6 +205,7 @@ impl NodeInner {
         let lags = self.peer_lags();
         let mut warnings = self.warnings();
         warnings.extend(self.refusal_warnings());
+        warnings.extend(self.read_only_warnings());
         for volume in self.all_volumes() {
             warnings.extend(self.attribute_warnings(&volume));
         }
@@ -343,8 +346,19 @@ impl ControlApi for NodeHandlers {
         })
     }
 
+    async fn invite_read_only(&self, what: InviteRequest) -> CommandResult<ReadOnlyTicket> {
+        self.0.invite_read_only(what).await
+    }
+
+    async fn token(&self, request: TokenRequest) -> CommandResult<TokenResponse> {
+        self.0.handle_token_request(request).await
+    }
+
     async fn url(&self, what: UrlRequest) -> CommandResult<String> {
         let name = what.volume.unwrap_or_else(|| self.0.options.volume.clone());
+        if what.write {
+            self.0.refuse_if_read_only()?;
+        }
         self.0.url(&name, what.write, what.host.as_deref())
     }
 
@@ -401,6 +415,7 @@ impl ControlApi for NodeHandlers {
     }
 
     async fn resolve(&self, what: ResolveRequest) -> CommandResult<ChangeReport> {
+        self.0.refuse_if_read_only()?;
         self.0.blocking(move |n| n.resolve(what)).await
     }
 
@@ -417,6 +432,7 @@ impl ControlApi for NodeHandlers {
     }
 
     async fn restore(&self, what: RestoreRequest) -> CommandResult<ChangeReport> {
+        self.0.refuse_if_read_only()?;
         self.0.blocking(move |n| n.restore(what)).await
     }
 
@@ -425,6 +441,7 @@ impl ControlApi for NodeHandlers {
         what: AddRequest,
         bytes: &mut dyn ByteStream,
     ) -> CommandResult<AddResponse> {
+        self.0.refuse_if_read_only()?;
         self.0.add(what, bytes).await
     }
 
@@ -552,8 +569,8 @@ impl NodeEndpoints for NodeHandlers {
             .unwrap_or_default()
     }
 
-    async fn may_read(&self, token: &str) -> bool {
-        self.0.tokens.access(token) >= TokenAccess::Read
+    fn access(&self, token: &str) -> Option<AccessGrant> {
+        self.0.authorize(token)
     }
 }
 

@@ -84,6 +84,7 @@ async fn wait_until_replicated(node: &Arc<NodeInner>) -> CommandResult<()> {
         return Err(CommandError::failed(LAST_MEMBER)
             .hint("`cellfs leave --force` confirms; `cellfs umount --all` only stops the node"));
     }
+    require_writing_successor(node, p).await?;
     let began = Instant::now();
     let mut kept = BTreeSet::new();
     loop {
@@ -116,11 +117,32 @@ async fn wait_until_replicated(node: &Arc<NodeInner>) -> CommandResult<()> {
     }
 }
 
+/// Fails unless a member that may write remains, and has the settings that this node changed.
+async fn require_writing_successor(node: &NodeInner, p: &PeerNetwork) -> CommandResult<()> {
+    if node.is_read_only {
+        return Ok(());
+    }
+    let mut writers = p.members();
+    writers.retain(|m| m.node != node.id() && p.may_write(m.node));
+    let mut why = "only read-only members would remain, and they cannot invite anyone";
+    if !writers.is_empty() && node.settings().entries("").any(|e| e.author == node.id()) {
+        let unconfirmed = node.spread_settings().await?;
+        writers.retain(|m| unconfirmed.iter().all(|other| other.node != m.node));
+        why = "no other member confirms this node's changes to tokens and other settings";
+    }
+    if writers.is_empty() {
+        return Err(CommandError::failed(why).hint("`cellfs leave --force` leaves anyway"));
+    }
+    Ok(())
+}
+
 /// Finds a volume with a head that no connected member gossips.
 fn find_unreplicated_volume(node: &NodeInner) -> CommandResult<Option<VolumeName>> {
     let p = node.require_peers()?;
     let states = p.states();
-    let connected: Vec<NodeId> = p.connected().into_iter().map(|(n, _)| n).collect();
+    let mut connected: Vec<NodeId> = p.connected().into_iter().map(|(n, _)| n).collect();
+    // Only a member that may write can cover the heads of a former member.
+    connected.retain(|n| node.is_read_only || p.may_write(*n));
     for v in node.all_volumes() {
         let key = format!("{GOSSIP_KEY}{}", v.name());
         let theirs = connected.iter().filter_map(|n| states.get(n)?.get(&key));

@@ -11,9 +11,9 @@ use tempfile::TempPath;
 
 use super::git_host::GatewayBackend;
 use super::large_file_index::{self, LargeFileIndex, LargeFileIndexError, LocalAvailability};
+use crate::base::access::AccessGrant;
 use crate::base::id::VolumeName;
 use crate::chunk::Sha256;
-use crate::gateways::git::TokenAccess;
 use crate::gateways::lfs::{LfsHost, LfsId, LfsObjectReader, LfsPresence, LfsRefusal};
 use crate::volume::Volume;
 
@@ -87,8 +87,8 @@ impl GatewayBackend {
 
 #[async_trait]
 impl LfsHost for GatewayBackend {
-    async fn access(&self, token: &str) -> TokenAccess {
-        self.0.tokens.access(token)
+    fn access(&self, token: &str) -> Option<AccessGrant> {
+        self.0.authorize(token)
     }
 
     async fn dir(&self, name: &VolumeName, create: bool) -> Result<PathBuf, LfsRefusal> {

@@ -1,11 +1,43 @@
-//! Refuses changes on a node that may not write.
+//! The node's side of read-only membership: refusing commands, warnings, and commits for clones.
+//!
+//! These checks only give clear errors. The other members enforce the restriction: they accept no
+//! head, setting or membership statement that a read-only member signs.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
 
 use super::NodeInner;
+use super::settings::{read_body, read_frame, write_frame};
+use crate::base::id::{BranchId, NodeId, VolumeName};
 use crate::control::failure::{CommandError, CommandResult};
+use crate::control::wire::{InviteRequest, ReadOnlyTicket};
+use crate::peers::{PeerNetwork, PeerRefusal, PeersError, RecvStream, SendStream};
+use crate::volume::Volume;
+
+/// The kind byte of the request to publish a volume.
+pub(super) const KIND_PUBLISH: u8 = 10;
+/// A git client waits this long for each member that is asked for a commit.
+const PUBLISH_TIMEOUT: Duration = Duration::from_secs(3);
+/// The number of members that are asked in turn.
+const PUBLISHERS_MAX: usize = 3;
+/// Pause before asking again. A member makes at most one checkpoint commit in 200 ms.
+const PUBLISH_PAUSE: Duration = Duration::from_millis(200);
 
 impl NodeInner {
+    /// Fails on a read-only member.
+    pub(super) fn refuse_if_read_only(&self) -> CommandResult<()> {
+        match self.is_read_only {
+            true => Err(PeersError::ReadOnlyMember.into()),
+            false => Ok(()),
+        }
+    }
+
     /// Fails unless the other members accept changes from this node.
     pub(super) fn require_writer(&self) -> CommandResult<()> {
+        self.refuse_if_read_only()?;
         if self.require_peers()?.may_write(self.id()) {
             return Ok(());
         }
@@ -14,4 +46,123 @@ impl NodeInner {
                 .hint("run the command on a member"),
         )
     }
+
+    pub(super) async fn invite_read_only(
+        &self,
+        what: InviteRequest,
+    ) -> CommandResult<ReadOnlyTicket> {
+        let peers = self.require_peers()?;
+        let expires = Duration::from_secs(what.expires_s);
+        let ticket = peers.invite_read_only(what.uses, expires).await?;
+        let mut outdated = peers.members();
+        outdated.retain(|m| peers.is_member(m.node) && self.predates_settings(m.node));
+        Ok(ReadOnlyTicket {
+            ticket: match what.only_token {
+                true => ticket.token.to_string(),
+                false => ticket.to_string(),
+            },
+            outdated: outdated.into_iter().map(|member| member.name).collect(),
+        })
+    }
+
+    /// Explains why a read-only member is refused by peers, or shows files that peers lack.
+    pub(super) fn read_only_warnings(&self) -> Vec<String> {
+        let Some(peers) = self.peers().filter(|_| self.is_read_only) else {
+            return Vec::new();
+        };
+        let refusals = peers.refusals();
+        let mut outdated = peers.members();
+        outdated.retain(|m| refusals.get(&m.node) == Some(&PeerRefusal::NotMember));
+        let outdated = outdated.iter().map(|member| {
+            format!(
+                "node {} runs a release without read-only members and refuses the connection; \
+                 upgrade cellfs there",
+                member.name
+            )
+        });
+        let mut diverged = self.all_volumes();
+        diverged.retain(|v| v.view().heads.iter().any(|head| head.node == self.id()));
+        let diverged = diverged.iter().map(|volume| {
+            format!(
+                "volume {} has changes from before this node became a read-only member, which the \
+                 other members refuse; copy what you need, stop the node, and remove {}",
+                volume.name(),
+                volume.dir().display()
+            )
+        });
+        outdated.chain(diverged).collect()
+    }
+
+    /// Points the default branch at the view, for a git client. A read-only member gets the commit
+    /// that this may need from a writing member, or else serves the newest commit that it has.
+    pub(super) async fn publish_main(&self, volume: &Arc<Volume>) -> CommandResult<()> {
+        let publish = || {
+            let volume = volume.clone();
+            self.blocking(move |node| {
+                let is_final = match node.is_read_only {
+                    true => volume.publish_without_commit(),
+                    false => volume.publish_main().map(|_| true),
+                };
+                is_final.map_err(CommandError::failed)
+            })
+        };
+        if publish().await? {
+            return Ok(());
+        }
+        let peers = self.require_peers()?;
+        let mut writers = peers.connected();
+        writers.retain(|(node, _)| peers.may_write(*node));
+        for (attempt, (writer, _)) in writers.iter().cycle().take(PUBLISHERS_MAX).enumerate() {
+            if attempt > 0 {
+                sleep(PUBLISH_PAUSE).await;
+            }
+            let asked = timeout(PUBLISH_TIMEOUT, request_publish(peers, *writer, volume)).await;
+            tracing::debug!(?writer, ?asked, "asked for a commit for git clients");
+            if publish().await? {
+                break;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Asks `writer` to publish the volume, and waits until the local view has the writer's heads.
+async fn request_publish(peers: &PeerNetwork, writer: NodeId, volume: &Volume) -> io::Result<()> {
+    let (mut send, mut receive) = peers.request(writer).await.map_err(io::Error::other)?;
+    write_frame(&mut send, &(KIND_PUBLISH, volume.name())).await?;
+    send.finish();
+    let heads: Vec<(BranchId, u64)> = read_frame(&mut receive).await?;
+    loop {
+        let seen = volume.view().seen();
+        let is_seen =
+            |(branch, seq): &(BranchId, u64)| seen.iter().any(|(b, s)| b == branch && s >= seq);
+        if heads.iter().all(is_seen) {
+            return Ok(());
+        }
+        sleep(Duration::from_millis(10)).await;
+    }
+}
+
+/// Serves the other end of [`request_publish`]. The effect equals that of a clone from this node.
+pub(super) async fn serve_publish(
+    node: Arc<NodeInner>,
+    len: u32,
+    mut request: RecvStream,
+    mut reply: SendStream,
+) -> io::Result<()> {
+    let body = read_body(&mut request, len.saturating_sub(1).min(256));
+    let name: VolumeName = timeout(PUBLISH_TIMEOUT, body).await??;
+    let volume = node.volume(&name);
+    let volume = volume.ok_or_else(|| io::Error::other("no such volume"))?;
+    let publish = move || volume.publish_main().map(|_| volume.view());
+    let view = tokio::task::spawn_blocking(publish).await?;
+    let view = view.map_err(io::Error::other)?;
+    let heads = view.heads.iter().map(|h| (h.stamp.branch, h.stamp.seq));
+    timeout(
+        PUBLISH_TIMEOUT,
+        write_frame(&mut reply, &heads.collect::<Vec<_>>()),
+    )
+    .await??;
+    reply.finish();
+    Ok(())
 }

@@ -94,6 +94,8 @@ impl NodeInner {
         refusals.dedup_by(|a, b| a.1 == b.1);
         refusals
             .iter()
+            // `read_only_warnings` explains these refusals.
+            .filter(|(_, why)| !(self.is_read_only && *why == PeerRefusal::NotMember))
             .map(|(node, why)| format!("node {} refuses the connection: {why}", node.short()))
             .collect()
     }

@@ -81,7 +81,7 @@ impl MembershipOracle for PeerMembership<'_> {
     }
 
     fn is_member(&self, node: NodeId) -> bool {
-        self.0.is_member(node)
+        self.0.may_write(node)
     }
 
     fn is_signed(&self, head: &HeadAnnouncement) -> bool {
@@ -320,7 +320,11 @@ impl ReplicationDriver<'_> {
     fn check_orphaned_heads(&mut self) {
         let Some(p) = self.node.peers() else { return };
         let me = self.node.id();
-        let rank = p.connected().iter().filter(|(n, _)| *n < me).count();
+        let rank = p
+            .connected()
+            .iter()
+            .filter(|(n, _)| *n < me && p.may_write(*n))
+            .count();
         let volumes = self.node.all_volumes();
         let shown = volumes
             .iter()

@@ -12,6 +12,7 @@ use std::io::{self, Read, Write};
 use serde::{Deserialize, Serialize};
 
 use super::objects::KIND_FIND;
+use super::read_only::KIND_PUBLISH;
 use super::settings::KIND_SETTINGS;
 use crate::base::id::{Oid, VolumeName};
 use crate::copies::wire::KIND_COPY;
@@ -35,6 +36,8 @@ pub(super) enum PeerRequestKind {
     Copies,
     /// An offer of the cell's settings.
     Settings,
+    /// The commit that a read-only member needs for its git clients.
+    Publish,
 }
 
 impl PeerRequestKind {
@@ -47,6 +50,7 @@ impl PeerRequestKind {
             KIND_FIND => Some(Self::ContentById),
             KIND_COPY => Some(Self::Copies),
             KIND_SETTINGS => Some(Self::Settings),
+            KIND_PUBLISH => Some(Self::Publish),
             _ => None,
         }
     }

@@ -29,7 +29,7 @@ use crate::settings::{CellSettings, SettingEntry, SettingId, TOTAL_BYTES_MAX};
 
 /// The kind byte of an offer of settings.
 pub(super) const KIND_SETTINGS: u8 = 7;
-/// The gossip key of the digest. Nodes of the first release lack the key.
+/// The gossip key of the digest. Releases without settings lack the key.
 const GOSSIP_KEY: &str = "settings";
 /// A change waits this long for the connected members.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
@@ -180,6 +180,12 @@ impl NodeInner {
         Ok(unconfirmed.into_iter().flatten().collect())
     }
 
+    /// Whether a member is known to run a release without settings and read-only members.
+    pub(super) fn predates_settings(&self, node: NodeId) -> bool {
+        self.peers()
+            .is_some_and(|p| p.has_state(node) && p.state_value(node, GOSSIP_KEY).is_none())
+    }
+
     /// Merges a member's entries. Returns whether all entries are stored now. Blocking.
     fn merge_settings(&self, entries: Vec<SettingEntry>, sender: NodeId) -> CommandResult<bool> {
         let peers = self.require_peers()?;
@@ -287,7 +293,10 @@ pub(super) async fn serve(
     Ok(())
 }
 
-async fn write_frame(to: &mut SendStream, value: &(impl Serialize + Sync)) -> io::Result<()> {
+pub(super) async fn write_frame(
+    to: &mut SendStream,
+    value: &(impl Serialize + Sync),
+) -> io::Result<()> {
     let body = postcard::to_stdvec(value).map_err(io::Error::other)?;
     let len = u32::try_from(body.len()).map_err(io::Error::other)?;
     to.write_all(&[&len.to_le_bytes(), &body[..]].concat())
@@ -295,12 +304,15 @@ async fn write_frame(to: &mut SendStream, value: &(impl Serialize + Sync)) -> io
     to.flush().await
 }
 
-async fn read_frame<T: DeserializeOwned>(from: &mut RecvStream) -> io::Result<T> {
+pub(super) async fn read_frame<T: DeserializeOwned>(from: &mut RecvStream) -> io::Result<T> {
     let len = from.read_u32_le().await?;
     read_body(from, len).await
 }
 
-async fn read_body<T: DeserializeOwned>(from: &mut RecvStream, len: u32) -> io::Result<T> {
+pub(super) async fn read_body<T: DeserializeOwned>(
+    from: &mut RecvStream,
+    len: u32,
+) -> io::Result<T> {
     if len as usize > TOTAL_BYTES_MAX {
         return Err(io::Error::other("invalid frame length"));
     }

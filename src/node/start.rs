@@ -88,6 +88,7 @@ async fn serve(
         &options.name,
     );
     let (cell, joined) = super::join::load_or_join_cell(&options, &config, readiness).await?;
+    options.read_only |= cell.is_read_only();
     let (core, messages) = mpsc::channel(replicate::QUEUE_CAPACITY);
     let (node, inbox) = build_node(options, key, &cell, inherited, core)?;
     let tasks = NodeTasks::spawn(&node, config, cell, messages, inbox).await?;
@@ -169,6 +170,7 @@ fn build_node(
         clock_skews: Mutex::new(BTreeMap::new()),
         large_file_indexes: Mutex::default(),
         histories: Mutex::default(),
+        is_read_only: cell.is_read_only(),
         leaving: AtomicBool::new(false),
         attribute_scanners: Mutex::default(),
         reconnecting: Mutex::default(),

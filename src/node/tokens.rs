@@ -1,24 +1,42 @@
-//! The git gateway's read token and write token. Generated once and stored in the state directory,
-//! readable only by the owner.
+//! Decides what a token permits.
+//!
+//! The named tokens of the cell come from the settings. The two tokens of `cellfs url` are valid on
+//! this node only, and are stored in the state directory, readable only by the owner.
 
 use std::io;
 use std::path::Path;
+use std::sync::RwLock;
 
 use super::NodeInner;
 use crate::base::access::{AccessGrant, AccessRights};
-use crate::base::{durable, text_file};
-use crate::gateways::git::TokenAccess;
+use crate::base::id::NodeId;
+use crate::base::sync::{read_lock, write_lock};
+use crate::base::{clock, durable, text_file};
+use crate::settings::tokens::{TokenHash, TokenIndex, hash_secret};
 
-/// The tokens granting read and push access over HTTP.
+/// The tokens that the node accepts.
 pub(super) struct AccessTokens {
     pub(super) read: String,
     pub(super) write: String,
+    /// The hashes of `read` and `write`. Comparing hashes reveals no secret through timing.
+    hashes: [TokenHash; 2],
+    /// Rebuilt by the first request after the settings change.
+    named: RwLock<TokenIndex>,
+}
+
+pub(super) fn random_bytes<const N: usize>() -> io::Result<[u8; N]> {
+    let mut bytes = [0; N];
+    getrandom::fill(&mut bytes).map_err(|e| io::Error::other(e.to_string()))?;
+    Ok(bytes)
+}
+
+pub(super) fn now_s() -> i64 {
+    clock::now_ns() / 1_000_000_000
 }
 
 fn generate_token() -> io::Result<String> {
-    let mut b = [0; 20];
-    getrandom::fill(&mut b).map_err(|e| io::Error::other(e.to_string()))?;
-    Ok(data_encoding::BASE32_NOPAD.encode(&b).to_ascii_lowercase())
+    let text = data_encoding::BASE32_NOPAD.encode(&random_bytes::<20>()?);
+    Ok(text.to_ascii_lowercase())
 }
 
 impl AccessTokens {
@@ -29,44 +47,66 @@ impl AccessTokens {
             && read.len() == 32
             && write.len() == 32
         {
-            return Ok(Self {
-                read: read.to_owned(),
-                write: write.to_owned(),
-            });
+            return Ok(Self::new(read.to_owned(), write.to_owned()));
         }
         if path.exists() {
             tracing::warn!(path = %path.display(), "the file does not hold two tokens of 32 characters and is replaced; `cellfs url` prints the new URL");
         }
-        let t = Self {
-            read: generate_token()?,
-            write: generate_token()?,
-        };
+        let t = Self::new(generate_token()?, generate_token()?);
         let text = format!("{}\n{}\n", t.read, t.write);
         durable::replace(path, text.as_bytes(), 0o600)?;
         Ok(t)
     }
 
-    /// Returns the access granted by a token. Compares hashes to avoid a timing side channel.
-    pub(super) fn access(&self, token: &str) -> TokenAccess {
-        let h = blake3::hash(token.as_bytes());
-        if h == blake3::hash(self.write.as_bytes()) {
-            TokenAccess::Write
-        } else if h == blake3::hash(self.read.as_bytes()) {
-            TokenAccess::Read
-        } else {
-            TokenAccess::None
+    fn new(read: String, write: String) -> Self {
+        Self {
+            hashes: [hash_secret(&read), hash_secret(&write)],
+            read,
+            write,
+            named: RwLock::default(),
         }
     }
 }
 
 impl NodeInner {
-    /// Returns what a token permits, or `None` if the token is not valid. Does not block.
+    /// Returns what a token permits now, or `None` if the token is not valid. Does not block. A
+    /// request that takes long asks again before it changes anything.
     pub(super) fn authorize(&self, token: &str) -> Option<AccessGrant> {
-        let rights = match self.tokens.access(token) {
-            TokenAccess::None => return None,
-            TokenAccess::Read => AccessRights::Read,
-            TokenAccess::Write => AccessRights::Write,
+        let hash = hash_secret(token);
+        let own = |rights| AccessGrant::unscoped(&self.options.name, rights);
+        let mut grant = match self.tokens.hashes {
+            [read, _] if read == hash => own(AccessRights::Read),
+            [_, write] if write == hash => own(AccessRights::Admin),
+            _ => self.authorize_named(&hash)?,
         };
-        Some(AccessGrant::unscoped(&self.options.name, rights))
+        if self.is_read_only {
+            grant.rights = AccessRights::Read;
+            grant.is_node_read_only = true;
+        }
+        Some(grant)
+    }
+
+    fn authorize_named(&self, hash: &TokenHash) -> Option<AccessGrant> {
+        // A former member hears of no further revocation.
+        if !self.peers()?.is_member(self.id()) {
+            return None;
+        }
+        let mut index = read_lock(&self.tokens.named);
+        if !index.is_current(&self.settings()) {
+            drop(index);
+            // The snapshot is taken under the lock, so an older index never replaces a newer one.
+            let mut outdated = write_lock(&self.tokens.named);
+            *outdated = TokenIndex::new(&self.settings());
+            drop(outdated);
+            index = read_lock(&self.tokens.named);
+        }
+        let token = index.find(hash, now_s())?;
+        self.is_trusted_creator(token.creator)
+            .then(|| token.grant.clone())
+    }
+
+    /// Whether the tokens that a node created count. A forgotten node may have been stolen.
+    pub(super) fn is_trusted_creator(&self, node: NodeId) -> bool {
+        self.peers().is_some_and(|p| p.is_member_or_left(node))
     }
 }

@@ -64,6 +64,7 @@ impl NodeInner {
     ) -> CommandResult<VolumeSummary> {
         let volume = self.require_volume(request.volume)?;
         if let Some(branch) = request.branch {
+            self.refuse_if_read_only()?;
             if self.leaving.load(Ordering::SeqCst) {
                 return Err(
                     CommandError::failed("this node is leaving the cell").hint("use another node")

@@ -115,7 +115,7 @@ async fn by_token(
     }
     let issuer = core.with_log(|r| {
         let mut all = r.statuses().keys().copied();
-        all.find(|n| name.names_issuer(*n) && r.is_member(*n))
+        all.find(|n| name.names_issuer(*n) && r.may_write(*n))
     });
     let Some(link) = issuer.and_then(|n| core.link(n)) else {
         return JoinResponse::refuse(PeerRefusal::IssuerUnreachable);

@@ -122,6 +122,12 @@ impl CellMembership {
         self.log.cell()
     }
 
+    /// Whether the node is a read-only member.
+    #[must_use]
+    pub fn is_read_only(&self) -> bool {
+        self.log.is_read_only(self.me)
+    }
+
     /// Fails if the state directory holds an active membership.
     pub(crate) fn ensure_not_member(key: &NodeKey, state_dir: &Path) -> Result<(), PeersError> {
         match Self::read(key, state_dir)? {
@@ -166,7 +172,9 @@ pub(crate) fn certificate(
     name: &str,
 ) -> Result<SignedStatement, PeersError> {
     let serial = u64::from_le_bytes(key::random()?);
-    Ok(certificate_with_serial(issuer, cell, subject, name, serial))
+    Ok(certificate_with_serial(
+        issuer, cell, subject, name, serial, false,
+    ))
 }
 
 /// Signs a certificate with a given serial, which can identify the ticket that was used.
@@ -176,8 +184,13 @@ pub(crate) fn certificate_with_serial(
     subject: NodeId,
     name: &str,
     serial: u64,
+    is_read_only: bool,
 ) -> SignedStatement {
-    let body = StatementBody::Certificate(MemberCertificate {
+    let kind = match is_read_only {
+        true => StatementBody::ReadOnlyCertificate,
+        false => StatementBody::Certificate,
+    };
+    let body = kind(MemberCertificate {
         cell,
         subject,
         issuer: issuer.node(),

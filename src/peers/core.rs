@@ -189,6 +189,11 @@ impl PeerContext {
         lock(&self.log).is_member(node)
     }
 
+    /// Whether a node is a member whose changes count.
+    pub(crate) fn may_write(&self, node: NodeId) -> bool {
+        lock(&self.log).may_write(node)
+    }
+
     /// Adds statements to the log, forwards the new statements, emits events and closes links to
     /// non-members.
     pub(crate) fn add_statements(&self, statements: Vec<SignedStatement>, from: Option<NodeId>) {

@@ -188,6 +188,11 @@ pub enum PeersError {
         "a node cannot forget itself; run `cellfs leave`, or `cellfs forget` on another member"
     )]
     ForgetSelf,
+    /// A read-only member tried to change something.
+    #[error(
+        "this node is a read-only member and can change nothing; run the command on another member"
+    )]
+    ReadOnlyMember,
     /// The membership log is full.
     #[error("the membership log is full ({0} statements)")]
     LogFull(usize),

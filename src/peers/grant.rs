@@ -4,7 +4,7 @@
 //! the node ids and the role. A man in the middle cannot replay a proof in a different session, and
 //! a proof does not help to guess the token.
 
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 
 use serde::{Deserialize, Serialize};
 
@@ -22,6 +22,10 @@ pub(crate) const RESPONSE_BYTES_MAX: usize = 48 << 20;
 pub(crate) const GRANT_NODES_MAX: usize = 64;
 /// TLS exporter label for deriving the session secret.
 pub(crate) const EXPORTER_LABEL: &[u8] = b"cellfs join v1";
+/// The first address of a joiner that can be a read-only member. The request has no room for a new
+/// field, and every release ignores addresses with port 0.
+pub(crate) const KNOWS_READ_ONLY: SocketAddr =
+    SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, 0));
 
 /// How the joiner authenticates.
 #[derive(Debug, Clone, Serialize, Deserialize)]

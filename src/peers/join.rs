@@ -13,9 +13,9 @@ use super::cell::{AddressBook, CellMembership, CellPaths};
 use super::config::PeerConfig;
 use super::error::{PeerRefusal, PeersError};
 use super::grant::{
-    EXPORTER_LABEL, JoinGrant, JoinMethod, JoinRequest, JoinResponse, PairingConfirmation,
-    PairingOffer, REQUEST_BYTES_MAX, RESPONSE_BYTES_MAX, constant_time_eq, issuer_proof,
-    joiner_proof, session_challenge,
+    EXPORTER_LABEL, JoinGrant, JoinMethod, JoinRequest, JoinResponse, KNOWS_READ_ONLY,
+    PairingConfirmation, PairingOffer, REQUEST_BYTES_MAX, RESPONSE_BYTES_MAX, constant_time_eq,
+    issuer_proof, joiner_proof, session_challenge,
 };
 use super::hello::{self, HandshakeError};
 use super::membership_log::MembershipLog;
@@ -224,7 +224,7 @@ impl<'a> JoinClient<'a> {
         let request = JoinRequest {
             method,
             name: self.config.name.clone(),
-            addrs: self.config.advertise.clone(),
+            addrs: [&[KNOWS_READ_ONLY], &self.config.advertise[..]].concat(),
         };
         write_frame(&mut send, &request)
             .await

@@ -73,6 +73,8 @@ pub struct MemberInfo {
     pub clock_skew_ms: Option<i64>,
     /// Whether the node joined with a ticket that was used more often than it allows.
     pub surplus: bool,
+    /// Whether the node is a member that may only read.
+    pub read_only: bool,
 }
 
 /// Lists the nodes of the log by id, followed by pending joiners.
@@ -95,6 +97,7 @@ pub(crate) fn list(core: &PeerContext) -> Vec<MemberInfo> {
             since_ms: 0,
             clock_skew_ms: None,
             surplus: false,
+            read_only: false,
         });
     }
     all
@@ -154,6 +157,7 @@ fn member_info(
         since_ms,
         clock_skew_ms: link.map(|l| l.skew_ms),
         surplus,
+        read_only: core.with_log(|r| r.is_read_only(node)),
     }
 }
 

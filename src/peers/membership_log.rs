@@ -2,7 +2,7 @@
 //!
 //! Invariants: the log is a grow-only set, and every status is a pure function of the set, so nodes
 //! with equal logs agree. A statement is accepted only if the log has a certificate chain, void or
-//! not, from the founder to the signer.
+//! not, from the founder to the signer. A read-only certificate continues no chain.
 //!
 //! Evaluation: `Forget` statements apply in order of the signer's distance from the founder, then
 //! the signer's id. A `Forget` voids the subject's statements except for the `keep` list; several
@@ -93,6 +93,29 @@ impl MembershipLog {
         matches!(self.status(node), Some(MemberStatus::Member { .. }))
     }
 
+    /// Whether the node is a member that holds only read-only certificates.
+    pub(crate) fn is_read_only(&self, node: NodeId) -> bool {
+        matches!(self.status(node), Some(MemberStatus::Member { certificate, .. }) if self.is_read_only_certificate(certificate))
+    }
+
+    /// Whether the node is a member whose changes count.
+    pub(crate) fn may_write(&self, node: NodeId) -> bool {
+        self.is_member(node) && !self.is_read_only(node)
+    }
+
+    fn is_read_only_certificate(&self, id: &StatementId) -> bool {
+        matches!(
+            self.statements.get(id),
+            Some((_, StatementBody::ReadOnlyCertificate(_)))
+        )
+    }
+
+    /// Whether the statement is a `Leave` of a node with a certificate to end. The count keeps a
+    /// read-only member from filling the log.
+    fn is_due_leave(&self, body: &StatementBody) -> bool {
+        matches!(body, StatementBody::Leave(l) if self.signed_by(l.subject).len() < self.certificates_of(l.subject).len())
+    }
+
     /// Returns the opaque head notes in the `Forget` statements about a forgotten node.
     pub(crate) fn forgotten_heads(&self, node: NodeId) -> Vec<Vec<u8>> {
         if !matches!(self.status(node), Some(MemberStatus::Forgotten { .. })) {
@@ -140,7 +163,7 @@ impl MembershipLog {
             let before = added.len();
             let mut rest = Vec::new();
             for (statement, body) in waiting {
-                if !depths.contains_key(&body.signer()) {
+                if !depths.contains_key(&body.signer()) && !self.is_due_leave(&body) {
                     rest.push((statement, body));
                     continue;
                 }
@@ -149,7 +172,9 @@ impl MembershipLog {
                     continue;
                 }
                 let limit = match body {
-                    StatementBody::Certificate(_) => STATEMENTS_MAX - STATEMENTS_RESERVED,
+                    StatementBody::Certificate(_) | StatementBody::ReadOnlyCertificate(_) => {
+                        STATEMENTS_MAX - STATEMENTS_RESERVED
+                    }
                     StatementBody::Forget(_) | StatementBody::Leave(_) => STATEMENTS_MAX,
                 };
                 if self.statements.len() >= limit {
@@ -180,7 +205,11 @@ impl MembershipLog {
         let mut chain = Vec::new();
         let mut at = node;
         while chain.len() <= CHAIN_MAX {
-            let Some(MemberStatus::Member { certificate, .. }) = self.status(at) else {
+            // An issuer that came back as a read-only member needs its earlier certificate.
+            let status = self
+                .status(at)
+                .filter(|_| at == node || !self.is_read_only(at));
+            let Some(MemberStatus::Member { certificate, .. }) = status else {
                 // The issuer is no longer a member. Any certificate of the issuer continues the
                 // chain.
                 let Some((statement, issuer)) = self.best_certificate(at) else {
@@ -193,7 +222,8 @@ impl MembershipLog {
                 at = issuer;
                 continue;
             };
-            let Some((statement, StatementBody::Certificate(c))) = self.statements.get(certificate)
+            let found = self.statements.get(certificate);
+            let Some((statement, c)) = found.and_then(|(s, body)| Some((s, body.certificate()?)))
             else {
                 break;
             };
@@ -223,7 +253,8 @@ impl MembershipLog {
     /// Returns whether valid signatures link the founder to the node, counting void certificates.
     pub(crate) fn is_signed_chain(&self, node: NodeId, chain: &[SignedStatement]) -> bool {
         let mut with = self.clone();
-        with.add(chain.to_vec()).is_ok() && with.depth(node).is_some()
+        with.add(chain.to_vec()).is_ok()
+            && (with.depth(node).is_some() || !with.certificates_of(node).is_empty())
     }
 
     /// Returns the node's distance from the founder, counting void certificates.
@@ -285,15 +316,20 @@ impl MembershipLog {
         let depths = self.depths();
         self.certificates()
             .filter(|(_, c)| c.subject == node)
-            .min_by_key(|(id, c)| (depths.get(&c.issuer).copied(), **id))
+            .min_by_key(|(id, c)| {
+                (
+                    self.is_read_only_certificate(id),
+                    depths.get(&c.issuer).copied(),
+                    **id,
+                )
+            })
             .and_then(|(id, c)| Some((self.statements.get(id)?.0.clone(), c.issuer)))
     }
 
     fn certificates(&self) -> impl Iterator<Item = (&StatementId, &MemberCertificate)> {
-        self.statements.iter().filter_map(|(id, (_, b))| match b {
-            StatementBody::Certificate(c) => Some((id, c)),
-            _ => None,
-        })
+        self.statements
+            .iter()
+            .filter_map(|(id, (_, b))| Some((id, b.certificate()?)))
     }
 
     fn forgets(&self) -> impl Iterator<Item = (&StatementId, &ForgetStatement)> {
@@ -305,8 +341,10 @@ impl MembershipLog {
 
     fn depths(&self) -> HashMap<NodeId, usize> {
         let mut by_issuer: HashMap<NodeId, Vec<NodeId>> = HashMap::new();
-        for (_, c) in self.certificates() {
-            by_issuer.entry(c.issuer).or_default().push(c.subject);
+        for (_, body) in self.statements.values() {
+            if let StatementBody::Certificate(c) = body {
+                by_issuer.entry(c.issuer).or_default().push(c.subject);
+            }
         }
         let mut depths = HashMap::from([(self.cell, 0)]);
         let mut frontier = vec![self.cell];
@@ -354,7 +392,7 @@ struct MembershipEvaluator<'a> {
     left: HashMap<NodeId, (HashSet<StatementId>, u64)>,
     /// The valid certificates.
     valid: BTreeSet<StatementId>,
-    /// Nodes with a valid certificate. The value is true if such a certificate has not been ended.
+    /// Nodes with a valid certificate to write. The value is true if one has not been ended.
     holders: HashMap<NodeId, bool>,
 }
 
@@ -371,7 +409,12 @@ impl<'a> MembershipEvaluator<'a> {
         for (_, body) in log.statements.values() {
             if let StatementBody::Leave(l) = body {
                 // A node can end only its own certificates.
-                let is_own = |id: &&StatementId| matches!(log.statements.get(*id), Some((_, StatementBody::Certificate(c))) if c.subject == l.subject);
+                let is_own = |id: &&StatementId| {
+                    log.statements
+                        .get(*id)
+                        .and_then(|(_, body)| body.certificate())
+                        .is_some_and(|c| c.subject == l.subject)
+                };
                 evaluator.ended.extend(l.ends.iter().filter(is_own));
                 let entry = evaluator.left.entry(l.subject).or_default();
                 entry.0.extend(&l.keep);
@@ -396,6 +439,9 @@ impl<'a> MembershipEvaluator<'a> {
                     continue;
                 }
                 self.valid.insert(*id);
+                if self.log.is_read_only_certificate(id) {
+                    continue;
+                }
                 let open = !self.ended.contains(id);
                 let holds = self.holders.entry(c.subject).or_insert(false);
                 reactivated |= open && !*holds;
@@ -440,9 +486,12 @@ impl<'a> MembershipEvaluator<'a> {
             let first = since.entry(c.subject).or_insert(c.time_ms);
             *first = c.time_ms.min(*first);
             let open = self.valid.contains(id) && !self.ended.contains(id);
+            let rank = |id: &StatementId, c: &MemberCertificate, open: bool| {
+                (open, !self.log.is_read_only_certificate(id), c.time_ms, *id)
+            };
             let better = newest
                 .get(&c.subject)
-                .is_none_or(|(old, o, was)| (open, c.time_ms, *id) > (*was, o.time_ms, **old));
+                .is_none_or(|(old, o, was)| rank(id, c, open) > rank(old, o, *was));
             if better {
                 newest.insert(c.subject, (id, c, open));
             }

@@ -14,7 +14,8 @@ use super::core::PeerContext;
 use super::error::PeerRefusal;
 use super::grant::{
     EXPORTER_LABEL, ForwardedJoin, GRANT_NODES_MAX, JoinGrant, JoinMethod, JoinRequest,
-    JoinResponse, REQUEST_BYTES_MAX, constant_time_eq, joiner_proof, session_challenge,
+    JoinResponse, KNOWS_READ_ONLY, REQUEST_BYTES_MAX, constant_time_eq, joiner_proof,
+    session_challenge,
 };
 use super::invites::InviteLedger;
 use super::key;
@@ -74,7 +75,7 @@ pub(crate) async fn redeem(
     let outcome = if cell.is_some_and(|c| c != core.cell) {
         Err(PeerRefusal::OtherCell)
     } else {
-        admit_joiner(core, &mut invites, &terms, joiner, &request.name).await
+        admit_joiner(core, &mut invites, &terms, joiner, &request).await
     };
     if outcome.is_ok() {
         core.record_addrs(joiner, None, &request.addrs);
@@ -99,7 +100,8 @@ pub(crate) async fn redeem_signed(
         <&[u8; 64]>::try_from(signature).is_ok_and(|s| key::verify(terms.public_key, &challenge, s))
     };
     let terms = lock(&core.verifiers).terms(name);
-    let Some(terms) = terms.filter(|terms| core.is_member(terms.issuer) && is_proved(terms)) else {
+    let terms = terms.filter(|_| !core.with_log(|r| r.is_read_only(core.me)));
+    let Some(terms) = terms.filter(|terms| core.may_write(terms.issuer) && is_proved(terms)) else {
         return JoinResponse::refuse(PeerRefusal::IssuerUnreachable);
     };
     // A connected issuer counts the uses exactly, so the joiner must try that way again.
@@ -107,7 +109,7 @@ pub(crate) async fn redeem_signed(
         return JoinResponse::refuse(PeerRefusal::Busy);
     }
     let mut invites = core.invites.lock().await;
-    let outcome = admit_joiner(core, &mut invites, &terms, joiner, &request.name).await;
+    let outcome = admit_joiner(core, &mut invites, &terms, joiner, &request).await;
     if outcome.is_ok() {
         core.record_addrs(joiner, None, &request.addrs);
     }
@@ -119,15 +121,20 @@ async fn admit_joiner(
     invites: &mut InviteLedger,
     terms: &TicketTerms,
     joiner: NodeId,
-    name: &str,
+    request: &JoinRequest,
 ) -> Result<JoinGrant, PeerRefusal> {
+    let is_read_only = terms.name.is_read_only(terms.issuer);
+    if is_read_only && !request.addrs.contains(&KNOWS_READ_ONLY) {
+        // An older joiner shows this refusal as advice to upgrade. The ticket stays unused.
+        return Err(PeerRefusal::Malformed);
+    }
     let (status, depth) = core.with_log(|r| (r.status(joiner).cloned(), r.depth(core.me)));
     match status {
         Some(MemberStatus::Forgotten { .. }) => return Err(PeerRefusal::Forgotten),
         Some(MemberStatus::Member { .. }) => return Ok(grant(core)),
         Some(MemberStatus::Left { .. }) | None => {}
     }
-    if !core.is_member(core.me) {
+    if !core.may_write(core.me) {
         return Err(PeerRefusal::VoidCertificate);
     }
     if depth.is_none_or(|d| d >= CHAIN_MAX) {
@@ -148,8 +155,14 @@ async fn admit_joiner(
         tracing::error!(%error, "could not admit a node");
         PeerRefusal::Internal
     };
-    let statement =
-        cell::certificate_with_serial(core.key(), core.cell, joiner, name, terms.serial());
+    let statement = cell::certificate_with_serial(
+        core.key(),
+        core.cell,
+        joiner,
+        &request.name,
+        terms.serial(),
+        is_read_only,
+    );
     core.add_statements(vec![statement], None);
     core.save().await.map_err(failed)?;
     Ok(grant(core))

@@ -55,6 +55,42 @@ fn build_log(cell: &NodeKey, statements: &[SignedStatement]) -> MembershipLog {
 }
 
 #[test]
+fn a_read_only_member_can_sign_only_its_own_departure() {
+    let (a, b, reader, guest) = (key(1), key(2), key(3), key(4));
+    let read_only =
+        crate::peers::cell::certificate_with_serial(&b, a.node(), reader.node(), "r", 1, true);
+    let accepted = [certify(&a, &a, &a), certify(&a, &a, &b), read_only.clone()];
+    let refused = [
+        certify(&a, &reader, &guest),
+        certify(&a, &reader, &reader),
+        forget(&a, &reader, &b, &[]),
+    ];
+    let mut log = build_log(&a, &[&accepted[..], &refused].concat());
+    assert_eq!(log.statements().count(), accepted.len());
+    assert!(log.is_read_only(reader.node()) && !log.may_write(reader.node()));
+    assert!(log.may_write(b.node()));
+    let stranger = MembershipLog::new(a.node());
+    let shown = stranger.status_with(reader.node(), &log.chain(reader.node()));
+    assert!(matches!(shown, Some(MemberStatus::Member { .. })));
+
+    let leave = |time_ms| {
+        let body = StatementBody::Leave(LeaveStatement {
+            cell: a.node(),
+            subject: reader.node(),
+            time_ms,
+            ends: vec![read_only.id()],
+            keep: refused.iter().map(SignedStatement::id).collect(),
+        });
+        SignedStatement::sign(&reader, &body)
+    };
+    let added = log.add([&[leave(1), leave(2)], &refused[..]].concat());
+    assert_eq!(added.unwrap(), [leave(1)]);
+    assert!(!log.is_member(reader.node()) && !log.is_member(guest.node()));
+    log.add(vec![certify(&a, &b, &reader)]).unwrap();
+    assert!(log.may_write(reader.node()));
+}
+
+#[test]
 fn forget_voids_certificates_unknown_to_the_revoker() {
     let (a, b, c, d, e) = (key(1), key(2), key(3), key(4), key(5));
     let ab = certify(&a, &a, &b);

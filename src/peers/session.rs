@@ -159,7 +159,7 @@ async fn accept_requests(core: Arc<PeerContext>, link: Arc<PeerLink>) {
                 Ok(Ok(1)) => core.handler().serve(node, recv, send).await,
                 Ok(Ok(2)) => proxy::serve_forwarded_join(&core, node, recv, send).await,
                 Ok(Ok(3)) => {
-                    if let Err(error) = verifier_sync::receive(&core, recv, send).await {
+                    if let Err(error) = verifier_sync::receive(&core, node, recv, send).await {
                         tracing::debug!(peer = ?node, %error, "ticket verifiers did not arrive");
                     }
                 }

@@ -34,6 +34,9 @@ pub(crate) enum StatementBody {
     Forget(ForgetStatement),
     /// `subject` leaves voluntarily.
     Leave(LeaveStatement),
+    /// `issuer` admits `subject` as a member that may sign nothing but its own `Leave`. Older
+    /// releases cannot decode this variant, so they treat the subject as a stranger.
+    ReadOnlyCertificate(MemberCertificate),
 }
 
 /// A certificate of membership.
@@ -78,7 +81,7 @@ impl StatementBody {
     /// Returns the cell id.
     pub(crate) fn cell(&self) -> NodeId {
         match self {
-            Self::Certificate(c) => c.cell,
+            Self::Certificate(c) | Self::ReadOnlyCertificate(c) => c.cell,
             Self::Forget(f) => f.cell,
             Self::Leave(l) => l.cell,
         }
@@ -87,15 +90,23 @@ impl StatementBody {
     /// Returns the node required to sign the statement.
     pub(crate) fn signer(&self) -> NodeId {
         match self {
-            Self::Certificate(c) => c.issuer,
+            Self::Certificate(c) | Self::ReadOnlyCertificate(c) => c.issuer,
             Self::Forget(f) => f.by,
             Self::Leave(l) => l.subject,
         }
     }
 
+    /// Returns the certificate of either kind.
+    pub(crate) fn certificate(&self) -> Option<&MemberCertificate> {
+        match self {
+            Self::Certificate(c) | Self::ReadOnlyCertificate(c) => Some(c),
+            Self::Forget(_) | Self::Leave(_) => None,
+        }
+    }
+
     fn is_bounded(&self) -> bool {
         match self {
-            Self::Certificate(c) => is_valid_name(&c.name),
+            Self::Certificate(c) | Self::ReadOnlyCertificate(c) => is_valid_name(&c.name),
             Self::Forget(f) => {
                 f.heads.len() <= HEADS_BYTES_MAX && f.keep.len() <= KEEP_MAX && f.by != f.subject
             }

@@ -3,6 +3,9 @@
 //! A ticket is a single line: `cellfs1` followed by unpadded base32. A checksum distinguishes a
 //! truncated or mistyped line from a wrong token. A token holds a prefix of the issuer's key, so
 //! any member can forward the token to the issuer.
+//!
+//! The token of a read-only ticket holds that prefix with all bits inverted. Older releases find no
+//! issuer for such a token, so they cannot redeem it for a certificate with full rights.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -51,6 +54,14 @@ impl InviteToken {
             issuer: hint(issuer),
             secret: key::random()?,
         })
+    }
+
+    /// Turns a new token into the token of a read-only ticket.
+    pub(crate) fn into_read_only(self) -> Self {
+        Self {
+            issuer: self.issuer.map(|byte| !byte),
+            ..self
+        }
     }
 
     /// Returns the token's public name, safe to send to an unauthenticated node.
@@ -119,7 +130,12 @@ pub(crate) struct TokenName {
 impl TokenName {
     /// Returns whether the issuer hint matches `node`.
     pub(crate) fn names_issuer(&self, node: NodeId) -> bool {
-        self.issuer == hint(node)
+        self.issuer == hint(node) || self.is_read_only(node)
+    }
+
+    /// Returns whether the token belongs to a read-only ticket of `issuer`.
+    pub(crate) fn is_read_only(&self, issuer: NodeId) -> bool {
+        self.issuer == hint(issuer).map(|byte| !byte)
     }
 }
 

@@ -14,6 +14,7 @@ use super::transport::{RecvStream, SendStream};
 use super::verifier::{TicketTerms, TicketVerifier};
 use super::wire::{PeerFrameError, read_frame, write_frame};
 use crate::base::clock;
+use crate::base::id::NodeId;
 use crate::base::sync::lock;
 
 /// Large enough for a full set of verifiers.
@@ -66,6 +67,7 @@ pub(crate) async fn send_to(core: Arc<PeerContext>, link: Arc<PeerLink>) {
 /// Serves the other end of [`send_to`].
 pub(crate) async fn receive(
     core: &PeerContext,
+    from: NodeId,
     mut recv: RecvStream,
     mut send: SendStream,
 ) -> Result<(), PeerFrameError> {
@@ -74,6 +76,8 @@ pub(crate) async fn receive(
     let mut verifiers: Vec<TicketVerifier> = read_frame(&mut recv, FRAME_BYTES_MAX).await?;
     // A new member gets the same verifiers from every peer at once; check each signature once.
     verifiers.retain(|v| lock(&core.verifiers).terms(&v.terms.name).is_none());
+    // A read-only member must not displace real verifiers with its own.
+    verifiers.retain(|v| core.may_write(from) || core.may_write(v.terms.issuer));
     verifiers.retain(|v| v.is_authentic(core.cell));
     merge(core, verifiers).await;
     write_frame(&mut send, &()).await?;

@@ -32,7 +32,7 @@ pub trait MembershipOracle {
     /// Returns the local node's id.
     fn me(&self) -> NodeId;
 
-    /// Whether a node is a member.
+    /// Whether a node is a member that may commit. A read-only member only passes heads on.
     fn is_member(&self, node: NodeId) -> bool;
 
     /// Returns whether the announcement has the author's valid signature.

@@ -28,6 +28,7 @@ impl VolumeWorker<'_> {
         stage: &MemoryStore,
         prepared: PreparedCommit,
     ) -> VolumeResult<()> {
+        self.volume.require_commits()?;
         let coverage = JournalCoverage::of(self.volume.lock().last_committed.as_ref());
         let durable = chain::make_durable(
             &self.volume.commit_context(),

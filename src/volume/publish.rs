@@ -26,6 +26,9 @@ pub(super) struct PublishState {
 impl VolumeWorker<'_> {
     /// See [`super::Volume::publish_main`].
     pub(super) fn publish_main(&mut self) -> VolumeResult<Option<Oid>> {
+        if self.volume.require_commits().is_err() {
+            return self.publish_without_commit().map(|(commit, _)| commit);
+        }
         self.commit(false)?;
         self.prepare_fetch()?;
         let v = self.volume;

@@ -31,6 +31,27 @@ use import::BranchUpdate;
 pub type RefVerdict = Result<(), String>;
 
 impl Volume {
+    /// Whether a push drops commits from the default branch. The objects must be in the repository.
+    ///
+    /// # Errors
+    /// Fails if the history cannot be read.
+    pub fn rewrites_default_branch(&self, updates: &[RequestedRefUpdate]) -> VolumeResult<bool> {
+        self.repo().refresh();
+        let view = self.view();
+        let (table, graph) = (self.ref_table(&view)?, self.graph(&*view.stage));
+        // The verdict refuses an `old` that lacks a pushed commit, so a client cannot understate it.
+        for update in updates.iter().filter(|update| update.name == table.default) {
+            if let (Some(old), Some(new)) = (update.old, update.new)
+                && graph.is_commit(old)?
+                && graph.is_commit(new)?
+                && !graph.contains(new, &[old])?
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// Fails if a peer would refuse the pushed objects, which would stop replication for good.
     pub(super) fn check_replicable(&self, updates: &[RequestedRefUpdate]) -> VolumeResult<()> {
         let new: Vec<Oid> = updates.iter().filter_map(|update| update.new).collect();

@@ -98,7 +98,8 @@ impl Volume {
         view: &View,
         changes: &[RecordChange],
     ) -> VolumeResult<Option<DurableCommit>> {
-        if changes.is_empty() {
+        // The members that wrote the two files separate them too.
+        if changes.is_empty() || self.require_commits().is_err() {
             return Ok(None);
         }
         let mut live = self.lock();

@@ -40,6 +40,9 @@ pub(super) struct HookRequest {
     pub(super) options: Vec<String>,
     /// Old id, new id, name.
     pub(super) updates: Vec<(String, String, String)>,
+    /// The name of the quarantine directory within `objects/`.
+    #[serde(default)]
+    pub(super) quarantine: Option<String>,
 }
 
 /// The node's reply to a hook.
@@ -215,6 +218,8 @@ fn query_node(
         atomic,
         options,
         updates,
+        quarantine: std::env::var_os("GIT_QUARANTINE_PATH")
+            .and_then(|path| Some(Path::new(&path).file_name()?.to_str()?.to_owned())),
     };
     let reply = exchange(Path::new(&dir), &request).map_err(HookError::Node)?;
     match reply.refused {

@@ -76,9 +76,15 @@ async fn handle_request(
     let gone = || "this push is no longer running".to_owned();
     let push = sessions.find(&request.push).ok_or_else(gone)?;
     let updates = parse(request.updates)?;
+    let grant = host.access(&push.token);
+    let grant = grant.ok_or("the token expired or was revoked during the push")?;
     if request.hook == HookKind::PreReceive {
         sessions.set_ref_count(&request.push, updates.len());
-        host.precheck_push(&push.volume, &updates).await?;
+        let quarantine = request
+            .quarantine
+            .map(|name| push.repo.join("objects").join(name));
+        host.precheck_push(&push.volume, &grant, &updates, quarantine.as_deref())
+            .await?;
         return Ok(HookReply::default());
     }
     if request.atomic && push.ref_count != Some(updates.len()) {
@@ -87,11 +93,13 @@ async fn handle_request(
     }
     sync_packs(&push).await?;
     tracing::info!(
-        volume = %push.volume, refs = updates.len(), atomic = request.atomic,
+        volume = %push.volume, by = grant.name, refs = updates.len(), atomic = request.atomic,
         options = ?request.options, "push"
     );
     let asked = updates.len();
-    let mut verdicts = host.push(&push.volume, updates, request.atomic).await;
+    let mut verdicts = host
+        .push(&push.volume, &grant, updates, request.atomic)
+        .await;
     if verdicts.len() != asked {
         tracing::error!(
             asked,

@@ -17,10 +17,11 @@ use super::pointer_notice::PointerNotice;
 use super::screen::{self, UploadPackRequest};
 use super::session::ActivePush;
 use super::slots::ProcessPool;
-use super::{GitGateway, GitRefusal, TokenAccess, pkt, push_refs};
+use super::{GitGateway, GitRefusal, pkt, push_refs};
+use crate::base::access::AccessRights;
 use crate::base::id::VolumeName;
 use crate::gateways::http::{
-    ResponseBody, basic_password, build_response, stream, text, unauthorized, with_allow,
+    ResponseBody, build_response, request_token, stream, text, unauthorized, with_allow,
 };
 
 /// The part of a request that is read before the request gets a process slot.
@@ -83,11 +84,12 @@ async fn serve(
 ) -> Result<Response<ResponseBody>, GitErrorResponse> {
     let query = request.uri().query().unwrap_or("");
     let target = parse_route(request.method(), request.uri().path(), query)?;
-    let access = authorize(gateway, request.headers(), target.service).await?;
+    let token = request_token(request.headers()).ok_or_else(|| Box::new(unauthorized()))?;
+    let rights = authorize(gateway, &token, &target)?;
     if target.is_info_refs {
         info_refs(gateway, &request, target).await
     } else {
-        run_service(gateway, request, target, access).await
+        run_service(gateway, request, target, token, rights).await
     }
 }
 
@@ -133,23 +135,20 @@ fn parse_route(method: &Method, path: &str, query: &str) -> Result<GitRoute, Git
     })
 }
 
-async fn authorize(
+fn authorize(
     gateway: &GitGateway,
-    headers: &HeaderMap,
-    service: GitService,
-) -> Result<TokenAccess, GitErrorResponse> {
-    let access = match basic_password(headers) {
-        Some(token) => gateway.host.access(&token).await,
-        None => TokenAccess::None,
-    };
-    match (access, service) {
-        (TokenAccess::None, _) => Err(Box::new(unauthorized())),
-        (TokenAccess::Read, GitService::ReceivePack) => Err(error_response(
-            StatusCode::FORBIDDEN,
-            "this token may read but not push: `cellfs url --write` prints a URL that may push\n",
-        )),
-        _ => Ok(access),
+    token: &str,
+    target: &GitRoute,
+) -> Result<AccessRights, GitErrorResponse> {
+    let forbid = |why: String| error_response(StatusCode::FORBIDDEN, why + "\n");
+    let grant = gateway.host.access(token);
+    let grant = grant.ok_or_else(|| Box::new(unauthorized()))?;
+    grant.require_whole_volume(&target.volume).map_err(forbid)?;
+    if target.service == GitService::ReceivePack && grant.rights < AccessRights::Write {
+        let hint = grant.write_hint();
+        return Err(forbid(format!("this token may read but not push: {hint}")));
     }
+    Ok(grant.rights)
 }
 
 /// Advertises the refs or, with protocol v2, the capabilities.
@@ -211,7 +210,8 @@ async fn run_service(
     gateway: &GitGateway,
     request: Request<Incoming>,
     target: GitRoute,
-    access: TokenAccess,
+    token: String,
+    rights: AccessRights,
 ) -> Result<Response<ResponseBody>, GitErrorResponse> {
     let kind = format!("application/x-git-{}-request", target.service.name());
     let (head, body) = request.into_parts();
@@ -230,9 +230,11 @@ async fn run_service(
     let input = |limit| GitRequestBody::new(body, gzip, limit);
     match target.service {
         GitService::UploadPack => {
-            upload_pack(gateway, &volume, input(FETCH_BYTES_MAX), protocol, access).await
+            upload_pack(gateway, &volume, input(FETCH_BYTES_MAX), protocol, rights).await
         }
-        GitService::ReceivePack => receive_pack(gateway, volume, input(u64::MAX), protocol).await,
+        GitService::ReceivePack => {
+            receive_pack(gateway, volume, token, input(u64::MAX), protocol).await
+        }
         GitService::UploadArchive => {
             upload_archive(gateway, &volume, input(PREFIX_BYTES as u64)).await
         }
@@ -245,7 +247,7 @@ async fn upload_pack(
     volume: &VolumeName,
     mut input: GitRequestBody,
     protocol: Option<&str>,
-    access: TokenAccess,
+    rights: AccessRights,
 ) -> Result<Response<ResponseBody>, GitErrorResponse> {
     let repo = gateway
         .host
@@ -282,7 +284,7 @@ async fn upload_pack(
             &format!("upload-pack: not our ref {id}"),
         ));
     }
-    let report = push_refs::parse_fetch(request).filter(|_| access == TokenAccess::Write);
+    let report = push_refs::parse_fetch(request).filter(|_| rights >= AccessRights::Write);
     screen::mask_haves(request, &verdict.unexported);
     let run = GitInvocation {
         args: &["upload-pack", "--stateless-rpc"],
@@ -309,6 +311,7 @@ async fn upload_pack(
 async fn receive_pack(
     gateway: &GitGateway,
     volume: VolumeName,
+    token: String,
     mut input: GitRequestBody,
     protocol: Option<&str>,
 ) -> Result<Response<ResponseBody>, GitErrorResponse> {
@@ -328,6 +331,7 @@ async fn receive_pack(
     let permit = acquire_permit(&gateway.pushes).await?;
     let push = ActivePush {
         volume,
+        token,
         repo: repo.clone(),
         ref_count: None,
     };

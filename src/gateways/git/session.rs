@@ -18,6 +18,8 @@ pub(super) struct PushSessions(Mutex<HashMap<String, ActivePush>>);
 pub(super) struct ActivePush {
     /// The target volume.
     pub(super) volume: VolumeName,
+    /// The client's token, which the hooks check again.
+    pub(super) token: String,
     /// The volume's repository.
     pub(super) repo: PathBuf,
     /// Number of ref updates, once reported by the pre-receive hook.

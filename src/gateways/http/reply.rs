@@ -1,4 +1,4 @@
-//! HTTP response builders and Basic authentication parsing.
+//! HTTP response builders and the parsing of credentials.
 
 use std::io;
 
@@ -46,7 +46,8 @@ pub fn json(value: &serde_json::Value) -> Response<ResponseBody> {
 pub fn unauthorized() -> Response<ResponseBody> {
     let mut r = text(
         StatusCode::UNAUTHORIZED,
-        "a token is needed: `cellfs url` on a node prints a URL that carries one\n",
+        "a token is needed, and must not be expired or revoked: `cellfs token create NAME` on a \
+         node prints one, and `cellfs url` prints a URL that carries one\n",
     );
     r.headers_mut().insert(
         header::WWW_AUTHENTICATE,
@@ -81,36 +82,35 @@ pub fn build_response(
     r
 }
 
-/// Credentials from a Basic `Authorization` header.
+/// The credentials of an `Authorization` header.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct BasicCredentials {
-    /// The display name: `NAME` for the user `cell+NAME`, `None` for `cell`.
+pub struct HttpCredentials {
+    /// The display name `NAME` of a Basic user `cell+NAME`.
     pub name: Option<String>,
-    /// The password.
+    /// The Bearer token or the Basic password.
     pub token: String,
 }
 
-/// Parses Basic credentials for the user `cell` or `cell+NAME`. Only the token determines access;
-/// the name is informational.
+/// Parses a Bearer token, or Basic credentials of any user. Only the token determines access.
 #[must_use]
-pub fn parse_basic_auth(headers: &HeaderMap) -> Option<BasicCredentials> {
+pub fn parse_credentials(headers: &HeaderMap) -> Option<HttpCredentials> {
     let value = headers.get(header::AUTHORIZATION)?.to_str().ok()?;
     let (scheme, rest) = value.split_once(' ')?;
-    if !scheme.eq_ignore_ascii_case("basic") {
+    let (name, token) = if scheme.eq_ignore_ascii_case("bearer") {
+        (None, rest.trim().to_owned())
+    } else if scheme.eq_ignore_ascii_case("basic") {
+        let plain = BASE64.decode(rest.trim().as_bytes()).ok()?;
+        let plain = String::from_utf8_lossy(&plain);
+        let (user, token) = plain.split_once(':')?;
+        let name = user.strip_prefix("cell+");
+        if name.is_some_and(|name| !is_name(name)) {
+            return None;
+        }
+        (name.map(str::to_owned), token.to_owned())
+    } else {
         return None;
-    }
-    let plain = BASE64.decode(rest.trim().as_bytes()).ok()?;
-    let (user, token) = std::str::from_utf8(&plain).ok()?.split_once(':')?;
-    let name = match user.split_once('+') {
-        None => None,
-        Some((_, name)) if is_name(name) => Some(name.to_owned()),
-        Some(_) => return None,
     };
-    let is_cell = user.split('+').next() == Some("cell");
-    (is_cell && !token.is_empty()).then(|| BasicCredentials {
-        name,
-        token: token.to_owned(),
-    })
+    (!token.is_empty()).then_some(HttpCredentials { name, token })
 }
 
 fn is_name(name: &str) -> bool {
@@ -118,20 +118,10 @@ fn is_name(name: &str) -> bool {
     fits && !name.chars().any(char::is_control)
 }
 
-/// Returns the token parsed by [`parse_basic_auth`].
-#[must_use]
-pub fn basic_password(headers: &HeaderMap) -> Option<String> {
-    parse_basic_auth(headers).map(|b| b.token)
-}
-
-/// Returns the token of a request: a Bearer token, or the password of Basic credentials.
+/// Returns the token parsed by [`parse_credentials`].
 #[must_use]
 pub fn request_token(headers: &HeaderMap) -> Option<String> {
-    let value = headers.get(header::AUTHORIZATION)?.to_str().ok()?;
-    match value.split_once(' ')? {
-        (scheme, token) if scheme.eq_ignore_ascii_case("bearer") => Some(token.trim().to_owned()),
-        _ => basic_password(headers),
-    }
+    parse_credentials(headers).map(|credentials| credentials.token)
 }
 
 #[cfg(test)]
@@ -141,20 +131,20 @@ mod tests {
     fn password(value: &str) -> Option<String> {
         let mut h = HeaderMap::new();
         h.insert(header::AUTHORIZATION, value.parse().expect("a value"));
-        basic_password(&h)
+        request_token(&h)
     }
 
     #[test]
-    fn accepts_only_basic_auth_for_user_cell() {
+    fn accepts_bearer_and_basic_with_any_user() {
         let basic = |s: &str| password(&format!("Basic {}", BASE64.encode(s.as_bytes())));
         assert_eq!(basic("cell:a:b").as_deref(), Some("a:b"));
-        assert_eq!(basic("other:a"), None);
+        assert_eq!(basic("other:a").as_deref(), Some("a"));
         assert_eq!(basic("cell+anna:a").as_deref(), Some("a"));
         assert_eq!(basic("cell+:a"), None);
-        assert_eq!(basic("cellar:a"), None);
+        assert_eq!(basic(":a").as_deref(), Some("a"));
         assert_eq!(basic(&format!("cell+{}:a", "n".repeat(101))), None);
         assert_eq!(basic("cell:"), None);
-        assert_eq!(password("Bearer abc"), None);
+        assert_eq!(password("Bearer abc").as_deref(), Some("abc"));
         assert_eq!(password("Basic ???"), None);
         assert_eq!(password("Basic"), None);
     }
@@ -165,7 +155,7 @@ mod tests {
             let mut h = HeaderMap::new();
             let value = format!("Basic {}", BASE64.encode(format!("{user}:t").as_bytes()));
             h.insert(header::AUTHORIZATION, value.parse().expect("a value"));
-            parse_basic_auth(&h).map(|b| b.name)
+            parse_credentials(&h).map(|b| b.name)
         };
         assert_eq!(name("cell"), Some(None));
         assert_eq!(name("cell+a b+c"), Some(Some("a b+c".to_owned())));

@@ -1,5 +1,5 @@
-//! The git-lfs locking API. Write access allows locking and forced unlocking; read access allows
-//! listing. Locks are advisory: the git-lfs client checks the locks before a push.
+//! The git-lfs locking API. Read rights allow listing, write rights locking, and admin rights
+//! breaking the locks of others. Locks are advisory: the git-lfs client checks them before a push.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -15,6 +15,7 @@ use super::wire::{
     refusal_response,
 };
 use super::{LOCKS_LISTED_MAX, LfsGateway, LfsRefusal};
+use crate::base::access::AccessRights;
 use crate::base::id::VolumeName;
 
 /// Number of locks per page if the request sets no limit.
@@ -73,10 +74,17 @@ pub(super) async fn unlock(
 ) -> LfsHandlerResult {
     let params: LfsUnlockRequest = read_json_body(request).await?;
     let owner = caller.name.clone();
+    let is_admin = caller.grant.rights >= AccessRights::Admin;
     let done = with_locks(gateway, volume, move |locks| {
-        locks.unlock(id, &owner, params.force)
+        match locks.unlock(id, &owner, params.force && is_admin) {
+            Err(LfsLockError::NotOwner(owner)) if params.force => Ok(Err(owner)),
+            unlocked => unlocked.map(Ok),
+        }
     });
-    let lock = done.await?;
+    let lock = done.await?.map_err(|owner| {
+        let why = format!("breaking the lock of {owner} needs a token with --rights admin");
+        error_response(StatusCode::FORBIDDEN, why)
+    })?;
     Ok(wire::json(
         StatusCode::OK,
         &json!({ "lock": lock.to_api_json(id) }),

@@ -12,9 +12,9 @@ use super::wire::{
     LfsErrorResponse, LfsHandlerResult, error_response, refusal_response, unauthorized,
 };
 use super::{LfsGateway, LfsId, LfsRefusal, WAIT_TIMEOUT, batch, locking, transfer};
+use crate::base::access::{AccessGrant, AccessRights};
 use crate::base::id::VolumeName;
-use crate::gateways::git::TokenAccess;
-use crate::gateways::http::{HttpPeer, ResponseBody, parse_basic_auth, with_allow};
+use crate::gateways::http::{HttpPeer, ResponseBody, parse_credentials, with_allow};
 
 /// The API path prefix following the volume name.
 const ROOT: &str = ".git/info/lfs/";
@@ -36,7 +36,7 @@ enum LfsRoute {
 #[derive(Debug)]
 pub(super) struct LfsCaller {
     /// The permissions of the client's token.
-    pub(super) access: TokenAccess,
+    pub(super) grant: AccessGrant,
     /// The owner name for the client's locks.
     pub(super) name: String,
 }
@@ -47,13 +47,11 @@ impl LfsCaller {
     /// # Errors
     /// Returns a 403 response for a read-only token.
     pub(super) fn require_write(&self, what: &str) -> Result<(), LfsErrorResponse> {
-        if self.access >= TokenAccess::Write {
+        if self.grant.rights >= AccessRights::Write {
             return Ok(());
         }
-        let why = format!(
-            "this token may read but not {what}: `cellfs url --write` prints a URL with write \
-             access"
-        );
+        let hint = self.grant.write_hint();
+        let why = format!("this token may read but not {what}: {hint}");
         Err(error_response(StatusCode::FORBIDDEN, why))
     }
 }
@@ -81,7 +79,7 @@ async fn serve(
     peer: HttpPeer,
 ) -> LfsHandlerResult {
     let (volume, route) = parse_route(request.method(), request.uri().path())?;
-    let caller = authenticate(gateway, request.headers()).await?;
+    let caller = authenticate(gateway, request.headers(), &volume)?;
     match route {
         LfsRoute::Batch => {
             let base = base_url(request.uri(), request.headers(), peer, &volume)?;
@@ -156,19 +154,24 @@ fn parse_route(method: &Method, path: &str) -> Result<(VolumeName, LfsRoute), Lf
     Ok((volume, route))
 }
 
-async fn authenticate(
+fn authenticate(
     gateway: &LfsGateway,
     headers: &HeaderMap,
+    volume: &VolumeName,
 ) -> Result<LfsCaller, LfsErrorResponse> {
-    let basic = parse_basic_auth(headers).ok_or_else(unauthorized)?;
-    let access = gateway.host.access(&basic.token).await;
-    if access == TokenAccess::None {
-        return Err(unauthorized());
-    }
-    Ok(LfsCaller {
-        access,
-        name: basic.name.unwrap_or_else(|| "cell".to_owned()),
-    })
+    let credentials = parse_credentials(headers).ok_or_else(unauthorized)?;
+    let grant = gateway.host.access(&credentials.token);
+    let grant = grant.ok_or_else(unauthorized)?;
+    grant
+        .require_whole_volume(volume)
+        .map_err(|why| error_response(StatusCode::FORBIDDEN, why))?;
+    // The client chooses the user name freely, so a named token's locks also carry the token's name.
+    let name = match (credentials.name, grant.is_named) {
+        (Some(user), true) => format!("{user} ({})", grant.name),
+        (None, true) => grant.name.clone(),
+        (user, false) => user.unwrap_or_else(|| "cell".to_owned()),
+    };
+    Ok(LfsCaller { grant, name })
 }
 
 /// Builds the API base URL from the scheme and host used by the client.

@@ -1,0 +1,63 @@
+//! The command of `--before-accept`: its input, and the effect of its verdict.
+
+use serde_json::{Value, json};
+
+use super::{assert_git_refused, create_token, git_url};
+use crate::harness::git::{commit_all, git, init, rev};
+use crate::harness::{TestCluster, fuse};
+
+/// Records its input, refuses the word "forbidden", and revokes the token on the word "revoke".
+const SCRIPT: &str = r#"
+input=$(tee "$CELLFS_STATE/../proposal")
+case $input in *revoke*) "$1" token revoke ci ;; esac
+if commit=$(echo "$input" | grep -o '"new":"[0-9a-f]*' | cut -c8- | grep .); then
+    ! git grep forbidden "$commit" --
+else
+    content=$(echo "$input" | grep -o '"content":"[^"]*' | cut -c12-)
+    ! { echo "$input"; cat "${content:-/dev/null}"; } | grep -o forbidden
+fi
+"#;
+
+#[test]
+fn the_command_sees_a_write_and_may_refuse_it() {
+    if !fuse() {
+        return;
+    }
+    let cluster = TestCluster::new();
+    std::fs::write(cluster.path("check"), SCRIPT).unwrap();
+    let program = crate::harness::program();
+    let command = format!(
+        "sh '{}' '{}'",
+        cluster.path("check").display(),
+        program.display()
+    );
+    let node = cluster
+        .node("a")
+        .args(["--before-accept", &command])
+        .start();
+    let token = create_token(&node, "ci --rights write");
+    let proposal = || -> Value {
+        serde_json::from_slice(&std::fs::read(cluster.path("proposal")).unwrap()).unwrap()
+    };
+
+    let (repo, url) = (init(cluster.path("repo")), git_url(&node, &token));
+    std::fs::write(repo.join("file"), "fine").unwrap();
+    let fine = commit_all(&repo, "fine");
+    git(&repo, &["push", "-q", &url, "main"]);
+    let refs = json!([{ "name": "refs/heads/main", "old": null, "new": fine }]);
+    let expected = json!({
+        "v": 1, "action": "push", "volume": "cell", "author": "ci", "node": node.id, "refs": refs,
+    });
+    assert_eq!(proposal(), expected);
+    std::fs::write(repo.join("file"), "forbidden").unwrap();
+    let refused = commit_all(&repo, "not fine");
+    assert_git_refused(&repo, &["push", &url, "main"], "file:forbidden");
+    assert_eq!(node.read("file"), "fine");
+    assert_eq!(
+        rev(&node.repo("cell"), &format!("{refused}^{{commit}}")),
+        None
+    );
+
+    let words = ["push", &url, "main~:refs/heads/revoke"];
+    assert_git_refused(&repo, &words, "revoked during the push");
+}

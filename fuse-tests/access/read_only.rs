@@ -1,0 +1,117 @@
+//! Read-only members: what they refuse, what others refuse from them, and their clones.
+
+use std::io::ErrorKind;
+
+use super::{assert_git_refused, assert_refused, create_token, git_url, wait_for_clone_status};
+use crate::harness::git::git;
+use crate::harness::{SOON, TestCluster, fuse, wait_converged, wait_until};
+
+#[test]
+fn a_read_only_member_changes_nothing() {
+    if !fuse() {
+        return;
+    }
+    let cluster = TestCluster::new();
+    // Commits from an earlier cell make this node announce heads of its own, as a modified program
+    // would.
+    let reader = cluster.first("reader");
+    reader.write("smuggled", "x");
+    let reader = reader.stop();
+    std::fs::remove_dir_all(reader.state.join("cell")).unwrap();
+
+    let a = cluster.first("a");
+    let b = cluster.node("b").join(&a.invite(1)).start();
+    a.write("file", "one");
+    b.wait_for("file", "one");
+    // Another member redeems the ticket while the issuer is down.
+    let ticket = a.cli(&["invite", "--read-only"]);
+    let token = create_token(&a, "admin --rights admin");
+    let a = a.stop();
+    let reader = reader.join(&ticket).start();
+    let a = a.start();
+    reader.wait_for("file", "one");
+    assert!(b.cli(&["members"]).contains("member (read-only)"));
+
+    let refusal = std::fs::write(reader.at("file"), "two").unwrap_err();
+    assert_eq!(refusal.kind(), ErrorKind::ReadOnlyFilesystem);
+    wait_for_clone_status(&reader, &token, 200);
+    let file = reader.at("file").display().to_string();
+    for words in [
+        &["invite"][..],
+        &["invite", "--read-only"],
+        &["admit", "code"],
+        &["forget", "a"],
+        &["token", "create", "x"],
+        &["token", "revoke", "admin"],
+        &["url", "--write"],
+        &["add", &file],
+        &["restore", &file, "--at", "1s"],
+        &["volume", "default", "other"],
+    ] {
+        let output = reader.try_cli(words);
+        assert_refused(&output, "read-only member");
+        assert_eq!(output.status.code(), Some(5), "{words:?}");
+    }
+    let clone = cluster.dir("clone");
+    git(&clone, &["clone", "-q", &git_url(&reader, &token), "."]);
+    assert_git_refused(&clone, &["push", "origin", "main:new"], "read-only member");
+
+    // A restart keeps the restriction, and announces the heads again.
+    let reader = reader.stop().start();
+    a.write("file", "two");
+    reader.wait_for("file", "two");
+    for writer in [&a, &b] {
+        let is_connected = || writer.status().peers.iter().all(|p| p.state == "connected");
+        wait_until(SOON, is_connected, || writer.cli(&["status"]));
+    }
+    std::thread::sleep(std::time::Duration::from_secs(2));
+    wait_converged(&[&a, &b], "cell", SOON);
+    assert!(reader.at("smuggled").exists() && !a.at("smuggled").exists());
+    assert!(
+        reader
+            .cli(&["status"])
+            .contains("which the other members refuse")
+    );
+}
+
+#[test]
+fn clones_of_a_read_only_member_fast_forward_without_its_commits() {
+    if !fuse() {
+        return;
+    }
+    let cluster = TestCluster::new();
+    let a = cluster.first("a");
+    let b = cluster.node("b").join(&a.invite(1)).start().stop();
+    a.write("of-a", "a");
+    let ticket = a.cli(&["invite", "--read-only"]);
+    let a = a.stop();
+    let b = b.start();
+    b.write("of-b", "b");
+    b.wait_committed();
+    let a = a.start();
+    let reader = cluster.node("reader").join(&ticket).start();
+    reader.wait_for("of-a", "a");
+    reader.wait_for("of-b", "b");
+    assert_eq!(reader.cell().heads.len(), 2);
+
+    // Without a writing member, nobody can make the merge of the two heads permanent.
+    let (a, _b) = (a.stop(), b.stop());
+    let clone = cluster.dir("clone");
+    git(&clone, &["clone", "-q", &reader.cli(&["url"]), "."]);
+    assert_eq!(git(&clone, &["ls-files"]), "of-b");
+    let a = a.start();
+    let is_connected = || reader.status().peers.iter().any(|p| p.state == "connected");
+    wait_until(SOON, is_connected, || reader.cli(&["status"]));
+    git(&clone, &["pull", "-q", "--ff-only"]);
+    assert_eq!(git(&clone, &["ls-files"]), "of-a\nof-b");
+    wait_converged(&[&a, &reader], "cell", SOON);
+
+    a.cli(&["forget", "b"]);
+    assert_refused(
+        &a.try_cli(&["leave"]),
+        "only read-only members would remain",
+    );
+    reader.cli(&["leave"]);
+    let has_left = || a.status().peers.iter().any(|p| p.state == "left");
+    wait_until(SOON, has_left, || a.cli(&["members"]));
+}

@@ -1,0 +1,182 @@
+//! The commands `cellfs token create`, `list` and `revoke`.
+
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStrExt;
+
+use clap::{Args as Group, Subcommand, ValueEnum};
+use serde_json::json;
+
+use super::args::{OutputArgs, VolumeArgs};
+use super::membership::print_note;
+use super::output::{CommandOutput, time};
+use crate::base::access::{AccessGrant, AccessRights};
+use crate::base::duration;
+use crate::base::path::VolumePath;
+use crate::control::client::ControlClient;
+use crate::control::failure::{CommandError, CommandResult};
+use crate::control::wire::{
+    ControlRequest, NewTokenRequest, TokenRequest, TokenResponse, TokenSummary,
+};
+
+#[derive(Debug, Subcommand)]
+pub(super) enum TokenCommand {
+    /// Create a token for HTTP, git and git-lfs on all nodes, and print it once
+    Create(NewTokenArgs),
+    /// List the tokens, without their secrets
+    List(OutputArgs),
+    /// Revoke a token on all nodes
+    Revoke {
+        /// The token's name
+        name: String,
+        #[command(flatten)]
+        show: OutputArgs,
+    },
+}
+
+#[derive(Debug, Group)]
+pub(super) struct NewTokenArgs {
+    /// A name for the token, shown as the author of its writes
+    name: String,
+    /// What the token may do; admin may also force-push the default branch and break git-lfs locks
+    #[arg(long, default_value = "read", ignore_case = true)]
+    rights: AccessRightsArg,
+    #[command(flatten)]
+    volume: VolumeArgs,
+    /// Make the token valid for every volume, instead of --volume
+    #[arg(long)]
+    all_volumes: bool,
+    /// Confine the token to this file or directory, given from the root of the volume
+    #[arg(long, default_value = "/")]
+    path: OsString,
+    /// Lifetime of the token: 10m, 24h, 30d, never
+    #[arg(long, value_name = "DURATION", default_value = "never")]
+    expires: String,
+    #[command(flatten)]
+    show: OutputArgs,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum AccessRightsArg {
+    Read,
+    Write,
+    Admin,
+}
+
+impl NewTokenArgs {
+    fn to_request(&self) -> CommandResult<NewTokenRequest> {
+        AccessGrant::check_name(&self.name).map_err(CommandError::usage)?;
+        let volume = self.volume.name()?;
+        if self.all_volumes && volume.is_some() {
+            return Err(CommandError::usage("--all-volumes contradicts --volume")
+                .hint("leave out --volume, and unset CELLFS_VOLUME"));
+        }
+        // An unset shell variable must not widen the token to the whole volume.
+        if self.path.is_empty() {
+            return Err(CommandError::usage("--path is empty").hint("the whole volume is --path /"));
+        }
+        let path = VolumePath::new(self.path.as_bytes()).map_err(|why| {
+            CommandError::usage(format!("--path: {why}")).hint("for example: --path /docs")
+        })?;
+        let expires = (self.expires != "never").then(|| duration::parse(&self.expires));
+        let expires_s = expires.transpose().map_err(|why| {
+            CommandError::usage(format!("--expires {}: {why}", self.expires))
+                .hint("for example: --expires 30d, --expires never")
+        })?;
+        Ok(NewTokenRequest {
+            name: self.name.clone(),
+            rights: match self.rights {
+                AccessRightsArg::Read => AccessRights::Read,
+                AccessRightsArg::Write => AccessRights::Write,
+                AccessRightsArg::Admin => AccessRights::Admin,
+            },
+            volume,
+            all_volumes: self.all_volumes,
+            path,
+            expires_s,
+        })
+    }
+}
+
+pub(super) fn run(command: TokenCommand) -> CommandResult<()> {
+    match command {
+        TokenCommand::Create(args) => create(&args),
+        TokenCommand::List(show) => list(&show),
+        TokenCommand::Revoke { name, show } => revoke(name, &show),
+    }
+}
+
+fn call(show: &OutputArgs, request: TokenRequest) -> CommandResult<TokenResponse> {
+    ControlClient::connect(&show.state.dir())?.call(ControlRequest::Token(request))
+}
+
+fn changed_token(response: &TokenResponse) -> CommandResult<&TokenSummary> {
+    let token = response.tokens.first();
+    token.ok_or_else(|| CommandError::bug("the node's response names no token"))
+}
+
+fn create(args: &NewTokenArgs) -> CommandResult<()> {
+    let response = call(&args.show, TokenRequest::Create(args.to_request()?))?;
+    let token = changed_token(&response)?;
+    if response.is_scope_missing {
+        let [_, _, volume, path, ..] = columns(token);
+        print_note(&format!("volume {volume} has no {path} yet"));
+    }
+    note_members(
+        &response.unreached,
+        "the token works there after they reconnect",
+    );
+    note_members(&response.outdated, "the token works there after an upgrade");
+    if args.show.json {
+        let mut value = json!(token);
+        if let Some(fields) = value.as_object_mut() {
+            fields.insert("token".to_owned(), json!(response.secret));
+            fields.insert("unreached".to_owned(), json!(response.unreached));
+        }
+        return CommandOutput::new().json(None, &value);
+    }
+    CommandOutput::new().line(response.secret.unwrap_or_default())
+}
+
+fn revoke(name: String, show: &OutputArgs) -> CommandResult<()> {
+    let response = call(show, TokenRequest::Revoke { name })?;
+    let name = &changed_token(&response)?.name;
+    note_members(
+        &response.unreached,
+        "they accept the token until they reconnect",
+    );
+    if show.json {
+        let report = json!({ "name": name, "unreached": response.unreached });
+        return CommandOutput::new().json(None, &report);
+    }
+    CommandOutput::new().line(format_args!("revoked {name}"))
+}
+
+fn note_members(names: &[String], consequence: &str) {
+    if !names.is_empty() {
+        print_note(&format!(
+            "not confirmed by {}: {consequence}",
+            names.join(", ")
+        ));
+    }
+}
+
+fn list(show: &OutputArgs) -> CommandResult<()> {
+    let tokens = call(show, TokenRequest::List)?.tokens;
+    if show.json {
+        return CommandOutput::new().json(Some("tokens"), &tokens);
+    }
+    let rows: Vec<_> = tokens.iter().map(|token| columns(token).into()).collect();
+    let headings = ["NAME", "RIGHTS", "VOLUME", "PATH", "EXPIRES", "STATE"];
+    CommandOutput::new().table(&headings, &rows)
+}
+
+fn columns(token: &TokenSummary) -> [String; 6] {
+    [
+        token.name.clone(),
+        format!("{:?}", token.rights).to_lowercase(),
+        token.volume.as_ref().map_or("*", |v| v.as_str()).to_owned(),
+        format!("/{}", token.path),
+        token.expires.map_or_else(|| "never".to_owned(), time),
+        token.state.clone(),
+    ]
+}

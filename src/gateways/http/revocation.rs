@@ -1,0 +1,69 @@
+//! Ends a streamed response when its token is revoked or expires.
+//!
+//! Invariant: the token is checked after a piece of the body is produced and before the piece is
+//! sent. A client thus never receives data from after the revocation reached this node.
+
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use http_body_util::BodyExt;
+use hyper::Response;
+use hyper::body::{Body, Frame, SizeHint};
+
+use super::{NodeEndpoints, ResponseBody};
+
+/// Makes a successful response depend on `token` for as long as the body is being sent.
+pub(super) fn guard(
+    response: Response<ResponseBody>,
+    token: Option<String>,
+    endpoints: &Arc<dyn NodeEndpoints>,
+) -> Response<ResponseBody> {
+    let Some(token) = token.filter(|_| response.status().is_success()) else {
+        return response;
+    };
+    response.map(|body| {
+        let revocable = RevocableBody {
+            is_first_unchecked: body.size_hint().exact().is_some(),
+            body,
+            token,
+            endpoints: endpoints.clone(),
+        };
+        revocable.boxed_unsync()
+    })
+}
+
+struct RevocableBody {
+    body: ResponseBody,
+    token: String,
+    endpoints: Arc<dyn NodeEndpoints>,
+    /// A buffered body is one piece, which the handler has just authorized.
+    is_first_unchecked: bool,
+}
+
+impl Body for RevocableBody {
+    type Data = Bytes;
+    type Error = io::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
+        let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
+        let is_exempt = std::mem::take(&mut self.is_first_unchecked) || frame.is_none();
+        if is_exempt || self.endpoints.access(&self.token).is_some() {
+            return Poll::Ready(frame);
+        }
+        Poll::Ready(Some(Err(io::Error::other("the token is no longer valid"))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
