@@ -1,5 +1,6 @@
 //! Benchmarks tree replication against an rsync daemon and Syncthing. Run by `packaging/bench.sh`.
 
+mod http;
 mod large;
 mod one_reader;
 

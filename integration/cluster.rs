@@ -6,6 +6,7 @@ mod bulk_connections;
 mod converge;
 mod drops;
 mod hour;
+mod levels;
 mod net;
 mod refusals;
 mod streaming;

@@ -10,6 +10,7 @@ mod git_gateway;
 mod growth;
 #[path = "../fuse-tests/harness.rs"]
 mod harness;
+mod http_api;
 mod http_gateway;
 mod lfs_gateway;
 mod lfs_node;

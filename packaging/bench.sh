@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs the named benchmarks, by default files, large, derive and growth.
 #
-#   packaging/bench.sh [files] [large] [reader] [derive] [growth] [mount] [big]
+#   packaging/bench.sh [files] [large] [reader] [derive] [growth] [mount] [big] [http]
 #
 # files   Replicates 5,000 files and small edits with cellfs, an rsync daemon and Syncthing, on
 #         loopback. A tool that is not available is skipped.
@@ -13,6 +13,7 @@
 # mount   Compares file system workloads on cellfs, ext4 and bindfs. Needs root.
 # big     Creates a million files and a directory of 200,000 on two nodes. Takes minutes and
 #         gigabytes of memory.
+# http    Compares GET and PUT with nginx and its WebDAV module, and times the consistency levels.
 #
 # Method of `mount`: one ext4 image in memory backs all three file systems, so the disk has no
 # effect. Without a loop device or 6 GiB of space, the benchmark uses a directory and says so. Each
@@ -27,7 +28,7 @@
 # CELLFS_TEST_FILES        5000      files: number of files
 # CELLFS_TEST_TREE                   files: directory to copy
 # CELLFS_BENCH_SYNCTHING             files, large: Syncthing program
-# CELLFS_BENCH_FILE_MIB    1024      large, reader: file size
+# CELLFS_BENCH_FILE_MIB    1024      large, reader, http: file size
 # CELLFS_BENCH_FILES       100000    derive: files in the tree
 # CELLFS_BENCH_EDITS       10000     growth: number of edits
 # CELLFS_BENCH_MEMORY      /dev/shm  mount: directory for the image
@@ -56,6 +57,21 @@ if wanted reader; then
     machine
     CELLFS_TEST_PROGRAM=$target/release/cellfs cargo test --locked --quiet --test integration -- \
         --ignored --exact --nocapture bench::one_reader::a_large_file_for_one_reader
+fi
+
+if wanted http; then
+    cargo build --release --locked --quiet
+    # Unpack Debian's packages instead of installing them, so that no service starts.
+    rivals=$target/http-rivals
+    if [ ! -x "$rivals/usr/bin/wrk" ]; then
+        mkdir -p "$rivals"
+        (cd "$rivals" && apt-get download -q nginx wrk libluajit-5.1-2 >/dev/null &&
+            for package in *.deb; do dpkg -x "$package" .; done)
+    fi
+    machine
+    PATH=$rivals/usr/sbin:$rivals/usr/bin:$PATH LD_LIBRARY_PATH=$(echo "$rivals"/usr/lib/*-linux-gnu) \
+        CELLFS_TEST_PROGRAM=$target/release/cellfs cargo test --locked --quiet --test integration -- \
+        --ignored --exact --nocapture bench::http::beside_nginx
 fi
 
 if wanted files || wanted large; then

@@ -2,7 +2,7 @@
 # Prepares a Debian machine to run or to test cellfs.
 #
 #   packaging/setup.sh              installs packages and Rust, builds and installs cellfs
-#   packaging/setup.sh --for-tests  installs packages, Rust, nextest, pjdfstest and fsx
+#   packaging/setup.sh --for-tests  installs packages, Rust, nextest, pjdfstest, fsx and Python clients
 #
 # Needs root or sudo. The program goes to /usr/local/bin for root, and to ~/.local/bin for other
 # users. PREFIX=/opt/cellfs selects /opt/cellfs/bin.
@@ -15,7 +15,7 @@ as_root() { if [ "$(id -u)" = 0 ]; then "$@"; else sudo "$@"; fi; }
 to_run=(git fuse3)
 to_build=(ca-certificates curl gcc libc6-dev)
 to_test=(faketime openssl python3 diffutils rsync strace iproute2 nftables systemd procps libacl1-dev
-    acl make binutils tar stress-ng git-lfs)
+    acl make binutils tar stress-ng git-lfs python3-venv)
 
 packages() {
     local missing=() name
@@ -53,6 +53,15 @@ if [ "${1-}" = --for-tests ]; then
             cargo install --locked --debug --quiet "$tool"
         fi
     done
+    # Python clients for the tests of the HTTP API.
+    tools=${CARGO_HOME:-$HOME/.cargo}
+    if [ ! -x "$tools/bin/openapi-python-client" ]; then
+        say "Python clients: installing them in $tools/cellfs-python"
+        python3 -m venv "$tools/cellfs-python"
+        "$tools/cellfs-python/bin/pip" install --quiet openapi-python-client==0.29.1 requests==2.34.2 ruff==0.17.8
+        mkdir -p "$tools/bin"
+        ln -sfn "$tools/cellfs-python/bin/openapi-python-client" "$tools/bin/"
+    fi
     exit
 fi
 

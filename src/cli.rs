@@ -20,6 +20,7 @@ mod mount_point;
 mod objects;
 mod output;
 mod paths;
+mod replicas;
 mod screen;
 mod show;
 mod start;
@@ -185,6 +186,8 @@ fn run(args: CliArgs, process: ProcessContext<'_>) -> CommandResult<()> {
         CliCommand::Get(a) => objects::get(&a),
         CliCommand::Object(args::objects::ObjectCommand::Stat(a)) => objects::stat(&a),
         CliCommand::Import(a) => import::import(&a),
+        CliCommand::Sync(a) => replicas::sync(&a),
+        CliCommand::Locate(a) => replicas::locate(&a),
         CliCommand::Where(a) => keep::whereabouts(&a),
         CliCommand::Why(a) => keep::why(&a),
         CliCommand::Pin(a) => keep::pin(&a),

@@ -20,6 +20,7 @@ use crate::volume::{MountId, Volume};
 mod access_time;
 mod acl;
 mod allocate;
+pub mod by_path;
 mod copy;
 mod create;
 mod data;
@@ -34,6 +35,7 @@ mod rename;
 mod router;
 mod save;
 mod snapshot_dir;
+mod sync_level;
 #[cfg(test)]
 mod tests;
 mod watching;
@@ -46,6 +48,7 @@ pub use holes::SeekTarget;
 pub use names::RenameMode;
 pub use open::{OpenAccess, OpenMode};
 pub use snapshot_dir::history_tip;
+pub use sync_level::PendingSync;
 pub use xattr::SetXattrMode;
 
 /// Result of an operation.

@@ -42,6 +42,7 @@ mod open;
 mod reply;
 mod requester;
 mod resume;
+mod sync;
 mod wait;
 mod write;
 
@@ -76,6 +77,10 @@ struct SharedMountState {
     waiters: wait::DeferredRequestPool,
     /// Serves uncached appends, which wait for the kernel but never for the network.
     appenders: wait::DeferredRequestPool,
+    /// Serves the `fsync` requests that wait for other nodes.
+    syncers: wait::DeferredRequestPool,
+    /// The mount option `level`.
+    sync_level: crate::base::consistency::ConsistencyLevel,
     mount: mount_state::MountState,
     /// The node runs with `--read-only`, which no remount lifts.
     is_node_read_only: bool,
@@ -523,26 +528,26 @@ impl Filesystem for FuseAdapter {
 
     fn fsync(
         &self,
-        _req: &Request,
+        req: &Request,
         ino: INodeNo,
         _fh: FileHandle,
         _datasync: bool,
         reply: ReplyEmpty,
     ) {
         let _guard = self.shared.begin_request();
-        reply_empty("fsync", ino.0, self.fs.fsync(ino.0), reply);
+        self.finish_sync(req, ino.0, self.fs.fsync(ino.0), reply);
     }
 
     fn fsyncdir(
         &self,
-        _req: &Request,
+        req: &Request,
         ino: INodeNo,
         _fh: FileHandle,
         _datasync: bool,
         reply: ReplyEmpty,
     ) {
         let _guard = self.shared.begin_request();
-        reply_empty("fsyncdir", ino.0, self.fs.fsync_dir(), reply);
+        self.finish_sync(req, ino.0, self.fs.fsync_dir(), reply);
     }
 
     fn opendir(&self, _req: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {

@@ -27,11 +27,13 @@ pub mod conflicts;
 pub mod error;
 pub mod file;
 pub mod merges;
+mod paging;
 pub mod resolve;
 pub mod restore;
 pub mod snapshot;
 mod spec;
 mod timeline;
+mod version;
 
 pub use error::HistoryError;
 pub use timeline::CommitOrigin;
@@ -44,6 +46,8 @@ pub type StageBlobFn<'a> = dyn FnMut(&Oid, Arc<Vec<u8>>) -> HistoryResult<()> + 
 
 /// Capacity of the commit cache, at 250 bytes per commit.
 const CACHED_COMMITS_MAX: usize = 32_768;
+/// Number of directories whose conflict copies are remembered between the pages of a listing.
+const PAGED_DIRECTORIES_MAX: usize = 64;
 /// Cache size for trie nodes, per trie.
 const NODES_BYTES_MAX: usize = 4 << 20;
 
@@ -99,6 +103,7 @@ struct HistoryCaches {
     /// The conflicts of the most recently queried state.
     conflicts: Mutex<Option<(RecordState, Arc<Vec<conflicts::PathConflict>>)>>,
     listings: Mutex<snapshot::ListingCache>,
+    copy_names: Mutex<LruCache<snapshot::ListingCacheKey, paging::CopyNames>>,
 }
 
 /// The history of a volume. Clones share the caches.
@@ -126,6 +131,7 @@ impl VolumeHistory {
                 records: TrieCache::new(NODES_BYTES_MAX),
                 conflicts: Mutex::default(),
                 listings: Mutex::default(),
+                copy_names: Mutex::new(LruCache::new(n(PAGED_DIRECTORIES_MAX))),
             }),
         }
     }

@@ -6,6 +6,7 @@ pub mod base;
 pub mod chunk;
 pub mod cli;
 pub mod config;
+pub mod consistency;
 pub mod control;
 pub mod copies;
 pub mod driver;

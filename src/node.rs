@@ -35,6 +35,7 @@ mod before_accept;
 mod copies;
 mod fetch;
 mod fetching;
+mod forward;
 mod git_host;
 mod handlers;
 mod history;
@@ -50,6 +51,7 @@ mod objects;
 mod peer_lag;
 mod read_only;
 mod reconnect;
+mod replicas;
 mod replicate;
 mod request_wire;
 mod restart;
@@ -98,6 +100,16 @@ pub(crate) struct NodeInner {
     eviction_needed: tokio::sync::Notify,
     /// Promises made to peers, and local attempts to drop a copy.
     copies: copies::PromiseService,
+    /// Signalled when commits or large files have arrived from other nodes.
+    arrivals: tokio::sync::Notify,
+    /// The ids that were added and deleted, on any node.
+    objects: objects::catalog::ObjectCatalog,
+    object_sync: objects::spread::CatalogSync,
+    /// Answers the HTTP requests that other members forward.
+    api: OnceLock<std::sync::Weak<crate::gateways::api::ApiGateway>>,
+    /// Small files that HTTP clients have read.
+    hot_files: api_host::HotFileCache,
+    runtime: tokio::runtime::Handle,
     clock_skews: Mutex<BTreeMap<NodeId, i64>>,
     /// Large-file indexes per volume, opened on first use.
     large_file_indexes: Mutex<BTreeMap<VolumeName, Arc<large_file_index::LargeFileIndex>>>,
@@ -205,6 +217,11 @@ impl NodeInner {
             node: self.me.clone(),
             volume: name.clone(),
             transfers: self.transfers.clone(),
+        }));
+        v.set_replica_waiter(Arc::new(replicas::confirm::SyncWaiter {
+            node: self.me.clone(),
+            volume: name.clone(),
+            runtime: self.runtime.clone(),
         }));
         let exe = std::env::current_exe().map_err(CommandError::failed)?;
         if let Err(e) = repo::configure(v.repo().path(), &exe) {

@@ -31,6 +31,7 @@ mod attribute_lint;
 pub mod attribute_scan;
 pub mod blobs;
 pub mod chain;
+mod clients;
 mod commit;
 mod compare;
 mod containers;
@@ -62,6 +63,7 @@ mod read_only;
 mod reconcile;
 pub mod recover;
 mod ref_files;
+mod replica_wait;
 mod root;
 mod separation;
 pub mod size_holds;
@@ -81,7 +83,9 @@ use view::{HeadInfo, View};
 
 pub use crate::base::ref_update::RequestedRefUpdate;
 pub use apply_changes::ChangeRequest;
+pub use export::CloneFilter;
 pub use push::RefVerdict;
+pub use replica_wait::ReplicaWaiter;
 
 /// Result of an operation on a volume.
 pub type VolumeResult<T> = Result<T, VolumeError>;
@@ -161,6 +165,7 @@ pub struct Volume {
     invalidators: RwLock<BTreeMap<MountId, Arc<dyn CacheInvalidator>>>,
     size_holds: size_holds::SizeHolds,
     listener: Arc<dyn CommitListener>,
+    replica_waiter: OnceLock<Arc<dyn ReplicaWaiter>>,
     blobs: blobs::BlobCache,
     large: large::LargeFileState,
     copy_states: copy_state::CopyStateLog,
@@ -270,6 +275,7 @@ impl Volume {
             invalidators: RwLock::default(),
             size_holds: size_holds::SizeHolds::default(),
             listener,
+            replica_waiter: OnceLock::new(),
             refs: ref_files::RefCache::default(),
             published: publish::PublishState::default(),
             warnings: Mutex::default(),

@@ -237,3 +237,16 @@ fn before_accept_examples_run() {
     let output = ExampleMachine::new("desktop").run(&script);
     assert_contains_all(&output, &["remote: Error: remove the private key"]);
 }
+
+#[test]
+fn http_examples_run() {
+    if !fuse() {
+        return;
+    }
+    let script = runnable_blocks(&read_page("http.md")).concat();
+    let output = ExampleMachine::new("desktop").run(&script);
+    assert_contains_all(
+        &output,
+        &["valuevalue{\"keys\":[\"users/17\"]", "refused: 412\nvalue"],
+    );
+}

@@ -13,18 +13,18 @@ use cellfs::config::NodeOptions;
 use cellfs::control::byte_stream::ByteStream;
 use cellfs::control::failure::{CommandError, CommandResult};
 use cellfs::control::lock::StateLock;
-use cellfs::control::node::ControlApi;
+use cellfs::control::node::{ControlApi, SyncObserver};
 use cellfs::control::readiness::{ReadinessReporter, ReadyInfo};
 use cellfs::control::server::ControlServer;
 use cellfs::control::wire::{
     AddRequest, AddResponse, AttachRequest, ChangeReport, ConflictCheckout, ConflictPage,
     ConflictReport, ConflictsRequest, DefaultBranchRequest, DeferredDrop, DiffExport, DiffRequest,
-    FileHolder, FilePlacement, HeadStatus, InviteRequest, LogEntry, LogRequest, MemberEntry,
-    MemberTags, MergesRequest, MergesResponse, MountStatus, NodeStatus, ObjectQuery, ObjectStat,
-    PathRequest, PinReport, PinRequest, PlacementReport, ReadOnlyTicket, RepoSizeReport,
-    ReportedMerge, ReportedMergeSide, ResolveRequest, RestoreRequest, TagsRequest, TokenRequest,
-    TokenResponse, UrlRequest, VersionReport, VolumeGcReport, VolumeScrubReport, VolumeStatus,
-    VolumeSummary,
+    FileHolder, FilePlacement, HeadStatus, InviteRequest, LocateReport, LogEntry, LogRequest,
+    MemberEntry, MemberTags, MergesRequest, MergesResponse, MountStatus, NodeStatus, ObjectQuery,
+    ObjectStat, PathRequest, PinReport, PinRequest, PlacementReport, ReadOnlyTicket, ReplicaReport,
+    RepoSizeReport, ReportedMerge, ReportedMergeSide, ResolveRequest, RestoreRequest, SyncRequest,
+    TagsRequest, TokenRequest, TokenResponse, UrlRequest, VersionReport, VolumeGcReport,
+    VolumeScrubReport, VolumeStatus, VolumeSummary,
 };
 use sha2::Digest;
 use tokio::signal::unix::{SignalKind, signal};
@@ -330,6 +330,14 @@ impl ControlApi for FakeNode {
             pieces: Some(3),
             pieces_here: Some(1),
         })
+    }
+
+    async fn sync(&self, _: SyncRequest, _: &SyncObserver) -> CommandResult<ReplicaReport> {
+        Err(CommandError::failed("the fake node has no peers"))
+    }
+
+    async fn locate(&self, _: PathRequest) -> CommandResult<LocateReport> {
+        Err(CommandError::failed("the fake node has no peers"))
     }
 
     async fn whereabouts(&self, what: PathRequest) -> CommandResult<PlacementReport> {

@@ -11,14 +11,15 @@ use bytes::Bytes;
 use cellfs::base::access::AccessGrant;
 use cellfs::base::id::VolumeName;
 use cellfs::gateways::git::GitHost;
-use cellfs::gateways::lfs::{LfsHost, LfsId, LfsObjectReader, LfsPresence, LfsRefusal};
+use cellfs::gateways::http::ContentReader;
+use cellfs::gateways::lfs::{LfsHost, LfsId, LfsPresence, LfsRefusal};
 use tempfile::TempPath;
 
 use crate::git_gateway::host::{FakeGatewayHost, TestServer};
 
 struct PlainFileSource(File, u64);
 
-impl LfsObjectReader for PlainFileSource {
+impl ContentReader for PlainFileSource {
     fn len(&self) -> u64 {
         self.1
     }
@@ -71,7 +72,7 @@ impl LfsHost for FakeGatewayHost {
         &self,
         volume: &VolumeName,
         id: LfsId,
-    ) -> Result<Box<dyn LfsObjectReader>, LfsRefusal> {
+    ) -> Result<Box<dyn ContentReader>, LfsRefusal> {
         self.dir(volume, false).await?;
         let file = File::open(path(self, volume, id)).map_err(|_| LfsRefusal::Absent(id))?;
         let len = file.metadata().expect("a file").len();

@@ -29,6 +29,7 @@ const LAYERS: &[ModuleLayer] = &[
     layer("peers", 1, &["base"]),
     layer("control", 1, &["base"]),
     layer("config", 1, &["base"]),
+    layer("consistency", 1, &["base"]),
     layer("driver", 1, &[]),
     layer("record", 2, &["base", "store::objects", "driver"]),
     layer("gateways", 2, &["base", "control"]),
@@ -53,7 +54,9 @@ const LAYERS: &[ModuleLayer] = &[
     layer(
         "fs",
         5,
-        &["base", "record", "merge", "journal", "history", "volume"],
+        &[
+            "base", "driver", "record", "merge", "journal", "history", "volume",
+        ],
     ),
     layer("fuse", 6, &["base", "record::model", "volume", "fs"]),
     layer(
@@ -66,6 +69,7 @@ const LAYERS: &[ModuleLayer] = &[
             "peers",
             "control",
             "config",
+            "consistency",
             "record",
             "gateways",
             "transfer",

@@ -26,6 +26,8 @@ pub const LFS_HEADS: u8 = 1;
 
 /// The `away` file, listing large files as cached or retained. Stored in the magic number.
 pub const COPY_STATES: u8 = 1;
+/// The catalog of objects. Stored in the magic number.
+pub const OBJECTS: u8 = 1;
 /// Pinned and unpinned paths. Stored in the magic number.
 pub const PINS: u8 = 1;
 /// Promises made to nodes dropping a copy. Stored as the first byte of the file.
@@ -39,7 +41,7 @@ pub const TOKENS: u8 = 1;
 pub const HANDOVER: u8 = 2;
 
 /// Names and versions of the on-disk formats.
-pub const DISK: [(&str, u8); 16] = [
+pub const DISK: [(&str, u8); 17] = [
     ("away", COPY_STATES),
     ("cell", CELL),
     ("chunks", CHUNKS),
@@ -49,6 +51,7 @@ pub const DISK: [(&str, u8); 16] = [
     ("lfs-locks", LFS_LOCKS),
     ("manifests", MANIFESTS),
     ("merge", MERGE),
+    ("objects", OBJECTS),
     ("pins", PINS),
     ("promises", PROMISES),
     ("records", RECORDS),

@@ -2,6 +2,8 @@
 
 /// Longest name of a directory entry, as on Linux.
 pub const NAME_BYTES_MAX: usize = 255;
+/// Longest path in a request, as on Linux.
+pub const PATH_BYTES_MAX: usize = 4095;
 /// Longest target of a symbolic link.
 pub const SYMLINK_BYTES_MAX: usize = 4095;
 /// Longest volume name.

@@ -2,7 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Kernel options for a mount.
+use super::consistency::ConsistencyLevel;
+
+/// The options of a mount.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MountOptions {
@@ -18,6 +20,10 @@ pub struct MountOptions {
     pub sync: bool,
     /// Allow access by other users. Always enabled for mounts made by root.
     pub allow_other: bool,
+    /// The nodes that `fsync` waits for. Travels separately, because the other fields are part of
+    /// the handover format.
+    #[serde(skip)]
+    pub level: ConsistencyLevel,
 }
 
 /// fstab options meant for `mount` or the init system. Accepted and ignored.
@@ -48,6 +54,10 @@ impl MountOptions {
     /// # Errors
     /// Returns the reason if the option is known but unsupported.
     pub fn set(&mut self, word: &str) -> Result<bool, String> {
+        if let Some(level) = word.strip_prefix("level=") {
+            self.level = ConsistencyLevel::parse_for_folder(level)?;
+            return Ok(true);
+        }
         match word {
             "ro" => self.read_only = true,
             "rw" => self.read_only = false,

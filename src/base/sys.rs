@@ -31,6 +31,16 @@ pub fn has_writers(file: &File) -> io::Result<bool> {
     }
 }
 
+/// Starts writing a range of a file to disk, without waiting. A later sync reports any failure.
+pub fn start_writeback(file: &File, range: std::ops::Range<u64>) {
+    let (Ok(start), Ok(len)) = (range.start.try_into(), (range.end - range.start).try_into())
+    else {
+        return;
+    };
+    // SAFETY: `file` keeps the descriptor open, and the other arguments are integers.
+    unsafe { libc::sync_file_range(file.as_raw_fd(), start, len, libc::SYNC_FILE_RANGE_WRITE) };
+}
+
 fn check_return(returned: libc::c_int) -> io::Result<()> {
     match returned {
         -1 => Err(io::Error::last_os_error()),

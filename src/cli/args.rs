@@ -14,6 +14,7 @@ use crate::control::wire::UrlRequest;
 pub(super) mod history;
 pub(super) mod keep;
 pub(super) mod objects;
+pub(super) mod replicas;
 
 /// One folder on every node, whose history is git.
 #[derive(Debug, Parser)]
@@ -64,6 +65,10 @@ pub(super) enum CliCommand {
     Object(objects::ObjectCommand),
     /// Store the content of every file below a directory
     Import(objects::ImportArgs),
+    /// Wait until the writes so far are on the disks of enough nodes
+    Sync(replicas::SyncArgs),
+    /// Show the owner of a path, and its version on each node
+    Locate(keep::PlacementArgs),
     /// Show which nodes store large files
     Where(keep::PlacementArgs),
     /// Explain why large files are or are not stored on this node
@@ -131,7 +136,7 @@ pub(super) struct MountArgs {
     pub(super) dir: PathBuf,
     #[command(flatten)]
     pub(super) node: NodeArgs,
-    /// Mount options: ro, noexec, noatime, nodiratime, sync, allow_other
+    /// Mount options: ro, noexec, noatime, nodiratime, sync, allow_other, level=N|quorum|all
     #[arg(short = 'o', long, value_name = "LIST", help_heading = "Mounting")]
     pub(super) options: Vec<String>,
 }

@@ -96,6 +96,7 @@ fn attach_to_running(
         volume: names_volume.then_some(options.volume),
         read_only: options.read_only,
         options: options.mount,
+        level: options.mount.level,
     })?;
     print_ready_info(&ready)
 }

@@ -15,8 +15,9 @@ use super::wire::{
     AttachRequest, ChangeReport, ConflictCheckout, ConflictPage, ConflictsRequest, ControlRequest,
     DefaultBranchRequest, DiffExport, DiffRequest, InviteRequest, LogEntry, LogRequest,
     MemberEntry, MemberTags, MergesRequest, MergesResponse, NodeStatus, PathRequest, PinReport,
-    PinRequest, PlacementReport, RequestLine, ResolveRequest, ResponseLine, RestoreRequest,
-    TagsRequest, UrlRequest, VolumeGcReport, VolumeScrubReport, VolumeSummary,
+    PinRequest, PlacementReport, ReplicaReport, RequestLine, ResolveRequest, ResponseLine,
+    RestoreRequest, SyncRequest, SyncUpdate, TagsRequest, UrlRequest, VolumeGcReport,
+    VolumeScrubReport, VolumeSummary,
 };
 use super::{LINE_BYTES_MAX, PROTOCOL_VERSION, SOCKET_NAME};
 
@@ -90,6 +91,24 @@ impl ControlClient {
     pub fn call<T: DeserializeOwned>(&mut self, request: ControlRequest) -> CommandResult<T> {
         self.send(request)?;
         self.read_response()
+    }
+
+    /// Waits until enough nodes have the writes so far. Calls `show` every second.
+    ///
+    /// # Errors
+    /// See [`Self::call`]. A level that is not reached is no error.
+    pub fn sync(
+        &mut self,
+        params: SyncRequest,
+        mut show: impl FnMut(Option<&ReplicaReport>),
+    ) -> CommandResult<ReplicaReport> {
+        self.send(ControlRequest::Sync(params))?;
+        loop {
+            match self.read_response()? {
+                SyncUpdate::Waiting(progress) => show(progress.as_ref()),
+                SyncUpdate::Done(report) => return Ok(report),
+            }
+        }
     }
 
     fn send(&mut self, request: ControlRequest) -> CommandResult<()> {

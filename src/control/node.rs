@@ -9,12 +9,15 @@ use super::failure::CommandResult;
 use super::readiness::ReadyInfo;
 use super::wire::{
     AddRequest, AddResponse, AttachRequest, ChangeReport, ConflictCheckout, ConflictPage,
-    ConflictsRequest, DefaultBranchRequest, DiffExport, DiffRequest, InviteRequest, LogEntry,
-    LogRequest, MemberEntry, MemberTags, MergesRequest, MergesResponse, NodeStatus, ObjectQuery,
-    ObjectStat, PathRequest, PinReport, PinRequest, PlacementReport, ReadOnlyTicket,
-    ResolveRequest, RestoreRequest, TagsRequest, TokenRequest, TokenResponse, UrlRequest,
-    VolumeGcReport, VolumeScrubReport, VolumeSummary,
+    ConflictsRequest, DefaultBranchRequest, DiffExport, DiffRequest, InviteRequest, LocateReport,
+    LogEntry, LogRequest, MemberEntry, MemberTags, MergesRequest, MergesResponse, NodeStatus,
+    ObjectQuery, ObjectStat, PathRequest, PinReport, PinRequest, PlacementReport, ReadOnlyTicket,
+    ReplicaReport, ResolveRequest, RestoreRequest, SyncRequest, TagsRequest, TokenRequest,
+    TokenResponse, UrlRequest, VolumeGcReport, VolumeScrubReport, VolumeSummary,
 };
+
+/// Receives the state of a wait for other nodes.
+pub type SyncObserver = tokio::sync::watch::Sender<Option<ReplicaReport>>;
 
 /// The operations offered to commands. Calls from several connections may run concurrently.
 #[async_trait]
@@ -66,6 +69,14 @@ pub trait ControlApi: Send + Sync + 'static {
     async fn object(&self, what: ObjectQuery) -> CommandResult<ObjectStat>;
     /// Lists the large files at a path and the nodes holding the files.
     async fn whereabouts(&self, what: PathRequest) -> CommandResult<PlacementReport>;
+    /// Commits all writes, and waits until enough nodes have them or the time is over.
+    async fn sync(
+        &self,
+        what: SyncRequest,
+        observer: &SyncObserver,
+    ) -> CommandResult<ReplicaReport>;
+    /// Returns the owner of a path and the version on each member.
+    async fn locate(&self, what: PathRequest) -> CommandResult<LocateReport>;
     /// Sets or removes a path's pin rule, and drops the copies of excluded files.
     async fn pin(&self, what: PinRequest) -> CommandResult<PinReport>;
     /// Optionally sets the node's tags, and lists the members' tags.

@@ -17,7 +17,7 @@ use super::failure::{CommandError, CommandResult};
 use super::lock::StateLock;
 use super::node::ControlApi;
 use super::socket::SocketPath;
-use super::wire::{ControlRequest, RequestLine, ResponseLine};
+use super::wire::{ControlRequest, RequestLine, ResponseLine, SyncRequest, SyncUpdate};
 use super::{CONNECTIONS_MAX, LINE_BYTES_MAX, PROTOCOL_VERSION, SOCKET_NAME};
 
 /// Idle connections are closed after this time.
@@ -125,6 +125,9 @@ async fn serve(stream: UnixStream, node: &dyn ControlApi) -> io::Result<()> {
                 }
                 Err(failure) => Err(failure),
             },
+            Ok(ControlRequest::Sync(params)) => {
+                sync_with_progress(params, node, &mut write).await?
+            }
             Ok(request) => dispatch(request, node).await,
             Err(failure) => Err(failure),
         };
@@ -132,6 +135,23 @@ async fn serve(stream: UnixStream, node: &dyn ControlApi) -> io::Result<()> {
         if !keep_open {
             return Ok(());
         }
+    }
+}
+
+/// Sends the progress of a wait every second. The wait ends if the command has gone.
+async fn sync_with_progress(
+    params: SyncRequest,
+    node: &dyn ControlApi,
+    to: &mut tokio::net::unix::OwnedWriteHalf,
+) -> io::Result<CommandResult<serde_json::Value>> {
+    let observer = tokio::sync::watch::Sender::new(None);
+    let mut waiting = node.sync(params, &observer);
+    loop {
+        if let Ok(done) = tokio::time::timeout(Duration::from_secs(1), &mut waiting).await {
+            return Ok(done.map(SyncUpdate::Done).and_then(to_json));
+        }
+        let update = SyncUpdate::Waiting(observer.borrow().clone());
+        to.write_all(&encode(to_json(update))).await?;
     }
 }
 
@@ -197,10 +217,11 @@ async fn dispatch(
         ControlRequest::Diff(params) => to_json(node.diff(params).await?),
         ControlRequest::Restore(params) => to_json(node.restore(params).await?),
         ControlRequest::Object(params) => to_json(node.object(params).await?),
-        ControlRequest::Add(_) | ControlRequest::Get(_) => Err(CommandError::bug(
-            "a streaming request reached the plain dispatcher",
-        )),
+        ControlRequest::Add(_) | ControlRequest::Get(_) | ControlRequest::Sync(_) => Err(
+            CommandError::bug("a streaming request reached the plain dispatcher"),
+        ),
         ControlRequest::Where(params) => to_json(node.whereabouts(params).await?),
+        ControlRequest::Locate(params) => to_json(node.locate(params).await?),
         ControlRequest::Pin(params) => to_json(node.pin(params).await?),
         ControlRequest::Tags(params) => to_json(node.tags(params).await?),
         ControlRequest::Gc => to_json(node.gc().await?),

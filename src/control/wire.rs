@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 
 use super::failure::CommandError;
+use crate::base::consistency::ConsistencyLevel;
 use crate::base::id::VolumeName;
 use crate::base::mount_options::MountOptions;
 use crate::base::path::VolumePath;
@@ -13,6 +14,7 @@ mod copies;
 mod gc;
 mod history;
 mod objects;
+mod replicas;
 mod tokens;
 mod volumes;
 
@@ -27,6 +29,9 @@ pub use history::{
     RequestedResolution, ResolveRequest, RestoreRequest, VersionReport,
 };
 pub use objects::{AddRequest, AddResponse, ObjectQuery, ObjectStat};
+pub use replicas::{
+    LackingNode, LocateReport, LocatedVersion, ReplicaReport, SyncRequest, SyncUpdate,
+};
 pub use tokens::{NewTokenRequest, ReadOnlyTicket, TokenRequest, TokenResponse, TokenSummary};
 pub use volumes::{DefaultBranchRequest, VolumeSummary};
 
@@ -124,6 +129,10 @@ pub enum ControlRequest {
     Object(ObjectQuery),
     /// Returns a [`PlacementReport`].
     Where(PathRequest),
+    /// Waits for other nodes. Returns a [`SyncUpdate`] every second, and one at the end.
+    Sync(SyncRequest),
+    /// Returns a [`LocateReport`].
+    Locate(PathRequest),
     /// Sets or removes a pin rule. Returns a [`PinReport`].
     Pin(PinRequest),
     /// Returns the [`MemberTags`] per member.
@@ -159,6 +168,9 @@ pub struct AttachRequest {
     /// The mount options.
     #[serde(default)]
     pub options: MountOptions,
+    /// The mount option `level`.
+    #[serde(default)]
+    pub level: ConsistencyLevel,
 }
 
 /// The parameters of a new ticket.

@@ -36,6 +36,7 @@ pub fn errno(e: &VolumeError) -> i32 {
         VolumeError::Chunks(_)
         | VolumeError::ContentMissing { .. }
         | VolumeError::FetchFailed(_)
+        | VolumeError::LevelNotReached(_)
         | VolumeError::TooManyWaiters
         | VolumeError::Journal(_)
         | VolumeError::Objects(_)

@@ -67,7 +67,8 @@ pub struct FuseMount {
 pub struct MountHandover {
     /// The mount point.
     pub dir: PathBuf,
-    options: MountOptions,
+    /// The mount options. Their level is not serialized.
+    pub options: MountOptions,
     /// The `/dev/fuse` descriptor.
     pub device: RawFd,
     offered: u64,
@@ -93,6 +94,7 @@ impl FuseMount {
         let refused = |e: io::Error| refused(dir, &e);
         let shared = Arc::new(SharedMountState {
             is_node_read_only,
+            sync_level: options.level,
             ..SharedMountState::default()
         });
         let (adapter, mut config) = adapter(&volume, id, options, &shared);
@@ -128,6 +130,7 @@ impl FuseMount {
         let refused = |e: io::Error| refused(dir, &e);
         let shared = Arc::new(SharedMountState {
             is_node_read_only,
+            sync_level: options.level,
             ..SharedMountState::default()
         });
         shared.handles.store(handover.handles, Ordering::Relaxed);

@@ -3,26 +3,40 @@
 //! [`routes`] lists the routes with their methods and parameters, and `api/openapi.json` describes
 //! them. Other requests go to a fallback gateway. The node supplies the data through [`ApiHost`].
 //!
-//! Invariants: every error is JSON with `error` and `hint`. Text from a client enters a header only
-//! in percent-encoded form.
+//! Invariants: every error is JSON with `error` and `hint`. Text from a client never enters a header.
 
+mod answers;
 mod error;
+mod files;
+mod leader;
+mod objects;
+mod parameters;
 mod query;
 mod routes;
+mod store;
+mod upload;
 
 use std::fmt;
 use std::sync::Arc;
+use std::time::Instant;
 
 use async_trait::async_trait;
-use hyper::body::Incoming;
+use hyper::body::{Body, Incoming};
 use hyper::http::request::Parts;
-use hyper::{Request, Response, StatusCode};
+use hyper::{Request, Response, StatusCode, header};
+use tokio::sync::Semaphore;
 
 pub use self::error::{ApiError, ApiResult};
 use self::query::QueryParameters;
 use self::routes::{ApiHandler, RouteSpec};
-use super::http::{HttpGateway, HttpPeer, ResponseBody, build_response, request_token, with_allow};
-use crate::base::access::AccessGrant;
+pub use self::store::{
+    ContentStore, FileAddress, FileChange, LeaderStream, PathContents, ProposedWrite, ReceivedBody,
+    StoredContent, WriteReceipt,
+};
+use super::http::{
+    HttpGateway, HttpPeer, ResponseBody, build_response, drain_body, request_token, with_allow,
+};
+use crate::base::access::{AccessGrant, AccessRights};
 
 /// Maximum length of a request's path and query together, as sent.
 pub const TARGET_BYTES_MAX: usize = 32 << 10;
@@ -33,7 +47,7 @@ const OPENAPI: &str = include_str!("api/openapi.json");
 type ApiResponse = ApiResult<Response<ResponseBody>>;
 
 /// The node operations needed by the API.
-pub trait ApiHost: Send + Sync + 'static {
+pub trait ApiHost: ContentStore {
     /// Returns what a token permits, or `None` if the token is not valid. Must not block.
     fn authorize(&self, token: &str) -> Option<AccessGrant>;
 }
@@ -43,6 +57,10 @@ pub struct ApiGateway {
     host: Arc<dyn ApiHost>,
     /// Handles requests outside the API.
     fallback: Arc<dyn HttpGateway>,
+    /// The value of the header `Cellfs-Node`.
+    node_header: Option<header::HeaderValue>,
+    uploads: Arc<Semaphore>,
+    downloads: Arc<Semaphore>,
 }
 
 impl fmt::Debug for ApiGateway {
@@ -64,13 +82,41 @@ pub struct ApiRequest {
     pub rest: String,
     /// The decoded query.
     pub query: QueryParameters,
+    /// Whether a handler has started to read the body, which tells a waiting client to send it.
+    is_body_requested: bool,
+}
+
+impl ApiRequest {
+    fn is_read(&self) -> bool {
+        self.head.method.is_safe()
+    }
+
+    /// Returns the grant of a request that another member has passed on.
+    fn forwarded_grant(&self) -> Option<&AccessGrant> {
+        self.head.extensions.get()
+    }
+
+    /// Reads the rest of the body in the background. Closing the connection under a client that is
+    /// still sending would make the client miss the response.
+    fn discard_body(self) {
+        let is_waiting = self.head.headers.contains_key(header::EXPECT) && !self.is_body_requested;
+        if !is_waiting && !self.body.is_end_stream() {
+            tokio::spawn(drain_body(self.body));
+        }
+    }
 }
 
 impl ApiGateway {
     /// Creates a gateway that forwards unrelated requests to `fallback`.
     #[must_use]
     pub fn new(fallback: Arc<dyn HttpGateway>, host: Arc<dyn ApiHost>) -> Self {
-        Self { host, fallback }
+        Self {
+            node_header: host.node_id().to_string().try_into().ok(),
+            host,
+            fallback,
+            uploads: Arc::new(Semaphore::new(upload::UPLOADS_MAX)),
+            downloads: Arc::new(Semaphore::new(answers::DOWNLOADS_MAX)),
+        }
     }
 
     /// Returns the grant of the request's token.
@@ -78,6 +124,9 @@ impl ApiGateway {
     /// # Errors
     /// Fails with 401 if the token is missing or not valid.
     pub fn authorize(&self, request: &ApiRequest) -> ApiResult<AccessGrant> {
+        if let Some(grant) = request.forwarded_grant() {
+            return Ok(grant.clone());
+        }
         let refuse = |why| {
             ApiError::new(
                 StatusCode::UNAUTHORIZED,
@@ -90,6 +139,35 @@ impl ApiGateway {
         let token = token.ok_or_else(|| refuse("the request has no token"))?;
         let grant = self.host.authorize(&token);
         grant.ok_or_else(|| refuse("the token is unknown, expired or revoked"))
+    }
+
+    /// Like [`Self::authorize`], and demands the right to write for a method that writes.
+    fn authorize_method(&self, request: &ApiRequest) -> ApiResult<AccessGrant> {
+        let grant = self.authorize(request)?;
+        if request.is_read() {
+            return Ok(grant);
+        }
+        if grant.rights < AccessRights::Write {
+            return Err(ApiError::forbidden(
+                "the token can only read here",
+                grant.write_hint(),
+            ));
+        }
+        // A browser adds remembered Basic credentials to a form that any web page submits.
+        let headers = &request.head.headers;
+        let credentials = headers
+            .get(header::AUTHORIZATION)
+            .map(|it| it.as_bytes().to_ascii_lowercase());
+        if headers.contains_key(header::ORIGIN)
+            && credentials.is_some_and(|it| it.starts_with(b"basic"))
+        {
+            let error = "a web page cannot write with Basic credentials";
+            return Err(ApiError::forbidden(
+                error,
+                "send `Authorization: Bearer TOKEN`",
+            ));
+        }
+        Ok(grant)
     }
 
     async fn dispatch(
@@ -115,23 +193,29 @@ impl ApiGateway {
                 "use shorter names",
             ));
         }
-        let _request = ApiRequest {
+        let mut request = ApiRequest {
             rest: route.rest_of(path).unwrap_or_default().to_owned(),
             query: QueryParameters::parse(query, parameters)?,
             head,
             body,
             peer,
+            is_body_requested: false,
         };
-        match route.handler {
+        let result = match route.handler {
             ApiHandler::OpenApi => Ok(build_response(StatusCode::OK, "application/json", OPENAPI)),
-        }
+            ApiHandler::Files => self.serve_files(&mut request).await,
+            ApiHandler::Locate => self.serve_locate(&request).await,
+            ApiHandler::Objects => self.serve_objects(&mut request).await,
+        };
+        request.discard_body();
+        result
     }
 }
 
 #[async_trait]
 impl HttpGateway for ApiGateway {
     async fn call(&self, request: Request<Incoming>, peer: HttpPeer) -> Response<ResponseBody> {
-        let path = request.uri().path();
+        let (path, started) = (request.uri().path(), Instant::now());
         let result = match routes::find(path) {
             Some(route) => self.dispatch(route, request, peer).await,
             None if path.starts_with("/v1/") => Err(ApiError::new(
@@ -141,6 +225,17 @@ impl HttpGateway for ApiGateway {
             )),
             None => return self.fallback.call(request, peer).await,
         };
-        result.unwrap_or_else(ApiError::into_response)
+        let mut response = result.unwrap_or_else(ApiError::into_response);
+        // A leader's response already names the leader, and has the leader's times.
+        if let Some(node) = &self.node_header
+            && !response.headers().contains_key(answers::NODE_HEADER)
+        {
+            response
+                .headers_mut()
+                .insert(answers::NODE_HEADER, node.clone());
+            let millis = started.elapsed().as_secs_f64() * 1e3;
+            answers::add_timing(&mut response, "total", millis);
+        }
+        response
     }
 }

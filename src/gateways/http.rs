@@ -10,6 +10,8 @@
 //! Invariant: headers, connections and waits are bounded, and no input causes a panic.
 
 mod connection;
+mod content;
+mod range;
 mod reply;
 mod revocation;
 mod tls;
@@ -30,6 +32,8 @@ use tokio_util::sync::CancellationToken;
 use crate::base::access::AccessGrant;
 use crate::control::failure::CommandError;
 
+pub use content::{ContentReader, QUEUED_BUFFERS, STALL_TIMEOUT, drain_body, stream_range};
+pub use range::{RequestedRange, requested_range};
 pub use reply::{
     HttpCredentials, ResponseBody, build_response, json, parse_credentials, request_token, stream,
     text, unauthorized, with_allow,

@@ -12,7 +12,6 @@
 mod batch;
 mod locking;
 mod locks;
-mod range;
 mod route;
 mod transfer;
 mod volume_state;
@@ -20,20 +19,19 @@ mod wire;
 
 use std::collections::HashMap;
 use std::fmt;
-use std::io;
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use bytes::Bytes;
 use hyper::body::Incoming;
 use hyper::{Request, Response};
 use tempfile::TempPath;
 use tokio::sync::{Mutex, Semaphore};
 
-use super::http::{HttpGateway, HttpPeer, ResponseBody};
+pub use super::http::QUEUED_BUFFERS;
+use super::http::{ContentReader, HttpGateway, HttpPeer, ResponseBody, STALL_TIMEOUT};
 use crate::base::access::AccessGrant;
 use crate::base::id::{InvalidId, VolumeName};
 
@@ -56,12 +54,8 @@ pub const LOCKS_LISTED_MAX: usize = 1_000;
 
 /// Timeout for a free transfer slot and for reading a JSON body.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
-/// A client idle for this long counts as disconnected.
-const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 /// Size of a transfer buffer.
 const BUFFER_BYTES: usize = 64 << 10;
-/// Number of buffers queued between disk and network.
-pub const QUEUED_BUFFERS: usize = 4;
 
 /// A git-lfs object id: the SHA-256 of the content.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -139,23 +133,6 @@ pub enum LfsRefusal {
     Failed(String),
 }
 
-/// A blocking reader for the content of an object.
-pub trait LfsObjectReader: Send {
-    /// Returns the object size in bytes.
-    fn len(&self) -> u64;
-
-    /// Returns whether the object is empty.
-    fn is_empty(&self) -> bool {
-        self.len() == 0
-    }
-
-    /// Reads 1 to `max_len` bytes at offset `at`. The offset must be below the length.
-    ///
-    /// # Errors
-    /// Fails on I/O errors. Earlier reads remain valid.
-    fn read(&mut self, at: u64, most: usize) -> io::Result<Bytes>;
-}
-
 /// The node operations needed by the git-lfs gateway.
 #[async_trait]
 pub trait LfsHost: Send + Sync + 'static {
@@ -191,7 +168,7 @@ pub trait LfsHost: Send + Sync + 'static {
         &self,
         volume: &VolumeName,
         id: LfsId,
-    ) -> Result<Box<dyn LfsObjectReader>, LfsRefusal>;
+    ) -> Result<Box<dyn ContentReader>, LfsRefusal>;
 
     /// Durably stores `file` as the object `id`. The file lies under [`LfsHost::dir`], matches the
     /// hash and has no writers.

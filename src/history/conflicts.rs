@@ -51,7 +51,8 @@ pub struct PathConflictVersion {
 }
 
 /// Returns a kind's label in command output.
-pub(super) fn kind_name(kind: FileKind) -> &'static str {
+#[must_use]
+pub fn kind_name(kind: FileKind) -> &'static str {
     match kind {
         FileKind::Dir => "directory",
         FileKind::File | FileKind::Large => "file",

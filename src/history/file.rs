@@ -214,7 +214,7 @@ impl VolumeHistory {
         t.restored_at = (what == ["restored"]).then_some(out.len());
         let o = self.origin(step);
         let id = self.display_id(step)?;
-        let pushed = self.pushed_author_and_subject(id);
+        let pushed = self.client_author_and_subject(id);
         let (author, message) = match pushed {
             Some((author, message)) => (author, Some(message)),
             None => (o.name.unwrap_or_default(), None),

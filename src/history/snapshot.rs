@@ -9,6 +9,7 @@ use super::{HistoryResult, VolumeHistory};
 use crate::base::id::{FileId, Oid};
 use crate::base::name::EntryName;
 use crate::base::path::VolumePath;
+use crate::base::stamp::Dot;
 use crate::chunk::{manifest, pointer};
 use crate::merge::escape::unescape;
 use crate::merge::visible::{self, VisibleEntry, default_mode};
@@ -21,7 +22,7 @@ use crate::store::objects::{MemoryStore, ObjectKind, ObjectStore};
 const LISTED_MAX: usize = 1 << 17;
 
 /// A snapshot's key and a directory in the snapshot.
-type ListingCacheKey = ([u8; 32], SnapshotDirId);
+pub(super) type ListingCacheKey = ([u8; 32], SnapshotDirId);
 
 /// A directory's entries by name.
 type SnapshotListing = Arc<BTreeMap<EntryName, SnapshotEntry>>;
@@ -64,6 +65,8 @@ pub struct VolumeSnapshot {
     history: VolumeHistory,
     stage: Arc<MemoryStore>,
     source: SnapshotSource,
+    /// The record commits that were merged, or the git commit of a plain tree.
+    commits: Arc<[Oid]>,
     key: [u8; 32],
 }
 
@@ -114,12 +117,15 @@ pub struct SnapshotEntry {
     pub id: Option<FileId>,
     /// For a directory, the id to pass to lookups.
     pub dir: Option<SnapshotDirId>,
+    /// The commits that wrote or placed the entry, if the snapshot has records.
+    pub dots: Vec<Dot>,
 }
 
 impl From<VisibleEntry> for SnapshotEntry {
     fn from(s: VisibleEntry) -> Self {
         let id = Some(s.id());
         Self {
+            dots: super::version::dots_of(&s),
             kind: s.kind,
             blob: s.blob,
             mode: s.mode,
@@ -139,16 +145,27 @@ impl VolumeSnapshot {
         history: VolumeHistory,
         state: RecordState,
         stage: Arc<MemoryStore>,
+        heads: &[Oid],
     ) -> Self {
-        Self::new(history, SnapshotSource::Records(state), stage)
+        Self::new(history, SnapshotSource::Records(state), stage, heads)
     }
 
-    pub(super) fn tree(history: VolumeHistory, tree: Oid, seconds: i64) -> Self {
+    pub(super) fn tree(history: VolumeHistory, commit: Oid, tree: Oid, seconds: i64) -> Self {
         let stage = history.stage();
-        Self::new(history, SnapshotSource::Tree(tree, seconds), stage)
+        Self::new(
+            history,
+            SnapshotSource::Tree(tree, seconds),
+            stage,
+            &[commit],
+        )
     }
 
-    fn new(history: VolumeHistory, source: SnapshotSource, stage: Arc<MemoryStore>) -> Self {
+    fn new(
+        history: VolumeHistory,
+        source: SnapshotSource,
+        stage: Arc<MemoryStore>,
+        commits: &[Oid],
+    ) -> Self {
         let mut h = blake3::Hasher::new();
         match source {
             SnapshotSource::Records(s) => h.update(s.ids.as_slice()).update(s.names.as_slice()),
@@ -158,6 +175,7 @@ impl VolumeSnapshot {
             history,
             stage,
             source,
+            commits: commits.into(),
             key: *h.finalize().as_bytes(),
         }
     }
@@ -166,6 +184,29 @@ impl VolumeSnapshot {
     #[must_use]
     pub fn key(&self) -> [u8; 32] {
         self.key
+    }
+
+    pub(super) fn commits(&self) -> &[Oid] {
+        &self.commits
+    }
+
+    /// Returns the git commit of a snapshot that has no records.
+    #[must_use]
+    pub fn plain_commit(&self) -> Option<Oid> {
+        let commit = self.commits.first().copied();
+        commit.filter(|_| self.state().is_none())
+    }
+
+    /// Returns the content commits behind the snapshot's records.
+    ///
+    /// # Errors
+    /// Fails if a record commit cannot be read.
+    pub fn content_commits(&self) -> HistoryResult<Vec<Oid>> {
+        let mut contents = Vec::new();
+        for head in self.commits.iter().filter(|_| self.state().is_some()) {
+            contents.extend(self.history.load_commit(head)?.content);
+        }
+        Ok(contents)
     }
 
     /// Returns the state, if the snapshot has records.
@@ -244,6 +285,7 @@ impl VolumeSnapshot {
             xattrs: BTreeMap::new(),
             id: Some(FileId::ROOT),
             dir: Some(self.root()),
+            dots: Vec::new(),
         };
         match self.source {
             SnapshotSource::Records(state) => {
@@ -348,6 +390,7 @@ impl VolumeSnapshot {
                 xattrs: BTreeMap::new(),
                 id: None,
                 dir: (kind == FileKind::Dir).then_some(SnapshotDirId::Tree(e.id)),
+                dots: Vec::new(),
             });
         }
         Ok(out)
@@ -390,6 +433,7 @@ mod tests {
                 xattrs: BTreeMap::new(),
                 id: None,
                 dir: None,
+                dots: Vec::new(),
             };
             let name = |i: usize| EntryName::new(i.to_string()).expect("a name");
             Arc::new((0..n).map(|i| (name(i), e.clone())).collect())

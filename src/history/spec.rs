@@ -1,6 +1,6 @@
 //! Resolves a user's revision text to a snapshot.
 //!
-//! Precedence: branches and tags, then times, then commit ids.
+//! Precedence: branches and tags, then versions of the HTTP API, then times, then commit ids.
 
 use std::sync::Arc;
 
@@ -36,6 +36,9 @@ impl VolumeHistory {
         if let Some(id) = self.by_ref(spec)? {
             return self.at_commit(now, id, spec);
         }
+        if let Some(snapshot) = self.at_version(now, spec)? {
+            return Ok(snapshot);
+        }
         let ms = i64::try_from(clock::now_ms()).unwrap_or(i64::MAX);
         if let Some((begin, last)) = calendar::parse(spec, ms) {
             // Check only the start: today's date ends in the future.
@@ -57,7 +60,7 @@ impl VolumeHistory {
 
     /// Returns a snapshot of the current view.
     pub(crate) fn current_snapshot(&self, now: &HistoryTip) -> VolumeSnapshot {
-        VolumeSnapshot::records(self.clone(), now.state, now.stage.clone())
+        VolumeSnapshot::records(self.clone(), now.state, now.stage.clone(), &now.heads)
     }
 
     fn by_ref(&self, spec: &str) -> HistoryResult<Option<Oid>> {
@@ -125,7 +128,12 @@ impl VolumeHistory {
     pub(super) fn merged_snapshot(&self, commits: &[Oid]) -> HistoryResult<VolumeSnapshot> {
         if let [one] = commits {
             let state = self.load_commit(one)?.state;
-            return Ok(VolumeSnapshot::records(self.clone(), state, self.stage()));
+            return Ok(VolumeSnapshot::records(
+                self.clone(),
+                state,
+                self.stage(),
+                commits,
+            ));
         }
         let mut heads = Vec::with_capacity(commits.len());
         for id in commits {
@@ -134,7 +142,7 @@ impl VolumeHistory {
         let stage = self.stage();
         let dots = HistoryAncestry::new(self, commits.to_vec());
         let state = join::join(self.source(&*stage), &dots, &heads)?;
-        Ok(VolumeSnapshot::records(self.clone(), state, stage))
+        Ok(VolumeSnapshot::records(self.clone(), state, stage, commits))
     }
 
     fn at_commit(&self, now: &HistoryTip, id: Oid, spec: &str) -> HistoryResult<VolumeSnapshot> {
@@ -143,6 +151,7 @@ impl VolumeHistory {
                 self.clone(),
                 step.state,
                 self.stage(),
+                &[id],
             ));
         }
         if let Some(state) = self.record_commit_for(now, id)? {
@@ -154,7 +163,7 @@ impl VolumeHistory {
         // A plain git commit that no view has shown, and that has no records.
         let objs: Arc<dyn ObjectStore> = self.repo.clone();
         let c = git_commit::read(&*objs, &id).map_err(|_| HistoryError::NoSpec(spec.to_owned()))?;
-        Ok(VolumeSnapshot::tree(self.clone(), c.tree, c.seconds()))
+        Ok(VolumeSnapshot::tree(self.clone(), id, c.tree, c.seconds()))
     }
 
     /// Returns the earliest record commit for a content commit. Later metadata-only commits share

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::{HistoryCommit, HistoryResult, VolumeHistory};
 use crate::base::id::{NodeId, Oid};
 use crate::base::stamp::{Dot, Stamp};
-use crate::merge::view::{MERGE_HEADER, dot_of};
+use crate::merge::view::{MERGE_HEADER, TOKEN_TRAILER, dot_of};
 use crate::record::commit;
 use crate::record::draft::DotResolver;
 use crate::record::git_commit;
@@ -92,16 +92,17 @@ impl VolumeHistory {
         }
     }
 
-    /// Returns the author and subject of a content commit pushed by a git client.
-    pub(super) fn pushed_author_and_subject(&self, content: Oid) -> Option<(String, String)> {
+    /// Returns the author and subject of a content commit from a git client or an HTTP client.
+    pub(super) fn client_author_and_subject(&self, content: Oid) -> Option<(String, String)> {
         let c = git_commit::read(&*self.repo, &content).ok()?;
         let ours = dot_of(&c).is_some() || c.header(MERGE_HEADER).is_some();
-        if ours || self.load_commit(&content).is_ok() {
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes.trim_ascii()).into_owned();
+        let author = text(c.author.split(|b| *b == b'<').next()?);
+        let is_token = (c.message).ends_with(format!("\n\n{TOKEN_TRAILER}{author}\n").as_bytes());
+        if ours && !is_token || self.load_commit(&content).is_ok() {
             return None;
         }
-        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes.trim_ascii()).into_owned();
-        let author = c.author.split(|b| *b == b'<').next()?;
-        Some((text(author), text(c.message.split(|b| *b == b'\n').next()?)))
+        Some((author, text(c.message.split(|b| *b == b'\n').next()?)))
     }
 
     /// Returns the id shown to users: the content commit, or the record commit if a parent has the

@@ -17,6 +17,8 @@ use crate::store::objects::ObjectStore;
 
 /// Header marking a derived merge commit. The value is the version of the merge rules.
 pub const MERGE_HEADER: &str = "cellfs-merge";
+/// Starts the last line of a content commit whose author is a token, not the node.
+pub const TOKEN_TRAILER: &str = "Token: ";
 /// Version of the merge rules. Increment whenever any merge result changes.
 pub const MERGE_VERSION: &str = "2";
 const _: () = assert!(MERGE_VERSION.as_bytes()[0] == b'0' + crate::base::format::MERGE);

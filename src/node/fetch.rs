@@ -80,6 +80,7 @@ pub(super) async fn fetch(
     }
     // Even a failed fetch may have admitted some heads.
     node.scans.request(name);
+    node.arrivals.notify_waiters();
     done
 }
 

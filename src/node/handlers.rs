@@ -15,16 +15,16 @@ use crate::base::id::{NodeId, VolumeName};
 use crate::base::sync::lock;
 use crate::control::byte_stream::ByteStream;
 use crate::control::failure::{CommandError, CommandResult};
-use crate::control::node::ControlApi;
+use crate::control::node::{ControlApi, SyncObserver};
 use crate::control::readiness::ReadyInfo;
 use crate::control::wire::{
     AddRequest, AddResponse, AttachRequest, ChangeReport, ConflictCheckout, ConflictPage,
     ConflictsRequest, DefaultBranchRequest, DiffExport, DiffRequest, HeadStatus, InviteRequest,
-    LogEntry, LogRequest, MemberEntry, MemberTags, MergesRequest, MergesResponse, MountStatus,
-    NodeStatus, ObjectQuery, ObjectStat, PathRequest, PeerStatus, PinReport, PinRequest,
-    PlacementReport, ReadOnlyTicket, RepoSizeReport, ResolveRequest, RestoreRequest, TagsRequest,
-    TokenRequest, TokenResponse, TransferSource, TransferStatus, UrlRequest, VolumeGcReport,
-    VolumeScrubReport, VolumeStatus, VolumeSummary,
+    LocateReport, LogEntry, LogRequest, MemberEntry, MemberTags, MergesRequest, MergesResponse,
+    MountStatus, NodeStatus, ObjectQuery, ObjectStat, PathRequest, PeerStatus, PinReport,
+    PinRequest, PlacementReport, ReadOnlyTicket, ReplicaReport, RepoSizeReport, ResolveRequest,
+    RestoreRequest, SyncRequest, TagsRequest, TokenRequest, TokenResponse, TransferSource,
+    TransferStatus, UrlRequest, VolumeGcReport, VolumeScrubReport, VolumeStatus, VolumeSummary,
 };
 use crate::gateways::http::{BulkConnectionHandler, NodeEndpoints};
 use crate::peers::{self, MemberState, PeerNetwork, PeersError};
@@ -322,6 +322,7 @@ impl ControlApi for NodeHandlers {
         let (dir, name) = (what.dir.clone(), volume.clone());
         let mut options = what.options;
         options.read_only |= what.read_only;
+        options.level = what.level;
         self.0
             .blocking(move |n| n.mount(&dir, &name, options))
             .await?;
@@ -455,6 +456,19 @@ impl ControlApi for NodeHandlers {
 
     async fn whereabouts(&self, what: PathRequest) -> CommandResult<PlacementReport> {
         self.0.whereabouts(what).await
+    }
+
+    async fn sync(
+        &self,
+        what: SyncRequest,
+        observer: &SyncObserver,
+    ) -> CommandResult<ReplicaReport> {
+        self.0.sync(what, observer).await
+    }
+
+    async fn locate(&self, what: PathRequest) -> CommandResult<LocateReport> {
+        let volume = self.0.require_volume(what.volume)?;
+        self.0.locate(volume.name(), &what.path).await
     }
 
     async fn pin(&self, what: PinRequest) -> CommandResult<PinReport> {

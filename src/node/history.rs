@@ -84,7 +84,7 @@ fn to_failure(e: impl std::fmt::Display) -> CommandError {
 }
 
 impl NodeInner {
-    fn history(&self, v: &Volume) -> VolumeHistory {
+    pub(super) fn history(&self, v: &Volume) -> VolumeHistory {
         let mut all = lock(&self.histories);
         all.entry(v.name().clone())
             .or_insert_with(|| VolumeHistory::new(v.repo().clone()))

@@ -56,6 +56,9 @@ impl TransferStorage for NodeVolumes {
         if let Some(Err(e)) = v.map(|v| v.mark_retained_unless_cached(&[*head])) {
             tracing::warn!(%volume, %head, error = %e, "cannot mark the file as retained");
         }
+        if let Some(node) = self.0.upgrade() {
+            node.arrivals.notify_waiters();
+        }
     }
 
     fn on_superseded(&self, volume: &VolumeName, old: &Oid, new: &Oid) {

@@ -279,7 +279,7 @@ impl LargeFileIndex {
         if survey.sha256 != *sha256 {
             return Err(LargeFileIndexError::HashMismatch(*sha256));
         }
-        self.store_as_container(&survey, path)
+        self.store_as_container(&survey, path).map(drop)
     }
 
     /// Durably turns a chunked and hashed file into a container.
@@ -287,7 +287,7 @@ impl LargeFileIndex {
         &self,
         survey: &ChunkedFile,
         path: TempPath,
-    ) -> Result<(), LargeFileIndexError> {
+    ) -> Result<ManifestHead, LargeFileIndexError> {
         let head = self.store_manifest(survey)?;
         let _eviction_guard = self.volume.block_eviction();
         self.insert_verified(head)?;
@@ -296,7 +296,7 @@ impl LargeFileIndex {
         // The file was renamed. Do not unlink the old name, since a new upload may use the name by
         // now.
         let _moved = path.keep();
-        Ok(())
+        Ok(head)
     }
 
     /// Marks an added file as retained, because no peer has promised to keep a copy.
@@ -338,7 +338,7 @@ impl LargeFileIndex {
 }
 
 /// Returns the git object id of a manifest head.
-fn head_id(head: &ManifestHead) -> Oid {
+pub(super) fn head_id(head: &ManifestHead) -> Oid {
     id_of(ObjectKind::Blob, &head.encode())
 }
 

@@ -14,7 +14,8 @@ use super::large_file_index::{self, LargeFileIndex, LargeFileIndexError, LocalAv
 use crate::base::access::AccessGrant;
 use crate::base::id::VolumeName;
 use crate::chunk::Sha256;
-use crate::gateways::lfs::{LfsHost, LfsId, LfsObjectReader, LfsPresence, LfsRefusal};
+use crate::gateways::http::ContentReader;
+use crate::gateways::lfs::{LfsHost, LfsId, LfsPresence, LfsRefusal};
 use crate::volume::Volume;
 
 /// Hashing budget in bytes per upload batch. The client must upload the files left unverified.
@@ -153,7 +154,7 @@ impl LfsHost for GatewayBackend {
         &self,
         name: &VolumeName,
         id: LfsId,
-    ) -> Result<Box<dyn LfsObjectReader>, LfsRefusal> {
+    ) -> Result<Box<dyn ContentReader>, LfsRefusal> {
         if !self.prepare_download(name, &[id]).await?.is_empty() {
             return Err(LfsRefusal::Absent(id));
         }

@@ -4,13 +4,15 @@
 //! Files are looked up by SHA-256 in the [large-file index](super::large_file_index), git objects
 //! in the repository. Missing content is requested from every connected member ([`find`]). A
 //! fetched file is stored locally. A fetched git object is not stored, because the objects it
-//! references would be missing.
+//! references would be missing. The [`catalog`] lists the added and the deleted ids.
 //!
 //! Invariants: an id is returned only after the content is durable. Content from a member is
 //! indexed only after being hashed completely. Threads: the runtime, with disk access on blocking
 //! threads.
 
+pub(super) mod catalog;
 mod find;
+pub(super) mod spread;
 
 use std::io;
 use std::sync::Arc;
@@ -20,6 +22,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use tokio::io::AsyncWriteExt;
 
+use self::catalog::{CatalogEntry, ObjectFate};
 pub(super) use self::find::{KIND_FIND, serve};
 use super::NodeInner;
 use super::large_file_index::{LargeFileIndex, LargeFileIndexError};
@@ -29,7 +32,7 @@ use crate::chunk::Sha256;
 use crate::control::byte_stream::ByteStream;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::wire::{AddRequest, AddResponse, ObjectQuery, ObjectStat};
-use crate::gateways::lfs::LfsObjectReader;
+use crate::gateways::http::ContentReader;
 use crate::store::objects::{self, ObjectStore, id_of};
 use crate::volume::Volume;
 
@@ -57,7 +60,7 @@ fn while_adding(e: io::Error) -> CommandError {
 /// Streams the content of a file.
 struct FileContentStream {
     /// `None` while a blocking thread reads from the source.
-    source: Option<Box<dyn LfsObjectReader>>,
+    source: Option<Box<dyn ContentReader>>,
     at: u64,
 }
 
@@ -121,7 +124,7 @@ fn git_object(volume: &Volume, id: &Oid) -> CommandResult<Option<objects::GitObj
 }
 
 impl NodeInner {
-    async fn open_large_file_index(
+    pub(super) async fn open_large_file_index(
         &self,
         volume: &Arc<Volume>,
     ) -> CommandResult<Arc<LargeFileIndex>> {
@@ -150,8 +153,42 @@ impl NodeInner {
         file.flush().await.map_err(while_adding)?;
         drop(file);
         let (sha256, length) = self.blocking(move |_| Ok(index.add(path)?)).await?;
+        self.record_object(&volume, (sha256, length), ObjectFate::Stored)
+            .await?;
         let id = Cid::File(sha256.0);
         Ok(AddResponse { id, length })
+    }
+
+    /// Durably enters the addition or deletion of an object into the catalog.
+    pub(super) async fn record_object(
+        &self,
+        volume: &Volume,
+        (sha256, len): (Sha256, u64),
+        fate: ObjectFate,
+    ) -> CommandResult<CatalogEntry> {
+        let name = volume.name().clone();
+        let record = move |n: &Self| {
+            n.objects
+                .record(&name, (sha256.0, len), fate)
+                .map_err(while_adding)
+        };
+        let entry = self.blocking(record).await?;
+        self.object_sync.changed.notify_one();
+        Ok(entry)
+    }
+
+    /// Fails if the object was deleted.
+    fn check_not_deleted(&self, volume: &Volume, sha256: Sha256) -> CommandResult<()> {
+        let entry = self.objects.entry(volume.name(), &sha256.0);
+        if entry.is_some_and(|entry| entry.fate == ObjectFate::Deleted) {
+            let what = format!(
+                "{} was deleted from volume {}",
+                Cid::File(sha256.0),
+                volume.name()
+            );
+            return Err(CommandError::failed(what).hint("store the content again: cellfs add FILE"));
+        }
+        Ok(())
     }
 
     /// See [`crate::control::node::ControlApi::get`].
@@ -173,11 +210,12 @@ impl NodeInner {
     }
 
     /// Opens a file by SHA-256, fetching from members if necessary.
-    async fn open_by_sha256(
+    pub(super) async fn open_by_sha256(
         &self,
         volume: &Arc<Volume>,
         sha256: Sha256,
-    ) -> CommandResult<Box<dyn LfsObjectReader>> {
+    ) -> CommandResult<Box<dyn ContentReader>> {
+        self.check_not_deleted(volume, sha256)?;
         let index = self.open_large_file_index(volume).await?;
         let s = index.clone();
         let here = self.blocking(move |_| Ok(open_indexed(&s, &sha256)?));
@@ -221,7 +259,7 @@ impl NodeInner {
     }
 
     /// Returns a git object, and whether the object is stored locally.
-    async fn find_git_object(
+    pub(super) async fn find_git_object(
         &self,
         volume: &Arc<Volume>,
         id: Oid,
@@ -256,6 +294,7 @@ impl NodeInner {
                 });
             }
         };
+        self.check_not_deleted(&volume, sha256)?;
         let index = self.open_large_file_index(&volume).await?;
         let head = match index.head(&sha256) {
             Some(head) => head,
@@ -296,10 +335,10 @@ fn open_indexed(
     Ok(Some(begun.map(|()| index.open_chunked(&head))))
 }
 
-type IndexedOpenResult = Result<Box<dyn LfsObjectReader>, LargeFileIndexError>;
+type IndexedOpenResult = Result<Box<dyn ContentReader>, LargeFileIndexError>;
 
 /// Adapts a shared buffer for `Bytes::from_owner`.
-struct SharedObjectBytes(Arc<Vec<u8>>);
+pub(super) struct SharedObjectBytes(pub(super) Arc<Vec<u8>>);
 
 impl AsRef<[u8]> for SharedObjectBytes {
     fn as_ref(&self) -> &[u8] {

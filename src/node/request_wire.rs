@@ -9,10 +9,14 @@
 
 use std::io::{self, Read, Write};
 
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncRead, AsyncReadExt};
 
+use super::forward::KIND_FORWARD;
 use super::objects::KIND_FIND;
 use super::read_only::KIND_PUBLISH;
+use super::replicas::wire::KIND_REPLICAS;
 use super::settings::KIND_SETTINGS;
 use crate::base::id::{Oid, VolumeName};
 use crate::copies::wire::KIND_COPY;
@@ -38,6 +42,10 @@ pub(super) enum PeerRequestKind {
     Settings,
     /// The commit that a read-only member needs for its git clients.
     Publish,
+    /// The durability or the version of a write.
+    Replicas,
+    /// An HTTP request for the leader of a path.
+    Forward,
 }
 
 impl PeerRequestKind {
@@ -51,6 +59,8 @@ impl PeerRequestKind {
             KIND_COPY => Some(Self::Copies),
             KIND_SETTINGS => Some(Self::Settings),
             KIND_PUBLISH => Some(Self::Publish),
+            KIND_REPLICAS => Some(Self::Replicas),
+            KIND_FORWARD => Some(Self::Forward),
             _ => None,
         }
     }
@@ -64,11 +74,28 @@ pub(super) struct ClosureRequest {
     pub(super) have: HaveSet,
 }
 
-pub(super) fn send_request(to: &mut dyn Write, request: &ClosureRequest) -> io::Result<()> {
-    let body = postcard::to_extend(request, vec![KIND_GIT_OBJECTS]).map_err(io::Error::other)?;
+/// Encodes a request with its length and kind.
+pub(super) fn frame(kind: u8, request: &impl Serialize) -> io::Result<Vec<u8>> {
+    let body = postcard::to_extend(request, vec![kind]).map_err(io::Error::other)?;
     let len = u32::try_from(body.len()).map_err(io::Error::other)?;
-    to.write_all(&len.to_le_bytes())?;
-    to.write_all(&body)
+    Ok([len.to_le_bytes().as_slice(), &body].concat())
+}
+
+/// Reads and decodes the body of a request. `len` includes the kind byte.
+pub(super) async fn read_body<T: DeserializeOwned>(
+    len: u32,
+    from: &mut (impl AsyncRead + Unpin),
+) -> io::Result<T> {
+    if len == 0 || len > REQUEST_BYTES_MAX {
+        return Err(io::Error::other("invalid request length"));
+    }
+    let mut body = vec![0; len as usize - 1];
+    from.read_exact(&mut body).await?;
+    postcard::from_bytes(&body).map_err(io::Error::other)
+}
+
+pub(super) fn send_request(to: &mut dyn Write, request: &ClosureRequest) -> io::Result<()> {
+    to.write_all(&frame(KIND_GIT_OBJECTS, request)?)
 }
 
 pub(super) fn read_ids(from: &mut dyn Read, most: usize) -> io::Result<Vec<Oid>> {

@@ -46,6 +46,23 @@ struct NodeHandover {
     devices: Vec<RawFd>,
 }
 
+impl NodeHandover {
+    /// Appends the mounts' levels to the record. A release without levels ignores the extra bytes.
+    fn encode(&self) -> postcard::Result<Vec<u8>> {
+        let levels: Vec<_> = self.mounts.iter().map(|(_, m)| m.options.level).collect();
+        postcard::to_stdvec(&(self, levels))
+    }
+
+    fn decode(bytes: &[u8]) -> postcard::Result<Self> {
+        let (mut record, rest) = postcard::take_from_bytes::<Self>(bytes)?;
+        let levels: Vec<_> = postcard::from_bytes(rest).unwrap_or_default();
+        for ((_, mount), level) in record.mounts.iter_mut().zip(levels) {
+            mount.options.level = level;
+        }
+        Ok(record)
+    }
+}
+
 /// A prepared restart. The volumes stay frozen until the value is dropped.
 #[derive(Debug)]
 pub(super) struct PendingRestart {
@@ -82,8 +99,7 @@ impl InheritedState {
             return Self::default();
         }
         let record = bytes.map_err(|e| e.to_string());
-        let record = record
-            .and_then(|b| postcard::from_bytes::<NodeHandover>(&b).map_err(|e| e.to_string()));
+        let record = record.and_then(|b| NodeHandover::decode(&b).map_err(|e| e.to_string()));
         match record {
             Ok(r) => {
                 if options.listen.port() == 0 {
@@ -154,7 +170,7 @@ impl NodeInner {
         for m in mounts.iter() {
             if !m.pause(PAUSE_TIMEOUT) {
                 return Err(CommandError::failed(format!(
-                    "a program waits for bytes of a large file in {}",
+                    "a program waits for other nodes in {}",
                     m.dir().display()
                 ))
                 .hint("cellfs status names what is missing; try again later"));
@@ -188,7 +204,7 @@ impl NodeInner {
             mounts: handed,
             devices: devices.clone(),
         };
-        let bytes = postcard::to_stdvec(&record).map_err(CommandError::bug)?;
+        let bytes = record.encode().map_err(CommandError::bug)?;
         std::fs::write(self.state_dir().join(HANDOVER_FILE), bytes).map_err(failed)?;
         // The handover is complete: keep the mounts paused when the guard drops.
         paused.0.clear();

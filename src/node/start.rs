@@ -14,6 +14,8 @@ use super::git_host::GatewayBackend;
 use super::handlers::NodeHandlers;
 use super::keep::tags::NodeTags;
 use super::keep::{self, NodeVolumes};
+use super::objects::catalog::ObjectCatalog;
+use super::objects::spread;
 use super::replicate;
 use super::restart::{self, InheritedState};
 use super::serve::PeerRequestRouter;
@@ -142,6 +144,8 @@ fn build_node(
     let copies = PromiseService::open(options.state.join("promises"));
     let copies = copies.map_err(|e| state("the node's promises", e))?;
     let settings = SettingsStore::open(&options.state, cell.id())?;
+    let objects = ObjectCatalog::open(options.state.join("objects"));
+    let objects = objects.map_err(|e| state("the catalog of objects", e))?;
     let mut inbox = None;
     let node = Arc::new_cyclic(|me| NodeInner {
         transfers: {
@@ -154,6 +158,12 @@ fn build_node(
         tags,
         eviction_needed: tokio::sync::Notify::new(),
         copies,
+        arrivals: tokio::sync::Notify::new(),
+        objects,
+        object_sync: spread::CatalogSync::default(),
+        api: OnceLock::new(),
+        hot_files: super::api_host::HotFileCache::default(),
+        runtime: tokio::runtime::Handle::current(),
         options,
         key,
         peers: OnceLock::new(),
@@ -265,9 +275,12 @@ async fn start_services(
                 .hint("apt-get install git")
         })?;
     let lfs = Arc::new(LfsGateway::new(Arc::new(git), host.clone()));
+    let api = Arc::new(ApiGateway::new(lfs, host));
+    node.api.get_or_init(|| Arc::downgrade(&api));
+    tokio::spawn(spread::run(node.clone()));
     let site = HttpSite {
         endpoints: Arc::new(NodeHandlers(node.clone())),
-        gateway: Arc::new(ApiGateway::new(lfs, host)),
+        gateway: api,
         bulk_connections: Some(Arc::new(NodeHandlers(node.clone()))),
         tls: port.tls,
         plain_http: node.options.plain_http,

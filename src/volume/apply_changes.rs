@@ -1,10 +1,11 @@
 //! Commits requested by commands such as `restore`, rather than by a mount or a git client.
 
-use super::chain::{self, CommitRequest};
+use super::chain::{self, CommitContext, CommitRequest};
 use super::view::View;
 use super::worker::VolumeWorker;
 use super::{Volume, VolumeResult, WorkerRequest};
 use crate::base::id::{FileId, Oid};
+use crate::merge::view::TOKEN_TRAILER;
 use crate::record::change::RecordChange;
 use crate::store::gc::{self, RepoSize};
 use crate::store::objects::MemoryStore;
@@ -129,16 +130,39 @@ impl VolumeWorker<'_> {
         ) -> Result<ChangeRequest<T>, E>,
     ) -> VolumeResult<Result<(T, Option<Oid>), E>> {
         self.commit(false)?;
+        let stage = MemoryStore::over(self.volume.view().stage);
+        self.commit_changes(None, &stage, make)
+    }
+
+    /// Commits the changes that `make` computes. `stage` must lie over the stage of the view.
+    pub(super) fn commit_changes<T, E>(
+        &mut self,
+        token_name: Option<String>,
+        stage: &MemoryStore,
+        make: impl FnOnce(
+            &View,
+            &MemoryStore,
+            &mut dyn FnMut() -> FileId,
+        ) -> Result<ChangeRequest<T>, E>,
+    ) -> VolumeResult<Result<(T, Option<Oid>), E>> {
         let v = self.volume;
         let base = v.view();
-        let stage = MemoryStore::over(base.stage.clone());
-        let made = match make(&base, &stage, &mut || v.lock().allocate_file_id()) {
+        let mut made = match make(&base, stage, &mut || v.lock().allocate_file_id()) {
             Ok(made) => made,
             Err(e) => return Ok(Err(e)),
         };
         if made.changes.is_empty() {
             return Ok(Ok((made.output, None)));
         }
+        let mut author = v.author().clone();
+        if let Some(name) = token_name {
+            made.message = format!("{}\n\n{TOKEN_TRAILER}{name}\n", made.message);
+            author.name = name;
+        }
+        let context = CommitContext {
+            author: &author,
+            ..v.commit_context()
+        };
         let (stamp, births) = self.next_stamp();
         let request = CommitRequest {
             stamp,
@@ -146,9 +170,12 @@ impl VolumeWorker<'_> {
             changes: &made.changes,
             message: &made.message,
         };
-        let prepared = chain::prepare_commit(&v.commit_context(), &base, &stage, &request)?;
+        let prepared = chain::prepare_commit(&context, &base, stage, &request)?;
         let content = prepared.content;
-        self.install_commit(&base, &stage, prepared)?;
+        self.install_commit(&base, stage, prepared)?;
+        // A volume can get all of its commits this way.
+        v.trim_journal(&v.view());
+        self.repack_if_needed();
         Ok(Ok((made.output, content)))
     }
 }

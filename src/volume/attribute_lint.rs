@@ -6,11 +6,12 @@
 use gix::attrs::StateRef;
 use gix::bstr::ByteSlice;
 
+use crate::base::consistency::ConsistencyLevel;
 use crate::base::{size, text_file};
 use crate::driver::{BYTES_MAX, NAMES};
 
 /// The attributes that cellfs reads.
-const ATTRIBUTES: [&str; 4] = ["merge", "large", "keep", "filter"];
+const ATTRIBUTES: [&str; 5] = ["merge", "large", "keep", "filter", "level"];
 
 /// Describes up to `limit` mistakes, at most one for each line.
 pub(super) fn find_mistakes(bytes: &[u8], limit: usize) -> Vec<String> {
@@ -82,7 +83,7 @@ fn check_assignment(name: &str, state: StateRef<'_>) -> Option<String> {
     }
     let value = match state {
         StateRef::Value(value) => value.as_bstr().to_string(),
-        StateRef::Set if matches!(name, "large" | "keep") => String::new(),
+        StateRef::Set if matches!(name, "large" | "keep" | "level") => String::new(),
         _ => return None,
     };
     let lower = value.to_ascii_lowercase();
@@ -96,6 +97,9 @@ fn check_assignment(name: &str, state: StateRef<'_>) -> Option<String> {
         "large" => size::parse_with_unit(&value)
             .err()
             .map(|why| format!("large is ignored: {why}")),
+        "level" => ConsistencyLevel::parse_for_folder(&value)
+            .err()
+            .map(|why| format!("level is ignored: {why}")),
         "keep" if !value.split(',').all(is_tag) => {
             Some("write the tags without spaces or quotes, such as keep=archive,ssd".to_owned())
         }

@@ -493,6 +493,7 @@ fn commit_message(batch: &CommitBatch) -> String {
 
 /// Updates the inode table after a batch has become durable.
 pub(super) fn mark_committed(table: &mut InodeTable, batch: &CommitBatch, done: &BatchResult) {
+    table.has_batch_in_flight = false;
     for w in &batch.written {
         // Record the blob only on inodes that still represent the committed file and version.
         let Some(blob) = done.blobs.get(&w.ino) else {

@@ -94,6 +94,9 @@ pub enum VolumeError {
     /// Fetching missing content failed.
     #[error(transparent)]
     FetchFailed(#[from] ContentUnavailable),
+    /// An `fsync` did not reach its level in time.
+    #[error("{0}")]
+    LevelNotReached(String),
     /// The node is shutting down.
     #[error("the node is shutting down")]
     Stopped,

@@ -5,6 +5,7 @@
 //! those pure steps to the repository. Threads: any. Nothing here waits for the volume's thread.
 
 mod commits;
+mod filter;
 mod generated;
 mod graph;
 mod import;
@@ -20,6 +21,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
 use self::commits::{CommitExporter, ExportSource};
+pub use self::filter::CloneFilter;
 use self::index::{ExportIndex, ExportStatus, ExportedCommit};
 use self::reachable::ReachableObjects;
 use super::view::{HeadInfo, View};

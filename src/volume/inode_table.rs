@@ -120,6 +120,8 @@ pub struct InodeTable {
     pub dirty: BTreeSet<InodeNumber>,
     /// Number of the last journal entry when the latest commit started.
     pub last_taken_entry: u64,
+    /// A batch was taken and is not in the view yet.
+    pub has_batch_in_flight: bool,
     /// Inodes in the commit in progress.
     pub committing: BTreeSet<InodeNumber>,
     /// Inodes open for passthrough writes.
@@ -202,6 +204,7 @@ impl InodeTable {
             pending: Vec::new(),
             dirty: BTreeSet::new(),
             last_taken_entry: 0,
+            has_batch_in_flight: false,
             committing: BTreeSet::new(),
             write_passthrough: BTreeSet::new(),
             committing_blobs: HashMap::new(),

@@ -61,6 +61,11 @@ impl<'a> ThresholdResolver<'a> {
         let Some(names) = self.path_components(id)? else {
             return Ok(None);
         };
+        self.threshold_at(&names)
+    }
+
+    /// Like [`Self::threshold_for`], for the components of a path.
+    pub(super) fn threshold_at(&mut self, names: &[EntryName]) -> VolumeResult<Option<u64>> {
         // git and the export must be able to read these files without git-lfs.
         if let Some(b".gitignore" | b".gitattributes" | b".gitmodules") =
             names.last().map(EntryName::as_bytes)
@@ -69,7 +74,7 @@ impl<'a> ThresholdResolver<'a> {
         }
         let mut files: Vec<GitAttributesFile> = Vec::new();
         let mut path = Vec::new();
-        for name in &names {
+        for name in names {
             if let Some(bytes) = self.relevant_attributes(&path)? {
                 files.push((path.clone(), bytes));
             }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::base::id::{BranchId, NodeId, Oid};
-use crate::base::stamp::Stamp;
+use crate::base::stamp::{Dot, Stamp};
 use crate::record::commit::{UnrecordedCommit, join_seen};
 use crate::record::state::RecordState;
 use crate::store::objects::MemoryStore;
@@ -44,6 +44,19 @@ pub struct View {
 }
 
 impl View {
+    /// Returns the dots of the heads. A view that contains these dots contains this view.
+    #[must_use]
+    pub fn head_dots(&self) -> Vec<Dot> {
+        self.heads.iter().map(|head| head.stamp.dot()).collect()
+    }
+
+    /// Returns whether the view contains the commits with the given dots.
+    #[must_use]
+    pub fn contains(&self, dots: &[Dot]) -> bool {
+        let seen: std::collections::HashMap<_, _> = self.seen().into_iter().collect();
+        (dots.iter()).all(|dot| seen.get(&dot.branch).is_some_and(|seq| *seq >= dot.seq))
+    }
+
     /// Returns the view's version vector, sorted by branch.
     #[must_use]
     pub fn seen(&self) -> Vec<(BranchId, u64)> {

@@ -202,7 +202,7 @@ impl VolumeWorker<'_> {
     }
 
     /// Commits the changes that are due, except for large files that still need prehashing.
-    fn commit_prehashed(&mut self) -> VolumeResult<()> {
+    pub(super) fn commit_prehashed(&mut self) -> VolumeResult<()> {
         self.commit_scope(CommitScope::Prehashed)
     }
 
@@ -485,7 +485,7 @@ impl VolumeWorker<'_> {
     }
 
     /// Starts a background repack if there are too many packs.
-    fn repack_if_needed(&mut self) {
+    pub(super) fn repack_if_needed(&mut self) {
         self.uncounted += 1;
         if self.uncounted < COUNT_PACKS_EVERY
             || self.repacking.as_ref().is_some_and(|t| !t.is_finished())

@@ -53,6 +53,17 @@ impl ApiError {
         Self::new(StatusCode::INTERNAL_SERVER_ERROR, error, hint)
     }
 
+    /// Creates a 507 error.
+    #[must_use]
+    pub fn disk_full() -> Self {
+        let hint = "free space on the disk of the state directory, or use another node";
+        Self::new(
+            StatusCode::INSUFFICIENT_STORAGE,
+            "the disk of the node is full",
+            hint,
+        )
+    }
+
     /// Returns the HTTP status.
     #[must_use]
     pub fn status(&self) -> StatusCode {
@@ -90,5 +101,16 @@ impl From<CommandError> for ApiError {
         }
         error.hint = failure.hint.unwrap_or(error.hint);
         error
+    }
+}
+
+impl From<std::io::Error> for ApiError {
+    fn from(error: std::io::Error) -> Self {
+        match error.kind() {
+            std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded => {
+                Self::disk_full()
+            }
+            _ => Self::failed(format!("the disk of the node failed: {error}")),
+        }
     }
 }

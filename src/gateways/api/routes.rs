@@ -6,6 +6,9 @@ use hyper::Method;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ApiHandler {
     OpenApi,
+    Files,
+    Locate,
+    Objects,
 }
 
 /// A route with its methods.
@@ -20,12 +23,86 @@ pub(super) struct RouteSpec {
     operations: &'static [(Method, &'static [&'static str])],
 }
 
-static ROUTES: &[RouteSpec] = &[RouteSpec {
-    template: "/v1/openapi.json",
-    handler: ApiHandler::OpenApi,
-    allow: "GET, HEAD",
-    operations: &[(Method::GET, &[])],
-}];
+const FILE_READ: &[&str] = &[
+    "consistency",
+    "timeout",
+    "subpath",
+    "at",
+    "prefix",
+    "after",
+    "limit",
+    "recursive",
+    "keys-only",
+];
+const FILE_ACTION: &[&str] = &[
+    "consistency",
+    "timeout",
+    "subpath",
+    "mkdir",
+    "rename-to",
+    "copy-to",
+    "overwrite",
+];
+const OBJECT_LISTING: &[&str] = &[
+    "consistency",
+    "timeout",
+    "volume",
+    "prefix",
+    "after",
+    "limit",
+    "keys-only",
+];
+const OBJECT_ACCESS: &[&str] = &["consistency", "timeout", "volume"];
+
+static ROUTES: &[RouteSpec] = &[
+    RouteSpec {
+        template: "/v1/files/{volume}/{path}",
+        handler: ApiHandler::Files,
+        allow: "GET, HEAD, PUT, POST, DELETE",
+        operations: &[
+            (Method::GET, FILE_READ),
+            (Method::PUT, &["consistency", "timeout", "subpath"]),
+            (Method::POST, FILE_ACTION),
+            (
+                Method::DELETE,
+                &["consistency", "timeout", "subpath", "recursive"],
+            ),
+        ],
+    },
+    RouteSpec {
+        template: "/v1/locate/{volume}/{path}",
+        handler: ApiHandler::Locate,
+        allow: "GET, HEAD",
+        operations: &[(Method::GET, &["subpath"])],
+    },
+    RouteSpec {
+        template: "/v1/objects",
+        handler: ApiHandler::Objects,
+        allow: "GET, HEAD, PUT, POST",
+        operations: &[
+            (Method::GET, OBJECT_LISTING),
+            (Method::PUT, OBJECT_ACCESS),
+            (Method::POST, OBJECT_ACCESS),
+        ],
+    },
+    RouteSpec {
+        template: "/v1/objects/{id}",
+        handler: ApiHandler::Objects,
+        allow: "GET, HEAD, PUT, POST, DELETE",
+        operations: &[
+            (Method::GET, OBJECT_ACCESS),
+            (Method::PUT, OBJECT_ACCESS),
+            (Method::POST, OBJECT_ACCESS),
+            (Method::DELETE, OBJECT_ACCESS),
+        ],
+    },
+    RouteSpec {
+        template: "/v1/openapi.json",
+        handler: ApiHandler::OpenApi,
+        allow: "GET, HEAD",
+        operations: &[(Method::GET, &[])],
+    },
+];
 
 /// Returns the route of a request path.
 pub(super) fn find(path: &str) -> Option<&'static RouteSpec> {
@@ -37,7 +114,7 @@ impl RouteSpec {
     pub(super) fn rest_of<'a>(&self, path: &'a str) -> Option<&'a str> {
         match self.template.split_once('{') {
             Some((prefix, _)) => path.strip_prefix(prefix),
-            None => (path == self.template).then_some(""),
+            None => matches!(path.strip_prefix(self.template), Some("" | "/")).then_some(""),
         }
     }
 
@@ -72,10 +149,14 @@ mod tests {
         };
         let mut all = QueryNamesByOperation::new();
         for (path, item) in api["paths"].as_object().expect("paths") {
+            let shared = item["parameters"].as_array().into_iter().flatten();
             let methods = item.as_object().expect("a path item").iter();
             for (method, operation) in methods.filter(|(_, it)| it.get("responses").is_some()) {
                 let parameters = operation["parameters"].as_array().into_iter().flatten();
-                let names = parameters.filter_map(query_name).collect();
+                let names = parameters
+                    .chain(shared.clone())
+                    .filter_map(query_name)
+                    .collect();
                 all.insert((path.clone(), method.to_uppercase()), names);
             }
         }

@@ -5,7 +5,6 @@
 
 use std::io::{self, Write};
 use std::path::Path;
-use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::BodyExt;
@@ -15,30 +14,28 @@ use hyper::http::request::Parts;
 use hyper::{Method, Request, Response, StatusCode};
 use tempfile::TempPath;
 use tokio::sync::mpsc::{Receiver, Sender, channel};
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
-use super::range::{RequestedRange, parse_range};
 use super::route::acquire_slot;
 use super::wire::{
     LfsErrorResponse, LfsHandlerResult, LfsObjectSpec, error_response, io_refusal, read_json_body,
     refusal_response,
 };
 use super::{
-    BUFFER_BYTES, LfsGateway, LfsId, LfsObjectReader, LfsPresence, LfsRefusal, OBJECT_BYTES_MAX,
-    QUEUED_BUFFERS, STALL_TIMEOUT,
+    BUFFER_BYTES, LfsGateway, LfsId, LfsPresence, LfsRefusal, OBJECT_BYTES_MAX, QUEUED_BUFFERS,
+    STALL_TIMEOUT,
 };
 use crate::base::id::VolumeName;
 use crate::base::sha256::Sha256Hasher;
-use crate::gateways::http::{ResponseBody, build_response, stream};
-
-/// Limits for draining a rejected upload so the client can read the error.
-const LINGER: Duration = Duration::from_secs(120);
-const LINGER_BYTES: u64 = 64 << 20;
+use crate::gateways::http::{
+    ContentReader, RequestedRange, ResponseBody, build_response, drain_body, requested_range,
+    stream, stream_range,
+};
 
 /// Reader for the empty object.
 struct EmptyLfsObject;
 
-impl LfsObjectReader for EmptyLfsObject {
+impl ContentReader for EmptyLfsObject {
     fn len(&self) -> u64 {
         0
     }
@@ -55,7 +52,7 @@ pub(super) async fn download(
     id: LfsId,
 ) -> LfsHandlerResult {
     let slot = acquire_slot(&gateway.downloads).await?;
-    let source: Box<dyn LfsObjectReader> = if id == LfsId::EMPTY {
+    let source: Box<dyn ContentReader> = if id == LfsId::EMPTY {
         Box::new(EmptyLfsObject)
     } else {
         let opened = gateway.host.open(volume, id).await;
@@ -66,7 +63,7 @@ pub(super) async fn download(
     if let Some(response) = check_preconditions(request.headers(), &tag) {
         return Ok(response);
     }
-    let part = range_of(request, &tag, len);
+    let part = requested_range((request.method(), request.headers()), &tag, len);
     let (status, from, to) = match part {
         RequestedRange::All => (StatusCode::OK, 0, len),
         RequestedRange::Part(from, to) => (StatusCode::PARTIAL_CONTENT, from, to),
@@ -84,17 +81,7 @@ pub(super) async fn download(
     let body = if *request.method() == Method::HEAD {
         stream(futures::stream::empty())
     } else {
-        let (send, buffers) = channel(QUEUED_BUFFERS);
-        tokio::spawn(async move {
-            if let Err(error) = send_range(source, from, to, &send).await {
-                tracing::debug!(%id, %error, "download aborted");
-                let _ = timeout(STALL_TIMEOUT, send.send(Err(error))).await;
-            }
-            drop(slot);
-        });
-        stream(futures::stream::unfold(buffers, |mut buffers| async move {
-            buffers.recv().await.map(|buffer| (buffer, buffers))
-        }))
+        stream_range(source, from..to, BUFFER_BYTES, slot)
     };
     let mut r = Response::new(body);
     *r.status_mut() = status;
@@ -153,50 +140,6 @@ fn set(headers: &mut HeaderMap, name: HeaderName, value: String) {
     if let Ok(value) = value.parse() {
         headers.insert(name, value);
     }
-}
-
-/// Returns the requested range, or the whole object if `If-Range` does not match `tag`.
-fn range_of(request: &Request<Incoming>, tag: &str, len: u64) -> RequestedRange {
-    let headers = request.headers();
-    let etag_matches = headers
-        .get(header::IF_RANGE)
-        .is_none_or(|t| t.as_bytes() == tag.as_bytes());
-    let range = headers.get(header::RANGE).and_then(|r| r.to_str().ok());
-    match range {
-        Some(range) if etag_matches && request.method() == Method::GET => parse_range(range, len),
-        _ => RequestedRange::All,
-    }
-}
-
-/// Sends the bytes `from..to`, stopping early if the client disconnects.
-async fn send_range(
-    mut source: Box<dyn LfsObjectReader>,
-    mut from: u64,
-    to: u64,
-    send: &Sender<io::Result<Bytes>>,
-) -> io::Result<()> {
-    while from < to {
-        let max_len = usize::try_from(to - from)
-            .unwrap_or(BUFFER_BYTES)
-            .min(BUFFER_BYTES);
-        let read = tokio::task::spawn_blocking(move || {
-            let buffer = source.read(from, max_len);
-            (source, buffer)
-        });
-        let (back, buffer) = read.await.map_err(io::Error::other)?;
-        source = back;
-        let buffer = buffer?;
-        if buffer.is_empty() || buffer.len() > max_len {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        }
-        from += buffer.len() as u64;
-        match timeout(STALL_TIMEOUT, send.send(Ok(buffer))).await {
-            Ok(Ok(())) => {}
-            Ok(Err(_)) => return Ok(()),
-            Err(_) => return Err(io::ErrorKind::TimedOut.into()),
-        }
-    }
-    Ok(())
 }
 
 pub(super) async fn upload(
@@ -351,20 +294,6 @@ fn write(dir: &Path, mut buffers: Receiver<Bytes>) -> io::Result<LfsUploadFile> 
         file: file.into_temp_path(),
         sha256: hash.finish(),
     })
-}
-
-/// Drains a rejected upload for a limited time. A client still sending would miss the error if the
-/// connection closed.
-async fn drain_body(mut body: Incoming) {
-    let end = Instant::now() + LINGER;
-    let mut left = LINGER_BYTES;
-    while let Ok(Some(Ok(frame))) = tokio::time::timeout_at(end, body.frame()).await {
-        let n = frame.data_ref().map_or(0, |d| d.len() as u64);
-        let Some(rest) = left.checked_sub(n) else {
-            return;
-        };
-        left = rest;
-    }
 }
 
 pub(super) async fn verify(

@@ -17,7 +17,7 @@ use crate::base::durable;
 use crate::base::sha256::Sha256Hasher;
 use crate::chunk::manifest::{self, ManifestHead};
 use crate::chunk::{ChunkedFile, Sha256};
-use crate::gateways::lfs::LfsObjectReader;
+use crate::gateways::http::ContentReader;
 use crate::node::LARGE_FILE_THRESHOLD;
 use crate::volume::Volume;
 
@@ -51,19 +51,30 @@ impl LargeFileIndex {
         &self,
         path: TempPath,
     ) -> Result<(Sha256, u64), LargeFileIndexError> {
+        let head = self.add_expecting(path, None)?;
+        Ok((head.sha256, head.len))
+    }
+
+    /// Like [`Self::add`], but stores nothing if the SHA-256 differs from `expected`.
+    pub(in crate::node) fn add_expecting(
+        &self,
+        path: TempPath,
+        expected: Option<Sha256>,
+    ) -> Result<ManifestHead, LargeFileIndexError> {
         let open = || File::open(&path).map_err(failed("read the received file"));
         let survey = chunker::chunk_file(open()?).map_err(failed("read the received file"))?;
-        let named = (survey.sha256, survey.len);
+        if let Some(expected) = expected.filter(|expected| *expected != survey.sha256) {
+            return Err(LargeFileIndexError::HashMismatch(expected));
+        }
         if survey.len > LARGE_FILE_THRESHOLD {
-            self.store_as_container(&survey, path)?;
-            return Ok(named);
+            return self.store_as_container(&survey, path);
         }
         let head = self.store_manifest(&survey)?;
         let _eviction_guard = self.volume.block_eviction();
         self.insert_verified(head)?;
         self.mark_retained(&head)?;
         self.store_chunks(&open()?, &survey)?;
-        Ok(named)
+        Ok(head)
     }
 
     /// Durably writes a file's chunks to packs.

@@ -16,7 +16,7 @@ use super::{LargeFileIndex, LargeFileIndexError, head_id};
 use crate::base::id::Oid;
 use crate::chunk::Sha256;
 use crate::chunk::manifest::{ManifestCursor, ManifestHead};
-use crate::gateways::lfs::LfsObjectReader;
+use crate::gateways::http::ContentReader;
 
 /// Bytes fetched per blocking step. Read-ahead fetches the following bytes in the background.
 const STEP_BYTES: u64 = 4 << 20;
@@ -27,7 +27,7 @@ struct ContainerSource {
     len: u64,
 }
 
-impl LfsObjectReader for ContainerSource {
+impl ContentReader for ContainerSource {
     fn len(&self) -> u64 {
         self.len
     }
@@ -70,7 +70,7 @@ impl ChunkedSource {
     }
 }
 
-impl LfsObjectReader for ChunkedSource {
+impl ContentReader for ChunkedSource {
     fn len(&self) -> u64 {
         self.len
     }
@@ -110,7 +110,7 @@ impl LargeFileIndex {
     pub(in crate::node) fn open_chunked(
         self: &Arc<Self>,
         head: &ManifestHead,
-    ) -> Box<dyn LfsObjectReader> {
+    ) -> Box<dyn ContentReader> {
         let pieces = Box::new(ChunkedSource::new(self.clone(), head));
         VerifyingSource::wrap_if_unverified(self, head, pieces)
     }
@@ -120,7 +120,7 @@ impl LargeFileIndex {
         self: &Arc<Self>,
         sha256: &Sha256,
         may_wait: bool,
-    ) -> Result<Option<Box<dyn LfsObjectReader>>, LargeFileIndexError> {
+    ) -> Result<Option<Box<dyn ContentReader>>, LargeFileIndexError> {
         let Some(head) = self.select_manifest(sha256)? else {
             return Ok(None);
         };

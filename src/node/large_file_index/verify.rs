@@ -19,7 +19,7 @@ use crate::base::sha256::Sha256Hasher;
 use crate::chunk::Sha256;
 use crate::chunk::manifest::{self, ManifestHead};
 use crate::chunk::store::ChunkError;
-use crate::gateways::lfs::LfsObjectReader;
+use crate::gateways::http::ContentReader;
 
 impl LargeFileIndex {
     /// Durably indexes a manifest whose content was verified.
@@ -137,7 +137,7 @@ impl LargeFileIndex {
 pub(super) struct VerifyingSource {
     index: Arc<LargeFileIndex>,
     head: ManifestHead,
-    bytes: Box<dyn LfsObjectReader>,
+    bytes: Box<dyn ContentReader>,
     hash: Sha256Hasher,
     at: u64,
 }
@@ -147,8 +147,8 @@ impl VerifyingSource {
     pub(super) fn wrap_if_unverified(
         index: &Arc<LargeFileIndex>,
         head: &ManifestHead,
-        bytes: Box<dyn LfsObjectReader>,
-    ) -> Box<dyn LfsObjectReader> {
+        bytes: Box<dyn ContentReader>,
+    ) -> Box<dyn ContentReader> {
         if index.is_verified(head) {
             return bytes;
         }
@@ -162,7 +162,7 @@ impl VerifyingSource {
     }
 }
 
-impl LfsObjectReader for VerifyingSource {
+impl ContentReader for VerifyingSource {
     fn len(&self) -> u64 {
         self.head.len
     }

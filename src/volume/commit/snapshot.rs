@@ -127,6 +127,7 @@ pub(in crate::volume) fn take_batch(
         take_content(volume, live, sight, ino, what, &mut batch);
     }
     if !batch.is_empty() {
+        live.has_batch_in_flight = true;
         batch.births = live.counters.births;
         live.counters.consume_stamp(stamp);
         take_touched_inodes(live, &batch);

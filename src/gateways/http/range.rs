@@ -1,8 +1,11 @@
 //! Parses `Range` headers (RFC 9110). Supports only single ranges.
 
+use hyper::Method;
+use hyper::header::{self, HeaderMap};
+
 /// The part of an object to send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum RequestedRange {
+pub enum RequestedRange {
     /// The whole object: the header is absent or unsupported.
     All,
     /// Start offset and exclusive end offset.
@@ -11,8 +14,23 @@ pub(super) enum RequestedRange {
     Unsatisfiable,
 }
 
+/// Returns the requested range, or the whole object if `If-Range` does not match the quoted `tag`.
+#[must_use]
+pub fn requested_range(
+    (method, headers): (&Method, &HeaderMap),
+    tag: &str,
+    len: u64,
+) -> RequestedRange {
+    let etag_matches = (headers.get(header::IF_RANGE)).is_none_or(|it| it == tag);
+    let range = headers.get(header::RANGE).and_then(|r| r.to_str().ok());
+    match range {
+        Some(range) if etag_matches && method == Method::GET => parse_range(range, len),
+        _ => RequestedRange::All,
+    }
+}
+
 /// Parses a `Range` header for an object of `len` bytes.
-pub(super) fn parse_range(header: &str, len: u64) -> RequestedRange {
+fn parse_range(header: &str, len: u64) -> RequestedRange {
     let Some(range) = header.strip_prefix("bytes=").map(str::trim) else {
         return RequestedRange::All;
     };

@@ -1,0 +1,9 @@
+//! Files, objects and consistency levels over HTTP, on real nodes, with stock clients.
+
+pub(crate) mod curl;
+mod failures;
+mod files;
+mod levels;
+mod listing;
+mod objects;
+mod python;

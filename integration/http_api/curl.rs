@@ -1,0 +1,151 @@
+//! Sends requests to a node with curl.
+
+use std::ffi::OsString;
+use std::io::Write;
+use std::process::{Command, Stdio};
+
+use serde_json::Value;
+
+use crate::harness::RunningNode;
+
+/// curl with the address of a node and a token.
+#[derive(Clone, Debug)]
+pub(crate) struct CurlClient {
+    /// The command up to `curl`, such as `nsenter`.
+    prefix: Vec<OsString>,
+    pub(crate) address: String,
+    pub(crate) token: String,
+}
+
+#[derive(Debug)]
+pub(crate) struct CurlReply {
+    pub(crate) status: u16,
+    pub(crate) head: String,
+    pub(crate) body: Vec<u8>,
+}
+
+impl CurlClient {
+    /// Returns a client with the node's own write token.
+    pub(crate) fn writer(node: &RunningNode) -> Self {
+        Self::from_url(node, &node.url("cell"))
+    }
+
+    /// Returns a client with the node's own read token.
+    pub(crate) fn reader(node: &RunningNode) -> Self {
+        Self::from_url(node, &node.cli(&["url"]))
+    }
+
+    fn from_url(node: &RunningNode, url: &str) -> Self {
+        let token = url.split(['@', ':']).nth(2).expect("a token").to_owned();
+        Self {
+            prefix: Vec::new(),
+            address: node.status().listen,
+            token,
+        }
+    }
+
+    pub(crate) fn under(mut self, prefix: impl Into<Vec<OsString>>) -> Self {
+        self.prefix = prefix.into();
+        self
+    }
+
+    /// Sends `request`, which is a method and a target. A target without a leading slash lies in
+    /// `/v1/files/cell/`.
+    pub(crate) fn send(&self, request: &str, headers: &[&str], body: Option<&[u8]>) -> CurlReply {
+        let (method, target) = request.split_once(' ').expect("a method and a target");
+        let base = if target.starts_with('/') {
+            ""
+        } else {
+            "/v1/files/cell/"
+        };
+        let mut command = Command::new("env");
+        command.args(&self.prefix);
+        command.args([
+            "curl",
+            "-qsSg",
+            "--noproxy",
+            "*",
+            "--path-as-is",
+            "--max-time",
+            "200",
+        ]);
+        command.args(["--oauth2-bearer", &self.token]);
+        match method {
+            "HEAD" => command.arg("--head"),
+            _ => command.args(["--include", "--request", method]),
+        };
+        command.args(headers.iter().flat_map(|header| ["--header", header]));
+        command.args(body.iter().flat_map(|_| ["--data-binary", "@-"]));
+        command.arg(format!("http://{}{base}{target}", self.address));
+        let command = command.stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut child = command.spawn().expect("curl starts");
+        let mut input = child.stdin.take().expect("piped");
+        input
+            .write_all(body.unwrap_or_default())
+            .expect("curl reads");
+        drop(input);
+        let output = child.wait_with_output().expect("curl ends");
+        assert!(output.status.success(), "{request}: {}", output.status);
+        CurlReply::parse(&output.stdout)
+    }
+
+    pub(crate) fn call(&self, request: &str) -> CurlReply {
+        self.send(request, &[], None)
+    }
+
+    pub(crate) fn get(&self, target: &str) -> CurlReply {
+        self.call(&format!("GET {target}"))
+    }
+
+    pub(crate) fn put(&self, target: &str, body: impl AsRef<[u8]>) -> CurlReply {
+        self.send(&format!("PUT {target}"), &[], Some(body.as_ref()))
+    }
+}
+
+impl CurlReply {
+    fn parse(output: &[u8]) -> Self {
+        let end = output.windows(4).position(|it| it == b"\r\n\r\n");
+        let (head, body) = output.split_at(end.expect("a head") + 4);
+        let head = String::from_utf8_lossy(head).into_owned();
+        match head[9..12].parse().expect("a status") {
+            100 => Self::parse(body),
+            status => Self {
+                status,
+                head,
+                body: body.to_vec(),
+            },
+        }
+    }
+
+    /// Asserts the status, and that an error is JSON with a cause and a hint.
+    #[track_caller]
+    pub(crate) fn expect(self, status: u16) -> Self {
+        let start: String = self.text().chars().take(600).collect();
+        assert_eq!(self.status, status, "{}{start}", self.head);
+        if status >= 400 && !self.body.is_empty() {
+            assert!(
+                self.json()["error"].is_string() && self.json()["hint"].is_string(),
+                "{start}"
+            );
+        }
+        self
+    }
+
+    #[track_caller]
+    pub(crate) fn header(&self, name: &str) -> &str {
+        let mut fields = self.head.lines().filter_map(|line| line.split_once(": "));
+        let found = fields.find(|(field, _)| field.eq_ignore_ascii_case(name));
+        found
+            .unwrap_or_else(|| panic!("no {name} in {}", self.head))
+            .1
+    }
+
+    pub(crate) fn text(&self) -> String {
+        String::from_utf8_lossy(&self.body).into_owned()
+    }
+
+    #[track_caller]
+    pub(crate) fn json(&self) -> Value {
+        serde_json::from_slice(&self.body).unwrap_or_else(|_| panic!("not JSON: {}", self.text()))
+    }
+}

@@ -1,0 +1,53 @@
+//! Listings by path, as requested and answered over HTTP.
+
+use serde::Serialize;
+
+use super::path::VolumePath;
+
+/// Selects one page of a listing. Names are relative to the listed directory.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ListingQuery {
+    /// Only names that start with these bytes.
+    pub prefix: Vec<u8>,
+    /// Only names that sort after these bytes.
+    pub after: Vec<u8>,
+    /// The most entries on the page.
+    pub limit: usize,
+    /// Replace each subdirectory with the files below it.
+    pub is_recursive: bool,
+}
+
+/// The description of a file or directory.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct EntryDescription {
+    /// `file`, `directory`, `link`, or the name of a special file type.
+    #[serde(rename = "type")]
+    pub kind: &'static str,
+    /// The length of the content in bytes.
+    pub size: u64,
+    /// The modification time in seconds since 1970.
+    pub modified: i64,
+    /// The version of the entry, without quotes.
+    pub etag: String,
+}
+
+/// An entry of a listing.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct PageEntry {
+    /// The path from the listed directory.
+    pub name: VolumePath,
+    /// The entry's type, size and version.
+    #[serde(flatten)]
+    pub description: EntryDescription,
+}
+
+/// One page of a listing, sorted by the bytes of the names.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ListingPage {
+    /// The entries.
+    pub entries: Vec<PageEntry>,
+    /// Whether further entries follow the last one.
+    pub has_more: bool,
+    /// The version of the volume that was listed.
+    pub version: Option<String>,
+}

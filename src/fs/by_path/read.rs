@@ -1,0 +1,112 @@
+//! Looks up paths in the present or in the past, as far as the caller may see them.
+
+use super::{PathResult, is_reserved};
+use crate::base::listing::EntryDescription;
+use crate::base::path::VolumePath;
+use crate::fs::history_tip;
+use crate::history::conflicts::kind_name;
+use crate::history::snapshot::{SnapshotEntry, VolumeSnapshot};
+use crate::history::{HistoryError, VolumeHistory};
+use crate::volume::view::View;
+use crate::volume::{CloneFilter, Volume};
+
+/// Which files a reader sees.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum PathVisibility {
+    /// Every file of the folder.
+    Folder,
+    /// The files that a clone has.
+    Clone,
+}
+
+/// Reads one state of a volume.
+#[derive(Debug)]
+pub struct PathReader {
+    /// The view from which the state was reached.
+    pub view: View,
+    /// The state.
+    pub snapshot: VolumeSnapshot,
+    pub(super) history: VolumeHistory,
+    pub(super) filter: Option<CloneFilter>,
+}
+
+impl PathReader {
+    /// Opens the state at the time or version `at`, or else the present with all finished writes
+    /// to `path`.
+    ///
+    /// # Errors
+    /// Fails if `at` names no state, or if the volume cannot be read.
+    pub fn open(
+        (volume, history): (&Volume, VolumeHistory),
+        path: &VolumePath,
+        at: Option<&str>,
+        visibility: PathVisibility,
+    ) -> PathResult<Self> {
+        let mut view = volume.settled_view(path);
+        if visibility == PathVisibility::Clone {
+            volume.release_unignored_files()?;
+            view = volume.view();
+        }
+        let now = history_tip(&view);
+        let snapshot = match at {
+            Some(at) => history.snapshot_at(&now, at)?,
+            None => history.current_snapshot(&now),
+        };
+        let mut filter = None;
+        if visibility == PathVisibility::Clone {
+            if let Some(commit) = snapshot.plain_commit()
+                && !volume.unexported_objects(vec![commit])?.is_empty()
+            {
+                return Err(HistoryError::NoSpec(at.unwrap_or_default().to_owned()).into());
+            }
+            filter = Some(volume.clone_filter(&view, &snapshot.content_commits()?)?);
+        }
+        Ok(Self {
+            view,
+            snapshot,
+            history,
+            filter,
+        })
+    }
+
+    /// Returns the entry at a path, unless the path is missing or hidden.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read.
+    pub fn find(&self, path: &VolumePath) -> PathResult<Option<SnapshotEntry>> {
+        let Some(entry) = self.snapshot.find(path)?.filter(|_| !is_reserved(path)) else {
+            return Ok(None);
+        };
+        Ok((!self.hides(path, entry.dir.is_some())?).then_some(entry))
+    }
+
+    /// Returns whether the reader may not see a file or directory at a path.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read.
+    pub fn hides(&self, path: &VolumePath, is_directory: bool) -> PathResult<bool> {
+        let verdict = (self.filter.as_ref()).map(|it| it.hides_path(path, is_directory));
+        Ok(verdict.transpose()?.unwrap_or(false))
+    }
+
+    /// Returns an entry's type, size and version.
+    ///
+    /// # Errors
+    /// Fails if the entry's content is not in the repository.
+    pub fn describe(&self, entry: &SnapshotEntry) -> PathResult<EntryDescription> {
+        Ok(EntryDescription {
+            kind: kind_name(entry.kind),
+            size: self.snapshot.size(entry)?,
+            modified: entry.mtime.div_euclid(1_000_000_000),
+            etag: entry.tag(),
+        })
+    }
+
+    /// Returns the name under which this state can be opened again.
+    ///
+    /// # Errors
+    /// Fails if a commit cannot be read.
+    pub fn version(&self) -> PathResult<Option<String>> {
+        Ok(self.history.version_of(&self.snapshot)?)
+    }
+}

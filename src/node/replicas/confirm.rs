@@ -1,0 +1,323 @@
+//! Waits until a write is durable on as many nodes as its level asks for.
+//!
+//! The write spreads by ordinary replication. This file only asks every member, again and again,
+//! until the tally is satisfied or the deadline passes.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, Weak};
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use tokio::runtime::Handle;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::wire::{ITEMS_MAX, ReplicaClaim, ReplicaItem, ReplicaQuery};
+use super::{QueryFailure, REASON_BEHIND, REASON_SILENT, RETRY_DELAY, name_lacking};
+use crate::base::consistency::ConsistencyLevel;
+use crate::base::id::{NodeId, VolumeName};
+use crate::base::interrupt;
+use crate::base::path::VolumePath;
+use crate::base::sync::lock;
+use crate::config::KeepPolicy;
+use crate::consistency::{ReplicaState, ReplicaTally};
+use crate::control::failure::{CommandError, CommandResult};
+use crate::control::node::SyncObserver;
+use crate::control::wire::{ReplicaReport, SyncRequest};
+use crate::fs::by_path::PathResult;
+use crate::fs::history_tip;
+use crate::node::NodeInner;
+use crate::node::keep::tags;
+use crate::node::objects::catalog::ObjectFate;
+use crate::peers::MemberInfo;
+use crate::record::model::FileKind;
+use crate::volume::paths::ViewPathResolver;
+use crate::volume::view::View;
+use crate::volume::{ReplicaWaiter, Volume};
+
+/// What a confirmation has heard so far.
+struct ConfirmProgress {
+    tally: ReplicaTally,
+    reasons: BTreeMap<NodeId, &'static str>,
+}
+
+impl ConfirmProgress {
+    fn report(&self, level: ConsistencyLevel, members: &[MemberInfo]) -> ReplicaReport {
+        let (count, reached) = (
+            self.tally.count(),
+            self.tally.is_reached() || !level.waits(),
+        );
+        let reason = |node| {
+            let reason = self.reasons.get(&node).copied().unwrap_or(REASON_SILENT);
+            (!reached && self.tally.is_lacking(node)).then_some(reason)
+        };
+        ReplicaReport {
+            level,
+            reached,
+            durable: count.durable,
+            nodes: count.keepers,
+            required: count.required,
+            lacking: name_lacking(members, reason),
+        }
+    }
+}
+
+impl NodeInner {
+    /// Returns the claim for a view and the large files at or below `path`. Blocking.
+    pub(in crate::node) fn claim_for(
+        &self,
+        (volume, view): (&Volume, &View),
+        path: Option<&VolumePath>,
+    ) -> PathResult<ReplicaClaim> {
+        let snapshot = self.history(volume).current_snapshot(&history_tip(view));
+        let large = |path: &[u8], head| ReplicaItem::LargeFile {
+            path: path.to_vec(),
+            head,
+        };
+        let mut items = vec![ReplicaItem::Commits];
+        if let Some(path) = path {
+            match snapshot.find(path)? {
+                Some(it) if it.kind == FileKind::Large => {
+                    items = vec![large(path.as_bytes(), it.blob)]
+                }
+                Some(it) if it.kind == FileKind::Dir => {
+                    for file in volume.large_files_below(view, path.as_bytes())? {
+                        items.extend(file.heads.iter().map(|head| large(&file.path, *head)));
+                    }
+                }
+                _ => {}
+            }
+        }
+        Ok(ReplicaClaim {
+            volume: volume.name().clone(),
+            heads: view.head_dots(),
+            items,
+        })
+    }
+
+    /// Waits until every item of a claim has reached the level, or until the deadline. Reports the
+    /// item that has spread least.
+    pub(in crate::node) async fn confirm(
+        &self,
+        claim: &ReplicaClaim,
+        level: ConsistencyLevel,
+        deadline: Instant,
+        observer: Option<&SyncObserver>,
+    ) -> ReplicaReport {
+        let mut worst: Option<ReplicaReport> = None;
+        for items in claim.items.chunks(ITEMS_MAX) {
+            let part = ReplicaClaim {
+                volume: claim.volume.clone(),
+                heads: claim.heads.clone(),
+                items: items.to_vec(),
+            };
+            let report = self
+                .confirm_part(Arc::new(part), level, deadline, observer)
+                .await;
+            if !report.reached {
+                return report;
+            }
+            worst = worst
+                .filter(|it| it.durable <= report.durable)
+                .or(Some(report));
+        }
+        worst.unwrap_or_default()
+    }
+
+    async fn confirm_part(
+        &self,
+        claim: Arc<ReplicaClaim>,
+        level: ConsistencyLevel,
+        deadline: Instant,
+        observer: Option<&SyncObserver>,
+    ) -> ReplicaReport {
+        let members = self.current_members();
+        let ids: Vec<NodeId> = members.iter().map(|member| member.node).collect();
+        let mut tally = ReplicaTally::new(level, &ids, claim.items.len());
+        // This node's own answer counts however short the timeout is.
+        let own = match claim.items.as_slice() {
+            [ReplicaItem::Commits] if !level.waits() => vec![ReplicaState::Durable],
+            _ => self.replica_states(&claim).await,
+        };
+        tally.record(self.id(), &own);
+        if !level.waits() {
+            let others = ids.iter().filter(|node| **node != self.id()).copied();
+            for (node, states) in self.assume_states(others.collect(), &claim).await {
+                tally.record(node, &states);
+            }
+        }
+        let reasons = BTreeMap::from([(self.id(), REASON_BEHIND)]);
+        let progress = Mutex::new(ConfirmProgress { tally, reasons });
+        let report = || lock(&progress).report(level, &members);
+        let mut asking: FuturesUnordered<_> = (ids.iter().filter(|_| level.waits()))
+            .map(|node| self.ask_until_durable(*node, &claim, &progress))
+            .collect();
+        let is_reached = || lock(&progress).tally.is_reached();
+        let waiting = async { while !is_reached() && asking.next().await.is_some() {} };
+        let observing = async {
+            while let Some(observer) = observer {
+                sleep(RETRY_DELAY).await;
+                observer.send_replace(Some(report()));
+            }
+            std::future::pending().await
+        };
+        tokio::select! {
+            _ = timeout_at(deadline, waiting) => report(),
+            never = observing => never,
+        }
+    }
+
+    /// Asks a member until it lacks nothing, or until the level is reached.
+    async fn ask_until_durable(
+        &self,
+        node: NodeId,
+        claim: &Arc<ReplicaClaim>,
+        progress: &Mutex<ConfirmProgress>,
+    ) {
+        let query = ReplicaQuery::Confirm(ReplicaClaim::clone(claim));
+        let is_open = || {
+            let tally = &lock(progress).tally;
+            tally.is_lacking(node) && !tally.is_reached()
+        };
+        let mut is_assumed = false;
+        while is_open() {
+            let answer = match node == self.id() {
+                true => Ok(self.replica_states(claim).await),
+                false => self.query_member::<Vec<ReplicaState>>(node, &query).await,
+            };
+            let states = match &answer {
+                Ok(states) => Some(states.clone()),
+                Err(_) if std::mem::replace(&mut is_assumed, true) => None,
+                Err(_) => self.assume_states(vec![node], claim).await.remove(&node),
+            };
+            {
+                let mut progress = lock(progress);
+                progress.tally.record(node, &states.unwrap_or_default());
+                let reason = answer.as_ref().err().copied().map(QueryFailure::reason);
+                (progress.reasons).insert(node, reason.unwrap_or(REASON_BEHIND));
+            }
+            if answer.is_err() && is_open() {
+                sleep(RETRY_DELAY).await;
+            }
+        }
+    }
+
+    /// Judges by their gossiped `--keep` and tags which items members are to keep, for members that
+    /// are not asked or cannot answer. Their pins are unknown.
+    async fn assume_states(
+        &self,
+        nodes: Vec<NodeId>,
+        claim: &Arc<ReplicaClaim>,
+    ) -> BTreeMap<NodeId, Vec<ReplicaState>> {
+        if (claim.items.iter()).all(|item| matches!(item, ReplicaItem::Commits)) {
+            return BTreeMap::new();
+        }
+        let claim = claim.clone();
+        let assumed = self.blocking(move |n| {
+            let volume = n.require_volume(Some(claim.volume.clone()))?;
+            let (gossip, view) = (n.require_peers()?.states(), volume.view());
+            let mut paths = ViewPathResolver::new(&volume, &view);
+            let mut assumed = BTreeMap::new();
+            for node in nodes {
+                let gossiped = |key| gossip.get(&node).and_then(|state| state.get(key));
+                let policy = gossiped(tags::KEY_KEEPS);
+                let is = |wanted: KeepPolicy| policy == Some(&wanted.to_string());
+                let own_tags = tags::parse(gossiped(tags::KEY).map_or("", String::as_str));
+                let mut keeps = |item: &ReplicaItem| match item {
+                    ReplicaItem::Commits => true,
+                    ReplicaItem::Object(entry) if entry.fate == ObjectFate::Deleted => true,
+                    ReplicaItem::LargeFile { path, .. } if is(KeepPolicy::Tagged) => {
+                        let wanted = paths.attribute(path, "keep").ok().flatten();
+                        let wanted = tags::parse(&wanted.unwrap_or_default());
+                        wanted.iter().any(|tag| own_tags.contains(tag))
+                    }
+                    _ => !is(KeepPolicy::Pinned) && !is(KeepPolicy::Tagged),
+                };
+                let state = |item| match keeps(item) {
+                    true => ReplicaState::Pending,
+                    false => ReplicaState::NotKept,
+                };
+                assumed.insert(node, claim.items.iter().map(state).collect());
+            }
+            Ok(assumed)
+        });
+        assumed.await.unwrap_or_default()
+    }
+
+    /// Commits everything that programs have written, and waits for the level of `cellfs sync`.
+    pub(in crate::node) async fn sync(
+        &self,
+        what: SyncRequest,
+        observer: &SyncObserver,
+    ) -> CommandResult<ReplicaReport> {
+        let deadline = Instant::now() + what.demand.timeout;
+        let volume = self.require_volume(what.of.volume)?;
+        self.check_level(what.demand.level)?;
+        let claim = self.blocking(move |n| {
+            volume.flush_all().map_err(|error| {
+                CommandError::failed(format!("cannot commit the writes: {error}"))
+                    .hint("cellfs status")
+            })?;
+            let claim = n.claim_for((&volume, &volume.view()), Some(&what.of.path));
+            claim.map_err(CommandError::failed)
+        });
+        let (claim, level) = (claim.await?, what.demand.level);
+        Ok(self.confirm(&claim, level, deadline, Some(observer)).await)
+    }
+
+    /// Refuses a level that asks for more nodes than the cell has.
+    pub(in crate::node) fn check_level(&self, level: ConsistencyLevel) -> CommandResult<()> {
+        let ConsistencyLevel::Count(count) = level else {
+            return Ok(());
+        };
+        let members = self.current_members().len();
+        if usize::from(count) <= members {
+            return Ok(());
+        }
+        let what = format!("the level asks for {count} nodes, but the cell has {members}");
+        Err(CommandError::usage(what)
+            .hint("use quorum, all or a smaller number; `cellfs members` lists the nodes"))
+    }
+}
+
+/// Lets a volume's `fsync` wait for other nodes.
+pub(in crate::node) struct SyncWaiter {
+    pub(in crate::node) node: Weak<NodeInner>,
+    pub(in crate::node) volume: VolumeName,
+    pub(in crate::node) runtime: Handle,
+}
+
+impl ReplicaWaiter for SyncWaiter {
+    fn wait(
+        &self,
+        file: Option<&VolumePath>,
+        level: ConsistencyLevel,
+        deadline: std::time::Instant,
+    ) -> Result<(), String> {
+        const STOPPING: &str = "the node is shutting down";
+        let node = self.node.upgrade().ok_or(STOPPING)?;
+        let volume = node.volume(&self.volume).ok_or(STOPPING)?;
+        let claim = node.claim_for((&volume, &volume.view()), file);
+        let claim = claim.map_err(|error| error.to_string())?;
+        let (done, wait) = std::sync::mpsc::sync_channel(1);
+        let task = self.runtime.spawn(async move {
+            let confirmed = node.confirm(&claim, level, deadline.into(), None);
+            // The program may have been killed meanwhile.
+            let _ = done.send(node.stop.run_until_cancelled(confirmed).await);
+        });
+        let left = deadline.saturating_duration_since(std::time::Instant::now());
+        let report = interrupt::recv_timeout(&wait, left + RETRY_DELAY * 20);
+        task.abort();
+        match report
+            .ok()
+            .flatten()
+            .ok_or("the wait for other nodes was interrupted")?
+        {
+            report if report.reached => Ok(()),
+            report => Err(format!(
+                "level={level}: {}; {}",
+                report.describe_shortfall(),
+                report.describe_lacking()
+            )),
+        }
+    }
+}

@@ -1,0 +1,142 @@
+//! Asks members for their version of a path: before a read, and for `cellfs locate`.
+//!
+//! A member's version needs no comparison with others. Once this node's view contains the member's
+//! heads, the ordinary merge shows the newest version.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use super::wire::{PathVersion, ReplicaQuery};
+use super::{QueryFailure, REASON_SILENT, RETRY_DELAY, name_lacking};
+use crate::base::consistency::ConsistencyLevel;
+use crate::base::id::{NodeId, VolumeName};
+use crate::base::path::VolumePath;
+use crate::base::sync::lock;
+use crate::consistency::rank_owners;
+use crate::control::failure::CommandResult;
+use crate::control::wire::{LocateReport, LocatedVersion, ReplicaReport};
+use crate::node::NodeInner;
+
+/// A member that is silent for this long does not count as reachable.
+const LOCATE_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl NodeInner {
+    /// Brings the versions that `level` members have of a path into this node's view.
+    pub(in crate::node) async fn catch_up(
+        &self,
+        (volume, path): (&VolumeName, &VolumePath),
+        level: ConsistencyLevel,
+        deadline: Instant,
+    ) -> CommandResult<ReplicaReport> {
+        let own = &self.path_version(volume.clone(), path.clone()).await?;
+        let query = &ReplicaQuery::Version {
+            volume: volume.clone(),
+            path: path.as_bytes().to_vec(),
+        };
+        let catch_up_with = |peer| async move {
+            let theirs: PathVersion = self.query_member(peer, query).await?;
+            // With equal versions, the member's other commits do not concern this read.
+            if theirs.tag == own.tag && !own.is_directory || theirs.heads.is_empty() {
+                return Ok(());
+            }
+            let has_arrived = || async {
+                let view = self.volume(volume)?.view();
+                view.contains(&theirs.heads).then_some(())
+            };
+            while self.check_or_wait(has_arrived()).await.is_none() {}
+            Ok(())
+        };
+        Ok(self
+            .with_enough_members(level, deadline, catch_up_with)
+            .await)
+    }
+
+    /// Runs `attempt` for each other member until enough attempts have succeeded. This node counts
+    /// as the first success.
+    pub(in crate::node) async fn with_enough_members<
+        F: Future<Output = Result<(), QueryFailure>>,
+    >(
+        &self,
+        level: ConsistencyLevel,
+        deadline: Instant,
+        attempt: impl Fn(NodeId) -> F,
+    ) -> ReplicaReport {
+        let members = self.current_members();
+        let others = members
+            .iter()
+            .map(|it| it.node)
+            .filter(|it| *it != self.id());
+        let open: BTreeMap<_, _> = others.clone().map(|node| (node, REASON_SILENT)).collect();
+        let (nodes, open, attempt) = (open.len() + 1, &Mutex::new(open), &attempt);
+        let repeat = |node| async move {
+            while let Err(failure) = attempt(node).await {
+                lock(open).insert(node, failure.reason());
+                sleep(RETRY_DELAY).await;
+            }
+            lock(open).remove(&node);
+        };
+        let mut attempts: FuturesUnordered<_> = others.map(repeat).collect();
+        let (required, answered) = (level.required(nodes), || nodes - lock(open).len());
+        let waiting = async { while answered() < required && attempts.next().await.is_some() {} };
+        let _reported = timeout_at(deadline, waiting).await;
+        let reached = answered() >= required;
+        let reason = |node| lock(open).get(&node).copied().filter(|_| !reached);
+        ReplicaReport {
+            level,
+            reached,
+            durable: answered(),
+            nodes,
+            required,
+            lacking: name_lacking(&members, reason),
+        }
+    }
+
+    /// Returns the owner of a path, and the version on each member.
+    pub(in crate::node) async fn locate(
+        &self,
+        volume: &VolumeName,
+        path: &VolumePath,
+    ) -> CommandResult<LocateReport> {
+        let members = self.current_members().into_iter();
+        let mut names: BTreeMap<_, _> = members.map(|it| (it.node, it.name)).collect();
+        let ranked = rank_owners(volume, path.as_bytes(), names.keys().copied().collect());
+        let own = &self.path_version(volume.clone(), path.clone()).await?;
+        let query = &ReplicaQuery::Version {
+            volume: volume.clone(),
+            path: path.as_bytes().to_vec(),
+        };
+        let ask = |node: NodeId| async move {
+            if node == self.id() {
+                return Some(own.clone());
+            }
+            let answer = timeout(LOCATE_TIMEOUT, self.query_member(node, query));
+            answer.await.ok()?.ok()
+        };
+        let answers = futures::future::join_all(ranked.iter().copied().map(ask)).await;
+        let mut report = LocateReport {
+            path: path.clone(),
+            ..LocateReport::default()
+        };
+        for (node, answer) in ranked.into_iter().zip(answers) {
+            let id = node.to_string();
+            if answer.as_ref().is_some_and(|it| it.takes_writes) {
+                report.owner.get_or_insert_with(|| id.clone());
+            }
+            if answer.as_ref().is_some_and(|it| it.is_complete) {
+                report.holders.push(id.clone());
+            }
+            report.nodes.push(LocatedVersion {
+                node: id,
+                name: names.remove(&node).unwrap_or_default(),
+                reachable: answer.is_some(),
+                version: answer.and_then(|it| it.tag),
+            });
+        }
+        Ok(report)
+    }
+}

@@ -1,0 +1,97 @@
+//! Reads and commits for clients that work by path, without a mount.
+//!
+//! Invariant: such a client sees every file that a program has closed in a folder of this node,
+//! unless commits fail or the worker is busy for seconds. Threads: any that may block, except for
+//! [`Volume::view_if_settled`].
+
+use std::sync::mpsc::sync_channel;
+use std::time::Duration;
+
+use super::apply_changes::ChangeRequest;
+use super::inode::ROOT_INO;
+use super::inode_table::InodeTable;
+use super::threshold::ThresholdResolver;
+use super::view::View;
+use super::{Volume, VolumeResult, commit};
+use crate::base::clock;
+use crate::base::id::{FileId, Oid};
+use crate::base::path::VolumePath;
+use crate::store::objects::{MemoryStore, ObjectKind, ObjectStore};
+
+/// The longest wait of a reader for the commit of earlier writes.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(2);
+
+fn is_settled(table: &InodeTable) -> bool {
+    let is_due = |ino| (table.inodes.get(ino)).is_some_and(|i| commit::is_due(i, clock::now_ms()));
+    !table.has_batch_in_flight && table.pending.is_empty() && !table.dirty.iter().any(is_due)
+}
+
+impl Volume {
+    /// Returns the view unless finished writes wait for their commit. Never blocks.
+    #[must_use]
+    pub fn view_if_settled(&self) -> Option<View> {
+        let table = self.table.try_lock().ok()?;
+        is_settled(&table).then(|| table.view.clone())
+    }
+
+    /// Commits finished writes and returns the view. Waits for the hashing of a large file only if
+    /// the file is at `path`.
+    #[must_use]
+    pub fn settled_view(&self, path: &VolumePath) -> View {
+        let table = self.lock();
+        if is_settled(&table) {
+            return table.view.clone();
+        }
+        let bound =
+            (path.names().iter()).try_fold(ROOT_INO, |at, name| table.bound_inode(at, name));
+        let is_written = bound.is_some_and(|ino| table.dirty.contains(&ino));
+        drop(table);
+        // Reads go on while commits fail, and `cellfs status` reports the failure.
+        if is_written {
+            let _reported = self.commit_now();
+        } else {
+            let (done, wait) = sync_channel(1);
+            let _stopped = self.queue_on_worker(move |w| drop(done.send(w.commit_prehashed())));
+            let _reported = wait.recv_timeout(SETTLE_TIMEOUT);
+        }
+        self.view()
+    }
+
+    /// Returns the size above which a file at `path` is stored in chunks.
+    ///
+    /// # Errors
+    /// Fails if a `.gitattributes` file cannot be read.
+    pub fn large_threshold(&self, path: &VolumePath) -> VolumeResult<u64> {
+        let view = self.view();
+        let mut resolver = ThresholdResolver::new(self.source(&view), &view, &[]);
+        let threshold = resolver.threshold_at(&path.names())?;
+        Ok(threshold.unwrap_or(self.large.threshold))
+    }
+
+    /// Like [`Volume::apply_changes`], with a token's name as the author. `make` receives the id of
+    /// `blob`. Returns the resulting view, which is durable even if nothing changed.
+    ///
+    /// # Errors
+    /// See [`Volume::apply_changes`].
+    pub fn apply_client_changes<T: Send + 'static, E: Send + 'static>(
+        &self,
+        author: String,
+        blob: Option<Vec<u8>>,
+        make: impl FnOnce(&View, Option<Oid>, &mut dyn FnMut() -> FileId) -> Result<ChangeRequest<T>, E>
+        + Send
+        + 'static,
+    ) -> VolumeResult<Result<(T, View), E>> {
+        let done = self.run_on_worker(move |w| {
+            w.commit_prehashed()?;
+            let stage = MemoryStore::over(w.volume.view().stage);
+            let blob = blob.map(|it| stage.put(ObjectKind::Blob, it)).transpose()?;
+            let made = w.commit_changes(Some(author), &stage, |view, _, allocate| {
+                make(view, blob, allocate)
+            })?;
+            VolumeResult::Ok(made.map(|(output, _)| (output, w.volume.view())))
+        })??;
+        self.journal.sync(self.journal.last())?;
+        self.wait_for_invalidations();
+        Ok(done)
+    }
+}

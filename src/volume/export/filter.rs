@@ -1,0 +1,182 @@
+//! Decides by path what clones leave out, for clients that read single files with a read token.
+//!
+//! A path is hidden if any of the given commits hides the path. A commit hides a file that its
+//! export lacks, and a name outside the commit that its `.gitignore` rules match. Callers run on
+//! threads that may block: the first call exports the history, as the first clone does.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+use super::index::ExportStatus;
+use super::listing::{self, TreeListing};
+use super::rules::DirectoryRules;
+use crate::base::id::Oid;
+use crate::base::path::VolumePath;
+use crate::merge::escape::unescape;
+use crate::record::git_commit;
+use crate::store::objects::ObjectStore;
+use crate::volume::view::View;
+use crate::volume::{Volume, VolumeResult};
+
+/// One directory of one commit.
+struct FilteredDirectory {
+    content: TreeListing,
+    /// `None` for a commit that was served before the export existed. Only its rules apply.
+    exported: Option<TreeListing>,
+    rules: DirectoryRules,
+}
+
+impl FilteredDirectory {
+    fn read(
+        objects: &dyn ObjectStore,
+        content: Option<Oid>,
+        exported: Option<Option<Oid>>,
+        mut rules: DirectoryRules,
+    ) -> VolumeResult<Self> {
+        let read = |tree| -> VolumeResult<TreeListing> {
+            let entries = listing::read(objects, tree)?.into_iter();
+            Ok(entries.map(|(name, it)| (unescape(&name), it)).collect())
+        };
+        let content = read(content)?;
+        rules.load(objects, &content)?;
+        Ok(Self {
+            content,
+            exported: exported.map(read).transpose()?,
+            rules,
+        })
+    }
+
+    fn hides(&self, name: &[u8], is_directory: bool) -> bool {
+        let has = |entries: &TreeListing, name: &[u8]| {
+            let entry = entries.get(name);
+            entry.is_some_and(|entry| entry.is_tree() == is_directory)
+        };
+        let Some(exported) = &self.exported else {
+            return self.rules.ignores(name, is_directory);
+        };
+        // A conflict copy may be newer than the commit, and is as secret as its original.
+        let is_withheld = |name: &[u8]| has(&self.content, name) && !has(exported, name);
+        let original = listing::original_name(name);
+        let is_withheld = is_withheld(name) || original.is_some_and(|name| is_withheld(&name));
+        !has(exported, name)
+            && (is_withheld && !is_directory || self.rules.ignores(name, is_directory))
+    }
+}
+
+/// Tells which entries of one directory clones leave out.
+#[derive(Clone)]
+pub struct CloneFilter {
+    view: View,
+    commits: Rc<[FilteredDirectory]>,
+}
+
+impl std::fmt::Debug for CloneFilter {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("CloneFilter").finish_non_exhaustive()
+    }
+}
+
+impl CloneFilter {
+    /// Returns whether clones leave out an entry of the directory.
+    #[must_use]
+    pub fn hides(&self, name: &[u8], is_directory: bool) -> bool {
+        self.commits.iter().any(|it| it.hides(name, is_directory))
+    }
+
+    /// Returns the filter of a subdirectory.
+    ///
+    /// # Errors
+    /// Fails if a tree cannot be read.
+    pub fn enter(&self, name: &[u8]) -> VolumeResult<Self> {
+        let enter = |dir: &FilteredDirectory| {
+            FilteredDirectory::read(
+                &*self.view.stage,
+                listing::subtree(&dir.content, name),
+                dir.exported.as_ref().map(|it| listing::subtree(it, name)),
+                dir.rules.enter(name),
+            )
+        };
+        Ok(Self {
+            view: self.view.clone(),
+            commits: self.commits.iter().map(enter).collect::<Result<_, _>>()?,
+        })
+    }
+
+    /// Returns the filter of the directory at a path below this directory.
+    ///
+    /// # Errors
+    /// Fails if a tree cannot be read.
+    pub fn at(&self, path: &VolumePath) -> VolumeResult<Self> {
+        (path.names().iter()).try_fold(self.clone(), |dir, name| dir.enter(name.as_bytes()))
+    }
+
+    /// Returns whether clones leave out a path below the directory.
+    ///
+    /// # Errors
+    /// Fails if a tree cannot be read.
+    pub fn hides_path(&self, path: &VolumePath, is_directory: bool) -> VolumeResult<bool> {
+        let mut names = path.names();
+        let Some(last) = names.pop() else {
+            return Ok(false);
+        };
+        let parent = self.at(&VolumePath::from_names(&names))?;
+        Ok(parent.hides(last.as_bytes(), is_directory))
+    }
+}
+
+impl Volume {
+    /// Returns the filter for the root of the view, which also hides what the content commits
+    /// `past` hide.
+    ///
+    /// # Errors
+    /// Fails if the history cannot be read or exported.
+    pub fn clone_filter(&self, view: &View, past: &[Oid]) -> VolumeResult<CloneFilter> {
+        let current = view.heads.iter().filter_map(|head| head.content);
+        let ids: BTreeSet<Oid> = current.chain(past.iter().copied()).collect();
+        let tree_of = |id| git_commit::read(&*view.stage, &id).map(|commit| Some(commit.tree));
+        let mut commits = Vec::new();
+        for id in ids {
+            let exported = match self.export_of(view, id)? {
+                Some((exported, status)) if status != ExportStatus::Legacy => {
+                    Some(tree_of(exported)?)
+                }
+                _ => None,
+            };
+            let (content, rules) = (tree_of(id)?, DirectoryRules::default());
+            commits.push(FilteredDirectory::read(
+                &*view.stage,
+                content,
+                exported,
+                rules,
+            )?);
+        }
+        let view = view.clone();
+        Ok(CloneFilter {
+            view,
+            commits: commits.into(),
+        })
+    }
+
+    /// Reveals the files whose `.gitignore` pattern was removed, as a fetch does.
+    ///
+    /// # Errors
+    /// Fails if the history cannot be read or exported.
+    pub fn release_unignored_files(&self) -> VolumeResult<()> {
+        let view = self.view();
+        for id in view.heads.iter().filter_map(|head| head.content) {
+            if let Some((_, ExportStatus::Withholding)) = self.export_of(&view, id)? {
+                return self.publish_main().map(drop);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns `None` for a commit that waits for disk space and exists in memory only.
+    fn export_of(&self, view: &View, id: Oid) -> VolumeResult<Option<(Oid, ExportStatus)>> {
+        if !self.repo.has(&id)? {
+            return Ok(None);
+        }
+        let exported = self.with_exporter(|it| self.export_history(it, &view.heads, id))?;
+        Ok(Some((exported.id, exported.status)))
+    }
+}

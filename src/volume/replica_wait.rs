@@ -1,0 +1,65 @@
+//! The volume's side of an `fsync` that waits for other nodes. Threads: any that may block.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use super::error::VolumeError;
+use super::inode::InodeNumber;
+use super::{Volume, VolumeResult};
+use crate::base::consistency::ConsistencyLevel;
+use crate::base::path::VolumePath;
+
+/// Asks other nodes to confirm a volume's commits.
+pub trait ReplicaWaiter: Send + Sync {
+    /// Blocks until `level` nodes have the view on disk, with the content of the file at `file`.
+    ///
+    /// # Errors
+    /// Says how far the writes have spread when the deadline passes or the caller is interrupted.
+    fn wait(
+        &self,
+        file: Option<&VolumePath>,
+        level: ConsistencyLevel,
+        deadline: Instant,
+    ) -> Result<(), String>;
+}
+
+impl Volume {
+    /// Connects the volume to other nodes. Only the first call has an effect.
+    pub fn set_replica_waiter(&self, waiter: Arc<dyn ReplicaWaiter>) {
+        self.replica_waiter.get_or_init(|| waiter);
+    }
+
+    /// Commits the writes that an `fsync` of the inode has covered.
+    pub(crate) fn commit_synced(&self, ino: InodeNumber) -> VolumeResult<()> {
+        self.run_on_worker(move |w| {
+            let is_waiting = |volume: &Self| {
+                let table = volume.lock();
+                let Some(inode) = table.inodes.get(&ino) else {
+                    return false;
+                };
+                // Changes of a directory can be held back together with a file that is still open.
+                let is_held = match inode.kind == crate::record::model::FileKind::Dir {
+                    true => !table.pending.is_empty(),
+                    false => (table.pending.iter()).any(|it| it.change.id() == Some(inode.id())),
+                };
+                is_held || inode.dirty.is_some_and(|dirty| dirty.synced)
+            };
+            w.commit(false)?;
+            match is_waiting(w.volume) {
+                true => w.commit(true),
+                false => Ok(()),
+            }
+        })?
+    }
+
+    /// See [`ReplicaWaiter::wait`].
+    pub(crate) fn wait_for_replicas(
+        &self,
+        file: Option<&VolumePath>,
+        level: ConsistencyLevel,
+        deadline: Instant,
+    ) -> VolumeResult<()> {
+        let waiter = self.replica_waiter.get().ok_or(VolumeError::Stopped)?;
+        (waiter.wait(file, level, deadline)).map_err(VolumeError::LevelNotReached)
+    }
+}
