@@ -19,6 +19,10 @@ pub(crate) mod edits;
 pub(crate) mod git;
 #[path = "harness/machine.rs"]
 mod machine;
+#[path = "harness/mirrors.rs"]
+pub(crate) mod mirrors;
+#[path = "harness/observers.rs"]
+pub(crate) mod observers;
 #[path = "harness/seeds.rs"]
 pub(crate) mod seeds;
 #[path = "harness/tree.rs"]

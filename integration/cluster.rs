@@ -8,6 +8,7 @@ mod drops;
 mod hour;
 mod levels;
 mod net;
+mod observers;
 mod refusals;
 mod streaming;
 mod switch;

@@ -2,7 +2,7 @@
 # Prepares a Debian machine to run or to test cellfs.
 #
 #   packaging/setup.sh              installs packages and Rust, builds and installs cellfs
-#   packaging/setup.sh --for-tests  installs packages, Rust, nextest, pjdfstest, fsx and Python clients
+#   packaging/setup.sh --for-tests  installs packages, Rust, and the tools that the tests run
 #
 # Needs root or sudo. The program goes to /usr/local/bin for root, and to ~/.local/bin for other
 # users. PREFIX=/opt/cellfs selects /opt/cellfs/bin.
@@ -31,6 +31,18 @@ packages() {
     as_root env DEBIAN_FRONTEND=noninteractive apt-get install -q -y --no-install-recommends "${missing[@]}"
 }
 
+# Debian 12 has promtool only in the package of the Prometheus server, which starts a service.
+promtool_alone() (
+    say "promtool: unpacking it to /usr/local/bin"
+    as_root apt-get update -q
+    dir=$(mktemp -d)
+    trap 'rm -rf "$dir"' EXIT
+    cd "$dir"
+    apt-get download -q promtool 2>/dev/null || apt-get download -q prometheus
+    dpkg-deb --fsys-tarfile ./*.deb | tar -x ./usr/bin/promtool
+    as_root install -m 755 usr/bin/promtool /usr/local/bin/promtool
+)
+
 rust() {
     export PATH="${CARGO_HOME:-$HOME/.cargo}/bin:$PATH"
     if ! command -v cargo >/dev/null; then
@@ -46,6 +58,7 @@ rust() {
 
 if [ "${1-}" = --for-tests ]; then
     packages "${to_run[@]}" "${to_build[@]}" "${to_test[@]}"
+    command -v promtool >/dev/null || promtool_alone
     rust
     for tool in pjdfstest@0.2.2 fsx@0.3.2 cargo-nextest@0.9.143; do
         if ! command -v "${tool%@*}" >/dev/null; then

@@ -15,6 +15,7 @@ mod import;
 mod keep;
 mod logging;
 mod membership;
+mod mirror;
 mod mount_helper;
 mod mount_point;
 mod objects;
@@ -26,6 +27,7 @@ mod show;
 mod start;
 mod tokens;
 mod volumes;
+mod watch;
 
 use std::ffi::OsString;
 use std::io::Write;
@@ -174,8 +176,10 @@ fn run(args: CliArgs, process: ProcessContext<'_>) -> CommandResult<()> {
         }
         CliCommand::Umount(a) => folder::umount(&a),
         CliCommand::Status(a) if a.follow => follow::follow(&a.show.state.dir()),
+        CliCommand::Status(a) if a.check => show::check_health(&a.show.state.dir(), a.show.json),
         CliCommand::Status(a) => show::status(&a.show.state.dir(), a.show.json),
         CliCommand::Members(a) => show::members(&a.state.dir(), a.json),
+        CliCommand::Watch(a) => watch::run(&a),
         CliCommand::Log(a) => history::log(&a),
         CliCommand::Diff(a) => history::diff(&a),
         CliCommand::Restore(a) => history::restore(&a),
@@ -195,6 +199,7 @@ fn run(args: CliArgs, process: ProcessContext<'_>) -> CommandResult<()> {
         CliCommand::Drop(a) => keep::drop(&a),
         CliCommand::Tags(a) => keep::tags(&a),
         CliCommand::Volume(command) => volumes::run(command),
+        CliCommand::Mirror(command) => mirror::run(command),
         CliCommand::Gc(a) => show::gc(&a.state.dir(), a.json),
         CliCommand::Scrub(a) => show::scrub(&a.state.dir(), a.json),
         CliCommand::Restart(a) => show::restart(&a.state.dir(), a.json),

@@ -24,6 +24,7 @@ use fuser::{
 };
 
 use crate::base::event_helper::RECOGNIZED;
+use crate::base::metrics::{OperationLabel, OperationTimer};
 use crate::base::sync::lock;
 use crate::fs::{ReaddirEntry, RenameMode, SeekTarget, SetAttr, SetXattrMode, VolumeFs};
 use crate::record::model::FileKind;
@@ -97,13 +98,15 @@ struct SharedMountState {
 struct FuseRequestGuard<'a> {
     // Drop order matters: leave the gate before busy-polling for the next request.
     _gate: gate::RequestGateGuard<'a>,
+    _timer: OperationTimer,
     _busy_poll: busy_poll::BusyPollGuard<'a>,
 }
 
 impl SharedMountState {
-    fn begin_request(&self) -> FuseRequestGuard<'_> {
+    fn begin_request(&self, operation: &'static str) -> FuseRequestGuard<'_> {
         FuseRequestGuard {
             _gate: self.gate.enter(),
+            _timer: OperationTimer::start(OperationLabel::Fuse(operation)),
             _busy_poll: busy_poll::BusyPollGuard(&self.device, &self.gate),
         }
     }
@@ -138,7 +141,7 @@ impl Filesystem for FuseAdapter {
     }
 
     fn lookup(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        let _guard = self.shared.begin_request();
+        let _guard = self.shared.begin_request("lookup");
         let script = &self.shared.events.script;
         let Some(reply) = script.lookup(&self.fs, req, (parent.0, name), reply) else {
             return;
@@ -163,7 +166,7 @@ impl Filesystem for FuseAdapter {
     }
 
     fn getattr(&self, req: &Request, ino: INodeNo, _fh: Option<FileHandle>, reply: ReplyAttr) {
-        let _guard = self.shared.begin_request();
+        let _guard = self.shared.begin_request("getattr");
         if self.is_event_helper(req) {
             return script::reply_unchanged(&self.fs, ino.0, reply);
         }
@@ -191,7 +194,7 @@ impl Filesystem for FuseAdapter {
         _flags: Option<BsdFileFlags>,
         reply: ReplyAttr,
     ) {
-        let _guard = self.shared.begin_request();
+        let _guard = self.shared.begin_request("setattr");
         if self.is_event_helper(req) {
             return script::reply_unchanged(&self.fs, ino.0, reply);
         }
@@ -233,7 +236,7 @@ impl Filesystem for FuseAdapter {
     }
 
     fn readlink(&self, _req: &Request, ino: INodeNo, reply: ReplyData) {
-        let _guard = self.shared.begin_request();
+        let _guard = self.shared.begin_request("readlink");
         if self
             .shared
             .is_access_due(&self.fs, ino.0, OpenFlags(0), false)
@@ -256,7 +259,7 @@ impl Filesystem for FuseAdapter {
         rdev: u32,
         reply: ReplyEntry,
     ) {
-        let _guard = self.shared.begin_request();
+        let _guard = self.shared.begin_request("mknod");
         if self.is_event_helper(req) {
             return script::reply_placeholder(&self.fs, FileKind::File, reply);
         }
@@ -286,7 +289,7 @@ impl Filesystem for FuseAdapter {
         umask: u32,
         reply: ReplyEntry,
     ) {
-        let _guard = self.shared.begin_request();
+        let _guard = self.shared.begin_request("mkdir");
         if self.is_event_helper(req) {
             return script::reply_directory(&self.fs, parent.0, name, reply);
         }
@@ -297,7 +300,7 @@ impl Filesystem for FuseAdapter {
     }
 
     fn unlink(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let _guard = self.shared.begin_request();
+        let _guard = self.shared.begin_request("unlink");
         if self.is_event_helper(req) {
             return reply.ok();
         }
@@ -310,7 +313,7 @@ impl Filesystem for FuseAdapter {
     }
 
     fn rmdir(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let _guard = self.shared.begin_request();
+        let _guard = self.shared.begin_request("rmdir");
         if self.is_event_helper(req) {
             return reply.ok();
         }
@@ -330,7 +333,7 @@ impl Filesystem for FuseAdapter {
         target: &Path,
         reply: ReplyEntry,
     ) {
-        let _guard = self.shared.begin_request();
+        let _guard = self.shared.begin_request("symlink");
         let target = target.as_os_str().as_bytes();
         let r = self
             .fs
@@ -346,7 +349,7 @@ impl Filesystem for FuseAdapter {
         newname: &OsStr,
         reply: ReplyEntry,
     ) {
-        let _guard = self.shared.begin_request();
+        let _guard = self.shared.begin_request("link");
         let r = self.fs.link(ino.0, newparent.0, newname.as_bytes());
         reply_entry("link", ino.0, r, reply);
     }
@@ -361,7 +364,7 @@ impl Filesystem for FuseAdapter {
         flags: RenameFlags,
         reply: ReplyEmpty,
     ) {
-        let _guard = self.shared.begin_request();
+        let _guard = self.shared.begin_request("rename");
         if self.is_event_helper(req) {
             return reply.ok();
         }
@@ -379,7 +382,7 @@ impl Filesystem for FuseAdapter {
     }
 
     fn open(&self, req: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
-        let _guard = self.shared.begin_request();
+        let _guard = self.shared.begin_request("open");
         if self.is_event_helper(req) {
             return reply.opened(FileHandle(HELPER_HANDLE), script::OPEN_FLAGS);
         }
@@ -396,7 +399,7 @@ impl Filesystem for FuseAdapter {
         flags: i32,
         reply: ReplyCreate,
     ) {
-        let _guard = self.shared.begin_request();
+        let _guard = self.shared.begin_request("create");
         let r = self
             .fs
             .create(parent.0, name.as_bytes(), mode, caller(req, umask), true);
@@ -425,7 +428,7 @@ impl Filesystem for FuseAdapter {
         _lock_owner: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        let _guard = self.shared.begin_request();
+        let _guard = self.shared.begin_request("read");
         let (ino, fh) = (ino.0, fh.0);
         if self.shared.is_access_due(&self.fs, ino, flags, false) {
             self.fs.record_access(ino);
@@ -453,7 +456,7 @@ impl Filesystem for FuseAdapter {
         _lock_owner: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        let _guard = self.shared.begin_request();
+        let _guard = self.shared.begin_request("write");
         let request = write::WriteRequest {
             thread: req.pid(),
             ino: ino.0,
@@ -475,7 +478,7 @@ impl Filesystem for FuseAdapter {
         mode: i32,
         reply: ReplyEmpty,
     ) {
-        let _guard = self.shared.begin_request();
+        let _guard = self.shared.begin_request("fallocate");
         let what = reply::allocation_of(mode);
         let (ino, thread) = (ino.0, RequestingThread::interruptible(req.pid()));
         let what = what.and_then(|what| self.end_privileges(ino, req.uid() != 0).map(|()| what));
@@ -495,7 +498,7 @@ impl Filesystem for FuseAdapter {
         _lock_owner: LockOwner,
         reply: ReplyEmpty,
     ) {
-        let _guard = self.shared.begin_request();
+        let _guard = self.shared.begin_request("flush");
         // ENOSYS stops further flush requests. Only the final release matters.
         reply.error(Errno::ENOSYS);
     }
@@ -510,7 +513,7 @@ impl Filesystem for FuseAdapter {
         _flush: bool,
         reply: ReplyEmpty,
     ) {
-        let _guard = self.shared.begin_request();
+        let _guard = self.shared.begin_request("release");
         if fh.0 == HELPER_HANDLE {
             return reply.ok();
         }
@@ -534,7 +537,7 @@ impl Filesystem for FuseAdapter {
         _datasync: bool,
         reply: ReplyEmpty,
     ) {
-        let _guard = self.shared.begin_request();
+        let _guard = self.shared.begin_request("fsync");
         self.finish_sync(req, ino.0, self.fs.fsync(ino.0), reply);
     }
 
@@ -546,12 +549,12 @@ impl Filesystem for FuseAdapter {
         _datasync: bool,
         reply: ReplyEmpty,
     ) {
-        let _guard = self.shared.begin_request();
+        let _guard = self.shared.begin_request("fsyncdir");
         self.finish_sync(req, ino.0, self.fs.fsync_dir(), reply);
     }
 
     fn opendir(&self, _req: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
-        let _guard = self.shared.begin_request();
+        let _guard = self.shared.begin_request("opendir");
         let fh = 1 + self.shared.handles.fetch_add(1, Ordering::Relaxed);
         if self.shared.is_access_due(&self.fs, ino.0, flags, true) {
             // Without its cached listing the kernel has to ask, which shows the read to the node.
@@ -570,7 +573,7 @@ impl Filesystem for FuseAdapter {
         _flags: OpenFlags,
         reply: ReplyEmpty,
     ) {
-        let _guard = self.shared.begin_request();
+        let _guard = self.shared.begin_request("releasedir");
         let mut l = lock(&self.listings);
         l.remove(&fh.0);
         drop(l);
@@ -585,7 +588,7 @@ impl Filesystem for FuseAdapter {
         offset: u64,
         reply: ReplyDirectory,
     ) {
-        let _guard = self.shared.begin_request();
+        let _guard = self.shared.begin_request("readdir");
         self.serve_readdir(ino, fh, offset, reply);
     }
 
@@ -597,12 +600,12 @@ impl Filesystem for FuseAdapter {
         offset: u64,
         reply: ReplyDirectoryPlus,
     ) {
-        let _guard = self.shared.begin_request();
+        let _guard = self.shared.begin_request("readdirplus");
         self.serve_readdirplus(ino, fh, offset, reply);
     }
 
     fn getxattr(&self, _req: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
-        let _guard = self.shared.begin_request();
+        let _guard = self.shared.begin_request("getxattr");
         match self.fs.xattr(ino.0, name.as_bytes()) {
             Ok(value) => reply_xattr(&value, size, reply),
             Err(e) => reply.error(fail("getxattr", ino.0, &e)),
@@ -610,7 +613,7 @@ impl Filesystem for FuseAdapter {
     }
 
     fn listxattr(&self, req: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
-        let _guard = self.shared.begin_request();
+        let _guard = self.shared.begin_request("listxattr");
         match self.fs.xattrs(ino.0, req.uid() == 0) {
             Ok(names) => reply_xattr(&names, size, reply),
             Err(e) => reply.error(fail("listxattr", ino.0, &e)),
@@ -627,7 +630,7 @@ impl Filesystem for FuseAdapter {
         _position: u32,
         reply: ReplyEmpty,
     ) {
-        let _guard = self.shared.begin_request();
+        let _guard = self.shared.begin_request("setxattr");
         let how = match flags {
             libc::XATTR_CREATE => SetXattrMode::Create,
             libc::XATTR_REPLACE => SetXattrMode::Replace,
@@ -638,7 +641,7 @@ impl Filesystem for FuseAdapter {
     }
 
     fn removexattr(&self, _req: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let _guard = self.shared.begin_request();
+        let _guard = self.shared.begin_request("removexattr");
         let done = self.fs.remove_xattr(ino.0, name.as_bytes());
         reply_empty("removexattr", ino.0, done, reply);
     }
@@ -652,7 +655,7 @@ impl Filesystem for FuseAdapter {
         whence: i32,
         reply: ReplyLseek,
     ) {
-        let _guard = self.shared.begin_request();
+        let _guard = self.shared.begin_request("lseek");
         let what = match whence {
             libc::SEEK_DATA => Ok(SeekTarget::Data),
             libc::SEEK_HOLE => Ok(SeekTarget::Hole),
@@ -680,7 +683,7 @@ impl Filesystem for FuseAdapter {
         _flags: fuser::CopyFileRangeFlags,
         reply: ReplyWrite,
     ) {
-        let _guard = self.shared.begin_request();
+        let _guard = self.shared.begin_request("copy_file_range");
         let from = (ino_in.0, fh_in.0, offset_in);
         let to = (ino_out.0, offset_out);
         let cleared = self.end_privileges(ino_out.0, req.uid() != 0);
@@ -710,12 +713,12 @@ impl Filesystem for FuseAdapter {
         _out_size: u32,
         reply: fuser::ReplyIoctl,
     ) {
-        let _guard = self.shared.begin_request();
+        let _guard = self.shared.begin_request("ioctl");
         reply.error(Errno::ENOTTY);
     }
 
     fn statfs(&self, req: &Request, _ino: INodeNo, reply: ReplyStatfs) {
-        let _guard = self.shared.begin_request();
+        let _guard = self.shared.begin_request("statfs");
         if self.is_event_helper(req) {
             return reply.error(Errno::from_i32(RECOGNIZED.raw_os_error()));
         }

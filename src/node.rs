@@ -33,11 +33,13 @@ mod api_host;
 mod attribute_warnings;
 mod before_accept;
 mod copies;
+mod events;
 mod fetch;
 mod fetching;
 mod forward;
 mod git_host;
 mod handlers;
+mod health;
 mod history;
 mod join;
 mod join_target;
@@ -46,8 +48,12 @@ mod large_file_index;
 mod leave;
 mod lfs_host;
 mod locate;
+mod member_state;
+mod metrics;
+mod mirrors;
 mod mounts;
 mod objects;
+mod observer_host;
 mod peer_lag;
 mod read_only;
 mod reconnect;
@@ -110,6 +116,9 @@ pub(crate) struct NodeInner {
     /// Small files that HTTP clients have read.
     hot_files: api_host::HotFileCache,
     runtime: tokio::runtime::Handle,
+    /// What health checks know of large files that are not on this node.
+    copy_survey: health::CopySurvey,
+    events: Arc<events::EventService>,
     clock_skews: Mutex<BTreeMap<NodeId, i64>>,
     /// Large-file indexes per volume, opened on first use.
     large_file_indexes: Mutex<BTreeMap<VolumeName, Arc<large_file_index::LargeFileIndex>>>,
@@ -137,13 +146,19 @@ impl std::fmt::Debug for NodeInner {
     }
 }
 
-/// Forwards a volume's commits to the replicator.
+/// Forwards a volume's commits to the replicator and the event log.
 struct CommitForwarder {
+    events: Arc<events::EventService>,
     replicator: mpsc::Sender<replicate::ReplicatorMessage>,
 }
 
 impl CommitListener for CommitForwarder {
+    fn admitted(&self, volume: &VolumeName) {
+        self.events.mark_volume(volume);
+    }
+
     fn committed(&self, volume: &VolumeName, head: &HeadInfo, pack: Option<Vec<u8>>) {
+        self.events.mark_volume(volume);
         let m = replicate::ReplicatorMessage::Committed(volume.clone(), head.clone(), pack);
         if self.replicator.blocking_send(m).is_err() {
             tracing::debug!("commit not announced: the replicator has stopped");
@@ -200,6 +215,7 @@ impl NodeInner {
             name: self.options.name.clone(),
         };
         let outlet = Arc::new(CommitForwarder {
+            events: self.events.clone(),
             replicator: self.replicator.clone(),
         });
         let dir = self.volumes_dir().join(name.as_str());
@@ -235,6 +251,7 @@ impl NodeInner {
         all.insert(name.clone(), v.clone());
         drop(all);
         self.scans.request(name);
+        self.events.mark_volume(name);
         let notices = self.load_announcements(name);
         let m = replicate::ReplicatorMessage::Opened(name.clone(), notices);
         if self.replicator.blocking_send(m).is_err() {

@@ -55,6 +55,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::net::TcpStream;
@@ -258,12 +259,29 @@ impl PeerNetwork {
         all
     }
 
-    /// Returns the total bytes sent to a member, over QUIC and bulk connections.
+    /// Returns the bytes received from and sent to a connected member, over the current link and
+    /// its bulk connections.
+    #[must_use]
+    pub fn traffic_bytes(&self, node: NodeId) -> Option<(u64, u64)> {
+        let link = self.core.link(node)?;
+        let ((received, sent), bulk) = (link.conn.traffic_bytes(), &link.bulk.traffic);
+        Some((
+            received + bulk.received.load(Ordering::Relaxed),
+            sent + bulk.sent.load(Ordering::Relaxed),
+        ))
+    }
+
+    /// Returns the total bytes sent to a member.
     #[cfg(test)]
     pub(crate) fn sent(&self, to: NodeId) -> u64 {
-        let on_lanes = |l: &link::PeerLink| l.bulk.sent.load(std::sync::atomic::Ordering::Relaxed);
-        let link = self.core.link(to);
-        link.map_or(0, |l| l.conn.sent() + on_lanes(&l))
+        self.traffic_bytes(to).map_or(0, |(_, sent)| sent)
+    }
+
+    /// Returns a value of the node's own gossiped state.
+    #[must_use]
+    pub fn own_state(&self, key: &str) -> Option<String> {
+        let own = crate::base::sync::lock(&self.core.gossip.own);
+        own.get(key).cloned()
     }
 
     /// Sets a key in the node's gossiped state.

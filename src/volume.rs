@@ -31,6 +31,7 @@ mod attribute_lint;
 pub mod attribute_scan;
 pub mod blobs;
 pub mod chain;
+pub mod changes;
 mod clients;
 mod commit;
 mod compare;
@@ -85,6 +86,7 @@ pub use crate::base::ref_update::RequestedRefUpdate;
 pub use apply_changes::ChangeRequest;
 pub use export::CloneFilter;
 pub use push::RefVerdict;
+pub use push::upstream::UpstreamRelation;
 pub use replica_wait::ReplicaWaiter;
 
 /// Result of an operation on a volume.
@@ -113,6 +115,9 @@ pub trait CommitListener: Send + Sync {
     /// Called when a local commit is durable and can be announced. For a small commit, `pack` holds
     /// the new objects.
     fn committed(&self, volume: &VolumeName, head: &HeadInfo, pack: Option<Vec<u8>>);
+
+    /// Called when heads of other nodes have changed the view.
+    fn admitted(&self, _volume: &VolumeName) {}
 }
 
 /// The local node as an author of commits.

@@ -205,6 +205,30 @@ fn getting_started_examples_run() {
 }
 
 #[test]
+fn observing_examples_run() {
+    if !fuse() {
+        return;
+    }
+    for (page, expected) in [
+        (
+            "events.md",
+            &["created    notes.txt", "handled version", "data: {"][..],
+        ),
+        (
+            "monitoring.md",
+            &[r#""reasons":["#, "cellfs_disk_free_bytes "],
+        ),
+        (
+            "mirrors.md",
+            &["from the folder", "from the server", "pull,push"],
+        ),
+    ] {
+        let script = runnable_blocks(&read_page(page)).concat();
+        assert_contains_all(&ExampleMachine::new("desktop").run(&script), expected);
+    }
+}
+
+#[test]
 fn git_examples_run() {
     if !fuse() {
         return;

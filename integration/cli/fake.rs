@@ -17,12 +17,13 @@ use cellfs::control::node::{ControlApi, SyncObserver};
 use cellfs::control::readiness::{ReadinessReporter, ReadyInfo};
 use cellfs::control::server::ControlServer;
 use cellfs::control::wire::{
-    AddRequest, AddResponse, AttachRequest, ChangeReport, ConflictCheckout, ConflictPage,
-    ConflictReport, ConflictsRequest, DefaultBranchRequest, DeferredDrop, DiffExport, DiffRequest,
-    FileHolder, FilePlacement, HeadStatus, InviteRequest, LocateReport, LogEntry, LogRequest,
-    MemberEntry, MemberTags, MergesRequest, MergesResponse, MountStatus, NodeStatus, ObjectQuery,
-    ObjectStat, PathRequest, PinReport, PinRequest, PlacementReport, ReadOnlyTicket, ReplicaReport,
-    RepoSizeReport, ReportedMerge, ReportedMergeSide, ResolveRequest, RestoreRequest, SyncRequest,
+    AddMirrorRequest, AddRequest, AddResponse, AttachRequest, ChangeReport, ConflictCheckout,
+    ConflictPage, ConflictReport, ConflictsRequest, DefaultBranchRequest, DeferredDrop, DiffExport,
+    DiffRequest, EventPage, EventQuery, FileHolder, FilePlacement, HeadStatus, HealthReport,
+    InviteRequest, LocateReport, LogEntry, LogRequest, MemberEntry, MemberTags, MergesRequest,
+    MergesResponse, MirrorChange, MountStatus, NodeStatus, ObjectQuery, ObjectStat, PathRequest,
+    PinReport, PinRequest, PlacementReport, ReadOnlyTicket, ReplicaReport, RepoSizeReport,
+    ReportedMerge, ReportedMergeSide, ResolveRequest, RestoreRequest, SecretText, SyncRequest,
     TagsRequest, TokenRequest, TokenResponse, UrlRequest, VersionReport, VolumeGcReport,
     VolumeScrubReport, VolumeStatus, VolumeSummary,
 };
@@ -412,6 +413,22 @@ impl ControlApi for FakeNode {
             default_branch: request.branch,
             ..VolumeSummary::default()
         })
+    }
+
+    async fn events(&self, _: EventQuery) -> CommandResult<EventPage> {
+        Err(CommandError::failed("the fake node has no events"))
+    }
+
+    async fn health(&self) -> CommandResult<HealthReport> {
+        Err(CommandError::failed("the fake node has no health"))
+    }
+
+    async fn add_mirror(&self, _: AddMirrorRequest) -> CommandResult<MirrorChange> {
+        Err(CommandError::failed("the fake node has no mirrors"))
+    }
+
+    async fn remove_mirror(&self, _: SecretText) -> CommandResult<MirrorChange> {
+        Err(CommandError::failed("the fake node has no mirrors"))
     }
 
     async fn scrub(&self) -> CommandResult<Vec<VolumeScrubReport>> {

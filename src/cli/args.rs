@@ -44,6 +44,8 @@ pub(super) enum CliCommand {
     Status(StatusArgs),
     /// List the cell's members and pending nodes
     Members(OutputArgs),
+    /// Print events as they happen, or run a command for each
+    Watch(super::watch::WatchArgs),
     /// List commits, or the history of one file, newest first
     Log(LogArgs),
     /// Compare a file or directory at two times or commits
@@ -88,6 +90,9 @@ pub(super) enum CliCommand {
     /// List volumes, or change the branch that a folder shows
     #[command(subcommand)]
     Volume(super::volumes::VolumeCommand),
+    /// Keep a volume in step with a git repository on a server
+    #[command(subcommand)]
+    Mirror(super::mirror::MirrorCommand),
     /// Restart the node with this binary; open files stay open
     Restart(OutputArgs),
     /// Print a ticket for joining the cell
@@ -380,6 +385,9 @@ pub(super) struct StatusArgs {
     /// Show the progress of large-file downloads until complete
     #[arg(short, long, conflicts_with = "json")]
     pub(super) follow: bool,
+    /// Print green, yellow or red with the reasons, and exit with 0, 6 or 7
+    #[arg(long, conflicts_with = "follow")]
+    pub(super) check: bool,
     #[command(flatten)]
     pub(super) show: OutputArgs,
 }

@@ -7,8 +7,8 @@ use super::screen::progress;
 use crate::base::format;
 use crate::control::PROTOCOL_VERSION;
 use crate::control::client::ControlClient;
-use crate::control::failure::{CommandError, CommandResult};
-use crate::control::wire::NodeStatus;
+use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
+use crate::control::wire::{ControlRequest, HealthColor, HealthReport, NodeStatus};
 
 pub(super) fn status(state: &Path, json: bool) -> CommandResult<()> {
     let status = ControlClient::connect(state)?.status()?;
@@ -27,6 +27,9 @@ pub(super) fn status(state: &Path, json: bool) -> CommandResult<()> {
     ];
     for (what, text) in facts {
         out.line(format_args!("{what:<8} {}", sanitize(&text)))?;
+    }
+    if let Some(free) = status.free_bytes {
+        out.line(format_args!("disk     {} free", byte_size(free)))?;
     }
     for warning in &status.warnings {
         out.line(format_args!("warning  {}", sanitize(warning)))?;
@@ -63,14 +66,50 @@ pub(super) fn status(state: &Path, json: bool) -> CommandResult<()> {
                 addr,
                 rtt,
                 behind,
+                p.free_bytes.map_or_else(|| "?".to_owned(), byte_size),
+                p.version.clone().unwrap_or_else(|| "?".to_owned()),
             ]
         })
         .collect();
     print_section(
         &mut out,
-        &["PEER", "NAME", "STATE", "ADDRESS", "RTT", "BEHIND"],
+        &[
+            "PEER", "NAME", "STATE", "ADDRESS", "RTT", "BEHIND", "FREE", "VERSION",
+        ],
         &peers,
-    )
+    )?;
+    if !status.mirrors.is_empty() {
+        out.line("")?;
+    }
+    super::mirror::print_mirrors(&mut out, &status.mirrors)
+}
+
+pub(super) fn check_health(state: &Path, json: bool) -> CommandResult<()> {
+    let report: HealthReport = ControlClient::connect(state)?.call(ControlRequest::Health)?;
+    let (mut out, color) = (CommandOutput::new(), report.status.name());
+    if json {
+        out.json(None, &report)?;
+    } else {
+        out.line(color)?;
+        for reason in &report.reasons {
+            let (color, message) = (reason.status.name(), sanitize(&reason.message));
+            out.line(format_args!("  {color:<6}  {message}"))?;
+        }
+    }
+    let code = match report.status {
+        HealthColor::Green => return Ok(()),
+        HealthColor::Yellow => CommandExitCode::Yellow,
+        HealthColor::Red => CommandExitCode::Red,
+    };
+    Err(CommandError::new(code, format!("the node is {color}")))
+}
+
+/// Formats a size in MB or GB.
+pub(super) fn byte_size(bytes: u64) -> String {
+    match bytes / 1_000_000 {
+        mb @ ..1_000 => format!("{mb} MB"),
+        mb => format!("{}.{} GB", mb / 1_000, mb / 100 % 10),
+    }
 }
 
 fn print_volumes(out: &mut CommandOutput, status: &NodeStatus) -> CommandResult<()> {

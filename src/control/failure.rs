@@ -20,13 +20,17 @@ pub enum CommandExitCode {
     Unreachable,
     /// The cell refused: token, ticket or certificate.
     Refused,
+    /// The health check says yellow.
+    Yellow,
+    /// The health check says red.
+    Red,
     /// A bug in cellfs.
     Bug,
 }
 
 impl CommandExitCode {
     /// The codes with descriptions, for `--help`.
-    pub const TABLE: [(Self, &'static str); 7] = [
+    pub const TABLE: [(Self, &'static str); 9] = [
         (Self::Ok, "done"),
         (Self::Failed, "the operation failed"),
         (Self::Usage, "wrong command line or configuration"),
@@ -36,6 +40,8 @@ impl CommandExitCode {
             Self::Refused,
             "refused by the cell: token, ticket or certificate",
         ),
+        (Self::Yellow, "status --check: the node is yellow"),
+        (Self::Red, "status --check: the node is red"),
         (Self::Bug, "a bug in cellfs"),
     ];
 
@@ -49,6 +55,8 @@ impl CommandExitCode {
             Self::BrokenPipe => 3,
             Self::Unreachable => 4,
             Self::Refused => 5,
+            Self::Yellow => 6,
+            Self::Red => 7,
             Self::Bug => 70,
         }
     }

@@ -8,11 +8,12 @@ use super::byte_stream::ByteStream;
 use super::failure::CommandResult;
 use super::readiness::ReadyInfo;
 use super::wire::{
-    AddRequest, AddResponse, AttachRequest, ChangeReport, ConflictCheckout, ConflictPage,
-    ConflictsRequest, DefaultBranchRequest, DiffExport, DiffRequest, InviteRequest, LocateReport,
-    LogEntry, LogRequest, MemberEntry, MemberTags, MergesRequest, MergesResponse, NodeStatus,
-    ObjectQuery, ObjectStat, PathRequest, PinReport, PinRequest, PlacementReport, ReadOnlyTicket,
-    ReplicaReport, ResolveRequest, RestoreRequest, SyncRequest, TagsRequest, TokenRequest,
+    AddMirrorRequest, AddRequest, AddResponse, AttachRequest, ChangeReport, ConflictCheckout,
+    ConflictPage, ConflictsRequest, DefaultBranchRequest, DiffExport, DiffRequest, EventPage,
+    EventQuery, HealthReport, InviteRequest, LocateReport, LogEntry, LogRequest, MemberEntry,
+    MemberTags, MergesRequest, MergesResponse, MirrorChange, NodeStatus, ObjectQuery, ObjectStat,
+    PathRequest, PinReport, PinRequest, PlacementReport, ReadOnlyTicket, ReplicaReport,
+    ResolveRequest, RestoreRequest, SecretText, SyncRequest, TagsRequest, TokenRequest,
     TokenResponse, UrlRequest, VolumeGcReport, VolumeScrubReport, VolumeSummary,
 };
 
@@ -81,6 +82,14 @@ pub trait ControlApi: Send + Sync + 'static {
     async fn pin(&self, what: PinRequest) -> CommandResult<PinReport>;
     /// Optionally sets the node's tags, and lists the members' tags.
     async fn tags(&self, what: TagsRequest) -> CommandResult<Vec<MemberTags>>;
+    /// Returns the next events, waiting for the first one. The call may be dropped at any time.
+    async fn events(&self, query: EventQuery) -> CommandResult<EventPage>;
+    /// Judges the node's health.
+    async fn health(&self) -> CommandResult<HealthReport>;
+    /// Adds or replaces a mirror.
+    async fn add_mirror(&self, request: AddMirrorRequest) -> CommandResult<MirrorChange>;
+    /// Removes the mirror with an id or URL.
+    async fn remove_mirror(&self, mirror: SecretText) -> CommandResult<MirrorChange>;
     /// Compacts the volumes' repositories and waits for completion.
     async fn gc(&self) -> CommandResult<Vec<VolumeGcReport>>;
     /// Lists the volumes.

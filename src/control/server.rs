@@ -128,6 +128,12 @@ async fn serve(stream: UnixStream, node: &dyn ControlApi) -> io::Result<()> {
             Ok(ControlRequest::Sync(params)) => {
                 sync_with_progress(params, node, &mut write).await?
             }
+            // A watcher that was ended must not hold its connection until the wait is over.
+            Ok(request @ ControlRequest::Events(_)) => tokio::select! {
+                biased;
+                answer = dispatch(request, node) => answer,
+                Ok([]) | Err(_) = read.fill_buf() => return Ok(()),
+            },
             Ok(request) => dispatch(request, node).await,
             Err(failure) => Err(failure),
         };
@@ -224,6 +230,10 @@ async fn dispatch(
         ControlRequest::Locate(params) => to_json(node.locate(params).await?),
         ControlRequest::Pin(params) => to_json(node.pin(params).await?),
         ControlRequest::Tags(params) => to_json(node.tags(params).await?),
+        ControlRequest::Events(query) => to_json(node.events(query).await?),
+        ControlRequest::Health => to_json(node.health().await?),
+        ControlRequest::AddMirror(request) => to_json(node.add_mirror(request).await?),
+        ControlRequest::RemoveMirror { mirror } => to_json(node.remove_mirror(mirror).await?),
         ControlRequest::Gc => to_json(node.gc().await?),
         ControlRequest::Volumes => to_json(node.volumes().await?),
         ControlRequest::DefaultBranch(request) => to_json(node.default_branch(request).await?),

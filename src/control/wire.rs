@@ -11,8 +11,11 @@ use crate::base::mount_options::MountOptions;
 use crate::base::path::VolumePath;
 
 mod copies;
+mod events;
 mod gc;
+mod health;
 mod history;
+mod mirrors;
 mod objects;
 mod replicas;
 mod tokens;
@@ -22,12 +25,18 @@ pub use copies::{
     DeferredDrop, FileHolder, FilePlacement, MemberTags, PinReport, PinRequest, PlacementReport,
     TagsRequest,
 };
+pub use events::{
+    CellEvent, ChangedPath, ConflictEvent, EventDetail, EventPage, EventQuery, MemberEvent,
+    NewConflictCopy, START_CURSOR, VersionEvent,
+};
 pub use gc::{RepoSizeReport, VolumeGcReport, VolumeScrubReport};
+pub use health::{HealthColor, HealthReason, HealthReport};
 pub use history::{
     ChangeReport, ConflictCheckout, ConflictPage, ConflictReport, ConflictsRequest, DiffExport,
     DiffRequest, MergesRequest, MergesResponse, PathRequest, ReportedMerge, ReportedMergeSide,
     RequestedResolution, ResolveRequest, RestoreRequest, VersionReport,
 };
+pub use mirrors::{AddMirrorRequest, MirrorChange, MirrorStatus, SecretText};
 pub use objects::{AddRequest, AddResponse, ObjectQuery, ObjectStat};
 pub use replicas::{
     LackingNode, LocateReport, LocatedVersion, ReplicaReport, SyncRequest, SyncUpdate,
@@ -137,6 +146,17 @@ pub enum ControlRequest {
     Pin(PinRequest),
     /// Returns the [`MemberTags`] per member.
     Tags(TagsRequest),
+    /// Waits for events. Returns an [`EventPage`].
+    Events(EventQuery),
+    /// Returns a [`HealthReport`].
+    Health,
+    /// Adds or replaces a mirror. Returns a [`MirrorChange`].
+    AddMirror(AddMirrorRequest),
+    /// Removes a mirror. Returns a [`MirrorChange`].
+    RemoveMirror {
+        /// The mirror's id or URL.
+        mirror: SecretText,
+    },
     /// Compacts the repositories. Returns a [`VolumeGcReport`] per volume.
     Gc,
     /// Verifies large-file content. Returns a [`VolumeScrubReport`] per volume.
@@ -239,6 +259,9 @@ pub struct NodeStatus {
     /// The state directory.
     #[serde(default)]
     pub state: PathBuf,
+    /// Free space on the disk of the state directory.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub free_bytes: Option<u64>,
     /// Warnings for the user, such as clock skew.
     #[serde(default)]
     pub warnings: Vec<String>,
@@ -251,6 +274,9 @@ pub struct NodeStatus {
     /// The node's volumes.
     #[serde(default)]
     pub volumes: Vec<VolumeStatus>,
+    /// The cell's mirrors.
+    #[serde(default)]
+    pub mirrors: Vec<MirrorStatus>,
     /// Large-file downloads. Absent before the first download since the start.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub transfer: Option<TransferStatus>,
@@ -306,6 +332,12 @@ pub struct PeerStatus {
     /// Commits of the answering node that the peer lacked at its last report; absent if unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lag: Option<u64>,
+    /// The free disk space that the peer last reported; absent if unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub free_bytes: Option<u64>,
+    /// The peer's release; absent if unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub version: Option<String>,
 }
 
 /// A mounted folder.

@@ -7,8 +7,11 @@
 
 mod answers;
 mod error;
+mod events;
 mod files;
+mod hooks;
 mod leader;
+mod monitoring;
 mod objects;
 mod parameters;
 mod query;
@@ -27,6 +30,9 @@ use hyper::{Request, Response, StatusCode, header};
 use tokio::sync::Semaphore;
 
 pub use self::error::{ApiError, ApiResult};
+pub use self::events::EventHost;
+pub use self::hooks::WebhookHost;
+pub use self::monitoring::MonitoringHost;
 use self::query::QueryParameters;
 use self::routes::{ApiHandler, RouteSpec};
 pub use self::store::{
@@ -37,6 +43,7 @@ use super::http::{
     HttpGateway, HttpPeer, ResponseBody, build_response, drain_body, request_token, with_allow,
 };
 use crate::base::access::{AccessGrant, AccessRights};
+use crate::base::metrics::{self, OperationLabel};
 
 /// Maximum length of a request's path and query together, as sent.
 pub const TARGET_BYTES_MAX: usize = 32 << 10;
@@ -47,7 +54,7 @@ const OPENAPI: &str = include_str!("api/openapi.json");
 type ApiResponse = ApiResult<Response<ResponseBody>>;
 
 /// The node operations needed by the API.
-pub trait ApiHost: ContentStore {
+pub trait ApiHost: ContentStore + EventHost + MonitoringHost + WebhookHost {
     /// Returns what a token permits, or `None` if the token is not valid. Must not block.
     fn authorize(&self, token: &str) -> Option<AccessGrant>;
 }
@@ -61,6 +68,7 @@ pub struct ApiGateway {
     node_header: Option<header::HeaderValue>,
     uploads: Arc<Semaphore>,
     downloads: Arc<Semaphore>,
+    event_streams: Arc<Semaphore>,
 }
 
 impl fmt::Debug for ApiGateway {
@@ -116,6 +124,7 @@ impl ApiGateway {
             fallback,
             uploads: Arc::new(Semaphore::new(upload::UPLOADS_MAX)),
             downloads: Arc::new(Semaphore::new(answers::DOWNLOADS_MAX)),
+            event_streams: Arc::new(Semaphore::new(events::STREAMS_MAX)),
         }
     }
 
@@ -202,6 +211,10 @@ impl ApiGateway {
             is_body_requested: false,
         };
         let result = match route.handler {
+            ApiHandler::Events => self.stream_events(&request).await,
+            ApiHandler::Health => self.report_health(&request).await,
+            ApiHandler::Hooks => self.receive_webhook(&mut request).await,
+            ApiHandler::Metrics => self.report_metrics(&request).await,
             ApiHandler::OpenApi => Ok(build_response(StatusCode::OK, "application/json", OPENAPI)),
             ApiHandler::Files => self.serve_files(&mut request).await,
             ApiHandler::Locate => self.serve_locate(&request).await,
@@ -216,18 +229,22 @@ impl ApiGateway {
 impl HttpGateway for ApiGateway {
     async fn call(&self, request: Request<Incoming>, peer: HttpPeer) -> Response<ResponseBody> {
         let (path, started) = (request.uri().path(), Instant::now());
-        let result = match routes::find(path) {
+        let method = monitoring::method_label(request.method());
+        let route = routes::find(path);
+        let is_api = path.starts_with("/v1/");
+        let result = match route {
             Some(route) => self.dispatch(route, request, peer).await,
-            None if path.starts_with("/v1/") => Err(ApiError::new(
+            None if is_api => Err(ApiError::new(
                 StatusCode::NOT_FOUND,
                 "there is no such route",
                 "GET /v1/openapi.json lists the routes",
             )),
-            None => return self.fallback.call(request, peer).await,
+            None => Ok(self.fallback.call(request, peer).await),
         };
         let mut response = result.unwrap_or_else(ApiError::into_response);
         // A leader's response already names the leader, and has the leader's times.
         if let Some(node) = &self.node_header
+            && is_api
             && !response.headers().contains_key(answers::NODE_HEADER)
         {
             response
@@ -236,6 +253,9 @@ impl HttpGateway for ApiGateway {
             let millis = started.elapsed().as_secs_f64() * 1e3;
             answers::add_timing(&mut response, "total", millis);
         }
+        let route = route.map_or("other", |route| route.template);
+        let label = OperationLabel::Http(route, method, response.status().as_u16());
+        metrics::record(label, started.elapsed());
         response
     }
 }

@@ -15,6 +15,7 @@ mod range;
 mod reply;
 mod revocation;
 mod tls;
+mod traffic;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -39,6 +40,7 @@ pub use reply::{
     text, unauthorized, with_allow,
 };
 pub use tls::{TlsError, load as load_tls};
+pub use traffic::traffic_bytes;
 
 /// Maximum number of HTTP connections. Excess connections are closed.
 pub const CONNECTIONS_MAX: usize = 512;
@@ -266,7 +268,7 @@ async fn route(
         return wrong;
     }
     // Check the Host header, because a web page can reach loopback through DNS rebinding.
-    let open = peer.is_local() && host_is_localhost_or_ip(&request);
+    let open = peer.is_local() && host_is_localhost_or_ip(request.headers());
     match token.and_then(|token| site.endpoints.access(&token)) {
         Some(grant) if !grant.is_unscoped() => text(
             StatusCode::FORBIDDEN,
@@ -303,8 +305,9 @@ fn plain_http_refusal(tls_is_on: bool) -> &'static str {
     }
 }
 
-fn host_is_localhost_or_ip(request: &Request<Incoming>) -> bool {
-    let host = request.headers().get(hyper::header::HOST);
+/// Returns whether the `Host` header rules out a web page that reached loopback by DNS rebinding.
+pub(super) fn host_is_localhost_or_ip(headers: &hyper::HeaderMap) -> bool {
+    let host = headers.get(hyper::header::HOST);
     let Some(host) = host.and_then(|h| h.to_str().ok()) else {
         return true;
     };

@@ -9,6 +9,7 @@ use async_trait::async_trait;
 use tokio::net::TcpStream;
 use tokio_rustls::server::StartHandshake;
 
+use super::member_state::{VERSION_KEY, gossiped_disk};
 use super::{NodeInner, address};
 use crate::base::access::AccessGrant;
 use crate::base::id::{NodeId, VolumeName};
@@ -18,13 +19,14 @@ use crate::control::failure::{CommandError, CommandResult};
 use crate::control::node::{ControlApi, SyncObserver};
 use crate::control::readiness::ReadyInfo;
 use crate::control::wire::{
-    AddRequest, AddResponse, AttachRequest, ChangeReport, ConflictCheckout, ConflictPage,
-    ConflictsRequest, DefaultBranchRequest, DiffExport, DiffRequest, HeadStatus, InviteRequest,
-    LocateReport, LogEntry, LogRequest, MemberEntry, MemberTags, MergesRequest, MergesResponse,
-    MountStatus, NodeStatus, ObjectQuery, ObjectStat, PathRequest, PeerStatus, PinReport,
-    PinRequest, PlacementReport, ReadOnlyTicket, ReplicaReport, RepoSizeReport, ResolveRequest,
-    RestoreRequest, SyncRequest, TagsRequest, TokenRequest, TokenResponse, TransferSource,
-    TransferStatus, UrlRequest, VolumeGcReport, VolumeScrubReport, VolumeStatus, VolumeSummary,
+    AddMirrorRequest, AddRequest, AddResponse, AttachRequest, ChangeReport, ConflictCheckout,
+    ConflictPage, ConflictsRequest, DefaultBranchRequest, DiffExport, DiffRequest, EventPage,
+    EventQuery, HeadStatus, HealthReport, InviteRequest, LocateReport, LogEntry, LogRequest,
+    MemberEntry, MemberTags, MergesRequest, MergesResponse, MirrorChange, MountStatus, NodeStatus,
+    ObjectQuery, ObjectStat, PathRequest, PeerStatus, PinReport, PinRequest, PlacementReport,
+    ReadOnlyTicket, ReplicaReport, RepoSizeReport, ResolveRequest, RestoreRequest, SecretText,
+    SyncRequest, TagsRequest, TokenRequest, TokenResponse, TransferSource, TransferStatus,
+    UrlRequest, VolumeGcReport, VolumeScrubReport, VolumeStatus, VolumeSummary,
 };
 use crate::gateways::http::{BulkConnectionHandler, NodeEndpoints};
 use crate::peers::{self, MemberState, PeerNetwork, PeersError};
@@ -91,8 +93,17 @@ fn member_info(m: peers::MemberInfo) -> MemberEntry {
     }
 }
 
-fn peer_status(m: peers::MemberInfo, lags: &BTreeMap<NodeId, u64>) -> PeerStatus {
+fn peer_status(
+    m: peers::MemberInfo,
+    lags: &BTreeMap<NodeId, u64>,
+    state: Option<&BTreeMap<String, String>>,
+) -> PeerStatus {
     PeerStatus {
+        free_bytes: state.and_then(gossiped_disk).map(|disk| disk.free_bytes),
+        version: m
+            .version
+            .clone()
+            .or_else(|| state?.get(VERSION_KEY).cloned()),
         lag: lags.get(&m.node).copied(),
         node: m.node.to_string(),
         state: state_name(&m).to_owned(),
@@ -203,9 +214,12 @@ impl NodeInner {
     pub(super) fn current_status(&self) -> NodeStatus {
         let all = self.peers().map(|p| p.members()).unwrap_or_default();
         let lags = self.peer_lags();
+        let states = self.peers().map(|p| p.states()).unwrap_or_default();
+        let free_bytes = self.report_disk_space().map(|disk| disk.free_bytes);
         let mut warnings = self.warnings();
         warnings.extend(self.refusal_warnings());
         warnings.extend(self.read_only_warnings());
+        warnings.extend(self.events.failure());
         for volume in self.all_volumes() {
             warnings.extend(self.attribute_warnings(&volume));
         }
@@ -221,11 +235,14 @@ impl NodeInner {
                 .map(|p| p.cell().to_string())
                 .unwrap_or_default(),
             state: self.options.state.clone(),
+            free_bytes,
+            mirrors: self.mirror_statuses(),
             warnings,
             peers: all
                 .into_iter()
                 .filter(|m| !matches!(m.state, MemberState::Us | MemberState::Pending { .. }))
-                .map(|m| peer_status(m, &lags))
+                .map(|m| (states.get(&m.node), m))
+                .map(|(state, m)| peer_status(m, &lags, state))
                 .collect(),
             mounts: mounts
                 .iter()
@@ -494,6 +511,22 @@ impl ControlApi for NodeHandlers {
 
     async fn default_branch(&self, request: DefaultBranchRequest) -> CommandResult<VolumeSummary> {
         self.0.blocking(move |n| n.default_branch(request)).await
+    }
+
+    async fn events(&self, query: EventQuery) -> CommandResult<EventPage> {
+        self.0.watch_events(query).await
+    }
+
+    async fn health(&self) -> CommandResult<HealthReport> {
+        self.0.health().await
+    }
+
+    async fn add_mirror(&self, request: AddMirrorRequest) -> CommandResult<MirrorChange> {
+        self.0.add_mirror(request).await
+    }
+
+    async fn remove_mirror(&self, mirror: SecretText) -> CommandResult<MirrorChange> {
+        self.0.remove_mirror(mirror).await
     }
 
     async fn scrub(&self) -> CommandResult<Vec<VolumeScrubReport>> {

@@ -92,7 +92,7 @@ impl NodeInner {
     }
 
     /// Returns a map from node id to node name.
-    fn member_names(&self) -> BTreeMap<String, String> {
+    pub(super) fn member_names(&self) -> BTreeMap<String, String> {
         let all = self.peers().map(|p| p.members()).unwrap_or_default();
         all.into_iter()
             .filter(|m| !m.name.is_empty())

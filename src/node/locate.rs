@@ -310,6 +310,7 @@ impl NodeInner {
         let peers = self.require_peers()?;
         peers.set_state(tags::KEY, &self.tags.to_gossip())?;
         peers.set_state(tags::KEY_KEEPS, &self.options.keep.to_string())?;
+        self.events.mark_members();
         Ok(())
     }
 }

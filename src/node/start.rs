@@ -177,6 +177,8 @@ fn build_node(
         settings,
         behind: Mutex::default(),
         fetches: Mutex::default(),
+        copy_survey: super::health::CopySurvey::default(),
+        events: Arc::default(),
         clock_skews: Mutex::new(BTreeMap::new()),
         large_file_indexes: Mutex::default(),
         histories: Mutex::default(),
@@ -221,7 +223,9 @@ impl NodeTasks {
         tokio::spawn(keep::scrub::run(node.clone()));
         tokio::spawn(copies::run(node.clone()));
         tokio::spawn(settings::run(node.clone(), peers.clone()));
+        peers.set_state(super::member_state::VERSION_KEY, env!("CARGO_PKG_VERSION"))?;
         node.publish_tags()?;
+        tokio::spawn(super::events::run(node.clone()));
         Ok(Self {
             peers,
             replicator,
@@ -286,6 +290,8 @@ async fn start_services(
         plain_http: node.options.plain_http,
     };
     tokio::spawn(http::serve(port.listener, site, node.stop.clone()));
+    let peers = node.require_peers()?.clone();
+    tokio::spawn(super::mirrors::run(node.clone(), peers));
     let control = ControlServer::bind(lock)
         .map_err(|e| CommandError::failed(format!("control socket: {e}")))?;
     tokio::spawn(control.run(Arc::new(NodeHandlers(node.clone())), node.stop.clone()));

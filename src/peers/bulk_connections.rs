@@ -14,6 +14,7 @@
 pub(super) mod exchange;
 pub(super) mod keys;
 
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
@@ -45,8 +46,14 @@ pub(crate) struct BulkPool {
     pub(super) freed: Notify,
     /// Permits for incoming connections.
     pub(super) served: Arc<Semaphore>,
-    #[cfg(test)]
-    pub(crate) sent: Arc<std::sync::atomic::AtomicU64>,
+    pub(crate) traffic: Arc<BulkTraffic>,
+}
+
+/// The bytes that the bulk connections of a link have carried.
+#[derive(Debug, Default)]
+pub(crate) struct BulkTraffic {
+    pub(crate) received: AtomicU64,
+    pub(crate) sent: AtomicU64,
 }
 
 /// The connections dialled by the local node.
@@ -80,8 +87,7 @@ impl Default for BulkPool {
             }),
             freed: Notify::new(),
             served: Arc::new(Semaphore::new(SERVED_MAX)),
-            #[cfg(test)]
-            sent: Arc::default(),
+            traffic: Arc::default(),
         }
     }
 }

@@ -139,8 +139,7 @@ async fn dial(core: &PeerContext, link: &PeerLink) -> io::Result<BulkConnection>
                 .connect(name, exchange::configure_socket(socket)?)
                 .await?;
             let mut lane = BulkConnection::new(stream.into());
-            #[cfg(test)]
-            (lane.sent = link.bulk.sent.clone());
+            lane.traffic = link.bulk.traffic.clone();
             // In TLS 1.3 the client finishes before the server has checked the client's key, so
             // wait for confirmation.
             lane.wait_for_welcome().await?;
@@ -186,7 +185,12 @@ impl super::PeerNetwork {
     pub(crate) fn break_bulk_connections(&self) -> u64 {
         let links = self.core.links();
         links.iter().for_each(|l| l.bulk.hang_up());
-        let sent = |l: &Arc<PeerLink>| l.bulk.sent.load(std::sync::atomic::Ordering::Relaxed);
+        let sent = |l: &Arc<PeerLink>| {
+            l.bulk
+                .traffic
+                .sent
+                .load(std::sync::atomic::Ordering::Relaxed)
+        };
         links.iter().map(sent).sum()
     }
 }

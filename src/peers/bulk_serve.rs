@@ -69,8 +69,7 @@ async fn handshake(
     let place = link.bulk.served.clone().try_acquire_owned();
     let place = place.map_err(|_| io::Error::other("the peer has too many bulk connections"))?;
     let mut lane = BulkConnection::new(stream.into());
-    #[cfg(test)]
-    (lane.sent = link.bulk.sent.clone());
+    lane.traffic = link.bulk.traffic.clone();
     lane.send_welcome().await?;
     Ok((link, lane, place))
 }

@@ -301,10 +301,10 @@ impl QuicConnection {
         Some(path.rtt())
     }
 
-    /// Returns the total UDP bytes sent.
-    #[cfg(test)]
-    pub(crate) fn sent(&self) -> u64 {
-        self.0.stats().udp_tx.bytes
+    /// Returns the total UDP bytes received and sent.
+    pub(crate) fn traffic_bytes(&self) -> (u64, u64) {
+        let stats = self.0.stats();
+        (stats.udp_rx.bytes, stats.udp_tx.bytes)
     }
 
     /// Raises the stream and buffer limits once the peer has proved membership.

@@ -10,6 +10,7 @@ mod import;
 mod lineage;
 mod positions;
 pub(super) mod state;
+pub(super) mod upstream;
 mod verdict;
 
 use std::collections::BTreeMap;

@@ -17,6 +17,7 @@ use super::recover;
 use super::view::View;
 use super::{Volume, VolumeResult, WorkerRequest};
 use crate::base::id::{FileId, Oid};
+use crate::base::metrics::{OperationLabel, OperationTimer};
 use crate::base::stamp::Dot;
 use crate::journal::JournalEntry;
 use crate::record::model::FileKind;
@@ -143,6 +144,7 @@ pub(super) fn run(volume: &Arc<Volume>, inbox: &Receiver<WorkerRequest>) {
                     }
                 }
                 let done = w.admit_heads(&all);
+                volume.listener.admitted(volume.name());
                 if let Err(e) = &done {
                     tracing::warn!(volume = %volume.name(), error = %e, "cannot admit heads");
                 }
@@ -157,6 +159,7 @@ pub(super) fn run(volume: &Arc<Volume>, inbox: &Receiver<WorkerRequest>) {
             Ok(WorkerRequest::Cover(heads, reply)) => reply_to(&reply, w.cover(&heads)),
             Ok(WorkerRequest::PublishMain(reply)) => reply_to(&reply, w.publish_main()),
             Ok(WorkerRequest::Push(updates, atomic, reply)) => {
+                let _timer = OperationTimer::start(OperationLabel::Volume("push"));
                 reply_to(&reply, w.push(&updates, atomic));
                 if let Err(e) = w.promote_lfs_pointers() {
                     tracing::warn!(volume = %volume.name(), error = %e, "cannot convert pushed git-lfs pointers to large files");
@@ -272,6 +275,7 @@ impl VolumeWorker<'_> {
     }
 
     fn commit_batch(&mut self, batch: CommitBatch) -> VolumeResult<()> {
+        let _timer = OperationTimer::start(OperationLabel::Volume("commit"));
         let base = self.volume.view();
         let keep = |stage: &dyn ObjectStore, what, data: &_, prehashed: Option<&_>| {
             self.volume.store_content(stage, what, data, prehashed)
@@ -374,6 +378,7 @@ impl VolumeWorker<'_> {
         // Commit local changes on the old base before merging. Files still open or waiting for a
         // prehash remember the base versions.
         self.commit_prehashed()?;
+        let _timer = OperationTimer::start(OperationLabel::Volume("merge"));
         let base = self.volume.view();
         let Some(view) = chain::admit_heads(&self.volume.commit_context(), &base, ids)? else {
             return Ok(());

@@ -5,6 +5,10 @@ use hyper::Method;
 /// The code that answers a route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ApiHandler {
+    Events,
+    Health,
+    Hooks,
+    Metrics,
     OpenApi,
     Files,
     Locate,
@@ -95,6 +99,30 @@ static ROUTES: &[RouteSpec] = &[
             (Method::POST, OBJECT_ACCESS),
             (Method::DELETE, OBJECT_ACCESS),
         ],
+    },
+    RouteSpec {
+        template: "/v1/events",
+        handler: ApiHandler::Events,
+        allow: "GET, HEAD",
+        operations: &[(Method::GET, &["volume", "path", "members", "since"])],
+    },
+    RouteSpec {
+        template: "/v1/health",
+        handler: ApiHandler::Health,
+        allow: "GET, HEAD",
+        operations: &[(Method::GET, &[])],
+    },
+    RouteSpec {
+        template: "/v1/hooks/{volume}",
+        handler: ApiHandler::Hooks,
+        allow: "POST",
+        operations: &[(Method::POST, &[])],
+    },
+    RouteSpec {
+        template: "/metrics",
+        handler: ApiHandler::Metrics,
+        allow: "GET, HEAD",
+        operations: &[(Method::GET, &[])],
     },
     RouteSpec {
         template: "/v1/openapi.json",

@@ -89,7 +89,7 @@ pub enum RepoError {
 }
 
 /// Builds a git command with a clean environment.
-pub(super) fn git() -> Command {
+pub(crate) fn git() -> Command {
     let mut command = Command::new(git_program());
     command
         .env_clear()
@@ -168,7 +168,7 @@ pub fn create(path: &Path, cellfs: &Path) -> Result<(), RepoError> {
 /// Fails on I/O errors.
 pub fn configure(path: &Path, cellfs: &Path) -> Result<(), RepoError> {
     let mut settings = SETTINGS.to_owned();
-    for section in ["receive \"fsck\"", "fsck"] {
+    for section in ["receive \"fsck\"", "fetch \"fsck\"", "fsck"] {
         settings += &format!("[{section}]\n");
         for fault in TOLERATED_FSCK_ERRORS {
             settings += &format!("\t{fault} = warn\n");

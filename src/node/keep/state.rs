@@ -43,7 +43,7 @@ impl RetentionState {
     }
 
     /// Returns the versions of every tracked file in the view.
-    pub(super) fn visible(&self) -> HashSet<Oid> {
+    pub(in crate::node) fn visible(&self) -> HashSet<Oid> {
         let all = self.files.values();
         all.flat_map(|(heads, _)| heads.iter().copied()).collect()
     }

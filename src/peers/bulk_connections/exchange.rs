@@ -7,6 +7,7 @@
 
 use std::io;
 use std::pin::Pin;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
@@ -57,8 +58,7 @@ pub(crate) struct BulkConnection {
     left: u32,
     /// The peer has finished writing.
     read_finished: bool,
-    #[cfg(test)]
-    pub(crate) sent: Arc<std::sync::atomic::AtomicU64>,
+    pub(crate) traffic: Arc<super::BulkTraffic>,
 }
 
 impl BulkConnection {
@@ -77,8 +77,7 @@ impl BulkConnection {
             head_len: 0,
             left: 0,
             read_finished: false,
-            #[cfg(test)]
-            sent: Arc::default(),
+            traffic: Arc::default(),
         }
     }
 
@@ -149,9 +148,8 @@ impl BulkConnection {
             }
         }
         ready!(Pin::new(&mut *self.tls).poll_flush(cx))?;
-        #[cfg(test)]
-        self.sent
-            .fetch_add(self.out.len() as u64, std::sync::atomic::Ordering::Relaxed);
+        let sent = &self.traffic.sent;
+        sent.fetch_add(self.out.len() as u64, Ordering::Relaxed);
         self.out.truncate(0);
         self.out.extend_from_slice(&[0; HEAD_BYTES]);
         self.out_at = 0;
@@ -175,6 +173,7 @@ impl BulkConnection {
         let mut part = ReadBuf::new(to.initialize_unfilled_to(most));
         let n = ready!(self.poll_some(cx, &mut part))?;
         to.advance(n);
+        self.traffic.received.fetch_add(n as u64, Ordering::Relaxed);
         self.left -= u32::try_from(n).unwrap_or(self.left);
         Poll::Ready(Ok(()))
     }

@@ -1,0 +1,273 @@
+//! One round of work on a mirror: list the server's refs, pull, then push.
+//!
+//! Invariant: a round never discards a commit or moves a tag on either side. The one exception is
+//! a commit on the server that a forced push has already replaced in the volume.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use super::ConfiguredMirror;
+use crate::base::id::Oid;
+use crate::base::ref_name::{BRANCHES, TAGS};
+use crate::base::sync::lock;
+use crate::control::failure::CommandError;
+use crate::mirror::remote::{MirrorError, MirrorRemote, RemoteRefs};
+use crate::node::NodeInner;
+use crate::store::objects::ObjectStore;
+use crate::volume::{RequestedRefUpdate, UpstreamRelation, Volume, VolumeResult};
+
+/// A round waits this many pauses for heads that peers have announced.
+const CATCH_UP_PAUSES: u32 = 100;
+const CATCH_UP_PAUSE: Duration = Duration::from_millis(100);
+
+impl From<CommandError> for MirrorError {
+    fn from(failure: CommandError) -> Self {
+        Self(failure.what)
+    }
+}
+
+/// What git clients see of the volume.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct PublishedRefs {
+    /// The full name of the default branch, if it is decided.
+    branch: Option<String>,
+    commit: Option<Oid>,
+    tags: BTreeMap<String, Oid>,
+}
+
+/// Runs the rounds of one mirror, and remembers the last success.
+pub(super) struct MirrorRound<'a> {
+    node: &'a NodeInner,
+    mirror: &'a ConfiguredMirror,
+    pushed: Option<PublishedRefs>,
+    /// The server's branch.
+    pub(super) remote_commit: Option<Oid>,
+    /// What the round left out.
+    pub(super) note: Option<String>,
+    /// The volume had published an older commit than its view, so another round must follow.
+    pub(super) is_outdated: bool,
+}
+
+impl<'a> MirrorRound<'a> {
+    pub(super) fn new(node: &'a NodeInner, mirror: &'a ConfiguredMirror) -> Self {
+        Self {
+            node,
+            mirror,
+            pushed: None,
+            remote_commit: None,
+            note: None,
+            is_outdated: false,
+        }
+    }
+
+    pub(super) async fn run(&mut self, must_ask: bool) -> Result<(), MirrorError> {
+        let (node, setting) = (self.node, &self.mirror.setting);
+        if must_ask {
+            self.wait_for_announced_heads().await;
+        }
+        let name = setting.volume.clone();
+        let volume = node.blocking(move |node| node.open_volume(&name)).await?;
+        let mut local = self.publish(&volume).await?;
+        if !must_ask && self.pushed.as_ref() == Some(&local) {
+            return Ok(());
+        }
+        let remote = MirrorRemote {
+            repo: volume.repo().path(),
+            address: &self.mirror.address,
+            scratch: &node.state_dir().join("tmp"),
+        };
+        let listed = remote.list().await?;
+        let branch = self.choose_branch(&local, &listed)?;
+        let mut commit = listed.refs.get(&branch).copied();
+        if setting.pull
+            && self
+                .pull(&volume, &remote, &local, &listed, &branch)
+                .await?
+        {
+            local = self.publish(&volume).await?;
+        }
+        if setting.push {
+            self.push(&volume, &remote, &local, &listed, &branch)
+                .await?;
+            commit = local.commit.or(commit);
+        }
+        let differs =
+            |(name, id): &(&String, &Oid)| listed.refs.get(*name).is_some_and(|it| it != *id);
+        self.note = (local.tags.iter().find(differs))
+            .map(|(name, _)| format!("{name} has another value on the server; neither is changed"));
+        (self.pushed, self.remote_commit) = (Some(local), commit);
+        Ok(())
+    }
+
+    /// The previous worker may have pulled commits that are still on their way here.
+    async fn wait_for_announced_heads(&self) {
+        let name = &self.mirror.setting.volume;
+        for _ in 0..CATCH_UP_PAUSES {
+            if lock(&self.node.behind).get(name).is_none_or(|it| *it == 0) {
+                return;
+            }
+            tokio::time::sleep(CATCH_UP_PAUSE).await;
+        }
+    }
+
+    async fn with_volume<T: Send + 'static>(
+        &self,
+        volume: &Arc<Volume>,
+        work: impl FnOnce(&Volume) -> VolumeResult<T> + Send + 'static,
+    ) -> Result<T, MirrorError> {
+        let volume = volume.clone();
+        let done = (self.node).blocking(move |_| work(&volume).map_err(CommandError::failed));
+        Ok(done.await?)
+    }
+
+    async fn publish(&mut self, volume: &Arc<Volume>) -> Result<PublishedRefs, MirrorError> {
+        let read = self.with_volume(volume, |volume| {
+            let commit = volume.publish_main()?;
+            let view = volume.view();
+            let table = volume.ref_table(&view)?;
+            let tags = table.visible.iter().filter(|it| it.0.starts_with(TAGS));
+            let refs = PublishedRefs {
+                branch: volume.decided_branch()?,
+                commit,
+                tags: tags.map(|(name, tag)| (name.clone(), tag.to)).collect(),
+            };
+            // git reads only packs, and a tag may have arrived just now.
+            volume.flush_held()?;
+            let is_stored = view.commit.map(|id| volume.repo().has(&id)).transpose()?;
+            Ok((refs, is_stored == Some(false)))
+        });
+        let (refs, is_outdated) = read.await?;
+        self.is_outdated = is_outdated;
+        Ok(refs)
+    }
+
+    /// Returns the full name of the server's branch that corresponds to the default branch.
+    fn choose_branch(
+        &self,
+        local: &PublishedRefs,
+        listed: &RemoteRefs,
+    ) -> Result<String, MirrorError> {
+        let setting = &self.mirror.setting;
+        let has_branches = listed.refs.keys().any(|name| name.starts_with(BRANCHES));
+        let exists = |name: &String| listed.refs.contains_key(name);
+        let head = listed.head.clone().filter(exists);
+        let branch = match (&setting.branch, &local.branch) {
+            (Some(given), _) if setting.push => return Ok(format!("{BRANCHES}{given}")),
+            (Some(given), _) => format!("{BRANCHES}{given}"),
+            // Pushing to a branch of another name needs the user's consent.
+            (None, Some(own)) if setting.push || exists(own) => own.clone(),
+            (None, own) => {
+                (head.or_else(|| own.clone())).unwrap_or_else(|| format!("{BRANCHES}main"))
+            }
+        };
+        if setting.pull && has_branches && !exists(&branch) {
+            return Err(MirrorError(format!(
+                "the server has no {branch}; add the mirror again with --branch NAME"
+            )));
+        }
+        Ok(branch)
+    }
+
+    /// Takes the server's branch and new tags as a push. Returns whether anything was new.
+    async fn pull(
+        &self,
+        volume: &Arc<Volume>,
+        remote: &MirrorRemote<'_>,
+        local: &PublishedRefs,
+        listed: &RemoteRefs,
+        branch: &str,
+    ) -> Result<bool, MirrorError> {
+        let create = |name: &str, id| RequestedRefUpdate {
+            name: name.to_owned(),
+            old: None,
+            new: Some(id),
+        };
+        let is_new_tag = |name: &String| name.starts_with(TAGS) && !local.tags.contains_key(name);
+        let tags = listed.refs.iter().filter(|(name, _)| is_new_tag(name));
+        let mut updates: Vec<_> = tags.map(|(name, id)| create(name, *id)).collect();
+        let tip = listed.refs.get(branch).copied();
+        let mut wants: Vec<Oid> = updates.iter().filter_map(|it| it.new).chain(tip).collect();
+        let missing = self.with_volume(volume, move |volume| {
+            wants.retain(|id| !volume.repo().has(id).unwrap_or(false));
+            Ok(wants)
+        });
+        let missing = missing.await?;
+        if !missing.is_empty() {
+            remote.fetch(&missing, local.commit).await?;
+        }
+        if let Some(mut tip) = tip {
+            match self
+                .with_volume(volume, move |it| it.relation_to(tip))
+                .await?
+            {
+                UpstreamRelation::Included | UpstreamRelation::Replaced => {}
+                UpstreamRelation::Unknown => {
+                    let why = "the server sent no pack; it must speak git's smart protocol";
+                    return Err(MirrorError(why.to_owned()));
+                }
+                UpstreamRelation::Ahead(pushes) => {
+                    for pushed in pushes {
+                        tip = remote.merge(pushed, tip).await.map_err(|why| {
+                            MirrorError(format!(
+                                "cannot merge the server's commits with those pushed to the cell; \
+                                 merge them in a clone and push that to the cell: {why}"
+                            ))
+                        })?;
+                    }
+                    updates.insert(0, create(local.branch.as_deref().unwrap_or(branch), tip));
+                }
+            }
+        }
+        if updates.is_empty() {
+            return Ok(false);
+        }
+        if self.node.leaving.load(Ordering::SeqCst) {
+            return Err(MirrorError("this node is leaving the cell".to_owned()));
+        }
+        let verdicts = self
+            .with_volume(volume, |it| it.push(updates, false))
+            .await?;
+        let refusal = verdicts.into_iter().find_map(Result::err);
+        refusal.map_or(Ok(true), |why| {
+            Err(MirrorError(format!(
+                "the volume refuses the server's commits: {why}"
+            )))
+        })
+    }
+
+    /// Sends the default branch and the tags that the server lacks.
+    async fn push(
+        &self,
+        volume: &Arc<Volume>,
+        remote: &MirrorRemote<'_>,
+        local: &PublishedRefs,
+        listed: &RemoteRefs,
+        branch: &str,
+    ) -> Result<(), MirrorError> {
+        let (mut updates, mut lease) = (Vec::new(), None);
+        let theirs = listed.refs.get(branch).copied();
+        if let Some(ours) = local.commit.filter(|ours| theirs != Some(*ours)) {
+            if let Some(theirs) = theirs {
+                match self
+                    .with_volume(volume, move |it| it.relation_to(theirs))
+                    .await?
+                {
+                    UpstreamRelation::Included => {}
+                    UpstreamRelation::Replaced => lease = Some((branch, theirs)),
+                    UpstreamRelation::Unknown | UpstreamRelation::Ahead(_) => {
+                        return Err(MirrorError(format!(
+                            "{branch} on the server has commits that the volume lacks; to merge \
+                             them, add the mirror again with --pull --push"
+                        )));
+                    }
+                }
+            }
+            updates.push((branch.to_owned(), ours));
+        }
+        let tags = local.tags.clone().into_iter();
+        updates.extend(tags.filter(|(name, _)| !listed.refs.contains_key(name)));
+        remote.push(&updates, lease).await
+    }
+}

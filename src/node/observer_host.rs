@@ -1,0 +1,49 @@
+//! The node's backend for the HTTP routes that observe it: events, health and metrics.
+
+use async_trait::async_trait;
+use hyper::StatusCode;
+
+use super::events::EventQueryError;
+use super::git_host::GatewayBackend;
+use crate::base::access::AccessGrant;
+use crate::control::wire::{EventPage, EventQuery, HealthReport};
+use crate::events::entry::CursorError;
+use crate::gateways::api::{ApiError, ApiResult, EventHost, MonitoringHost};
+
+#[async_trait]
+impl EventHost for GatewayBackend {
+    async fn events(&self, query: EventQuery, grant: AccessGrant) -> ApiResult<EventPage> {
+        if self.0.stop.is_cancelled() {
+            let hint = "connect again with the last cursor";
+            let status = StatusCode::SERVICE_UNAVAILABLE;
+            return Err(ApiError::new(status, "the node is stopping", hint));
+        }
+        if let Some(name) = query.volume.as_ref().filter(|_| query.since.is_none())
+            && self.0.volume(name).is_none()
+        {
+            let error = format!("there is no volume {name}");
+            let hint = "`cellfs volume list` lists the volumes";
+            return Err(ApiError::new(StatusCode::NOT_FOUND, error, hint));
+        }
+        let page = self.0.next_events(query, Some(grant)).await;
+        let hint = "since=start sends all retained events; without a cursor, the stream starts now";
+        page.map_err(|error| match error {
+            EventQueryError::Cursor(why @ CursorError::Malformed) => {
+                ApiError::bad_request(why, hint)
+            }
+            EventQueryError::Cursor(why) => ApiError::new(StatusCode::GONE, why, hint),
+            EventQueryError::Failed(failure) => failure.into(),
+        })
+    }
+}
+
+#[async_trait]
+impl MonitoringHost for GatewayBackend {
+    async fn health(&self) -> ApiResult<HealthReport> {
+        Ok(self.0.health().await?)
+    }
+
+    async fn metrics(&self) -> ApiResult<String> {
+        Ok(self.0.metrics().await?)
+    }
+}
