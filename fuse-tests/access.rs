@@ -2,6 +2,7 @@
 
 mod before_accept;
 mod read_only;
+mod scope;
 mod tokens;
 
 use std::path::Path;

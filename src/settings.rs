@@ -1,8 +1,7 @@
 //! The settings of a cell: a replicated map from keys to bytes, without I/O.
 //!
 //! Each key has one signed entry. Of two entries the higher version wins, so nodes that have seen
-//! the same entries agree. `src/node/settings.rs` stores the map and sends it to the members. Every
-//! member, also a read-only one, can read all values.
+//! the same entries agree. `src/node/settings.rs` stores the map and sends it to the members.
 //!
 //! Invariants: a change gets a higher version than the entry that it replaces, whatever the clock
 //! says. A deletion is an entry too and is never dropped, so a stale node cannot revive a value.
@@ -29,6 +28,8 @@ pub const VALUE_BYTES_MAX: usize = 64 << 10;
 pub const LOCAL_BYTES_MAX: usize = 8 << 20;
 /// Largest map. The margin over [`LOCAL_BYTES_MAX`] holds changes made during partitions.
 pub const TOTAL_BYTES_MAX: usize = 32 << 20;
+/// Keys whose values hold credentials. With those, a read-only member could write elsewhere.
+const SECRET_PREFIXES: [&str; 1] = ["mirror/"];
 /// Upper bound of an entry's encoded size without key and value.
 const ENTRY_OVERHEAD_BYTES: usize = 128;
 
@@ -70,6 +71,12 @@ pub struct SettingEntry {
 }
 
 impl SettingEntry {
+    /// Whether the entry must be withheld from read-only members.
+    #[must_use]
+    pub fn is_secret(&self) -> bool {
+        SECRET_PREFIXES.iter().any(|it| self.key.starts_with(it))
+    }
+
     fn signed_bytes(&self, cell: NodeId) -> Vec<u8> {
         let fields = (cell, &self.key, &self.value, self.author, self.version);
         postcard::to_extend(&fields, b"cellfs setting 1\0".to_vec()).unwrap_or_default()

@@ -2,9 +2,9 @@
 
 use serde_json::{Value, json};
 
-use super::{assert_git_refused, create_token, git_url};
+use super::{assert_git_refused, create_token, git_url, request};
 use crate::harness::git::{commit_all, git, init, rev};
-use crate::harness::{TestCluster, fuse};
+use crate::harness::{SOON, TestCluster, fuse, wait_until};
 
 /// Records its input, refuses the word "forbidden", and revokes the token on the word "revoke".
 const SCRIPT: &str = r#"
@@ -57,6 +57,36 @@ fn the_command_sees_a_write_and_may_refuse_it() {
         rev(&node.repo("cell"), &format!("{refused}^{{commit}}")),
         None
     );
+
+    let send =
+        |target: &str, options: &[&str]| request(&node, &token, &format!("/v1/{target}"), options);
+    // A name reaches the command only as data.
+    assert_eq!(send("files/cell/%24(false)%27", &["-d", "fine"]).0, 201);
+    assert_eq!(
+        [&proposal()["path"], &proposal()["size"]],
+        [&json!("$(false)'"), &json!(4)]
+    );
+    for (target, options) in [
+        ("files/cell/file", &["-d", "forbidden"][..]),
+        ("files/cell/file?rename-to=/forbidden", &["-X", "POST"]),
+        ("files/cell/file?copy-to=/forbidden", &["-X", "POST"]),
+        ("files/cell/forbidden?mkdir", &["-X", "POST"]),
+        ("files/cell/forbidden", &["-X", "DELETE"]),
+        ("objects", &["-X", "PUT", "-d", "forbidden"]),
+    ] {
+        let (status, body) = send(target, options);
+        let error = serde_json::from_str::<Value>(&body).unwrap()["error"].clone();
+        assert_eq!((status, error), (403, json!("forbidden")), "{target}");
+    }
+    assert!(node.has("file", "fine") && !node.at("forbidden").exists());
+
+    let server = cluster.node("upstream").serve().start();
+    let upstream = server.url("cell");
+    git(&repo, &["push", "-q", &upstream, "main"]);
+    node.cli(&["mirror", "add", &upstream, "--pull"]);
+    let is_refused = || node.cli(&["status"]).contains("file:forbidden");
+    wait_until(SOON, is_refused, || node.cli(&["status"]));
+    assert_eq!(node.read("file"), "fine");
 
     let words = ["push", &url, "main~:refs/heads/revoke"];
     assert_git_refused(&repo, &words, "revoked during the push");

@@ -2,9 +2,11 @@
 
 use std::io::ErrorKind;
 
-use super::{assert_git_refused, assert_refused, create_token, git_url, wait_for_clone_status};
+use super::{
+    assert_git_refused, assert_refused, create_token, git_url, request, wait_for_clone_status,
+};
 use crate::harness::git::git;
-use crate::harness::{SOON, TestCluster, fuse, wait_converged, wait_until};
+use crate::harness::{SOON, TestCluster, free_port, fuse, wait_converged, wait_until};
 
 #[test]
 fn a_read_only_member_changes_nothing() {
@@ -25,6 +27,9 @@ fn a_read_only_member_changes_nothing() {
     b.wait_for("file", "one");
     // Another member redeems the ticket while the issuer is down.
     let ticket = a.cli(&["invite", "--read-only"]);
+    // Nothing listens on this port, which the harness has reserved.
+    let upstream = format!("http://me:password@127.0.0.1:{}/x.git", free_port());
+    a.cli(&["mirror", "add", &upstream, "--pull"]);
     let token = create_token(&a, "admin --rights admin");
     let a = a.stop();
     let reader = reader.join(&ticket).start();
@@ -35,6 +40,11 @@ fn a_read_only_member_changes_nothing() {
     let refusal = std::fs::write(reader.at("file"), "two").unwrap_err();
     assert_eq!(refusal.kind(), ErrorKind::ReadOnlyFilesystem);
     wait_for_clone_status(&reader, &token, 200);
+    let knows_password = [&b, &reader].map(|node| {
+        let stored = std::fs::read(node.state().join("cell/settings")).unwrap();
+        String::from_utf8_lossy(&stored).contains("password")
+    });
+    assert_eq!(knows_password, [true, false]);
     let file = reader.at("file").display().to_string();
     for words in [
         &["invite"][..],
@@ -51,6 +61,17 @@ fn a_read_only_member_changes_nothing() {
         let output = reader.try_cli(words);
         assert_refused(&output, "read-only member");
         assert_eq!(output.status.code(), Some(5), "{words:?}");
+    }
+    for target in [
+        "/v1/files/cell/file",
+        "/v1/files/cell/file?consistency=leader",
+        "/v1/objects",
+    ] {
+        let (status, body) = request(&reader, &token, target, &["-X", "PUT", "-d", "two"]);
+        assert!(
+            status == 403 && body.contains("read-only member"),
+            "{target}: {body}"
+        );
     }
     let clone = cluster.dir("clone");
     git(&clone, &["clone", "-q", &git_url(&reader, &token), "."]);

@@ -80,15 +80,18 @@ impl AccessGrant {
     /// # Errors
     /// Returns the refusal, which is the same whether or not the volume exists.
     pub fn require_whole_volume(&self, volume: &VolumeName) -> Result<(), String> {
-        let cause = match self.covers(volume, &self.path) {
+        let why = match self.covers(volume, &self.path) {
             true if self.path.is_root() => return Ok(()),
-            true => "is confined to a path, but a commit covers the whole tree. Use /v1/files",
-            false => "is for another volume. Use that volume",
+            true => {
+                "this token is confined to a path, but a commit covers the whole tree: use \
+                 /v1/files, or run `cellfs token create NAME` without --path"
+            }
+            false => {
+                "this token is for another volume: `cellfs token create NAME --volume VOLUME` \
+                 prints a token for this one"
+            }
         };
-        Err(format!(
-            "this token {cause}, or create a token without --path: cellfs token create NAME \
-             --volume {volume}"
-        ))
+        Err(why.to_owned())
     }
 
     /// Tells a client that may not write how to get write access.

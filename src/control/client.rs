@@ -128,6 +128,12 @@ impl ControlClient {
         let answer: ResponseLine = serde_json::from_slice(&answer)
             .map_err(|e| CommandError::failed(format!("the node's response is malformed: {e}")))?;
         if let Some(failure) = answer.error {
+            if failure.what.contains("this node knows: unknown variant") {
+                return Err(
+                    CommandError::usage("the running node is too old for this command")
+                        .hint("upgrade it to this program: cellfs restart"),
+                );
+            }
             return Err(failure);
         }
         serde_json::from_value(answer.ok.unwrap_or(serde_json::Value::Null)).map_err(|e| {

@@ -260,7 +260,9 @@ async fn offer(peers: &PeerNetwork, peer: NodeId, settings: &CellSettings) -> io
         send.finish();
         return Ok(true);
     };
-    write_frame(&mut send, &settings.missing_from(&known)).await?;
+    let mut missing = settings.missing_from(&known);
+    missing.retain(|entry| !entry.is_secret() || peers.may_write(peer));
+    write_frame(&mut send, &missing).await?;
     send.finish();
     read_frame(&mut receive).await
 }

@@ -31,10 +31,12 @@ pub(super) fn method_label(method: &Method) -> &'static str {
 
 impl ApiGateway {
     fn authorize_monitoring(&self, request: &ApiRequest) -> ApiResult<()> {
-        if request.peer.is_local() && host_is_localhost_or_ip(&request.head.headers) {
-            return Ok(());
-        }
-        let grant = self.authorize(request)?;
+        let is_open = request.peer.is_local() && host_is_localhost_or_ip(&request.head.headers);
+        // A scoped token is refused on loopback too, where a proxy may pass it on.
+        let grant = match self.authorize(request) {
+            Err(_) if is_open => return Ok(()),
+            grant => grant?,
+        };
         if !grant.is_unscoped() {
             return Err(ApiError::forbidden(
                 "the answer describes the whole node, and the token covers only a part",

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::Response;
 use hyper::body::{Body, Frame, SizeHint};
+use hyper::header::CONTENT_TYPE;
 
 use super::{NodeEndpoints, ResponseBody};
 
@@ -21,7 +22,10 @@ pub(super) fn guard(
     token: Option<String>,
     endpoints: &Arc<dyn NodeEndpoints>,
 ) -> Response<ResponseBody> {
-    let Some(token) = token.filter(|_| response.status().is_success()) else {
+    // The hooks of a push check the token, and the client must learn their verdict.
+    let media_type = response.headers().get(CONTENT_TYPE);
+    let is_push = media_type.is_some_and(|t| t == "application/x-git-receive-pack-result");
+    let Some(token) = token.filter(|_| response.status().is_success() && !is_push) else {
         return response;
     };
     response.map(|body| {

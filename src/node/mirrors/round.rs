@@ -15,6 +15,7 @@ use crate::base::sync::lock;
 use crate::control::failure::CommandError;
 use crate::mirror::remote::{MirrorError, MirrorRemote, RemoteRefs};
 use crate::node::NodeInner;
+use crate::node::before_accept::WriteProposal;
 use crate::store::objects::ObjectStore;
 use crate::volume::{RequestedRefUpdate, UpstreamRelation, Volume, VolumeResult};
 
@@ -223,6 +224,10 @@ impl<'a> MirrorRound<'a> {
         if updates.is_empty() {
             return Ok(false);
         }
+        let proposal = WriteProposal::new("push", volume.name(), "mirror");
+        let proposal = proposal.with_refs(&updates, volume.repo().path(), None);
+        let verdict = self.node.before_accept(&proposal).await;
+        verdict.map_err(|why| MirrorError(format!("--before-accept refuses the pull: {why}")))?;
         if self.node.leaving.load(Ordering::SeqCst) {
             return Err(MirrorError("this node is leaving the cell".to_owned()));
         }
