@@ -201,7 +201,6 @@ fn members_log_and_conflicts_print_text_and_json() {
     let refused = home.run(&["admit", "XX-99"]);
     assert_eq!((refused.code, refused.out.as_str()), (5, ""));
     home.ok(&["forget", "def456"]);
-    home.ok(&["leave"]);
     let path = format!("{}/src/../a b", home.mnt());
     let log = home.json(&["log", &path, "-n", "7", "--json"]);
     assert_eq!(log["log"][0]["summary"], "cell a b 7");

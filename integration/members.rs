@@ -118,6 +118,8 @@ fn the_last_member_must_confirm_and_can_start_a_new_cell() {
     assert_fails(&a.try_cli(&["leave"]), 1, "--force");
     a.write("kept", "1");
     a.cli(&["leave", "--force"]);
+    let holder = cellfs::control::lock::StateLock::holder(a.state());
+    assert_eq!(holder, None, "the next mount would find the state in use");
     a.terminate();
     assert_fails(
         &harness::cellfs(&setup.state, &["serve", "--listen", "127.0.0.1:0"]),

@@ -90,6 +90,11 @@ pub(super) fn umount(args: &UmountArgs) -> CommandResult<()> {
 
 fn stop_node(state: &Path) -> CommandResult<()> {
     ControlClient::connect(state)?.shutdown()?;
+    wait_for_node_exit(state)
+}
+
+/// Waits until a stopping node has released the state directory, so that a new node can start.
+pub(super) fn wait_for_node_exit(state: &Path) -> CommandResult<()> {
     let begin = Instant::now();
     while let Some(pid) = StateLock::holder(state) {
         if begin.elapsed() > SHUTDOWN_TIMEOUT {
