@@ -1,12 +1,13 @@
 #!/usr/bin/env bash
 # Runs the named benchmarks, by default files, large, derive and growth.
 #
-#   packaging/bench.sh [files] [large] [reader] [derive] [growth] [mount] [big] [http]
+#   packaging/bench.sh [files] [large] [no-sha] [reader] [derive] [growth] [mount] [big] [http]
 #
 # files   Replicates 5,000 files and small edits with cellfs, an rsync daemon and Syncthing, on
 #         loopback. A tool that is not available is skipped.
 # large   Does the same with a 1 GiB file and a 4 KiB edit. Counts all loopback traffic, so nothing
 #         else should use that device.
+# no-sha  Repeats `large` as on an x86-64 processor without SHA instructions, for all three tools.
 # reader  Reads a remote 1 GiB file through the folder, by id, and after pinning.
 # derive  Merges changes to a tree of 100,000 files, and compares with git merge-tree.
 # growth  Measures the disk space of 10,000 one-line edits, before and after cellfs gc.
@@ -74,7 +75,7 @@ if wanted http; then
         --ignored --exact --nocapture bench::http::beside_nginx
 fi
 
-if wanted files || wanted large; then
+if wanted files || wanted large || wanted no-sha; then
     cargo build --release --locked --quiet
 
     # Unpack Debian's package instead of installing it, so that no service starts.
@@ -96,6 +97,15 @@ if wanted files || wanted large; then
         CELLFS_TEST_PROGRAM=$target/release/cellfs cargo test --locked --quiet --test integration -- \
             --ignored --exact --nocapture "$each"
     done
+
+    if wanted no-sha; then
+        packaging/without-sha.sh "$target/release/cellfs" "$target/cellfs-without-sha"
+        machine
+        # The first two variables affect Syncthing. rsync does not use SHA-256.
+        STHASHING=standard GODEBUG=cpu.sha=off CELLFS_TEST_PROGRAM=$target/cellfs-without-sha \
+            cargo test --locked --quiet --test integration -- \
+            --ignored --exact --nocapture bench::large::a_large_file_beside_rsync_and_syncthing
+    fi
 fi
 
 # These benchmarks call the library directly, so the test program needs a release build.
