@@ -8,7 +8,8 @@
 use std::sync::Arc;
 
 use crate::base::clock;
-use crate::base::name::EntryName;
+use crate::base::limit::SYMLINK_BYTES_MAX;
+use crate::base::name::{EntryName, InvalidName};
 use crate::merge::visible::EntryRole;
 use crate::record::change::MetadataUpdate as Field;
 use crate::record::model::FileKind;
@@ -277,6 +278,11 @@ impl VolumeFs {
         }
         let data = i.data.clone();
         drop(table);
+        // git accepts a target of any length, but the kernel rejects such a reply.
+        if data.len() > SYMLINK_BYTES_MAX as u64 {
+            let len = usize::try_from(data.len()).unwrap_or(usize::MAX);
+            return Err(InvalidName::TooLong(len).into());
+        }
         self.volume.read(&data, 0, u32::MAX)
     }
 
