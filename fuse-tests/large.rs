@@ -1,7 +1,7 @@
 //! Large files on real nodes: transfers, edits, sparse files, kills and unavailable content.
 
 use std::fs::{self, File};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -261,4 +261,49 @@ fn unavailable_content_fails_without_blocking_other_files() {
     // Rewriting the file makes the content available again.
     a.write("large", &bytes);
     wait_for_bytes(&b, "large", &bytes);
+}
+
+#[test]
+fn a_small_change_is_previewed_and_can_be_edited_further_without_a_conflict() {
+    /// A version that arrives as a commit gets an inode number below this.
+    const FIRST_ALLOCATED_INODE: u64 = 1 << 63;
+    if !harness::fuse() {
+        return;
+    }
+    let lab = TestCluster::new();
+    let nodes = lab.cell(2);
+    let open = |node: &RunningNode, reads| {
+        let file = (File::options().read(reads).write(true)).open(node.at("large"));
+        file.expect("opened")
+    };
+    // Holes keep the file cheap. 128 MiB is the smallest size that gets previews.
+    let file = File::create(nodes[0].at("large")).expect("made");
+    file.set_len(128 * MIB as u64).expect("resized");
+    drop(file);
+    nodes[0].wait_committed();
+    wait_converged(&[&nodes[0], &nodes[1]], "cell", SOON);
+    let mut text: Vec<u8> = Vec::new();
+    for (writer, reader) in [(0, 1), (1, 0)] {
+        // Opening for reading too selects passthrough.
+        let written = open(&nodes[writer], writer == 0).write_all_at(b"edit", text.len() as u64);
+        written.expect("written");
+        text.extend(b"edit");
+        let path = nodes[reader].at("large");
+        let shows_text = || {
+            let mut found = vec![0; text.len()];
+            let read = File::open(&path).and_then(|file| file.read_exact_at(&mut found, 0));
+            read.is_ok() && found == text
+        };
+        wait_until(LONG, shows_text, || "the change".to_owned());
+        let inode = fs::metadata(&path).expect("there").ino();
+        assert!(
+            inode >= FIRST_ALLOCATED_INODE,
+            "no preview on node {reader}"
+        );
+    }
+    nodes[1].wait_committed();
+    wait_converged(&[&nodes[0], &nodes[1]], "cell", SOON);
+    for node in &nodes {
+        assert_eq!(fs::read_dir(node.at("")).expect("listed").count(), 1);
+    }
 }

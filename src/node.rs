@@ -25,6 +25,7 @@ use crate::peers::{NodeKey, PeerNetwork};
 use crate::replicator::HeadAnnouncement;
 use crate::transfer;
 use crate::volume::attribute_scan::AttributeScanner;
+use crate::volume::preview_table::FilePreview;
 use crate::volume::view::HeadInfo;
 use crate::volume::{AuthorIdentity, CommitListener, Volume};
 
@@ -55,6 +56,7 @@ mod mounts;
 mod objects;
 mod observer_host;
 mod peer_lag;
+mod previews;
 mod read_only;
 mod reconnect;
 mod replicas;
@@ -149,6 +151,7 @@ impl std::fmt::Debug for NodeInner {
 /// Forwards a volume's commits to the replicator and the event log.
 struct CommitForwarder {
     events: Arc<events::EventService>,
+    node: std::sync::Weak<NodeInner>,
     replicator: mpsc::Sender<replicate::ReplicatorMessage>,
 }
 
@@ -162,6 +165,18 @@ impl CommitListener for CommitForwarder {
         let m = replicate::ReplicatorMessage::Committed(volume.clone(), head.clone(), pack);
         if self.replicator.blocking_send(m).is_err() {
             tracing::debug!("commit not announced: the replicator has stopped");
+        }
+    }
+
+    fn wants_previews(&self) -> bool {
+        self.node
+            .upgrade()
+            .is_some_and(|node| node.has_connected_peers())
+    }
+
+    fn previewed(&self, volume: &VolumeName, preview: FilePreview) {
+        if let Some(node) = self.node.upgrade() {
+            node.flood_preview(volume, preview);
         }
     }
 }
@@ -214,8 +229,9 @@ impl NodeInner {
             node: self.id(),
             name: self.options.name.clone(),
         };
-        let outlet = Arc::new(CommitForwarder {
+        let listener = Arc::new(CommitForwarder {
             events: self.events.clone(),
+            node: self.me.clone(),
             replicator: self.replicator.clone(),
         });
         let dir = self.volumes_dir().join(name.as_str());
@@ -224,7 +240,7 @@ impl NodeInner {
             true => Volume::open_after_handover,
             false => Volume::open_with_threshold,
         };
-        let v = open(&dir, name.clone(), identity, outlet, LARGE_FILE_THRESHOLD)
+        let v = open(&dir, name.clone(), identity, listener, LARGE_FILE_THRESHOLD)
             .map_err(|e| CommandError::failed(format!("volume {name} cannot be opened: {e}")))?;
         if self.is_read_only {
             v.refuse_commits();

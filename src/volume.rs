@@ -58,6 +58,9 @@ pub mod overlay_file;
 mod passthrough;
 pub mod paths;
 mod prehash;
+mod preview;
+mod preview_source;
+pub mod preview_table;
 mod publish;
 mod push;
 mod read_only;
@@ -80,6 +83,7 @@ use chain::{CommitContext, CommitStorage};
 use error::VolumeError;
 use inode_table::{CacheInvalidation, InodeTable, LookupContext};
 use numbers::BranchCounters;
+use preview_table::FilePreview;
 use view::{HeadInfo, View};
 
 pub use crate::base::ref_update::RequestedRefUpdate;
@@ -118,6 +122,14 @@ pub trait CommitListener: Send + Sync {
 
     /// Called when heads of other nodes have changed the view.
     fn admitted(&self, _volume: &VolumeName) {}
+
+    /// Returns whether any peer would receive a preview.
+    fn wants_previews(&self) -> bool {
+        false
+    }
+
+    /// Called when a small change of a large file is durable, before the file is hashed.
+    fn previewed(&self, _volume: &VolumeName, _preview: FilePreview) {}
 }
 
 /// The local node as an author of commits.

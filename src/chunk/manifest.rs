@@ -427,6 +427,16 @@ pub fn write<E>(
 /// and SHA-256.
 #[must_use]
 pub fn head_id(file: &ChunkedFile) -> Oid {
+    head_and_top_ids(file).0
+}
+
+/// Computes the id of the top tree, which identifies the chunks and ignores the SHA-256.
+#[must_use]
+pub fn top_id(file: &ChunkedFile) -> Oid {
+    head_and_top_ids(file).1
+}
+
+fn head_and_top_ids(file: &ChunkedFile) -> (Oid, Oid) {
     let mut put = |kind, bytes: Vec<u8>| {
         let kind = match kind {
             ManifestNodeKind::Blob => gix::object::Kind::Blob,
@@ -437,7 +447,7 @@ pub fn head_id(file: &ChunkedFile) -> Oid {
         Ok::<_, Infallible>(id.unwrap_or_else(|_| Oid::null(gix::hash::Kind::Sha1)))
     };
     match write(file, &mut put) {
-        Ok((head, _)) => head,
+        Ok(ids) => ids,
         Err(never) => match never {},
     }
 }

@@ -21,8 +21,8 @@ impl VolumeFs {
     /// Whether a read would update the inode's access time.
     #[must_use]
     pub fn is_access_due(&self, ino: InodeNumber) -> bool {
-        let live = self.volume.lock();
-        (live.inodes.get(&ino)).is_some_and(|inode| is_due(&inode.attr, clock::now_ns()))
+        let table = self.volume.lock();
+        (table.inodes.get(&ino)).is_some_and(|inode| is_due(&inode.attr, clock::now_ns()))
     }
 
     /// Sets the inode's access time to now.

@@ -143,7 +143,9 @@ impl VolumeFs {
                 data::overwrite(&mut table, ino, at, &zeros)?;
             }
             InodeContent::Overlay(s) => end = zero_range(&*s.writer()?, at, end, mode)?,
-            InodeContent::None | InodeContent::Blob { .. } => return Err(VolumeError::IsDir),
+            InodeContent::None | InodeContent::Blob { .. } | InodeContent::Preview(_) => {
+                return Err(VolumeError::IsDir);
+            }
         }
         self.mark_written(&mut table, ino)?;
         Ok(end)

@@ -30,6 +30,12 @@ impl VolumeFs {
             .retry_with_fetch(|| self.volume.read(&data, at, len))
     }
 
+    /// Returns whether a change of the file would wait for a peer's commit.
+    #[must_use]
+    pub fn awaits_commit(&self, ino: InodeNumber) -> bool {
+        self.volume.lock().awaits_commit(ino)
+    }
+
     /// Implements [`VolumeFs::may_need_fetch`] for the inode table.
     pub(super) fn table_may_wait(&self, ino: InodeNumber) -> bool {
         let data = {
@@ -101,7 +107,9 @@ impl VolumeFs {
             InodeContent::Overlay(s) => {
                 n = write_at(&*s.writer()?, bytes, at)?;
             }
-            InodeContent::None | InodeContent::Blob { .. } => return Err(VolumeError::IsDir),
+            InodeContent::None | InodeContent::Blob { .. } | InodeContent::Preview(_) => {
+                return Err(VolumeError::IsDir);
+            }
         }
         self.mark_written(&mut table, ino)?;
         drop(table);
@@ -149,7 +157,7 @@ impl VolumeFs {
                     self.volume.sync_overlay(&s)?;
                     prepared.synced = Some(s);
                 }
-                InodeContent::Memory(_) | InodeContent::Blob { .. }
+                InodeContent::Memory(_) | InodeContent::Blob { .. } | InodeContent::Preview(_)
                     if needs_overlay(&i.data, end) && !prepared.is_copy_of(i) =>
                 {
                     let data = i.data.clone();
@@ -190,6 +198,11 @@ impl VolumeFs {
         for _ in 0..WRITER_RETRIES_MAX {
             let mut table = self.volume.lock();
             let inos = select_inodes(&mut table)?;
+            if let Some(ino) = inos.iter().find(|ino| table.awaits_commit(**ino)) {
+                drop(table);
+                self.volume.await_previewed_commit(*ino)?;
+                continue;
+            }
             for ino in &inos {
                 table.detect_writes(*ino);
             }
@@ -241,7 +254,9 @@ impl VolumeFs {
                 unjournaled = s.needs_journal_entry().then(|| s.clone());
                 patches.push(JournalPatch::Overlay { id, file: s.number });
             }
-            InodeContent::Memory(_) | InodeContent::Blob { .. } if needs_overlay(&i.data, end) => {
+            InodeContent::Memory(_) | InodeContent::Blob { .. } | InodeContent::Preview(_)
+                if needs_overlay(&i.data, end) =>
+            {
                 let copy = prepared.copy.map(|(_, s)| s);
                 let copy = copy.ok_or(VolumeError::Invalid(
                     "the file's content changed while the write was prepared",
@@ -250,7 +265,7 @@ impl VolumeFs {
                 patches.push(JournalPatch::Overlay { id, file });
                 data = Some(InodeContent::Overlay(copy));
             }
-            InodeContent::Blob { .. } => {
+            InodeContent::Blob { .. } | InodeContent::Preview(_) => {
                 let bytes = self.volume.read(&i.data.clone(), 0, u32::MAX)?;
                 data = Some(InodeContent::Memory(Arc::new(bytes)));
             }
@@ -344,8 +359,10 @@ impl VolumeFs {
         let is_frozen = matches!(&i.data, InodeContent::Overlay(s) if s.is_frozen());
         let (id, removed) = (i.id(), i.removed);
         let is_first = (needs_open_patch(i) || is_frozen && !removed) && !passthrough;
-        let starts_empty =
-            len == 0 && (is_first || is_frozen || matches!(i.data, InodeContent::Blob { .. }));
+        let starts_empty = len == 0
+            && (is_first
+                || is_frozen
+                || matches!(i.data, InodeContent::Blob { .. } | InodeContent::Preview(_)));
         let starts_empty = starts_empty && !passthrough;
         let mut patches = Vec::new();
         if len == 0 && is_first {
@@ -373,7 +390,9 @@ impl VolumeFs {
                 }
                 s.writer()?.set_len(len)?;
             }
-            InodeContent::None | InodeContent::Blob { .. } => return Err(VolumeError::IsDir),
+            InodeContent::None | InodeContent::Blob { .. } | InodeContent::Preview(_) => {
+                return Err(VolumeError::IsDir);
+            }
         }
         self.mark_written(table, ino)?;
         // No close follows a `truncate` by path, so mark the file as ready now.
@@ -444,6 +463,7 @@ impl PreparedWrite {
         match (self.copy.as_ref().map(|(d, _)| d), &i.data) {
             (Some(InodeContent::Memory(a)), InodeContent::Memory(b)) => Arc::ptr_eq(a, b),
             (Some(InodeContent::Blob { id: a, .. }), InodeContent::Blob { id: b, .. }) => a == b,
+            (Some(InodeContent::Preview(a)), InodeContent::Preview(b)) => a == b,
             _ => false,
         }
     }
@@ -458,8 +478,7 @@ fn needs_open_patch(i: &VolumeInode) -> bool {
 
 /// Returns whether a write up to offset `end` requires an overlay file.
 fn needs_overlay(data: &InodeContent, end: u64) -> bool {
-    let chunked = matches!(data, InodeContent::Blob { chunked: true, .. });
-    chunked || data.len().max(end) > SMALL_FILE_BYTES_MAX
+    data.manifest().is_some() || data.len().max(end) > SMALL_FILE_BYTES_MAX
 }
 
 /// Marks an inode's writes as ready to commit. Returns whether the inode is dirty.

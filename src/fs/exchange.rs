@@ -25,6 +25,7 @@ impl VolumeFs {
         let (old, new) = (EntryName::new(old)?, EntryName::new(new)?);
         self.check_name_writable(from, &old)?;
         self.check_name_writable(to, &new)?;
+        let before = [self.resolve_ids(from, &old)?, self.resolve_ids(to, &new)?];
         let mut table = self.lock_for_name_change(|table: &mut InodeTable| {
             let both = [
                 self.resolve_as_primary(table, from, &old)?,
@@ -77,7 +78,8 @@ impl VolumeFs {
             self.name_notice(&table, (from, &old), Some(one), Some(other)),
             self.name_notice(&table, (to, &new), Some(other), Some(one)),
         ];
-        self.names_changed(table, [(from, old), (to, new)], notices, now);
+        let is_outdated = before.map(|ids| ids.map(|(ino, _)| ino)) != [Some(one), Some(other)];
+        self.names_changed(table, [(from, old), (to, new)], notices, now, is_outdated);
         Ok(())
     }
 }

@@ -342,13 +342,15 @@ impl VolumeFs {
     }
 
     /// Finishes an operation on two names: updates the directories, wakes the worker and
-    /// invalidates caches.
+    /// invalidates caches. `is_outdated` means that a remote version took a name during a wait, so
+    /// the calling kernel has moved the wrong inode.
     pub(super) fn names_changed(
         &self,
         mut table: MutexGuard<'_, InodeTable>,
         names: [(InodeNumber, EntryName); 2],
         notices: [Option<CacheInvalidation>; 2],
         now: i64,
+        is_outdated: bool,
     ) {
         for (dir, _) in &names {
             table.touch_dir(*dir, now);
@@ -356,6 +358,10 @@ impl VolumeFs {
         drop(table);
         self.volume.wake();
         let entry = |(dir, name)| CacheInvalidation::Entry { dir, name };
+        if is_outdated {
+            let entries = names.clone().map(entry).to_vec();
+            self.volume.invalidate_mounts(None, entries);
+        }
         let notices = notices.into_iter().flatten();
         self.invalidate_other_mounts(notices.chain(names.map(entry)).collect());
     }

@@ -77,6 +77,11 @@ impl VolumeFs {
         let mut ready = PreparedOpen::default();
         loop {
             let mut table = self.volume.lock();
+            if access.write && table.awaits_commit(ino) {
+                drop(table);
+                self.volume.await_previewed_commit(ino)?;
+                continue;
+            }
             let i = table.inode_mut(ino)?;
             if i.kind == FileKind::Dir {
                 return Err(VolumeError::IsDir);
@@ -260,7 +265,7 @@ impl VolumeFs {
                 ready.copied = Some((m.clone(), s.clone()));
                 s
             }
-            InodeContent::None => return Ok(()),
+            InodeContent::None | InodeContent::Preview(_) => return Ok(()),
         };
         if write {
             self.volume.sync_overlay(&s)?;
@@ -296,8 +301,7 @@ impl VolumeFs {
     #[must_use]
     pub fn is_chunked(&self, ino: InodeNumber) -> bool {
         let table = self.volume.lock();
-        (table.inodes.get(&ino))
-            .is_some_and(|i| matches!(i.data, InodeContent::Blob { chunked: true, .. }))
+        (table.inodes.get(&ino)).is_some_and(|i| i.data.manifest().is_some())
     }
 
     /// Whether a program has the file open for writing through passthrough.

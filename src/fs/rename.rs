@@ -61,46 +61,49 @@ impl VolumeFs {
         self.check_name_writable(from, &old)?;
         self.check_name_writable(to, &new)?;
         let seen = self.target_at_request(to, &new)?;
-        let mut live = self.lock_for_name_change(|live| {
+        let source = self.resolve_ids(from, &old)?.map(|(ino, _)| ino);
+        let mut table = self.lock_for_name_change(|table| {
             let both = [
-                self.resolve_as_primary(live, to, &new)?,
-                self.resolve_as_primary(live, from, &old)?,
+                self.resolve_as_primary(table, to, &new)?,
+                self.resolve_as_primary(table, from, &old)?,
             ];
             Ok(both.into_iter().flatten().collect())
         })?;
-        let op = self.find_operands(&mut live, (from, &old), (to, &new), mode, &seen)?;
+        let op = self.find_operands(&mut table, (from, &old), (to, &new), mode, &seen)?;
         if op.target == Some(op.moved) {
             return Ok(());
         }
-        self.check_rename(&live, &op, mode)?;
+        self.check_rename(&table, &op, mode)?;
         let now = clock::now_ns();
-        let (effect, mut patches) = self.plan_rename(&mut live, &op, seen)?;
+        let (effect, mut patches) = self.plan_rename(&mut table, &op, seen)?;
         for dir in std::iter::once(from).chain((to != from).then_some(to)) {
             patches.push(JournalPatch::Meta(RecordChange::Field {
-                id: live.inode(dir)?.id(),
+                id: table.inode(dir)?.id(),
                 field: Field::SetMtime(now),
             }));
         }
-        let entry = self.volume.log(&mut live, patches)?;
+        let entry = self.volume.log(&mut table, patches)?;
         let notices = [
-            self.name_notice(&live, op.from, Some(op.moved), None),
-            self.name_notice(&live, op.to, op.target, Some(op.moved)),
+            self.name_notice(&table, op.from, Some(op.moved), None),
+            self.name_notice(&table, op.to, op.target, Some(op.moved)),
         ];
-        self.apply_rename(&mut live, &op, effect, entry, now)?;
-        self.names_changed(live, [(from, old), (to, new)], notices, now);
+        self.apply_rename(&mut table, &op, effect, entry, now)?;
+        let is_outdated = source != Some(op.moved);
+        self.names_changed(table, [(from, old), (to, new)], notices, now, is_outdated);
         Ok(())
     }
 
     fn target_at_request(&self, dir: InodeNumber, name: &EntryName) -> FsResult<TargetAtRequest> {
-        let mut live = self.volume.lock();
-        let Some(ino) = live.child(self.volume.cx(), dir, name)? else {
+        let mut table = self.volume.lock();
+        let Some(ino) = table.child(self.volume.cx(), dir, name)? else {
             return Ok(TargetAtRequest {
                 file: None,
                 shown: None,
             });
         };
-        let inode = live.inode(ino)?;
-        let has_other_writer = live.other_writer(ino).is_some() && live.is_metadata_committed(ino);
+        let inode = table.inode(ino)?;
+        let has_other_writer =
+            table.other_writer(ino).is_some() && table.is_metadata_committed(ino);
         Ok(TargetAtRequest {
             file: Some((ino, inode.id())),
             shown: has_other_writer.then(|| inode.shown.clone()),
@@ -109,22 +112,23 @@ impl VolumeFs {
 
     fn find_operands<'a>(
         &self,
-        live: &mut InodeTable,
+        table: &mut InodeTable,
         from: (InodeNumber, &'a EntryName),
         to: (InodeNumber, &'a EntryName),
         mode: RenameMode,
         seen: &TargetAtRequest,
     ) -> FsResult<RenameOperands<'a>> {
-        let target = self.resolve_as_primary(live, to.0, to.1)?;
+        let target = self.resolve_as_primary(table, to.0, to.1)?;
         let moved = self
-            .resolve_as_primary(live, from.0, from.1)?
+            .resolve_as_primary(table, from.0, from.1)?
             .ok_or(VolumeError::NotFound)?;
-        if live.inode(to.0)?.removed {
+        if table.inode(to.0)?.removed {
             return Err(VolumeError::NotFound);
         }
         let is_unseen = |t: InodeNumber| {
-            !is_same_file(live, t, seen.file)
-                || (is_unseen_version(live, t, seen.file) && !save::is_editor_save(live, moved, t))
+            !is_same_file(table, t, seen.file)
+                || (is_unseen_version(table, t, seen.file)
+                    && !save::is_editor_save(table, moved, t))
         };
         let latecomer =
             target.filter(|t| mode == RenameMode::Replace && *t != moved && is_unseen(*t));
@@ -139,24 +143,24 @@ impl VolumeFs {
 
     fn check_rename(
         &self,
-        live: &InodeTable,
+        table: &InodeTable,
         op: &RenameOperands<'_>,
         mode: RenameMode,
     ) -> FsResult<()> {
         if op.target.is_some() && mode == RenameMode::NoReplace {
             return Err(VolumeError::Exists);
         }
-        let is_dir = live.inode(op.moved)?.kind == FileKind::Dir;
-        if is_dir && is_inside(live, op.to.0, op.moved) {
+        let is_dir = table.inode(op.moved)?.kind == FileKind::Dir;
+        if is_dir && is_inside(table, op.to.0, op.moved) {
             return Err(VolumeError::Invalid("a directory cannot move into itself"));
         }
         let Some(target) = op.target else {
             return Ok(());
         };
-        match (is_dir, live.inode(target)?.kind == FileKind::Dir) {
+        match (is_dir, table.inode(target)?.kind == FileKind::Dir) {
             (true, false) => Err(VolumeError::NotDir),
             (false, true) => Err(VolumeError::IsDir),
-            (true, true) if !live.list(self.volume.cx(), target)?.is_empty() => {
+            (true, true) if !table.list(self.volume.cx(), target)?.is_empty() => {
                 Err(VolumeError::NotEmpty)
             }
             _ => Ok(()),
@@ -165,31 +169,31 @@ impl VolumeFs {
 
     fn plan_rename(
         &self,
-        live: &mut InodeTable,
+        table: &mut InodeTable,
         op: &RenameOperands<'_>,
         seen: TargetAtRequest,
     ) -> FsResult<(RenameEffect, Vec<JournalPatch>)> {
         let Some(file) = op
             .target
-            .filter(|t| save::is_editor_save(live, op.moved, *t))
+            .filter(|t| save::is_editor_save(table, op.moved, *t))
         else {
-            let changes = self.move_changes(live, (op.moved, op.target), op.to)?;
+            let changes = self.move_changes(table, (op.moved, op.target), op.to)?;
             let new_id = created_file_id(&changes);
             return Ok((
                 RenameEffect::Move { new_id },
                 changes.into_iter().map(JournalPatch::Meta).collect(),
             ));
         };
-        let over = Box::new(version_saved_over(live, file, op.to, seen)?);
-        let mut patches = self.save_patches(live, op.moved, (file, &over))?;
+        let over = Box::new(version_saved_over(table, file, op.to, seen)?);
+        let mut patches = self.save_patches(table, op.moved, (file, &over))?;
         // Further passthrough writes to the replaced inode are discarded.
-        patches.extend(Volume::take_unbind_patch(live, file));
+        patches.extend(Volume::take_unbind_patch(table, file));
         Ok((RenameEffect::Save { file, over }, patches))
     }
 
     fn apply_rename(
         &self,
-        live: &mut InodeTable,
+        table: &mut InodeTable,
         op: &RenameOperands<'_>,
         effect: RenameEffect,
         since: u64,
@@ -197,28 +201,28 @@ impl VolumeFs {
     ) -> FsResult<()> {
         let ((from, old), (to, new), ino) = (op.from, op.to, op.moved);
         if let Some(latecomer) = op.latecomer {
-            live.inode_mut(latecomer)?.unbind(to, new);
-            live.stale.insert((to, new.clone()));
+            table.inode_mut(latecomer)?.unbind(to, new);
+            table.stale.insert((to, new.clone()));
         }
         match effect {
-            RenameEffect::Save { file, over } => save::take_over(live, ino, (file, *over), now)?,
+            RenameEffect::Save { file, over } => save::take_over(table, ino, (file, *over), now)?,
             RenameEffect::Move { new_id } => {
                 match op.target {
-                    Some(target) => live.mark_removed(target, now),
-                    None => save::note_vacated_name(&self.volume, live, ino, op.from, Some(op.to)),
+                    Some(target) => table.mark_removed(target, now),
+                    None => save::note_vacated_name(&self.volume, table, ino, op.from, Some(op.to)),
                 }
-                live.mark_moved(ino, to, new.clone(), now);
+                table.mark_moved(ino, to, new.clone(), now);
                 if let Some(id) = new_id {
-                    save::split_off_file(live, ino, id)?;
+                    save::split_off_file(table, ino, id)?;
                 }
             }
         }
-        live.set_child(from, old.clone(), ChildEntry::Absent { since });
-        live.set_child(to, new.clone(), ChildEntry::Bound { ino, since });
-        if live.inode(ino)?.kind == FileKind::Dir {
-            live.inode_mut(from)?.subdirs.adjust(-1);
+        table.set_child(from, old.clone(), ChildEntry::Absent { since });
+        table.set_child(to, new.clone(), ChildEntry::Bound { ino, since });
+        if table.inode(ino)?.kind == FileKind::Dir {
+            table.inode_mut(from)?.subdirs.adjust(-1);
             if op.target.is_none() {
-                live.inode_mut(to)?.subdirs.adjust(1);
+                table.inode_mut(to)?.subdirs.adjust(1);
             }
         }
         Ok(())
@@ -228,22 +232,22 @@ impl VolumeFs {
 /// Returns the version that a save replaces. A version committed during the wait is not replaced,
 /// because the editor has not seen it: the two versions are merged.
 fn version_saved_over(
-    live: &mut InodeTable,
+    table: &mut InodeTable,
     file: InodeNumber,
     (dir, name): (InodeNumber, &EntryName),
     seen: TargetAtRequest,
 ) -> FsResult<VisibleEntry> {
-    let now = &live.inode(file)?.shown;
+    let now = &table.inode(file)?.shown;
     let earlier_inode = seen
         .file
         .filter(|(before, _)| *before != file)
-        .and_then(|(before, _)| live.inodes.get(&before));
+        .and_then(|(before, _)| table.inodes.get(&before));
     let earlier = seen
         .shown
         .or_else(|| earlier_inode.map(|i| i.shown.clone()));
     match earlier.filter(|e| e.id() == now.id() && e.versions != now.versions) {
         Some(over) => {
-            live.stale.insert((dir, name.clone()));
+            table.stale.insert((dir, name.clone()));
             Ok(over)
         }
         None => Ok(now.clone()),

@@ -20,6 +20,7 @@ use crate::merge::visible::{EntryRole, VersionRef, VisibleEntry};
 use crate::record::change::{MetadataUpdate as Field, PENDING_DOT, RecordChange};
 use crate::record::model::FileKind;
 use crate::volume::Volume;
+use crate::volume::error::VolumeError;
 use crate::volume::inode::{DirtyState, InodeAttr, InodeContent, InodeNumber, VolumeInode};
 use crate::volume::inode_table::{InodeTable, VacatedName, null_oid};
 use crate::volume::overlay_file::OverlayFile;
@@ -117,6 +118,8 @@ impl VolumeFs {
         };
         match &data {
             InodeContent::None => {}
+            // Only a file that was created through a mount can be an editor's temporary file.
+            InodeContent::Preview(_) => return Err(VolumeError::Stale),
             InodeContent::Blob { id, chunked, .. } => {
                 let kind = if *chunked { FileKind::Large } else { o.kind };
                 patches.push(open(kind, *id));

@@ -31,6 +31,7 @@ mod overlay;
 mod passthrough;
 mod posix;
 mod prehash;
+mod previews;
 mod racing;
 mod random_ops;
 mod saves;

@@ -28,8 +28,8 @@ impl VolumeFs {
     /// # Errors
     /// `Stale` if the inode is unknown.
     pub fn lookup_inode(&self, ino: InodeNumber) -> FsResult<InodeStat> {
-        let mut live = self.volume.lock();
-        let inode = live.inode_mut(ino)?;
+        let mut table = self.volume.lock();
+        let inode = table.inode_mut(ino)?;
         inode.lookups += 1;
         let stat = self.stat_of(inode);
         Ok(InodeStat {
@@ -64,9 +64,9 @@ impl VolumeFs {
     /// a name again; if the directory is restored, it gets a new inode.
     #[must_use]
     pub fn retire_inode(&self, ino: InodeNumber) -> bool {
-        let mut live = self.volume.lock();
-        let view = live.view.clone();
-        let Some(inode) = live.inodes.get_mut(&ino).filter(|i| i.place.is_none()) else {
+        let mut table = self.volume.lock();
+        let view = table.view.clone();
+        let Some(inode) = table.inodes.get_mut(&ino).filter(|i| i.place.is_none()) else {
             return false;
         };
         if inode.kind != FileKind::Dir {
@@ -93,7 +93,7 @@ impl VolumeFs {
     /// to `after`.
     pub(super) fn name_notice(
         &self,
-        live: &InodeTable,
+        table: &InodeTable,
         at: (InodeNumber, &EntryName),
         before: Option<InodeNumber>,
         after: Option<InodeNumber>,
@@ -101,16 +101,16 @@ impl VolumeFs {
         if !self.volume.has_several_mounts() {
             return None;
         }
-        let shown = |ino: Option<InodeNumber>| Some(&live.inodes.get(&ino?)?.shown);
+        let shown = |ino: Option<InodeNumber>| Some(&table.inodes.get(&ino?)?.shown);
         NameChange::between(at, before, shown(before), shown(after)).map(CacheInvalidation::changed)
     }
 
     /// Adds a change event for watchers of other mounts for each file that `stale` lists as
     /// changed.
     pub(super) fn add_write_notices(&self, stale: &mut Vec<CacheInvalidation>) {
-        let live = self.volume.lock();
+        let table = self.volume.lock();
         let inodes = stale.iter().filter_map(|notice| match notice {
-            CacheInvalidation::Content { ino } => live.inodes.get(ino),
+            CacheInvalidation::Content { ino } => table.inodes.get(ino),
             _ => None,
         });
         // A write sets both times; a change of attributes sets only the change time.

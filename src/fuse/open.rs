@@ -70,13 +70,17 @@ impl FuseAdapter {
                 .truncates()
                 .unwrap_or_else(|| self.fs.may_need_fetch(ino));
         }
-        if !(access.write && access.keeps_content && access.passthrough) {
-            return opener.open_file(ino, flags, access, reply);
-        }
-        self.run_or_defer(thread, ino, move |_, may| match may {
+        let answer = move |_: &VolumeFs, admitted| match admitted {
             Ok(()) => opener.open_file(ino, flags, access, reply),
             Err(e) => reply.error(fail("open", ino, &e)),
-        });
+        };
+        if access.write && self.fs.awaits_commit(ino) {
+            self.defer(&self.shared.waiters, thread, answer);
+        } else if access.write && access.keeps_content && access.passthrough {
+            self.run_or_defer(thread, ino, answer);
+        } else {
+            answer(&self.fs, Ok(()));
+        }
     }
 }
 

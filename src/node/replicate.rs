@@ -36,7 +36,7 @@ const ACTIVE_FOR: Duration = Duration::from_secs(5);
 const IDLE_COVER: Duration = Duration::from_secs(5);
 /// Replaces [`SWEEP_INTERVAL`] on an idle node.
 const IDLE_SWEEP: Duration = Duration::from_secs(60);
-/// Format version of flooded and gossiped head announcements.
+/// Format version of flooded and gossiped head announcements. Previews use the next number.
 const VERSION: u8 = 1;
 
 /// The payload flooded once a commit is durable.
@@ -281,6 +281,8 @@ impl ReplicationDriver<'_> {
                 if let Some(CommitBroadcast { head, pack }) = decode(&payload) {
                     let from = author;
                     self.dispatch(ReplicationEvent::Announced { from, head, pack });
+                } else {
+                    self.node.receive_preview(author, &payload);
                 }
             }
             peers::PeerEvent::State { node, key, value } => {

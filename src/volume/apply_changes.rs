@@ -118,6 +118,20 @@ impl Volume {
         let sent = self.work.send(WorkerRequest::Run(job));
         sent.map_err(|_| VolumeError::Stopped)
     }
+
+    /// Like [`Self::queue_on_worker`], but drops `work` if the queue is full.
+    pub(super) fn try_queue_on_worker(
+        &self,
+        work: impl FnOnce(&mut VolumeWorker<'_>) + Send + 'static,
+    ) {
+        if self
+            .work
+            .try_send(WorkerRequest::Run(Box::new(work)))
+            .is_err()
+        {
+            tracing::debug!("dropping an optional job: the worker is busy or has stopped");
+        }
+    }
 }
 
 impl VolumeWorker<'_> {

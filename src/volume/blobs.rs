@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::Write;
 use std::num::NonZeroUsize;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
@@ -22,6 +23,7 @@ use super::{Volume, VolumeResult};
 use crate::base::descriptors::{cache_capacity, open_with_eviction};
 use crate::base::id::Oid;
 use crate::base::sync::lock;
+use crate::chunk::patch;
 use crate::record::model::FileKind;
 use crate::store::objects::{ObjectKind, ObjectStore};
 
@@ -108,6 +110,11 @@ impl Volume {
             InodeContent::None => Ok(Vec::new()),
             InodeContent::Memory(v) => Ok(copy_range(v, at, len)),
             InodeContent::Overlay(s) => read_at(&*s.file()?, at, want),
+            InodeContent::Preview(preview) => {
+                let mut bytes = self.read_large(&preview.base_head, at, len)?;
+                patch::apply(&preview.patches, at, &mut bytes);
+                Ok(bytes)
+            }
             InodeContent::Blob { id, chunked, .. } if *chunked => self.read_large(id, at, len),
             InodeContent::Blob { id, len: size, .. } if *size > LARGE_BYTES => {
                 read_at(&*self.open_cache_file(id)?, at, want)
@@ -242,10 +249,11 @@ impl Volume {
         let number = self.next_overlay_number();
         let overlay = self.adopt_overlay(OverlayFile::create(&self.overlay_dir(), number)?);
         let to = overlay.writer()?;
-        if let InodeContent::Blob { id, chunked, .. } = data
-            && *chunked
-        {
-            self.fetch_and_copy(id, &to)?;
+        if let Some(head) = data.manifest() {
+            self.fetch_and_copy(&head, &to)?;
+            for patch in data.preview().iter().flat_map(|preview| &preview.patches) {
+                to.write_all_at(&patch.bytes, patch.at)?;
+            }
             overlay.set_derived();
             return Ok(overlay);
         }

@@ -21,10 +21,10 @@ const DELAY: Duration = Duration::from_secs(10);
 const PAUSE_FACTOR: u32 = 20;
 
 /// Returns the committed content of an inode, unless a commit is about to read the inode anyway.
-fn committed_content(live: &InodeTable, ino: InodeNumber) -> Option<(FileKind, Oid)> {
-    let inode = live.inodes.get(&ino)?;
+fn committed_content(table: &InodeTable, ino: InodeNumber) -> Option<(FileKind, Oid)> {
+    let inode = table.inodes.get(&ino)?;
     let is_pending =
-        inode.dirty.is_some() || inode.is_new || live.committing_blobs.contains_key(&ino);
+        inode.dirty.is_some() || inode.is_new || table.committing_blobs.contains_key(&ino);
     (!is_pending && !inode.removed).then_some((inode.shown.kind, inode.shown.blob))
 }
 
@@ -42,17 +42,18 @@ fn hash_content(
 impl Volume {
     /// Lists the files whose comparison is due. `is_urgent` ignores delays and polling intervals.
     pub(super) fn due_comparisons(&self, is_urgent: bool) -> Vec<InodeNumber> {
-        let live = self.lock();
+        let table = self.lock();
         let is_due = |ino: &InodeNumber| {
-            let Some(InodeContent::Overlay(file)) = live.inodes.get(ino).map(|i| &i.data) else {
+            let Some(InodeContent::Overlay(file)) = table.inodes.get(ino).map(|i| &i.data) else {
                 return false;
             };
             let delay = || DELAY * u32::from(file.len() > DELAYED_ABOVE_BYTES);
             file.detector.is_comparison_due(None)
-                && committed_content(&live, *ino).is_some()
+                && committed_content(&table, *ino).is_some()
                 && (is_urgent || file.detector.is_comparison_due(Some(delay())))
         };
-        live.write_passthrough
+        table
+            .write_passthrough
             .iter()
             .copied()
             .filter(is_due)
@@ -64,16 +65,16 @@ impl Volume {
         let start = Instant::now();
         let mut compared = Vec::new();
         for &ino in inos.iter().take_while(|_| goes_on()) {
-            let live = self.lock();
-            let data = live.inodes.get(&ino).map(|i| i.data.clone());
-            let content = committed_content(&live, ino);
+            let table = self.lock();
+            let data = table.inodes.get(&ino).map(|i| i.data.clone());
+            let content = committed_content(&table, ino);
             // The reference to the overlay file keeps the inode bound until the result is in.
             let (Some(InodeContent::Overlay(file)), Some((kind, blob))) = (data, content) else {
                 continue;
             };
             file.detector.begin_read();
             let writes = file.write_count();
-            drop(live);
+            drop(table);
             let is_wanted = || goes_on() && file.write_count() == writes;
             let found = hash_content(&file, kind, &is_wanted);
             // A detected write leads to a commit of its own. An unreadable file counts as changed,

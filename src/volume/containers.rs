@@ -57,12 +57,12 @@ impl Volume {
     }
 
     /// Durably links a frozen overlay file into the store as a container. Returns false if the file
-    /// was thawed since `generation`, when `survey` was computed.
+    /// was thawed since `generation`, when `chunked_file` was computed.
     pub(super) fn make_container(
         &self,
         s: &Arc<OverlayFile>,
         generation: u64,
-        survey: &ChunkedFile,
+        chunked_file: &ChunkedFile,
     ) -> VolumeResult<bool> {
         let chunks = self.chunks()?;
         self.sync_overlay(s)?;
@@ -78,7 +78,7 @@ impl Volume {
             _ => {}
         }
         fs::hard_link(s.path(), &link)?;
-        let adopted = chunks.adopt(&link, survey, true);
+        let adopted = chunks.adopt(&link, chunked_file, true);
         let adopted = match adopted {
             Ok(adopted) => adopted,
             Err(e) => {
@@ -88,9 +88,9 @@ impl Volume {
         };
         // If the store already had the content, the overlay file was not linked.
         if adopted == AdoptOutcome::Container {
-            let head = manifest::head_id(survey);
-            *freeze_state = FreezeState::Container(survey.sha256, head);
-            lock(&self.large.claimed).insert((survey.sha256, head), Arc::downgrade(s));
+            let head = manifest::head_id(chunked_file);
+            *freeze_state = FreezeState::Container(chunked_file.sha256, head);
+            lock(&self.large.claimed).insert((chunked_file.sha256, head), Arc::downgrade(s));
         }
         Ok(true)
     }
@@ -247,12 +247,12 @@ impl Volume {
         };
         if s.container_id().is_none() {
             let generation = s.prehash_generation();
-            let survey = prehash::hash_overlay(&s, should_continue)?;
-            if manifest::head_id(&survey) != blob {
+            let chunked_file = prehash::hash_overlay(&s, should_continue)?;
+            if manifest::head_id(&chunked_file) != blob {
                 // The file changed after the commit. The writer has marked the inode dirty by now.
                 return self.thaw_overlay(&s);
             }
-            self.make_container(&s, generation, &survey)?;
+            self.make_container(&s, generation, &chunked_file)?;
         }
         drop(s);
         self.release_overlay_if_clean(&mut self.lock(), ino);

@@ -30,7 +30,7 @@ impl Volume {
     }
 
     fn fetch(&self, head: Oid, range: Range<u64>) -> VolumeResult<()> {
-        let Some(supply) = self.large.fetcher.get() else {
+        let Some(fetcher) = self.large.fetcher.get() else {
             return Err(ContentUnavailable("the volume has no content fetcher".to_owned()).into());
         };
         // The kernel retries a failed read-ahead. Fail fast instead of waiting twice.
@@ -40,7 +40,7 @@ impl Volume {
         {
             return Err(why.clone().into());
         }
-        let came = supply.fetch(head, range, Instant::now() + FETCH_TIMEOUT);
+        let came = fetcher.fetch(head, range, Instant::now() + FETCH_TIMEOUT);
         if came.is_err() && interrupt::is_requested() {
             return Err(VolumeError::Interrupted);
         }
@@ -105,15 +105,13 @@ impl Volume {
     /// # Errors
     /// Fails on a store error.
     pub(crate) fn may_need_fetch(&self, data: &InodeContent) -> VolumeResult<bool> {
-        match data {
-            InodeContent::Blob { id, chunked, .. } if *chunked => {
-                if lock(&self.large.provisional).contains_key(id) {
-                    return Ok(false);
-                }
-                let k = self.open_large(id)?;
-                Ok(self.with_container(&k, |_| ())?.is_none())
-            }
-            _ => Ok(false),
+        let Some(head) = data.manifest() else {
+            return Ok(false);
+        };
+        if lock(&self.large.provisional).contains_key(&head) {
+            return Ok(false);
         }
+        let file = self.open_large(&head)?;
+        Ok(self.with_container(&file, |_| ())?.is_none())
     }
 }

@@ -43,17 +43,17 @@ impl Volume {
     /// Gives an inode the version `new` if that version only appends to the inode's content.
     pub(super) fn follow_growth(
         self: &Arc<Self>,
-        live: &mut InodeTable,
+        table: &mut InodeTable,
         ino: InodeNumber,
         new: &VisibleEntry,
         stale: &mut Vec<CacheInvalidation>,
     ) -> GrowthOutcome {
-        match live.growth.states.get(&ino) {
-            _ if !live.may_extend(ino, new) => GrowthOutcome::Unchanged,
+        match table.growth.states.get(&ino) {
+            _ if !table.may_extend(ino, new) => GrowthOutcome::Unchanged,
             Some(CheckState::Fetching) => GrowthOutcome::Undecided,
             Some(CheckState::Failed) => GrowthOutcome::Unchanged,
             None => self
-                .compare_and_extend(live, ino, new, stale)
+                .compare_and_extend(table, ino, new, stale)
                 .unwrap_or_else(|error| {
                     tracing::debug!(ino, %error, "cannot tell whether a file only grew");
                     GrowthOutcome::Unchanged
@@ -63,13 +63,13 @@ impl Volume {
 
     fn compare_and_extend(
         self: &Arc<Self>,
-        live: &mut InodeTable,
+        table: &mut InodeTable,
         ino: InodeNumber,
         new: &VisibleEntry,
         stale: &mut Vec<CacheInvalidation>,
     ) -> VolumeResult<GrowthOutcome> {
-        let data = live.data_of(self.cx(), new)?;
-        let inode = live.inode(ino)?;
+        let data = table.data_of(self.cx(), new)?;
+        let inode = table.inode(ino)?;
         if data.len() <= inode.data.len() {
             return Ok(GrowthOutcome::Unchanged);
         }
@@ -90,7 +90,7 @@ impl Volume {
                 {
                     let (old, new) = (inode.shown.blob, new.clone());
                     self.queue_growth_check(
-                        live,
+                        table,
                         GrowthCheck {
                             ino,
                             old,
@@ -108,7 +108,7 @@ impl Volume {
         {
             return Ok(GrowthOutcome::Unchanged);
         }
-        stale.push(self.extend_inode(live, ino, new, proven)?);
+        stale.push(self.extend_inode(table, ino, new, proven)?);
         Ok(GrowthOutcome::Extended)
     }
 
@@ -124,13 +124,13 @@ impl Volume {
 
     fn extend_inode(
         &self,
-        live: &mut InodeTable,
+        table: &mut InodeTable,
         ino: InodeNumber,
         new: &VisibleEntry,
         from: u64,
     ) -> VolumeResult<CacheInvalidation> {
-        let data = live.data_of(self.cx(), new)?;
-        let (inode, len) = (live.inode_mut(ino)?, data.len());
+        let data = table.data_of(self.cx(), new)?;
+        let (inode, len) = (table.inode_mut(ino)?, data.len());
         self.size_holds.hold(ino, inode.data.len(), len);
         inode.data = data;
         (inode.shown.kind, inode.shown.blob, inode.shown.merged) = (new.kind, new.blob, new.merged);
@@ -169,29 +169,29 @@ impl Volume {
 
     fn queue_growth_check(
         self: &Arc<Self>,
-        live: &mut InodeTable,
+        table: &mut InodeTable,
         check: GrowthCheck,
     ) -> VolumeResult<()> {
-        if !live.growth.has_thread {
+        if !table.growth.has_thread {
             let volume = self.clone();
             std::thread::Builder::new()
                 .name("vol-growth".to_owned())
                 .spawn(move || volume.run_growth_checks())?;
-            live.growth.has_thread = true;
+            table.growth.has_thread = true;
         }
-        live.growth.states.insert(check.ino, CheckState::Fetching);
-        live.growth.queue.push_back(check);
+        table.growth.states.insert(check.ino, CheckState::Fetching);
+        table.growth.queue.push_back(check);
         Ok(())
     }
 
     fn run_growth_checks(&self) {
         loop {
-            let mut live = self.lock();
-            let Some(check) = live.growth.queue.pop_front() else {
-                live.growth.has_thread = false;
+            let mut table = self.lock();
+            let Some(check) = table.growth.queue.pop_front() else {
+                table.growth.has_thread = false;
                 return;
             };
-            drop(live);
+            drop(table);
             let repeats = self.retry_with_fetch(|| self.repeats_tail(&check.new.blob, &check.tail));
             let finished = self.run_on_worker(move |w| {
                 w.volume
@@ -208,22 +208,22 @@ impl Volume {
         check: &GrowthCheck,
         is_prefix: bool,
     ) -> VolumeResult<()> {
-        let (mut live, mut stale, ino) = (self.lock(), Vec::new(), check.ino);
-        live.growth.states.remove(&ino);
+        let (mut table, mut stale, ino) = (self.lock(), Vec::new(), check.ino);
+        table.growth.states.remove(&ino);
         // Take the checked version even if the view has moved on: a busy log is always ahead.
         if !is_prefix {
-            live.growth.states.insert(ino, CheckState::Failed);
-        } else if live.may_extend(ino, &check.new) && live.inode(ino)?.shown.blob == check.old {
-            stale.push(self.extend_inode(&mut live, ino, &check.new, check.tail.offset)?);
+            table.growth.states.insert(ino, CheckState::Failed);
+        } else if table.may_extend(ino, &check.new) && table.inode(ino)?.shown.blob == check.old {
+            stale.push(self.extend_inode(&mut table, ino, &check.new, check.tail.offset)?);
             stale.extend(
-                NameChange::in_place(live.inode(ino)?, true).map(CacheInvalidation::changed),
+                NameChange::in_place(table.inode(ino)?, true).map(CacheInvalidation::changed),
             );
         }
-        let done = self.reconcile_waiting(&mut live, &mut stale);
+        let done = self.reconcile_waiting(&mut table, &mut stale);
         if !is_prefix {
-            live.growth.states.remove(&ino);
+            table.growth.states.remove(&ino);
         }
-        drop(live);
+        drop(table);
         self.invalidate_mounts(None, stale);
         done
     }
@@ -231,21 +231,21 @@ impl Volume {
     /// Returns whether a file looks like a log that another node appends to. Readers of such a
     /// file get no passthrough, because a backing file cannot grow. Call without the lock.
     pub(crate) fn is_remote_log(&self, ino: InodeNumber) -> bool {
-        let live = self.lock();
-        let Ok(inode) = live.inode(ino) else {
+        let table = self.lock();
+        let Ok(inode) = table.inode(ino) else {
             return false;
         };
         let is_remote = inode
             .shown
             .versions
             .iter()
-            .any(|v| v.content.branch != live.counters.branch);
+            .any(|v| v.content.branch != table.counters.branch);
         let is_active = clock::now_ns().saturating_sub(inode.attr.mtime) < ACTIVE_LOG_NS;
         if !(inode.shown.name.as_bytes().ends_with(b".log") || is_remote && is_active) {
             return false;
         }
         let data = inode.data.clone();
-        drop(live);
+        drop(table);
         self.read(&data, 0, SNIFFED_BYTES)
             .is_ok_and(|start| is_text(&start) && start.contains(&b'\n'))
     }
@@ -257,7 +257,8 @@ impl InodeTable {
         self.inodes.get(&ino).is_some_and(|i| {
             let is_same_file = i.kind == FileKind::File
                 && new.kind.posix_kind() == FileKind::File
-                && i.id() == new.id();
+                && i.id() == new.id()
+                && i.data.preview().is_none();
             let is_main = i.shown.role == EntryRole::Main && new.role == EntryRole::Main;
             let is_read_only =
                 i.writers == 0 && i.passthrough.is_none() && !self.is_being_written(ino);

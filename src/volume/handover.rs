@@ -20,6 +20,7 @@ use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::time::Instant;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -28,6 +29,7 @@ use super::error::VolumeError;
 use super::inode::{InodeContent, InodeNumber, VolumeInode};
 use super::inode_table::{ForgottenInode, InodeTable};
 use super::overlay_file::{OverlayFile, OverlayTimes};
+use super::preview_table::FilePreview;
 use super::recover::restore_objects;
 use super::worker::VolumeWorker;
 use super::{Volume, VolumeResult, derive};
@@ -75,6 +77,7 @@ enum HandoverContent {
     },
     /// A large file whose container is open for passthrough.
     Container(#[serde(with = "oid_bytes")] Oid),
+    Preview(FilePreview),
 }
 
 /// Guard that keeps the volume's worker paused until dropped.
@@ -123,6 +126,7 @@ impl Volume {
         let is_stored = || Ok::<_, VolumeError>(!i.removed && self.is_stored(&id)?);
         Ok(match &i.data {
             InodeContent::None => HandoverContent::None,
+            InodeContent::Preview(preview) => HandoverContent::Preview(preview.as_ref().clone()),
             InodeContent::Blob { id, len, chunked } => HandoverContent::Blob {
                 id: *id,
                 len: *len,
@@ -172,6 +176,7 @@ impl Volume {
     ) -> VolumeResult<InodeContent> {
         Ok(match bytes {
             HandoverContent::None => InodeContent::None,
+            HandoverContent::Preview(preview) => InodeContent::Preview(Arc::new(preview)),
             HandoverContent::Blob { id, len, chunked } => InodeContent::Blob { id, len, chunked },
             HandoverContent::Inline(bytes) => InodeContent::Memory(Arc::new(bytes)),
             HandoverContent::Overlay {
@@ -318,6 +323,9 @@ impl InodeTable {
         for i in inodes {
             if i.is_write_passthrough() {
                 self.write_passthrough.insert(i.ino);
+            }
+            if let (Some(preview), Some(_)) = (i.data.preview(), &i.place) {
+                self.previews.insert(preview.clone(), i.ino, Instant::now());
             }
             self.inodes.insert(i.ino, i);
         }

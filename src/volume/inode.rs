@@ -6,6 +6,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::overlay_file::OverlayFile;
+use super::preview_table::FilePreview;
 use crate::base::clock;
 use crate::base::id::{FileId, Oid};
 use crate::base::name::EntryName;
@@ -56,6 +57,8 @@ pub enum InodeContent {
     Memory(Arc<Vec<u8>>),
     /// In an overlay file.
     Overlay(Arc<OverlayFile>),
+    /// A large file in the store, with a change that a peer has not committed yet.
+    Preview(Arc<FilePreview>),
 }
 
 impl InodeContent {
@@ -67,6 +70,26 @@ impl InodeContent {
             Self::Blob { len, .. } => *len,
             Self::Memory(v) => v.len() as u64,
             Self::Overlay(s) => s.len(),
+            Self::Preview(preview) => preview.len,
+        }
+    }
+
+    /// Returns the preview, if the content is one.
+    #[must_use]
+    pub fn preview(&self) -> Option<&Arc<FilePreview>> {
+        match self {
+            Self::Preview(preview) => Some(preview),
+            _ => None,
+        }
+    }
+
+    /// Returns the manifest head of the large file from which the content is read.
+    #[must_use]
+    pub fn manifest(&self) -> Option<Oid> {
+        match self {
+            Self::Blob { id, chunked, .. } if *chunked => Some(*id),
+            Self::Preview(preview) => Some(preview.base_head),
+            _ => None,
         }
     }
 

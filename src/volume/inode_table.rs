@@ -21,12 +21,12 @@ use super::inode::{
 };
 use super::name_change::NameChange;
 use super::numbers::BranchCounters;
+use super::preview_table::PreviewTable;
 use super::view::View;
 use crate::base::id::{FileId, Oid};
 use crate::base::name::EntryName;
 use crate::base::stamp::Dot;
-use crate::merge::visible::{self, EntryRole, VisibleEntry};
-use crate::record::RecordStore;
+use crate::merge::visible::{EntryRole, VisibleEntry};
 use crate::record::cache::TrieCache;
 use crate::record::change::RecordChange;
 use crate::record::model::{FileKind, oid_bytes};
@@ -152,6 +152,7 @@ pub struct InodeTable {
     pub(super) forgotten: LruCache<FileId, ForgottenInode>,
     pub(super) next_ino: InodeNumber,
     pub(super) growth: GrowthChecks,
+    pub(super) previews: PreviewTable,
 }
 
 /// The file that last occupied a vacated name.
@@ -220,6 +221,7 @@ impl InodeTable {
             forgotten: LruCache::unbounded(),
             next_ino: first_ino,
             growth: GrowthChecks::default(),
+            previews: PreviewTable::default(),
         };
         table.inodes.insert(ROOT_INO, root_inode());
         table.by_id.insert(FileId::ROOT, ROOT_INO);
@@ -263,7 +265,7 @@ impl InodeTable {
     fn save_forgotten(&mut self, gone: &VolumeInode) {
         let times = [gone.attr.atime, gone.attr.ctime];
         let is_derivable = gone.ino < FIRST_FRESH && times == [gone.attr.mtime; 2];
-        if gone.removed || gone.place.is_none() || is_derivable {
+        if gone.removed || gone.place.is_none() || is_derivable || gone.data.preview().is_some() {
             return;
         }
         while self.forgotten.len() >= FORGOTTEN_MAX.get() {
@@ -297,56 +299,6 @@ impl InodeTable {
     /// Fails with `ESTALE` if the inode does not exist.
     pub fn inode_mut(&mut self, ino: InodeNumber) -> Result<&mut VolumeInode, VolumeError> {
         self.inodes.get_mut(&ino).ok_or(VolumeError::Stale)
-    }
-
-    /// Lists a directory, sorted by name.
-    ///
-    /// # Errors
-    /// Fails with `NotDir`, or on an object store error.
-    pub fn list(
-        &self,
-        cx: LookupContext<'_>,
-        dir: InodeNumber,
-    ) -> Result<Vec<ListedEntry>, VolumeError> {
-        let d = self.inode(dir)?;
-        if d.kind != FileKind::Dir {
-            return Err(VolumeError::NotDir);
-        }
-        let src = RecordStore::new(&*self.view.stage, cx.cache);
-        let mut out = BTreeMap::new();
-        for s in visible::list(src, &self.view.state, &d.shown.dirs)? {
-            if let Some(s) = super::submodule::in_folder(s) {
-                out.insert(
-                    s.name.clone(),
-                    ListedEntry {
-                        name: s.name.clone(),
-                        kind: s.kind,
-                        ino: None,
-                        shown: Some(s),
-                    },
-                );
-            }
-        }
-        // The table's entries take precedence over the view.
-        for (name, child) in &d.children {
-            match child {
-                ChildEntry::Absent { .. } => {
-                    out.remove(name);
-                }
-                ChildEntry::Bound { ino, .. } => {
-                    if let Some(i) = self.inodes.get(ino) {
-                        let l = ListedEntry {
-                            name: name.clone(),
-                            kind: i.kind,
-                            ino: Some(*ino),
-                            shown: None,
-                        };
-                        out.insert(name.clone(), l);
-                    }
-                }
-            }
-        }
-        Ok(out.into_values().collect())
     }
 
     /// Marks a name as differing from the view since a journal entry.

@@ -27,10 +27,10 @@ use super::inode::{InodeContent, InodeNumber};
 use super::overlay_file::OverlayFile;
 use super::view::View;
 use super::{Volume, VolumeResult};
-use crate::base::descriptors;
 use crate::base::id::{FileId, Oid};
 use crate::base::limit::FILE_BYTES_MAX;
 use crate::base::sync::{lock, read_lock, write_lock};
+use crate::base::{descriptors, sys};
 use crate::chunk::manifest::{
     self, ManifestCursor, ManifestHead, ManifestNodeKind, NODE_BYTES_MAX, PositionedChunk,
 };
@@ -50,6 +50,8 @@ const OPEN_FILES_MAX: usize = 64;
 const CACHED_CHUNKS_MAX: usize = 8;
 /// Bytes requested per step when fetching a whole file.
 pub(super) const STEP_BYTES: u64 = 64 << 20;
+/// A copy starts its writeback after each step of this size.
+const WRITEBACK_BYTES: u64 = 16 << 20;
 /// Maximum number of remembered fetch failures.
 const FAILED_MAX: usize = 256;
 
@@ -132,7 +134,7 @@ pub(super) struct LargeFileState {
 
 impl std::fmt::Debug for LargeFileState {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Large").finish_non_exhaustive()
+        f.debug_struct("LargeFileState").finish_non_exhaustive()
     }
 }
 
@@ -172,12 +174,12 @@ impl LargeFileState {
 }
 
 /// Writes a manifest's nodes to a stage and returns the id of the manifest head.
-fn put_manifest(stage: &dyn ObjectStore, survey: &ChunkedFile) -> Result<Oid, ObjectError> {
+fn put_manifest(stage: &dyn ObjectStore, chunked_file: &ChunkedFile) -> Result<Oid, ObjectError> {
     let mut put = |kind, bytes| match kind {
         ManifestNodeKind::Blob => stage.put(ObjectKind::Blob, bytes),
         ManifestNodeKind::Tree => stage.put(ObjectKind::Tree, bytes),
     };
-    Ok(manifest::write(survey, &mut put)?.0)
+    Ok(manifest::write(chunked_file, &mut put)?.0)
 }
 
 /// Reads a manifest node.
@@ -328,9 +330,9 @@ impl Volume {
         let mut out = Vec::new();
         for (head, over) in heads {
             match self.missing_chunks(&head, 1) {
-                Ok(lacking) => out.push(NewLargeFile {
+                Ok(missing) => out.push(NewLargeFile {
                     head,
-                    is_incomplete: !lacking.is_empty(),
+                    is_incomplete: !missing.is_empty(),
                     replaces: over,
                 }),
                 // A faulty member wrote the record. Skip the file.
@@ -369,15 +371,15 @@ impl Volume {
         let Some((file, true)) = chunks.container(&sha256)? else {
             return Ok(None);
         };
-        let survey = cut::chunk_file(&file)?;
-        let matches = (survey.sha256, survey.len) == (sha256, len);
+        let chunked_file = cut::chunk_file(&file)?;
+        let matches = (chunked_file.sha256, chunked_file.len) == (sha256, len);
         if !matches
             || self.large.threshold == NEVER
-            || !chunks.missing_chunks(&survey.chunks, 1).is_empty()
+            || !chunks.missing_chunks(&chunked_file.chunks, 1).is_empty()
         {
             return Ok(None);
         }
-        let head = put_manifest(stage, &survey)?;
+        let head = put_manifest(stage, &chunked_file)?;
         self.mark_retained(&head)?;
         Ok(Some(head))
     }
@@ -461,10 +463,13 @@ impl Volume {
         prehashed: Option<&ChunkedFile>,
     ) -> VolumeResult<Oid> {
         // Eviction may have removed shared chunks since the prehash.
-        if let Some(survey) = prehashed
-            && self.chunks()?.missing_chunks(&survey.chunks, 1).is_empty()
+        if let Some(chunked_file) = prehashed
+            && self
+                .chunks()?
+                .missing_chunks(&chunked_file.chunks, 1)
+                .is_empty()
         {
-            return Ok(put_manifest(stage, survey)?);
+            return Ok(put_manifest(stage, chunked_file)?);
         }
         if let Some((_, head)) = s.container_id()
             && self.repo.has(&head)?
@@ -473,14 +478,14 @@ impl Volume {
         }
         if s.is_frozen() {
             let generation = s.prehash_generation();
-            let survey = match s.prehash_result() {
+            let chunked_file = match s.prehash_result() {
                 Some(known) => known,
                 None => Arc::new(cut::chunk_file(&*s.file()?)?),
             };
-            match self.make_container(s, generation, &survey) {
+            match self.make_container(s, generation, &chunked_file) {
                 Ok(true) => {
                     self.large.has_duplicates.store(true, Ordering::Relaxed);
-                    return Ok(put_manifest(stage, &survey)?);
+                    return Ok(put_manifest(stage, &chunked_file)?);
                 }
                 Ok(false) => {}
                 Err(e) if e.is_full() => return Err(e),
@@ -505,21 +510,21 @@ impl Volume {
         let chunks = self.chunks()?;
         // Store exactly the bytes that were hashed. Concurrent writes go into the next commit.
         let mut failed = None;
-        let survey = cut::chunk_file_into(&*s.file()?, &mut |piece, bytes| {
+        let chunked_file = cut::chunk_file_into(&*s.file()?, &mut |chunk, bytes| {
             if !should_continue() {
                 return Err(io::ErrorKind::Interrupted.into());
             }
-            chunks.put(&piece.id, bytes).map(drop).map_err(|e| {
+            chunks.put(&chunk.id, bytes).map(drop).map_err(|e| {
                 failed = Some(e);
                 io::Error::other("cannot store a chunk")
             })
         });
-        let survey = match (survey, failed) {
+        let chunked_file = match (chunked_file, failed) {
             (_, Some(e)) => return Err(e.into()),
-            (survey, None) => survey?,
+            (chunked_file, None) => chunked_file?,
         };
         chunks.flush()?;
-        Ok(survey)
+        Ok(chunked_file)
     }
 
     /// Returns whether the repository has the file's content, as a blob or as a manifest.
@@ -668,6 +673,10 @@ impl Volume {
                 e => e.into(),
             };
             chunks.copy_chunk(&p.chunk, p.at, to).map_err(lacks)?;
+            // The writer waits for an fsync of the copy, so keep the disk busy meanwhile.
+            if p.at / WRITEBACK_BYTES != p.end() / WRITEBACK_BYTES {
+                sys::start_writeback(to, p.end().saturating_sub(2 * WRITEBACK_BYTES)..p.end());
+            }
         }
         Ok(k.head.len)
     }

@@ -3,14 +3,15 @@
 //! Invariant: a name stays bound only while the inode's kind, content and file ids match the view,
 //! or while the inode has uncommitted local changes. Everything runs under the table lock.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use super::error::VolumeError;
 use super::inode::{
-    ChildEntry, InodeContent, InodeNumber, OtherName, PageCacheState, SubdirCount, VolumeInode,
-    attr_of,
+    ChildEntry, InodeAttr, InodeContent, InodeNumber, OtherName, PageCacheState, SubdirCount,
+    VolumeInode, attr_of,
 };
-use super::inode_table::{CacheInvalidation, InodeTable, LookupContext};
+use super::inode_table::{CacheInvalidation, InodeTable, ListedEntry, LookupContext};
+use super::preview_table::ShownPreview;
 use crate::base::id::FileId;
 use crate::base::name::EntryName;
 use crate::chunk::manifest;
@@ -45,6 +46,56 @@ impl InodeTable {
         found.map(|s| self.bind(cx, dir, s)).transpose()
     }
 
+    /// Lists a directory, sorted by name.
+    ///
+    /// # Errors
+    /// Fails with `NotDir`, or on an object store error.
+    pub fn list(
+        &self,
+        cx: LookupContext<'_>,
+        dir: InodeNumber,
+    ) -> Result<Vec<ListedEntry>, VolumeError> {
+        let d = self.inode(dir)?;
+        if d.kind != FileKind::Dir {
+            return Err(VolumeError::NotDir);
+        }
+        let src = RecordStore::new(&*self.view.stage, cx.cache);
+        let mut out = BTreeMap::new();
+        for s in visible::list(src, &self.view.state, &d.shown.dirs)? {
+            if let Some(s) = super::submodule::in_folder(s) {
+                out.insert(
+                    s.name.clone(),
+                    ListedEntry {
+                        name: s.name.clone(),
+                        kind: s.kind,
+                        ino: None,
+                        shown: Some(s),
+                    },
+                );
+            }
+        }
+        // The table's entries take precedence over the view.
+        for (name, child) in &d.children {
+            match child {
+                ChildEntry::Absent { .. } => {
+                    out.remove(name);
+                }
+                ChildEntry::Bound { ino, .. } => {
+                    if let Some(i) = self.inodes.get(ino) {
+                        let l = ListedEntry {
+                            name: name.clone(),
+                            kind: i.kind,
+                            ino: Some(*ino),
+                            shown: None,
+                        };
+                        out.insert(name.clone(), l);
+                    }
+                }
+            }
+        }
+        Ok(out.into_values().collect())
+    }
+
     /// Binds a view entry to an inode, reusing the file's previous inode if possible.
     ///
     /// # Errors
@@ -70,16 +121,7 @@ impl InodeTable {
         let ino = match known.filter(|k| self.may_rebind(*k, &s)) {
             Some(ino) => ino,
             None => {
-                let data = self.data_of(cx, &s)?;
-                let mut attr = attr_of(&s);
-                let ino = match self.take_forgotten(&s) {
-                    Some((ino, atime, ctime)) => {
-                        attr.atime = atime;
-                        attr.ctime = attr.ctime.max(ctime);
-                        ino
-                    }
-                    None => self.ino_for(&s),
-                };
+                let (ino, data, attr) = self.new_inode_parts(cx, &s)?;
                 let inode = VolumeInode {
                     ino,
                     kind: s.kind.posix_kind(),
@@ -124,6 +166,37 @@ impl InodeTable {
         Ok(ino)
     }
 
+    /// Returns the number, content and attributes of a new inode for a view entry.
+    fn new_inode_parts(
+        &mut self,
+        cx: LookupContext<'_>,
+        s: &VisibleEntry,
+    ) -> Result<(InodeNumber, InodeContent, InodeAttr), VolumeError> {
+        let mut attr = attr_of(s);
+        if let Some(ShownPreview { preview, ino, .. }) = self.previews.for_entry(s).cloned() {
+            let ino = match self.inodes.contains_key(&ino) {
+                true => self.fresh_ino(),
+                false => ino,
+            };
+            if let Some(shown) = self.previews.get_mut(preview.file) {
+                shown.ino = ino;
+            }
+            return Ok((ino, InodeContent::Preview(preview), attr));
+        }
+        let data = self.data_of(cx, s)?;
+        let Some((ino, atime, ctime)) = self.take_forgotten(s) else {
+            return Ok((self.ino_for(s), data, attr));
+        };
+        attr.atime = atime;
+        attr.ctime = attr.ctime.max(ctime);
+        Ok((ino, data, attr))
+    }
+
+    /// Returns whether the inode shows the preview that a view entry has, or neither has one.
+    fn has_preview_of(&self, inode: &VolumeInode, s: &VisibleEntry) -> bool {
+        inode.data.preview() == self.previews.for_entry(s).map(|shown| &shown.preview)
+    }
+
     /// Returns whether a view entry is a hard link to the inode's file, at the inode's version or
     /// at a version preceding local changes.
     fn is_name_of(&self, ino: InodeNumber, s: &VisibleEntry) -> bool {
@@ -135,7 +208,8 @@ impl InodeTable {
         let same = i.kind == s.kind.posix_kind()
             && ids(&i.shown) == ids(s)
             && i.link_count > 0
-            && !i.removed;
+            && !i.removed
+            && self.has_preview_of(i, s);
         let contents = |s: &VisibleEntry| {
             s.versions
                 .iter()
@@ -189,7 +263,8 @@ impl InodeTable {
         let apart = s.role != EntryRole::Main && (i.writers > 0 || i.shown.role == EntryRole::Main);
         let free = i.place.is_none() && !i.removed && i.kind == s.kind.posix_kind() && !apart;
         let clean = i.dirty.is_none() && !i.is_new && !self.committing.contains(&ino);
-        free && (s.kind == FileKind::Dir || (clean && i.shown.blob == s.blob))
+        free && (s.kind == FileKind::Dir
+            || (clean && i.shown.blob == s.blob && self.has_preview_of(i, s)))
     }
 
     /// Returns the content of a view entry. A merge result that exists only in the stage is kept in
@@ -272,7 +347,9 @@ impl InodeTable {
             return Ok(None);
         };
         let same = match (&now, self.inodes.get(&ino)) {
-            (Some(s), Some(i)) if s.kind == i.shown.kind => match s.kind {
+            (Some(s), Some(i)) if s.kind == i.shown.kind && self.has_preview_of(i, s) => match s
+                .kind
+            {
                 FileKind::Dir => s.dirs.iter().any(|d| i.shown.dirs.contains(d)),
                 // With several hard links, the file ids must match exactly.
                 _ if !i.other_names.is_empty() => s.blob == i.shown.blob && ids(s) == ids(&i.shown),
@@ -355,6 +432,9 @@ impl VolumeInode {
     fn update_from_view(&mut self, s: VisibleEntry) {
         let old = self.attr;
         self.attr = attr_of(&s);
+        if let Some(preview) = self.data.preview() {
+            (self.attr.mtime, self.attr.ctime) = (preview.mtime, preview.mtime);
+        }
         self.attr.ctime = old.ctime.max(self.attr.ctime);
         self.attr.atime = old.atime;
         self.link_count = link_count_of(&s);

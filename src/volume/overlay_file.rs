@@ -255,7 +255,7 @@ impl OverlayFile {
         let known = self.is_prehash_current();
         let found = lock(&self.prehash).result.take().flatten();
         self.invalidate_prehash();
-        found.map(|survey| (survey, !known))
+        found.map(|chunked_file| (chunked_file, !known))
     }
 
     /// Returns the SHA-256 and manifest head if the file is a container. Returns `None` rather than

@@ -67,8 +67,8 @@ impl PrehashThread {
 /// A task for the prehash thread.
 #[derive(Debug)]
 enum PrehashTask {
-    /// Hash an overlay file for a commit, at the given generation.
-    Commit(Arc<OverlayFile>, u64),
+    /// Hash an inode's overlay file for a commit, at the given generation.
+    Commit(InodeNumber, Arc<OverlayFile>, u64),
     /// Passed-through files to compare with their commits.
     Compare(Vec<InodeNumber>),
     /// Convert an idle overlay file to a container.
@@ -101,15 +101,16 @@ impl PrehashThread {
         };
         let (volume, cancelled) = (volume.clone(), self.cancelled.clone());
         let of = match &next {
-            PrehashTask::Commit(s, generation) => Some((s.clone(), *generation)),
+            PrehashTask::Commit(_, s, generation) => Some((s.clone(), *generation)),
             PrehashTask::Compare(_) | PrehashTask::Container(_) | PrehashTask::Packs => None,
         };
         let spawned = std::thread::Builder::new()
-            .name("vol-look".to_owned())
+            .name("vol-prehash".to_owned())
             .spawn(move || {
                 let should_continue = || !cancelled.load(Ordering::Relaxed);
                 match next {
-                    PrehashTask::Commit(s, generation) => {
+                    PrehashTask::Commit(ino, s, generation) => {
+                        volume.send_preview(ino, &should_continue);
                         volume.prehash_file(&s, generation, &should_continue);
                     }
                     PrehashTask::Compare(inos) => {
@@ -181,7 +182,7 @@ impl Volume {
             if in_place && !s.try_freeze() {
                 return None;
             }
-            Some(PrehashTask::Commit(s.clone(), s.begin_prehash()?))
+            Some(PrehashTask::Commit(ino, s.clone(), s.begin_prehash()?))
         })
     }
 

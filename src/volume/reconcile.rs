@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
+use std::time::Instant;
 
 use super::growth::GrowthOutcome;
 use super::inode::{ChildEntry, InodeNumber, ROOT_INO};
@@ -30,15 +31,16 @@ impl Volume {
     /// Updates the inode table from view `from` to view `to`, including names deferred earlier.
     pub(super) fn reconcile_views(
         self: &Arc<Self>,
-        live: &mut InodeTable,
+        table: &mut InodeTable,
         (from, to): (&View, &View),
         origin: ChangeOrigin,
         stale: &mut Vec<CacheInvalidation>,
     ) -> VolumeResult<()> {
-        let waiting: Vec<_> = live.stale.drain().collect();
+        self.end_previews(table, Instant::now(), stale)?;
+        let waiting: Vec<_> = table.stale.drain().collect();
         // The diff needs the derived objects of the two views.
         let both = LayeredStore::new(from.stage.clone(), to.stage.clone());
-        let known = |id| live.by_id.contains_key(&id);
+        let known = |id| table.by_id.contains_key(&id);
         let changes = diff::diff(self.source_of(&both), &from.state, &to.state, &known)?;
         let old_blobs: HashMap<_, _> = changes
             .names
@@ -48,13 +50,13 @@ impl Volume {
             .collect();
         let mut dirs = BTreeSet::new();
         for c in &changes.names {
-            let Some(dir) = live.by_id.get(&c.dir).copied() else {
+            let Some(dir) = table.by_id.get(&c.dir).copied() else {
                 continue;
             };
-            let old_ino = live.bound_inode(dir, &c.name);
-            let mut change = self.reconcile_name(live, (dir, &c.name), c.after.as_ref(), stale)?;
+            let old_ino = table.bound_inode(dir, &c.name);
+            let mut change = self.reconcile_name(table, (dir, &c.name), c.after.as_ref(), stale)?;
             let is_news = origin == ChangeOrigin::Elsewhere || is_new_copy(c);
-            if is_news && !live.stale.contains(&(dir, c.name.clone())) {
+            if is_news && !table.stale.contains(&(dir, c.name.clone())) {
                 change = NameChange::between(
                     (dir, &c.name),
                     old_ino,
@@ -70,23 +72,23 @@ impl Volume {
             dirs.insert(dir);
         }
         for c in &changes.names {
-            self.follow_moved_file(live, c, stale)?;
+            self.follow_moved_file(table, c, stale)?;
         }
-        dirs.extend(changes.dirs.iter().filter_map(|id| live.by_id.get(id)));
+        dirs.extend(changes.dirs.iter().filter_map(|id| table.by_id.get(id)));
         for (dir, name) in waiting {
-            let Some(parent) = live.inodes.get(&dir) else {
+            let Some(parent) = table.inodes.get(&dir) else {
                 continue;
             };
             let now = visible::lookup(self.source(to), &to.state, &parent.shown.dirs, &name)?;
-            let change = self.reconcile_name(live, (dir, &name), now.as_ref(), stale)?;
+            let change = self.reconcile_name(table, (dir, &name), now.as_ref(), stale)?;
             stale.extend(change.map(CacheInvalidation::changed));
             dirs.insert(dir);
         }
         for dir in dirs {
             if dir == ROOT_INO {
-                self.load_root(live)?;
-            } else if let Some((p, n)) = live.inodes.get(&dir).and_then(|i| i.place.clone()) {
-                live.reconcile(self.cx(), p, &n, stale)?;
+                self.load_root(table)?;
+            } else if let Some((p, n)) = table.inodes.get(&dir).and_then(|i| i.place.clone()) {
+                table.reconcile(self.cx(), p, &n, stale)?;
             }
             stale.push(CacheInvalidation::Content { ino: dir });
         }
@@ -96,49 +98,50 @@ impl Volume {
     /// Brings the names that could not follow the view earlier up to date.
     pub(super) fn reconcile_waiting(
         self: &Arc<Self>,
-        live: &mut InodeTable,
+        table: &mut InodeTable,
         stale: &mut Vec<CacheInvalidation>,
     ) -> VolumeResult<()> {
-        let view = live.view.clone();
-        self.reconcile_views(live, (&view, &view), ChangeOrigin::Elsewhere, stale)
+        let view = table.view.clone();
+        self.reconcile_views(table, (&view, &view), ChangeOrigin::Elsewhere, stale)
     }
 
     /// Makes a name show `now`. Returns the change if the name's inode grew or lost the name.
     fn reconcile_name(
         self: &Arc<Self>,
-        live: &mut InodeTable,
+        table: &mut InodeTable,
         (dir, name): (InodeNumber, &EntryName),
         now: Option<&VisibleEntry>,
         stale: &mut Vec<CacheInvalidation>,
     ) -> VolumeResult<Option<NameChange>> {
-        let bound = live.bound_inode(dir, name);
+        let bound = table.bound_inode(dir, name);
         let before = bound
-            .and_then(|ino| live.inodes.get(&ino))
+            .and_then(|ino| table.inodes.get(&ino))
             .map(|i| &i.shown);
         let change = NameChange::between((dir, name), bound, before, now);
         let outcome = match (bound, now) {
-            (Some(ino), Some(now)) => self.follow_growth(live, ino, now, stale),
+            (Some(ino), Some(now)) => self.follow_growth(table, ino, now, stale),
             _ => GrowthOutcome::Unchanged,
         };
         if outcome == GrowthOutcome::Undecided {
-            live.stale.insert((dir, name.clone()));
+            table.stale.insert((dir, name.clone()));
             return Ok(None);
         }
-        live.reconcile(self.cx(), dir, name, stale)?;
-        Ok(change
-            .filter(|_| outcome == GrowthOutcome::Extended || live.bound_inode(dir, name) != bound))
+        table.reconcile(self.cx(), dir, name, stale)?;
+        Ok(change.filter(|_| {
+            outcome == GrowthOutcome::Extended || table.bound_inode(dir, name) != bound
+        }))
     }
 
     /// Lets an inode that lost its name grow under the file's new name, as a rotated log does.
     fn follow_moved_file(
         self: &Arc<Self>,
-        live: &mut InodeTable,
+        table: &mut InodeTable,
         change: &ChangedName,
         stale: &mut Vec<CacheInvalidation>,
     ) -> VolumeResult<()> {
         if let Some(now) = &change.after
-            && let Some(ino) = live.by_id.get(&now.id()).copied()
-            && live
+            && let Some(ino) = table.by_id.get(&now.id()).copied()
+            && table
                 .inodes
                 .get(&ino)
                 .is_some_and(|i| i.place.is_none() && i.opens > 0 && i.writers == 0)
@@ -146,11 +149,11 @@ impl Volume {
                 .before
                 .as_ref()
                 .is_none_or(|before| before.id() != now.id())
-            && self.follow_growth(live, ino, now, stale) != GrowthOutcome::Undecided
-            && let Some(dir) = live.by_id.get(&change.dir).copied()
-            && let Some(bound) = live.child(self.cx(), dir, &change.name)?
+            && self.follow_growth(table, ino, now, stale) != GrowthOutcome::Undecided
+            && let Some(dir) = table.by_id.get(&change.dir).copied()
+            && let Some(bound) = table.child(self.cx(), dir, &change.name)?
         {
-            live.drop_if_idle(bound);
+            table.drop_if_idle(bound);
         }
         Ok(())
     }

@@ -102,20 +102,20 @@ impl Volume {
         if changes.is_empty() || self.require_commits().is_err() {
             return Ok(None);
         }
-        let mut live = self.lock();
-        live.counters.observe_heads(&view.heads);
-        let stamp = live.counters.peek_stamp(clock::now_ms());
-        live.counters.consume_stamp(stamp);
-        let deed = CommitRequest {
+        let mut table = self.lock();
+        table.counters.observe_heads(&view.heads);
+        let stamp = table.counters.peek_stamp(clock::now_ms());
+        table.counters.consume_stamp(stamp);
+        let request = CommitRequest {
             stamp,
-            births: live.counters.births,
+            births: table.counters.births,
             changes,
             message: "keep a moved file and the file written at its old name\n",
         };
-        let reach = chain::JournalCoverage::of(live.last_committed.as_ref());
-        drop(live);
+        let reach = chain::JournalCoverage::of(table.last_committed.as_ref());
+        drop(table);
         let stage = MemoryStore::over(view.stage.clone());
-        let prepared = chain::prepare_commit(&self.commit_context(), view, &stage, &deed)?;
+        let prepared = chain::prepare_commit(&self.commit_context(), view, &stage, &request)?;
         chain::make_durable(&self.commit_context(), view, &stage, prepared, reach).map(Some)
     }
 

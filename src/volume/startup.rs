@@ -44,10 +44,10 @@ pub(super) fn recover(volume: &Volume, found: RecoveredJournal) -> VolumeResult<
         Err(e) => return Err(e),
     };
     {
-        let mut live = volume.lock();
-        live.counters = numbers;
-        live.view = done.view.clone();
-        live.last_committed = done.committed;
+        let mut table = volume.lock();
+        table.counters = numbers;
+        table.view = done.view.clone();
+        table.last_committed = done.committed;
     }
     match finish(volume, &left, done.recovered_files) {
         Err(e) if e.is_full() && left.recovered.damage.is_none() => {

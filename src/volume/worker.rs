@@ -219,6 +219,7 @@ impl VolumeWorker<'_> {
             self.volume.poll_passthrough_files();
         }
         self.release_old_overlays();
+        self.volume.expire_previews(Instant::now());
         if let Some(b) = self.failed.take() {
             self.commit_batch(b)?;
         }

@@ -16,7 +16,7 @@ use crate::store::objects::{ObjectKind, ObjectStore};
 use crate::volume::ChangeRequest;
 use crate::volume::error::VolumeError;
 
-fn survey_of(content: &[u8]) -> ChunkedFile {
+fn chunked_file_of(content: &[u8]) -> ChunkedFile {
     let mut file = tempfile::tempfile().unwrap();
     std::io::Write::write_all(&mut file, content).unwrap();
     cut::chunk_file(&file).unwrap()
@@ -24,16 +24,16 @@ fn survey_of(content: &[u8]) -> ChunkedFile {
 
 /// Commits `content` with a manifest that claims the SHA-256 `as_of`. Returns the manifest head.
 fn forge(v: &Volume, name: &str, content: &[u8], as_of: Sha256) -> Oid {
-    let survey = survey_of(content);
+    let chunked_file = chunked_file_of(content);
     let mut at = 0;
-    for p in &survey.chunks {
+    for p in &chunked_file.chunks {
         let piece = &content[at..at + p.len as usize];
         v.chunks().unwrap().put(&p.id, piece).unwrap();
         at += piece.len();
     }
-    let survey = ChunkedFile {
+    let chunked_file = ChunkedFile {
         sha256: as_of,
-        ..survey
+        ..chunked_file
     };
     let name = EntryName::new(name).unwrap();
     let made = v.apply_changes(move |_, stage, mint| {
@@ -41,7 +41,7 @@ fn forge(v: &Volume, name: &str, content: &[u8], as_of: Sha256) -> Oid {
             ManifestNodeKind::Blob => stage.put(ObjectKind::Blob, data),
             ManifestNodeKind::Tree => stage.put(ObjectKind::Tree, data),
         };
-        let (head, _) = list::write(&survey, &mut put)?;
+        let (head, _) = list::write(&chunked_file, &mut put)?;
         let born = RecordChange::Create {
             id: mint(),
             parent: FileId::ROOT,
@@ -95,7 +95,7 @@ fn forgery_fixture(seed: u64) -> ForgeryFixture {
     );
     // Use equal lengths, so only the chunks differ.
     let (truth, lie) = (noise(seed, LEN), noise(seed + 1, LEN));
-    let sha256 = survey_of(&truth).sha256;
+    let sha256 = chunked_file_of(&truth).sha256;
     let forged = forge(&liar, "lie", &lie, sha256);
     pull_records(&liar, &b);
     assert_eq!(incomplete_files(&b), [forged]);
@@ -264,8 +264,11 @@ fn dissolving_and_claiming_a_container_exclude_each_other() {
     // Conversely, a claimed container is not dissolved.
     let path = dir.path().join("again");
     std::fs::write(&path, &content).unwrap();
-    let survey = survey_of(&content);
-    v.chunks().unwrap().adopt(&path, &survey, true).unwrap();
+    let chunked_file = chunked_file_of(&content);
+    v.chunks()
+        .unwrap()
+        .adopt(&path, &chunked_file, true)
+        .unwrap();
     let held = v.claim_container(&of).unwrap().expect("it is there");
     v.dissolve_container(&sha256).unwrap();
     assert!(container().is_some());

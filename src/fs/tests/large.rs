@@ -529,12 +529,15 @@ fn pushed_pointer_becomes_large_file_if_content_is_local() {
     // Store the content like a git-lfs upload.
     let path = dir.path().join("uploaded");
     std::fs::write(&path, &content).unwrap();
-    let survey = crate::chunk::cut::chunk_file(&std::fs::File::open(&path).unwrap()).unwrap();
-    v.chunks().unwrap().adopt(&path, &survey, true).unwrap();
+    let chunked_file = crate::chunk::cut::chunk_file(&std::fs::File::open(&path).unwrap()).unwrap();
+    v.chunks()
+        .unwrap()
+        .adopt(&path, &chunked_file, true)
+        .unwrap();
     let text = |sha256| {
         format!("version https://git-lfs.github.com/spec/v1\noid sha256:{sha256}\nsize {LEN}\n")
     };
-    let pointer = text(survey.sha256);
+    let pointer = text(chunked_file.sha256);
     push(&v, "big", pointer.as_bytes());
     push(&v, "else", text(crate::chunk::Sha256([7; 32])).as_bytes());
     v.flush_all().unwrap();

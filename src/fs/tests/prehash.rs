@@ -142,13 +142,13 @@ fn run_prehash(v: &Volume, s: &OverlayFile, meanwhile: impl FnOnce()) {
         s.begin_snapshot().unwrap();
     }
     let chunks = v.chunks().unwrap();
-    let survey = cut::chunk_file_into(&s.file().unwrap(), &mut |p, bytes| {
+    let chunked_file = cut::chunk_file_into(&s.file().unwrap(), &mut |p, bytes| {
         chunks.put(&p.id, bytes).map_err(std::io::Error::other)?;
         Ok(())
     });
     chunks.flush().unwrap();
     meanwhile();
-    assert!(s.finish_prehash(generation, Some(survey.unwrap())));
+    assert!(s.finish_prehash(generation, Some(chunked_file.unwrap())));
 }
 
 #[test]

@@ -202,8 +202,8 @@ impl RacingEditor {
 
     /// Describes an inode for the failure log.
     fn state(&self, ino: InodeNumber) -> String {
-        let live = self.k.fs.volume.lock();
-        let told = live.inodes.get(&ino).map(|i| {
+        let table = self.k.fs.volume.lock();
+        let told = table.inodes.get(&ino).map(|i| {
             let versions: Vec<_> = i
                 .shown
                 .versions

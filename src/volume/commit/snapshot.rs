@@ -17,34 +17,35 @@ use crate::volume::inode::{InodeContent, InodeNumber, VolumeInode};
 use crate::volume::inode_table::{InodeTable, PendingChange};
 
 /// Returns the dirty inodes that can be committed now.
-fn ready_inodes(volume: &Volume, live: &InodeTable, what: CommitScope) -> BTreeSet<InodeNumber> {
+fn ready_inodes(volume: &Volume, table: &InodeTable, what: CommitScope) -> BTreeSet<InodeNumber> {
     let (all, len_max) = (what == CommitScope::All, volume.file_bytes_max());
     let now = clock::now_ms();
     let mut ids = HashSet::new();
     let fit = |ino: &InodeNumber| {
-        let i = live.inodes.get(ino)?;
+        let i = table.inodes.get(ino)?;
         // A pending change already sets the file's content. Passthrough writes made since go into
         // the following commit.
-        let next = i.is_write_passthrough() && live.rewritten.contains(&i.id());
+        let next = i.is_write_passthrough() && table.rewritten.contains(&i.id());
         let is_read = what != CommitScope::Prehashed || volume.needs_prehash(i).is_none();
         if next || i.data.len() > len_max || !is_read {
             return None;
         }
         (all || is_due(i, now)).then_some(*ino)
     };
-    live.dirty
+    table
+        .dirty
         .iter()
         .filter_map(fit)
         // A commit holds at most one version per file, because a dot identifies a single operation
         // on an id.
-        .filter(|ino| live.inodes.get(ino).is_some_and(|i| ids.insert(i.id())))
+        .filter(|ino| table.inodes.get(ino).is_some_and(|i| ids.insert(i.id())))
         .collect()
 }
 
 /// Removes and returns the pending changes, except for changes to held files. Also returns the
 /// numbers of the journal entries held back.
 fn split_pending(
-    live: &mut InodeTable,
+    table: &mut InodeTable,
     held: &mut BTreeSet<FileId>,
 ) -> (Vec<RecordChange>, BTreeSet<u64>) {
     let is_field = |c: &RecordChange| matches!(c, RecordChange::Field { .. });
@@ -54,9 +55,9 @@ fn split_pending(
     let mut known = 0;
     while !held.is_empty() && known != held.len() + entries.len() {
         known = held.len() + entries.len();
-        let links: Vec<FileId> = held.iter().flat_map(|id| links_of(live, *id)).collect();
+        let links: Vec<FileId> = held.iter().flat_map(|id| links_of(table, *id)).collect();
         held.extend(links);
-        for p in &live.pending {
+        for p in &table.pending {
             if p.change.id().is_some_and(|id| held.contains(&id)) && !is_field(&p.change) {
                 entries.insert(p.entry);
             }
@@ -71,21 +72,21 @@ fn split_pending(
         }
     }
     let stays = |p: &PendingChange| p.change.id().is_some_and(|id| held.contains(&id));
-    let (keep, go): (Vec<_>, Vec<_>) = live.pending.drain(..).partition(stays);
+    let (keep, go): (Vec<_>, Vec<_>) = table.pending.drain(..).partition(stays);
     let held_entries = keep.iter().map(|p| p.entry).collect();
-    live.pending = keep;
-    let waits = live.pending.iter().filter_map(|p| match &p.change {
+    table.pending = keep;
+    let waits = table.pending.iter().filter_map(|p| match &p.change {
         RecordChange::Write { id, .. } => Some(*id),
         _ => None,
     });
-    live.rewritten = waits.collect();
+    table.rewritten = waits.collect();
     (go.into_iter().map(|p| p.change).collect(), held_entries)
 }
 
 /// Returns the ids of a file's hard-link records, whose changes are held back with the file.
-fn links_of(live: &InodeTable, file: FileId) -> Vec<FileId> {
-    let ino = live.by_id.get(&file);
-    let Some(i) = ino.and_then(|ino| live.inodes.get(ino)) else {
+fn links_of(table: &InodeTable, file: FileId) -> Vec<FileId> {
+    let ino = table.by_id.get(&file);
+    let Some(i) = ino.and_then(|ino| table.inodes.get(ino)) else {
         return Vec::new();
     };
     let others = i.other_names.iter().flat_map(|o| &o.link);
@@ -100,53 +101,53 @@ fn links_of(live: &InodeTable, file: FileId) -> Vec<FileId> {
 /// Takes a snapshot of the changes that are ready to commit.
 pub(in crate::volume) fn take_batch(
     volume: &Volume,
-    live: &mut InodeTable,
+    table: &mut InodeTable,
     what: CommitScope,
 ) -> CommitBatch {
-    let ready = ready_inodes(volume, live, what);
-    let mut held = files_held_back(live, &ready);
-    let (changes, held_entries) = split_pending(live, &mut held);
-    let stamp = live.counters.peek_stamp(clock::now_ms());
-    live.last_taken_entry = volume.journal().last();
+    let ready = ready_inodes(volume, table, what);
+    let mut held = files_held_back(table, &ready);
+    let (changes, held_entries) = split_pending(table, &mut held);
+    let stamp = table.counters.peek_stamp(clock::now_ms());
+    table.last_taken_entry = volume.journal().last();
     let mut batch = CommitBatch {
         stamp,
         births: 0,
-        upto: live.last_taken_entry,
+        upto: table.last_taken_entry,
         held,
         held_entries,
         changes,
         written: Vec::new(),
         detached: false,
     };
-    let view = live.view.clone();
+    let view = table.view.clone();
     let sight = IntentContext {
         src: volume.source(&view),
         state: &view.state,
     };
     for ino in ready {
-        take_content(volume, live, sight, ino, what, &mut batch);
+        take_content(volume, table, sight, ino, what, &mut batch);
     }
     if !batch.is_empty() {
-        live.has_batch_in_flight = true;
-        batch.births = live.counters.births;
-        live.counters.consume_stamp(stamp);
-        take_touched_inodes(live, &batch);
+        table.has_batch_in_flight = true;
+        batch.births = table.counters.births;
+        table.counters.consume_stamp(stamp);
+        take_touched_inodes(table, &batch);
     }
     batch
 }
 
 /// Returns the files that are still being written, whose changes wait for a later commit.
-fn files_held_back(live: &InodeTable, ready: &BTreeSet<InodeNumber>) -> BTreeSet<FileId> {
+fn files_held_back(table: &InodeTable, ready: &BTreeSet<InodeNumber>) -> BTreeSet<FileId> {
     let ids: HashSet<FileId> = ready
         .iter()
-        .filter_map(|i| live.inodes.get(i).map(VolumeInode::id))
+        .filter_map(|i| table.inodes.get(i).map(VolumeInode::id))
         .collect();
-    let waits = live.dirty.iter().filter(|i| !ready.contains(*i));
+    let waits = table.dirty.iter().filter(|i| !ready.contains(*i));
     // If the commit already has content for a file, passthrough writes to the file go into the next
     // commit and do not hold the file back.
-    let is_next = |id: FileId| ids.contains(&id) || live.rewritten.contains(&id);
+    let is_next = |id: FileId| ids.contains(&id) || table.rewritten.contains(&id);
     waits
-        .filter_map(|i| live.inodes.get(i))
+        .filter_map(|i| table.inodes.get(i))
         .filter(|i| !(i.is_write_passthrough() && is_next(i.id())))
         .map(VolumeInode::id)
         .collect()
@@ -155,22 +156,22 @@ fn files_held_back(live: &InodeTable, ready: &BTreeSet<InodeNumber>) -> BTreeSet
 /// Adds the content of a dirty inode to the batch, unless its file is held back.
 fn take_content(
     volume: &Volume,
-    live: &mut InodeTable,
+    table: &mut InodeTable,
     sight: IntentContext<'_>,
     ino: InodeNumber,
     what: CommitScope,
     batch: &mut CommitBatch,
 ) {
-    let fresh = live.allocate_file_id();
-    if live
+    let fresh = table.allocate_file_id();
+    if table
         .inodes
         .get(&ino)
         .is_some_and(|i| i.is_write_passthrough())
     {
         // Passthrough writes made after the prehash go into the next commit.
-        live.detect_writes(ino);
+        table.detect_writes(ino);
     }
-    let Some(i) = live.inodes.get_mut(&ino) else {
+    let Some(i) = table.inodes.get_mut(&ino) else {
         return;
     };
     if batch.held.contains(&i.id()) {
@@ -178,16 +179,16 @@ fn take_content(
     }
     let wrote = i.dirty;
     i.dirty = None;
-    live.dirty.remove(&ino);
-    live.committing.insert(ino);
-    live.committing_blobs.insert(ino, None);
+    table.dirty.remove(&ino);
+    table.committing.insert(ino);
+    table.committing_blobs.insert(ino, None);
     batch.detached |= i.place.is_none();
-    let mut look = None;
+    let mut prehashed = None;
     if let InodeContent::Overlay(s) = &i.data {
         let is_idle = i.writers == 0 && volume.qualifies_as_container(i.kind, &i.data);
         // A file in use cannot be frozen, and is chunked into packs instead.
         if !(is_idle && s.try_freeze()) {
-            look = s.take_prehash();
+            prehashed = s.take_prehash();
         }
     }
     let is_copy = !i.is_new && i.shown.role != EntryRole::Main && i.shown.link_records.is_empty();
@@ -217,18 +218,18 @@ fn take_content(
     let was = i.id();
     show_new_version(i, batch.stamp.dot(), named, apart.then_some(fresh));
     if apart {
-        if live.by_id.get(&was) == Some(&ino) {
-            live.by_id.remove(&was);
+        if table.by_id.get(&was) == Some(&ino) {
+            table.by_id.remove(&was);
         }
-        live.by_id.insert(fresh, ino);
-        live.writing.insert(fresh, ino);
+        table.by_id.insert(fresh, ino);
+        table.writing.insert(fresh, ino);
     }
-    if let (Some((survey, went_on)), Some(wrote)) = (look, wrote)
+    if let (Some((chunked_file, went_on)), Some(wrote)) = (prehashed, wrote)
         && (!went_on
-            || (what == CommitScope::Prehashed && volume.carry_over_writes(live, ino, wrote)))
+            || (what == CommitScope::Prehashed && volume.carry_over_writes(table, ino, wrote)))
         && let Some(w) = batch.written.last_mut()
     {
-        w.prehashed = Some(survey);
+        w.prehashed = Some(chunked_file);
     }
 }
 
@@ -254,22 +255,23 @@ fn show_new_version(inode: &mut VolumeInode, dot: Dot, keeps_name: bool, new_id:
 }
 
 /// Marks the inodes whose names or attributes are in the batch as being committed.
-fn take_touched_inodes(live: &mut InodeTable, batch: &CommitBatch) {
+fn take_touched_inodes(table: &mut InodeTable, batch: &CommitBatch) {
     // Held files keep placeholder dots until a later commit.
-    let touched: Vec<InodeNumber> = live.touched.iter().copied().collect();
+    let touched: Vec<InodeNumber> = table.touched.iter().copied().collect();
     let (stay, go): (HashSet<InodeNumber>, HashSet<InodeNumber>) =
         touched.into_iter().partition(|i| {
-            live.inodes
+            table
+                .inodes
                 .get(i)
                 .is_some_and(|i| batch.held.contains(&i.id()))
         });
-    live.committing.extend(&go);
+    table.committing.extend(&go);
     for ino in &go {
-        if let Some(i) = live.inodes.get_mut(ino) {
+        if let Some(i) = table.inodes.get_mut(ino) {
             i.is_new = false;
         }
     }
-    live.touched = go;
-    live.resolve_placeholder_dots(batch.stamp.dot());
-    live.touched = stay;
+    table.touched = go;
+    table.resolve_placeholder_dots(batch.stamp.dot());
+    table.touched = stay;
 }

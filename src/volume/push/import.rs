@@ -111,15 +111,20 @@ impl BranchUpdate {
             current: &view.state,
             unrecorded: &self.ahead,
         };
-        let meant = git_import::import_commit(src, pushed)?;
-        for path in meant.refused {
+        let intended = git_import::import_commit(src, pushed)?;
+        for path in intended.refused {
             let path = String::from_utf8_lossy(&path).into_owned();
             tracing::warn!(
                 path,
                 "a pushed path cannot be shown in mounts and exists only in git"
             );
         }
-        Ok(retarget(src, &self.base.state, &view.state, meant.changes)?)
+        Ok(retarget(
+            src,
+            &self.base.state,
+            &view.state,
+            intended.changes,
+        )?)
     }
 
     /// Stores the base with the pushed changes alone, as the base of the pusher's next push.
