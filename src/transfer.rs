@@ -189,7 +189,7 @@ struct TransferContext {
 
 impl std::fmt::Debug for TransferContext {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Shared").finish_non_exhaustive()
+        f.debug_struct("TransferContext").finish_non_exhaustive()
     }
 }
 

@@ -26,9 +26,9 @@ const ROOT_USER: CallerCredentials = CallerCredentials {
     umask: 0,
 };
 
-struct SilentOutlet;
+struct SilentListener;
 
-impl CommitListener for SilentOutlet {
+impl CommitListener for SilentListener {
     fn committed(&self, _: &VolumeName, _: &HeadInfo, _: Option<Vec<u8>>) {}
 }
 
@@ -49,7 +49,7 @@ fn open_node(dir: &Path, node: usize) -> Arc<Volume> {
         &path,
         "cell".parse().expect("a name"),
         identity,
-        Arc::new(SilentOutlet),
+        Arc::new(SilentListener),
     )
     .expect("the volume opens")
 }

@@ -41,8 +41,8 @@ pub fn is_secret(text: &str) -> bool {
 pub fn redact(message: &str) -> String {
     let is_separator = |c: char| !c.is_ascii_alphanumeric();
     let mut out = String::new();
-    for piece in message.split_inclusive(is_separator) {
-        let (word, separator) = piece.split_at(piece.find(is_separator).unwrap_or(piece.len()));
+    for chunk in message.split_inclusive(is_separator) {
+        let (word, separator) = chunk.split_at(chunk.find(is_separator).unwrap_or(chunk.len()));
         let body = word.to_ascii_lowercase().replace(TICKET_PREFIX, "");
         let hide = body.len() >= SECRET_CHARS_MIN && body.chars().all(is_base32);
         out += if hide { "<secret>" } else { word };

@@ -272,34 +272,34 @@ mod tests {
             period in prop_oneof![Just(usize::MAX), 1usize..5000],
         ) {
             let like = noise(1, size.min(period)).into_iter().cycle().take(size).collect::<Vec<_>>();
-            let mut piece = like.clone();
+            let mut chunk = like.clone();
             let mut brings = 0;
             for (n, e) in edits.iter().enumerate() {
-                let place = |at: usize| at % (piece.len() + 1);
+                let place = |at: usize| at % (chunk.len() + 1);
                 match *e {
                     Edit::Insert(at, n_bytes) => {
                         let at = place(at);
-                        piece.splice(at..at, noise(2 + n as u64, n_bytes));
+                        chunk.splice(at..at, noise(2 + n as u64, n_bytes));
                         brings += n_bytes;
                     }
                     Edit::Delete(at, n_bytes) => {
                         let at = place(at);
-                        let end = (at + n_bytes).min(piece.len());
-                        piece.drain(at..end);
+                        let end = (at + n_bytes).min(chunk.len());
+                        chunk.drain(at..end);
                     }
                     Edit::Overwrite(at, n_bytes) => {
                         let at = place(at);
-                        let end = (at + n_bytes).min(piece.len());
-                        piece.splice(at..end, noise(2 + n as u64, end - at));
+                        let end = (at + n_bytes).min(chunk.len());
+                        chunk.splice(at..end, noise(2 + n as u64, end - at));
                         brings += end - at;
                     }
                 }
             }
             // A partial block between two edits may go unmatched and needs an extra step.
             let most = brings + (edits.len() + 1) * (STEP_BYTES + 2 * BLOCK);
-            match splice_len(&like, &piece) {
+            match splice_len(&like, &chunk) {
                 Some(n) => prop_assert!(n <= most, "{n} of {most}"),
-                None => prop_assert!(most > bytes_max(piece.len()), "{most} would do"),
+                None => prop_assert!(most > bytes_max(chunk.len()), "{most} would do"),
             }
         }
 
@@ -309,8 +309,8 @@ mod tests {
             splice in proptest::collection::vec(prop_oneof![Just(0), 0..20u8, any::<u8>()], 0..80),
             size in 0u32..80,
         ) {
-            if let Ok(piece) = apply(&like, &splice, size) {
-                prop_assert_eq!(len(&piece), size);
+            if let Ok(chunk) = apply(&like, &splice, size) {
+                prop_assert_eq!(len(&chunk), size);
             }
         }
 
@@ -319,15 +319,15 @@ mod tests {
             at in 0usize..5000, flip in 1u8.., cut in 0usize..5000,
         ) {
             let like = noise(1, 20_000);
-            let mut piece = like.clone();
-            piece[9000..9100].fill(3);
-            piece.splice(700..800, noise(2, 50));
-            let good = encode(&like, &piece, 10_000).unwrap();
+            let mut chunk = like.clone();
+            chunk[9000..9100].fill(3);
+            chunk.splice(700..800, noise(2, 50));
+            let good = encode(&like, &chunk, 10_000).unwrap();
             let mut bad = good.clone();
             bad[at % good.len()] ^= flip;
             bad.truncate(good.len() - cut % good.len() / 2);
-            if let Ok(made) = apply(&like, &bad, len(&piece)) {
-                prop_assert_eq!(made.len(), piece.len());
+            if let Ok(made) = apply(&like, &bad, len(&chunk)) {
+                prop_assert_eq!(made.len(), chunk.len());
             }
         }
     }

@@ -92,8 +92,8 @@ pub struct ReadinessReporter {
 
 impl std::fmt::Debug for ReadinessReporter {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Readiness")
-            .field("told", &self.reported)
+        f.debug_struct("ReadinessReporter")
+            .field("reported", &self.reported)
             .finish_non_exhaustive()
     }
 }

@@ -129,12 +129,12 @@ impl CopyStatus {
     /// Fails if the response is malformed or the stored bytes exceed the length.
     pub fn decode(bytes: &[u8]) -> Result<Self, CopyDecodeError> {
         if bytes.len() > STATUS_BYTES_MAX {
-            return Err(CopyDecodeError("what is there of a file: it is too long"));
+            return Err(CopyDecodeError("a copy status: too long"));
         }
         let status: Self = decode_exact(bytes, "a copy status")?;
         if status.stored > status.len {
             return Err(CopyDecodeError(
-                "what is there of a file: the stored bytes exceed the length",
+                "a copy status: the stored bytes exceed the length",
             ));
         }
         Ok(status)

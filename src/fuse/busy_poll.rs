@@ -22,7 +22,7 @@ const MISSES_FREE: u32 = 16;
 const MISSES_MAX: u32 = MISSES_FREE + 6;
 
 thread_local! {
-    static HABIT: Cell<PollBackoff> = const { Cell::new(PollBackoff { misses: 0, skips: 0 }) };
+    static BACKOFF: Cell<PollBackoff> = const { Cell::new(PollBackoff { misses: 0, skips: 0 }) };
 }
 
 /// Per-thread backoff state.
@@ -96,9 +96,9 @@ impl Drop for BusyPollGuard<'_> {
         if let Some(device) = self.0.device.get()
             && self.1.is_empty()
         {
-            let mut backoff = HABIT.get();
+            let mut backoff = BACKOFF.get();
             backoff.maybe_poll(|| self.0.poll(*device));
-            HABIT.set(backoff);
+            BACKOFF.set(backoff);
         }
     }
 }
@@ -112,7 +112,7 @@ mod tests {
 
     #[test]
     fn polling_backs_off_until_a_request_arrives() {
-        let mut backoff = HABIT.get();
+        let mut backoff = BACKOFF.get();
         let mut looks = |arrived| {
             let mut n = 0;
             for _ in 0..1_000 {
@@ -137,14 +137,14 @@ mod tests {
         device_fd.free_slots.store(1, Ordering::Relaxed);
         let gate = RequestGate::default();
         drop(BusyPollGuard(&device_fd, &gate));
-        assert_eq!(HABIT.get().misses, 1, "nothing came");
+        assert_eq!(BACKOFF.get().misses, 1, "nothing came");
         kernel.write_all(b"request").unwrap();
         let others = gate.enter();
         drop(BusyPollGuard(&device_fd, &gate));
-        assert_eq!(HABIT.get().misses, 1, "somebody else is served");
+        assert_eq!(BACKOFF.get().misses, 1, "somebody else is served");
         drop(others);
         drop(BusyPollGuard(&device_fd, &gate));
-        assert_eq!(HABIT.get().misses, 0, "it came");
+        assert_eq!(BACKOFF.get().misses, 0, "it came");
         assert_eq!(device_fd.free_slots.load(Ordering::Relaxed), 1);
         device_fd.free_slots.store(0, Ordering::Relaxed);
         assert!(!device_fd.poll(device.as_raw_fd()), "others look already");

@@ -349,9 +349,6 @@ impl Journal {
     /// # Errors
     /// Fails if the fsync fails or the journal is poisoned.
     pub fn sync(&self, number: u64) -> Result<(), JournalError> {
-        let lock = |m| -> MutexGuard<'_, JournalSyncState> {
-            Mutex::lock(m).unwrap_or_else(std::sync::PoisonError::into_inner)
-        };
         let mut d = lock(&self.durable);
         // Group sync: an fsync in progress may cover `number`, so wait for the result first.
         loop {

@@ -71,11 +71,11 @@ fn add_equal_versions(
         .visible_versions()
         .iter()
         .filter(|c| dots.contains(&c.stamp.dot()));
-    let meant = named
+    let intended = named
         .map(|c| git_form(src, c))
         .collect::<RecordResult<Vec<_>>>()?;
     for version in current.visible_versions() {
-        if !dots.contains(&version.stamp.dot()) && meant.contains(&git_form(src, version)?) {
+        if !dots.contains(&version.stamp.dot()) && intended.contains(&git_form(src, version)?) {
             dots.push(version.stamp.dot());
         }
     }
@@ -85,11 +85,11 @@ fn add_equal_versions(
 fn add_equal_places(then: &Record, current: &Record, change: &mut RecordChange) {
     if let RecordChange::Drop { location: dots, .. } | RecordChange::Move { base: dots, .. } =
         change
-        && let Some(meant) = then.visible_location()
-        && dots.contains(&meant.stamp.dot())
+        && let Some(intended) = then.visible_location()
+        && dots.contains(&intended.stamp.dot())
     {
         let places = current.location.iter();
-        let equal = places.filter(|l| (l.parent, &l.name) == (meant.parent, &meant.name));
+        let equal = places.filter(|l| (l.parent, &l.name) == (intended.parent, &intended.name));
         dots.extend(equal.map(|l| l.stamp.dot()));
     }
 }

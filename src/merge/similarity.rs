@@ -52,7 +52,7 @@ pub fn is_edit(old: &[u8], new: &[u8], method: WriteMethod) -> bool {
 /// Returns whether the large file with the chunks `new` is an edit of the one with `old`.
 #[must_use]
 pub fn is_chunked_edit(old: &[ChunkRef], new: &[ChunkRef]) -> bool {
-    share_half(old.iter(), new.iter(), |piece| piece.len as usize)
+    share_half(old.iter(), new.iter(), |chunk| chunk.len as usize)
 }
 
 /// Returns whether at least half of the shorter content also occurs in the longer content.

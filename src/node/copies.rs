@@ -278,39 +278,12 @@ impl NodeInner {
                 peer,
                 file,
                 attempt,
-            } => {
-                tokio::spawn(async move {
-                    let promised = me
-                        .ask_about_copy(
-                            peer,
-                            &file,
-                            attempt,
-                            CopyRequestKind::Promise,
-                            PROMISE_TIMEOUT,
-                        )
-                        .await;
-                    let promised = promised.unwrap_or(false);
-                    me.handle_copy_input(CopyInput::Answered {
-                        peer,
-                        file,
-                        attempt,
-                        promised,
-                    })
-                    .await;
-                });
-            }
+            } => drop(tokio::spawn(me.ask_for_promise(peer, file, attempt))),
             CopyOutput::Check {
                 peer,
                 file,
                 attempt,
-            } => {
-                tokio::spawn(async move {
-                    let work = me.blocking(move |n| Ok(n.verify_for_promise(peer, file, attempt)));
-                    if let Ok(out) = work.await {
-                        me.execute_copy_outputs(out);
-                    }
-                });
-            }
+            } => drop(tokio::spawn(me.check_for_promise(peer, file, attempt))),
             CopyOutput::Answer {
                 peer,
                 file,
@@ -323,86 +296,93 @@ impl NodeInner {
                 attempt,
                 on: yes,
             } => {
-                let waits = lock(&self.copies.waiting)
+                let waiter = lock(&self.copies.waiting)
                     .peers
                     .remove(&(peer, file, attempt));
-                if let Some(waits) = waits {
+                if let Some(waiter) = waiter {
                     // The requesting task may have timed out.
-                    let _ = waits.send(yes);
+                    let _ = waiter.send(yes);
                 }
             }
             CopyOutput::Proceed { file, attempt } => {
-                tokio::spawn(async move {
-                    let f = file.clone();
-                    let work = me.blocking(move |n| {
-                        let v = n.volume(&f.0);
-                        if let Some(Err(e)) = v.map(|v| v.mark_cached(&[f.1])) {
-                            tracing::warn!(volume = %f.0, head = %f.1, error = %e, "cannot save the drop; the copy is retained again after a restart");
-                        }
-                        Ok(())
-                    });
-                    let done = work.await;
-                    let waits = lock(&me.copies.waiting).own.remove(&attempt);
-                    // Release the peers' promises only after the local copy is marked as cached.
-                    me.handle_copy_input(CopyInput::Done { file, attempt })
-                        .await;
-                    if let (Some(waits), Ok(())) = (waits, done) {
-                        let _ = waits.send(Ok(()));
-                    }
-                });
+                drop(tokio::spawn(me.complete_drop(file, attempt)));
             }
             CopyOutput::Release {
                 peer,
                 file,
                 attempt,
-            } => {
-                tokio::spawn(async move {
-                    let told = me
-                        .ask_about_copy(
-                            peer,
-                            &file,
-                            attempt,
-                            CopyRequestKind::Release,
-                            REPLY_TIMEOUT,
-                        )
-                        .await;
-                    if told.is_none() {
-                        tracing::debug!(peer = %peer.short(), "release not delivered; the peer will inquire later");
-                    }
-                });
-            }
+            } => drop(tokio::spawn(me.release_promise(peer, file, attempt))),
             CopyOutput::Inquire {
                 peer,
                 file,
                 attempt,
-            } => {
-                tokio::spawn(async move {
-                    let on = me
-                        .ask_about_copy(
-                            peer,
-                            &file,
-                            attempt,
-                            CopyRequestKind::Inquire,
-                            REPLY_TIMEOUT,
-                        )
-                        .await;
-                    if let Some(on) = on {
-                        me.handle_copy_input(CopyInput::AttemptStatus {
-                            peer,
-                            file,
-                            attempt,
-                            on,
-                        })
-                        .await;
-                    }
-                });
-            }
+            } => drop(tokio::spawn(me.inquire_about_attempt(peer, file, attempt))),
             CopyOutput::Kept { attempt, why, .. } => {
-                let waits = lock(&self.copies.waiting).own.remove(&attempt);
-                if let Some(waits) = waits {
-                    let _ = waits.send(Err(why));
+                let waiter = lock(&self.copies.waiting).own.remove(&attempt);
+                if let Some(waiter) = waiter {
+                    let _ = waiter.send(Err(why));
                 }
             }
+        }
+    }
+
+    async fn ask_for_promise(self: Arc<Self>, peer: NodeId, file: CopyKey, attempt: u64) {
+        let kind = CopyRequestKind::Promise;
+        let reply = self.ask_about_copy(peer, &file, attempt, kind, PROMISE_TIMEOUT);
+        let promised = reply.await.unwrap_or(false);
+        let input = CopyInput::Answered {
+            peer,
+            file,
+            attempt,
+            promised,
+        };
+        self.handle_copy_input(input).await;
+    }
+
+    async fn check_for_promise(self: Arc<Self>, peer: NodeId, file: CopyKey, attempt: u64) {
+        let work = self.blocking(move |node| Ok(node.verify_for_promise(peer, file, attempt)));
+        if let Ok(outputs) = work.await {
+            self.execute_copy_outputs(outputs);
+        }
+    }
+
+    async fn complete_drop(self: Arc<Self>, file: CopyKey, attempt: u64) {
+        let (volume, head) = file.clone();
+        let work = self.blocking(move |node| {
+            if let Some(Err(error)) = node.volume(&volume).map(|v| v.mark_cached(&[head])) {
+                tracing::warn!(%volume, %head, %error, "cannot save the drop; the copy is retained again after a restart");
+            }
+            Ok(())
+        });
+        let done = work.await;
+        let waiter = lock(&self.copies.waiting).own.remove(&attempt);
+        // Release the peers' promises only after the local copy is marked as cached.
+        self.handle_copy_input(CopyInput::Done { file, attempt })
+            .await;
+        if let (Some(waiter), Ok(())) = (waiter, done) {
+            let _ = waiter.send(Ok(()));
+        }
+    }
+
+    async fn release_promise(self: Arc<Self>, peer: NodeId, file: CopyKey, attempt: u64) {
+        let kind = CopyRequestKind::Release;
+        let reply = self.ask_about_copy(peer, &file, attempt, kind, REPLY_TIMEOUT);
+        if reply.await.is_none() {
+            tracing::debug!(peer = %peer.short(), "release not delivered; the peer will inquire later");
+        }
+    }
+
+    async fn inquire_about_attempt(self: Arc<Self>, peer: NodeId, file: CopyKey, attempt: u64) {
+        let kind = CopyRequestKind::Inquire;
+        let reply = self.ask_about_copy(peer, &file, attempt, kind, REPLY_TIMEOUT);
+        if let Some(on) = reply.await {
+            let input = CopyInput::AttemptStatus {
+                peer,
+                file,
+                attempt,
+                on,
+            };
+            self.handle_copy_input(input).await;
         }
     }
 
@@ -478,7 +458,7 @@ impl NodeInner {
         let mut random = [0; 8];
         getrandom::fill(&mut random).map_err(|_| stays("cannot get random bytes"))?;
         let attempt = u64::from_le_bytes(random);
-        let (tell, told) = oneshot::channel();
+        let (tell, reply) = oneshot::channel();
         lock(&self.copies.waiting).own.insert(attempt, tell);
         let until = self.copies.now() + u64::try_from(PROMISE_TIMEOUT.as_millis()).unwrap_or(0);
         self.handle_copy_input(CopyInput::StartDrop {
@@ -489,7 +469,7 @@ impl NodeInner {
             until,
         })
         .await;
-        match told.await {
+        match reply.await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(why)) => Err(self.explain_refusal(&why)),
             Err(_) => Err(stays("the node is shutting down")),
@@ -548,11 +528,11 @@ impl NodeInner {
         let v = self.volume(&file.0)?;
         let len = v.manifest_head(&file.1).ok()?.len;
         let lacks = v.missing_chunks(&file.1, usize::MAX).ok()?;
-        let lacking: u64 = lacks.iter().map(|p| u64::from(p.chunk.len)).sum();
+        let missing: u64 = lacks.iter().map(|p| u64::from(p.chunk.len)).sum();
         Some(CopyStatus {
-            retained: lacking == 0 && !v.is_cached_only(&file.1),
+            retained: missing == 0 && !v.is_cached_only(&file.1),
             len,
-            stored: len.saturating_sub(lacking),
+            stored: len.saturating_sub(missing),
         })
     }
 }

@@ -164,8 +164,8 @@ impl NodeInner {
 
     /// Scans a volume under the scan lock, so a second caller finds the downloads already started.
     fn scan_locked(&self, v: &Arc<Volume>, _guard: &MutexGuard<'_, ()>) -> VolumeResult<()> {
-        let met = v.take_large_file_changes()?;
-        let done = self.apply_retention(v, &met);
+        let found = v.take_large_file_changes()?;
+        let done = self.apply_retention(v, &found);
         if done.is_err() {
             // The changes are consumed, so the next scan must visit every file.
             v.reset_large_file_changes();
@@ -183,10 +183,10 @@ impl NodeInner {
         }
         let back: Vec<Oid> = w.wanted.iter().map(|(h, _)| *h).collect();
         v.unmark_cached(&back)?;
-        let met: HashMap<Oid, bool> = m.added.iter().map(|m| (m.head, m.is_incomplete)).collect();
+        let found: HashMap<Oid, bool> = m.added.iter().map(|m| (m.head, m.is_incomplete)).collect();
         let (mut incomplete, mut whole) = (Vec::new(), Vec::new());
         for (head, over) in w.wanted {
-            let lacks = match met.get(&head) {
+            let lacks = match found.get(&head) {
                 Some(lacks) => *lacks,
                 None => !v.missing_chunks(&head, 1)?.is_empty(),
             };
@@ -195,8 +195,8 @@ impl NodeInner {
                 false => whole.push(head),
             }
         }
-        let met = m.added.iter().filter(|m| !m.is_incomplete);
-        whole.extend(met.map(|m| m.head));
+        let found = m.added.iter().filter(|m| !m.is_incomplete);
+        whole.extend(found.map(|m| m.head));
         v.mark_retained_unless_cached(&whole)?;
         if !incomplete.is_empty() {
             self.transfers.keep(v.name(), incomplete);

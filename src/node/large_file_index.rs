@@ -275,24 +275,24 @@ impl LargeFileIndex {
         // Store the upload even if the hash is indexed: the existing entry may be a member's false
         // claim.
         let file = File::open(&path).map_err(failed("read an upload"))?;
-        let survey = chunker::chunk_file(file).map_err(failed("read an upload"))?;
-        if survey.sha256 != *sha256 {
+        let chunked_file = chunker::chunk_file(file).map_err(failed("read an upload"))?;
+        if chunked_file.sha256 != *sha256 {
             return Err(LargeFileIndexError::HashMismatch(*sha256));
         }
-        self.store_as_container(&survey, path).map(drop)
+        self.store_as_container(&chunked_file, path).map(drop)
     }
 
     /// Durably turns a chunked and hashed file into a container.
     fn store_as_container(
         &self,
-        survey: &ChunkedFile,
+        chunked_file: &ChunkedFile,
         path: TempPath,
     ) -> Result<ManifestHead, LargeFileIndexError> {
-        let head = self.store_manifest(survey)?;
+        let head = self.store_manifest(chunked_file)?;
         let _eviction_guard = self.volume.block_eviction();
         self.insert_verified(head)?;
         self.mark_retained(&head)?;
-        self.chunks.adopt(&path, survey, true)?;
+        self.chunks.adopt(&path, chunked_file, true)?;
         // The file was renamed. Do not unlink the old name, since a new upload may use the name by
         // now.
         let _moved = path.keep();
@@ -306,7 +306,10 @@ impl LargeFileIndex {
     }
 
     /// Durably writes the manifest's missing objects to the repository.
-    fn store_manifest(&self, survey: &ChunkedFile) -> Result<ManifestHead, LargeFileIndexError> {
+    fn store_manifest(
+        &self,
+        chunked_file: &ChunkedFile,
+    ) -> Result<ManifestHead, LargeFileIndexError> {
         let mut objects = Vec::new();
         let mut bytes = 0;
         let mut head = None;
@@ -322,7 +325,7 @@ impl LargeFileIndex {
             }
             Ok(id)
         };
-        manifest::write(survey, &mut put).map_err(VolumeError::Objects)?;
+        manifest::write(chunked_file, &mut put).map_err(VolumeError::Objects)?;
         let volume = &*self.volume;
         if bytes > JOURNALED_COMMIT_BYTES_MAX {
             chain::flush(volume, objects)?;

@@ -301,8 +301,8 @@ impl NodeInner {
             None => {
                 let v = volume.clone();
                 let take = move |response| find::receive_manifest(&v, sha256, response);
-                let told = self.ask_members(&volume, id, take).await;
-                told.map_err(|why| not_found_error(&id, &volume, &why))?
+                let reply = self.ask_members(&volume, id, take).await;
+                reply.map_err(|why| not_found_error(&id, &volume, &why))?
             }
         };
         let part = self

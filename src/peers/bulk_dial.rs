@@ -33,23 +33,23 @@ impl BulkPool {
         link: &Arc<PeerLink>,
         is_urgent: bool,
     ) -> Option<Arc<BulkExchange>> {
-        let lanes = &link.bulk;
+        let pool = &link.bulk;
         loop {
-            let freed = lanes.freed.notified();
+            let freed = pool.freed.notified();
             let mut freed = std::pin::pin!(freed);
             // Register before checking the pool, so no wake-up is lost.
             freed.as_mut().enable();
-            lanes.dial_if_needed(core, link);
+            pool.dial_if_needed(core, link);
             {
-                let mut ours = lock(&lanes.outgoing);
+                let mut ours = lock(&pool.outgoing);
                 if ours.is_closed {
                     return None;
                 }
-                if let Some(lane) = ours.take(is_urgent) {
-                    let home = Arc::downgrade(lanes);
-                    let exchange = BulkExchange::begin(lane, move |lane| {
-                        if let Some(lanes) = home.upgrade() {
-                            lanes.release(lane, is_urgent);
+                if let Some(connection) = ours.take(is_urgent) {
+                    let home = Arc::downgrade(pool);
+                    let exchange = BulkExchange::begin(connection, move |connection| {
+                        if let Some(pool) = home.upgrade() {
+                            pool.release(connection, is_urgent);
                         }
                     });
                     ours.busy.push(Arc::downgrade(&exchange));
@@ -92,8 +92,8 @@ impl BulkPool {
             let dialled = dial(core, link).await;
             let mut ours = lock(&self.outgoing);
             match dialled {
-                Ok(lane) if !ours.is_closed => {
-                    ours.idle.push((lane, Instant::now()));
+                Ok(connection) if !ours.is_closed => {
+                    ours.idle.push((connection, Instant::now()));
                     ours.open += 1;
                     ours.pause = PAUSE_MIN;
                     self.freed.notify_one();
@@ -126,27 +126,27 @@ fn addrs(core: &PeerContext, link: &PeerLink) -> Vec<SocketAddr> {
 }
 
 async fn dial(core: &PeerContext, link: &PeerLink) -> io::Result<BulkConnection> {
-    let badge = core.tls_identity.as_ref();
-    let badge = badge.ok_or_else(|| io::Error::other("no key for TLS"))?;
-    let config = badge.client(link.node).map_err(io::Error::other)?;
+    let identity = core.tls_identity.as_ref();
+    let identity = identity.ok_or_else(|| io::Error::other("no key for TLS"))?;
+    let config = identity.client(link.node).map_err(io::Error::other)?;
     let tls = TlsConnector::from(Arc::new(config));
     let mut failed = io::Error::other("no address is known");
     for addr in addrs(core, link) {
-        let lane = async {
+        let connection = async {
             let socket = TcpStream::connect(addr).await?;
             let name = ServerName::IpAddress(addr.ip().into());
             let stream = tls
                 .connect(name, exchange::configure_socket(socket)?)
                 .await?;
-            let mut lane = BulkConnection::new(stream.into());
-            lane.traffic = link.bulk.traffic.clone();
+            let mut connection = BulkConnection::new(stream.into());
+            connection.traffic = link.bulk.traffic.clone();
             // In TLS 1.3 the client finishes before the server has checked the client's key, so
             // wait for confirmation.
-            lane.wait_for_welcome().await?;
-            io::Result::Ok(lane)
+            connection.wait_for_welcome().await?;
+            io::Result::Ok(connection)
         };
-        match timeout(DIAL_TIMEOUT, lane).await {
-            Ok(Ok(lane)) => return Ok(lane),
+        match timeout(DIAL_TIMEOUT, connection).await {
+            Ok(Ok(connection)) => return Ok(connection),
             Ok(Err(e)) => failed = e,
             Err(e) => failed = e.into(),
         }

@@ -29,11 +29,11 @@ const COMPLETION_TIMEOUT: Duration = Duration::from_secs(20);
 pub(crate) async fn accept(core: &Arc<PeerContext>, begun: StartHandshake<TcpStream>) {
     let addr = begun.io.peer_addr().ok();
     match timeout(HANDSHAKE_TIMEOUT, handshake(core, begun)).await {
-        Ok(Ok((link, lane, place))) => {
+        Ok(Ok((link, connection, place))) => {
             let task_core = core.clone();
             core.spawn(async move {
                 tokio::select! {
-                    ended = serve(&task_core, &link, lane) => {
+                    ended = serve(&task_core, &link, connection) => {
                         tracing::trace!(peer = ?link.node, ?ended, "a bulk connection ended");
                     }
                     _ = link.conn.ended() => {}
@@ -51,10 +51,10 @@ async fn handshake(
     core: &Arc<PeerContext>,
     begun: StartHandshake<TcpStream>,
 ) -> io::Result<(Arc<PeerLink>, BulkConnection, OwnedSemaphorePermit)> {
-    let badge = core.tls_identity.as_ref();
-    let badge = badge.ok_or_else(|| io::Error::other("no key for TLS"))?;
+    let identity = core.tls_identity.as_ref();
+    let identity = identity.ok_or_else(|| io::Error::other("no key for TLS"))?;
     let judge = Arc::downgrade(core);
-    let config = badge.server(move |node| {
+    let config = identity.server(move |node| {
         judge
             .upgrade()
             .is_some_and(|c| c.member_link(node).is_some())
@@ -68,19 +68,23 @@ async fn handshake(
     let link = link.ok_or_else(|| io::Error::other("the peer is no longer connected"))?;
     let place = link.bulk.served.clone().try_acquire_owned();
     let place = place.map_err(|_| io::Error::other("the peer has too many bulk connections"))?;
-    let mut lane = BulkConnection::new(stream.into());
-    lane.traffic = link.bulk.traffic.clone();
-    lane.send_welcome().await?;
-    Ok((link, lane, place))
+    let mut connection = BulkConnection::new(stream.into());
+    connection.traffic = link.bulk.traffic.clone();
+    connection.send_welcome().await?;
+    Ok((link, connection, place))
 }
 
-async fn serve(core: &PeerContext, link: &PeerLink, mut lane: BulkConnection) -> io::Result<()> {
+async fn serve(
+    core: &PeerContext,
+    link: &PeerLink,
+    mut connection: BulkConnection,
+) -> io::Result<()> {
     loop {
-        timeout(IDLE_SERVED_MAX, lane.wait_for_request()).await??;
+        timeout(IDLE_SERVED_MAX, connection.wait_for_request()).await??;
         let (home, back) = oneshot::channel();
-        let exchange = BulkExchange::begin(lane, move |lane| {
+        let exchange = BulkExchange::begin(connection, move |connection| {
             // The receiver is gone if the link has ended.
-            let _ends_with_it = home.send(lane);
+            let _ends_with_it = home.send(connection);
         });
         let _ends_when_this_does = HangUpGuard(Arc::downgrade(&exchange));
         let (reply, request) = (
@@ -88,7 +92,7 @@ async fn serve(core: &PeerContext, link: &PeerLink, mut lane: BulkConnection) ->
             RecvStream::bulk(exchange),
         );
         core.handler().serve(link.node, request, reply).await;
-        lane = back.await.map_err(io::Error::other)?;
-        timeout(COMPLETION_TIMEOUT, lane.complete_exchange()).await??;
+        connection = back.await.map_err(io::Error::other)?;
+        timeout(COMPLETION_TIMEOUT, connection.complete_exchange()).await??;
     }
 }

@@ -119,7 +119,7 @@ impl PeerHandshake<'_> {
             }
         });
         let failed = match done.await {
-            Ok(Ok(met)) => return Ok(met),
+            Ok(Ok(found)) => return Ok(found),
             Ok(Err(HandshakeAbort::Refuse(why))) => {
                 conn.refuse(&why);
                 return Err(HandshakeError::Refusing(why));

@@ -521,5 +521,4 @@ impl<'a> MembershipEvaluator<'a> {
 }
 
 #[cfg(test)]
-#[path = "roll_tests.rs"]
 mod tests;

@@ -359,10 +359,10 @@ impl ChangeApplier<'_> {
             if is_own { own } else { dot }
         };
         let content = resolve(content, former.map(|f| &f.content));
-        let meant = location == PENDING_DOT;
+        let intended = location == PENDING_DOT;
         let location = resolve(location, former.map(|f| &f.location));
         if location == own {
-            self.former_dots.entry(id).or_default().marked = !meant;
+            self.former_dots.entry(id).or_default().marked = !intended;
         }
         let mut record = self.draft.record_or_new(id)?;
         if let Some(c) = record.content.iter_mut().find(|c| c.stamp.dot() == content) {

@@ -183,7 +183,7 @@ mod tests {
     use crate::chunk::{ChunkedFile, Sha256};
     use crate::store::objects::{MemoryStore, ObjectKind};
 
-    fn piece(n: u32, len: u32) -> ChunkRef {
+    fn chunk(n: u32, len: u32) -> ChunkRef {
         let mut id = *blake3::hash(&n.to_le_bytes()).as_bytes();
         // Every 64th chunk ends a leaf.
         let ends = n.is_multiple_of(64);
@@ -192,12 +192,12 @@ mod tests {
         ChunkRef { id, len }
     }
 
-    fn list(objs: &MemoryStore, pieces: &[ChunkRef]) -> ManifestHead {
-        let len = pieces.iter().map(|p| u64::from(p.len)).sum();
-        let survey = ChunkedFile {
+    fn list(objs: &MemoryStore, chunks: &[ChunkRef]) -> ManifestHead {
+        let len = chunks.iter().map(|p| u64::from(p.len)).sum();
+        let chunked_file = ChunkedFile {
             len,
             sha256: Sha256([1; 32]),
-            chunks: pieces.to_vec(),
+            chunks: chunks.to_vec(),
         };
         let mut put = |kind, bytes| {
             let kind = match kind {
@@ -206,7 +206,7 @@ mod tests {
             };
             objs.put(kind, bytes)
         };
-        let (head, _) = manifest::write(&survey, &mut put).unwrap();
+        let (head, _) = manifest::write(&chunked_file, &mut put).unwrap();
         let bytes = objs.get(&head, ObjectKind::Blob).unwrap();
         manifest::parse_head(&bytes).unwrap()
     }
@@ -237,14 +237,14 @@ mod tests {
 
     fn old() -> Vec<ChunkRef> {
         let len = |n: u32| (64 + n * 37 % 500) * K;
-        (1..=300).map(|n| piece(n, len(n))).collect()
+        (1..=300).map(|n| chunk(n, len(n))).collect()
     }
 
     #[test]
     fn overwritten_chunk_uses_the_old_chunk() {
         let mut new = old();
         for n in [0, 70, 71, 150, 299] {
-            new[n] = piece(1000 + u32::try_from(n).unwrap(), new[n].len);
+            new[n] = chunk(1000 + u32::try_from(n).unwrap(), new[n].len);
         }
         let found = selected_bases(&old(), &new);
         assert_eq!(found, [[0], [70], [71], [150], [299]]);
@@ -253,8 +253,8 @@ mod tests {
     #[test]
     fn resized_chunk_uses_the_old_chunk() {
         let mut new = old();
-        new[20] = piece(1000, new[20].len + 30 * K);
-        new[220] = piece(1001, new[220].len - 5 * K);
+        new[20] = chunk(1000, new[20].len + 30 * K);
+        new[220] = chunk(1001, new[220].len - 5 * K);
         assert_eq!(selected_bases(&old(), &new), [[20], [220]]);
     }
 
@@ -262,9 +262,9 @@ mod tests {
     fn split_and_joined_chunks_use_overlapping_chunks() {
         let (mut new, old) = (old(), old());
         // Split a chunk and join two chunks.
-        new[200] = piece(1000, old[200].len / 2);
-        new.insert(201, piece(1001, old[200].len - old[200].len / 2));
-        new.splice(99..101, [piece(1002, old[99].len + old[100].len)]);
+        new[200] = chunk(1000, old[200].len / 2);
+        new.insert(201, chunk(1001, old[200].len - old[200].len / 2));
+        new.splice(99..101, [chunk(1002, old[99].len + old[100].len)]);
         assert_eq!(
             selected_bases(&old, &new),
             [vec![99, 100], vec![200], vec![200]]
@@ -274,7 +274,7 @@ mod tests {
     #[test]
     fn insertion_has_bases_only_at_its_ends() {
         let (mut new, old) = (old(), old());
-        let comes = (0..9).map(|n| piece(1000 + n, 300 * K));
+        let comes = (0..9).map(|n| chunk(1000 + n, 300 * K));
         new.splice(100..101, comes);
         let found = selected_bases(&old, &new);
         assert_eq!((&found[0], &found[8]), (&vec![100], &vec![100]));
@@ -284,9 +284,9 @@ mod tests {
     #[test]
     fn appended_data_uses_the_old_last_chunk() {
         let (mut new, old) = (old(), old());
-        new[299] = piece(1000, 700 * K);
-        new.push(piece(1001, 700 * K));
-        new.push(piece(1002, 10 * K));
+        new[299] = chunk(1000, 700 * K);
+        new.push(chunk(1001, 700 * K));
+        new.push(chunk(1002, 10 * K));
         assert_eq!(selected_bases(&old, &new)[0], [299]);
     }
 
@@ -294,7 +294,7 @@ mod tests {
     fn repeated_misses_disable_delta_bases() {
         let objs = MemoryStore::default();
         let mut new = old();
-        new[5] = piece(1000, new[5].len);
+        new[5] = chunk(1000, new[5].len);
         let (from, to) = (list(&objs, &old()), list(&objs, &new));
         let bases = DeltaBases::find(&objs, &from, &to).unwrap();
         let at: u64 = new[..5].iter().map(|p| u64::from(p.len)).sum();

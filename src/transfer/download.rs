@@ -381,10 +381,10 @@ fn store(
     bytes: &[u8],
 ) -> Result<(), ChunkFailure> {
     let volume = &entry.name.0;
-    let piece = entry.chunks.get(index as usize).ok_or(ChunkFailure::Disk)?;
+    let chunk = entry.chunks.get(index as usize).ok_or(ChunkFailure::Disk)?;
     // Mark before writing, so the chunk is never advertised before being durable.
-    shared.mark_unflushed(volume, piece.id, piece.len);
-    let put = || chunks.put(&piece.id, bytes).map(drop);
+    shared.mark_unflushed(volume, chunk.id, chunk.len);
+    let put = || chunks.put(&chunk.id, bytes).map(drop);
     let fill = || chunks.fill(&entry.sha256, index, bytes);
     let filled = match entry.in_container {
         false => put(),
@@ -455,7 +455,7 @@ pub(super) fn finalize_version(shared: &TransferContext, name: &TransferKey, old
             return Ok(());
         };
         let entry = match DownloadEntry::load(&*shared.storage, name, None) {
-            Ok((entry, lacking)) if lacking.is_empty() => entry,
+            Ok((entry, missing)) if missing.is_empty() => entry,
             // The version was evicted, or will be downloaded again.
             _ => return Ok(()),
         };

@@ -329,9 +329,9 @@ impl TransferDriver {
         let now = self.now();
         for _ in 0..self.queue.len() {
             let busy = self.open.values().filter(|o| o.keep).count() + self.loading.len();
-            let pieces: usize = self.open.values().map(|o| o.entry.weight()).sum();
+            let chunks: usize = self.open.values().map(|o| o.entry.weight()).sum();
             if busy >= BACKGROUND_FILES_MAX
-                || pieces >= LOADED_CHUNKS_MAX
+                || chunks >= LOADED_CHUNKS_MAX
                 || self.open.len() >= FILES_MAX
             {
                 return;

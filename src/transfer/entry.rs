@@ -166,8 +166,8 @@ impl DownloadEntry {
     }
 
     pub(super) fn len_of(&self, index: u32) -> u64 {
-        let piece = self.chunks.get(index as usize);
-        piece.map_or(0, |p| p.len.into())
+        let chunk = self.chunks.get(index as usize);
+        chunk.map_or(0, |p| p.len.into())
     }
 
     pub(super) fn lens(&self) -> Arc<[u32]> {

@@ -210,7 +210,7 @@ impl TransferTestNode {
             .unwrap();
         tokio::spawn(async move { while events.recv().await.is_some() {} });
         // If the TCP port is taken, transfers fall back to QUIC.
-        let _has_lanes = peers.open_tcp().await;
+        let _has_tcp = peers.open_tcp().await;
         let stop = CancellationToken::new();
         let (t, p, s) = (transfers.clone(), peers.clone(), stop.clone());
         let running = tokio::spawn(async move { t.run(p, inbox, s).await });
@@ -252,7 +252,7 @@ impl TransferTestNode {
     }
 
     /// Stores a file's manifest.
-    fn add_manifest(&self, survey: &ChunkedFile) -> Oid {
+    fn add_manifest(&self, chunked_file: &ChunkedFile) -> Oid {
         let mut put = |kind, bytes| {
             let kind = match kind {
                 ManifestNodeKind::Blob => ObjectKind::Blob,
@@ -260,13 +260,13 @@ impl TransferTestNode {
             };
             self.storage.objects.put(kind, bytes)
         };
-        manifest::write(survey, &mut put).unwrap().0
+        manifest::write(chunked_file, &mut put).unwrap().0
     }
 
     /// Durably stores the selected chunks of a file.
-    fn add_chunks(&self, bytes: &[u8], survey: &ChunkedFile, which: impl Fn(usize) -> bool) {
+    fn add_chunks(&self, bytes: &[u8], chunked_file: &ChunkedFile, which: impl Fn(usize) -> bool) {
         let mut at = 0;
-        for (n, p) in survey.chunks.iter().enumerate() {
+        for (n, p) in chunked_file.chunks.iter().enumerate() {
             let end = at + p.len as usize;
             if which(n) {
                 self.storage.chunks.put(&p.id, &bytes[at..end]).unwrap();
@@ -276,10 +276,10 @@ impl TransferTestNode {
         self.storage.chunks.flush().unwrap();
     }
 
-    fn missing_chunks(&self, survey: &ChunkedFile) -> usize {
+    fn missing_chunks(&self, chunked_file: &ChunkedFile) -> usize {
         self.storage
             .chunks
-            .missing_chunks(&survey.chunks, usize::MAX)
+            .missing_chunks(&chunked_file.chunks, usize::MAX)
             .len()
     }
 
@@ -306,10 +306,10 @@ impl TransferTestNode {
     }
 
     /// Returns the content of the file's container, if complete.
-    fn container(&self, survey: &ChunkedFile) -> Option<Vec<u8>> {
-        let found = self.storage.chunks.container(&survey.sha256).unwrap();
+    fn container(&self, chunked_file: &ChunkedFile) -> Option<Vec<u8>> {
+        let found = self.storage.chunks.container(&chunked_file.sha256).unwrap();
         let (file, _) = found.filter(|(_, is_complete)| *is_complete)?;
-        let mut bytes = vec![0; usize::try_from(survey.len).unwrap()];
+        let mut bytes = vec![0; usize::try_from(chunked_file.len).unwrap()];
         file.read_exact_at(&mut bytes, 0).unwrap();
         Some(bytes)
     }
@@ -330,12 +330,12 @@ async fn until(what: &str, condition: impl Fn() -> bool) {
     assert!(met.is_ok(), "not within the deadline: {what}");
 }
 
-fn survey_of(dir: &Path, bytes: &[u8]) -> ChunkedFile {
+fn chunked_file_of(dir: &Path, bytes: &[u8]) -> ChunkedFile {
     let path = dir.join("surveyed");
     std::fs::write(&path, bytes).unwrap();
-    let survey = cut::chunk_file(&File::open(&path).unwrap()).unwrap();
+    let chunked_file = cut::chunk_file(&File::open(&path).unwrap()).unwrap();
     std::fs::remove_file(path).unwrap();
-    survey
+    chunked_file
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -344,18 +344,20 @@ async fn file_downloads_from_several_partial_holders() {
     let b = TransferTestNode::join("b", &a, ServerBehavior::Honest).await;
     let c = TransferTestNode::join("c", &a, ServerBehavior::Honest).await;
     let bytes = noise(1, 20 << 20);
-    let survey = survey_of(a.dir.path(), &bytes);
-    a.add_chunks(&bytes, &survey, |n| n % 2 == 0);
-    b.add_chunks(&bytes, &survey, |n| n % 2 == 1);
+    let chunked_file = chunked_file_of(a.dir.path(), &bytes);
+    a.add_chunks(&bytes, &chunked_file, |n| n % 2 == 0);
+    b.add_chunks(&bytes, &chunked_file, |n| n % 2 == 1);
     // The middle chunk is already in a local pack.
-    c.add_chunks(&bytes, &survey, |n| n == survey.chunks.len() / 2);
+    c.add_chunks(&bytes, &chunked_file, |n| {
+        n == chunked_file.chunks.len() / 2
+    });
     for n in [&a, &b, &c] {
-        n.add_manifest(&survey);
+        n.add_manifest(&chunked_file);
     }
-    let head = c.add_manifest(&survey);
+    let head = c.add_manifest(&chunked_file);
     c.keep(head).await;
-    until("all of it", || c.container(&survey).is_some()).await;
-    assert!(c.container(&survey) == Some(bytes));
+    until("all of it", || c.container(&chunked_file).is_some()).await;
+    assert!(c.container(&chunked_file) == Some(bytes));
     until("the end", || c.transfers.status().files == 0).await;
     let status = c.transfers.status();
     let from = |n: &TransferTestNode| {
@@ -366,19 +368,25 @@ async fn file_downloads_from_several_partial_holders() {
             .map_or(0, |f| f.1)
     };
     assert!(from(&a) > 4 << 20 && from(&b) > 4 << 20, "{status:?}");
-    let here: u64 = survey.chunks[survey.chunks.len() / 2].len.into();
-    assert_eq!(status.bytes_done, survey.len - here, "each piece came once");
+    let here: u64 = chunked_file.chunks[chunked_file.chunks.len() / 2]
+        .len
+        .into();
+    assert_eq!(
+        status.bytes_done,
+        chunked_file.len - here,
+        "each piece came once"
+    );
     assert_eq!((status.waiting, status.bytes_left), (0, 0));
     // Requesting the file again causes no traffic.
     let asked = || [&a, &b].map(|n| n.asked.load(Ordering::Relaxed));
     let before = asked();
     c.keep(head).await;
-    c.fetch(head, 0..survey.len, DEADLINE).await.unwrap();
+    c.fetch(head, 0..chunked_file.len, DEADLINE).await.unwrap();
     assert_eq!(asked(), before);
     // The byte count includes peers that have disconnected.
     b.peers.shutdown().await;
     until("b has gone", || c.transfers.status().from.len() < 2).await;
-    assert_eq!(c.transfers.status().bytes_done, survey.len - here);
+    assert_eq!(c.transfers.status().bytes_done, chunked_file.len - here);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -387,13 +395,13 @@ async fn concurrent_fetch_and_keep_download_the_whole_file() {
     let b = TransferTestNode::join("b", &a, ServerBehavior::Honest).await;
     for n in 0..6 {
         let bytes = noise(100 + n, 3 << 20);
-        let survey = survey_of(a.dir.path(), &bytes);
-        a.add_chunks(&bytes, &survey, |_| true);
-        a.add_manifest(&survey);
-        let head = b.add_manifest(&survey);
+        let chunked_file = chunked_file_of(a.dir.path(), &bytes);
+        a.add_chunks(&bytes, &chunked_file, |_| true);
+        a.add_manifest(&chunked_file);
+        let head = b.add_manifest(&chunked_file);
         let (read, ()) = tokio::join!(b.fetch(head, 0..10, DEADLINE), b.keep(head));
         read.unwrap();
-        until("all of it", || b.container(&survey).is_some()).await;
+        until("all of it", || b.container(&chunked_file).is_some()).await;
         until("the end", || b.transfers.status().files == 0).await;
     }
 }
@@ -403,10 +411,10 @@ async fn reader_waits_only_for_its_range() {
     let a = TransferTestNode::found("a").await;
     let b = TransferTestNode::join("b", &a, ServerBehavior::Honest).await;
     let bytes = noise(2, 24 << 20);
-    let survey = survey_of(a.dir.path(), &bytes);
-    a.add_chunks(&bytes, &survey, |_| true);
-    a.add_manifest(&survey);
-    let head = b.add_manifest(&survey);
+    let chunked_file = chunked_file_of(a.dir.path(), &bytes);
+    a.add_chunks(&bytes, &chunked_file, |_| true);
+    a.add_manifest(&chunked_file);
+    let head = b.add_manifest(&chunked_file);
     let range = (9 << 20)..(9 << 20) + 100_000;
     b.fetch(head, range.clone(), DEADLINE).await.unwrap();
     let read = {
@@ -427,23 +435,23 @@ async fn reader_waits_only_for_its_range() {
     let here = b.storage.chunks.read(&read.chunk.id).unwrap().unwrap();
     let at = usize::try_from(read.at).unwrap();
     assert!(bytes[at..at + here.len()] == here);
-    let lacks = b.missing_chunks(&survey);
+    let lacks = b.missing_chunks(&chunked_file);
     assert!(
-        lacks > survey.chunks.len() / 2,
+        lacks > chunked_file.chunks.len() / 2,
         "{lacks} of {}",
-        survey.chunks.len()
+        chunked_file.chunks.len()
     );
     // A sequential reader benefits from read-ahead.
     let mut at = 0;
-    while at < survey.len {
+    while at < chunked_file.len {
         b.fetch(head, at..at + (256 << 10), DEADLINE).await.unwrap();
         at += 256 << 10;
     }
-    assert_eq!(b.missing_chunks(&survey), 0);
+    assert_eq!(b.missing_chunks(&chunked_file), 0);
     assert_eq!(b.transfers.status().waiting, 0);
-    assert!(b.container(&survey).is_none(), "it is not kept");
+    assert!(b.container(&chunked_file).is_none(), "it is not kept");
     // Ranges past the end and empty ranges succeed.
-    b.fetch(head, survey.len..survey.len + 10, DEADLINE)
+    b.fetch(head, chunked_file.len..chunked_file.len + 10, DEADLINE)
         .await
         .unwrap();
     b.fetch(head, 5..5, DEADLINE).await.unwrap();
@@ -455,19 +463,22 @@ async fn repeated_chunks_are_downloaded_once() {
     let b = TransferTestNode::join("b", &a, ServerBehavior::Honest).await;
     let part = noise(3, 3 << 20);
     let bytes = part.repeat(6);
-    let survey = survey_of(a.dir.path(), &bytes);
-    let distinct: BTreeSet<ChunkId> = survey.chunks.iter().map(|p| p.id).collect();
-    assert!(distinct.len() * 2 < survey.chunks.len(), "nothing repeats");
-    a.add_chunks(&bytes, &survey, |_| true);
-    a.add_manifest(&survey);
-    let head = b.add_manifest(&survey);
+    let chunked_file = chunked_file_of(a.dir.path(), &bytes);
+    let distinct: BTreeSet<ChunkId> = chunked_file.chunks.iter().map(|p| p.id).collect();
+    assert!(
+        distinct.len() * 2 < chunked_file.chunks.len(),
+        "nothing repeats"
+    );
+    a.add_chunks(&bytes, &chunked_file, |_| true);
+    a.add_manifest(&chunked_file);
+    let head = b.add_manifest(&chunked_file);
     // The end of the file repeats earlier content.
-    b.fetch(head, survey.len - 10..survey.len, DEADLINE)
+    b.fetch(head, chunked_file.len - 10..chunked_file.len, DEADLINE)
         .await
         .unwrap();
     b.keep(head).await;
-    until("all of it", || b.container(&survey).is_some()).await;
-    assert!(b.container(&survey) == Some(bytes));
+    until("all of it", || b.container(&chunked_file).is_some()).await;
+    assert!(b.container(&chunked_file) == Some(bytes));
     assert_eq!(a.asked.load(Ordering::Relaxed), distinct.len() as u64);
 }
 
@@ -476,9 +487,9 @@ async fn unavailable_content_is_reported_and_fetched_later() {
     let a = TransferTestNode::found("a").await;
     let b = TransferTestNode::join("b", &a, ServerBehavior::Honest).await;
     let bytes = noise(4, 5 << 20);
-    let survey = survey_of(a.dir.path(), &bytes);
-    a.add_manifest(&survey);
-    let head = b.add_manifest(&survey);
+    let chunked_file = chunked_file_of(a.dir.path(), &bytes);
+    a.add_manifest(&chunked_file);
+    let head = b.add_manifest(&chunked_file);
     a.wait_connected(&b).await;
     let unknown = Oid::from([9; 20]);
     let why = b.fetch(unknown, 0..1, DEADLINE).await.unwrap_err();
@@ -493,10 +504,10 @@ async fn unavailable_content_is_reported_and_fetched_later() {
     let comes = async {
         let said = || b.transfers.status().stuck;
         until("said", || said().iter().any(|s| s.contains("no node"))).await;
-        a.add_chunks(&bytes, &survey, |_| true);
+        a.add_chunks(&bytes, &chunked_file, |_| true);
     };
-    let waits = b.fetch(head, 0..survey.len, DEADLINE);
+    let waits = b.fetch(head, 0..chunked_file.len, DEADLINE);
     let (done, ()) = futures::join!(waits, comes);
     done.unwrap();
-    assert_eq!(b.missing_chunks(&survey), 0);
+    assert_eq!(b.missing_chunks(&chunked_file), 0);
 }

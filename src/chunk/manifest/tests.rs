@@ -83,7 +83,7 @@ fn piece(n: u64) -> ChunkRef {
     ChunkRef { id, len }
 }
 
-fn survey(pieces: Vec<ChunkRef>) -> ChunkedFile {
+fn chunked_file(pieces: Vec<ChunkRef>) -> ChunkedFile {
     let len = pieces.iter().map(|p| u64::from(p.len)).sum();
     ChunkedFile {
         len,
@@ -98,7 +98,7 @@ fn pieces(n: u64) -> Vec<ChunkRef> {
 
 /// Returns a file with a 1-byte last chunk.
 fn ending_short(n: u64) -> ChunkedFile {
-    let mut s = survey(pieces(n));
+    let mut s = chunked_file(pieces(n));
     if let Some(last) = s.chunks.last_mut() {
         s.len -= u64::from(last.len - 1);
         last.len = 1;
@@ -157,7 +157,7 @@ fn pieces_of<'a>(
 #[test]
 fn cursor_resumes_after_errors_without_reloading_nodes() {
     let mut nodes = Nodes::default();
-    let s = survey(pieces(20_000));
+    let s = chunked_file(pieces(20_000));
     let head = nodes.write(&s);
     let mut cursor = ManifestCursor::new(&head, 0);
     let mut got = Vec::new();
@@ -194,12 +194,12 @@ fn cursor_resumes_after_errors_without_reloading_nodes() {
 #[test]
 fn tree_shape_is_stable() {
     let mut nodes = Nodes::default();
-    let head = nodes.write(&survey(pieces(5000)));
+    let head = nodes.write(&chunked_file(pieces(5000)));
     assert_eq!(nodes.all.len(), 85);
     assert_eq!(head.level, 1);
     let id = name(ManifestNodeKind::Blob, &head.encode());
     assert_eq!(id.to_string(), "e0f9f87862a65f85de807181a2f006ce6077777e");
-    let empty = Nodes::default().write(&survey(Vec::new()));
+    let empty = Nodes::default().write(&chunked_file(Vec::new()));
     let tree = gix::ObjectId::empty_tree(gix::hash::Kind::Sha1);
     assert_eq!((empty.level, empty.top), (1, tree));
 }
@@ -211,7 +211,7 @@ fn repeated_chunks_share_nodes() {
         len: CHUNK_BYTES_MAX,
         ..piece(0)
     };
-    let s = survey(vec![zeros; 20_000]);
+    let s = chunked_file(vec![zeros; 20_000]);
     let head = nodes.write(&s);
     assert!(nodes.all.len() < 12, "{}", nodes.all.len());
     assert_eq!(read(&head, &mut nodes.get()).unwrap(), s);
@@ -279,14 +279,14 @@ fn manifest_is_reachable_and_passes_git_fsck() {
 fn small_edit_adds_few_nodes() {
     let base = pieces(3390);
     let mut nodes = Nodes::default();
-    nodes.write(&survey(base.clone()));
+    nodes.write(&chunked_file(base.clone()));
     let whole: usize = nodes.all.values().map(|(_, b)| zlib(b)).sum();
     assert!((110_000..140_000).contains(&whole), "{whole}");
     let (mut most, mut sum, mut plain) = (0, 0, 0);
     for n in 0..64 {
         let mut edited = base.clone();
         edited[n * 51 + 7] = piece(1_000_000 + n as u64);
-        let (count, bytes, packed) = nodes.added(&survey(edited));
+        let (count, bytes, packed) = nodes.added(&chunked_file(edited));
         // The new chunk may add or remove a leaf boundary.
         assert!((3..=5).contains(&count), "{count}");
         most = most.max(packed);
@@ -298,7 +298,7 @@ fn small_edit_adds_few_nodes() {
     // Inserting a byte at the start changes or splits the first chunk.
     let mut first = base;
     first.splice(0..1, [piece(2_000_000), piece(2_000_001)]);
-    let (count, _, packed) = nodes.added(&survey(first));
+    let (count, _, packed) = nodes.added(&chunked_file(first));
     assert!(
         count <= 6 && packed < 16_000,
         "{count} nodes, {packed} bytes"
@@ -314,12 +314,12 @@ fn small_edit_adds_few_nodes() {
 fn diff_loads_only_differing_nodes() {
     let base = pieces(20_000);
     let mut nodes = Nodes::default();
-    let old = nodes.write(&survey(base.clone()));
+    let old = nodes.write(&chunked_file(base.clone()));
     let mut edited = base.clone();
     edited[9_000] = piece(5_000_000);
     edited.insert(15_000, piece(5_000_001));
     edited.remove(100);
-    let new = nodes.write(&survey(edited));
+    let new = nodes.write(&chunked_file(edited));
     let mut d = diff(&old, &new, &mut nodes.get()).unwrap();
     assert!(nodes.asked() < 30);
     let bytes = d.bytes();
@@ -341,7 +341,7 @@ fn diff_loads_only_differing_nodes() {
     assert!(all(&mut same, &nodes).is_empty());
     assert_eq!(nodes.asked(), 0);
     // Manifests of different heights, in either direction.
-    let small = nodes.write(&survey(base[..300].to_vec()));
+    let small = nodes.write(&chunked_file(base[..300].to_vec()));
     for (from, to, want) in [(&small, &old, 20_000 - 300), (&old, &small, 0)] {
         let mut d = diff(from, to, &mut nodes.get()).unwrap();
         let got = all(&mut d, &nodes).len();
@@ -351,7 +351,7 @@ fn diff_loads_only_differing_nodes() {
 
 #[test]
 fn invalid_head_is_rejected() {
-    let good = Nodes::default().write(&survey(pieces(3000))).encode();
+    let good = Nodes::default().write(&chunked_file(pieces(3000))).encode();
     let bad = |at: usize, to: u8| {
         let mut bytes = good.clone();
         bytes[at] = to;
@@ -371,7 +371,7 @@ fn invalid_head_is_rejected() {
 /// Corrupts the head or the node at depth `n` and returns the read error.
 fn error_after(n: usize, change: impl FnOnce(&mut ManifestHead, &mut Vec<u8>)) -> InvalidManifest {
     let mut nodes = Nodes::default();
-    let mut head = nodes.write(&survey(pieces(12_000)));
+    let mut head = nodes.write(&chunked_file(pieces(12_000)));
     // A path to the first leaf.
     let mut path = vec![head.top];
     for at in [40, 41] {
@@ -498,7 +498,7 @@ fn reading_a_cyclic_tree_terminates() {
         };
         assert!(read(&head, &mut nodes.get()).is_err());
         assert!(chunk_at(&head, 5, &mut nodes.get()).is_err());
-        let empty = nodes.write(&survey(Vec::new()));
+        let empty = nodes.write(&chunked_file(Vec::new()));
         assert!(diff(&empty, &head, &mut nodes.get()).is_err() || level == 1);
         assert!(nodes.asked() < 40);
     }
@@ -525,7 +525,7 @@ proptest! {
             }
         }
         let mut nodes = Nodes::default();
-        let (old, new) = (survey(old), survey(new));
+        let (old, new) = (chunked_file(old), chunked_file(new));
         let (old_head, new_head) = (nodes.write(&old), nodes.write(&new));
         prop_assert_eq!(&read(&new_head, &mut nodes.get()).unwrap(), &new);
         let got = all(&mut diff(&old_head, &new_head, &mut nodes.get()).unwrap(), &nodes);
@@ -554,8 +554,8 @@ proptest! {
         level in any::<Option<u8>>(),
     ) {
         let mut nodes = Nodes::default();
-        let old = nodes.write(&survey(pieces(700)));
-        let mut new = nodes.write(&survey(pieces(12_000)));
+        let old = nodes.write(&chunked_file(pieces(700)));
+        let mut new = nodes.write(&chunked_file(pieces(12_000)));
         let mut ids: Vec<Oid> = nodes.all.keys().copied().collect();
         ids.sort_unstable();
         ids.extend([new.top; 20]);
@@ -596,7 +596,7 @@ proptest! {
 #[ignore = "measures"]
 fn measure_large_manifests() {
     for (what, n) in [("1 GiB", 3390), ("1 TiB", 3_471_000)] {
-        let s = survey(pieces(n));
+        let s = chunked_file(pieces(n));
         let mut nodes = Nodes::default();
         let begin = std::time::Instant::now();
         let head = nodes.write(&s);

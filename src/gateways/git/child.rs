@@ -61,9 +61,9 @@ pub(super) fn start(
     if let Some(protocol) = run.protocol {
         command.env("GIT_PROTOCOL", protocol);
     }
-    let push = run.push.map(|(door, session)| {
-        command.env(hook::ENV_DIR, &door.hook_socket);
-        command.env(repo::ENV_PROGRAM, &door.hook_program);
+    let push = run.push.map(|(gateway, session)| {
+        command.env(hook::ENV_DIR, &gateway.hook_socket);
+        command.env(repo::ENV_PROGRAM, &gateway.hook_program);
         command.env(hook::ENV_PUSH, session.key());
         session
     });

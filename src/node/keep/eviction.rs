@@ -151,8 +151,8 @@ impl NodeInner {
 
     /// Returns a function listing the manifest heads of the volume's known large files.
     pub(in crate::node) fn known_files(&self, v: &Arc<Volume>) -> VolumeResult<KnownFilesFn> {
-        let shelf = self.large_file_index(v).map_err(std::io::Error::other)?;
-        Ok(Arc::new(move || shelf.head_ids()))
+        let index = self.large_file_index(v).map_err(std::io::Error::other)?;
+        Ok(Arc::new(move || index.head_ids()))
     }
 
     /// Marks the given unwanted files as cached if the local copy was never complete.

@@ -62,25 +62,30 @@ impl LargeFileIndex {
         expected: Option<Sha256>,
     ) -> Result<ManifestHead, LargeFileIndexError> {
         let open = || File::open(&path).map_err(failed("read the received file"));
-        let survey = chunker::chunk_file(open()?).map_err(failed("read the received file"))?;
-        if let Some(expected) = expected.filter(|expected| *expected != survey.sha256) {
+        let chunked_file =
+            chunker::chunk_file(open()?).map_err(failed("read the received file"))?;
+        if let Some(expected) = expected.filter(|expected| *expected != chunked_file.sha256) {
             return Err(LargeFileIndexError::HashMismatch(expected));
         }
-        if survey.len > LARGE_FILE_THRESHOLD {
-            return self.store_as_container(&survey, path);
+        if chunked_file.len > LARGE_FILE_THRESHOLD {
+            return self.store_as_container(&chunked_file, path);
         }
-        let head = self.store_manifest(&survey)?;
+        let head = self.store_manifest(&chunked_file)?;
         let _eviction_guard = self.volume.block_eviction();
         self.insert_verified(head)?;
         self.mark_retained(&head)?;
-        self.store_chunks(&open()?, &survey)?;
+        self.store_chunks(&open()?, &chunked_file)?;
         Ok(head)
     }
 
     /// Durably writes a file's chunks to packs.
-    fn store_chunks(&self, file: &File, survey: &ChunkedFile) -> Result<(), LargeFileIndexError> {
+    fn store_chunks(
+        &self,
+        file: &File,
+        chunked_file: &ChunkedFile,
+    ) -> Result<(), LargeFileIndexError> {
         let mut at = 0;
-        for piece in &survey.chunks {
+        for piece in &chunked_file.chunks {
             let mut bytes = vec![0; piece.len as usize];
             let read = file.read_exact_at(&mut bytes, at);
             read.map_err(failed("read the received file"))?;

@@ -49,7 +49,7 @@ fn job_sender() -> io::Result<SyncSender<ChunkingJob>> {
         return Ok(jobs.clone());
     }
     let (send, todo) = sync_channel::<ChunkingJob>(0);
-    let name = "cellfs-survey".to_owned();
+    let name = "cellfs-chunker".to_owned();
     std::thread::Builder::new().name(name).spawn(move || {
         for job in todo {
             let done = cut::chunk_file(&job.file);

@@ -105,11 +105,14 @@ fn upload_reads_back_and_matches_its_manifest() {
         );
         assert!(read(&index, &sha256, 65_536) == bytes);
         let head = index.head(&sha256).unwrap();
-        let survey =
+        let chunked_file =
             manifest::read(&head, &mut |id, kind| index.read_manifest_node(id, kind)).unwrap();
-        assert_eq!((survey.len, survey.sha256), (len as u64, sha256));
+        assert_eq!(
+            (chunked_file.len, chunked_file.sha256),
+            (len as u64, sha256)
+        );
         let mut at = 0;
-        for p in &survey.chunks {
+        for p in &chunked_file.chunks {
             let piece = &bytes[at..at + p.len as usize];
             assert_eq!(index.chunks.read(&p.id).unwrap().as_deref(), Some(piece));
             at += piece.len();
@@ -156,8 +159,9 @@ fn partial_file_is_reported_and_can_be_reuploaded() {
     let sha256 = upload(&index, &bytes);
     index.chunks.evict(&sha256, &mut |_| true).unwrap();
     let head = index.head(&sha256).unwrap();
-    let survey = manifest::read(&head, &mut |id, kind| index.read_manifest_node(id, kind)).unwrap();
-    let one = survey.chunks[survey.chunks.len() / 2].id;
+    let chunked_file =
+        manifest::read(&head, &mut |id, kind| index.read_manifest_node(id, kind)).unwrap();
+    let one = chunked_file.chunks[chunked_file.chunks.len() / 2].id;
     assert_eq!(index.chunks.remove(&[one]).unwrap(), 1);
     assert_eq!(
         index.find(&sha256).unwrap(),
@@ -178,8 +182,9 @@ fn reading_a_removed_chunk_fails() {
     let mut source = index.source(&sha256, false).unwrap().unwrap();
     source.read(0, 10).unwrap();
     let head = index.head(&sha256).unwrap();
-    let survey = manifest::read(&head, &mut |id, kind| index.read_manifest_node(id, kind)).unwrap();
-    let last = survey.chunks.last().unwrap().id;
+    let chunked_file =
+        manifest::read(&head, &mut |id, kind| index.read_manifest_node(id, kind)).unwrap();
+    let last = chunked_file.chunks.last().unwrap().id;
     index.chunks.remove(&[last]).unwrap();
     assert!(source.read(2_999_999, 10).is_err());
     assert_eq!(source.read(5, 10).unwrap()[..], bytes[5..15]);
@@ -212,11 +217,11 @@ fn upload_and_manifest_survive_a_crash() {
         for n in 0..900_u64 {
             file.write_all_at(&noise(100), n << 20).unwrap();
         }
-        let survey = cut::chunk_file(file).unwrap();
+        let chunked_file = cut::chunk_file(file).unwrap();
         index
-            .store_upload(&survey.sha256, path.into_temp_path())
+            .store_upload(&chunked_file.sha256, path.into_temp_path())
             .unwrap();
-        survey
+        chunked_file
     };
     let sha256 = upload(&index, &small);
     let index = crash(&index, &dir.path().join("w"));

@@ -98,9 +98,9 @@ impl LargeFileIndex {
             ));
         }
         for place in manifest::iter_chunks(head, &mut get) {
-            let piece = place?.chunk.id;
-            let bytes = self.chunks.read(&piece)?;
-            hash.update(bytes.ok_or(ChunkError::Missing(piece))?);
+            let chunk = place?.chunk.id;
+            let bytes = self.chunks.read(&chunk)?;
+            hash.update(bytes.ok_or(ChunkError::Missing(chunk))?);
         }
         let hash_matches = Sha256(hash.finish()) == head.sha256;
         self.record_verdict(head, hash_matches);

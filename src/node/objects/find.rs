@@ -224,8 +224,8 @@ fn write_response(node: &NodeInner, ask: &FindRequest, to: &mut dyn Write) -> io
     let repo = &**volume.repo();
     match ask.id {
         Cid::File(sha256) => {
-            let shelf = node.large_file_index(&volume).map_err(io::Error::other)?;
-            let chosen = shelf.select_manifest(&Sha256(sha256));
+            let index = node.large_file_index(&volume).map_err(io::Error::other)?;
+            let chosen = index.select_manifest(&Sha256(sha256));
             let Some(head) = chosen.map_err(io::Error::other)? else {
                 return to.write_all(&[ABSENT]);
             };

@@ -273,7 +273,7 @@ pub(crate) struct BulkExchange(Mutex<Option<(BulkConnection, ReleaseCallback)>>)
 
 impl std::fmt::Debug for BulkExchange {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Exchange").finish_non_exhaustive()
+        f.debug_struct("BulkExchange").finish_non_exhaustive()
     }
 }
 

@@ -24,7 +24,7 @@ pub struct TrieLeaf<T: TrieEntry> {
 
 impl<T: TrieEntry> std::fmt::Debug for TrieLeaf<T> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Leaf")
+        f.debug_struct("TrieLeaf")
             .field("of", &self.oid)
             .finish_non_exhaustive()
     }

@@ -388,17 +388,17 @@ mod tests {
 
         #[test]
         fn availability_round_trips_and_is_compact(len in 1u32..3000, runs in proptest::collection::vec((0u32..3000, 0u32..400), 0..20)) {
-            let mut pieces = ChunkSet::none(len);
+            let mut chunks = ChunkSet::none(len);
             for (first, n) in &runs {
                 for p in *first..first + n {
-                    pieces.insert(p);
+                    chunks.insert(p);
                 }
             }
-            let what = ChunkAvailability::from_set(pieces.clone());
+            let what = ChunkAvailability::from_set(chunks.clone());
             let mut bytes = vec![9, 9];
             write_availability(&mut bytes, &what);
             prop_assert!(bytes.len() - 2 <= availability_bytes_max(len));
-            prop_assert!(bytes.len() - 2 <= 3 + 4 * pieces.runs().count());
+            prop_assert!(bytes.len() - 2 <= 3 + 4 * chunks.runs().count());
             bytes.push(77);
             let mut rest = &bytes[2..];
             prop_assert_eq!(read_availability(&mut rest, len), Ok(what));

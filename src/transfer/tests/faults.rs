@@ -9,10 +9,10 @@ async fn download_resumes_after_either_side_is_killed() {
     let mut a = TransferTestNode::found("a").await;
     let mut b = TransferTestNode::join("b", &a, ServerBehavior::Honest).await;
     let bytes = noise(5, 96 << 20);
-    let survey = survey_of(a.dir.path(), &bytes);
-    a.add_chunks(&bytes, &survey, |_| true);
-    a.add_manifest(&survey);
-    let head = b.add_manifest(&survey);
+    let chunked_file = chunked_file_of(a.dir.path(), &bytes);
+    a.add_chunks(&bytes, &chunked_file, |_| true);
+    a.add_manifest(&chunked_file);
+    let head = b.add_manifest(&chunked_file);
     let mut chance = 12_345_u64;
     let mut came = 0;
     let (mut of_a, mut of_b) = (0, 0);
@@ -23,13 +23,13 @@ async fn download_resumes_after_either_side_is_killed() {
             .wrapping_mul(6_364_136_223_846_793_005)
             .wrapping_add(1);
         // Kill after a random number of further chunks.
-        let lacks = b.missing_chunks(&survey);
+        let lacks = b.missing_chunks(&chunked_file);
         let less = usize::try_from((chance >> 33) % 20).unwrap();
         until("some more", || {
-            b.missing_chunks(&survey) <= lacks.saturating_sub(less)
+            b.missing_chunks(&chunked_file) <= lacks.saturating_sub(less)
         })
         .await;
-        if b.missing_chunks(&survey) == 0 {
+        if b.missing_chunks(&chunked_file) == 0 {
             break;
         }
         if (chance >> 40).is_multiple_of(2) {
@@ -38,20 +38,20 @@ async fn download_resumes_after_either_side_is_killed() {
         } else {
             of_b += 1;
             came += b.transfers.status().bytes_done;
-            let before = b.missing_chunks(&survey);
+            let before = b.missing_chunks(&chunked_file);
             b = b.kill_and_start().await;
-            unflushed += b.missing_chunks(&survey).saturating_sub(before);
+            unflushed += b.missing_chunks(&chunked_file).saturating_sub(before);
             b.keep(head).await;
         }
         a.wait_connected(&b).await;
     }
     assert!(of_a > 2 && of_b > 2, "killed {of_a} and {of_b} times");
-    until("all of it", || b.container(&survey).is_some()).await;
-    assert!(b.container(&survey) == Some(bytes));
+    until("all of it", || b.container(&chunked_file).is_some()).await;
+    assert!(b.container(&chunked_file) == Some(bytes));
     until("the end", || b.transfers.status().files == 0).await;
     came += b.transfers.status().bytes_done;
     // Only unflushed chunks and an in-flight chunk per kill are downloaded twice.
-    let again = came.saturating_sub(survey.len);
+    let again = came.saturating_sub(chunked_file.len);
     let most = (unflushed as u64 + of_a + of_b) << 20;
     assert!(
         again <= most,
@@ -64,26 +64,29 @@ async fn download_survives_broken_bulk_connections() {
     let a = TransferTestNode::found("a").await;
     let b = TransferTestNode::join("b", &a, ServerBehavior::Honest).await;
     let bytes = noise(15, 64 << 20);
-    let survey = survey_of(a.dir.path(), &bytes);
-    a.add_chunks(&bytes, &survey, |_| true);
-    a.add_manifest(&survey);
-    let head = b.add_manifest(&survey);
+    let chunked_file = chunked_file_of(a.dir.path(), &bytes);
+    a.add_chunks(&bytes, &chunked_file, |_| true);
+    a.add_manifest(&chunked_file);
+    let head = b.add_manifest(&chunked_file);
     a.wait_connected(&b).await;
     b.keep(head).await;
-    let (mut on_lanes, mut breaks) = (0, 0);
-    while b.container(&survey).is_none() {
-        let lacks = b.missing_chunks(&survey);
-        until("some more", || b.missing_chunks(&survey) < lacks.max(1)).await;
-        on_lanes = b.peers.break_bulk_connections();
+    let (mut over_tcp, mut breaks) = (0, 0);
+    while b.container(&chunked_file).is_none() {
+        let lacks = b.missing_chunks(&chunked_file);
+        until("some more", || {
+            b.missing_chunks(&chunked_file) < lacks.max(1)
+        })
+        .await;
+        over_tcp = b.peers.break_bulk_connections();
         breaks += 1;
     }
-    assert!(b.container(&survey) == Some(bytes));
-    assert!(on_lanes > 0 && breaks > 1, "{on_lanes}, {breaks}");
+    assert!(b.container(&chunked_file) == Some(bytes));
+    assert!(over_tcp > 0 && breaks > 1, "{over_tcp}, {breaks}");
     // Interrupted requests are retried immediately, without penalizing the member.
     until("the end", || b.transfers.status().files == 0).await;
-    assert_eq!(b.transfers.status().bytes_done, survey.len);
+    assert_eq!(b.transfers.status().bytes_done, chunked_file.len);
     let asked = a.asked.load(Ordering::Relaxed);
-    let pieces = survey.chunks.len() as u64;
+    let pieces = chunked_file.chunks.len() as u64;
     assert!((pieces..2 * pieces).contains(&asked), "{asked} of {pieces}");
 }
 
@@ -92,19 +95,19 @@ async fn clean_shutdown_keeps_downloaded_chunks() {
     let a = TransferTestNode::found("a").await;
     let b = TransferTestNode::join("b", &a, ServerBehavior::Honest).await;
     let bytes = noise(8, 48 << 20);
-    let survey = survey_of(a.dir.path(), &bytes);
-    a.add_chunks(&bytes, &survey, |_| true);
-    a.add_manifest(&survey);
-    let head = b.add_manifest(&survey);
+    let chunked_file = chunked_file_of(a.dir.path(), &bytes);
+    a.add_chunks(&bytes, &chunked_file, |_| true);
+    a.add_manifest(&chunked_file);
+    let head = b.add_manifest(&chunked_file);
     b.keep(head).await;
-    let all = survey.chunks.len();
-    until("some", || b.missing_chunks(&survey) < all * 3 / 4).await;
-    let before = b.missing_chunks(&survey);
+    let all = chunked_file.chunks.len();
+    until("some", || b.missing_chunks(&chunked_file) < all * 3 / 4).await;
+    let before = b.missing_chunks(&chunked_file);
     let b = b.stop_and_start().await;
     assert!(
-        b.missing_chunks(&survey) <= before,
+        b.missing_chunks(&chunked_file) <= before,
         "{} of {before}",
-        b.missing_chunks(&survey)
+        b.missing_chunks(&chunked_file)
     );
 }
 
@@ -115,20 +118,20 @@ async fn download_fails_over_from_lying_or_silent_peer() {
         let b = TransferTestNode::join("b", &a, manner).await;
         let c = TransferTestNode::join("c", &a, ServerBehavior::Honest).await;
         let bytes = noise(6, 12 << 20);
-        let survey = survey_of(a.dir.path(), &bytes);
+        let chunked_file = chunked_file_of(a.dir.path(), &bytes);
         for n in [&a, &b] {
-            n.add_chunks(&bytes, &survey, |_| true);
-            n.add_manifest(&survey);
+            n.add_chunks(&bytes, &chunked_file, |_| true);
+            n.add_manifest(&chunked_file);
             n.wait_connected(&c).await;
         }
-        let head = c.add_manifest(&survey);
+        let head = c.add_manifest(&chunked_file);
         // Urgent chunks fail over quickly.
         c.fetch(head, 0..2 << 20, Duration::from_secs(20))
             .await
             .unwrap();
         c.keep(head).await;
-        until("all of it", || c.container(&survey).is_some()).await;
-        assert!(c.container(&survey) == Some(bytes));
+        until("all of it", || c.container(&chunked_file).is_some()).await;
+        assert!(c.container(&chunked_file) == Some(bytes));
         let asked = b.asked.load(Ordering::Relaxed);
         assert!(
             (1..40).contains(&asked),
@@ -145,18 +148,18 @@ async fn peer_that_starts_lying_is_suspended() {
     let liar = TransferTestNode::join("liar", &a, ServerBehavior::LiesLater).await;
     let d = TransferTestNode::join("d", &a, ServerBehavior::Honest).await;
     let bytes = noise(9, 64 << 20);
-    let survey = survey_of(a.dir.path(), &bytes);
+    let chunked_file = chunked_file_of(a.dir.path(), &bytes);
     for n in [&a, &b, &c, &liar] {
-        n.add_chunks(&bytes, &survey, |_| true);
-        n.add_manifest(&survey);
+        n.add_chunks(&bytes, &chunked_file, |_| true);
+        n.add_manifest(&chunked_file);
         n.wait_connected(&d).await;
     }
-    let head = d.add_manifest(&survey);
+    let head = d.add_manifest(&chunked_file);
     d.keep(head).await;
     // Urgent requests can reach the lying peer too.
     d.fetch(head, 40 << 20..44 << 20, DEADLINE).await.unwrap();
-    until("all of it", || d.container(&survey).is_some()).await;
-    assert!(d.container(&survey) == Some(bytes));
+    until("all of it", || d.container(&chunked_file).is_some()).await;
+    assert!(d.container(&chunked_file) == Some(bytes));
     until("the end", || d.transfers.status().files == 0).await;
     let status = d.transfers.status();
     let from = |n: &TransferTestNode| {
@@ -168,7 +171,7 @@ async fn peer_that_starts_lying_is_suspended() {
     };
     // The peer gets no new requests after the first corrupt chunk, and no corrupt chunk is stored.
     let asked = liar.asked.load(Ordering::Relaxed);
-    let all = survey.chunks.len() as u64;
+    let all = chunked_file.chunks.len() as u64;
     assert!(
         LIES_AFTER < asked && asked < all / 3,
         "asked {asked} of {all} times"
@@ -179,8 +182,8 @@ async fn peer_that_starts_lying_is_suspended() {
     let rest: u64 = honest.iter().sum();
     assert_eq!(rest + from(&liar), status.bytes_done);
     // An urgent chunk may be downloaded twice.
-    assert!((survey.len..survey.len + (8 << 20)).contains(&status.bytes_done));
-    assert_eq!(d.missing_chunks(&survey), 0);
+    assert!((chunked_file.len..chunked_file.len + (8 << 20)).contains(&status.bytes_done));
+    assert_eq!(d.missing_chunks(&chunked_file), 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -6,7 +6,7 @@ use super::*;
 fn forged(dir: &Path, of: &ChunkedFile, bytes: &[u8]) -> ChunkedFile {
     ChunkedFile {
         sha256: of.sha256,
-        ..survey_of(dir, bytes)
+        ..chunked_file_of(dir, bytes)
     }
 }
 
@@ -15,11 +15,11 @@ async fn download_over_forged(fill: impl Fn(usize) -> bool) {
     let a = TransferTestNode::found("a").await;
     let c = TransferTestNode::join("c", &a, ServerBehavior::Honest).await;
     let bytes = noise(90, 5 << 20);
-    let survey = survey_of(a.dir.path(), &bytes);
-    a.add_chunks(&bytes, &survey, |_| true);
-    a.add_manifest(&survey);
+    let chunked_file = chunked_file_of(a.dir.path(), &bytes);
+    a.add_chunks(&bytes, &chunked_file, |_| true);
+    a.add_manifest(&chunked_file);
     let other = noise(91, 5 << 20);
-    let lie = forged(a.dir.path(), &survey, &other);
+    let lie = forged(a.dir.path(), &chunked_file, &other);
     c.add_manifest(&lie);
     let chunks = &c.storage.chunks;
     chunks.create_container(lie.sha256, &lie.chunks).unwrap();
@@ -35,22 +35,22 @@ async fn download_over_forged(fill: impl Fn(usize) -> bool) {
     chunks.flush().unwrap();
     let had = lie.chunks.len() - c.missing_chunks(&lie);
     a.wait_connected(&c).await;
-    let head = c.add_manifest(&survey);
+    let head = c.add_manifest(&chunked_file);
     c.keep(head).await;
-    until("all of it", || c.missing_chunks(&survey) == 0).await;
+    until("all of it", || c.missing_chunks(&chunked_file) == 0).await;
     until("the end", || c.transfers.status().files == 0).await;
     let status = c.transfers.status();
-    assert_eq!(status.bytes_done, survey.len, "each piece came once");
+    assert_eq!(status.bytes_done, chunked_file.len, "each piece came once");
     assert_eq!((status.waiting, status.bytes_left), (0, 0));
     // The verified file takes over the container name.
-    assert!(c.container(&survey) == Some(bytes));
+    assert!(c.container(&chunked_file) == Some(bytes));
     assert_eq!(
         lie.chunks.len() - c.missing_chunks(&lie),
         had,
         "what was here is"
     );
     let c = c.kill_and_start().await;
-    assert_eq!(c.missing_chunks(&survey), 0);
+    assert_eq!(c.missing_chunks(&chunked_file), 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -68,12 +68,12 @@ async fn forged_file_does_not_replace_the_genuine_container() {
     let a = TransferTestNode::found("a").await;
     let c = TransferTestNode::join("c", &a, ServerBehavior::Honest).await;
     let bytes = noise(92, 5 << 20);
-    let survey = survey_of(a.dir.path(), &bytes);
+    let chunked_file = chunked_file_of(a.dir.path(), &bytes);
     let path = c.dir.path().join("true");
     std::fs::write(&path, &bytes).unwrap();
-    c.storage.chunks.adopt(&path, &survey, true).unwrap();
+    c.storage.chunks.adopt(&path, &chunked_file, true).unwrap();
     let other = noise(93, 5 << 20);
-    let lie = forged(a.dir.path(), &survey, &other);
+    let lie = forged(a.dir.path(), &chunked_file, &other);
     a.add_chunks(&other, &lie, |_| true);
     a.add_manifest(&lie);
     a.wait_connected(&c).await;
@@ -82,8 +82,8 @@ async fn forged_file_does_not_replace_the_genuine_container() {
     until("all of it", || c.missing_chunks(&lie) == 0).await;
     until("the end", || c.transfers.status().files == 0).await;
     assert_eq!(c.transfers.status().waiting, 0);
-    assert!(c.container(&survey) == Some(bytes));
-    assert_eq!(c.missing_chunks(&survey), 0);
+    assert!(c.container(&chunked_file) == Some(bytes));
+    assert_eq!(c.missing_chunks(&chunked_file), 0);
 }
 
 /// The container is replaced while chunks are in flight.
@@ -93,25 +93,25 @@ async fn chunks_go_to_packs_when_the_container_is_replaced() {
     let c = TransferTestNode::join("c", &a, ServerBehavior::Slow).await;
     let d = TransferTestNode::join("d", &a, ServerBehavior::Honest).await;
     let bytes = noise(94, 5 << 20);
-    let survey = survey_of(a.dir.path(), &bytes);
-    c.add_chunks(&bytes, &survey, |_| true);
-    c.add_manifest(&survey);
+    let chunked_file = chunked_file_of(a.dir.path(), &bytes);
+    c.add_chunks(&bytes, &chunked_file, |_| true);
+    c.add_manifest(&chunked_file);
     c.wait_connected(&d).await;
-    let head = d.add_manifest(&survey);
+    let head = d.add_manifest(&chunked_file);
     d.keep(head).await;
     let chunks = &d.storage.chunks;
-    let begun = || chunks.container(&survey.sha256).unwrap().is_some();
+    let begun = || chunks.container(&chunked_file.sha256).unwrap().is_some();
     until("it begins", begun).await;
-    chunks.evict(&survey.sha256, &mut |_| true).unwrap();
+    chunks.evict(&chunked_file.sha256, &mut |_| true).unwrap();
     let other = noise(95, 5 << 20);
-    let lie = forged(a.dir.path(), &survey, &other);
+    let lie = forged(a.dir.path(), &chunked_file, &other);
     let path = d.dir.path().join("false");
     std::fs::write(&path, &other).unwrap();
     chunks.adopt(&path, &lie, true).unwrap();
-    until("all of it", || d.missing_chunks(&survey) == 0).await;
+    until("all of it", || d.missing_chunks(&chunked_file) == 0).await;
     until("the end", || d.transfers.status().files == 0).await;
     let status = d.transfers.status();
-    assert_eq!(status.bytes_done, survey.len, "each piece came once");
-    assert!(d.container(&survey) == Some(bytes));
+    assert_eq!(status.bytes_done, chunked_file.len, "each piece came once");
+    assert!(d.container(&chunked_file) == Some(bytes));
     assert_eq!(d.missing_chunks(&lie), 0);
 }

@@ -13,20 +13,20 @@ async fn a_large_file_over_loopback() {
     let rate = |took: Duration| len as f64 / took.as_secs_f64() / 1e6;
     let a = TransferTestNode::found("a").await;
     let b = TransferTestNode::join("b", &a, ServerBehavior::Honest).await;
-    let survey = survey_of(a.dir.path(), &bytes);
+    let chunked_file = chunked_file_of(a.dir.path(), &bytes);
     let path = a.dir.path().join("file");
     std::fs::write(&path, &bytes).unwrap();
-    a.storage.chunks.adopt(&path, &survey, true).unwrap();
-    a.add_manifest(&survey);
-    let head = b.add_manifest(&survey);
+    a.storage.chunks.adopt(&path, &chunked_file, true).unwrap();
+    a.add_manifest(&chunked_file);
+    let head = b.add_manifest(&chunked_file);
     a.wait_connected(&b).await;
     let began = Instant::now();
     b.keep(head).await;
-    until("all of it", || b.container(&survey).is_some()).await;
+    until("all of it", || b.container(&chunked_file).is_some()).await;
     let took = began.elapsed();
-    assert!(b.container(&survey) == Some(bytes.clone()));
-    let pieces = survey.chunks.len();
-    eprintln!("swarm   {:7.0} MB/s, {pieces} pieces", rate(took));
+    assert!(b.container(&chunked_file) == Some(bytes.clone()));
+    let pieces = chunked_file.chunks.len();
+    eprintln!("transfer{:7.0} MB/s, {pieces} pieces", rate(took));
     eprintln!("        asked {} times", a.asked.load(Ordering::Relaxed));
     // Baseline: copy and sync the file.
     let (from, to) = (a.dir.path().join("from"), b.dir.path().join("to"));
@@ -72,7 +72,7 @@ fn small_changes_anywhere() {
     let dir = TempDir::new().unwrap();
     let objects = MemoryStore::default();
     let list = |bytes: &[u8]| {
-        let survey = survey_of(dir.path(), bytes);
+        let chunked_file = chunked_file_of(dir.path(), bytes);
         let mut put = |kind, bytes| {
             let kind = match kind {
                 ManifestNodeKind::Blob => ObjectKind::Blob,
@@ -80,17 +80,17 @@ fn small_changes_anywhere() {
             };
             objects.put(kind, bytes)
         };
-        let head = manifest::write(&survey, &mut put).unwrap().0;
-        (survey, read_head(&objects, &head).unwrap())
+        let head = manifest::write(&chunked_file, &mut put).unwrap().0;
+        (chunked_file, read_head(&objects, &head).unwrap())
     };
-    let parts = |bytes: &[u8], survey: &ChunkedFile| -> BTreeMap<ChunkId, Vec<u8>> {
+    let parts = |bytes: &[u8], chunked_file: &ChunkedFile| -> BTreeMap<ChunkId, Vec<u8>> {
         let mut rest = bytes;
         let part = |p: &crate::chunk::ChunkRef| {
             let (part, behind) = rest.split_at(p.len as usize);
             rest = behind;
             (p.id, part.to_vec())
         };
-        survey.chunks.iter().map(part).collect()
+        chunked_file.chunks.iter().map(part).collect()
     };
     let old = noise(40, 16 << 20);
     let (was, from) = list(&old);

@@ -21,12 +21,12 @@ async fn setup(
     let b = TransferTestNode::found("b").await;
     let a = TransferTestNode::join("a", &b, manner).await;
     let mut bytes = noise(21, LEN);
-    let old = survey_of(a.dir.path(), &bytes);
+    let old = chunked_file_of(a.dir.path(), &bytes);
     let was = b.add_manifest(&old);
     a.add_chunks(&bytes, &old, |_| true);
     b.add_chunks(&bytes, &old, |_| true);
     change(&mut bytes, &old);
-    let new = survey_of(a.dir.path(), &bytes);
+    let new = chunked_file_of(a.dir.path(), &bytes);
     a.add_chunks(&bytes, &new, |_| true);
     let heads = (was, b.add_manifest(&new));
     for n in [&a, &b] {
@@ -69,9 +69,9 @@ impl DeltaFixture {
 }
 
 /// Returns the offset of the middle of chunk `n`.
-fn middle(survey: &ChunkedFile, n: usize) -> usize {
-    let before = survey.chunks[..n].iter().map(|p| p.len as usize);
-    before.sum::<usize>() + survey.chunks[n].len as usize / 2
+fn middle(chunked_file: &ChunkedFile, n: usize) -> usize {
+    let before = chunked_file.chunks[..n].iter().map(|p| p.len as usize);
+    before.sum::<usize>() + chunked_file.chunks[n].len as usize / 2
 }
 
 fn overwrite(bytes: &mut [u8], at: usize, seed: u64) {
@@ -143,7 +143,7 @@ async fn delta_base_skips_an_unavailable_version() {
     // No node has the intermediate version.
     let mut between = noise(21, LEN);
     overwrite(&mut between, middle(&t.old, 9), 7);
-    let between = survey_of(t.a.dir.path(), &between);
+    let between = chunked_file_of(t.a.dir.path(), &between);
     let lost = t.b.add_manifest(&between);
     let before = t.a.peers.sent(t.b.id());
     t.b.keep_over(lost, Some(t.heads.0)).await;

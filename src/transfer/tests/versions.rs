@@ -24,17 +24,17 @@ async fn grow_file(
 ) -> Vec<(ChunkedFile, Oid)> {
     let mut all: Vec<(ChunkedFile, Oid)> = Vec::new();
     for len in (from..=bytes.len()).step_by(by) {
-        let survey = survey_of(a.dir.path(), &bytes[..len]);
-        a.add_chunks(&bytes[..len], &survey, |_| true);
-        a.add_manifest(&survey);
-        let head = b.add_manifest(&survey);
-        all.push((survey, head));
+        let chunked_file = chunked_file_of(a.dir.path(), &bytes[..len]);
+        a.add_chunks(&bytes[..len], &chunked_file, |_| true);
+        a.add_manifest(&chunked_file);
+        let head = b.add_manifest(&chunked_file);
+        all.push((chunked_file, head));
     }
     // Chunking happens first: a pause between versions would turn the earlier one into a container.
     let mut previous = None;
-    for (survey, head) in &all {
+    for (chunked_file, head) in &all {
         b.keep_over(*head, previous.replace(*head)).await;
-        until("a version", || b.missing_chunks(survey) == 0).await;
+        until("a version", || b.missing_chunks(chunked_file) == 0).await;
         until("its end", || b.transfers.status().files == 0).await;
     }
     all
@@ -59,8 +59,8 @@ async fn successive_versions_store_only_changes() {
     assert!(b.container(last) == Some(bytes));
     until("the first goes", || b.container(first).is_none()).await;
     until("packs go", || disk_usage(&chunks) < most).await;
-    for (survey, _) in &all {
-        assert_eq!(b.missing_chunks(survey), 0);
+    for (chunked_file, _) in &all {
+        assert_eq!(b.missing_chunks(chunked_file), 0);
     }
     let b = b.kill_and_start().await;
     assert!(all.iter().all(|(s, _)| b.missing_chunks(s) == 0));
@@ -75,11 +75,11 @@ async fn concurrent_versions_share_downloaded_chunks() {
     let bytes = noise(122, 48 << 20);
     let mut all: Vec<(ChunkedFile, Oid)> = Vec::new();
     for mib in [24, 36, 48] {
-        let survey = survey_of(a.dir.path(), &bytes[..mib << 20]);
-        a.add_chunks(&bytes[..mib << 20], &survey, |_| true);
-        a.add_manifest(&survey);
-        let head = b.add_manifest(&survey);
-        all.push((survey, head));
+        let chunked_file = chunked_file_of(a.dir.path(), &bytes[..mib << 20]);
+        a.add_chunks(&bytes[..mib << 20], &chunked_file, |_| true);
+        a.add_manifest(&chunked_file);
+        let head = b.add_manifest(&chunked_file);
+        all.push((chunked_file, head));
     }
     let mut over = None;
     for (_, head) in &all {

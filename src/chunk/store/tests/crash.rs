@@ -139,11 +139,11 @@ fn run_workload(dir: &Path) -> (Vec<ChunkDiskOp>, Vec<(usize, DurableSet)>) {
     let mut say = |p: &DurableSet| log.push((tape::len(), p.clone()));
     let given = dir.join("given");
     let adopt = |c: &ChunkStore, ns: &[u64]| {
-        let (survey, bytes) = file_of(ns);
+        let (chunked_file, bytes) = file_of(ns);
         let file = disk::create(&given).unwrap();
         disk::write(&given, &file, &bytes, 0).unwrap();
-        c.adopt(&given, &survey, true).unwrap();
-        survey.sha256
+        c.adopt(&given, &chunked_file, true).unwrap();
+        chunked_file.sha256
     };
     for n in 0..14 {
         c.put(&chunk(n).0, &chunk(n).1).unwrap();
@@ -234,10 +234,10 @@ fn check(dir: &Path, p: &DurableSet, what: &str) {
         vec![10, 24, 25],
         vec![26, 27],
     ] {
-        let (survey, bytes) = file_of(&ns);
+        let (chunked_file, bytes) = file_of(&ns);
         // A lookup by SHA-256 alone could return the false container.
-        let head = manifest::head_id(&survey);
-        let got = c.container_matching(&survey.sha256, &head).unwrap();
+        let head = manifest::head_id(&chunked_file);
+        let got = c.container_matching(&chunked_file.sha256, &head).unwrap();
         let is_complete = got.is_some_and(|(file, is_complete)| {
             if is_complete {
                 let mut all = vec![0; bytes.len()];

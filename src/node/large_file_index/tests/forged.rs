@@ -6,25 +6,35 @@ use super::*;
 fn claim(index: &LargeFileIndex, sha256: Sha256, bytes: &[u8]) -> (ChunkedFile, Oid) {
     let file = tempfile::tempfile().unwrap();
     file.write_all_at(bytes, 0).unwrap();
-    let survey = cut::chunk_file(&file).unwrap();
-    let survey = ChunkedFile { sha256, ..survey };
-    let head = index.store_manifest(&survey).unwrap();
+    let chunked_file = cut::chunk_file(&file).unwrap();
+    let chunked_file = ChunkedFile {
+        sha256,
+        ..chunked_file
+    };
+    let head = index.store_manifest(&chunked_file).unwrap();
     let id = id_of(ObjectKind::Blob, &head.encode());
     index.insert_heads([id].into_iter()).unwrap();
-    (survey, id)
+    (chunked_file, id)
 }
 
 /// Stores the content as a download would, in a container or in packs.
-fn store_content(index: &LargeFileIndex, survey: &ChunkedFile, bytes: &[u8], in_container: bool) {
+fn store_content(
+    index: &LargeFileIndex,
+    chunked_file: &ChunkedFile,
+    bytes: &[u8],
+    in_container: bool,
+) {
     if in_container {
-        let begun = index.chunks.create_container(survey.sha256, &survey.chunks);
+        let begun = index
+            .chunks
+            .create_container(chunked_file.sha256, &chunked_file.chunks);
         begun.unwrap();
     }
     let mut at = 0;
-    for (n, p) in (0..).zip(&survey.chunks) {
+    for (n, p) in (0..).zip(&chunked_file.chunks) {
         let piece = &bytes[at..at + p.len as usize];
         match in_container {
-            true => index.chunks.fill(&survey.sha256, n, piece).unwrap(),
+            true => index.chunks.fill(&chunked_file.sha256, n, piece).unwrap(),
             false => drop(index.chunks.put(&p.id, piece).unwrap()),
         }
         at += piece.len();
@@ -54,8 +64,8 @@ fn genuine_manifest_wins_in_either_order() {
             all.reverse();
         }
         for (bytes, in_container) in all {
-            let (survey, _) = claim(&index, sha256, bytes);
-            store_content(&index, &survey, bytes, in_container);
+            let (chunked_file, _) = claim(&index, sha256, bytes);
+            store_content(&index, &chunked_file, bytes, in_container);
         }
         let whole = LocalAvailability::Complete(3_000_000);
         assert_eq!(index.find(&sha256).unwrap(), whole, "{true_first}");
@@ -74,8 +84,8 @@ fn forged_file_fails_at_the_last_read_and_is_unindexed() {
         let (_dir, index) = setup();
         let lie = noise(2_000_000);
         let sha256 = sha256_of(b"what it is not");
-        let (survey, id) = claim(&index, sha256, &lie);
-        store_content(&index, &survey, &lie, in_container);
+        let (chunked_file, id) = claim(&index, sha256, &lie);
+        store_content(&index, &chunked_file, &lie, in_container);
         assert!(try_read(&index, &sha256).is_err(), "{in_container}");
         assert_eq!(index.find(&sha256).unwrap(), LocalAvailability::Unknown);
         assert!(index.source(&sha256, false).unwrap().is_none());
@@ -91,8 +101,8 @@ fn upload_replaces_a_forged_file() {
     let (dir, index) = setup();
     let (truth, lie) = (noise(3_000_000), noise(3_000_000));
     let sha256 = sha256_of(&truth);
-    let (survey, _) = claim(&index, sha256, &lie);
-    store_content(&index, &survey, &lie, true);
+    let (chunked_file, _) = claim(&index, sha256, &lie);
+    store_content(&index, &chunked_file, &lie, true);
     assert_eq!(upload(&index, &truth), sha256);
     assert!(try_read(&index, &sha256).unwrap() == truth);
     // The forged manifest arrives again.
@@ -112,8 +122,8 @@ fn upload_is_skipped_only_for_verified_files() {
     let (truth, lie, part) = (noise(2_000_000), noise(2_000_000), noise(2_000_000));
     let said = sha256_of(b"what it is not");
     for (sha256, bytes) in [(sha256_of(&truth), &truth), (said, &lie)] {
-        let (survey, _) = claim(&index, sha256, bytes);
-        store_content(&index, &survey, bytes, true);
+        let (chunked_file, _) = claim(&index, sha256, bytes);
+        store_content(&index, &chunked_file, bytes, true);
         assert_eq!(
             index.find(&sha256).unwrap(),
             LocalAvailability::Complete(2_000_000)

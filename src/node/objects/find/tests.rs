@@ -41,7 +41,7 @@ fn manifest_response(pieces: usize) -> (Sha256, Vec<u8>) {
     };
     let mut sha256 = [0; 32];
     getrandom::fill(&mut sha256).unwrap();
-    let survey = ChunkedFile {
+    let chunked_file = ChunkedFile {
         len: pieces as u64 * 100_000,
         sha256: Sha256(sha256),
         chunks: (0..pieces).map(piece).collect(),
@@ -55,10 +55,10 @@ fn manifest_response(pieces: usize) -> (Sha256, Vec<u8>) {
             ManifestNodeKind::Tree => objects.put(ObjectKind::Tree, bytes),
         }
     };
-    let (head, top) = manifest::write(&survey, &mut put).unwrap();
+    let (head, top) = manifest::write(&chunked_file, &mut put).unwrap();
     let mut out = last;
     incoming::send(&objects, &[head, top], &[], &mut out).unwrap();
-    (survey.sha256, out)
+    (chunked_file.sha256, out)
 }
 
 #[test]

@@ -118,7 +118,7 @@ fn check(seed: u64) -> [u8; 32] {
     let all = w.run(until);
     let line = format!(
         "CELLFS_SWARM_FIRST={seed} CELLFS_SWARM_SEEDS=1 CELLFS_SWARM_WATCH=1 cargo test --lib \
-         swarm::tests::seeds"
+         scheduler::tests::seeds"
     );
     for (n, node) in w.nodes.iter().enumerate() {
         let lacks = node.wants.iter().filter(|f| !w.has_all(n, **f)).count();
