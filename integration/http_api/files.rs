@@ -250,4 +250,12 @@ fn names_pass_unchanged_and_bad_requests_change_nothing() {
         .send("GET %FF", &["Authorization: Bearer wrong"], None)
         .expect(401);
     assert_eq!(client.get("?keys-only").json()["keys"], keys);
+    // The longest path is also the deepest.
+    let deepest = format!("{}f", "d/".repeat(2047));
+    client.put(&deepest, "deep").expect(201);
+    assert_eq!(
+        client.get("?keys-only&recursive&prefix=d").json()["keys"][0],
+        deepest
+    );
+    client.call("DELETE d?recursive").expect(200);
 }

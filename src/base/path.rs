@@ -21,7 +21,7 @@ impl VolumePath {
         let mut path = Self::default();
         for part in bytes.split(|b| *b == b'/') {
             if !matches!(part, b"" | b".") {
-                path = path.join(&EntryName::new(part)?);
+                path.push(&EntryName::new(part)?);
             }
         }
         Ok(path)
@@ -32,18 +32,24 @@ impl VolumePath {
     pub fn from_names(names: &[EntryName]) -> Self {
         let mut path = Self::default();
         for n in names {
-            path = path.join(n);
+            path.push(n);
         }
         path
+    }
+
+    fn push(&mut self, name: &EntryName) {
+        if !self.0.is_empty() {
+            self.0.push(b'/');
+        }
+        self.0.extend_from_slice(name.as_bytes());
     }
 
     /// Returns the path with `name` appended.
     #[must_use]
     pub fn join(&self, name: &EntryName) -> Self {
-        if self.0.is_empty() {
-            return Self(name.as_bytes().to_vec());
-        }
-        Self([self.0.as_slice(), b"/", name.as_bytes()].concat())
+        let mut path = self.clone();
+        path.push(name);
+        path
     }
 
     /// Returns the path as bytes.

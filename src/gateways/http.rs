@@ -254,10 +254,7 @@ async fn route(
         return reject_unless_get(&request).unwrap_or_else(|| json(&site.endpoints.node()));
     }
     if !(peer.is_local() || peer.secure || site.plain_http) {
-        return text(
-            StatusCode::FORBIDDEN,
-            plain_http_refusal(site.tls.is_some()),
-        );
+        return refuse_plain_http(request.uri().path(), site.tls.is_some());
     }
     let token = request_token(request.headers());
     if request.uri().path() != "/v1/status" {
@@ -291,6 +288,18 @@ fn reject_unless_get(request: &Request<Incoming>) -> Option<Response<ResponseBod
             "GET, HEAD",
         )
     })
+}
+
+/// Answers in JSON for the API, and in text for git and the status, as the first release did.
+fn refuse_plain_http(path: &str, tls_is_on: bool) -> Response<ResponseBody> {
+    let advice = plain_http_refusal(tls_is_on);
+    if !path.starts_with("/v1/") || path == "/v1/status" {
+        return text(StatusCode::FORBIDDEN, advice);
+    }
+    let error = "plain HTTP from another machine is refused";
+    let mut response = json(&serde_json::json!({ "error": error, "hint": advice.trim_end() }));
+    *response.status_mut() = StatusCode::FORBIDDEN;
+    response
 }
 
 fn plain_http_refusal(tls_is_on: bool) -> &'static str {

@@ -51,6 +51,7 @@ pub fn diff(
         b,
         known,
         groups: [BTreeMap::new(), BTreeMap::new()],
+        unified: Default::default(),
         names: BTreeMap::new(),
         todo: BTreeSet::new(),
         done: BTreeSet::new(),
@@ -93,15 +94,6 @@ pub fn diff(
     })
 }
 
-/// Returns the ids of a unified directory, or an empty list if the directory is not visible.
-fn dir_ids(src: RecordStore<'_>, state: &RecordState, dir: FileId) -> RecordResult<Vec<FileId>> {
-    let record = state.record(src, dir)?;
-    if dir != FileId::ROOT && record.and_then(|r| r.name_entry()).is_none() {
-        return Ok(Vec::new());
-    }
-    visible::unified_dir_ids(src, state, dir)
-}
-
 /// Indexes of the two states in a [`StateDiffer`].
 const A: usize = 0;
 const B: usize = 1;
@@ -113,6 +105,7 @@ struct StateDiffer<'a> {
     known: &'a dyn Fn(FileId) -> bool,
     /// Cached ids of unified directories, per state.
     groups: [BTreeMap<FileId, Vec<FileId>>; 2],
+    unified: [visible::UnifiedDirCache; 2],
     /// Old and new names of the changed records, by canonical directory.
     names: BTreeMap<FileId, BTreeSet<EntryName>>,
     todo: BTreeSet<FileId>,
@@ -121,11 +114,22 @@ struct StateDiffer<'a> {
 }
 
 impl StateDiffer<'_> {
+    /// Returns the ids of a unified directory, or an empty list if the directory is not visible.
     fn dir_ids(&mut self, state: usize, dir: FileId) -> RecordResult<Vec<FileId>> {
         if let Some(group) = self.groups.get(state).and_then(|g| g.get(&dir)) {
             return Ok(group.clone());
         }
-        let group = dir_ids(self.src, if state == A { self.a } else { self.b }, dir)?;
+        let [in_a, in_b] = &mut self.unified;
+        let (records, unified) = if state == A {
+            (self.a, in_a)
+        } else {
+            (self.b, in_b)
+        };
+        let place = records.record(self.src, dir)?.and_then(|r| r.name_entry());
+        let group = match dir == FileId::ROOT || place.is_some() {
+            true => unified.ids(self.src, records, dir)?,
+            false => Vec::new(),
+        };
         if let Some(groups) = self.groups.get_mut(state) {
             groups.insert(dir, group.clone());
         }

@@ -180,25 +180,43 @@ pub fn unified_dir_ids(
     state: &RecordState,
     dir: FileId,
 ) -> RecordResult<Vec<FileId>> {
-    // Walk up to find the path, then resolve the path from the root.
-    let mut names = Vec::new();
-    let mut at = dir;
-    let mut climbed = BTreeSet::new();
-    while at != FileId::ROOT && climbed.insert(at) {
-        let Some(place) = state.record(src, at)?.and_then(|r| r.name_entry()) else {
-            return Ok(vec![dir]);
-        };
-        names.push(place.name);
-        at = place.parent;
-    }
-    let mut dirs = vec![FileId::ROOT];
-    for name in names.iter().rev() {
-        dirs = dirs_at(src, state, &dirs, name)?;
-    }
-    if dirs.contains(&dir) {
-        Ok(dirs)
-    } else {
-        Ok(vec![dir])
+    UnifiedDirCache::default().ids(src, state, dir)
+}
+
+/// Remembers the unified directories of one state, so that the directories along a path together
+/// cost one walk.
+#[derive(Debug, Default)]
+pub struct UnifiedDirCache(BTreeMap<FileId, Vec<FileId>>);
+
+impl UnifiedDirCache {
+    /// Like [`unified_dir_ids`]. Every call must pass the same state.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read.
+    pub fn ids(
+        &mut self,
+        src: RecordStore<'_>,
+        state: &RecordState,
+        dir: FileId,
+    ) -> RecordResult<Vec<FileId>> {
+        // Walk up to the root or a known directory, then resolve the path from there.
+        let mut steps = Vec::new();
+        let mut at = dir;
+        let mut climbed = BTreeSet::new();
+        while at != FileId::ROOT && !self.0.contains_key(&at) && climbed.insert(at) {
+            let Some(place) = state.record(src, at)?.and_then(|r| r.name_entry()) else {
+                return Ok(vec![dir]);
+            };
+            steps.push((at, place.name));
+            at = place.parent;
+        }
+        let known = self.0.get(&at).cloned();
+        let mut dirs = known.unwrap_or_else(|| vec![FileId::ROOT]);
+        for (id, name) in steps.iter().rev() {
+            dirs = dirs_at(src, state, &dirs, name)?;
+            self.0.insert(*id, dirs.clone());
+        }
+        Ok(if dirs.contains(&dir) { dirs } else { vec![dir] })
     }
 }
 

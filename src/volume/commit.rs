@@ -9,7 +9,6 @@ mod snapshot;
 
 pub(super) use snapshot::take_batch;
 
-use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
@@ -180,7 +179,7 @@ fn is_contested(
     src: RecordStore<'_>,
     state: &RecordState,
     id: FileId,
-    dirs: &mut HashMap<FileId, Vec<FileId>>,
+    dirs: &mut visible::UnifiedDirCache,
 ) -> VolumeResult<bool> {
     let Some(record) = state.record(src, id)? else {
         return Ok(false);
@@ -203,13 +202,9 @@ fn is_contested(
     if conflict::parse(&place.name).is_some() {
         return Ok(true);
     }
-    let all = match dirs.entry(place.parent) {
-        Entry::Occupied(known) => known.into_mut(),
-        Entry::Vacant(new) => new.insert(visible::unified_dir_ids(src, state, place.parent)?),
-    };
     let mut files = 0;
-    for dir in all {
-        files += state.files_at(src, *dir, &place.name)?.len();
+    for dir in dirs.ids(src, state, place.parent)? {
+        files += state.files_at(src, dir, &place.name)?.len();
     }
     Ok(files > 1)
 }
@@ -391,7 +386,7 @@ pub(super) fn write_batch(
         .collect();
     let ids: BTreeSet<FileId> = changes.iter().filter_map(RecordChange::id).collect();
     for state in [&base.state, &prepared.state] {
-        let mut dirs: HashMap<FileId, Vec<FileId>> = HashMap::new();
+        let mut dirs = visible::UnifiedDirCache::default();
         for id in &ids {
             let is_here = *state != base.state || !born.contains(id);
             if !contested && is_here {
