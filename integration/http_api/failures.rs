@@ -1,6 +1,6 @@
 //! Broken uploads, full disks, failing syncs, and the memory of large transfers.
 
-use std::io::Write;
+use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::process::{Command, Stdio};
 
@@ -132,4 +132,29 @@ fn memory_does_not_grow_with_the_body() {
     };
     let (small, large) = (transfer(16), transfer(160));
     assert!(large < small + 48, "{small} MiB, then {large} MiB");
+}
+
+#[test]
+fn a_refusal_reaches_a_client_that_sends_its_whole_body_first() {
+    let lab = TestCluster::new();
+    let a = lab.first("a");
+    let client = CurlClient::writer(&a);
+    // More than the socket buffers hold.
+    let body = vec![7; 16 << 20];
+    for (request, status) in [
+        ("PUT /v1/files/cell/f?unknown=1", "400"),
+        ("PUT /v1/unknown", "404"),
+        ("PATCH /v1/files/cell/f", "405"),
+    ] {
+        let mut stream = TcpStream::connect(&client.address).expect("connected");
+        let head = format!(
+            "{request} HTTP/1.1\r\nHost: x\r\nContent-Length: {}\r\n\r\n",
+            body.len()
+        );
+        stream.write_all(head.as_bytes()).expect("sent");
+        stream.write_all(&body).expect(request);
+        let mut start = [0; 12];
+        stream.read_exact(&mut start).expect(request);
+        assert_eq!(start, format!("HTTP/1.1 {status}").as_bytes());
+    }
 }

@@ -181,11 +181,33 @@ impl ApiGateway {
 
     async fn dispatch(
         &self,
-        route: &'static RouteSpec,
+        route: Option<&RouteSpec>,
         request: Request<Incoming>,
         peer: HttpPeer,
     ) -> ApiResponse {
         let (head, body) = request.into_parts();
+        let mut request = ApiRequest {
+            head,
+            body,
+            peer,
+            rest: String::new(),
+            query: QueryParameters::default(),
+            is_body_requested: false,
+        };
+        let result = match route {
+            Some(route) => self.run_handler(route, &mut request).await,
+            None => Err(ApiError::new(
+                StatusCode::NOT_FOUND,
+                "there is no such route",
+                "GET /v1/openapi.json lists the routes",
+            )),
+        };
+        request.discard_body();
+        result
+    }
+
+    async fn run_handler(&self, route: &RouteSpec, request: &mut ApiRequest) -> ApiResponse {
+        let head = &request.head;
         let Some(parameters) = route.parameters_of(&head.method) else {
             let refusal = ApiError::new(
                 StatusCode::METHOD_NOT_ALLOWED,
@@ -202,26 +224,18 @@ impl ApiGateway {
                 "use shorter names",
             ));
         }
-        let mut request = ApiRequest {
-            rest: route.rest_of(path).unwrap_or_default().to_owned(),
-            query: QueryParameters::parse(query, parameters)?,
-            head,
-            body,
-            peer,
-            is_body_requested: false,
-        };
-        let result = match route.handler {
-            ApiHandler::Events => self.stream_events(&request).await,
-            ApiHandler::Health => self.report_health(&request).await,
-            ApiHandler::Hooks => self.receive_webhook(&mut request).await,
-            ApiHandler::Metrics => self.report_metrics(&request).await,
+        request.query = QueryParameters::parse(query, parameters)?;
+        request.rest = route.rest_of(path).unwrap_or_default().to_owned();
+        match route.handler {
+            ApiHandler::Events => self.stream_events(request).await,
+            ApiHandler::Health => self.report_health(request).await,
+            ApiHandler::Hooks => self.receive_webhook(request).await,
+            ApiHandler::Metrics => self.report_metrics(request).await,
             ApiHandler::OpenApi => Ok(build_response(StatusCode::OK, "application/json", OPENAPI)),
-            ApiHandler::Files => self.serve_files(&mut request).await,
-            ApiHandler::Locate => self.serve_locate(&request).await,
-            ApiHandler::Objects => self.serve_objects(&mut request).await,
-        };
-        request.discard_body();
-        result
+            ApiHandler::Files => self.serve_files(request).await,
+            ApiHandler::Locate => self.serve_locate(request).await,
+            ApiHandler::Objects => self.serve_objects(request).await,
+        }
     }
 }
 
@@ -232,14 +246,10 @@ impl HttpGateway for ApiGateway {
         let method = monitoring::method_label(request.method());
         let route = routes::find(path);
         let is_api = path.starts_with("/v1/");
-        let result = match route {
-            Some(route) => self.dispatch(route, request, peer).await,
-            None if is_api => Err(ApiError::new(
-                StatusCode::NOT_FOUND,
-                "there is no such route",
-                "GET /v1/openapi.json lists the routes",
-            )),
-            None => Ok(self.fallback.call(request, peer).await),
+        let result = if is_api || route.is_some() {
+            self.dispatch(route, request, peer).await
+        } else {
+            Ok(self.fallback.call(request, peer).await)
         };
         let mut response = result.unwrap_or_else(ApiError::into_response);
         // A leader's response already names the leader, and has the leader's times.
