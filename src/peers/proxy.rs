@@ -109,7 +109,7 @@ pub(crate) async fn redeem_signed(
         return JoinResponse::refuse(PeerRefusal::Busy);
     }
     let mut invites = core.invites.lock().await;
-    let outcome = admit_joiner(core, &mut invites, &terms, joiner, &request).await;
+    let outcome = admit_joiner(core, &mut invites, &terms, joiner, request).await;
     if outcome.is_ok() {
         core.record_addrs(joiner, None, &request.addrs);
     }

@@ -77,7 +77,7 @@ impl NodeInner {
         if let Some(path) = path {
             match snapshot.find(path)? {
                 Some(it) if it.kind == FileKind::Large => {
-                    items = vec![large(path.as_bytes(), it.blob)]
+                    items = vec![large(path.as_bytes(), it.blob)];
                 }
                 Some(it) if it.kind == FileKind::Dir => {
                     for file in volume.large_files_below(view, path.as_bytes())? {
