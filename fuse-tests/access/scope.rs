@@ -64,7 +64,7 @@ impl ScopedClient<'_> {
 /// Fills the folder, and returns a version at which `docs/moved` was still outside.
 fn populate(cluster: &TestCluster, node: &RunningNode) -> String {
     for dir in ["docs", "docs-hush", "hush"] {
-        fs::create_dir(node.at(dir)).unwrap();
+        fs::create_dir(node.at(dir)).expect("made");
     }
     for path in ["hush.txt", "docs-hush/a", "hush/a"] {
         node.write(path, SECRET);
@@ -76,15 +76,15 @@ fn populate(cluster: &TestCluster, node: &RunningNode) -> String {
     node.write("docs/local.env", "ignored");
     node.wait_committed();
     let before = node.cell().view.expect("a version");
-    fs::rename(node.at("hush/moved"), node.at("docs/moved")).unwrap();
-    fs::hard_link(node.at("hush/linked"), node.at("docs/linked")).unwrap();
-    std::os::unix::fs::symlink("..", node.at("docs/up")).unwrap();
+    fs::rename(node.at("hush/moved"), node.at("docs/moved")).expect("renamed");
+    fs::hard_link(node.at("hush/linked"), node.at("docs/linked")).expect("linked");
+    std::os::unix::fs::symlink("..", node.at("docs/up")).expect("linked");
     node.wait_committed();
     // One push changes both sides, and adds a tag and a volume.
     let clone = cluster.dir("clone");
     git(&clone, &["clone", "-q", &node.url("cell"), "."]);
-    fs::write(clone.join("docs/pushed"), "public").unwrap();
-    fs::write(clone.join("hush/pushed"), SECRET).unwrap();
+    fs::write(clone.join("docs/pushed"), "public").expect("written");
+    fs::write(clone.join("hush/pushed"), SECRET).expect("written");
     commit_all(&clone, SECRET);
     git(
         &clone,
@@ -161,13 +161,13 @@ fn assert_events_stay_inside(client: &ScopedClient<'_>, name: &str) -> String {
     let mut text = String::new();
     client.node.write(&format!("docs/last-of-{name}"), "");
     while !text.contains(&format!("last-of-{name}")) {
-        assert_ne!(events.read_line(&mut text).unwrap(), 0, "{text}");
+        assert_ne!(events.read_line(&mut text).expect("read"), 0, "{text}");
     }
     client.node.cli(&["token", "revoke", name]);
     client.node.write("docs/after-hush", "");
-    events.read_to_string(&mut text).unwrap();
+    events.read_to_string(&mut text).expect("read");
     assert_ne!(
-        curl.wait().unwrap().code(),
+        curl.wait().expect("curl ends").code(),
         Some(28),
         "the stream stays open"
     );

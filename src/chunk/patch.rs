@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::{ChunkId, ChunkRef};
 use crate::base::sync::lock;
 
-/// Maximum total of [`BytePatch::cost`] for one file.
+/// Maximum total of `BytePatch::cost` for one file.
 pub const PATCHES_BYTES_MAX: usize = 48 << 10;
 /// The encoded size of a patch without its bytes, rounded up.
 const HEADER_BYTES: usize = 16;

@@ -1,6 +1,6 @@
 //! The HTTP API for programs that cannot mount a folder.
 //!
-//! [`routes`] lists the routes with their methods and parameters, and `api/openapi.json` describes
+//! `routes` lists the routes with their methods and parameters, and `api/openapi.json` describes
 //! them. Other requests go to a fallback gateway. The node supplies the data through [`ApiHost`].
 //!
 //! Invariants: every error is JSON with `error` and `hint`. Text from a client never enters a header.

@@ -1,7 +1,7 @@
 //! Previews: small changes of large files that a node shows before their commits arrive.
 //!
 //! Invariant: a preview changes only what the mounts read. The view, the journal and the store
-//! never contain a preview. This file is plain data and does no I/O; [`super::preview`] uses it.
+//! never contain a preview. This file is plain data and does no I/O; `preview.rs` uses it.
 //! Threads: any, under the table's lock.
 
 use std::collections::BTreeMap;
