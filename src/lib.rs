@@ -22,6 +22,7 @@ pub mod node;
 pub mod peers;
 pub mod record;
 pub mod replicator;
+pub mod retention;
 pub mod settings;
 pub mod store;
 pub mod transfer;
