@@ -129,7 +129,7 @@ fn edits_go_on_while_gc_runs() {
 }
 
 /// Attaches `strace` to kill the node when a thread makes the `when`-th of `calls`.
-fn kill_at_syscall(node: &RunningNode, calls: &str, when: usize) -> Child {
+pub(crate) fn kill_at_syscall(node: &RunningNode, calls: &str, when: usize) -> Child {
     let mut child = Command::new("strace")
         .args(["-f", "-o", "/dev/null", "-e", &format!("trace={calls}")])
         .args(["-e", &format!("inject={calls}:signal=SIGKILL:when={when}")])

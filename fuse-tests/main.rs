@@ -37,6 +37,7 @@ mod pushes;
 mod race;
 mod real_tree;
 mod restart;
+mod retention;
 mod scale;
 mod sizes;
 mod special;

@@ -34,6 +34,7 @@ mod quantity;
 pub mod record_file;
 pub mod ref_name;
 pub mod ref_update;
+pub mod retention_policy;
 pub mod sha256;
 pub mod size;
 pub mod stamp;

@@ -22,6 +22,7 @@ mod objects;
 mod output;
 mod paths;
 mod replicas;
+mod retention;
 mod screen;
 mod show;
 mod start;
@@ -200,6 +201,7 @@ fn run(args: CliArgs, process: ProcessContext<'_>) -> CommandResult<()> {
         CliCommand::Tags(a) => keep::tags(&a),
         CliCommand::Volume(command) => volumes::run(command),
         CliCommand::Mirror(command) => mirror::run(command),
+        CliCommand::Retention(a) => retention::run(&a),
         CliCommand::Gc(a) => show::gc(&a.state.dir(), a.json),
         CliCommand::Scrub(a) => show::scrub(&a.state.dir(), a.json),
         CliCommand::Restart(a) => show::restart(&a.state.dir(), a.json),

@@ -63,6 +63,7 @@ mod replicas;
 mod replicate;
 mod request_wire;
 mod restart;
+mod retention;
 mod serve;
 mod settings;
 mod start;
@@ -102,6 +103,8 @@ pub(crate) struct NodeInner {
     scans: keep::ScanQueue,
     /// The large files to retain locally, per volume.
     retention: keep::state::RetentionStates,
+    /// Deletes the content that has expired under the retention policies.
+    expiry: retention::ExpiryService,
     /// The node's tags, used by `--keep tagged`.
     tags: keep::tags::NodeTags,
     /// Wakes the eviction task when a file is no longer wanted.

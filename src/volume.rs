@@ -42,6 +42,7 @@ mod disk_full;
 mod dots;
 pub mod error;
 pub mod evict;
+pub mod expire;
 mod export;
 mod fetch_content;
 mod git;
@@ -74,6 +75,7 @@ pub mod size_holds;
 mod startup;
 mod submodule;
 mod threshold;
+pub mod versions;
 pub mod view;
 mod warnings;
 mod worker;
@@ -189,6 +191,7 @@ pub struct Volume {
     /// Write-locked during eviction of large-file content. Read-locked while storing content that
     /// no commit references yet.
     eviction_lock: RwLock<()>,
+    expiry: expire::ExpiryState,
     refs: ref_files::RefCache,
     published: publish::PublishState,
     warnings: warnings::WarningTable,
@@ -279,6 +282,7 @@ impl Volume {
             large: large::LargeFileState::new(large_above),
             copy_states: copy_state::CopyStateLog::open(dir.join("away"))?,
             eviction_lock: RwLock::default(),
+            expiry: expire::ExpiryState::default(),
             dir: dir.to_owned(),
             author,
             repo,

@@ -243,6 +243,18 @@ fn git_examples_run() {
 }
 
 #[test]
+fn retention_examples_run() {
+    if !fuse() {
+        return;
+    }
+    let script = runnable_blocks(&read_page("retention.md")).concat();
+    assert_contains_all(
+        &ExampleMachine::new("desktop").run(&script),
+        &["would free 2", "(older than the retention policy)"],
+    );
+}
+
+#[test]
 fn token_examples_run() {
     if !fuse() {
         return;

@@ -23,9 +23,9 @@ use cellfs::control::wire::{
     InviteRequest, LocateReport, LogEntry, LogRequest, MemberEntry, MemberTags, MergesRequest,
     MergesResponse, MirrorChange, MountStatus, NodeStatus, ObjectQuery, ObjectStat, PathRequest,
     PinReport, PinRequest, PlacementReport, ReadOnlyTicket, ReplicaReport, RepoSizeReport,
-    ReportedMerge, ReportedMergeSide, ResolveRequest, RestoreRequest, SecretText, SyncRequest,
-    TagsRequest, TokenRequest, TokenResponse, UrlRequest, VersionReport, VolumeGcReport,
-    VolumeScrubReport, VolumeStatus, VolumeSummary,
+    ReportedMerge, ReportedMergeSide, ResolveRequest, RestoreRequest, RetentionReport,
+    RetentionRequest, SecretText, SyncRequest, TagsRequest, TokenRequest, TokenResponse,
+    UrlRequest, VersionReport, VolumeGcReport, VolumeScrubReport, VolumeStatus, VolumeSummary,
 };
 use sha2::Digest;
 use tokio::signal::unix::{SignalKind, signal};
@@ -401,7 +401,12 @@ impl ControlApi for FakeNode {
             before: kept(3),
             after: kept(1),
             seconds: 0.25,
+            ..VolumeGcReport::default()
         }])
+    }
+
+    async fn retention(&self, _: RetentionRequest) -> CommandResult<RetentionReport> {
+        Err(CommandError::failed("the fake node has no large files"))
     }
 
     async fn volumes(&self) -> CommandResult<Vec<VolumeSummary>> {

@@ -26,6 +26,12 @@ fn civil_from_days(days: i64) -> (i64, i64, i64) {
     (yoe + era * 400 + i64::from(month <= 2), month, day)
 }
 
+/// Returns the first day of the month that contains `day`. Both count days since 1970-01-01.
+pub(super) fn first_day_of_month(day: u64) -> u64 {
+    let (_, _, day_of_month) = civil_from_days(i64::try_from(day).unwrap_or(i64::MAX));
+    day.saturating_sub(day_of_month.unsigned_abs() - 1)
+}
+
 /// Formats seconds since 1970 as `2026-11-21 07:55:03Z`.
 #[must_use]
 pub fn format_utc(seconds: i64) -> String {

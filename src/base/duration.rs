@@ -16,20 +16,51 @@ pub fn parse(text: &str) -> Result<u64, &'static str> {
     }
 }
 
+/// Returns the seconds in a period of retention, which may count months of 30 days and years of
+/// 365 days. The unit `m` is refused, because backup tools read it as months.
+///
+/// # Errors
+/// Says what is wrong with the text.
+pub fn parse_period(text: &str) -> Result<u64, &'static str> {
+    let seconds = sum_quantities(text, |unit| match unit {
+        "m" => Err("m could mean minutes or months"),
+        "mo" | "month" | "months" => Ok(30 * 86_400),
+        "y" | "yr" | "yrs" | "year" | "years" => Ok(365 * 86_400),
+        "" => Err("the number needs a unit"),
+        _ => unit_seconds(unit).map_err(|_| "the unit is unknown"),
+    })?;
+    match seconds {
+        0 => Err("the shortest period is one second"),
+        _ if seconds > 10 * TEN_YEARS_S => Err("the longest period is 100 years"),
+        _ => Ok(seconds),
+    }
+}
+
 /// Returns the seconds in a duration of any length.
-pub(super) fn parse_unbounded(mut text: &str) -> Result<u64, &'static str> {
+pub(super) fn parse_unbounded(text: &str) -> Result<u64, &'static str> {
+    sum_quantities(text, unit_seconds)
+}
+
+fn unit_seconds(unit: &str) -> Result<u64, &'static str> {
+    match unit {
+        "s" | "sec" | "secs" | "second" | "seconds" => Ok(1),
+        "m" | "min" | "mins" | "minute" | "minutes" => Ok(60),
+        "h" | "hr" | "hrs" | "hour" | "hours" => Ok(3_600),
+        "d" | "day" | "days" => Ok(86_400),
+        "w" | "week" | "weeks" => Ok(604_800),
+        "" => Err("a duration needs a unit: s, min, h, d or w"),
+        _ => Err("the units are s, min, h, d and w"),
+    }
+}
+
+fn sum_quantities(
+    mut text: &str,
+    seconds_of: impl Fn(&str) -> Result<u64, &'static str>,
+) -> Result<u64, &'static str> {
     let mut total = 0_u64;
     loop {
         let (quantity, rest) = TypedQuantity::take(text)?;
-        let unit = match quantity.unit.as_str() {
-            "s" | "sec" | "secs" | "second" | "seconds" => 1,
-            "m" | "min" | "mins" | "minute" | "minutes" => 60,
-            "h" | "hr" | "hrs" | "hour" | "hours" => 3_600,
-            "d" | "day" | "days" => 86_400,
-            "w" | "week" | "weeks" => 604_800,
-            "" => return Err("a duration needs a unit: s, min, h, d or w"),
-            _ => return Err("the units are s, min, h, d and w"),
-        };
+        let unit = seconds_of(&quantity.unit)?;
         total = total.saturating_add(quantity.times(unit)?);
         if rest.is_empty() {
             return Ok(total);
@@ -55,6 +86,17 @@ mod tests {
             ("2w", 1_209_600),
         ] {
             assert_eq!(parse(text), Ok(seconds), "{text}");
+        }
+    }
+
+    #[test]
+    fn periods_count_months_and_years_but_not_m() {
+        for text in ["30days", "30 d", "1 month", "4w 2d"] {
+            assert_eq!(parse_period(text), Ok(30 * 86_400), "{text}");
+        }
+        assert_eq!(parse_period("1y6mo"), Ok(545 * 86_400));
+        for text in ["soon", "", "30", "6m", "6M", "1y6m", "0d", "101y", "-1d"] {
+            assert!(parse_period(text).is_err(), "{text}");
         }
     }
 

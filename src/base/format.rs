@@ -34,6 +34,8 @@ pub const PINS: u8 = 1;
 pub const PROMISES: u8 = 1;
 /// The cell's settings. Stored as the first byte of the file.
 pub const SETTINGS: u8 = 1;
+/// The retention ledger and retention policies. Stored as the first byte of each.
+pub const RETENTION: u8 = 1;
 /// Named tokens. Stored as the first byte of a setting's value.
 pub const TOKENS: u8 = 1;
 
@@ -41,7 +43,7 @@ pub const TOKENS: u8 = 1;
 pub const HANDOVER: u8 = 2;
 
 /// Names and versions of the on-disk formats.
-pub const DISK: [(&str, u8); 17] = [
+pub const DISK: [(&str, u8); 18] = [
     ("away", COPY_STATES),
     ("cell", CELL),
     ("chunks", CHUNKS),
@@ -56,6 +58,7 @@ pub const DISK: [(&str, u8); 17] = [
     ("promises", PROMISES),
     ("records", RECORDS),
     ("refs", REFS),
+    ("retention", RETENTION),
     ("settings", SETTINGS),
     ("tokens", TOKENS),
     ("tries", TRIES),

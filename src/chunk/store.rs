@@ -298,6 +298,12 @@ impl ChunkStore {
         read::is_zero_chunk(id) || self.table().holds(id)
     }
 
+    /// Like [`ChunkStore::has`], but false for the zero chunk, which needs no space.
+    #[must_use]
+    pub fn takes_space(&self, id: &ChunkId) -> bool {
+        !read::is_zero_chunk(id) && self.table().holds(id)
+    }
+
     /// Returns the number of damaged chunks detected since opening the store.
     #[must_use]
     pub fn damaged_count(&self) -> u64 {

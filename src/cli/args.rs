@@ -83,7 +83,9 @@ pub(super) enum CliCommand {
     Drop(keep::PlacementArgs),
     /// List the nodes' tags, or set this node's tags
     Tags(keep::TagsArgs),
-    /// Compact the node's repositories without losing history
+    /// Show or set how long old versions of large files are kept
+    Retention(super::retention::RetentionArgs),
+    /// Delete expired versions of large files, and compact the node's repositories
     Gc(OutputArgs),
     /// Verify stored large files and fetch damaged chunks from other nodes
     Scrub(OutputArgs),

@@ -114,7 +114,10 @@ pub(super) fn log(args: &LogArgs) -> CommandResult<()> {
                     .map(VolumePath::to_string)
                     .unwrap_or_default()]);
             }
-            row.push(e.summary.clone());
+            row.push(match e.expired {
+                true => format!("{} (older than the retention policy)", e.summary),
+                false => e.summary.clone(),
+            });
             row
         })
         .collect();

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::output::{CommandOutput, sanitize, time};
-use super::screen::progress;
+use super::screen::{progress, size};
 use crate::base::format;
 use crate::control::PROTOCOL_VERSION;
 use crate::control::client::ControlClient;
@@ -226,10 +226,28 @@ pub(super) fn gc(state: &Path, json: bool) -> CommandResult<()> {
                 change(g.before.objects, g.after.objects),
                 change(g.before.bytes, g.after.bytes),
                 format!("{:.1}", g.seconds),
+                size(g.expiry.freed.bytes),
             ]
         })
         .collect();
-    out.table(&["VOLUME", "PACKS", "OBJECTS", "BYTES", "SECONDS"], &rows)
+    let headings = [
+        "VOLUME",
+        "PACKS",
+        "OBJECTS",
+        "BYTES",
+        "SECONDS",
+        "LARGE FILES FREED",
+    ];
+    out.table(&headings, &rows)?;
+    for report in &done {
+        if let Some(why) = &report.expiry.blocked {
+            let (volume, why) = (&report.volume, sanitize(why));
+            out.line(format_args!(
+                "volume {volume}: expired content stays for now: {why}"
+            ))?;
+        }
+    }
+    Ok(())
 }
 
 pub(super) fn scrub(state: &Path, json: bool) -> CommandResult<()> {

@@ -16,8 +16,8 @@ use super::wire::{
     DefaultBranchRequest, DiffExport, DiffRequest, InviteRequest, LogEntry, LogRequest,
     MemberEntry, MemberTags, MergesRequest, MergesResponse, NodeStatus, PathRequest, PinReport,
     PinRequest, PlacementReport, ReplicaReport, RequestLine, ResolveRequest, ResponseLine,
-    RestoreRequest, SyncRequest, SyncUpdate, TagsRequest, UrlRequest, VolumeGcReport,
-    VolumeScrubReport, VolumeSummary,
+    RestoreRequest, RetentionReport, RetentionRequest, SyncRequest, SyncUpdate, TagsRequest,
+    UrlRequest, VolumeGcReport, VolumeScrubReport, VolumeSummary,
 };
 use super::{LINE_BYTES_MAX, PROTOCOL_VERSION, SOCKET_NAME};
 
@@ -335,6 +335,16 @@ impl ControlClient {
         let result = self.stream.get_mut().set_read_timeout(None);
         result.map_err(|e| self.no_response_error(&e))?;
         self.call(ControlRequest::Gc)
+    }
+
+    /// Shows or changes a retention policy, without a timeout.
+    ///
+    /// # Errors
+    /// See [`Self::call`].
+    pub fn retention(&mut self, request: RetentionRequest) -> CommandResult<RetentionReport> {
+        let unlimited = self.stream.get_mut().set_read_timeout(None);
+        unlimited.map_err(|e| self.no_response_error(&e))?;
+        self.call(ControlRequest::Retention(request))
     }
 
     /// Verifies the stored large-file content, without a timeout.

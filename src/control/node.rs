@@ -13,8 +13,9 @@ use super::wire::{
     EventQuery, HealthReport, InviteRequest, LocateReport, LogEntry, LogRequest, MemberEntry,
     MemberTags, MergesRequest, MergesResponse, MirrorChange, NodeStatus, ObjectQuery, ObjectStat,
     PathRequest, PinReport, PinRequest, PlacementReport, ReadOnlyTicket, ReplicaReport,
-    ResolveRequest, RestoreRequest, SecretText, SyncRequest, TagsRequest, TokenRequest,
-    TokenResponse, UrlRequest, VolumeGcReport, VolumeScrubReport, VolumeSummary,
+    ResolveRequest, RestoreRequest, RetentionReport, RetentionRequest, SecretText, SyncRequest,
+    TagsRequest, TokenRequest, TokenResponse, UrlRequest, VolumeGcReport, VolumeScrubReport,
+    VolumeSummary,
 };
 
 /// Receives the state of a wait for other nodes.
@@ -90,7 +91,9 @@ pub trait ControlApi: Send + Sync + 'static {
     async fn add_mirror(&self, request: AddMirrorRequest) -> CommandResult<MirrorChange>;
     /// Removes the mirror with an id or URL.
     async fn remove_mirror(&self, mirror: SecretText) -> CommandResult<MirrorChange>;
-    /// Compacts the volumes' repositories and waits for completion.
+    /// Shows or changes the retention policy of a volume.
+    async fn retention(&self, request: RetentionRequest) -> CommandResult<RetentionReport>;
+    /// Deletes expired content, compacts the volumes' repositories and waits for completion.
     async fn gc(&self) -> CommandResult<Vec<VolumeGcReport>>;
     /// Lists the volumes.
     async fn volumes(&self) -> CommandResult<Vec<VolumeSummary>>;

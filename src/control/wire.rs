@@ -18,6 +18,7 @@ mod history;
 mod mirrors;
 mod objects;
 mod replicas;
+mod retention;
 mod tokens;
 mod volumes;
 
@@ -40,6 +41,9 @@ pub use mirrors::{AddMirrorRequest, MirrorChange, MirrorStatus, SecretText};
 pub use objects::{AddRequest, AddResponse, ObjectQuery, ObjectStat};
 pub use replicas::{
     LackingNode, LocateReport, LocatedVersion, ReplicaReport, SyncRequest, SyncUpdate,
+};
+pub use retention::{
+    ContentAmount, ExpiryReport, KeptContent, PolicyChange, RetentionReport, RetentionRequest,
 };
 pub use tokens::{NewTokenRequest, ReadOnlyTicket, TokenRequest, TokenResponse, TokenSummary};
 pub use volumes::{DefaultBranchRequest, VolumeSummary};
@@ -157,7 +161,9 @@ pub enum ControlRequest {
         /// The mirror's id or URL.
         mirror: SecretText,
     },
-    /// Compacts the repositories. Returns a [`VolumeGcReport`] per volume.
+    /// Shows or changes a retention policy. Returns a [`RetentionReport`].
+    Retention(RetentionRequest),
+    /// Deletes expired content and compacts the repositories. Returns a [`VolumeGcReport`] per volume.
     Gc,
     /// Verifies large-file content. Returns a [`VolumeScrubReport`] per volume.
     Scrub,
@@ -450,4 +456,7 @@ pub struct LogEntry {
     /// The previous path of a moved file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from: Option<VolumePath>,
+    /// The version is older than the retention policy, and its content is gone.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub expired: bool,
 }

@@ -13,7 +13,7 @@ pub fn errno(e: &VolumeError) -> i32 {
         VolumeError::NotDir => libc::ENOTDIR,
         VolumeError::IsDir => libc::EISDIR,
         VolumeError::NotEmpty => libc::ENOTEMPTY,
-        VolumeError::NoData => libc::ENODATA,
+        VolumeError::NoData | VolumeError::Expired => libc::ENODATA,
         VolumeError::XattrLimit => libc::ENOSPC,
         VolumeError::Stale => libc::ESTALE,
         VolumeError::Invalid(_) => libc::EINVAL,

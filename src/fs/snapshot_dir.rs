@@ -25,6 +25,7 @@ use crate::history::snapshot::{SnapshotEntry, VolumeSnapshot};
 use crate::history::{HistoryError, HistoryTip, VolumeHistory};
 use crate::record::model::{FileKind, XattrName};
 use crate::volume::error::VolumeError;
+use crate::volume::expire::ContentHold;
 use crate::volume::inode::{InodeAttr, InodeContent, InodeNumber, ROOT_INO};
 use crate::volume::{Volume, view::View};
 
@@ -75,7 +76,7 @@ struct SnapshotInode {
 struct SnapshotInodeCache {
     nodes: LruCache<InodeNumber, SnapshotInode>,
     /// Open inodes with handle counts. Exempt from eviction.
-    open: HashMap<InodeNumber, (u32, SnapshotInode)>,
+    open: HashMap<InodeNumber, (u32, SnapshotInode, Option<ContentHold>)>,
     /// The generated content of `conflicts`, by handle.
     texts: HashMap<u64, Arc<Vec<u8>>>,
     /// Recently resolved names under `at/`, with the time and the heads at resolution.
@@ -144,7 +145,7 @@ impl SnapshotDir {
         if let Some(n) = t.nodes.get(&ino) {
             return Ok(n.clone());
         }
-        let open = t.open.get(&ino).map(|(_, n)| n.clone());
+        let open = t.open.get(&ino).map(|(_, n, _)| n.clone());
         open.ok_or(VolumeError::Stale)
     }
 
@@ -350,14 +351,23 @@ impl SnapshotDir {
             return Err(VolumeError::IsDir);
         }
         let n = self.node(ino)?;
-        self.table().open.entry(ino).or_insert((0, n)).0 += 1;
+        let mut hold = None;
+        if let Some(head) = data_of(&n).manifest() {
+            hold = Some(self.volume.hold_content(head));
+            // A program sees only the errno, so the log gives the cause.
+            self.volume.check_not_expired(&head).inspect_err(|error| {
+                let name = String::from_utf8_lossy(n.entry.name.as_bytes());
+                tracing::warn!("cannot open {name} below .cellfs/at: {error}");
+            })?;
+        }
+        self.table().open.entry(ino).or_insert((0, n, hold)).0 += 1;
         Ok(None)
     }
 
     pub(super) fn release(&self, ino: InodeNumber, handle: u64) {
         let mut t = self.table();
         t.texts.remove(&handle);
-        if let Some((n, _)) = t.open.get_mut(&ino) {
+        if let Some((n, ..)) = t.open.get_mut(&ino) {
             *n -= 1;
             if *n == 0 {
                 t.open.remove(&ino);

@@ -41,6 +41,9 @@ pub struct FileHistoryEvent {
     /// The previous path of a moved file.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub from: Option<VolumePath>,
+    /// The manifest head of the file after the commit, if the file is large.
+    #[serde(skip)]
+    pub manifest: Option<Oid>,
 }
 
 /// A file's record and path at a commit, with the dots that determine the record and path.
@@ -219,7 +222,9 @@ impl VolumeHistory {
             Some((author, message)) => (author, Some(message)),
             None => (o.name.unwrap_or_default(), None),
         };
+        let version = (after.as_ref()).and_then(|it| it.record.visible_versions().first());
         out.push(FileHistoryEvent {
+            manifest: (version.filter(|it| it.kind == FileKind::Large)).map(|it| it.blob),
             id: id.to_string(),
             time: i64::try_from(o.time_ms / 1000).unwrap_or(0),
             node: o.node.to_string(),

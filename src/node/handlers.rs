@@ -21,12 +21,13 @@ use crate::control::readiness::ReadyInfo;
 use crate::control::wire::{
     AddMirrorRequest, AddRequest, AddResponse, AttachRequest, ChangeReport, ConflictCheckout,
     ConflictPage, ConflictsRequest, DefaultBranchRequest, DiffExport, DiffRequest, EventPage,
-    EventQuery, HeadStatus, HealthReport, InviteRequest, LocateReport, LogEntry, LogRequest,
-    MemberEntry, MemberTags, MergesRequest, MergesResponse, MirrorChange, MountStatus, NodeStatus,
-    ObjectQuery, ObjectStat, PathRequest, PeerStatus, PinReport, PinRequest, PlacementReport,
-    ReadOnlyTicket, ReplicaReport, RepoSizeReport, ResolveRequest, RestoreRequest, SecretText,
-    SyncRequest, TagsRequest, TokenRequest, TokenResponse, TransferSource, TransferStatus,
-    UrlRequest, VolumeGcReport, VolumeScrubReport, VolumeStatus, VolumeSummary,
+    EventQuery, ExpiryReport, HeadStatus, HealthReport, InviteRequest, LocateReport, LogEntry,
+    LogRequest, MemberEntry, MemberTags, MergesRequest, MergesResponse, MirrorChange, MountStatus,
+    NodeStatus, ObjectQuery, ObjectStat, PathRequest, PeerStatus, PinReport, PinRequest,
+    PlacementReport, ReadOnlyTicket, ReplicaReport, RepoSizeReport, ResolveRequest, RestoreRequest,
+    RetentionReport, RetentionRequest, SecretText, SyncRequest, TagsRequest, TokenRequest,
+    TokenResponse, TransferSource, TransferStatus, UrlRequest, VolumeGcReport, VolumeScrubReport,
+    VolumeStatus, VolumeSummary,
 };
 use crate::gateways::http::{BulkConnectionHandler, NodeEndpoints};
 use crate::peers::{self, MemberState, PeerNetwork, PeersError};
@@ -497,12 +498,19 @@ impl ControlApi for NodeHandlers {
     }
 
     async fn gc(&self) -> CommandResult<Vec<VolumeGcReport>> {
-        let of = |v: Arc<Volume>| move |_: &NodeInner| collect_garbage(&v);
         let mut out = Vec::new();
         for v in self.0.all_volumes() {
-            out.push(self.0.blocking(of(v)).await?);
+            let begin = Instant::now();
+            // Deleting comes first, because compacting needs free space.
+            let expiry = self.0.delete_expired(&v).await?;
+            let compact = move |_: &NodeInner| compact_repository(&v, begin, expiry);
+            out.push(self.0.blocking(compact).await?);
         }
         Ok(out)
+    }
+
+    async fn retention(&self, request: RetentionRequest) -> CommandResult<RetentionReport> {
+        self.0.retention(request).await
     }
 
     async fn volumes(&self) -> CommandResult<Vec<VolumeSummary>> {
@@ -543,8 +551,11 @@ impl ControlApi for NodeHandlers {
     }
 }
 
-fn collect_garbage(v: &Volume) -> CommandResult<VolumeGcReport> {
-    let begin = Instant::now();
+fn compact_repository(
+    v: &Volume,
+    begin: Instant,
+    expiry: ExpiryReport,
+) -> CommandResult<VolumeGcReport> {
     let done = v
         .gc()
         .map_err(|e| CommandError::failed(format!("volume {}: {e}", v.name())))?;
@@ -558,6 +569,7 @@ fn collect_garbage(v: &Volume) -> CommandResult<VolumeGcReport> {
         before,
         after,
         seconds: begin.elapsed().as_secs_f64(),
+        expiry,
     })
 }
 

@@ -27,6 +27,7 @@ use crate::history::snapshot::{SnapshotDirId, SnapshotEntry, VolumeSnapshot};
 use crate::history::{HistoryError, VolumeHistory, resolve};
 use crate::record::model::FileKind;
 use crate::store::objects::{ObjectKind, ObjectStore};
+use crate::volume::error::VolumeError;
 use crate::volume::{ChangeRequest, Volume};
 
 /// Maximum number of conflicts per response.
@@ -320,6 +321,7 @@ impl NodeInner {
         // Resolve the time before committing pending writes, so `1s` means a second before the
         // command.
         let past = history.snapshot_at(&history_tip(&v.view()), &what.at)?;
+        let _holds = self.hold_restored_content(&v, &what, &past)?;
         let (at, spec) = (path.clone(), what.at);
         let made = v.apply_changes(move |view, stage, mint| {
             let now = history_tip(view);
@@ -364,6 +366,10 @@ impl NodeInner {
             Err(HistoryError::NotFile(_)) => return Ok(None),
             Err(e) => return Err(e.into()),
         };
+        if events.iter().any(|e| e.manifest.is_some()) {
+            self.refresh_expired(&v)?;
+        }
+        let is_gone = |head| matches!(v.check_not_expired(&head), Err(VolumeError::Expired));
         let names = self.member_names();
         let entry = |e: crate::history::file::FileHistoryEvent| {
             let mut author = e.author;
@@ -386,6 +392,7 @@ impl NodeInner {
                 what: e.what.iter().map(|w| (*w).to_owned()).collect(),
                 path: Some(e.path),
                 from: e.from,
+                expired: e.manifest.is_some_and(is_gone),
             }
         };
         Ok(Some(events.into_iter().map(entry).collect()))

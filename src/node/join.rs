@@ -18,18 +18,26 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// The time between two progress lines.
 const PROGRESS_EVERY: Duration = Duration::from_secs(10);
 
-/// Loads, joins or founds the cell. The flag is true if the node has just joined.
+/// How a starting node got its membership.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum MembershipOrigin {
+    Loaded,
+    Joined,
+    Founded,
+}
+
+/// Loads, joins or founds the cell.
 pub(super) async fn load_or_join_cell(
     options: &NodeOptions,
     config: &PeerConfig,
     readiness: &ReadinessReporter,
-) -> CommandResult<(CellMembership, bool)> {
+) -> CommandResult<(CellMembership, MembershipOrigin)> {
     match CellMembership::load(&config.key, &config.state_dir) {
-        Ok(cell) => return Ok((cell, false)),
+        Ok(cell) => return Ok((cell, MembershipOrigin::Loaded)),
         Err(PeersError::NoCell) if options.join.is_empty() => {
             return Ok((
                 CellMembership::found(&config.key, &config.state_dir, &config.name)?,
-                false,
+                MembershipOrigin::Founded,
             ));
         }
         Err(PeersError::NoCell) => {}
@@ -45,7 +53,7 @@ pub(super) async fn load_or_join_cell(
     }
     Ok((
         join_with_retries(&targets, options, config, readiness).await?,
-        true,
+        MembershipOrigin::Joined,
     ))
 }
 

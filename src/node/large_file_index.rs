@@ -202,6 +202,17 @@ impl LargeFileIndex {
         all.map(|h| id_of(ObjectKind::Blob, &h.encode())).collect()
     }
 
+    /// Returns the ids of the known manifest heads, each with the SHA-256 that the head claims.
+    pub(super) fn heads_by_sha256(&self) -> Vec<(Sha256, Oid)> {
+        let heads = self.heads();
+        let all = heads.known.values().flatten();
+        all.map(|head| (head.sha256, head_id(head))).collect()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.heads().known.is_empty()
+    }
+
     /// Indexes files of the volume's folder, given the ids of the manifest heads.
     pub(super) fn insert_heads(
         &self,
@@ -290,6 +301,7 @@ impl LargeFileIndex {
     ) -> Result<ManifestHead, LargeFileIndexError> {
         let head = self.store_manifest(chunked_file)?;
         let _eviction_guard = self.volume.block_eviction();
+        self.volume.note_upload(head.sha256);
         self.insert_verified(head)?;
         self.mark_retained(&head)?;
         self.chunks.adopt(&path, chunked_file, true)?;

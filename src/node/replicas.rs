@@ -90,7 +90,10 @@ impl NodeInner {
 
     /// Waits for new commits or content, or for a moment. `check` runs after the wait is armed, so
     /// no change is missed; the wait is skipped if `check` returns a value.
-    async fn check_or_wait<T>(&self, check: impl Future<Output = Option<T>>) -> Option<T> {
+    pub(super) async fn check_or_wait<T>(
+        &self,
+        check: impl Future<Output = Option<T>>,
+    ) -> Option<T> {
         let mut arrival = std::pin::pin!(self.arrivals.notified());
         arrival.as_mut().enable();
         let found = check.await;

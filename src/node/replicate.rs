@@ -270,6 +270,7 @@ impl ReplicationDriver<'_> {
     fn handle_peer_event(&mut self, e: peers::PeerEvent) {
         self.node.settings.handle_peer_event(&e);
         self.node.object_sync.observe(&e);
+        self.node.note_presence_event(&e);
         self.node.events.note_peer_event(&e);
         match e {
             peers::PeerEvent::Up { node, .. } => {

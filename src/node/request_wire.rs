@@ -17,6 +17,7 @@ use super::forward::KIND_FORWARD;
 use super::objects::KIND_FIND;
 use super::read_only::KIND_PUBLISH;
 use super::replicas::wire::KIND_REPLICAS;
+use super::retention::consent::KIND_CONSENT;
 use super::settings::KIND_SETTINGS;
 use crate::base::id::{Oid, VolumeName};
 use crate::copies::wire::KIND_COPY;
@@ -46,6 +47,8 @@ pub(super) enum PeerRequestKind {
     Replicas,
     /// An HTTP request for the leader of a path.
     Forward,
+    /// Consent to the deletion of expired content.
+    Consent,
 }
 
 impl PeerRequestKind {
@@ -61,6 +64,7 @@ impl PeerRequestKind {
             KIND_PUBLISH => Some(Self::Publish),
             KIND_REPLICAS => Some(Self::Replicas),
             KIND_FORWARD => Some(Self::Forward),
+            KIND_CONSENT => Some(Self::Consent),
             _ => None,
         }
     }

@@ -12,7 +12,7 @@ use tokio::sync::Semaphore;
 use tokio_util::io::SyncIoBridge;
 
 use super::request_wire::{PeerRequestKind, read_request};
-use super::{NodeInner, copies, forward, objects, read_only, replicas, settings};
+use super::{NodeInner, copies, forward, objects, read_only, replicas, retention, settings};
 use crate::base::id::{NodeId, Oid};
 use crate::peers::{PeerRequestHandler, RecvStream, SendStream};
 use crate::replicator::exchange;
@@ -65,6 +65,9 @@ async fn route_request(
         }
         Some(PeerRequestKind::Replicas) => replicas::serve(node, peer, len, request, reply).await?,
         Some(PeerRequestKind::Forward) => forward::serve(node, peer, len, request, reply).await?,
+        Some(PeerRequestKind::Consent) => {
+            retention::consent::serve(node, len, request, reply).await?;
+        }
         Some(PeerRequestKind::ContentById) => {
             let _permit = SERVE_PERMITS.acquire().await.map_err(io::Error::other)?;
             objects::serve(node, len, request, reply).await?;

@@ -12,12 +12,14 @@ use tokio_util::sync::CancellationToken;
 use super::copies::{self, PromiseService};
 use super::git_host::GatewayBackend;
 use super::handlers::NodeHandlers;
+use super::join::MembershipOrigin;
 use super::keep::tags::NodeTags;
 use super::keep::{self, NodeVolumes};
 use super::objects::catalog::ObjectCatalog;
 use super::objects::spread;
 use super::replicate;
 use super::restart::{self, InheritedState};
+use super::retention::{self, ExpiryService};
 use super::serve::PeerRequestRouter;
 use super::settings::{self, SettingsStore};
 use super::tokens::AccessTokens;
@@ -89,7 +91,7 @@ async fn serve(
         options.listen,
         &options.name,
     );
-    let (cell, joined) = super::join::load_or_join_cell(&options, &config, readiness).await?;
+    let (cell, origin) = super::join::load_or_join_cell(&options, &config, readiness).await?;
     options.read_only |= cell.is_read_only();
     let (core, messages) = mpsc::channel(replicate::QUEUE_CAPACITY);
     let (node, inbox) = build_node(options, key, &cell, inherited, core)?;
@@ -97,7 +99,7 @@ async fn serve(
     // Install the signal handlers before reporting readiness or mounting, so a signal cannot leave
     // a dead mount.
     let signals = ShutdownSignals::catch()?;
-    let result = match start_services(&node, lock, port, joined, readiness).await {
+    let result = match start_services(&node, lock, port, origin, readiness).await {
         Ok(()) => {
             signals.wait(&node).await;
             restart_if_requested(&node, &tasks.peers).await
@@ -155,6 +157,7 @@ fn build_node(
         },
         scans: keep::ScanQueue::default(),
         retention: keep::state::RetentionStates::default(),
+        expiry: ExpiryService::open(&options.state),
         tags,
         eviction_needed: tokio::sync::Notify::new(),
         copies,
@@ -215,6 +218,7 @@ impl NodeTasks {
         if node.peers.set(peers.clone()).is_err() {
             return Err(CommandError::bug("peers were started twice"));
         }
+        node.gossip_meetings();
         let replicator = tokio::spawn(replicate::run(node.clone(), messages, events));
         let (transfers, to, end) = (node.transfers.clone(), peers.clone(), node.stop.clone());
         let transfers = tokio::spawn(async move { transfers.run(to, inbox, end).await });
@@ -250,11 +254,16 @@ async fn start_services(
     node: &Arc<NodeInner>,
     lock: &StateLock,
     port: HttpPort,
-    joined: bool,
+    origin: MembershipOrigin,
     readiness: &ReadinessReporter,
 ) -> CommandResult<()> {
     let (dir, volume) = (node.options.dir.clone(), node.options.volume.clone());
     node.clear_scratch();
+    if origin == MembershipOrigin::Founded
+        && let Err(failure) = node.store_default_policy().await
+    {
+        readiness.note(format!("old versions are kept forever: {}", failure.what));
+    }
     open_all(node, &volume).await?;
     // Take over inherited mounts early, because applications are blocked on the mounts.
     node.blocking(|n| {
@@ -282,6 +291,8 @@ async fn start_services(
     let api = Arc::new(ApiGateway::new(lfs, host));
     node.api.get_or_init(|| Arc::downgrade(&api));
     tokio::spawn(spread::run(node.clone()));
+    tokio::spawn(retention::run(node.clone()));
+    tokio::spawn(retention::presence::run(node.clone()));
     let site = HttpSite {
         endpoints: Arc::new(NodeHandlers(node.clone())),
         gateway: api,
@@ -295,7 +306,7 @@ async fn start_services(
     let control = ControlServer::bind(lock)
         .map_err(|e| CommandError::failed(format!("control socket: {e}")))?;
     tokio::spawn(control.run(Arc::new(NodeHandlers(node.clone())), node.stop.clone()));
-    if joined {
+    if origin == MembershipOrigin::Joined {
         first_sync(node, &volume, readiness).await;
     } else {
         reconnect_at_start(node, readiness).await?;
@@ -410,6 +421,7 @@ async fn drain(
                 tracing::error!(volume = %v.name(), error = %e, "cannot commit pending writes; they remain in the journal");
             }
         }
+        n.save_retention_ledger();
         Ok(())
     });
     if tokio::time::timeout(DRAIN_TIMEOUT, work).await.is_err() {

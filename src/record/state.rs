@@ -117,6 +117,14 @@ impl Record {
         }
     }
 
+    /// Returns the visible versions, followed by the asserted versions that are hidden.
+    pub fn all_versions(&self) -> impl Iterator<Item = &crate::record::model::FileVersion> {
+        let derived = &self.derived.content;
+        let is_derived = |blob| derived.iter().any(|version| version.blob == blob);
+        let hidden = self.content.iter().filter(move |it| !is_derived(it.blob));
+        derived.iter().chain(hidden)
+    }
+
     /// Returns the file type of the latest version.
     #[must_use]
     pub fn kind(&self) -> Option<FileKind> {

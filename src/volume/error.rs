@@ -85,6 +85,9 @@ pub enum VolumeError {
         /// The required byte range.
         range: Range<u64>,
     },
+    /// The content of an old version of a large file was deleted.
+    #[error("this version is older than the retention policy, and its content was deleted")]
+    Expired,
     /// Too many requests are already waiting for missing content.
     #[error("too many requests are waiting for content from other nodes")]
     TooManyWaiters,

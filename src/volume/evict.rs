@@ -16,20 +16,20 @@ use crate::base::id::Oid;
 use crate::base::sync::{lock, read_lock, write_lock};
 use crate::chunk::manifest::ManifestCursor;
 use crate::chunk::store::ChunkError;
-use crate::chunk::{ChunkId, Sha256};
+use crate::chunk::{ChunkId, ChunkRef, Sha256};
 
 /// Chunks evicted per batch. Bounds the memory used for chunk ids.
-const BATCH_CHUNKS_MAX: usize = 1 << 20;
+pub(super) const BATCH_CHUNKS_MAX: usize = 1 << 20;
 
 /// Lists the manifest heads of known large files: files stored outside commits, and files seen in a
 /// view.
 pub type KnownFilesFn = Arc<dyn Fn() -> Vec<Oid> + Send + Sync>;
 
 /// A file selected for eviction.
-struct EvictionCandidate {
-    head: Oid,
-    sha256: Sha256,
-    chunks: Vec<ChunkId>,
+pub(super) struct EvictionCandidate {
+    pub(super) head: Oid,
+    pub(super) sha256: Sha256,
+    pub(super) chunks: Vec<ChunkId>,
 }
 
 impl Volume {
@@ -112,8 +112,8 @@ impl Volume {
             if evictable.is_empty() || self.is_cached_only(&head) || !seen.insert(head) {
                 continue;
             }
-            self.for_each_chunk(&head, &mut |id| {
-                evictable.remove(&id);
+            self.for_each_chunk(&head, &mut |chunk| {
+                evictable.remove(&chunk.id);
             })?;
         }
         Ok(())
@@ -121,16 +121,20 @@ impl Volume {
 
     fn chunks_of(&self, head: &Oid) -> VolumeResult<Vec<ChunkId>> {
         let mut out = Vec::new();
-        self.for_each_chunk(head, &mut |id| out.push(id))?;
+        self.for_each_chunk(head, &mut |chunk| out.push(chunk.id))?;
         Ok(out)
     }
 
-    fn for_each_chunk(&self, head: &Oid, f: &mut dyn FnMut(ChunkId)) -> VolumeResult<()> {
+    pub(super) fn for_each_chunk(
+        &self,
+        head: &Oid,
+        f: &mut dyn FnMut(ChunkRef),
+    ) -> VolumeResult<()> {
         let k = self.open_large(head)?;
         let mut cursor = ManifestCursor::new(&k.head, 0);
         let mut get = |id: &Oid, kind| read_manifest_node(&**self.repo(), id, kind);
         while let Some(p) = cursor.next(&mut get)? {
-            f(p.chunk.id);
+            f(p.chunk);
         }
         Ok(())
     }
@@ -150,12 +154,8 @@ impl Volume {
         g: &EvictionCandidate,
         evictable: &HashSet<ChunkId>,
     ) -> VolumeResult<()> {
-        self.large.close_container(&g.sha256);
+        self.remove_container(g, evictable)?;
         let chunks = self.chunks()?;
-        match chunks.evict_matching(&g.sha256, &g.head, &mut |id| !evictable.contains(id)) {
-            Ok(_) | Err(ChunkError::NoSuchContainer(..)) => {}
-            Err(e) => return Err(e.into()),
-        }
         let gone: Vec<ChunkId> = g
             .chunks
             .iter()
@@ -165,6 +165,20 @@ impl Volume {
         chunks.remove(&gone)?;
         chunks.flush()?;
         Ok(())
+    }
+
+    /// Removes a file's container, if any. The chunks that are not evictable move into packs.
+    pub(super) fn remove_container(
+        &self,
+        g: &EvictionCandidate,
+        evictable: &HashSet<ChunkId>,
+    ) -> VolumeResult<()> {
+        self.large.close_container(&g.sha256);
+        let chunks = self.chunks()?;
+        match chunks.evict_matching(&g.sha256, &g.head, &mut |id| !evictable.contains(id)) {
+            Ok(_) | Err(ChunkError::NoSuchContainer(..)) => Ok(()),
+            Err(e) => Err(e.into()),
+        }
     }
 
     /// Blocks new opens of a container. Returns false if the container is open or already being

@@ -11,7 +11,7 @@ mod graph;
 mod import;
 mod index;
 mod listing;
-mod reachable;
+pub(super) mod reachable;
 mod rules;
 mod text;
 mod tree;
@@ -227,7 +227,7 @@ impl Volume {
 }
 
 /// Returns the file that a blob points to, if the blob is a git-lfs pointer.
-fn read_pointer(repo: &BareRepo, blob: &Oid) -> record::RecordResult<Option<Sha256>> {
+pub(super) fn read_pointer(repo: &BareRepo, blob: &Oid) -> record::RecordResult<Option<Sha256>> {
     match repo.size(blob) {
         Ok(size) if POINTER_BYTES.contains(&size) => {
             Ok(parse_pointer(&repo.get(blob, ObjectKind::Blob)?).map(|(sha256, _)| sha256))

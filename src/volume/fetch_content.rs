@@ -17,6 +17,8 @@ use crate::chunk::manifest::ManifestCursor;
 
 /// Timeout of a fetch step.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for expired content, which a peer has only in rare cases.
+const EXPIRED_FETCH_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a failed fetch is remembered. A repeated request fails immediately in the meantime.
 const FAILURE_TTL: Duration = Duration::from_secs(2);
 
@@ -40,9 +42,17 @@ impl Volume {
         {
             return Err(why.clone().into());
         }
-        let came = fetcher.fetch(head, range, Instant::now() + FETCH_TIMEOUT);
+        let has_expired = self.has_expired(&head);
+        let timeout = match has_expired {
+            true => EXPIRED_FETCH_TIMEOUT,
+            false => FETCH_TIMEOUT,
+        };
+        let came = fetcher.fetch(head, range, Instant::now() + timeout);
         if came.is_err() && interrupt::is_requested() {
             return Err(VolumeError::Interrupted);
+        }
+        if came.is_err() && has_expired {
+            return Err(VolumeError::Expired);
         }
         let mut failed = lock(&self.large.failed);
         match &came {

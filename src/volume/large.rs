@@ -220,7 +220,7 @@ fn affects_other_paths(r: &Record) -> bool {
 
 /// Returns the manifest heads of a record's large versions, starting with the visible version.
 pub(super) fn manifest_heads(record: Option<&Record>) -> Vec<Oid> {
-    let all = record.into_iter().flat_map(|r| &r.content);
+    let all = record.into_iter().flat_map(Record::all_versions);
     let large = all.filter(|c| c.kind == FileKind::Large);
     large.map(|c| c.blob).collect()
 }

@@ -222,21 +222,24 @@ impl ChunkStore {
     /// # Errors
     /// Fails on I/O errors. The chunks are removed regardless.
     pub fn remove(&self, ids: &[ChunkId]) -> Result<usize, ChunkError> {
-        let guard = self.lock_maintenance();
-        let count = {
-            let mut t = self.table();
-            let mut gone = HashSet::new();
-            for id in ids {
-                if let Some(ChunkLocation::Pack { .. }) = t.chunks.get(id) {
-                    t.remove_from_pack(*id);
-                    gone.insert(*id);
-                }
-            }
-            t.relocate_to_containers(&mut gone);
-            gone.len()
-        };
-        self.reclaim_locked(&guard)?;
+        let count = self.remove_without_compacting(ids);
+        self.reclaim()?;
         Ok(count)
+    }
+
+    /// Like [`ChunkStore::remove`], but leaves the dead bytes in the packs.
+    pub fn remove_without_compacting(&self, ids: &[ChunkId]) -> usize {
+        let _guard = self.lock_maintenance();
+        let mut t = self.table();
+        let mut gone = HashSet::new();
+        for id in ids {
+            if let Some(ChunkLocation::Pack { .. }) = t.chunks.get(id) {
+                t.remove_from_pack(*id);
+                gone.insert(*id);
+            }
+        }
+        t.relocate_to_containers(&mut gone);
+        gone.len()
     }
 
     /// Compacts packs with more than half dead bytes: durably copies the live chunks, then deletes
@@ -245,15 +248,21 @@ impl ChunkStore {
     /// # Errors
     /// Fails on I/O errors, without losing chunks.
     pub fn reclaim(&self) -> Result<(), ChunkError> {
-        let guard = self.lock_maintenance();
-        self.reclaim_locked(&guard)
+        self.compact(50)
     }
 
-    fn reclaim_locked(&self, guard: &MutexGuard<'_, ()>) -> Result<(), ChunkError> {
+    /// Compacts the packs in which more than `dead_percent` of the bytes are dead.
+    ///
+    /// # Errors
+    /// Fails on I/O errors, without losing chunks.
+    pub fn compact(&self, dead_percent: u64) -> Result<(), ChunkError> {
+        let guard = &self.lock_maintenance();
         // Collect the live chunks of the packs to compact.
         let mut dead: BTreeMap<u32, Vec<(ChunkId, ChunkLocation)>> = {
             let mut t = self.table();
-            let is_dead = |p: &pack::ChunkPack| p.end > 8 && (p.end - 8 - p.live) * 2 > p.end - 8;
+            let is_dead = |p: &pack::ChunkPack| {
+                p.end > 8 && (p.end - 8 - p.live) * 100 > (p.end - 8) * dead_percent
+            };
             let all = t.packs.iter().filter(|(_, p)| is_dead(p));
             let mut dead: BTreeMap<_, _> = all.map(|(n, _)| (*n, Vec::new())).collect();
             if dead.is_empty() {

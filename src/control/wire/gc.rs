@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::ExpiryReport;
+
 /// The result of compacting a volume's repository.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct VolumeGcReport {
@@ -13,6 +15,9 @@ pub struct VolumeGcReport {
     pub after: RepoSizeReport,
     /// The duration.
     pub seconds: f64,
+    /// The deletion of expired large content.
+    #[serde(default)]
+    pub expiry: ExpiryReport,
 }
 
 /// The size of a repository.

@@ -64,6 +64,11 @@ impl From<VolumeError> for ApiError {
         match error {
             error if error.is_full() => Self::disk_full(),
             VolumeError::ReadOnly => Self::forbidden("this node is read-only", HINT),
+            VolumeError::Expired => Self::new(
+                StatusCode::GONE,
+                error,
+                "read a later version; cellfs retention shows the policy",
+            ),
             VolumeError::Stopped => Self::new(StatusCode::SERVICE_UNAVAILABLE, error, HINT),
             error => Self::failed(error),
         }

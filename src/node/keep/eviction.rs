@@ -175,6 +175,10 @@ impl NodeInner {
 
     /// Shrinks the cache to the limit. Returns the number of bytes freed.
     fn free_cache(&self, v: &Arc<Volume>) -> VolumeResult<u64> {
+        let shortfall = free_space_shortfall(v)?;
+        if self.options.cache_bytes.is_none() && shortfall == 0 {
+            return Ok(0);
+        }
         let cached_files: HashSet<Oid> = v.cached_only_files().into_iter().collect();
         if cached_files.is_empty() {
             return Ok(0);
@@ -199,7 +203,7 @@ impl NodeInner {
             Some(most) => cached.saturating_sub(most),
             None => 0,
         };
-        let excess = excess.max(free_space_shortfall(v)?);
+        let excess = excess.max(shortfall);
         let mut freed = 0;
         let known = self.known_files(v)?;
         for (head, bytes) in by_use.into_values() {

@@ -72,6 +72,7 @@ impl LargeFileIndex {
         }
         let head = self.store_manifest(&chunked_file)?;
         let _eviction_guard = self.volume.block_eviction();
+        self.volume.note_upload(head.sha256);
         self.insert_verified(head)?;
         self.mark_retained(&head)?;
         self.store_chunks(&open()?, &chunked_file)?;

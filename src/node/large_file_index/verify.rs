@@ -115,6 +115,11 @@ impl LargeFileIndex {
         sha256: &Sha256,
         hash_bytes: &mut u64,
     ) -> Result<LocalAvailability, LargeFileIndexError> {
+        {
+            // The client's push will rely on the content, even if the content has expired.
+            let _eviction_guard = self.volume.block_eviction();
+            self.volume.note_upload(*sha256);
+        }
         while let Some(head) = self.select_manifest(sha256)? {
             if self.is_verified(&head) {
                 return self.find(sha256);

@@ -161,6 +161,8 @@ impl NodeInner {
             let start = move |n: &Self| -> VolumeResult<()> {
                 let head = n.object_head(&volume, entry.sha256)?;
                 if let Some(head) = head.filter(|head| !volume.is_retained(head)) {
+                    // An earlier deletion of the object has left the mark.
+                    volume.unmark_cached(&[head])?;
                     n.transfers.keep(volume.name(), vec![(head, None)]);
                 }
                 Ok(())

@@ -16,7 +16,7 @@ use crate::store::repo::BareRepo;
 
 /// A partly finished walk. After an error the walk has gaps and must be discarded.
 #[derive(Debug, Default)]
-pub(super) struct ReachableObjects {
+pub(in crate::volume) struct ReachableObjects {
     tips: HashSet<Oid>,
     found: HashSet<Oid>,
     files: HashSet<Sha256>,
@@ -26,7 +26,11 @@ pub(super) struct ReachableObjects {
 
 impl ReachableObjects {
     /// Moves the tips, and starts over if an old tip may have become unreachable.
-    pub(super) fn set_tips(&mut self, repo: &BareRepo, tips: HashSet<Oid>) -> RecordResult<()> {
+    pub(in crate::volume) fn set_tips(
+        &mut self,
+        repo: &BareRepo,
+        tips: HashSet<Oid>,
+    ) -> RecordResult<()> {
         let mut lost: HashSet<Oid> = self.tips.difference(&tips).copied().collect();
         let mut queue: VecDeque<Oid> = tips.difference(&self.tips).copied().collect();
         let mut trees = Vec::new();
@@ -78,12 +82,46 @@ impl ReachableObjects {
     /// Whether a reachable pointer names this git-lfs file.
     pub(super) fn points_to(&mut self, repo: &BareRepo, file: &Sha256) -> RecordResult<bool> {
         while !self.files.contains(file) {
-            if let Some(blob) = self.unread_blobs.pop_front() {
-                self.files.extend(read_pointer(repo, &blob)?);
-            } else if !self.read_tree(repo)? {
+            if !self.read_blob_or_tree(repo)? {
                 return Ok(false);
             }
         }
+        Ok(true)
+    }
+
+    /// Whether the walk has found an object so far. The answer is final for commits and tags.
+    pub(in crate::volume) fn has_found(&self, id: &Oid) -> bool {
+        self.found.contains(id)
+    }
+
+    /// Finishes the walk, and returns the git-lfs files that reachable pointers name.
+    pub(in crate::volume) fn all_files(
+        &mut self,
+        repo: &BareRepo,
+    ) -> RecordResult<&HashSet<Sha256>> {
+        while self.read_blob_or_tree(repo)? {}
+        Ok(&self.files)
+    }
+
+    /// Returns the git-lfs files that `tip` reaches and the tips of earlier calls do not. The walk
+    /// answers no other query afterwards.
+    pub(in crate::volume) fn take_new_files(
+        &mut self,
+        repo: &BareRepo,
+        tip: Oid,
+    ) -> RecordResult<HashSet<Sha256>> {
+        self.tips.clear();
+        self.set_tips(repo, HashSet::from([tip]))?;
+        self.all_files(repo)?;
+        Ok(std::mem::take(&mut self.files))
+    }
+
+    /// Reads one more blob or tree; returns `false` if none is left.
+    fn read_blob_or_tree(&mut self, repo: &BareRepo) -> RecordResult<bool> {
+        let Some(blob) = self.unread_blobs.pop_front() else {
+            return self.read_tree(repo);
+        };
+        self.files.extend(read_pointer(repo, &blob)?);
         Ok(true)
     }
 

@@ -1,0 +1,76 @@
+//! Requests and answers of `cellfs retention`, and the part of `cellfs gc` that deletes content.
+
+use serde::{Deserialize, Serialize};
+
+use crate::base::id::VolumeName;
+use crate::base::retention_policy::RetentionPolicy;
+
+/// A request to show or change the retention policy of a volume.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RetentionRequest {
+    /// The volume, or the node's own volume if absent.
+    pub volume: Option<VolumeName>,
+    /// The new policy. If absent, nothing changes.
+    pub change: Option<PolicyChange>,
+    /// Reports on the new policy without setting the policy.
+    pub dry_run: bool,
+}
+
+/// A new retention policy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum PolicyChange {
+    /// Nothing expires.
+    KeepAll,
+    /// Content expires unless the policy keeps the content.
+    Set(RetentionPolicy),
+}
+
+/// A policy, and its effect on the large content of one node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RetentionReport {
+    /// The volume's name.
+    pub volume: String,
+    /// Null if everything is kept.
+    pub policy: Option<RetentionPolicy>,
+    /// Whether the request was a dry run.
+    pub dry_run: bool,
+    /// The kept content, by reason.
+    pub kept: Vec<KeptContent>,
+    /// The content that the node has no reason to keep.
+    pub expired: ContentAmount,
+    /// The members that have not confirmed a new policy yet.
+    pub unreached: Vec<String>,
+}
+
+/// The content that is kept for one reason.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeptContent {
+    /// A fixed name for the reason, such as `daily`.
+    pub reason: String,
+    /// The reason in words.
+    pub description: String,
+    /// The name of the absent member for which the content is kept.
+    pub node: Option<String>,
+    /// The amount on this node.
+    #[serde(flatten)]
+    pub amount: ContentAmount,
+}
+
+/// An amount of large content.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ContentAmount {
+    /// The number of versions and objects.
+    pub versions: u64,
+    /// Their bytes on the disk. Shared chunks count once.
+    pub bytes: u64,
+}
+
+/// The result of deleting expired content.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExpiryReport {
+    /// The deleted content.
+    pub freed: ContentAmount,
+    /// Why some expired content stays; otherwise null.
+    pub blocked: Option<String>,
+}

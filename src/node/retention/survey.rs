@@ -1,0 +1,261 @@
+//! Gathers what this node knows of each piece of large content, and has the judge decide.
+//!
+//! Invariant: a survey deletes nothing. Threads: any that may block.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::policy::PolicySetting;
+use crate::base::clock;
+use crate::base::id::{FileId, NodeId, Oid, VolumeName};
+use crate::base::retention_policy::RetentionPolicy;
+use crate::base::sync::lock;
+use crate::chunk::Sha256;
+use crate::control::failure::{CommandError, CommandResult};
+use crate::node::NodeInner;
+use crate::node::objects::catalog::ObjectFate;
+use crate::record::commit;
+use crate::retention::judge::{
+    CatalogChange, ContentFacts, KeepReason, RetentionJudge, VersionVector,
+};
+use crate::retention::ledger::{HeadIds, SaveUrgency};
+use crate::volume::versions::VersionIndex;
+use crate::volume::view::View;
+use crate::volume::{Volume, VolumeResult};
+
+/// Changes that arrive this soon after a start were made while the node was off, and are not late.
+const CATCH_UP_TIME: Duration = Duration::from_secs(60);
+
+/// The verdict on one piece of content.
+#[derive(Debug, Default)]
+pub(super) struct SurveyedContent {
+    /// The manifests that claim the content's SHA-256.
+    pub(super) heads: BTreeSet<Oid>,
+    /// `None` if the content has expired.
+    pub(super) reason: Option<KeepReason>,
+    /// Whether this node may store a part of the content.
+    pub(super) is_stored: bool,
+}
+
+/// The verdicts on all large content of a volume.
+#[derive(Debug)]
+pub(super) struct ContentSurvey {
+    pub(super) volume: VolumeName,
+    pub(super) view: View,
+    pub(super) decided_ms: u64,
+    pub(super) setting: Option<PolicySetting>,
+    /// The policy of `setting`, if that policy applies to the volume.
+    pub(super) policy: Option<RetentionPolicy>,
+    pub(super) contents: HashMap<Sha256, SurveyedContent>,
+    /// The expired content that this node stores and has promised to no member.
+    pub(super) deletable: Vec<Sha256>,
+    /// The times of the uploads that no commit names yet.
+    pending_uploads: BTreeMap<[u8; 32], u64>,
+}
+
+impl ContentSurvey {
+    pub(super) fn has_expired_content(&self) -> bool {
+        self.contents.values().any(|it| it.reason.is_none())
+    }
+
+    /// Returns the manifest heads of the content that the policy itself no longer keeps.
+    fn expired_heads(&self) -> HashSet<Oid> {
+        let expired = (self.contents.values())
+            .filter(|it| matches!(it.reason, None | Some(KeepReason::AbsentMember(_))));
+        expired.flat_map(|it| &it.heads).copied().collect()
+    }
+}
+
+/// Returns the files whose current version is to be kept here and has not arrived completely.
+fn incomplete_files(volume: &Volume, index: &VersionIndex) -> HashSet<FileId> {
+    let is_incomplete = |head: &Oid| {
+        !volume.is_retained(head)
+            && !volume.is_cached_only(head)
+            && !volume.missing_chunks(head, 1).is_ok_and(|it| it.is_empty())
+    };
+    let mut files = HashSet::new();
+    for content in index.contents().values() {
+        let current = content.files.iter().filter(|(_, it)| it.is_current);
+        let mut current = current.map(|(id, _)| *id).peekable();
+        if current.peek().is_some() && content.heads.iter().any(is_incomplete) {
+            files.extend(current);
+        }
+    }
+    files
+}
+
+impl NodeInner {
+    /// Updates what [`Volume::has_expired`] answers. Returns whether the volume has a policy.
+    pub(in crate::node) fn refresh_expired(&self, volume: &Arc<Volume>) -> CommandResult<bool> {
+        let survey = self.survey_if_needed(volume, &self.connected_members())?;
+        Ok(survey.is_some_and(|it| it.policy.is_some()))
+    }
+
+    /// Like [`Self::survey_stored_policy`], but saves the walk over the history if nothing can expire.
+    pub(super) fn survey_if_needed(
+        &self,
+        volume: &Arc<Volume>,
+        asked: &[NodeId],
+    ) -> CommandResult<Option<ContentSurvey>> {
+        // Until its recovery is stored, a volume has a view whose commits are not on the disk.
+        if self.stored_policy(volume.name()).is_none()
+            || volume.is_waiting_for_space()
+            || self.large_file_index(volume)?.is_empty() && volume.retained_files().is_empty()
+        {
+            volume.set_expired(volume.view(), HashSet::new());
+            return Ok(None);
+        }
+        self.survey_stored_policy(volume, asked).map(Some)
+    }
+
+    /// Surveys a volume under its policy, and records the outcome in the volume and the ledger.
+    pub(super) fn survey_stored_policy(
+        &self,
+        volume: &Arc<Volume>,
+        asked: &[NodeId],
+    ) -> CommandResult<ContentSurvey> {
+        let mut survey = self.survey(volume, self.stored_policy(volume.name()), asked)?;
+        volume.set_expired(survey.view.clone(), survey.expired_heads());
+        let (store, uploads) = (&self.expiry.ledger, &mut survey.pending_uploads);
+        (store.lock()).set_uploads(volume.name(), std::mem::take(uploads));
+        store.save(SaveUrgency::Now);
+        Ok(survey)
+    }
+
+    /// Judges all content under `setting`. The members in `asked` speak for themselves.
+    pub(super) fn survey(
+        &self,
+        volume: &Arc<Volume>,
+        setting: Option<PolicySetting>,
+        asked: &[NodeId],
+    ) -> CommandResult<ContentSurvey> {
+        let slot = self.expiry.index(volume.name());
+        let mut slot = lock(&slot);
+        let mut index = std::mem::take(&mut *slot);
+        let survey = self.survey_with(volume, &mut index, setting, asked);
+        let survey = survey.map_err(|error| {
+            let name = volume.name();
+            CommandError::failed(format!("cannot read the history of volume {name}: {error}"))
+        })?;
+        *slot = index;
+        Ok(survey)
+    }
+
+    fn survey_with(
+        &self,
+        volume: &Arc<Volume>,
+        index: &mut VersionIndex,
+        setting: Option<PolicySetting>,
+        asked: &[NodeId],
+    ) -> VolumeResult<ContentSurvey> {
+        let (decided_ms, view) = (clock::now_ms(), volume.view());
+        // The scan takes the cached mark off content that has returned to the view.
+        self.scan_now(volume)?;
+        index.update(volume, &view)?;
+        let applies = |it: &PolicySetting| !(it.is_default && index.began_with_push());
+        let mut survey = ContentSurvey {
+            volume: volume.name().clone(),
+            view,
+            decided_ms,
+            setting,
+            policy: setting.filter(applies).map(|it| it.policy),
+            contents: HashMap::new(),
+            deletable: Vec::new(),
+            pending_uploads: BTreeMap::new(),
+        };
+        for (sha256, history) in index.contents() {
+            survey.contents.entry(*sha256).or_default().heads = history.heads.clone();
+        }
+        let files = self.large_file_index(volume);
+        for (sha256, head) in files.map_err(std::io::Error::other)?.heads_by_sha256() {
+            (survey.contents.entry(sha256).or_default().heads).insert(head);
+        }
+        let judge = self.create_judge(&survey, index, asked);
+        self.judge_contents(volume, index, &judge, &mut survey)?;
+        let promises = self.copies.lock_promises();
+        let deletable = survey.contents.iter().filter(|(_, it)| {
+            let is_promised = |head| promises.is_bound(volume.name(), head);
+            it.reason.is_none() && it.is_stored && !it.heads.iter().any(is_promised)
+        });
+        survey.deletable = deletable.map(|(sha256, _)| *sha256).collect();
+        Ok(survey)
+    }
+
+    fn create_judge(
+        &self,
+        survey: &ContentSurvey,
+        index: &VersionIndex,
+        asked: &[NodeId],
+    ) -> RetentionJudge {
+        let (name, view, now_ms) = (&survey.volume, &survey.view, survey.decided_ms);
+        let vector_of = |heads: &HeadIds| -> Option<VersionVector> {
+            let read = |id: &[u8; 20]| commit::decode(&*view.stage, &Oid::from(*id)).ok();
+            let heads: Vec<_> = heads.iter().map(read).collect::<Option<_>>()?;
+            let joined = commit::join_seen(heads.iter().map(|it| it.head.seen.as_slice()));
+            Some(joined.into_iter().collect())
+        };
+        let mut members = self.other_members();
+        members.retain(|it| !it.read_only && !asked.contains(&it.node));
+        let has_caught_up = self.expiry.started.elapsed() > CATCH_UP_TIME;
+        let mut ledger = self.expiry.ledger.lock();
+        let vector = view.seen().into_iter().collect();
+        ledger.note_arrivals(
+            name,
+            index.removals(),
+            vector,
+            has_caught_up.then_some(now_ms),
+        );
+        let absent = (members.iter()).map(|it| ledger.absent_member(name, it.node, vector_of));
+        RetentionJudge::new(
+            survey.policy,
+            now_ms,
+            absent.collect(),
+            ledger.late_arrivals(name),
+        )
+    }
+
+    fn judge_contents(
+        &self,
+        volume: &Volume,
+        index: &mut VersionIndex,
+        judge: &RetentionJudge,
+        survey: &mut ContentSurvey,
+    ) -> VolumeResult<()> {
+        let (refs, chunks) = (index.ref_contents(volume, judge)?, volume.chunks()?);
+        let (in_use, incomplete) = (volume.contents_in_use(), incomplete_files(volume, index));
+        let earlier_uploads = self.expiry.ledger.lock().uploads(volume.name());
+        let recent_uploads = volume.recent_uploads();
+        for (sha256, content) in &mut survey.contents {
+            let history = index.contents().get(sha256);
+            let mut files = history.into_iter().flat_map(|it| it.files.keys());
+            let other_reasons = [
+                (refs.current.contains(sha256)).then_some(KeepReason::Ref),
+                (refs.former.contains(sha256)).then_some(KeepReason::FormerRef),
+                (content.heads.iter().any(|it| in_use.contains(it))).then_some(KeepReason::InUse),
+                (files.any(|it| incomplete.contains(it))).then_some(KeepReason::SuccessorMissing),
+            ];
+            let object = self.objects.entry(volume.name(), &sha256.0);
+            let uploaded_ms = recent_uploads
+                .get(sha256)
+                .max(earlier_uploads.get(&sha256.0));
+            let facts = ContentFacts {
+                lifetimes: history.map(|it| it.lifetimes()).unwrap_or_default(),
+                object: object.map(|entry| CatalogChange {
+                    is_deletion: entry.fate == ObjectFate::Deleted,
+                    time_ms: entry.time_ms,
+                }),
+                uploaded_ms: uploaded_ms.copied(),
+                other_reason: other_reasons.into_iter().flatten().min(),
+            };
+            content.reason = judge.judge_content(&facts);
+            content.is_stored = content.heads.iter().any(|head| {
+                !volume.is_cached_only(head) || chunks.container_head(sha256) == Some(*head)
+            });
+            if let Some(ms) = facts.pending_upload_ms().filter(|_| content.is_stored) {
+                survey.pending_uploads.insert(sha256.0, ms);
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,204 @@
+//! Finds the reason to keep a piece of content, from its history and the policy.
+//!
+//! Invariant: content without a reason gains none by the passing of time alone.
+
+use std::collections::BTreeMap;
+
+use crate::base::id::{BranchId, NodeId};
+use crate::base::retention_policy::RetentionPolicy;
+use crate::base::stamp::{Dot, Stamp};
+
+/// An upload may wait at least this long for the commit that names the upload.
+const UPLOAD_GRACE_MS: u64 = 86_400_000;
+
+/// The last commit of each branch that a set of heads contains.
+pub type VersionVector = BTreeMap<BranchId, u64>;
+
+/// Returns whether a version vector contains the commit with the given stamp.
+#[must_use]
+pub fn contains(vector: &VersionVector, stamp: &Stamp) -> bool {
+    vector.get(&stamp.branch).is_some_and(|n| *n >= stamp.seq)
+}
+
+/// Why content is kept. Of several reasons, the first variant counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum KeepReason {
+    /// The view has the content.
+    Current,
+    /// The content was stored by id and not deleted.
+    Object,
+    /// A branch or tag reaches a pointer to the content.
+    Ref,
+    /// The volume has no policy.
+    NoPolicy,
+    /// The view had the content within `keep_within`.
+    Recent,
+    /// The view had the content at the end of a kept day.
+    Daily,
+    /// The view had the content at the end of a kept month.
+    Monthly,
+    /// A deleted or overwritten branch or tag reaches the content, and is still kept itself.
+    FormerRef,
+    /// A client has uploaded the content, and the commit may still come.
+    Upload,
+    /// A program or a command uses the content.
+    InUse,
+    /// The content of the file's current version is still missing on this node.
+    SuccessorMissing,
+    /// No commit names the content. Release 0.1.0 stored content by id without a record.
+    UnknownOrigin,
+    /// An absent member may still show the content, and can copy or rename the file.
+    AbsentMember(NodeId),
+}
+
+/// The commits that gave one file a content, or one ref a value, and the commits that took it away.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct VersionLifetime {
+    /// The commits that have the version while a parent lacks the version.
+    pub written: Vec<Stamp>,
+    /// The commits that lack the version while a parent has the version.
+    pub removed: Vec<Stamp>,
+    /// Whether the view has the version.
+    pub is_current: bool,
+}
+
+/// Bounds on the commits of a member that cannot be asked.
+#[derive(Clone, Debug)]
+pub struct AbsentMember {
+    /// The member.
+    pub node: NodeId,
+    /// The member has these commits, and made no other commit before it got them.
+    pub seen: VersionVector,
+    /// The member has no commit of another node with a later stamp.
+    pub met_ms: u64,
+}
+
+impl AbsentMember {
+    fn may_show(&self, lifetime: &VersionLifetime) -> bool {
+        let may_have = |stamp: &Stamp| stamp.hlc.wall_ms() <= self.met_ms;
+        lifetime.written.iter().any(may_have)
+            && !(lifetime.removed.iter()).all(|stamp| contains(&self.seen, stamp))
+    }
+}
+
+/// The latest change of content in the catalog of objects.
+#[derive(Clone, Copy, Debug)]
+pub struct CatalogChange {
+    /// Whether the change is a deletion.
+    pub is_deletion: bool,
+    /// The time of the change.
+    pub time_ms: u64,
+}
+
+/// All that a node knows of one piece of content.
+#[derive(Clone, Debug, Default)]
+pub struct ContentFacts<'a> {
+    /// A lifetime for each file that had the content.
+    pub lifetimes: Vec<&'a VersionLifetime>,
+    /// The content's entry in the catalog of objects.
+    pub object: Option<CatalogChange>,
+    /// When a client last uploaded the content, or was told that the node has the content.
+    pub uploaded_ms: Option<u64>,
+    /// A reason that the caller has found outside the lifetimes, such as [`KeepReason::Ref`].
+    pub other_reason: Option<KeepReason>,
+}
+
+impl ContentFacts<'_> {
+    /// Returns the time of the upload, unless a commit or the catalog has named the content since.
+    #[must_use]
+    pub fn pending_upload_ms(&self) -> Option<u64> {
+        let written = self.lifetimes.iter().flat_map(|it| &it.written);
+        let mut uses = (written.map(|it| it.hlc.wall_ms())).chain(self.object.map(|it| it.time_ms));
+        let uploaded_ms = self.uploaded_ms?;
+        (!uses.any(|ms| ms >= uploaded_ms)).then_some(uploaded_ms)
+    }
+}
+
+/// A policy, applied at one moment on one node.
+#[derive(Clone, Debug)]
+pub struct RetentionJudge {
+    now_ms: u64,
+    /// `None` without a policy.
+    horizon_ms: Option<u64>,
+    day_ends_ms: Vec<u64>,
+    month_ends_ms: Vec<u64>,
+    absent: Vec<AbsentMember>,
+    late_arrivals: BTreeMap<Dot, u64>,
+}
+
+impl RetentionJudge {
+    /// `late_arrivals` has the times at which this node still lacked certain commits.
+    #[must_use]
+    pub fn new(
+        policy: Option<RetentionPolicy>,
+        now_ms: u64,
+        absent: Vec<AbsentMember>,
+        late_arrivals: BTreeMap<Dot, u64>,
+    ) -> Self {
+        Self {
+            now_ms,
+            horizon_ms: policy.map(|it| it.horizon_ms(now_ms)),
+            day_ends_ms: policy.unwrap_or_default().day_ends_ms(now_ms),
+            month_ends_ms: policy.unwrap_or_default().month_ends_ms(now_ms),
+            absent,
+            late_arrivals,
+        }
+    }
+
+    /// Returns the reason to keep content, or `None` if the content has expired.
+    #[must_use]
+    pub fn judge_content(&self, facts: &ContentFacts<'_>) -> Option<KeepReason> {
+        let is_object = facts.object.is_some_and(|it| !it.is_deletion);
+        let is_awaited = facts.pending_upload_ms().is_some_and(|ms| {
+            ms.saturating_add(UPLOAD_GRACE_MS) > self.now_ms || Some(ms) > self.horizon_ms
+        });
+        let is_unknown =
+            facts.lifetimes.is_empty() && facts.object.is_none() && facts.uploaded_ms.is_none();
+        let reasons = [
+            facts.other_reason,
+            is_object.then_some(KeepReason::Object),
+            self.horizon_ms.is_none().then_some(KeepReason::NoPolicy),
+            is_awaited.then_some(KeepReason::Upload),
+            is_unknown.then_some(KeepReason::UnknownOrigin),
+        ];
+        let versions = facts.lifetimes.iter().map(|it| self.judge_version(it));
+        versions.chain(reasons).flatten().min()
+    }
+
+    /// Returns the reason to keep one version, or `None` if the version has expired.
+    #[must_use]
+    pub fn judge_version(&self, lifetime: &VersionLifetime) -> Option<KeepReason> {
+        if lifetime.is_current {
+            return Some(KeepReason::Current);
+        }
+        let Some(horizon_ms) = self.horizon_ms else {
+            return Some(KeepReason::NoPolicy);
+        };
+        let stamps = || lifetime.written.iter().chain(&lifetime.removed);
+        let start_ms = stamps().map(|it| it.hlc.wall_ms()).min().unwrap_or(0);
+        let end_ms = stamps().map(|it| self.arrival_ms(it)).max().unwrap_or(0);
+        // A midnight ends a day whose last state has the commits before that midnight.
+        let spans_any = |midnights: &[u64]| {
+            let latest = midnights.get(midnights.partition_point(|ms| *ms > end_ms));
+            latest.is_some_and(|ms| *ms > start_ms)
+        };
+        if lifetime.removed.is_empty() {
+            Some(KeepReason::UnknownOrigin)
+        } else if end_ms > horizon_ms {
+            Some(KeepReason::Recent)
+        } else if spans_any(&self.day_ends_ms) {
+            Some(KeepReason::Daily)
+        } else if spans_any(&self.month_ends_ms) {
+            Some(KeepReason::Monthly)
+        } else {
+            let member = self.absent.iter().find(|it| it.may_show(lifetime));
+            member.map(|it| KeepReason::AbsentMember(it.node))
+        }
+    }
+
+    /// Returns when a commit took effect on this node.
+    fn arrival_ms(&self, stamp: &Stamp) -> u64 {
+        let late = self.late_arrivals.get(&stamp.dot()).copied();
+        stamp.hlc.wall_ms().max(late.unwrap_or(0))
+    }
+}

@@ -1,0 +1,294 @@
+//! Deletes the content of large files that has expired under the retention policy.
+//!
+//! The caller decides on an earlier view. The last check and the deletion run on the worker, which
+//! excludes commits, and under the eviction lock, which excludes uploads. The check spares all
+//! content that came into use after the decision. No git object is deleted.
+//!
+//! Invariants: the commits that made content expire are durable before the content goes. A file is
+//! marked as cached only after its content is gone, so the next pass finishes an interrupted
+//! deletion. Threads: any thread that may block, and the worker.
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::sync::{Arc, Mutex, Weak};
+
+use super::error::VolumeError;
+use super::evict::{BATCH_CHUNKS_MAX, EvictionCandidate, KnownFilesFn};
+use super::large::manifest_heads;
+use super::view::View;
+use super::{Volume, VolumeResult};
+use crate::base::clock;
+use crate::base::id::Oid;
+use crate::base::sync::{lock, write_lock};
+use crate::chunk::{ChunkId, Sha256};
+use crate::record::model::FileKind;
+use crate::store::objects::ObjectError;
+
+/// After a deletion, packs are rewritten if more than this percentage of their bytes is dead.
+const DEAD_PERCENT_MAX: u64 = 5;
+
+/// Keeps the content of a large file from expiring while any clone lives.
+#[derive(Debug, Clone)]
+pub struct ContentHold(Arc<()>);
+
+/// The uses of content that no commit shows, and the outcome of the latest decision.
+#[derive(Debug, Default)]
+pub(super) struct ExpiryState {
+    holds: Mutex<HashMap<Oid, Weak<()>>>,
+    /// When clients last uploaded content, or were told that the node has the content.
+    uploads: Mutex<HashMap<Sha256, u64>>,
+    /// The manifest heads that had expired in a view.
+    expired: Mutex<Option<(View, HashSet<Oid>)>>,
+}
+
+/// The content to delete, with the basis of that decision.
+#[derive(Debug, Clone)]
+pub struct ExpiryOrder {
+    /// The view in which the content has expired.
+    pub view: View,
+    /// A time before the decision read the uploads.
+    pub decided_ms: u64,
+    /// The manifest heads of the content.
+    pub heads: Vec<Oid>,
+    /// The manifest heads of all content that the history names.
+    pub all_heads: Arc<Vec<Oid>>,
+}
+
+impl Volume {
+    /// Protects content from deletions that start later.
+    #[must_use]
+    pub fn hold_content(&self, head: Oid) -> ContentHold {
+        let mut holds = lock(&self.expiry.holds);
+        if holds.len() == holds.capacity() {
+            holds.retain(|_, hold| hold.strong_count() > 0);
+        }
+        let slot = holds.entry(head).or_default();
+        let hold = ContentHold(slot.upgrade().unwrap_or_default());
+        *slot = Arc::downgrade(&hold.0);
+        hold
+    }
+
+    /// Records that a client relies on content for a commit to come. The caller must hold
+    /// [`Volume::block_eviction`], and store or find the content afterwards.
+    pub fn note_upload(&self, sha256: Sha256) {
+        lock(&self.expiry.uploads).insert(sha256, clock::now_ms());
+    }
+
+    /// Returns the recorded uploads with their times.
+    #[must_use]
+    pub fn recent_uploads(&self) -> HashMap<Sha256, u64> {
+        lock(&self.expiry.uploads).clone()
+    }
+
+    /// Forgets the uploads before a time. No deletion may be running.
+    pub fn forget_uploads_before(&self, time_ms: u64) {
+        lock(&self.expiry.uploads).retain(|_, ms| *ms >= time_ms);
+    }
+
+    /// Returns the manifest heads that open files, uncommitted changes and holds use.
+    #[must_use]
+    pub fn contents_in_use(&self) -> HashSet<Oid> {
+        let mut heads = HashSet::new();
+        {
+            let holds = lock(&self.expiry.holds);
+            let live = holds.iter().filter(|(_, hold)| hold.strong_count() > 0);
+            heads.extend(live.map(|(head, _)| *head));
+        }
+        let table = self.lock();
+        for inode in table.inodes.values() {
+            if inode.opens > 0 || inode.dirty.is_some() || table.committing.contains(&inode.ino) {
+                heads.extend(inode.data.manifest());
+                heads.extend((inode.shown.kind == FileKind::Large).then_some(inode.shown.blob));
+            }
+        }
+        let pending = table.pending.iter().map(|it| &it.change);
+        let pending = pending.filter(|it| it.kind() == Some(FileKind::Large));
+        heads.extend(pending.filter_map(|it| it.blob()));
+        heads
+    }
+
+    /// Stores the manifest heads that have expired in a view, for [`Volume::has_expired`].
+    pub fn set_expired(&self, view: View, heads: HashSet<Oid>) {
+        *lock(&self.expiry.expired) = Some((view, heads));
+    }
+
+    /// Returns whether content had expired at the latest decision, and has not returned to the view.
+    #[must_use]
+    pub fn has_expired(&self, head: &Oid) -> bool {
+        let then = match &*lock(&self.expiry.expired) {
+            Some((view, heads)) if heads.contains(head) => view.clone(),
+            _ => return false,
+        };
+        let mut is_back = false;
+        let compared = self.visit_changed_records(Some(&then), &self.view(), &mut |_, row| {
+            is_back |= manifest_heads(row.last().copied().flatten()).contains(head);
+        });
+        compared.is_ok() && !is_back
+    }
+
+    /// Fails if content has expired and is not completely on this node.
+    ///
+    /// # Errors
+    /// Fails with [`VolumeError::Expired`], or on a store error.
+    pub fn check_not_expired(&self, head: &Oid) -> VolumeResult<()> {
+        match self.has_expired(head) && !self.missing_chunks(head, 1)?.is_empty() {
+            true => Err(VolumeError::Expired),
+            false => Ok(()),
+        }
+    }
+
+    /// Returns the bytes of the stored chunks of a file that are not in `counted`, and adds the
+    /// chunks to `counted`.
+    ///
+    /// # Errors
+    /// Fails on a store error.
+    pub fn count_stored_bytes(
+        &self,
+        head: &Oid,
+        counted: &mut HashSet<ChunkId>,
+    ) -> VolumeResult<u64> {
+        let (chunks, mut bytes) = (self.chunks()?, 0);
+        self.for_each_valid_chunk(head, &mut |id, len| {
+            if chunks.takes_space(&id) && counted.insert(id) {
+                bytes += u64::from(len);
+            }
+        })?;
+        Ok(bytes)
+    }
+
+    /// Visits the chunks of a file up to a defect in the manifest. No reader gets further.
+    fn for_each_valid_chunk(
+        &self,
+        head: &Oid,
+        visit: &mut dyn FnMut(ChunkId, u32),
+    ) -> VolumeResult<()> {
+        match self.for_each_chunk(head, &mut |chunk| visit(chunk.id, chunk.len)) {
+            Err(VolumeError::Objects(ObjectError::Malformed { .. })) => Ok(()),
+            result => result,
+        }
+    }
+
+    /// Deletes the ordered content, except content that has come into use since the decision.
+    /// Returns the deleted manifest heads.
+    ///
+    /// # Errors
+    /// Fails on a journal or store error. A later call can finish the deletion.
+    pub fn delete_expired(
+        &self,
+        order: &ExpiryOrder,
+        known: &KnownFilesFn,
+    ) -> VolumeResult<Vec<Oid>> {
+        self.journal.sync(self.journal.last())?;
+        let mut deleted = Vec::new();
+        let mut heads = order.heads.iter().peekable();
+        while heads.peek().is_some() {
+            let (mut batch, mut chunk_count) = (Vec::new(), 0);
+            while chunk_count < BATCH_CHUNKS_MAX
+                && let Some(&head) = heads.next()
+            {
+                let mut chunks = Vec::new();
+                self.for_each_valid_chunk(&head, &mut |id, _| chunks.push(id))?;
+                chunk_count += chunks.len();
+                batch.push(EvictionCandidate {
+                    head,
+                    sha256: self.manifest_head(&head)?.sha256,
+                    chunks,
+                });
+            }
+            deleted.append(&mut self.delete_batch(batch, order, known)?);
+        }
+        Ok(deleted)
+    }
+
+    /// Returns the space of deleted chunks to the disk.
+    ///
+    /// # Errors
+    /// Fails on a store error, without losing chunks.
+    pub fn compact_chunk_packs(&self) -> VolumeResult<()> {
+        let chunks = self.chunks()?;
+        // Packs with hardly any live chunks go first, which makes room on a full disk.
+        chunks.compact(99)?;
+        Ok(chunks.compact(DEAD_PERCENT_MAX)?)
+    }
+
+    fn delete_batch(
+        &self,
+        mut batch: Vec<EvictionCandidate>,
+        order: &ExpiryOrder,
+        known: &KnownFilesFn,
+    ) -> VolumeResult<Vec<Oid>> {
+        let mut unneeded: HashSet<ChunkId> =
+            batch.iter().flat_map(|it| &it.chunks).copied().collect();
+        // Files of other batches count as needed, because a later check may spare them.
+        let mut checked: BTreeSet<Oid> = batch.iter().map(|it| it.head).collect();
+        let others = [&order.all_heads[..], &known(), &self.retained_files()].concat();
+        self.spare_chunks_of_replicas(others, &mut checked, &mut unneeded)?;
+        let (order, known) = (order.clone(), known.clone());
+        self.run_on_worker(move |worker| {
+            let v = worker.volume;
+            let _eviction_guard = write_lock(&v.eviction_lock);
+            let view = v.view();
+            // A push can bring pointers to any content.
+            if view.state.refs != order.view.state.refs {
+                return Ok(Vec::new());
+            }
+            let (mut needed, mut named) = (v.contents_in_use(), HashSet::new());
+            v.visit_large_contents(Some(&order.view), &view, &mut |_, (sha256, head), _| {
+                named.insert(sha256);
+                needed.extend(head);
+            })?;
+            let uploads = v.recent_uploads().into_iter();
+            named.extend(uploads.filter_map(|(it, ms)| (ms >= order.decided_ms).then_some(it)));
+            let renamed = batch.iter().filter(|it| named.contains(&it.sha256));
+            needed.extend(renamed.map(|it| it.head));
+            batch.retain(|it| !needed.contains(&it.head));
+            for head in &needed {
+                v.spare_chunks(head, &mut unneeded)?;
+            }
+            let others = [known(), v.retained_files()].concat();
+            v.spare_chunks_of_replicas(others, &mut checked, &mut unneeded)?;
+            v.delete_checked(&batch, &unneeded)
+        })?
+    }
+
+    fn spare_chunks(&self, head: &Oid, unneeded: &mut HashSet<ChunkId>) -> VolumeResult<()> {
+        self.for_each_valid_chunk(head, &mut |id, _| {
+            unneeded.remove(&id);
+        })
+    }
+
+    /// Spares the chunks of the files that are neither cached-only nor checked already.
+    fn spare_chunks_of_replicas(
+        &self,
+        heads: Vec<Oid>,
+        checked: &mut BTreeSet<Oid>,
+        unneeded: &mut HashSet<ChunkId>,
+    ) -> VolumeResult<()> {
+        for head in heads {
+            if !unneeded.is_empty() && !self.is_cached_only(&head) && checked.insert(head) {
+                self.spare_chunks(&head, unneeded)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn delete_checked(
+        &self,
+        batch: &[EvictionCandidate],
+        unneeded: &HashSet<ChunkId>,
+    ) -> VolumeResult<Vec<Oid>> {
+        let chunks = self.chunks()?;
+        let mut deleted = Vec::new();
+        for file in batch {
+            if self.begin_container_removal(&file.sha256) {
+                let removed = self.remove_container(file, unneeded);
+                lock(&self.large.removing).remove(&file.sha256);
+                removed?;
+                deleted.push(file.head);
+            }
+        }
+        chunks.remove_without_compacting(&unneeded.iter().copied().collect::<Vec<_>>());
+        chunks.flush()?;
+        self.mark_cached(&deleted)?;
+        Ok(deleted)
+    }
+}

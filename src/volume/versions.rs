@@ -1,0 +1,281 @@
+//! An index of the large content that a volume's history names, with the lifetime of each version.
+//!
+//! Content is identified by its SHA-256, because git-lfs pointers name no manifest. The index lives
+//! in memory. The first update reads every record commit, and later updates only the new commits.
+//!
+//! Invariant: after an error the index has gaps and must be discarded. Threads: any that may block.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+
+use super::export::reachable::ReachableObjects;
+use super::export::read_pointer;
+use super::view::View;
+use super::{Volume, VolumeResult};
+use crate::base::id::{FileId, Oid};
+use crate::base::ref_name;
+use crate::base::stamp::Stamp;
+use crate::chunk::{Sha256, manifest};
+use crate::record::cache::TrieCache;
+use crate::record::commit::{self, RecordCommit};
+use crate::record::model::{FileKind, Record};
+use crate::record::ref_markers::PUSHED_STATE;
+use crate::record::state::RecordState;
+use crate::record::{RecordResult, RecordStore, trie};
+use crate::retention::judge::{RetentionJudge, VersionLifetime};
+use crate::store::objects::{ObjectKind, ObjectStore};
+
+/// Cache size for trie nodes during an update.
+const NODES_BYTES_MAX: usize = 4 << 20;
+
+/// The history of one piece of content.
+#[derive(Debug, Default)]
+pub struct ContentHistory {
+    /// The manifest heads under which records have the content.
+    pub heads: BTreeSet<Oid>,
+    /// The lifetime of the content in each file.
+    pub files: BTreeMap<FileId, VersionLifetime>,
+    /// The first push that brought a pointer to the content, as a lifetime of one commit.
+    pushed: Option<VersionLifetime>,
+}
+
+impl ContentHistory {
+    /// Returns the lifetimes in files. Content that no file ever had lives only at its first push.
+    #[must_use]
+    pub fn lifetimes(&self) -> Vec<&VersionLifetime> {
+        let pushed = self.pushed.iter().filter(|_| self.files.is_empty());
+        self.files.values().chain(pushed).collect()
+    }
+}
+
+/// The content that refs reach.
+#[derive(Debug)]
+pub struct RefContents {
+    /// Reached by a branch or tag other than the default branch.
+    pub current: HashSet<Sha256>,
+    /// Reached by a former value of such a ref that is still kept.
+    pub former: HashSet<Sha256>,
+}
+
+/// See the module documentation.
+#[derive(Debug, Default)]
+pub struct VersionIndex {
+    view: Option<View>,
+    contents: HashMap<Sha256, ContentHistory>,
+    /// The lifetimes of the values of branches and tags.
+    ref_values: HashMap<Oid, VersionLifetime>,
+    first_push: Option<Stamp>,
+    first_file_change: Option<Stamp>,
+    all_pushes: ReachableObjects,
+    current_refs: ReachableObjects,
+    former_refs: ReachableObjects,
+}
+
+/// Returns the large content in a record, each with its manifest head unless it is a pointer.
+pub(super) fn large_contents(
+    volume: &Volume,
+    objects: &dyn ObjectStore,
+    record: Option<&Record>,
+) -> RecordResult<BTreeSet<(Sha256, Option<Oid>)>> {
+    let mut found = BTreeSet::new();
+    for version in record.into_iter().flat_map(Record::all_versions) {
+        match version.kind {
+            FileKind::Large => {
+                let head = manifest::parse_head(&objects.get(&version.blob, ObjectKind::Blob)?);
+                found.extend(head.ok().map(|head| (head.sha256, Some(version.blob))));
+            }
+            FileKind::File => {
+                found.extend(read_pointer(&volume.repo, &version.blob)?.map(|it| (it, None)));
+            }
+            _ => {}
+        }
+    }
+    Ok(found)
+}
+
+/// Returns the values of a state's refs, each with whether the ref is a branch or tag.
+fn ref_values(src: RecordStore<'_>, state: &RecordState) -> RecordResult<BTreeSet<(Oid, bool)>> {
+    let mut found = BTreeSet::new();
+    for (name, values) in state.refs(src)?.0 {
+        if name != PUSHED_STATE {
+            found.extend((values.iter()).map(|it| (it.to, !ref_name::is_internal(&name))));
+        }
+    }
+    Ok(found)
+}
+
+fn keep_earliest(slot: &mut Option<Stamp>, stamp: Stamp) {
+    *slot = Some(slot.map_or(stamp, |known| known.min(stamp)));
+}
+
+impl VersionIndex {
+    /// Brings the index up to `view`, which must contain the view of the previous update.
+    ///
+    /// # Errors
+    /// Fails if the history cannot be read.
+    pub fn update(&mut self, volume: &Volume, view: &View) -> VolumeResult<()> {
+        let before = self.view.replace(view.clone());
+        let known = before.as_ref().map(View::seen).unwrap_or_default();
+        let cache = TrieCache::new(NODES_BYTES_MAX);
+        let src = RecordStore::new(&*view.stage, &cache);
+        let mut queue: Vec<Oid> = view.heads.iter().map(|head| head.id).collect();
+        let mut visited: HashSet<Oid> = queue.iter().copied().collect();
+        let mut pushes = BTreeSet::new();
+        while let Some(id) = queue.pop() {
+            let commit = commit::decode(src.objs, &id)?;
+            if commit::has_seen(&known, commit.head.stamp.dot()) {
+                continue;
+            }
+            let parents = (commit.frontier.iter()).map(|id| commit::state_of(src.objs, id));
+            let mut parents = parents.collect::<RecordResult<Vec<_>>>()?;
+            if parents.is_empty() {
+                parents.push(RecordState::empty(src)?);
+            }
+            self.add_file_changes(volume, src, &commit, &parents)?;
+            self.add_ref_changes(src, &commit, &parents, &mut pushes)?;
+            queue.extend(commit.frontier.iter().filter(|id| visited.insert(**id)));
+        }
+        for (stamp, tip) in pushes {
+            for sha256 in self.all_pushes.take_new_files(&volume.repo, tip)? {
+                let pushed = &mut self.contents.entry(sha256).or_default().pushed;
+                pushed.get_or_insert_with(|| VersionLifetime {
+                    written: vec![stamp],
+                    removed: vec![stamp],
+                    is_current: false,
+                });
+            }
+        }
+        volume.visit_large_contents(before.as_ref(), view, &mut |id, content, is_current| {
+            self.lifetime_mut(id, content).is_current = is_current;
+        })
+    }
+
+    fn lifetime_mut(
+        &mut self,
+        file: FileId,
+        (sha256, head): (Sha256, Option<Oid>),
+    ) -> &mut VersionLifetime {
+        let content = self.contents.entry(sha256).or_default();
+        content.heads.extend(head);
+        content.files.entry(file).or_default()
+    }
+
+    fn add_file_changes(
+        &mut self,
+        volume: &Volume,
+        src: RecordStore<'_>,
+        commit: &RecordCommit,
+        parents: &[RecordState],
+    ) -> RecordResult<()> {
+        let stamp = commit.head.stamp;
+        for parent in parents {
+            let roots = [parent.ids, commit.state.ids];
+            trie::visit_differing(src, &roots, &mut |id, row: &[Option<&Record>]| {
+                keep_earliest(&mut self.first_file_change, stamp);
+                let before = large_contents(volume, src.objs, row.first().copied().flatten())?;
+                let after = large_contents(volume, src.objs, row.last().copied().flatten())?;
+                for content in after.difference(&before) {
+                    self.lifetime_mut(id, *content).written.push(stamp);
+                }
+                for content in before.difference(&after) {
+                    self.lifetime_mut(id, *content).removed.push(stamp);
+                }
+                Ok(())
+            })?;
+        }
+        Ok(())
+    }
+
+    fn add_ref_changes(
+        &mut self,
+        src: RecordStore<'_>,
+        commit: &RecordCommit,
+        parents: &[RecordState],
+        pushes: &mut BTreeSet<(Stamp, Oid)>,
+    ) -> RecordResult<()> {
+        let stamp = commit.head.stamp;
+        for parent in parents.iter().filter(|it| it.refs != commit.state.refs) {
+            keep_earliest(&mut self.first_push, stamp);
+            let (before, after) = (ref_values(src, parent)?, ref_values(src, &commit.state)?);
+            for (tip, is_public) in after.difference(&before) {
+                pushes.insert((stamp, *tip));
+                if *is_public {
+                    self.ref_values.entry(*tip).or_default().written.push(stamp);
+                }
+            }
+            for (tip, _) in before
+                .difference(&after)
+                .filter(|(_, is_public)| *is_public)
+            {
+                self.ref_values.entry(*tip).or_default().removed.push(stamp);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the history of each piece of content that a commit names.
+    #[must_use]
+    pub fn contents(&self) -> &HashMap<Sha256, ContentHistory> {
+        &self.contents
+    }
+
+    /// Returns the commits that removed a version of a file or a value of a ref.
+    pub fn removals(&self) -> impl Iterator<Item = &Stamp> {
+        let files = self.contents.values().flat_map(|it| it.files.values());
+        (files.chain(self.ref_values.values())).flat_map(|it| &it.removed)
+    }
+
+    /// Returns whether a git push came before any write to the folder.
+    #[must_use]
+    pub fn began_with_push(&self) -> bool {
+        (self.first_push).is_some_and(|push| self.first_file_change.is_none_or(|it| push <= it))
+    }
+
+    /// Returns the content that refs reach in the view of the last update. `judge` selects the
+    /// former values that still count.
+    ///
+    /// # Errors
+    /// Fails if the history cannot be read.
+    pub fn ref_contents(
+        &mut self,
+        volume: &Volume,
+        judge: &RetentionJudge,
+    ) -> VolumeResult<RefContents> {
+        let mut tips = HashSet::new();
+        if let Some(view) = &self.view {
+            tips.extend(volume.ref_table(view)?.visible.values().map(|it| it.to));
+        }
+        self.current_refs.set_tips(&volume.repo, tips)?;
+        // Most former values are ancestors of current values, and need no walk of their own.
+        let former = self.ref_values.iter().filter(|(tip, lifetime)| {
+            !self.current_refs.has_found(tip) && judge.judge_version(lifetime).is_some()
+        });
+        let former = former.map(|(tip, _)| *tip).collect();
+        self.former_refs.set_tips(&volume.repo, former)?;
+        Ok(RefContents {
+            current: self.current_refs.all_files(&volume.repo)?.clone(),
+            former: self.former_refs.all_files(&volume.repo)?.clone(),
+        })
+    }
+}
+
+impl Volume {
+    /// Visits the large content of the files that differ between two views: first the content in
+    /// `before` with `false`, then the content in `view` with `true`.
+    pub(super) fn visit_large_contents(
+        &self,
+        before: Option<&View>,
+        view: &View,
+        visit: &mut dyn FnMut(FileId, (Sha256, Option<Oid>), bool),
+    ) -> VolumeResult<()> {
+        let mut result = Ok(());
+        self.visit_changed_records(before, view, &mut |id, row| {
+            for (record, is_in_view) in row.iter().zip([false, true]) {
+                match large_contents(self, &*view.stage, *record) {
+                    Ok(found) => found.into_iter().for_each(|it| visit(id, it, is_in_view)),
+                    Err(error) => result = Err(error),
+                }
+            }
+        })?;
+        Ok(result?)
+    }
+}
