@@ -25,6 +25,7 @@ mod keep;
 mod large;
 mod links;
 mod listing;
+mod local_paths;
 mod mirrors;
 mod monitoring;
 mod mounts;

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs the named benchmarks, by default files, large, derive and growth.
 #
-#   packaging/bench.sh [files] [large] [no-sha] [reader] [derive] [growth] [mount] [big] [http]
+#   packaging/bench.sh [files] [large] [no-sha] [reader] [derive] [growth] [mount] [big] [http] [ignored]
 #
 # files   Replicates 5,000 files and small edits with cellfs, an rsync daemon and Syncthing, on
 #         loopback. A tool that is not available is skipped.
@@ -15,6 +15,7 @@
 # big     Creates a million files and a directory of 200,000 on two nodes. Takes minutes and
 #         gigabytes of memory.
 # http    Compares GET and PUT with nginx and its WebDAV module, and times the consistency levels.
+# ignored Times npm, cargo and venv in a directory that .cellfsignore keeps local, and on the disk.
 #
 # Method of `mount`: one ext4 image in memory backs all three file systems, so the disk has no
 # effect. Without a loop device or 6 GiB of space, the benchmark uses a directory and says so. Each
@@ -123,6 +124,12 @@ if wanted mount; then
     machine
     CELLFS_TEST_PROGRAM=$target/release/cellfs cargo test --release --locked --quiet --test integration -- \
         --ignored --exact --nocapture mount::beside_ext4_and_bindfs
+fi
+
+if wanted ignored; then
+    cargo build --release --locked --quiet
+    machine
+    packaging/bench-ignored.sh "$target/release/cellfs"
 fi
 
 if wanted big; then

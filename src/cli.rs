@@ -11,6 +11,7 @@ mod folder;
 mod follow;
 mod history;
 mod hook;
+mod ignore;
 mod import;
 mod keep;
 mod logging;
@@ -201,6 +202,7 @@ fn run(args: CliArgs, process: ProcessContext<'_>) -> CommandResult<()> {
         CliCommand::Tags(a) => keep::tags(&a),
         CliCommand::Volume(command) => volumes::run(command),
         CliCommand::Mirror(command) => mirror::run(command),
+        CliCommand::Ignore(a) => ignore::run(&a),
         CliCommand::Retention(a) => retention::run(&a),
         CliCommand::Gc(a) => show::gc(&a.state.dir(), a.json),
         CliCommand::Scrub(a) => show::scrub(&a.state.dir(), a.json),

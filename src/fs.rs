@@ -16,6 +16,7 @@ use crate::record::model::FileKind;
 use crate::volume::error::VolumeError;
 use crate::volume::inode::{InodeAttr, InodeNumber, SubdirCount, VolumeInode};
 use crate::volume::inode_table::{CacheInvalidation, InodeTable};
+use crate::volume::local::is_local_inode;
 use crate::volume::{MountId, Volume};
 
 mod access_time;
@@ -30,6 +31,8 @@ mod errno;
 mod exchange;
 mod holes;
 mod link;
+mod local_files;
+mod local_names;
 mod names;
 mod open;
 mod rename;
@@ -152,8 +155,12 @@ impl VolumeFs {
             (true, _) => 0,
             // Counting subdirectories requires a listing. By convention, 1 means unknown.
             (false, FileKind::Dir) => match i.subdirs {
-                SubdirCount::Count(n) => n.saturating_add(2),
-                SubdirCount::Unknown => 1,
+                SubdirCount::Count(n)
+                    if self.volume.local().parents_among(&i.shown.dirs).is_empty() =>
+                {
+                    n.saturating_add(2)
+                }
+                _ => 1,
             },
             (false, _) => i.link_count.max(1),
         };
@@ -208,6 +215,9 @@ impl VolumeFs {
     /// error.
     pub fn setattr(&self, ino: InodeNumber, set: SetAttr) -> FsResult<InodeStat> {
         self.check_inode_writable(ino)?;
+        if is_local_inode(ino) {
+            return self.local_setattr(ino, set);
+        }
         let (mut table, prepared) = match set.size {
             Some(len) if len > 0 => self.lock_for_write(ino, len)?,
             Some(_) => self.lock_for_truncate(ino)?,

@@ -29,6 +29,7 @@ use crate::base::sync::lock;
 use crate::fs::{ReaddirEntry, RenameMode, SeekTarget, SetAttr, SetXattrMode, VolumeFs};
 use crate::record::model::FileKind;
 use crate::volume::error::VolumeError;
+use crate::volume::local::is_local_inode;
 
 mod backing;
 mod busy_poll;
@@ -36,6 +37,7 @@ mod capabilities;
 mod events;
 mod gate;
 mod listing;
+mod local;
 mod mount;
 mod mount_state;
 mod notify;
@@ -404,6 +406,7 @@ impl Filesystem for FuseAdapter {
             .fs
             .create(parent.0, name.as_bytes(), mode, caller(req, umask), true);
         match r {
+            Ok(s) if is_local_inode(s.ino) => self.reply_local_created(&s, reply),
             Ok(s) => {
                 let (handle, mode) = match open::appends_uncached(&self.fs, flags) {
                     true => (open::UNCACHED_APPEND_HANDLE, FopenFlags::FOPEN_DIRECT_IO),
@@ -550,7 +553,11 @@ impl Filesystem for FuseAdapter {
         reply: ReplyEmpty,
     ) {
         let _guard = self.shared.begin_request("fsyncdir");
-        self.finish_sync(req, ino.0, self.fs.fsync_dir(), reply);
+        let synced = self
+            .fs
+            .sync_local_entries(ino.0)
+            .and_then(|()| self.fs.fsync_dir());
+        self.finish_sync(req, ino.0, synced, reply);
     }
 
     fn opendir(&self, _req: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {

@@ -48,6 +48,7 @@ mod keep;
 mod large_file_index;
 mod leave;
 mod lfs_host;
+mod local_paths;
 mod locate;
 mod member_state;
 mod metrics;

@@ -49,9 +49,11 @@ mod git;
 mod growth;
 mod growth_checks;
 pub mod handover;
+mod ignore;
 pub mod inode;
 pub mod inode_table;
 pub mod large;
+pub mod local;
 pub mod name_change;
 mod names;
 pub mod numbers;
@@ -192,6 +194,8 @@ pub struct Volume {
     /// no commit references yet.
     eviction_lock: RwLock<()>,
     expiry: expire::ExpiryState,
+    local: local::LocalTree,
+    ignore_cache: ignore::IgnoreCache,
     refs: ref_files::RefCache,
     published: publish::PublishState,
     warnings: warnings::WarningTable,
@@ -283,6 +287,8 @@ impl Volume {
             copy_states: copy_state::CopyStateLog::open(dir.join("away"))?,
             eviction_lock: RwLock::default(),
             expiry: expire::ExpiryState::default(),
+            local: local::LocalTree::open(dir.join("local"), is_handover)?,
+            ignore_cache: ignore::IgnoreCache::default(),
             dir: dir.to_owned(),
             author,
             repo,

@@ -243,6 +243,19 @@ fn git_examples_run() {
 }
 
 #[test]
+fn local_path_examples_run() {
+    if !fuse() {
+        return;
+    }
+    let script = runnable_blocks(&read_page("local-paths.md")).concat();
+    let output = ExampleMachine::new("desktop").run(&script);
+    assert_contains_all(
+        &output,
+        &["app/node_modules\napp/node_modules stays on this node"],
+    );
+}
+
+#[test]
 fn retention_examples_run() {
     if !fuse() {
         return;

@@ -20,12 +20,13 @@ use cellfs::control::wire::{
     AddMirrorRequest, AddRequest, AddResponse, AttachRequest, ChangeReport, ConflictCheckout,
     ConflictPage, ConflictReport, ConflictsRequest, DefaultBranchRequest, DeferredDrop, DiffExport,
     DiffRequest, EventPage, EventQuery, FileHolder, FilePlacement, HeadStatus, HealthReport,
-    InviteRequest, LocateReport, LogEntry, LogRequest, MemberEntry, MemberTags, MergesRequest,
-    MergesResponse, MirrorChange, MountStatus, NodeStatus, ObjectQuery, ObjectStat, PathRequest,
-    PinReport, PinRequest, PlacementReport, ReadOnlyTicket, ReplicaReport, RepoSizeReport,
-    ReportedMerge, ReportedMergeSide, ResolveRequest, RestoreRequest, RetentionReport,
-    RetentionRequest, SecretText, SyncRequest, TagsRequest, TokenRequest, TokenResponse,
-    UrlRequest, VersionReport, VolumeGcReport, VolumeScrubReport, VolumeStatus, VolumeSummary,
+    IgnoreReport, IgnoreRequest, InviteRequest, LocateReport, LogEntry, LogRequest, MemberEntry,
+    MemberTags, MergesRequest, MergesResponse, MirrorChange, MountStatus, NodeStatus, ObjectQuery,
+    ObjectStat, PathRequest, PinReport, PinRequest, PlacementReport, ReadOnlyTicket, ReplicaReport,
+    RepoSizeReport, ReportedMerge, ReportedMergeSide, ResolveRequest, RestoreRequest,
+    RetentionReport, RetentionRequest, SecretText, SyncRequest, TagsRequest, TokenRequest,
+    TokenResponse, UrlRequest, VersionReport, VolumeGcReport, VolumeScrubReport, VolumeStatus,
+    VolumeSummary,
 };
 use sha2::Digest;
 use tokio::signal::unix::{SignalKind, signal};
@@ -349,6 +350,7 @@ impl ControlApi for FakeNode {
             keeps,
         };
         Ok(PlacementReport {
+            local: None,
             files: vec![FilePlacement {
                 path: what.path,
                 id: Cid::File([7; 32]),
@@ -403,6 +405,10 @@ impl ControlApi for FakeNode {
             seconds: 0.25,
             ..VolumeGcReport::default()
         }])
+    }
+
+    async fn ignored(&self, _: IgnoreRequest) -> CommandResult<IgnoreReport> {
+        Ok(IgnoreReport::default())
     }
 
     async fn retention(&self, _: RetentionRequest) -> CommandResult<RetentionReport> {

@@ -73,7 +73,7 @@ pub(super) enum CliCommand {
     Locate(keep::PlacementArgs),
     /// Show which nodes store large files
     Where(keep::PlacementArgs),
-    /// Explain why large files are or are not stored on this node
+    /// Explain why large files are or are not stored on this node, or why a path is only here
     Why(keep::PlacementArgs),
     /// Keep the large files at a path on this node
     Pin(keep::PlacementArgs),
@@ -83,6 +83,8 @@ pub(super) enum CliCommand {
     Drop(keep::PlacementArgs),
     /// List the nodes' tags, or set this node's tags
     Tags(keep::TagsArgs),
+    /// List the paths that .cellfsignore keeps on this node
+    Ignore(super::ignore::IgnoreArgs),
     /// Show or set how long old versions of large files are kept
     Retention(super::retention::RetentionArgs),
     /// Delete expired versions of large files, and compact the node's repositories

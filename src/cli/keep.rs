@@ -22,7 +22,14 @@ fn query_placement(args: &PlacementArgs) -> CommandResult<PlacementReport> {
     client.whereabouts(what)
 }
 
-fn print_omissions(out: &mut CommandOutput, report: &PlacementReport) -> CommandResult<()> {
+fn print_notes(out: &mut CommandOutput, report: &PlacementReport) -> CommandResult<()> {
+    if let Some(local) = &report.local {
+        out.line(format_args!(
+            "{} stays on this node: a .cellfsignore matched when it was created. It is neither \
+             committed nor sent.",
+            sanitize(&local.to_string())
+        ))?;
+    }
     if report.more > 0 {
         out.line(format_args!("and {} files more", report.more))?;
     }
@@ -63,7 +70,7 @@ pub(super) fn whereabouts(args: &PlacementArgs) -> CommandResult<()> {
         })
         .collect();
     out.table(&["FILE", "SIZE", "NODES"], &rows)?;
-    print_omissions(&mut out, &report)
+    print_notes(&mut out, &report)
 }
 
 pub(super) fn why(args: &PlacementArgs) -> CommandResult<()> {
@@ -88,7 +95,7 @@ pub(super) fn why(args: &PlacementArgs) -> CommandResult<()> {
             false => out.line(format_args!("  stored on: {}", holders(f).join(", ")))?,
         }
     }
-    print_omissions(&mut out, &report)
+    print_notes(&mut out, &report)
 }
 
 fn set_rule(args: &PlacementArgs, kept: Option<bool>) -> CommandResult<PinReport> {

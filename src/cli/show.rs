@@ -31,6 +31,17 @@ pub(super) fn status(state: &Path, json: bool) -> CommandResult<()> {
     if let Some(free) = status.free_bytes {
         out.line(format_args!("disk     {} free", byte_size(free)))?;
     }
+    for volume in status.volumes.iter().filter(|it| it.local > 0) {
+        let (name, count) = (sanitize(&volume.name), volume.local);
+        let paths = if count == 1 {
+            "path stays"
+        } else {
+            "paths stay"
+        };
+        out.line(format_args!(
+            "local    volume {name}: {count} {paths} on this node; see cellfs ignore"
+        ))?;
+    }
     for warning in &status.warnings {
         out.line(format_args!("warning  {}", sanitize(warning)))?;
     }

@@ -13,11 +13,11 @@ use super::readiness::ReadyInfo;
 use super::socket::SocketPath;
 use super::wire::{
     AttachRequest, ChangeReport, ConflictCheckout, ConflictPage, ConflictsRequest, ControlRequest,
-    DefaultBranchRequest, DiffExport, DiffRequest, InviteRequest, LogEntry, LogRequest,
-    MemberEntry, MemberTags, MergesRequest, MergesResponse, NodeStatus, PathRequest, PinReport,
-    PinRequest, PlacementReport, ReplicaReport, RequestLine, ResolveRequest, ResponseLine,
-    RestoreRequest, RetentionReport, RetentionRequest, SyncRequest, SyncUpdate, TagsRequest,
-    UrlRequest, VolumeGcReport, VolumeScrubReport, VolumeSummary,
+    DefaultBranchRequest, DiffExport, DiffRequest, IgnoreReport, IgnoreRequest, InviteRequest,
+    LogEntry, LogRequest, MemberEntry, MemberTags, MergesRequest, MergesResponse, NodeStatus,
+    PathRequest, PinReport, PinRequest, PlacementReport, ReplicaReport, RequestLine,
+    ResolveRequest, ResponseLine, RestoreRequest, RetentionReport, RetentionRequest, SyncRequest,
+    SyncUpdate, TagsRequest, UrlRequest, VolumeGcReport, VolumeScrubReport, VolumeSummary,
 };
 use super::{LINE_BYTES_MAX, PROTOCOL_VERSION, SOCKET_NAME};
 
@@ -335,6 +335,16 @@ impl ControlClient {
         let result = self.stream.get_mut().set_read_timeout(None);
         result.map_err(|e| self.no_response_error(&e))?;
         self.call(ControlRequest::Gc)
+    }
+
+    /// Lists or suggests local paths, without a timeout.
+    ///
+    /// # Errors
+    /// See [`Self::call`].
+    pub fn ignored(&mut self, request: IgnoreRequest) -> CommandResult<IgnoreReport> {
+        let unlimited = self.stream.get_mut().set_read_timeout(None);
+        unlimited.map_err(|e| self.no_response_error(&e))?;
+        self.call(ControlRequest::Ignored(request))
     }
 
     /// Shows or changes a retention policy, without a timeout.

@@ -10,12 +10,12 @@ use super::readiness::ReadyInfo;
 use super::wire::{
     AddMirrorRequest, AddRequest, AddResponse, AttachRequest, ChangeReport, ConflictCheckout,
     ConflictPage, ConflictsRequest, DefaultBranchRequest, DiffExport, DiffRequest, EventPage,
-    EventQuery, HealthReport, InviteRequest, LocateReport, LogEntry, LogRequest, MemberEntry,
-    MemberTags, MergesRequest, MergesResponse, MirrorChange, NodeStatus, ObjectQuery, ObjectStat,
-    PathRequest, PinReport, PinRequest, PlacementReport, ReadOnlyTicket, ReplicaReport,
-    ResolveRequest, RestoreRequest, RetentionReport, RetentionRequest, SecretText, SyncRequest,
-    TagsRequest, TokenRequest, TokenResponse, UrlRequest, VolumeGcReport, VolumeScrubReport,
-    VolumeSummary,
+    EventQuery, HealthReport, IgnoreReport, IgnoreRequest, InviteRequest, LocateReport, LogEntry,
+    LogRequest, MemberEntry, MemberTags, MergesRequest, MergesResponse, MirrorChange, NodeStatus,
+    ObjectQuery, ObjectStat, PathRequest, PinReport, PinRequest, PlacementReport, ReadOnlyTicket,
+    ReplicaReport, ResolveRequest, RestoreRequest, RetentionReport, RetentionRequest, SecretText,
+    SyncRequest, TagsRequest, TokenRequest, TokenResponse, UrlRequest, VolumeGcReport,
+    VolumeScrubReport, VolumeSummary,
 };
 
 /// Receives the state of a wait for other nodes.
@@ -91,6 +91,8 @@ pub trait ControlApi: Send + Sync + 'static {
     async fn add_mirror(&self, request: AddMirrorRequest) -> CommandResult<MirrorChange>;
     /// Removes the mirror with an id or URL.
     async fn remove_mirror(&self, mirror: SecretText) -> CommandResult<MirrorChange>;
+    /// Lists the paths that stay on this node, or suggests such paths.
+    async fn ignored(&self, request: IgnoreRequest) -> CommandResult<IgnoreReport>;
     /// Shows or changes the retention policy of a volume.
     async fn retention(&self, request: RetentionRequest) -> CommandResult<RetentionReport>;
     /// Deletes expired content, compacts the volumes' repositories and waits for completion.

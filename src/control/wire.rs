@@ -15,6 +15,7 @@ mod events;
 mod gc;
 mod health;
 mod history;
+mod ignore;
 mod mirrors;
 mod objects;
 mod replicas;
@@ -37,6 +38,7 @@ pub use history::{
     DiffRequest, MergesRequest, MergesResponse, PathRequest, ReportedMerge, ReportedMergeSide,
     RequestedResolution, ResolveRequest, RestoreRequest, VersionReport,
 };
+pub use ignore::{IgnoreReport, IgnoreRequest, IgnoreSuggestion};
 pub use mirrors::{AddMirrorRequest, MirrorChange, MirrorStatus, SecretText};
 pub use objects::{AddRequest, AddResponse, ObjectQuery, ObjectStat};
 pub use replicas::{
@@ -161,6 +163,8 @@ pub enum ControlRequest {
         /// The mirror's id or URL.
         mirror: SecretText,
     },
+    /// Lists local paths, or suggests some. Returns an [`IgnoreReport`].
+    Ignored(IgnoreRequest),
     /// Shows or changes a retention policy. Returns a [`RetentionReport`].
     Retention(RetentionRequest),
     /// Deletes expired content and compacts the repositories. Returns a [`VolumeGcReport`] per volume.
@@ -372,6 +376,9 @@ pub struct VolumeStatus {
     pub behind: u64,
     /// `ok`, or `poisoned: ` followed by the reason.
     pub journal: String,
+    /// Number of topmost paths that stay on this node.
+    #[serde(default)]
+    pub local: u64,
     /// The running fetch, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sync: Option<SyncProgress>,

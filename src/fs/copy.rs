@@ -4,8 +4,10 @@ use super::{FsResult, VolumeFs};
 use crate::base::id::Oid;
 use crate::journal::JournalPatch;
 use crate::record::model::FileKind;
+use crate::volume::error::VolumeError;
 use crate::volume::inode::{InodeContent, InodeNumber, VolumeInode};
 use crate::volume::inode_table::CacheInvalidation;
+use crate::volume::local::is_local_inode;
 
 /// Bytes copied per step. The table lock is released between steps.
 const STEP_BYTES: u32 = 1 << 20;
@@ -26,6 +28,10 @@ impl VolumeFs {
         (to, to_at): (InodeNumber, u64),
         len: u64,
     ) -> FsResult<u32> {
+        // After this error the kernel copies by itself.
+        if is_local_inode(from) || is_local_inode(to) {
+            return Err(VolumeError::CrossesLocalBorder);
+        }
         if let Some(n) = self.copy_by_reference((from, at), (to, to_at), len)? {
             return Ok(n);
         }

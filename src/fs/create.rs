@@ -117,6 +117,9 @@ impl VolumeFs {
     ) -> FsResult<InodeStat> {
         let name = EntryName::new(name)?;
         self.check_name_writable(dir, &name)?;
+        if let Some(stat) = self.local_create((dir, &name), (kind, mode, &bytes), caller, open)? {
+            return Ok(stat);
+        }
         let mut table = self.volume.lock();
         if table.inode(dir)?.removed {
             return Err(VolumeError::NotFound);

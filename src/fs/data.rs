@@ -10,6 +10,7 @@ use crate::record::model::FileKind;
 use crate::volume::error::VolumeError;
 use crate::volume::inode::{DirtyState, InodeContent, InodeNumber, VolumeInode};
 use crate::volume::inode_table::{CacheInvalidation, InodeTable, null_oid};
+use crate::volume::local::is_local_inode;
 use crate::volume::overlay_file::OverlayFile;
 
 impl VolumeFs {
@@ -70,6 +71,9 @@ impl VolumeFs {
         bytes: &[u8],
     ) -> FsResult<u32> {
         self.check_writable()?;
+        if is_local_inode(ino) {
+            return self.local_write(ino, (!appends).then_some(offset), bytes);
+        }
         let mut n = u32::try_from(bytes.len()).map_err(|_| VolumeError::Invalid("write size"))?;
         let mut end = offset.saturating_add(u64::from(n));
         let (mut table, prepared, at) = loop {

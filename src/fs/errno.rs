@@ -15,6 +15,8 @@ pub fn errno(e: &VolumeError) -> i32 {
         VolumeError::NotEmpty => libc::ENOTEMPTY,
         VolumeError::NoData | VolumeError::Expired => libc::ENODATA,
         VolumeError::XattrLimit => libc::ENOSPC,
+        VolumeError::CrossesLocalBorder => libc::EXDEV,
+        VolumeError::Local(io) => io.raw_os_error().unwrap_or(libc::EIO),
         VolumeError::Stale => libc::ESTALE,
         VolumeError::Invalid(_) => libc::EINVAL,
         VolumeError::TooLarge(_) => libc::EFBIG,

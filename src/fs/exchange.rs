@@ -25,6 +25,9 @@ impl VolumeFs {
         let (old, new) = (EntryName::new(old)?, EntryName::new(new)?);
         self.check_name_writable(from, &old)?;
         self.check_name_writable(to, &new)?;
+        if self.local_rename((from, &old), (to, &new), rustix::fs::RenameFlags::EXCHANGE)? {
+            return Ok(());
+        }
         let before = [self.resolve_ids(from, &old)?, self.resolve_ids(to, &new)?];
         let mut table = self.lock_for_name_change(|table: &mut InodeTable| {
             let both = [

@@ -29,6 +29,9 @@ impl VolumeFs {
         let name = EntryName::new(name)?;
         self.check_name_writable(dir, &name)?;
         self.check_inode_writable(ino)?;
+        if let Some(stat) = self.local_link(ino, (dir, &name))? {
+            return Ok(stat);
+        }
         let mut table = self.lock_for_name_change(|_| Ok(vec![ino]))?;
         if table.inode(ino)?.kind == FileKind::Dir {
             return Err(VolumeError::IsDir);

@@ -51,6 +51,19 @@ impl VolumeFs {
     fn remove(&self, dir: InodeNumber, name: &[u8], want_dir: bool) -> FsResult<()> {
         let name = EntryName::new(name)?;
         self.check_name_writable(dir, &name)?;
+        match self.local_remove((dir, &name), want_dir)? {
+            true => Ok(()),
+            false => self.table_remove(dir, name, want_dir),
+        }
+    }
+
+    /// Removes a replicated entry.
+    pub(super) fn table_remove(
+        &self,
+        dir: InodeNumber,
+        name: EntryName,
+        want_dir: bool,
+    ) -> FsResult<()> {
         let seen = self.resolve_ids(dir, &name)?;
         if seen.is_none() {
             return Err(VolumeError::NotFound);

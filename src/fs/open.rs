@@ -12,6 +12,7 @@ use crate::volume::Volume;
 use crate::volume::error::VolumeError;
 use crate::volume::inode::{InodeContent, InodeNumber, PageCacheState, VolumeInode};
 use crate::volume::inode_table::InodeTable;
+use crate::volume::local::is_local_inode;
 use crate::volume::overlay_file::OverlayFile;
 
 /// Readers use passthrough above this file size. For smaller files the page cache is just as fast.
@@ -304,11 +305,12 @@ impl VolumeFs {
         (table.inodes.get(&ino)).is_some_and(|i| i.data.manifest().is_some())
     }
 
-    /// Whether a program has the file open for writing through passthrough.
+    /// Whether a program may have the file open for writing through passthrough.
     #[must_use]
     pub fn has_passthrough_writer(&self, ino: InodeNumber) -> bool {
         let table = self.volume.lock();
-        (table.inodes.get(&ino)).is_some_and(|i| i.is_write_passthrough() && i.writers > 0)
+        is_local_inode(ino)
+            || (table.inodes.get(&ino)).is_some_and(|i| i.is_write_passthrough() && i.writers > 0)
     }
 
     /// Returns whether the inode is in passthrough mode.

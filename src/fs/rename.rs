@@ -3,6 +3,8 @@
 //! Invariant: all steps after the first run under one hold of the table's lock, and the table
 //! changes only after the journal has the entry. Threads: any number of FUSE workers.
 
+use rustix::fs::RenameFlags;
+
 use super::names::{RenameMode, created_file_id, is_inside, is_same_file, is_unseen_version};
 use super::{FsResult, VolumeFs, save};
 use crate::base::clock;
@@ -60,6 +62,13 @@ impl VolumeFs {
         let (old, new) = (EntryName::new(old)?, EntryName::new(new)?);
         self.check_name_writable(from, &old)?;
         self.check_name_writable(to, &new)?;
+        let flags = match mode {
+            RenameMode::Replace => RenameFlags::empty(),
+            RenameMode::NoReplace => RenameFlags::NOREPLACE,
+        };
+        if self.local_rename((from, &old), (to, &new), flags)? {
+            return Ok(());
+        }
         let seen = self.target_at_request(to, &new)?;
         let source = self.resolve_ids(from, &old)?.map(|(ino, _)| ino);
         let mut table = self.lock_for_name_change(|table| {

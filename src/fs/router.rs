@@ -1,12 +1,14 @@
-//! Routes each operation to the inode table or to the virtual `.cellfs` directory.
+//! Routes each operation to the inode table, to the virtual `.cellfs` directory, or to the paths
+//! that stay on this node.
 //!
-//! Invariant: only this module tells the two apart. Every change passes
+//! Invariant: only this module tells `.cellfs` apart. Every change passes
 //! [`VolumeFs::check_inode_writable`] or [`VolumeFs::check_name_writable`], or uses a handle whose
 //! open did. Threads: any.
 
 use std::collections::BTreeMap;
+use std::os::unix::ffi::OsStringExt;
 
-use self::InodeRoute::{Table, Virtual};
+use self::InodeRoute::{Local, Table, Virtual};
 use super::holes::seek_without_holes;
 use super::{
     FsResult, InodeStat, OpenAccess, OpenMode, ReaddirEntry, SeekTarget, VolumeFs, snapshot_dir,
@@ -15,11 +17,14 @@ use crate::base::name::EntryName;
 use crate::record::model::XattrName;
 use crate::volume::error::VolumeError;
 use crate::volume::inode::InodeNumber;
+use crate::volume::local::{LocalParent, is_local_inode};
 
 /// The part of a folder that serves an inode.
 enum InodeRoute<'a> {
     /// The volume's current files.
     Table,
+    /// The paths that stay on this node.
+    Local,
     /// The read-only `.cellfs` directory.
     Virtual(&'a snapshot_dir::SnapshotDir),
 }
@@ -28,6 +33,7 @@ impl VolumeFs {
     fn route(&self, ino: InodeNumber) -> InodeRoute<'_> {
         match snapshot_dir::is_snapshot_inode(ino) {
             true => Virtual(&self.snapshot_dir),
+            false if is_local_inode(ino) => Local,
             false => Table,
         }
     }
@@ -36,7 +42,7 @@ impl VolumeFs {
     pub(super) fn check_inode_writable(&self, ino: InodeNumber) -> FsResult<()> {
         match self.route(ino) {
             Virtual(_) => Err(VolumeError::ReadOnly),
-            Table => self.check_writable(),
+            Table | Local => self.check_writable(),
         }
     }
 
@@ -52,6 +58,7 @@ impl VolumeFs {
     pub(super) fn all_xattrs(&self, ino: InodeNumber) -> FsResult<BTreeMap<XattrName, Vec<u8>>> {
         match self.route(ino) {
             Virtual(tree) => tree.xattrs(ino),
+            Local => Ok(BTreeMap::new()),
             Table => self.table_xattrs(ino),
         }
     }
@@ -63,6 +70,7 @@ impl VolumeFs {
     pub fn getattr(&self, ino: InodeNumber) -> FsResult<InodeStat> {
         match self.route(ino) {
             Virtual(tree) => tree.getattr(ino),
+            Local => self.local_getattr(ino),
             Table => self.table_getattr(ino),
         }
     }
@@ -76,7 +84,11 @@ impl VolumeFs {
         match self.route(dir) {
             Virtual(tree) => tree.lookup(dir, name),
             Table if snapshot_dir::is_snapshot_dir_name(dir, name) => self.snapshot_dir.top(),
-            Table => self.table_lookup(dir, name),
+            Local => self.local_lookup(dir, name),
+            Table => match self.local_lookup(dir, name)? {
+                None => self.table_lookup(dir, name),
+                local => Ok(local),
+            },
         }
     }
 
@@ -90,6 +102,7 @@ impl VolumeFs {
     pub fn forget(&self, ino: InodeNumber, n: u64) {
         match self.route(ino) {
             Virtual(tree) => tree.forget(ino),
+            Local => self.volume.local().forget(ino, n),
             Table => self.volume.lock().forget(ino, n),
         }
     }
@@ -101,6 +114,9 @@ impl VolumeFs {
     pub fn readlink(&self, ino: InodeNumber) -> FsResult<Vec<u8>> {
         match self.route(ino) {
             Virtual(tree) => tree.readlink(ino),
+            Local => (self.volume.local()).with_path(ino, |path| {
+                Ok(path.read_link()?.into_os_string().into_vec())
+            }),
             Table => self.table_readlink(ino),
         }
     }
@@ -110,16 +126,14 @@ impl VolumeFs {
     /// # Errors
     /// Fails with `NotDir`, or on an object store error.
     pub fn list(&self, dir: InodeNumber) -> FsResult<Vec<ReaddirEntry>> {
-        match self.route(dir) {
-            Virtual(tree) => tree.list(dir),
-            Table => {
-                let mut entries = self.table_list(dir)?;
-                entries.retain(|entry| {
-                    !snapshot_dir::is_snapshot_dir_name(dir, entry.name.as_bytes())
-                });
-                Ok(entries)
-            }
-        }
+        let mut entries = match self.route(dir) {
+            Virtual(tree) => return tree.list(dir),
+            Local => Vec::new(),
+            Table => self.table_list(dir)?,
+        };
+        entries.retain(|entry| !snapshot_dir::is_snapshot_dir_name(dir, entry.name.as_bytes()));
+        self.add_local_entries(dir, &mut entries)?;
+        Ok(entries)
     }
 
     /// Returns a directory's parent.
@@ -129,6 +143,17 @@ impl VolumeFs {
     pub fn parent(&self, dir: InodeNumber) -> FsResult<InodeNumber> {
         match self.route(dir) {
             Virtual(tree) => tree.parent(dir),
+            Local => match self.volume.local().parent_of(dir) {
+                Some(LocalParent::Local(parent)) => Ok(parent),
+                Some(LocalParent::Replicated(id)) => self
+                    .volume
+                    .lock()
+                    .by_id
+                    .get(&id)
+                    .copied()
+                    .ok_or(VolumeError::Stale),
+                None => Err(VolumeError::Stale),
+            },
             Table => self.table_parent(dir),
         }
     }
@@ -145,6 +170,7 @@ impl VolumeFs {
             Virtual(tree) => Ok(tree
                 .open(ino)?
                 .map_or(OpenMode::Cached, OpenMode::Generated)),
+            Local => self.open_local(ino, access.write).map(|_| OpenMode::Cached),
             Table => self.table_open(ino, access),
         }
     }
@@ -153,6 +179,7 @@ impl VolumeFs {
     pub fn release_handle(&self, ino: InodeNumber, handle: u64, write: bool) {
         match self.route(ino) {
             Virtual(tree) => tree.release(ino, handle),
+            Local => self.local_release(ino, write),
             Table => self.release(ino, write),
         }
     }
@@ -170,6 +197,7 @@ impl VolumeFs {
     ) -> FsResult<Vec<u8>> {
         match self.route(ino) {
             Virtual(tree) => tree.read(ino, handle, at, len),
+            Local => self.local_read(ino, at, len),
             Table => self.read(ino, at, len),
         }
     }
@@ -180,6 +208,7 @@ impl VolumeFs {
         self.volume.has_fetcher()
             && match self.route(ino) {
                 Virtual(tree) => tree.may_need_fetch(ino),
+                Local => false,
                 Table => self.table_may_wait(ino),
             }
     }
@@ -191,6 +220,12 @@ impl VolumeFs {
     pub fn fsync(&self, ino: InodeNumber) -> FsResult<()> {
         match self.route(ino) {
             Virtual(_) => Ok(()),
+            // The journal may hold the creation of the directory above the file.
+            Local => self
+                .volume
+                .local()
+                .sync_file(ino)
+                .and_then(|()| self.fsync_dir()),
             Table => self.table_fsync(ino),
         }
     }
@@ -203,6 +238,7 @@ impl VolumeFs {
     pub fn seek(&self, ino: InodeNumber, handle: u64, what: SeekTarget, at: u64) -> FsResult<u64> {
         match self.route(ino) {
             Virtual(tree) => seek_without_holes(what, at, tree.len(ino, handle)?),
+            Local => self.local_seek(ino, what, at),
             Table => self.table_seek(ino, what, at),
         }
     }

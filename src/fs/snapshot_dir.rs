@@ -29,8 +29,9 @@ use crate::volume::expire::ContentHold;
 use crate::volume::inode::{InodeAttr, InodeContent, InodeNumber, ROOT_INO};
 use crate::volume::{Volume, view::View};
 
-/// The two top bits, set together only in inode numbers under `.cellfs`.
-const RANGE: InodeNumber = 3 << 62;
+/// The three top bits of the inode numbers under `.cellfs`.
+const RANGE: InodeNumber = 6 << 61;
+const RANGE_MASK: InodeNumber = 7 << 61;
 const TOP: InodeNumber = RANGE | 1;
 const AT: InodeNumber = RANGE | 2;
 const CONFLICTS: InodeNumber = RANGE | 3;
@@ -44,7 +45,7 @@ const FIRST_HANDLE: u64 = 1 << 32;
 
 /// Whether an inode is in `.cellfs`, or `.cellfs` itself.
 pub(super) fn is_snapshot_inode(ino: InodeNumber) -> bool {
-    ino & RANGE == RANGE
+    ino & RANGE_MASK == RANGE
 }
 
 /// Returns whether the entry is `.cellfs` in the root directory.
@@ -115,7 +116,7 @@ fn inode_number(parent: InodeNumber, name: &[u8], snapshot_key: &[u8]) -> InodeN
     let mut b = [0; 8];
     h.finalize_xof().fill(&mut b);
     // The lowest numbers are reserved for the fixed inodes.
-    RANGE | u64::from_le_bytes(b).max(16)
+    RANGE | (u64::from_le_bytes(b) & !RANGE_MASK).max(16)
 }
 
 impl SnapshotDir {

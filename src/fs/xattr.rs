@@ -14,6 +14,7 @@ use crate::record::model::{FileKind, XattrName};
 use crate::volume::error::VolumeError;
 use crate::volume::inode::{InodeNumber, VolumeInode};
 use crate::volume::inode_table::{CacheInvalidation, InodeTable};
+use crate::volume::local::is_local_inode;
 
 /// Limit on the total size of a file's attribute names and values. For comparison, ext4 allows 4
 /// KiB.
@@ -68,6 +69,15 @@ impl VolumeFs {
         Ok(effective_xattrs(&i.shown.xattrs, i.attr.mode))
     }
 
+    fn check_xattrs_writable(&self, ino: InodeNumber) -> FsResult<()> {
+        match is_local_inode(ino) {
+            true => Err(VolumeError::Unsupported(
+                "extended attributes of local paths",
+            )),
+            false => self.check_inode_writable(ino),
+        }
+    }
+
     /// Sets an attribute.
     ///
     /// # Errors
@@ -80,7 +90,7 @@ impl VolumeFs {
         value: &[u8],
         how: SetXattrMode,
     ) -> FsResult<()> {
-        self.check_inode_writable(ino)?;
+        self.check_xattrs_writable(ino)?;
         let acl = match acl::is_acl(name) {
             true => Some(acl_to_set(name, value)?),
             false => None,
@@ -145,7 +155,7 @@ impl VolumeFs {
     /// # Errors
     /// Fails with `NoData` for a missing non-ACL attribute, with `ReadOnly`, or on a journal error.
     pub fn remove_xattr(&self, ino: InodeNumber, name: &[u8]) -> FsResult<()> {
-        self.check_inode_writable(ino)?;
+        self.check_xattrs_writable(ino)?;
         let mut table = self.volume.lock();
         self.refresh_root(&mut table, ino)?;
         if !table.inode(ino)?.shown.xattrs.contains_key(name) {
@@ -167,6 +177,9 @@ impl VolumeFs {
     /// # Errors
     /// Fails on a journal error.
     pub fn clear_privileges(&self, ino: InodeNumber, ids: bool) -> FsResult<bool> {
+        if is_local_inode(ino) {
+            return Ok(ids && self.local_clear_setid(ino)?);
+        }
         let mut table = self.volume.lock();
         let Some(i) = table.inodes.get(&ino) else {
             return Ok(false);
@@ -275,7 +288,7 @@ impl VolumeFs {
 
 /// Returns the mode after an unprivileged write. A setgid bit without group execute marks mandatory
 /// locking, and stays.
-fn without_setid_bits(mode: u32) -> u32 {
+pub(super) fn without_setid_bits(mode: u32) -> u32 {
     let group = if mode & 0o010 == 0 { 0 } else { 0o2000 };
     mode & !(0o4000 | group)
 }

@@ -12,8 +12,10 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
-use fuser::{BackingId, FileHandle, FopenFlags, ReplyOpen};
+use fuser::{BackingId, FileAttr, FileHandle, FopenFlags, ReplyCreate, ReplyOpen};
 
+use super::FOREVER;
+use super::reply::GENERATION;
 use crate::base::sync::lock;
 use crate::base::sys;
 use crate::volume::inode::InodeNumber;
@@ -93,6 +95,24 @@ impl BackingRegistry {
             flags | FopenFlags::FOPEN_NOFLUSH,
             &id,
         );
+        Ok(())
+    }
+
+    /// Like [`Self::reply_passthrough`], for the first handle of a new inode.
+    pub(super) fn reply_created(
+        &self,
+        attr: &FileAttr,
+        file: &File,
+        reply: ReplyCreate,
+    ) -> Result<(), (io::Error, ReplyCreate)> {
+        let id = match reply.open_backing(file) {
+            Ok(id) => Arc::new(id),
+            Err(e) => return Err((e, reply)),
+        };
+        self.lock()
+            .insert(attr.ino.0, (BackingFile::Own(id.clone()), 1));
+        let (handle, flags) = (FileHandle(PASSTHROUGH_HANDLE), FopenFlags::FOPEN_NOFLUSH);
+        reply.created_passthrough(&FOREVER, attr, GENERATION, handle, flags, &id);
         Ok(())
     }
 

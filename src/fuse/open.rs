@@ -11,6 +11,7 @@ use super::reply::fail;
 use super::requester::RequestingThread;
 use super::{FuseAdapter, SharedMountState};
 use crate::fs::{OpenAccess, OpenMode, VolumeFs};
+use crate::volume::local::is_local_inode;
 use crate::volume::overlay_file::OverlayFile;
 
 /// The handle of an appender that bypasses the page cache.
@@ -57,6 +58,9 @@ pub(super) fn appends_uncached(fs: &VolumeFs, flags: i32) -> bool {
 
 impl FuseAdapter {
     pub(super) fn serve_open(&self, thread: u32, ino: u64, flags: OpenFlags, reply: ReplyOpen) {
+        if is_local_inode(ino) {
+            return self.open_local(ino, writes(flags), reply);
+        }
         let (opener, thread) = (self.opener(), RequestingThread::interruptible(thread));
         let read_write = flags.0 & libc::O_ACCMODE == libc::O_RDWR;
         let mut access = OpenAccess {

@@ -21,13 +21,13 @@ use crate::control::readiness::ReadyInfo;
 use crate::control::wire::{
     AddMirrorRequest, AddRequest, AddResponse, AttachRequest, ChangeReport, ConflictCheckout,
     ConflictPage, ConflictsRequest, DefaultBranchRequest, DiffExport, DiffRequest, EventPage,
-    EventQuery, ExpiryReport, HeadStatus, HealthReport, InviteRequest, LocateReport, LogEntry,
-    LogRequest, MemberEntry, MemberTags, MergesRequest, MergesResponse, MirrorChange, MountStatus,
-    NodeStatus, ObjectQuery, ObjectStat, PathRequest, PeerStatus, PinReport, PinRequest,
-    PlacementReport, ReadOnlyTicket, ReplicaReport, RepoSizeReport, ResolveRequest, RestoreRequest,
-    RetentionReport, RetentionRequest, SecretText, SyncRequest, TagsRequest, TokenRequest,
-    TokenResponse, TransferSource, TransferStatus, UrlRequest, VolumeGcReport, VolumeScrubReport,
-    VolumeStatus, VolumeSummary,
+    EventQuery, ExpiryReport, HeadStatus, HealthReport, IgnoreReport, IgnoreRequest, InviteRequest,
+    LocateReport, LogEntry, LogRequest, MemberEntry, MemberTags, MergesRequest, MergesResponse,
+    MirrorChange, MountStatus, NodeStatus, ObjectQuery, ObjectStat, PathRequest, PeerStatus,
+    PinReport, PinRequest, PlacementReport, ReadOnlyTicket, ReplicaReport, RepoSizeReport,
+    ResolveRequest, RestoreRequest, RetentionReport, RetentionRequest, SecretText, SyncRequest,
+    TagsRequest, TokenRequest, TokenResponse, TransferSource, TransferStatus, UrlRequest,
+    VolumeGcReport, VolumeScrubReport, VolumeStatus, VolumeSummary,
 };
 use crate::gateways::http::{BulkConnectionHandler, NodeEndpoints};
 use crate::peers::{self, MemberState, PeerNetwork, PeersError};
@@ -125,7 +125,9 @@ impl NodeInner {
             .ok_or_else(|| CommandError::failed("the node is still starting"))
     }
 
-    fn volume_status(&self, v: &Volume) -> VolumeStatus {
+    fn volume_status(&self, v: &Volume, warnings: &mut Vec<String>) -> VolumeStatus {
+        let (local, local_warnings) = super::local_paths::summarize(v);
+        warnings.extend(local_warnings);
         let view = v.view();
         let behind = lock(&self.behind);
         let behind = behind.get(v.name()).copied().unwrap_or(0) as u64;
@@ -145,6 +147,7 @@ impl NodeInner {
                 .collect(),
             dirty: v.dirty() as u64,
             behind,
+            local,
             journal: match v.journal().poisoned() {
                 None => "ok".to_owned(),
                 Some(why) => format!("poisoned: {why}"),
@@ -221,8 +224,10 @@ impl NodeInner {
         warnings.extend(self.refusal_warnings());
         warnings.extend(self.read_only_warnings());
         warnings.extend(self.events.failure());
+        let mut volumes = Vec::new();
         for volume in self.all_volumes() {
             warnings.extend(self.attribute_warnings(&volume));
+            volumes.push(self.volume_status(&volume, &mut warnings));
         }
         let mounts = lock(&self.mounts);
         NodeStatus {
@@ -253,11 +258,7 @@ impl NodeInner {
                     read_only: m.is_read_only(),
                 })
                 .collect(),
-            volumes: self
-                .all_volumes()
-                .iter()
-                .map(|v| self.volume_status(v))
-                .collect(),
+            volumes,
             transfer: self.transfer_status(),
         }
     }
@@ -507,6 +508,10 @@ impl ControlApi for NodeHandlers {
             out.push(self.0.blocking(compact).await?);
         }
         Ok(out)
+    }
+
+    async fn ignored(&self, request: IgnoreRequest) -> CommandResult<IgnoreReport> {
+        self.0.blocking(move |n| n.ignored(request)).await
     }
 
     async fn retention(&self, request: RetentionRequest) -> CommandResult<RetentionReport> {

@@ -80,6 +80,14 @@ impl NodeInner {
     /// See [`crate::control::node::ControlApi::whereabouts`].
     pub(super) async fn whereabouts(&self, what: PathRequest) -> CommandResult<PlacementReport> {
         let v = self.require_volume(what.volume)?;
+        let (volume, path) = (v.clone(), what.path.clone());
+        let local = self.blocking(move |_| super::local_paths::local_ancestor(&volume, &path));
+        if let Some(local) = local.await? {
+            return Ok(PlacementReport {
+                local: Some(local),
+                ..PlacementReport::default()
+            });
+        }
         let volume = v.clone();
         let (files, more) = self
             .blocking(move |n| {

@@ -80,7 +80,7 @@ fn copy_range(bytes: &[u8], at: u64, len: u32) -> Vec<u8> {
     bytes.get(at..end).unwrap_or_default().to_vec()
 }
 
-pub(super) fn read_at(file: &File, at: u64, len: u64) -> VolumeResult<Vec<u8>> {
+pub(crate) fn read_at(file: &File, at: u64, len: u64) -> VolumeResult<Vec<u8>> {
     let mut buf = vec![0; usize::try_from(len).map_err(std::io::Error::other)?];
     let mut done = 0;
     while let Some(unfilled) = buf.get_mut(done..)

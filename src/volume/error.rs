@@ -56,6 +56,12 @@ pub enum VolumeError {
     /// The operation is not supported.
     #[error("not supported: {0}")]
     Unsupported(&'static str),
+    /// The operation would move or link an entry between local and replicated paths.
+    #[error("one path stays on this node and the other is replicated")]
+    CrossesLocalBorder,
+    /// An operation on a local path failed. The calling program gets the same errno.
+    #[error("local path: {0}")]
+    Local(#[source] std::io::Error),
     /// The file name is invalid.
     #[error(transparent)]
     Name(#[from] InvalidName),

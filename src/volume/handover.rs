@@ -112,6 +112,7 @@ impl Volume {
     /// # Errors
     /// Fails if the commit or the write fails. The volume then keeps running.
     pub fn freeze(&self) -> VolumeResult<FrozenVolume> {
+        self.local.hand_over()?;
         let (result_tx, result_rx) = sync_channel(1);
         let (thaws, frozen) = sync_channel::<()>(0);
         self.queue_on_worker(move |w| w.freeze(&result_tx, &frozen))?;

@@ -52,6 +52,9 @@ pub struct PlacementReport {
     pub more: u64,
     /// The names of unreachable members.
     pub silent: Vec<String>,
+    /// If the path stays on this node: the topmost local path that contains the path.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub local: Option<VolumePath>,
 }
 
 /// The placement of a large file.

@@ -1,0 +1,273 @@
+//! Decides whether a name is local or replicated, and changes local names.
+//!
+//! A name is local if its directory is local, if a local entry has the name already, or if the name
+//! is new and a `.cellfsignore` matches. An entry never changes sides: an operation that would need
+//! that fails with `EXDEV`, as between two disks.
+//!
+//! Invariant: a local entry hides a replicated entry of the same name. Threads: any.
+
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::DirEntryExt;
+
+use rustix::fs::RenameFlags;
+
+use super::dir::cookie;
+use super::local_files::{kind_of, to_inode_stat};
+use super::{CallerCredentials, FsResult, InodeStat, ReaddirEntry, VolumeFs};
+use crate::base::name::EntryName;
+use crate::record::model::FileKind;
+use crate::volume::error::VolumeError;
+use crate::volume::inode::InodeNumber;
+use crate::volume::inode_table::CacheInvalidation;
+use crate::volume::local::{
+    LocalName, LocalParent, NewLocalEntry, is_local_inode, local_error, local_inode_number,
+};
+
+const SET_GROUP: u32 = 0o2000;
+
+/// A directory as the kernel knows it, and a name.
+type FolderName<'a> = (InodeNumber, &'a EntryName);
+
+impl VolumeFs {
+    /// Returns the stored directories that hold the local entries of a directory.
+    pub(super) fn local_parents(&self, dir: InodeNumber) -> Vec<LocalParent> {
+        let local = self.volume.local();
+        if is_local_inode(dir) {
+            return vec![LocalParent::Local(dir)];
+        }
+        if local.is_empty() {
+            return Vec::new();
+        }
+        let table = self.volume.lock();
+        let inode = table.inodes.get(&dir);
+        inode.map_or_else(Vec::new, |it| local.parents_among(&it.shown.dirs))
+    }
+
+    /// Returns the local form of a name in a local directory, or of an existing local entry.
+    pub(super) fn local_name(&self, (dir, name): FolderName<'_>) -> FsResult<Option<LocalName>> {
+        for parent in self.local_parents(dir) {
+            let name = name.clone();
+            let name = LocalName { parent, name };
+            if is_local_inode(dir) || self.volume.local().peek(&name)?.is_some() {
+                return Ok(Some(name));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Like [`Self::local_name`], and also returns a name that a `.cellfsignore` matches.
+    fn ignored_name(&self, at: FolderName<'_>, is_dir: bool) -> FsResult<Option<LocalName>> {
+        let (dir, name) = at;
+        if let Some(name) = self.local_name(at)? {
+            return Ok(Some(name));
+        }
+        if !self.volume.ignores(dir, name, is_dir)? {
+            return Ok(None);
+        }
+        let table = self.volume.lock();
+        let inode = table.inode(dir).ok().filter(|it| !it.removed);
+        let parent = LocalParent::Replicated(inode.ok_or(VolumeError::NotFound)?.id());
+        let name = name.clone();
+        Ok(Some(LocalName { parent, name }))
+    }
+
+    /// Returns the kind of the replicated entry at a name, even if a local entry hides that entry.
+    fn replicated_kind(&self, (dir, name): FolderName<'_>) -> FsResult<Option<FileKind>> {
+        if is_local_inode(dir) {
+            return Ok(None);
+        }
+        let mut table = self.volume.lock();
+        let Some(ino) = table.child(self.volume.cx(), dir, name)? else {
+            return Ok(None);
+        };
+        let kind = table.inode(ino)?.kind;
+        table.drop_if_idle(ino);
+        Ok(Some(kind))
+    }
+
+    /// Tells the mounts that a local name has changed.
+    fn announce_local_change(&self, at: FolderName<'_>, inodes: &[Option<InodeNumber>]) {
+        let (dir, name) = (at.0, at.1.clone());
+        let mut stale = vec![CacheInvalidation::Content { ino: dir }];
+        stale.extend((inodes.iter().flatten()).map(|&ino| CacheInvalidation::Attr { ino }));
+        stale.push(CacheInvalidation::Entry { dir, name });
+        self.volume.invalidate_mounts(Some(self.mount), stale);
+    }
+
+    /// Makes this mount look again at a name that a local entry has left.
+    fn reveal_hidden_entry(&self, at: FolderName<'_>) {
+        if self.replicated_kind(at).is_ok_and(|kind| kind.is_some()) {
+            let (dir, name) = (at.0, at.1.clone());
+            let listing = CacheInvalidation::Content { ino: dir };
+            (self.volume)
+                .invalidate_mounts(None, vec![CacheInvalidation::Entry { dir, name }, listing]);
+        }
+    }
+
+    /// Looks up a name among the local entries of a directory.
+    pub(super) fn local_lookup(
+        &self,
+        dir: InodeNumber,
+        name: &[u8],
+    ) -> FsResult<Option<InodeStat>> {
+        for parent in self.local_parents(dir) {
+            let name = EntryName::new(name)?;
+            if let Some(stat) = self.volume.local().lookup(&LocalName { parent, name })? {
+                return Ok(Some(to_inode_stat(&stat)));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Puts the local entries of a directory into its listing.
+    pub(super) fn add_local_entries(
+        &self,
+        dir: InodeNumber,
+        entries: &mut Vec<ReaddirEntry>,
+    ) -> FsResult<()> {
+        let mut all = Vec::new();
+        for parent in self.local_parents(dir) {
+            for entry in self.volume.local().read_dir(parent)?.into_iter().flatten() {
+                let entry = entry.map_err(local_error)?;
+                let name = EntryName::new(entry.file_name().as_bytes())?;
+                all.push(ReaddirEntry {
+                    cookie: cookie(&name),
+                    ino: local_inode_number(entry.ino()),
+                    kind: kind_of(entry.file_type().map_err(local_error)?, 0),
+                    name,
+                });
+            }
+        }
+        if !all.is_empty() {
+            // The sort is stable, so of two equal names the local one stays.
+            all.append(entries);
+            all.sort_by_key(|entry| entry.cookie);
+            all.dedup_by(|later, earlier| later.name == earlier.name);
+            *entries = all;
+        }
+        Ok(())
+    }
+
+    /// Creates an entry if its name is local. Returns `None` for a name to replicate.
+    pub(super) fn local_create(
+        &self,
+        at: FolderName<'_>,
+        (kind, mode, target): (FileKind, u32, &[u8]),
+        caller: CallerCredentials,
+        open: bool,
+    ) -> FsResult<Option<InodeStat>> {
+        let Some(name) = self.ignored_name(at, kind == FileKind::Dir)? else {
+            return Ok(None);
+        };
+        if self.replicated_kind(at)?.is_some() {
+            return Err(VolumeError::Exists);
+        }
+        let mut new = NewLocalEntry {
+            kind,
+            mode: mode & 0o7777 & !caller.umask,
+            owner: (caller.uid, caller.gid),
+            target,
+            open,
+        };
+        let parent = self.getattr(at.0)?;
+        if parent.attr.mode & SET_GROUP != 0 {
+            new.owner.1 = parent.gid;
+            new.mode |= if kind == FileKind::Dir { SET_GROUP } else { 0 };
+        }
+        let stat = self.volume.local().create(&name, &new)?;
+        self.announce_local_change(at, &[]);
+        Ok(Some(to_inode_stat(&stat)))
+    }
+
+    /// Adds a hard link if the file is local. Returns `None` for a link between replicated names.
+    pub(super) fn local_link(
+        &self,
+        ino: InodeNumber,
+        at: FolderName<'_>,
+    ) -> FsResult<Option<InodeStat>> {
+        if !is_local_inode(ino) {
+            return match self.local_name(at)? {
+                Some(_) => Err(VolumeError::CrossesLocalBorder),
+                None => Ok(None),
+            };
+        }
+        let name = self.ignored_name(at, false)?;
+        let name = name.ok_or(VolumeError::CrossesLocalBorder)?;
+        if self.replicated_kind(at)?.is_some() {
+            return Err(VolumeError::Exists);
+        }
+        let stat = self.volume.local().link(ino, &name)?;
+        self.announce_local_change(at, &[Some(ino)]);
+        Ok(Some(to_inode_stat(&stat)))
+    }
+
+    /// Removes an entry if it is local. Returns `false` if the name is replicated.
+    pub(super) fn local_remove(&self, at: FolderName<'_>, is_dir: bool) -> FsResult<bool> {
+        let Some(name) = self.local_name(at)? else {
+            self.check_no_local_entries(at)?;
+            return Ok(false);
+        };
+        let removed = self.volume.local().remove(&name, is_dir)?;
+        self.announce_local_change(at, &[removed]);
+        self.reveal_hidden_entry(at);
+        Ok(true)
+    }
+
+    /// Fails if the name is a replicated directory with local entries.
+    fn check_no_local_entries(&self, (dir, name): FolderName<'_>) -> FsResult<()> {
+        if self.volume.local().is_empty() {
+            return Ok(());
+        }
+        let ino = self.volume.lock().child(self.volume.cx(), dir, name)?;
+        for parent in ino.map(|ino| self.local_parents(ino)).unwrap_or_default() {
+            let listing = self.volume.local().read_dir(parent)?;
+            if listing.is_some_and(|mut entries| entries.next().is_some()) {
+                return Err(VolumeError::NotEmpty);
+            }
+        }
+        Ok(())
+    }
+
+    /// Renames an entry if it is local. Returns `false` for a rename between replicated names.
+    pub(super) fn local_rename(
+        &self,
+        from: FolderName<'_>,
+        to: FolderName<'_>,
+        flags: RenameFlags,
+    ) -> FsResult<bool> {
+        let Some(source) = self.local_name(from)? else {
+            // A replicated entry stays replicated under an ignored name. cargo, for example, makes
+            // `target` by renaming a temporary directory, and cannot handle `EXDEV`.
+            if self.local_name(to)?.is_some() {
+                return Err(VolumeError::CrossesLocalBorder);
+            }
+            if flags.is_empty() && from != to {
+                self.check_no_local_entries(to)?;
+            }
+            return Ok(false);
+        };
+        let local = self.volume.local();
+        let is_dir = local.peek(&source)?.ok_or(VolumeError::NotFound)?.is_dir();
+        let target = self.ignored_name(to, is_dir)?;
+        let target = target.ok_or(VolumeError::CrossesLocalBorder)?;
+        let replaced = match self.replicated_kind(to)? {
+            Some(_) if local.peek(&target)?.is_some() => None,
+            Some(_) if flags == RenameFlags::NOREPLACE => return Err(VolumeError::Exists),
+            Some(kind) if is_dir || kind == FileKind::Dir || !flags.is_empty() => {
+                return Err(VolumeError::CrossesLocalBorder);
+            }
+            replaced => replaced,
+        };
+        let inodes = local.rename(&source, &target, flags)?;
+        // The local entry hides the replicated file already, so the rename is complete either way.
+        if replaced.is_some()
+            && let Err(error) = self.table_remove(to.0, to.1.clone(), false)
+        {
+            tracing::warn!(%error, "cannot remove a file that a local file has replaced");
+        }
+        self.announce_local_change(from, &inodes);
+        self.announce_local_change(to, &[]);
+        self.reveal_hidden_entry(from);
+        Ok(true)
+    }
+}

@@ -1,0 +1,367 @@
+//! Stores the paths that stay on this node, as plain files below `local/` in the volume's directory.
+//!
+//! A local entry of a replicated directory is `local/DIRECTORY-ID/NAME`, so the entry follows every
+//! rename of that directory. Everything below a local directory is local too. No local path reaches
+//! the journal or a commit.
+//!
+//! Invariants: only this module changes the stored tree, and only under its lock. A path built from
+//! the table therefore leads through directories alone, never through a symbolic link. An open file
+//! always has a path: after its last name is removed, the file is linked into `local/unlinked/`.
+//! Threads: any. The lock is not held for reads, writes or syncs.
+
+mod files;
+mod names;
+mod report;
+
+use std::collections::{HashMap, HashSet};
+use std::ffi::OsStr;
+use std::fs::{self, File, Metadata};
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, RwLock};
+
+use serde::{Deserialize, Serialize};
+
+pub use self::names::NewLocalEntry;
+pub use self::report::LocalEntry;
+use super::error::VolumeError;
+use super::inode::InodeNumber;
+use super::{Volume, VolumeResult};
+use crate::base::id::FileId;
+use crate::base::name::EntryName;
+use crate::base::sync::{lock, read_lock};
+
+/// The three top bits, set together only in the numbers of local inodes.
+const RANGE: InodeNumber = 7 << 61;
+/// Marks a number that is not derived from the number of the stored file.
+const ALIAS: InodeNumber = 1 << 60;
+const UNLINKED_DIR: &str = "unlinked";
+/// The table for the next process, during a restart.
+const HANDOVER_FILE: &str = "handed";
+
+/// Returns whether an inode number belongs to a local path.
+#[must_use]
+pub fn is_local_inode(ino: InodeNumber) -> bool {
+    ino & RANGE == RANGE
+}
+
+/// Returns the usual number of the local inode for a stored file.
+#[must_use]
+pub fn local_inode_number(stored_ino: u64) -> InodeNumber {
+    RANGE | stored_ino & (ALIAS - 1)
+}
+
+/// A directory that can hold local entries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LocalParent {
+    /// A replicated directory.
+    Replicated(FileId),
+    /// A local directory.
+    Local(InodeNumber),
+}
+
+/// The name of a local entry.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LocalName {
+    /// The directory.
+    pub parent: LocalParent,
+    /// The name in the directory.
+    pub name: EntryName,
+}
+
+/// The attributes of a local inode.
+#[derive(Clone, Debug)]
+pub struct LocalStat {
+    /// The number that the kernel knows.
+    pub ino: InodeNumber,
+    /// The attributes of the stored file.
+    pub metadata: Metadata,
+    /// The number of names in the folder.
+    pub nlink: u64,
+}
+
+/// A local file that the kernel knows.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct LocalInode {
+    stored_ino: u64,
+    /// The names that the kernel has looked up.
+    names: Vec<LocalName>,
+    /// The kernel's references, summed over the mounts.
+    lookups: u64,
+    opens: u32,
+    /// The file has a link in [`UNLINKED_DIR`].
+    is_parked: bool,
+    #[serde(skip)]
+    reader: Option<Arc<File>>,
+    #[serde(skip)]
+    writer: Option<Arc<File>>,
+    /// The attributes at the removal of the last known name.
+    #[serde(skip)]
+    last_metadata: Option<Box<Metadata>>,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct LocalInodeTable {
+    inodes: HashMap<InodeNumber, LocalInode>,
+    /// The inodes of the stored files that still exist.
+    by_stored_ino: HashMap<u64, InodeNumber>,
+    aliases: u64,
+}
+
+/// The local paths of a volume. See the module documentation.
+#[derive(Debug)]
+pub struct LocalTree {
+    root: PathBuf,
+    table: Mutex<LocalInodeTable>,
+    /// The replicated directories that have local entries. Taken after any other lock.
+    parents: RwLock<HashSet<FileId>>,
+}
+
+/// Passes an error of the stored tree on to the calling program.
+pub(crate) fn local_error(error: impl Into<io::Error>) -> VolumeError {
+    let error = error.into();
+    match error.kind() {
+        io::ErrorKind::AlreadyExists => VolumeError::Exists,
+        _ => VolumeError::Local(error),
+    }
+}
+
+fn parse_directory_id(name: &OsStr) -> Option<FileId> {
+    let (branch, n) = name.to_str()?.split_once('.')?;
+    Some(FileId {
+        branch: u64::from_str_radix(branch, 16).ok()?,
+        n: u64::from_str_radix(n, 16).ok()?,
+    })
+}
+
+/// Turns "not found" into `None`.
+fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+impl LocalInodeTable {
+    fn inode_mut(&mut self, ino: InodeNumber) -> VolumeResult<&mut LocalInode> {
+        self.inodes.get_mut(&ino).ok_or(VolumeError::Stale)
+    }
+
+    /// Counts a kernel reference to the file at `name`.
+    fn add_lookup(&mut self, name: &LocalName, metadata: Metadata) -> LocalStat {
+        let ino = *self.by_stored_ino.entry(metadata.ino()).or_insert_with(|| {
+            // The disk reuses the number of a removed file before the kernel has forgotten it.
+            let usual = local_inode_number(metadata.ino());
+            if !self.inodes.contains_key(&usual) {
+                return usual;
+            }
+            self.aliases += 1;
+            RANGE | ALIAS | self.aliases
+        });
+        let inode = self.inodes.entry(ino).or_default();
+        inode.stored_ino = metadata.ino();
+        inode.lookups += 1;
+        if !inode.names.contains(name) {
+            inode.names.push(name.clone());
+        }
+        LocalStat {
+            ino,
+            nlink: metadata.nlink().saturating_sub(inode.is_parked.into()),
+            metadata,
+        }
+    }
+
+    fn remove_if_unused(&mut self, ino: InodeNumber) {
+        let unused = (self.inodes.get(&ino)).filter(|it| it.lookups == 0 && it.opens == 0);
+        if let Some(stored_ino) = unused.map(|it| it.stored_ino) {
+            self.inodes.remove(&ino);
+            if self.by_stored_ino.get(&stored_ino) == Some(&ino) {
+                self.by_stored_ino.remove(&stored_ino);
+            }
+        }
+    }
+}
+
+impl LocalTree {
+    /// Opens the tree at `root`, which need not exist. After a handover the kernel still knows the
+    /// inodes of the previous process.
+    pub(super) fn open(root: PathBuf, is_handover: bool) -> io::Result<Self> {
+        let (mut parents, mut table) = (HashSet::new(), None);
+        if let Some(entries) = if_present(fs::read_dir(&root))? {
+            for entry in entries {
+                parents.extend(parse_directory_id(&entry?.file_name()));
+            }
+            let handed = if_present(fs::read(root.join(HANDOVER_FILE)))?;
+            table = (handed.filter(|_| is_handover)).and_then(|it| postcard::from_bytes(&it).ok());
+            if_present(fs::remove_file(root.join(HANDOVER_FILE)))?;
+            if table.is_none() {
+                if_present(fs::remove_dir_all(root.join(UNLINKED_DIR)))?;
+            }
+        }
+        Ok(Self {
+            root,
+            table: Mutex::new(table.unwrap_or_default()),
+            parents: RwLock::new(parents),
+        })
+    }
+
+    /// Writes the table for the next process. No mount may serve a request afterwards.
+    pub(super) fn hand_over(&self) -> io::Result<()> {
+        let (table, path) = (lock(&self.table), self.root.join(HANDOVER_FILE));
+        if table.inodes.is_empty() {
+            return if_present(fs::remove_file(path)).map(drop);
+        }
+        fs::write(
+            path,
+            postcard::to_stdvec(&*table).map_err(io::Error::other)?,
+        )
+    }
+
+    /// Returns whether the volume has no local path.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        read_lock(&self.parents).is_empty()
+    }
+
+    /// Returns those of a replicated directory's ids under which local entries are stored.
+    #[must_use]
+    pub fn parents_among(&self, ids: &[FileId]) -> Vec<LocalParent> {
+        let parents = read_lock(&self.parents);
+        let found = ids.iter().filter(|id| parents.contains(id));
+        found.map(|id| LocalParent::Replicated(*id)).collect()
+    }
+
+    fn parked_path(&self, ino: InodeNumber) -> PathBuf {
+        self.root.join(UNLINKED_DIR).join(format!("{ino:x}"))
+    }
+
+    fn parent_path(&self, table: &LocalInodeTable, parent: LocalParent) -> VolumeResult<PathBuf> {
+        let (mut names, mut at) = (Vec::new(), parent);
+        let id = loop {
+            match at {
+                LocalParent::Replicated(id) => break id,
+                LocalParent::Local(ino) => {
+                    let inode = table.inodes.get(&ino).ok_or(VolumeError::Stale)?;
+                    let name = inode.names.first().ok_or(VolumeError::NotFound)?;
+                    names.push(OsStr::from_bytes(name.name.as_bytes()));
+                    at = name.parent;
+                }
+            }
+        };
+        let mut path = self.root.join(id.to_string());
+        path.extend(names.into_iter().rev());
+        Ok(path)
+    }
+
+    fn name_path(&self, table: &LocalInodeTable, name: &LocalName) -> VolumeResult<PathBuf> {
+        let mut path = self.parent_path(table, name.parent)?;
+        path.push(OsStr::from_bytes(name.name.as_bytes()));
+        Ok(path)
+    }
+
+    /// Fails with `Stale` for an inode without a path, so that the kernel repeats its lookup.
+    fn inode_path(&self, table: &LocalInodeTable, ino: InodeNumber) -> VolumeResult<PathBuf> {
+        let inode = table.inodes.get(&ino).ok_or(VolumeError::Stale)?;
+        if inode.is_parked {
+            return Ok(self.parked_path(ino));
+        }
+        // The kernel may have forgotten the directory of one of several hard links.
+        let mut paths = inode.names.iter().map(|name| self.name_path(table, name));
+        paths.find_map(Result::ok).ok_or(VolumeError::Stale)
+    }
+
+    /// Runs `work` on the path of an inode while no name can change.
+    ///
+    /// # Errors
+    /// Fails for an inode without a name, or if `work` fails.
+    pub fn with_path<T>(
+        &self,
+        ino: InodeNumber,
+        work: impl FnOnce(&Path) -> io::Result<T>,
+    ) -> VolumeResult<T> {
+        let table = lock(&self.table);
+        work(&self.inode_path(&table, ino)?).map_err(local_error)
+    }
+
+    /// Returns the attributes at a name without counting a reference.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn peek(&self, name: &LocalName) -> VolumeResult<Option<Metadata>> {
+        let table = lock(&self.table);
+        if_present(fs::symlink_metadata(self.name_path(&table, name)?)).map_err(local_error)
+    }
+
+    /// Looks up a name, and counts a kernel reference.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn lookup(&self, name: &LocalName) -> VolumeResult<Option<LocalStat>> {
+        let mut table = lock(&self.table);
+        let found = if_present(fs::symlink_metadata(self.name_path(&table, name)?));
+        Ok((found.map_err(local_error)?).map(|metadata| table.add_lookup(name, metadata)))
+    }
+
+    /// Drops `n` kernel references.
+    pub fn forget(&self, ino: InodeNumber, n: u64) {
+        let mut table = lock(&self.table);
+        if let Some(inode) = table.inodes.get_mut(&ino) {
+            inode.lookups = inode.lookups.saturating_sub(n);
+            table.remove_if_unused(ino);
+        }
+    }
+
+    /// Returns the attributes of an inode.
+    ///
+    /// # Errors
+    /// Fails for an unknown inode, or on an I/O error.
+    pub fn stat(&self, ino: InodeNumber) -> VolumeResult<LocalStat> {
+        let table = lock(&self.table);
+        let inode = table.inodes.get(&ino).ok_or(VolumeError::Stale)?;
+        let metadata = match inode.reader.as_ref().or(inode.writer.as_ref()) {
+            Some(file) => file.metadata(),
+            None => match (self.inode_path(&table, ino), &inode.last_metadata) {
+                (Ok(path), _) => fs::symlink_metadata(path),
+                (Err(error), None) => return Err(error),
+                (Err(_), Some(last)) => {
+                    return Ok(LocalStat {
+                        ino,
+                        nlink: if last.is_dir() { 0 } else { last.nlink() - 1 },
+                        metadata: last.as_ref().clone(),
+                    });
+                }
+            },
+        };
+        let metadata = metadata.map_err(local_error)?;
+        Ok(LocalStat {
+            ino,
+            nlink: metadata.nlink().saturating_sub(inode.is_parked.into()),
+            metadata,
+        })
+    }
+
+    /// Returns the directory that holds an inode.
+    #[must_use]
+    pub fn parent_of(&self, ino: InodeNumber) -> Option<LocalParent> {
+        Some(lock(&self.table).inodes.get(&ino)?.names.first()?.parent)
+    }
+
+    /// Opens a directory of the stored tree for listing. Returns `None` if it has no entries.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn read_dir(&self, dir: LocalParent) -> VolumeResult<Option<fs::ReadDir>> {
+        let table = lock(&self.table);
+        if_present(fs::read_dir(self.parent_path(&table, dir)?)).map_err(local_error)
+    }
+}
+
+impl Volume {
+    /// Returns the paths that stay on this node.
+    #[must_use]
+    pub fn local(&self) -> &LocalTree {
+        &self.local
+    }
+}

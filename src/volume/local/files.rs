@@ -1,0 +1,125 @@
+//! Opens and closes local files.
+//!
+//! All handles of an inode share one descriptor for reading and one for writing. The descriptors
+//! open on demand, so a restart needs to pass none. Threads: any.
+
+use std::fs::{self, File};
+use std::os::unix::fs::MetadataExt;
+use std::sync::Arc;
+
+use rustix::fs::{Mode, OFlags};
+
+use super::{LocalInodeTable, LocalParent, LocalTree, if_present, local_error};
+use crate::base::sync::lock;
+use crate::volume::VolumeResult;
+use crate::volume::inode::InodeNumber;
+
+impl LocalTree {
+    /// Counts an open handle, and returns the descriptor for the handle.
+    ///
+    /// # Errors
+    /// Fails for an inode without a name, or on an I/O error.
+    pub fn open_handle(&self, ino: InodeNumber, write: bool) -> VolumeResult<Arc<File>> {
+        let mut table = lock(&self.table);
+        let file = self.descriptor(&mut table, ino, write)?;
+        let inode = table.inode_mut(ino)?;
+        inode.opens += 1;
+        *(if write {
+            &mut inode.writer
+        } else {
+            &mut inode.reader
+        }) = Some(file.clone());
+        Ok(file)
+    }
+
+    /// Returns a descriptor of a regular file.
+    ///
+    /// # Errors
+    /// See [`Self::open_handle`].
+    pub fn file(&self, ino: InodeNumber, write: bool) -> VolumeResult<Arc<File>> {
+        self.descriptor(&mut lock(&self.table), ino, write)
+    }
+
+    fn descriptor(
+        &self,
+        table: &mut LocalInodeTable,
+        ino: InodeNumber,
+        write: bool,
+    ) -> VolumeResult<Arc<File>> {
+        let inode = table.inode_mut(ino)?;
+        if let Some(file) = if write { &inode.writer } else { &inode.reader } {
+            return Ok(file.clone());
+        }
+        let access = if write {
+            OFlags::WRONLY
+        } else {
+            OFlags::RDONLY
+        };
+        let flags = access | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let opened = rustix::fs::open(self.inode_path(table, ino)?, flags, Mode::empty());
+        let file = Arc::new(File::from(opened.map_err(local_error)?));
+        let inode = table.inode_mut(ino)?;
+        if inode.opens > 0 {
+            *(if write {
+                &mut inode.writer
+            } else {
+                &mut inode.reader
+            }) = Some(file.clone());
+        }
+        Ok(file)
+    }
+
+    /// Ends a handle. The last handle of a file without names deletes the file.
+    pub fn release_handle(&self, ino: InodeNumber) {
+        let mut table = lock(&self.table);
+        let Some(inode) = table.inodes.get_mut(&ino) else {
+            return;
+        };
+        inode.opens = inode.opens.saturating_sub(1);
+        if inode.opens > 0 {
+            return;
+        }
+        // Closing can free a large file, which must not happen under the lock.
+        let descriptors = (inode.reader.take(), inode.writer.take());
+        if std::mem::take(&mut inode.is_parked) {
+            let (path, stored_ino) = (self.parked_path(ino), inode.stored_ino);
+            let unlinked = fs::symlink_metadata(&path)
+                .and_then(|metadata| fs::remove_file(&path).map(|()| metadata.nlink()));
+            match unlinked {
+                Ok(1) => drop(table.by_stored_ino.remove(&stored_ino)),
+                Ok(_) => {}
+                Err(error) => {
+                    tracing::warn!(path = %path.display(), %error, "cannot delete a file");
+                }
+            }
+        }
+        table.remove_if_unused(ino);
+        drop(table);
+        drop(descriptors);
+    }
+
+    /// Makes an open file durable.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn sync_file(&self, ino: InodeNumber) -> VolumeResult<()> {
+        let file = self.file(ino, true).or_else(|_| self.file(ino, false))?;
+        file.sync_all().map_err(local_error)
+    }
+
+    /// Makes the local entries of a directory durable.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn sync_dir(&self, dir: LocalParent) -> VolumeResult<()> {
+        let opened = {
+            let table = lock(&self.table);
+            [self.parent_path(&table, dir)?, self.root.clone()].map(File::open)
+        };
+        for dir in opened {
+            let synced = if_present(dir.and_then(|dir| dir.sync_all()));
+            synced.map_err(local_error)?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,237 @@
+//! Creates, removes and renames local entries.
+//!
+//! Invariant: the table changes only after the stored tree has changed. Threads: any.
+
+use std::fs::{self, File, Metadata, Permissions};
+use std::io;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown};
+use std::path::Path;
+use std::sync::Arc;
+
+use rustix::fs::{CWD, FileType, Mode, OFlags, RenameFlags};
+
+use super::{
+    LocalInodeTable, LocalName, LocalParent, LocalStat, LocalTree, UNLINKED_DIR, if_present,
+    local_error,
+};
+use crate::base::durable;
+use crate::base::sync::{lock, write_lock};
+use crate::record::model::FileKind;
+use crate::volume::VolumeResult;
+use crate::volume::inode::InodeNumber;
+
+/// What to create.
+#[derive(Clone, Copy, Debug)]
+pub struct NewLocalEntry<'a> {
+    /// The type.
+    pub kind: FileKind,
+    /// The permission bits, after the umask.
+    pub mode: u32,
+    /// The owner and the group.
+    pub owner: (u32, u32),
+    /// The target of a symbolic link.
+    pub target: &'a [u8],
+    /// Whether a regular file counts as open afterwards.
+    pub open: bool,
+}
+
+impl NewLocalEntry<'_> {
+    /// Creates the entry, and returns a regular file open.
+    fn create_at(&self, path: &Path) -> io::Result<Option<File>> {
+        // Set-id bits must wait until the entry has its owner.
+        let mode = Mode::from_raw_mode(self.mode & 0o777);
+        // The kernel's 32-bit device numbers are valid in the C library's encoding too.
+        let special = |kind, device: u32| rustix::fs::mknodat(CWD, path, kind, mode, device.into());
+        match self.kind {
+            FileKind::Dir => rustix::fs::mkdir(path, mode)?,
+            FileKind::Symlink => rustix::fs::symlink(self.target, path)?,
+            FileKind::Fifo => special(FileType::Fifo, 0)?,
+            FileKind::Socket => special(FileType::Socket, 0)?,
+            FileKind::CharDevice(device) => special(FileType::CharacterDevice, device)?,
+            FileKind::BlockDevice(device) => special(FileType::BlockDevice, device)?,
+            _ => {
+                let flags = OFlags::CREATE | OFlags::EXCL | OFlags::RDWR | OFlags::CLOEXEC;
+                return Ok(Some(rustix::fs::open(path, flags, mode)?.into()));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Replaces the node's own owner and umask with those of the caller.
+    fn set_permissions(&self, path: &Path) -> io::Result<Metadata> {
+        let created = fs::symlink_metadata(path)?;
+        let has_owner = (created.uid(), created.gid()) == self.owner;
+        let has_mode = self.kind == FileKind::Symlink || created.mode() & 0o7777 == self.mode;
+        if has_owner && has_mode {
+            return Ok(created);
+        }
+        if !has_owner {
+            lchown(path, Some(self.owner.0), Some(self.owner.1))?;
+        }
+        if !has_mode {
+            fs::set_permissions(path, Permissions::from_mode(self.mode))?;
+        }
+        fs::symlink_metadata(path)
+    }
+}
+
+fn remove_entry(path: &Path, is_dir: bool) -> io::Result<()> {
+    match is_dir {
+        true => fs::remove_dir(path),
+        false => fs::remove_file(path),
+    }
+}
+
+impl LocalTree {
+    /// Runs a change that adds an entry to `parent`. Creates the stored form of a replicated parent
+    /// for the change.
+    fn add_entry<T>(
+        &self,
+        parent: LocalParent,
+        change: impl FnOnce() -> VolumeResult<T>,
+    ) -> VolumeResult<T> {
+        if let LocalParent::Replicated(id) = parent {
+            let path = self.root.join(id.to_string());
+            if !path.exists() {
+                durable::create_dirs_with_mode(&self.root, 0o700).map_err(local_error)?;
+                fs::create_dir(path).map_err(local_error)?;
+            }
+            write_lock(&self.parents).insert(id);
+        }
+        change().inspect_err(|_| self.remove_if_empty(parent))
+    }
+
+    /// Removes the stored form of a replicated directory that has no local entries left.
+    fn remove_if_empty(&self, parent: LocalParent) {
+        if let LocalParent::Replicated(id) = parent
+            && if_present(fs::remove_dir(self.root.join(id.to_string()))).is_ok()
+        {
+            write_lock(&self.parents).remove(&id);
+        }
+    }
+
+    /// Creates an entry, and counts a kernel reference.
+    ///
+    /// # Errors
+    /// Fails with `Exists`, or on an I/O error.
+    pub fn create(&self, name: &LocalName, new: &NewLocalEntry<'_>) -> VolumeResult<LocalStat> {
+        let mut table = lock(&self.table);
+        let path = self.name_path(&table, name)?;
+        let (file, metadata) = self.add_entry(name.parent, || {
+            let file = new.create_at(&path).map_err(local_error)?;
+            let metadata = new.set_permissions(&path).inspect_err(|_| {
+                let _first_error_counts = remove_entry(&path, new.kind == FileKind::Dir);
+            });
+            Ok((file, metadata.map_err(local_error)?))
+        })?;
+        // A user may have deleted the earlier file of this number from the state directory.
+        table.by_stored_ino.remove(&metadata.ino());
+        let stat = table.add_lookup(name, metadata);
+        if new.open {
+            let inode = table.inode_mut(stat.ino)?;
+            inode.opens += 1;
+            inode.writer = file.map(Arc::new);
+            inode.reader.clone_from(&inode.writer);
+        }
+        Ok(stat)
+    }
+
+    /// Gives an inode another name, and counts a kernel reference.
+    ///
+    /// # Errors
+    /// Fails with `Exists`, or on an I/O error.
+    pub fn link(&self, ino: InodeNumber, name: &LocalName) -> VolumeResult<LocalStat> {
+        let mut table = lock(&self.table);
+        let (from, to) = (self.inode_path(&table, ino)?, self.name_path(&table, name)?);
+        let link = || fs::hard_link(from, &to).and_then(|()| fs::symlink_metadata(&to));
+        let metadata = self.add_entry(name.parent, || link().map_err(local_error))?;
+        Ok(table.add_lookup(name, metadata))
+    }
+
+    /// Removes a name. Returns the inode, if the kernel knows one.
+    ///
+    /// # Errors
+    /// Fails like `unlink`, or like `rmdir` with `is_dir`.
+    pub fn remove(&self, name: &LocalName, is_dir: bool) -> VolumeResult<Option<InodeNumber>> {
+        let mut table = lock(&self.table);
+        let path = self.name_path(&table, name)?;
+        let metadata = fs::symlink_metadata(&path).map_err(local_error)?;
+        self.park_if_open(&mut table, &path, &metadata);
+        remove_entry(&path, is_dir).map_err(local_error)?;
+        self.remove_if_empty(name.parent);
+        Ok(table.remove_name(name, metadata))
+    }
+
+    /// Renames an entry. Returns the moved and the replaced inode, as far as the kernel knows them.
+    ///
+    /// # Errors
+    /// Fails like `renameat2`.
+    pub fn rename(
+        &self,
+        from: &LocalName,
+        to: &LocalName,
+        flags: RenameFlags,
+    ) -> VolumeResult<[Option<InodeNumber>; 2]> {
+        let mut table = lock(&self.table);
+        let (old, new) = (self.name_path(&table, from)?, self.name_path(&table, to)?);
+        let moved = fs::symlink_metadata(&old).map_err(local_error)?;
+        let target = if_present(fs::symlink_metadata(&new)).map_err(local_error)?;
+        if let Some(target) = target.as_ref().filter(|_| flags.is_empty()) {
+            if target.ino() == moved.ino() {
+                return Ok([None, None]);
+            }
+            self.park_if_open(&mut table, &new, target);
+        }
+        let rename = || rustix::fs::renameat_with(CWD, &old, CWD, &new, flags);
+        self.add_entry(to.parent, || rename().map_err(local_error))?;
+        self.remove_if_empty(from.parent);
+        let target = target.and_then(|target| match flags == RenameFlags::EXCHANGE {
+            true => table.move_name(&target, to, from),
+            false => table.remove_name(to, target),
+        });
+        Ok([table.move_name(&moved, from, to), target])
+    }
+
+    /// Gives an open file a path that outlasts the removal of its name.
+    fn park_if_open(&self, table: &mut LocalInodeTable, path: &Path, metadata: &Metadata) {
+        let Some(&ino) = table.by_stored_ino.get(&metadata.ino()) else {
+            return;
+        };
+        if let Some(inode) = table.inodes.get_mut(&ino)
+            && inode.opens > 0
+            && !inode.is_parked
+        {
+            // A removal must work on a full disk. The open descriptor then has to do.
+            let linked = fs::create_dir_all(self.root.join(UNLINKED_DIR))
+                .and_then(|()| fs::hard_link(path, self.parked_path(ino)));
+            inode.is_parked = linked.is_ok();
+        }
+    }
+}
+
+impl LocalInodeTable {
+    /// `metadata` is from before the removal, and before the file was parked.
+    fn remove_name(&mut self, name: &LocalName, metadata: Metadata) -> Option<InodeNumber> {
+        let ino = *self.by_stored_ino.get(&metadata.ino())?;
+        let inode = self.inodes.get_mut(&ino)?;
+        inode.names.retain(|it| it != name);
+        if metadata.is_dir() || metadata.nlink() == 1 && !inode.is_parked {
+            self.by_stored_ino.remove(&metadata.ino());
+        }
+        inode.last_metadata = Some(Box::new(metadata));
+        Some(ino)
+    }
+
+    fn move_name(
+        &mut self,
+        metadata: &Metadata,
+        from: &LocalName,
+        to: &LocalName,
+    ) -> Option<InodeNumber> {
+        let ino = *self.by_stored_ino.get(&metadata.ino())?;
+        let names = &mut self.inodes.get_mut(&ino)?.names;
+        names.retain(|it| it != from && it != to);
+        names.push(to.clone());
+        Some(ino)
+    }
+}
