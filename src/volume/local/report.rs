@@ -62,7 +62,8 @@ impl Volume {
             let record = table.view.state.record(self.source(&table.view), id);
             record.is_ok_and(|it| it.is_some_and(|it| it.is_visible()))
         };
-        let is_shown = !inode.removed && (inode.is_new || is_committed());
+        let is_on_its_way = inode.is_new || table.committing.contains(&inode.ino);
+        let is_shown = !inode.removed && (is_on_its_way || is_committed());
         is_shown.then(|| VolumePath::from_names(&Self::path_of(&table, inode.ino)))
     }
 }
