@@ -125,3 +125,24 @@ fn an_ordinary_user_mounts_with_nodiratime() {
     let script = format!("cd {dir}; mkdir d; touch -a -d @1000 d; ls d; stat -c %X d");
     assert_eq!(user.sh(&script), "1000\n");
 }
+
+#[test]
+fn the_disk_of_the_state_can_be_unmounted_as_soon_as_umount_returns() {
+    if !harness::fuse() {
+        return;
+    }
+    let lab = TestCluster::new();
+    for round in 0..5 {
+        let name = format!("n{round}");
+        let disk = lab.mount_point(&format!("{name}.state"));
+        run(Command::new("mount")
+            .args(["-t", "tmpfs", "none"])
+            .arg(&disk));
+        let node = lab.node(&name).start();
+        node.cli(&["umount", "--all"]);
+        // The node is a child of this test, so its process stays listed until it is reaped.
+        let stat = fs::read_to_string(format!("/proc/{}/stat", node.pid())).expect("listed");
+        assert!(stat.contains(") Z "), "{stat}");
+        unmount(&disk, UnmountFlags::empty()).expect("the disk is free");
+    }
+}

@@ -5,7 +5,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::mount::{UnmountFlags, unmount};
+use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
 use super::args::UmountArgs;
 use super::paths::{lexical, quoted};
@@ -17,6 +19,11 @@ use crate::control::lock::StateLock;
 
 /// Timeout for the node's shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long the process may take to end, after the node has shut down.
+const EXIT_TIMEOUT: Timespec = Timespec {
+    tv_sec: 5,
+    tv_nsec: 0,
+};
 
 /// Validates a mount point and returns the canonical path. Leaves a dead cellfs mount in place
 /// until replaced, so applications cannot write to the underlying directory.
@@ -59,7 +66,7 @@ pub(super) fn prepare(dir: &Path) -> CommandResult<PathBuf> {
 pub(super) fn umount(args: &UmountArgs) -> CommandResult<()> {
     let state = args.state.dir();
     let Some(dir) = &args.dir else {
-        return stop_node(&state);
+        return stop_node(&state, ControlClient::shutdown);
     };
     let dir = canonical_mount_point(dir);
     let refused = match ControlClient::try_connect(&state)? {
@@ -88,13 +95,31 @@ pub(super) fn umount(args: &UmountArgs) -> CommandResult<()> {
     Ok(())
 }
 
-fn stop_node(state: &Path) -> CommandResult<()> {
-    ControlClient::connect(state)?.shutdown()?;
-    wait_for_node_exit(state)
+/// Makes a request that stops the node, and waits until the node's process has ended.
+pub(super) fn stop_node(
+    state: &Path,
+    request: impl FnOnce(&mut ControlClient) -> CommandResult<()>,
+) -> CommandResult<()> {
+    let mut client = ControlClient::connect(state)?;
+    let pid = StateLock::holder(state).filter(|pid| *pid != std::process::id());
+    let pid = pid.and_then(|pid| Pid::from_raw(pid.try_into().ok()?));
+    let process = pid.and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
+    request(&mut client)?;
+    drop(client);
+    wait_for_lock_release(state)?;
+    // The node's other files, such as its log, keep the disk busy until the process ends. A timeout
+    // is no error, because the id names another process if the node has its own pid namespace.
+    if let Some(process) = process {
+        let _ = poll(
+            &mut [PollFd::new(&process, PollFlags::IN)],
+            Some(&EXIT_TIMEOUT),
+        );
+    }
+    Ok(())
 }
 
 /// Waits until a stopping node has released the state directory, so that a new node can start.
-pub(super) fn wait_for_node_exit(state: &Path) -> CommandResult<()> {
+fn wait_for_lock_release(state: &Path) -> CommandResult<()> {
     let begin = Instant::now();
     while let Some(pid) = StateLock::holder(state) {
         if begin.elapsed() > SHUTDOWN_TIMEOUT {

@@ -4,7 +4,7 @@ use std::io::{self, IsTerminal, Write};
 use std::path::Path;
 
 use super::args::InviteArgs;
-use super::folder::wait_for_node_exit;
+use super::folder::stop_node;
 use super::output::{CommandOutput, sanitize};
 use super::paths::lexical;
 use crate::base::{duration, pasted};
@@ -58,8 +58,7 @@ pub(super) fn leave(state: &Path, mut force: bool) -> CommandResult<()> {
         }
     }
     // A second connection, because the node closes one that stays idle during the question.
-    ControlClient::connect(state)?.leave(force)?;
-    wait_for_node_exit(state)?;
+    stop_node(state, |client| client.leave(force))?;
     if is_last {
         print_note(&format!(
             "the last member left, so the cell has ended. To start a new cell with the same files, \
