@@ -17,6 +17,7 @@ mod faults;
 mod fetches;
 mod gc;
 mod git;
+mod gossip;
 mod harness;
 mod held_open;
 mod history;

@@ -4,6 +4,7 @@
 
 mod bulk_connections;
 mod converge;
+mod detours;
 mod drops;
 mod hour;
 mod levels;

@@ -2,6 +2,7 @@
 # Runs the named benchmarks, by default files, large, derive and growth.
 #
 #   packaging/bench.sh [files] [large] [no-sha] [reader] [derive] [growth] [mount] [big] [http] [ignored]
+#                      [gossip]
 #
 # files   Replicates 5,000 files and small edits with cellfs, an rsync daemon and Syncthing, on
 #         loopback. A tool that is not available is skipped.
@@ -15,6 +16,7 @@
 # big     Creates a million files and a directory of 200,000 on two nodes. Takes minutes and
 #         gigabytes of memory.
 # http    Compares GET and PUT with nginx and its WebDAV module, and times the consistency levels.
+# gossip  Compares the gossip library with chitchat and memberlist. Needs root, and takes 8 minutes.
 # ignored Times npm, cargo and venv in a directory that .cellfsignore keeps local, and on the disk.
 #
 # Method of `mount`: one ext4 image in memory backs all three file systems, so the disk has no
@@ -130,6 +132,12 @@ if wanted ignored; then
     cargo build --release --locked --quiet
     machine
     packaging/bench-ignored.sh "$target/release/cellfs"
+fi
+
+if wanted gossip; then
+    cargo build --release --locked --quiet --manifest-path packaging/gossip-bench/Cargo.toml --target-dir "$target"
+    machine
+    unshare --net sh -c 'ip link set lo up && exec "$0"' "$target/release/gossip-bench"
 fi
 
 if wanted big; then

@@ -7,6 +7,7 @@
 
 mod args;
 mod atomic_file;
+mod eval;
 mod folder;
 mod follow;
 mod history;
@@ -14,8 +15,10 @@ mod hook;
 mod ignore;
 mod import;
 mod keep;
+mod key_values;
 mod logging;
 mod membership;
+mod messages;
 mod mirror;
 mod mount_helper;
 mod mount_point;
@@ -182,6 +185,10 @@ fn run(args: CliArgs, process: ProcessContext<'_>) -> CommandResult<()> {
         CliCommand::Status(a) => show::status(&a.show.state.dir(), a.show.json),
         CliCommand::Members(a) => show::members(&a.state.dir(), a.json),
         CliCommand::Watch(a) => watch::run(&a),
+        CliCommand::Kv(command) => key_values::run(command),
+        CliCommand::Send(a) => messages::send(a),
+        CliCommand::Receive(a) => messages::receive(&a),
+        CliCommand::Eval(command) => eval::run(command),
         CliCommand::Log(a) => history::log(&a),
         CliCommand::Diff(a) => history::diff(&a),
         CliCommand::Restore(a) => history::restore(&a),

@@ -39,18 +39,21 @@ mod fetch;
 mod fetching;
 mod forward;
 mod git_host;
+mod gossip_commands;
 mod handlers;
 mod health;
 mod history;
 mod join;
 mod join_target;
 mod keep;
+mod key_values;
 mod large_file_index;
 mod leave;
 mod lfs_host;
 mod local_paths;
 mod locate;
 mod member_state;
+mod messages;
 mod metrics;
 mod mirrors;
 mod mounts;
@@ -125,6 +128,8 @@ pub(crate) struct NodeInner {
     /// What health checks know of large files that are not on this node.
     copy_survey: health::CopySurvey,
     events: Arc<events::EventService>,
+    messages: messages::MessageService,
+    entry_file_lock: key_values::EntryFileLock,
     clock_skews: Mutex<BTreeMap<NodeId, i64>>,
     /// Large-file indexes per volume, opened on first use.
     large_file_indexes: Mutex<BTreeMap<VolumeName, Arc<large_file_index::LargeFileIndex>>>,

@@ -10,10 +10,11 @@
 //! ticket expiry.
 //!
 //! Tasks, on the caller's tokio runtime: the acceptor, a dialler per member, five tasks per
-//! connection, chitchat and an observer, housekeeping, and the log writer. The tasks end on
-//! [`PeerNetwork::shutdown`] or when [`PeerNetwork`] is dropped.
+//! connection, chitchat and an observer, the router's timer, housekeeping, and the log writer. The
+//! tasks end on [`PeerNetwork::shutdown`] or when [`PeerNetwork`] is dropped.
 
 mod admit;
+mod announce;
 mod bulk_connections;
 mod bulk_dial;
 mod bulk_serve;
@@ -35,18 +36,21 @@ mod hello;
 mod invites;
 mod join;
 mod key;
+mod large_cell;
 mod link;
 mod members;
 mod membership_log;
 mod nodeinfo;
 mod pending;
 mod proxy;
+mod routing;
 mod session;
 mod statement;
 #[cfg(test)]
 mod tests;
 mod ticket;
 mod transport;
+mod tunnel;
 mod verifier;
 mod verifier_sync;
 mod wire;
@@ -73,6 +77,7 @@ use self::statement::{
 };
 use self::ticket::TICKET_NODES_MAX;
 use self::transport::QuicTransport;
+use self::tunnel::TunnelHub;
 use crate::base::clock;
 use crate::base::id::NodeId;
 
@@ -141,6 +146,7 @@ impl PeerNetwork {
         core.spawn(dial::keep_dialling(Arc::clone(&core)));
         core.spawn(gossip_tasks::supervise(Arc::clone(&core)));
         core.spawn(gossip_tasks::observe(Arc::clone(&core)));
+        core.spawn(large_cell::run_timer(Arc::clone(&core)));
         core.spawn(members::run_housekeeping(Arc::clone(&core)));
         Ok((Arc::new(Self { core }), from))
     }
@@ -240,10 +246,16 @@ impl PeerNetwork {
     /// The ALPN name selecting a bulk connection on the TCP port. See [`Self::accept_bulk`].
     pub const BULK_ALPN: &'static [u8] = bulk_connections::ALPN_BULK;
 
-    /// Accepts a bulk connection on the node's TCP port and returns after the TLS handshake. The
-    /// handshake fails unless the client is a connected member.
+    /// Accepts a bulk connection or a tunnel on the node's TCP port, and returns after the TLS
+    /// handshake. Only a connected member gets a bulk connection.
     pub async fn accept_bulk(&self, begun: StartHandshake<TcpStream>) {
-        bulk_serve::accept(&self.core, begun).await;
+        if !TunnelHub::is_wanted(&begun) {
+            return bulk_serve::accept(&self.core, begun).await;
+        }
+        let tunnels = self.core.transport.tunnels();
+        if let Err(error) = tunnels.accept(begun, |node| self.is_member(node)).await {
+            tracing::debug!(%error, "cannot accept a tunnel");
+        }
     }
 
     /// Returns the connected members with round-trip times, nearest first.
@@ -304,6 +316,12 @@ impl PeerNetwork {
     #[must_use]
     pub fn states(&self) -> BTreeMap<NodeId, BTreeMap<String, String>> {
         self.core.gossip.states(self.core.me)
+    }
+
+    /// Returns the last known gossiped state of one member.
+    #[must_use]
+    pub fn state_of(&self, node: NodeId) -> BTreeMap<String, String> {
+        self.core.gossip.state_of(node, self.core.me)
     }
 
     /// Returns one value of another member's last known gossiped state.

@@ -215,6 +215,15 @@ fn observing_examples_run() {
             &["created    notes.txt", "handled version", "data: {"][..],
         ),
         (
+            "gossip.md",
+            &[
+                "one   load  0.4",
+                "confirmed: two",
+                "one  deploy  version 7",
+                "100.000 %",
+            ],
+        ),
+        (
             "monitoring.md",
             &[r#""reasons":["#, "cellfs_disk_free_bytes "],
         ),

@@ -100,7 +100,7 @@ fn cli_page_lists_every_command_and_flag() {
             continue;
         }
         let mut documented = flags_in(row[1]);
-        if command != "cellfs version" {
+        if !["cellfs version", "cellfs eval gossip"].contains(&command.as_str()) {
             documented.insert("--state");
         }
         let actual: BTreeSet<&str> = options(&help).into_keys().flatten().collect();

@@ -19,14 +19,14 @@ use cellfs::control::server::ControlServer;
 use cellfs::control::wire::{
     AddMirrorRequest, AddRequest, AddResponse, AttachRequest, ChangeReport, ConflictCheckout,
     ConflictPage, ConflictReport, ConflictsRequest, DefaultBranchRequest, DeferredDrop, DiffExport,
-    DiffRequest, EventPage, EventQuery, FileHolder, FilePlacement, HeadStatus, HealthReport,
-    IgnoreReport, IgnoreRequest, InviteRequest, LocateReport, LogEntry, LogRequest, MemberEntry,
-    MemberTags, MergesRequest, MergesResponse, MirrorChange, MountStatus, NodeStatus, ObjectQuery,
-    ObjectStat, PathRequest, PinReport, PinRequest, PlacementReport, ReadOnlyTicket, ReplicaReport,
-    RepoSizeReport, ReportedMerge, ReportedMergeSide, ResolveRequest, RestoreRequest,
-    RetentionReport, RetentionRequest, SecretText, SyncRequest, TagsRequest, TokenRequest,
-    TokenResponse, UrlRequest, VersionReport, VolumeGcReport, VolumeScrubReport, VolumeStatus,
-    VolumeSummary,
+    DiffRequest, EventPage, EventQuery, FileHolder, FilePlacement, GossipRequest, HeadStatus,
+    HealthReport, IgnoreReport, IgnoreRequest, InviteRequest, LocateReport, LogEntry, LogRequest,
+    MemberEntry, MemberTags, MergesRequest, MergesResponse, MirrorChange, MountStatus, NodeStatus,
+    ObjectQuery, ObjectStat, PathRequest, PinReport, PinRequest, PlacementReport, ReadOnlyTicket,
+    ReplicaReport, RepoSizeReport, ReportedMerge, ReportedMergeSide, ResolveRequest,
+    RestoreRequest, RetentionReport, RetentionRequest, SecretText, SyncRequest, TagsRequest,
+    TokenRequest, TokenResponse, UrlRequest, VersionReport, VolumeGcReport, VolumeScrubReport,
+    VolumeStatus, VolumeSummary,
 };
 use sha2::Digest;
 use tokio::signal::unix::{SignalKind, signal};
@@ -428,6 +428,10 @@ impl ControlApi for FakeNode {
 
     async fn events(&self, _: EventQuery) -> CommandResult<EventPage> {
         Err(CommandError::failed("the fake node has no events"))
+    }
+
+    async fn gossip(&self, _: GossipRequest) -> CommandResult<serde_json::Value> {
+        Err(CommandError::failed("the fake node has no gossip"))
     }
 
     async fn health(&self) -> CommandResult<HealthReport> {

@@ -18,7 +18,9 @@ const TOP_LEVEL: &[&str] = &[
     "README.md",
     "clippy.toml",
     "deny.toml",
+    "derive",
     "docs",
+    "examples",
     "fuse-tests",
     "integration",
     "packaging",
@@ -68,7 +70,7 @@ fn every_file_is_declared_as_a_module() {
         let Some((dir, name)) = file.path.rsplit_once('/') else {
             continue;
         };
-        if matches!(name, "main.rs" | "lib.rs") && !dir.contains('/') {
+        if matches!(name, "main.rs" | "lib.rs") || dir == "examples" {
             continue;
         }
         let by_name = format!("mod {};", name.trim_end_matches(".rs"));

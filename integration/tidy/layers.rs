@@ -24,9 +24,10 @@ const fn layer(name: &'static str, rank: u8, allowed: &'static [&'static str]) -
 
 const LAYERS: &[ModuleLayer] = &[
     layer("base", 0, &[]),
+    layer("gossip", 0, &[]),
     layer("store", 1, &["base"]),
     layer("chunk", 1, &["base"]),
-    layer("peers", 1, &["base"]),
+    layer("peers", 1, &["base", "gossip"]),
     layer("control", 1, &["base"]),
     layer("config", 1, &["base"]),
     layer("consistency", 1, &["base"]),
@@ -93,9 +94,14 @@ const LAYERS: &[ModuleLayer] = &[
             "volume",
             "fs",
             "fuse",
+            "gossip",
         ],
     ),
-    layer("cli", 8, &["base", "control", "config", "gateways::git"]),
+    layer(
+        "cli",
+        8,
+        &["base", "control", "config", "gateways::git", "gossip"],
+    ),
 ];
 
 impl ModuleLayer {

@@ -1,5 +1,7 @@
 //! Parses durations such as `30s`, `5 minutes`, `1.5h` and `1h30m`.
 
+use std::time::Duration;
+
 use super::quantity::TypedQuantity;
 
 const TEN_YEARS_S: u64 = 10 * 366 * 86_400;
@@ -14,6 +16,19 @@ pub fn parse(text: &str) -> Result<u64, &'static str> {
         seconds @ ..=TEN_YEARS_S => Ok(seconds),
         _ => Err("the longest duration is ten years"),
     }
+}
+
+/// Reads a duration that may be zero, and may count milliseconds.
+///
+/// # Errors
+/// Says what is wrong with the text.
+pub fn parse_precise(text: &str) -> Result<Duration, &'static str> {
+    let micros = sum_quantities(text, |unit| match unit {
+        "ms" | "msec" | "millisecond" | "milliseconds" => Ok(1_000),
+        _ => (unit_seconds(unit).map(|seconds| seconds * 1_000_000))
+            .map_err(|_| "a duration needs one of the units ms, s, min, h, d and w"),
+    })?;
+    Ok(Duration::from_micros(micros))
 }
 
 /// Returns the seconds in a period of retention, which may count months of 30 days and years of
@@ -55,12 +70,12 @@ fn unit_seconds(unit: &str) -> Result<u64, &'static str> {
 
 fn sum_quantities(
     mut text: &str,
-    seconds_of: impl Fn(&str) -> Result<u64, &'static str>,
+    size_of_unit: impl Fn(&str) -> Result<u64, &'static str>,
 ) -> Result<u64, &'static str> {
     let mut total = 0_u64;
     loop {
         let (quantity, rest) = TypedQuantity::take(text)?;
-        let unit = seconds_of(&quantity.unit)?;
+        let unit = size_of_unit(&quantity.unit)?;
         total = total.saturating_add(quantity.times(unit)?);
         if rest.is_empty() {
             return Ok(total);

@@ -46,6 +46,16 @@ pub(super) enum CliCommand {
     Members(OutputArgs),
     /// Print events as they happen, or run a command for each
     Watch(super::watch::WatchArgs),
+    /// Set this node's gossiped keys, or read those of all members
+    #[command(subcommand)]
+    Kv(super::key_values::KeyValueCommand),
+    /// Send a short message to all members
+    Send(super::messages::SendArgs),
+    /// Print the messages that members send
+    Receive(super::messages::ReceiveArgs),
+    /// Measure a protocol in a simulation
+    #[command(subcommand)]
+    Eval(super::eval::EvalCommand),
     /// List commits, or the history of one file, newest first
     Log(LogArgs),
     /// Compare a file or directory at two times or commits

@@ -1,7 +1,7 @@
 //! Prints lines, aligned tables and JSON to standard output. A broken pipe ends the command.
 
 use std::fmt::Display;
-use std::io::{self, Write};
+use std::io::{self, IsTerminal, Write};
 
 use serde::Serialize;
 
@@ -25,6 +25,17 @@ impl CommandOutput {
                 io::ErrorKind::BrokenPipe => CommandError::new(CommandExitCode::BrokenPipe, e),
                 _ => CommandError::failed(format!("standard output: {e}")),
             })
+    }
+
+    /// Prints a user's text as a line: unchanged into a pipe, and without control characters on a
+    /// terminal.
+    pub(super) fn content(&mut self, text: &str) -> CommandResult<()> {
+        match self.0.is_terminal() {
+            true => text
+                .split('\n')
+                .try_for_each(|line| self.line(sanitize(line))),
+            false => self.line(text),
+        }
     }
 
     /// Prints a JSON object with the format version `v`. Nests the value under `key`, if given.

@@ -10,6 +10,7 @@ use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 
 use clap::Args;
+use serde::de::DeserializeOwned;
 
 use super::args::{OutputArgs, VolumeArgs};
 use super::history::resolve_path;
@@ -84,7 +85,8 @@ pub(super) fn run(args: &WatchArgs) -> CommandResult<()> {
         None => Ok(()),
     };
     loop {
-        let page = next_page(&state, &query, !args.once)?;
+        let request = ControlRequest::Events(query.clone());
+        let page: EventPage = call_when_running(&state, &request, !args.once)?;
         if query.since.is_none() && !args.once {
             note(format_args!("watching from cursor {}", page.cursor));
         }
@@ -130,11 +132,15 @@ fn load_cursor(client: &mut ControlClient, file: &Path) -> CommandResult<Option<
 }
 
 /// Asks on a new connection, because the node closes one that idles while a command runs.
-fn next_page(state: &Path, query: &EventQuery, may_wait: bool) -> CommandResult<EventPage> {
+/// With `may_wait`, waits for a node that has stopped.
+pub(super) fn call_when_running<T: DeserializeOwned>(
+    state: &Path,
+    request: &ControlRequest,
+    may_wait: bool,
+) -> CommandResult<T> {
     let mut is_waiting = false;
     loop {
-        let request = ControlRequest::Events(query.clone());
-        match ControlClient::connect(state).and_then(|mut client| client.call(request)) {
+        match ControlClient::connect(state).and_then(|mut client| client.call(request.clone())) {
             Err(failure) if may_wait && failure.code == CommandExitCode::Unreachable => {
                 if !std::mem::replace(&mut is_waiting, true) {
                     note(format_args!("waiting for the node: {}", failure.what));

@@ -10,12 +10,12 @@ use super::readiness::ReadyInfo;
 use super::wire::{
     AddMirrorRequest, AddRequest, AddResponse, AttachRequest, ChangeReport, ConflictCheckout,
     ConflictPage, ConflictsRequest, DefaultBranchRequest, DiffExport, DiffRequest, EventPage,
-    EventQuery, HealthReport, IgnoreReport, IgnoreRequest, InviteRequest, LocateReport, LogEntry,
-    LogRequest, MemberEntry, MemberTags, MergesRequest, MergesResponse, MirrorChange, NodeStatus,
-    ObjectQuery, ObjectStat, PathRequest, PinReport, PinRequest, PlacementReport, ReadOnlyTicket,
-    ReplicaReport, ResolveRequest, RestoreRequest, RetentionReport, RetentionRequest, SecretText,
-    SyncRequest, TagsRequest, TokenRequest, TokenResponse, UrlRequest, VolumeGcReport,
-    VolumeScrubReport, VolumeSummary,
+    EventQuery, GossipRequest, HealthReport, IgnoreReport, IgnoreRequest, InviteRequest,
+    LocateReport, LogEntry, LogRequest, MemberEntry, MemberTags, MergesRequest, MergesResponse,
+    MirrorChange, NodeStatus, ObjectQuery, ObjectStat, PathRequest, PinReport, PinRequest,
+    PlacementReport, ReadOnlyTicket, ReplicaReport, ResolveRequest, RestoreRequest,
+    RetentionReport, RetentionRequest, SecretText, SyncRequest, TagsRequest, TokenRequest,
+    TokenResponse, UrlRequest, VolumeGcReport, VolumeScrubReport, VolumeSummary,
 };
 
 /// Receives the state of a wait for other nodes.
@@ -85,6 +85,8 @@ pub trait ControlApi: Send + Sync + 'static {
     async fn tags(&self, what: TagsRequest) -> CommandResult<Vec<MemberTags>>;
     /// Returns the next events, waiting for the first one. The call may be dropped at any time.
     async fn events(&self, query: EventQuery) -> CommandResult<EventPage>;
+    /// Serves `cellfs kv`, `send` and `receive`.
+    async fn gossip(&self, request: GossipRequest) -> CommandResult<serde_json::Value>;
     /// Judges the node's health.
     async fn health(&self) -> CommandResult<HealthReport>;
     /// Adds or replaces a mirror.

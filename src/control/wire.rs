@@ -13,6 +13,7 @@ use crate::base::path::VolumePath;
 mod copies;
 mod events;
 mod gc;
+mod gossip;
 mod health;
 mod history;
 mod ignore;
@@ -32,6 +33,9 @@ pub use events::{
     NewConflictCopy, START_CURSOR, VersionEvent,
 };
 pub use gc::{RepoSizeReport, VolumeGcReport, VolumeScrubReport};
+pub use gossip::{
+    CellMessage, GossipRequest, MemberEntries, MessageCursor, MessagePage, SendReport, SendRequest,
+};
 pub use health::{HealthColor, HealthReason, HealthReport};
 pub use history::{
     ChangeReport, ConflictCheckout, ConflictPage, ConflictReport, ConflictsRequest, DiffExport,
@@ -154,6 +158,8 @@ pub enum ControlRequest {
     Tags(TagsRequest),
     /// Waits for events. Returns an [`EventPage`].
     Events(EventQuery),
+    /// Uses the gossiped entries or the broadcasts. The request names its answer.
+    Gossip(GossipRequest),
     /// Returns a [`HealthReport`].
     Health,
     /// Adds or replaces a mirror. Returns a [`MirrorChange`].

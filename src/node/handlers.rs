@@ -21,13 +21,13 @@ use crate::control::readiness::ReadyInfo;
 use crate::control::wire::{
     AddMirrorRequest, AddRequest, AddResponse, AttachRequest, ChangeReport, ConflictCheckout,
     ConflictPage, ConflictsRequest, DefaultBranchRequest, DiffExport, DiffRequest, EventPage,
-    EventQuery, ExpiryReport, HeadStatus, HealthReport, IgnoreReport, IgnoreRequest, InviteRequest,
-    LocateReport, LogEntry, LogRequest, MemberEntry, MemberTags, MergesRequest, MergesResponse,
-    MirrorChange, MountStatus, NodeStatus, ObjectQuery, ObjectStat, PathRequest, PeerStatus,
-    PinReport, PinRequest, PlacementReport, ReadOnlyTicket, ReplicaReport, RepoSizeReport,
-    ResolveRequest, RestoreRequest, RetentionReport, RetentionRequest, SecretText, SyncRequest,
-    TagsRequest, TokenRequest, TokenResponse, TransferSource, TransferStatus, UrlRequest,
-    VolumeGcReport, VolumeScrubReport, VolumeStatus, VolumeSummary,
+    EventQuery, ExpiryReport, GossipRequest, HeadStatus, HealthReport, IgnoreReport, IgnoreRequest,
+    InviteRequest, LocateReport, LogEntry, LogRequest, MemberEntry, MemberTags, MergesRequest,
+    MergesResponse, MirrorChange, MountStatus, NodeStatus, ObjectQuery, ObjectStat, PathRequest,
+    PeerStatus, PinReport, PinRequest, PlacementReport, ReadOnlyTicket, ReplicaReport,
+    RepoSizeReport, ResolveRequest, RestoreRequest, RetentionReport, RetentionRequest, SecretText,
+    SyncRequest, TagsRequest, TokenRequest, TokenResponse, TransferSource, TransferStatus,
+    UrlRequest, VolumeGcReport, VolumeScrubReport, VolumeStatus, VolumeSummary,
 };
 use crate::gateways::http::{BulkConnectionHandler, NodeEndpoints};
 use crate::peers::{self, MemberState, PeerNetwork, PeersError};
@@ -530,6 +530,10 @@ impl ControlApi for NodeHandlers {
         self.0.watch_events(query).await
     }
 
+    async fn gossip(&self, request: GossipRequest) -> CommandResult<serde_json::Value> {
+        self.0.answer_gossip(request).await
+    }
+
     async fn health(&self) -> CommandResult<HealthReport> {
         self.0.health().await
     }
@@ -579,7 +583,7 @@ fn compact_repository(
 }
 
 /// Finds a member by id, id prefix or name.
-fn find_member(p: &PeerNetwork, text: &str) -> CommandResult<NodeId> {
+pub(super) fn find_member(p: &PeerNetwork, text: &str) -> CommandResult<NodeId> {
     let mut all = p.members();
     // A machine that rejoined with a new key shares its name with its former entry.
     let is_former = |m: &peers::MemberInfo| m.state == MemberState::Forgotten;

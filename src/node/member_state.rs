@@ -5,6 +5,7 @@ use std::io;
 
 use super::NodeInner;
 use super::keep::tags;
+use super::key_values::ENTRY_PREFIX;
 use crate::base::disk_space::DiskSpace;
 use crate::events::members::MemberSighting;
 use crate::peers::MemberState;
@@ -13,12 +14,16 @@ use crate::peers::MemberState;
 const DISK_KEY: &str = "disk";
 /// Gossip key for a node's release, for members without a direct connection.
 pub(super) const VERSION_KEY: &str = "version";
-/// The keys that make up the state in a member event.
+/// The keys that make up the state in a member event, beside the entries of `cellfs kv`.
 const STATE_KEYS: [&str; 3] = [tags::KEY, tags::KEY_KEEPS, VERSION_KEY];
 
 /// Returns whether a change of a gossip key can cause an event.
 pub(super) fn is_reported_key(key: &str) -> bool {
-    key == DISK_KEY || STATE_KEYS.contains(&key)
+    key == DISK_KEY || is_event_state(key)
+}
+
+fn is_event_state(key: &str) -> bool {
+    STATE_KEYS.contains(&key) || key.starts_with(ENTRY_PREFIX)
 }
 
 /// Returns the disk space in a member's gossiped state.
@@ -61,7 +66,7 @@ impl NodeInner {
             };
             let mut state = states.remove(&member.node).unwrap_or_default();
             let disk = gossiped_disk(&state);
-            state.retain(|key, _| STATE_KEYS.contains(&key.as_str()));
+            state.retain(|key, _| is_event_state(key));
             // A starting node sets this key last. Without it, the state is not complete yet.
             if !state.contains_key(tags::KEY_KEEPS) {
                 state.clear();

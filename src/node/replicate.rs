@@ -284,6 +284,7 @@ impl ReplicationDriver<'_> {
                     self.dispatch(ReplicationEvent::Announced { from, head, pack });
                 } else {
                     self.node.receive_preview(author, &payload);
+                    self.node.receive_flooded_message(author, &payload);
                 }
             }
             peers::PeerEvent::State { node, key, value } => {

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
 use super::forward::KIND_FORWARD;
+use super::messages::KIND_MESSAGE;
 use super::objects::KIND_FIND;
 use super::read_only::KIND_PUBLISH;
 use super::replicas::wire::KIND_REPLICAS;
@@ -47,6 +48,8 @@ pub(super) enum PeerRequestKind {
     Replicas,
     /// An HTTP request for the leader of a path.
     Forward,
+    /// A message of `cellfs send`.
+    Message,
     /// Consent to the deletion of expired content.
     Consent,
 }
@@ -65,6 +68,7 @@ impl PeerRequestKind {
             KIND_REPLICAS => Some(Self::Replicas),
             KIND_FORWARD => Some(Self::Forward),
             KIND_CONSENT => Some(Self::Consent),
+            KIND_MESSAGE => Some(Self::Message),
             _ => None,
         }
     }

@@ -12,7 +12,9 @@ use tokio::sync::Semaphore;
 use tokio_util::io::SyncIoBridge;
 
 use super::request_wire::{PeerRequestKind, read_request};
-use super::{NodeInner, copies, forward, objects, read_only, replicas, retention, settings};
+use super::{
+    NodeInner, copies, forward, messages, objects, read_only, replicas, retention, settings,
+};
 use crate::base::id::{NodeId, Oid};
 use crate::peers::{PeerRequestHandler, RecvStream, SendStream};
 use crate::replicator::exchange;
@@ -68,6 +70,7 @@ async fn route_request(
         Some(PeerRequestKind::Consent) => {
             retention::consent::serve(node, len, request, reply).await?;
         }
+        Some(PeerRequestKind::Message) => messages::serve(&node, peer, len, request, reply).await?,
         Some(PeerRequestKind::ContentById) => {
             let _permit = SERVE_PERMITS.acquire().await.map_err(io::Error::other)?;
             objects::serve(node, len, request, reply).await?;

@@ -182,6 +182,8 @@ fn build_node(
         fetches: Mutex::default(),
         copy_survey: super::health::CopySurvey::default(),
         events: Arc::default(),
+        messages: Default::default(),
+        entry_file_lock: Default::default(),
         clock_skews: Mutex::new(BTreeMap::new()),
         large_file_indexes: Mutex::default(),
         histories: Mutex::default(),
@@ -228,6 +230,7 @@ impl NodeTasks {
         tokio::spawn(copies::run(node.clone()));
         tokio::spawn(settings::run(node.clone(), peers.clone()));
         peers.set_state(super::member_state::VERSION_KEY, env!("CARGO_PKG_VERSION"))?;
+        node.publish_entries(&peers);
         node.publish_tags()?;
         tokio::spawn(super::events::run(node.clone()));
         Ok(Self {

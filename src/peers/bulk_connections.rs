@@ -12,7 +12,6 @@
 //! Tasks: a task per link while dialling, and a task per served connection.
 
 pub(super) mod exchange;
-pub(super) mod keys;
 
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, Weak};
@@ -22,9 +21,10 @@ use tokio::sync::{Notify, Semaphore};
 
 use self::exchange::BulkConnection;
 pub(crate) use self::exchange::BulkExchange;
-pub(crate) use self::keys::{ALPN_BULK, TlsIdentity};
 use crate::base::sync::lock;
 
+/// The ALPN protocol name of bulk connections.
+pub(crate) const ALPN_BULK: &[u8] = b"cellfs/lane/1";
 /// Maximum number of outgoing bulk connections per member.
 pub(super) const DIALLED_MAX: usize = 8;
 /// Maximum number of connections used for non-urgent requests. Matches the number of chunks a

@@ -12,7 +12,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
 
 use super::bulk_connections::exchange::{self, BulkConnection, BulkExchange};
-use super::bulk_connections::{BulkPool, DIALLED_MAX, PAUSE_MIN};
+use super::bulk_connections::{ALPN_BULK, BulkPool, DIALLED_MAX, PAUSE_MIN};
 use super::core::PeerContext;
 use super::link::PeerLink;
 use crate::base::sync::lock;
@@ -128,7 +128,8 @@ fn addrs(core: &PeerContext, link: &PeerLink) -> Vec<SocketAddr> {
 async fn dial(core: &PeerContext, link: &PeerLink) -> io::Result<BulkConnection> {
     let identity = core.tls_identity.as_ref();
     let identity = identity.ok_or_else(|| io::Error::other("no key for TLS"))?;
-    let config = identity.client(link.node).map_err(io::Error::other)?;
+    let config = identity.client(ALPN_BULK, link.node.0);
+    let config = config.map_err(io::Error::other)?;
     let tls = TlsConnector::from(Arc::new(config));
     let mut failed = io::Error::other("no address is known");
     for addr in addrs(core, link) {

@@ -12,11 +12,13 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::timeout;
 use tokio_rustls::server::StartHandshake;
 
+use super::bulk_connections::ALPN_BULK;
 use super::bulk_connections::exchange::{self, BulkConnection, BulkExchange, HangUpGuard};
-use super::bulk_connections::keys::node_of;
 use super::core::PeerContext;
 use super::link::PeerLink;
 use super::transport::{RecvStream, SendStream};
+use crate::base::id::NodeId;
+use crate::gossip::transport::tls::raw_key_of;
 
 /// Timeout for the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -54,16 +56,19 @@ async fn handshake(
     let identity = core.tls_identity.as_ref();
     let identity = identity.ok_or_else(|| io::Error::other("no key for TLS"))?;
     let judge = Arc::downgrade(core);
-    let config = identity.server(move |node| {
+    let config = identity.server(ALPN_BULK, move |key| {
         judge
             .upgrade()
-            .is_some_and(|c| c.member_link(node).is_some())
+            .is_some_and(|c| c.member_link(NodeId(key)).is_some())
     });
     let config = Arc::new(config.map_err(io::Error::other)?);
     let begun = StartHandshake::from_parts(begun.accepted, exchange::configure_socket(begun.io)?);
     let stream = begun.into_stream(config).await?;
     let keys = stream.get_ref().1.peer_certificates();
-    let node = keys.and_then(|k| k.first()).and_then(node_of);
+    let node = keys
+        .and_then(|k| k.first())
+        .and_then(raw_key_of)
+        .map(NodeId);
     let link = node.and_then(|n| core.member_link(n));
     let link = link.ok_or_else(|| io::Error::other("the peer is no longer connected"))?;
     let place = link.bulk.served.clone().try_acquire_owned();

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use super::hello::PROTOCOL_VERSION;
 use super::key::NodeKey;
+use crate::gossip::router::FLOOD_MEMBERS_MAX;
 
 /// Settings for starting the peer network.
 #[derive(Debug, Clone)]
@@ -24,6 +25,8 @@ pub struct PeerConfig {
     pub advertise: Vec<SocketAddr>,
     /// The peer protocol version. Differs from [`PROTOCOL_VERSION`] only in tests.
     pub protocol: u16,
+    /// A cell with more members uses the tree of announcements and partial digests.
+    pub small_cell_members_max: usize,
 }
 
 impl PeerConfig {
@@ -39,6 +42,7 @@ impl PeerConfig {
             gossip_interval: Duration::from_millis(500),
             advertise: Vec::new(),
             protocol: PROTOCOL_VERSION,
+            small_cell_members_max: FLOOD_MEMBERS_MAX,
         }
     }
 }

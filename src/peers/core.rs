@@ -7,28 +7,27 @@
 
 use std::collections::{BTreeMap, HashSet};
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use bytes::Bytes;
 use tokio::sync::{Notify, watch};
 use tokio::task::{AbortHandle, JoinHandle};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::bulk_connections::TlsIdentity;
 use super::cell::{self, AddressBook, CellMembership, CellPaths};
 use super::config::PeerConfig;
 use super::error::{PeerRefusal, PeersError};
 use super::events::{PeerEvent, PeerEventSender};
 use super::files;
-use super::flood::{self, FloodFilter};
+use super::flood::FloodFilter;
 use super::gossip::GossipState;
 use super::handler::PeerRequestHandler;
-use super::hello::{HelloMessage, PeerHandshake, check_membership};
+use super::hello::{HelloMessage, PeerHandshake, SCALABLE_MARK, check_membership};
 use super::invites::InviteLedger;
 use super::key::NodeKey;
+use super::large_cell::LargeCellState;
 use super::link::{LinkControlFrame, PeerLink};
 use super::membership_log::{MemberStatus, MembershipLog};
 use super::pending::PendingJoiners;
@@ -39,6 +38,7 @@ use super::verifier::VerifierSet;
 use crate::base::clock;
 use crate::base::id::NodeId;
 use crate::base::sync::lock;
+use crate::gossip::transport::tls::TlsIdentity;
 
 /// Clock skew above this many seconds is reported.
 const SKEW_REPORT_S: i64 = 300;
@@ -66,8 +66,9 @@ pub(crate) struct PeerContext {
     log: Mutex<MembershipLog>,
     book: Mutex<AddressBook>,
     links: Mutex<BTreeMap<NodeId, Arc<PeerLink>>>,
-    flood: Mutex<FloodFilter>,
-    announced: AtomicU64,
+    pub(super) flood: Mutex<FloodFilter>,
+    pub(super) announced: AtomicU64,
+    pub(super) large_cell: LargeCellState,
     /// Nodes deliberately neither dialled nor accepted.
     blocked: Mutex<HashSet<NodeId>>,
     /// Counts changes of links, members and addresses. Watched by the diallers.
@@ -89,7 +90,7 @@ impl PeerContext {
         let generation = cell::next_generation(&cell.paths)?;
         let verifiers = cell::read_checked(&cell.paths.verifiers())
             .inspect_err(|error| tracing::warn!(%error, "peers will resend the ticket verifiers"));
-        let identity = TlsIdentity::new(&config.key);
+        let identity = TlsIdentity::new(&config.key.seed());
         let identity = identity.inspect_err(|error| tracing::error!(%error, "no key for TLS"));
         Ok(Self {
             me: cell.me,
@@ -110,6 +111,7 @@ impl PeerContext {
             links: Mutex::default(),
             flood: Mutex::default(),
             announced: AtomicU64::new(0),
+            large_cell: LargeCellState::new(cell.me, generation, config.gossip_interval),
             blocked: Mutex::default(),
             changes: watch::channel(0).0,
             unsaved: Notify::new(),
@@ -215,6 +217,7 @@ impl PeerContext {
             }
         }
         self.unsaved.notify_one();
+        self.large_cell.note_change();
         self.emit_membership_changes(&before, &after);
         lock(&self.flood).retain(|n| matches!(after.get(&n), Some(MemberStatus::Member { .. })));
         for link in self.links() {
@@ -357,6 +360,7 @@ impl PeerContext {
             }
             links.insert(link.node, Arc::clone(link))
         };
+        self.large_cell.note_change();
         link.conn.trust();
         lock(&self.refusals).remove(&link.node);
         if let Some(old) = &old {
@@ -397,6 +401,7 @@ impl PeerContext {
         };
         if gone {
             let node = link.node;
+            self.large_cell.note_change();
             self.events.emit(PeerEvent::Down { node });
             self.notify_changed();
         }
@@ -433,7 +438,7 @@ impl PeerContext {
             HelloMessage {
                 cell: self.cell,
                 chain: log.chain(self.me),
-                addrs: self.own_addrs(),
+                addrs: [self.own_addrs(), vec![SCALABLE_MARK]].concat(),
                 boot: self.generation,
                 digest: log.digest(),
                 release: env!("CARGO_PKG_VERSION").to_owned(),
@@ -494,47 +499,6 @@ impl PeerContext {
         if old.as_ref() != Some(&addrs) {
             self.unsaved.notify_one();
             self.notify_changed();
-        }
-    }
-
-    // Announcements.
-
-    /// Signs and sends an announcement.
-    pub(crate) fn announce(&self, payload: Vec<u8>) {
-        let number = self.announced.fetch_add(1, Ordering::AcqRel);
-        let bytes = flood::sign(self.key(), self.cell, self.generation, number, payload);
-        // Mark the announcement as seen, so an echo is ignored.
-        let _ = lock(&self.flood).accept(&bytes, self.cell, |_| true);
-        self.forward_announcement(Bytes::from(bytes), None, None);
-    }
-
-    /// Verifies, forwards and delivers an announcement from a peer.
-    pub(crate) fn receive_announcement(&self, bytes: &[u8], from: Option<NodeId>) {
-        let heard = lock(&self.flood).accept(bytes, self.cell, |n| self.is_member(n));
-        let Some(heard) = heard else {
-            return;
-        };
-        self.forward_announcement(Bytes::copy_from_slice(bytes), from, Some(heard.author));
-        self.events.emit(PeerEvent::Announce {
-            author: heard.author,
-            payload: heard.payload,
-        });
-    }
-
-    fn forward_announcement(&self, bytes: Bytes, from: Option<NodeId>, author: Option<NodeId>) {
-        // The links are sorted by id. Skip the sender and the author only after choosing, to keep
-        // the ring intact.
-        let peers: Vec<_> = self
-            .links()
-            .into_iter()
-            .map(|l| (l.conn.rtt().map_or(u128::MAX, |d| d.as_micros()), l))
-            .collect();
-        let place = peers.partition_point(|(_, l)| l.node < self.me);
-        for link in flood::choose_recipients(&peers, place, peers.len() + 1) {
-            if Some(link.node) == from || Some(link.node) == author {
-                continue;
-            }
-            link.send_announce(bytes.clone());
         }
     }
 }

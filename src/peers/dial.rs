@@ -21,7 +21,7 @@ use super::key::random_below;
 use super::link::PeerLink;
 use super::ticket::NodeAddr;
 use super::transport::{ALPN_PEER, CloseReason, ConnectionEnd, IncomingConnection, QuicConnection};
-use super::{admit, hello, session};
+use super::{admit, gossip_tasks, hello, session};
 use crate::base::id::NodeId;
 use crate::base::sync::lock;
 
@@ -118,7 +118,7 @@ async fn run_link(
         link.conn.close(CloseReason::Duplicate);
         return false;
     }
-    core.gossip.on_connected(link.node);
+    gossip_tasks::greet(&core, &link);
     let ended = session::run(Arc::clone(&core), Arc::clone(&link), queues, control).await;
     tracing::debug!(peer = ?link.node, ?ended, "link ended");
     core.drop_link(&link);

@@ -12,6 +12,8 @@ use serde::{Deserialize, Serialize};
 use super::key::{self, NodeKey, random_below};
 use super::wire;
 use crate::base::id::NodeId;
+use crate::gossip::hash::hash_bytes;
+use crate::gossip::router::BroadcastId;
 
 /// Largest payload.
 pub const ANNOUNCE_BYTES_MAX: usize = 64 << 10;
@@ -44,6 +46,7 @@ struct SignedFloodMessage {
 #[derive(Debug)]
 pub(crate) struct VerifiedFloodMessage {
     pub(crate) author: NodeId,
+    pub(crate) id: BroadcastId,
     pub(crate) payload: Vec<u8>,
 }
 
@@ -156,6 +159,10 @@ impl FloodFilter {
             .mark_seen(body.epoch, body.number);
         Some(VerifiedFloodMessage {
             author: body.author,
+            id: BroadcastId {
+                stream: hash_bytes(&[&body.author.0[..], &body.epoch.to_le_bytes()].concat()),
+                number: body.number,
+            },
             payload: body.payload,
         })
     }

@@ -19,13 +19,14 @@ use tokio::sync::{Notify, mpsc};
 use super::error::PeersError;
 use crate::base::id::NodeId;
 use crate::base::sync::lock;
+use crate::gossip::state::KeyChange;
 
 /// Longest key of a state.
 pub const STATE_KEY_BYTES_MAX: usize = 256;
 /// Longest value of a state.
 pub const STATE_VALUE_BYTES_MAX: usize = 4 << 10;
 /// Maximum number of keys per node.
-pub const STATE_KEYS_MAX: usize = 1536;
+pub const STATE_KEYS_MAX: usize = 2048;
 /// Prefix of the keys reserved for the `peers` module.
 pub(crate) const RESERVED_PREFIX: &str = "peers/";
 /// Addresses of the node, separated by commas.
@@ -49,6 +50,28 @@ pub(super) struct RemoteGossipState {
     pub(super) values: BTreeMap<String, String>,
 }
 
+impl RemoteGossipState {
+    /// Takes a state if its generation and version are newer, and returns the changed keys.
+    pub(super) fn advance<'a>(
+        &mut self,
+        (generation, version): (u64, u64),
+        values: impl Iterator<Item = (&'a str, &'a str)>,
+    ) -> Vec<KeyChange> {
+        if version == 0 || (generation, version) <= (self.generation, self.version) {
+            return Vec::new();
+        }
+        let values = values.map(|(k, v)| (k.to_owned(), v.to_owned())).collect();
+        let old = std::mem::replace(&mut self.values, values);
+        (self.generation, self.version) = (generation, version);
+        let changed = self.values.iter().filter(|(k, v)| old.get(*k) != Some(v));
+        let gone = old.keys().filter(|key| !self.values.contains_key(*key));
+        changed
+            .map(|(key, value)| (key.clone(), Some(value.clone())))
+            .chain(gone.map(|key| (key.clone(), None)))
+            .collect()
+    }
+}
+
 /// The local and remote gossip state.
 #[derive(Default)]
 pub(crate) struct GossipState {
@@ -70,6 +93,14 @@ pub(super) fn synthetic_addr(node: NodeId) -> SocketAddr {
         *to = from;
     }
     SocketAddr::new(Ipv6Addr::from(ip).into(), 1)
+}
+
+/// Returns the keys that are not reserved.
+fn public(values: &BTreeMap<String, String>) -> BTreeMap<String, String> {
+    let values = values
+        .iter()
+        .filter(|(k, _)| !k.starts_with(RESERVED_PREFIX));
+    values.map(|(k, v)| (k.clone(), v.clone())).collect()
 }
 
 impl GossipState {
@@ -112,18 +143,23 @@ impl GossipState {
 
     /// Returns the local and remote states, without reserved keys.
     pub(crate) fn states(&self, me: NodeId) -> BTreeMap<NodeId, BTreeMap<String, String>> {
-        let public = |values: &BTreeMap<String, String>| {
-            let own = values
-                .iter()
-                .filter(|(k, _)| !k.starts_with(RESERVED_PREFIX));
-            own.map(|(k, v)| (k.clone(), v.clone())).collect()
-        };
         let mut all: BTreeMap<_, _> = lock(&self.seen)
             .iter()
             .map(|(n, s)| (*n, public(&s.values)))
             .collect();
         all.insert(me, public(&lock(&self.own)));
         all
+    }
+
+    /// Returns the state of one node, without reserved keys.
+    pub(crate) fn state_of(&self, node: NodeId, me: NodeId) -> BTreeMap<String, String> {
+        if node == me {
+            return public(&lock(&self.own));
+        }
+        let seen = lock(&self.seen);
+        seen.get(&node)
+            .map(|s| public(&s.values))
+            .unwrap_or_default()
     }
 
     /// Returns a value from a remote node's state.
@@ -149,12 +185,6 @@ impl GossipState {
         lock(&self.alive).contains(&node)
     }
 
-    /// Starts a gossip round with a newly connected peer.
-    pub(crate) fn on_connected(&self, node: NodeId) {
-        self.push(&[node]);
-        self.wake.notify_one();
-    }
-
     /// Aborts chitchat, simulating a panic.
     #[cfg(test)]
     pub(crate) fn kill(&self) {
@@ -163,6 +193,7 @@ impl GossipState {
         }
     }
 
+    /// Starts a chitchat round with each node.
     pub(super) fn push(&self, nodes: &[NodeId]) {
         let handle = lock(&self.handle).clone();
         for node in nodes {

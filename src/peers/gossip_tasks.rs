@@ -4,7 +4,7 @@
 //! chitchat's own timer cannot change its interval, so that timer is slow and serves only garbage
 //! collection. [`observe`] starts the rounds at the pace that [`GossipPace`] chooses.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -14,7 +14,7 @@ use bytes::Bytes;
 use chitchat::transport::{Socket, Transport};
 use chitchat::{
     Chitchat, ChitchatConfig, ChitchatHandle, ChitchatId, ChitchatMessage, Deserializable,
-    FailureDetectorConfig, Serializable, spawn_chitchat,
+    FailureDetectorConfig, NodeState, Serializable, spawn_chitchat,
 };
 use data_encoding::BASE64URL_NOPAD;
 use tokio::sync::mpsc;
@@ -23,13 +23,14 @@ use tokio::time::{sleep, sleep_until};
 use super::core::PeerContext;
 use super::error::PeersError;
 use super::events::PeerEvent;
-use super::gossip::{
-    KEY_ADDRS, KEY_LEAVING, KEY_PENDING, RESERVED_PREFIX, RemoteGossipState, synthetic_addr,
-};
+use super::gossip::{KEY_ADDRS, KEY_LEAVING, KEY_PENDING, RESERVED_PREFIX, synthetic_addr};
 use super::gossip_pace::{GossipPace, HeartbeatLog, PUSH_PEERS};
 use super::key::random_below;
+use super::large_cell;
+use super::link::PeerLink;
 use crate::base::id::NodeId;
 use crate::base::sync::lock;
+use crate::gossip::state::VersionedState;
 
 /// The interval of chitchat's own timer.
 const COLLECT_INTERVAL: Duration = Duration::from_secs(120);
@@ -59,10 +60,10 @@ pub(crate) fn receive(core: &PeerContext, from: NodeId, bytes: &[u8]) {
 }
 
 /// A chitchat transport over the peer links.
-struct GossipTransport(Weak<PeerContext>);
+struct ChitchatTransport(Weak<PeerContext>);
 
 #[async_trait]
-impl Transport for GossipTransport {
+impl Transport for ChitchatTransport {
     async fn open(&self, _: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
         let (to, inbox) = mpsc::channel(INBOX_MAX);
         if let Some(core) = self.0.upgrade() {
@@ -88,6 +89,12 @@ struct GossipSocket {
 impl Socket for GossipSocket {
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
         if let Some(core) = self.core.upgrade() {
+            // chitchat's own timer must not fill its table with all members of a large cell.
+            if matches!(message, ChitchatMessage::Syn { .. })
+                && large_cell::uses_partial_digests(&core)
+            {
+                return Ok(());
+            }
             let node = lock(&core.gossip.directory).get(&to).copied();
             if let Some(link) = node.and_then(|n| core.link(n)) {
                 link.send_gossip(Bytes::from(message.serialize_to_vec()));
@@ -127,8 +134,7 @@ pub(crate) async fn supervise(core: Arc<PeerContext>) {
             Ok(handle) => {
                 let handle = Arc::new(handle);
                 *lock(&core.gossip.handle) = Some(Arc::clone(&handle));
-                let linked: Vec<NodeId> = core.links().iter().map(|l| l.node).collect();
-                core.gossip.push(&linked);
+                start_rounds_with(&core, &core.links());
                 core.gossip.wake.notify_one();
                 tokio::select! {
                     end = handle.termination_watcher() => {
@@ -169,7 +175,7 @@ async fn start(core: &Arc<PeerContext>, generation: u64) -> Result<ChitchatHandl
         extra_liveness_predicate: None,
     };
     let own: Vec<_> = lock(&core.gossip.own).clone().into_iter().collect();
-    spawn_chitchat(config, own, &GossipTransport(Arc::downgrade(core)))
+    spawn_chitchat(config, own, &ChitchatTransport(Arc::downgrade(core)))
         .await
         .map_err(|e| PeersError::Gossip(e.to_string()))
 }
@@ -213,14 +219,31 @@ pub(crate) async fn observe(core: Arc<PeerContext>) {
 
 /// Starts a round with each of `count` random linked peers.
 fn start_rounds(core: &PeerContext, count: usize) {
-    let mut peers: Vec<NodeId> = core.links().iter().map(|l| l.node).collect();
+    let mut peers = core.links();
     let mut chosen = Vec::new();
     while chosen.len() < count && !peers.is_empty() {
         chosen.push(
             peers.swap_remove(usize::try_from(random_below(peers.len() as u64)).unwrap_or(0)),
         );
     }
-    core.gossip.push(&chosen);
+    start_rounds_with(core, &chosen);
+}
+
+/// Starts a round with a newly connected peer.
+pub(super) fn greet(core: &PeerContext, link: &Arc<PeerLink>) {
+    start_rounds_with(core, std::slice::from_ref(link));
+    core.gossip.wake.notify_one();
+}
+
+fn start_rounds_with(core: &PeerContext, links: &[Arc<PeerLink>]) {
+    if large_cell::uses_partial_digests(core) {
+        for link in links {
+            large_cell::start_round(core, link);
+        }
+    } else {
+        let nodes: Vec<NodeId> = links.iter().map(|link| link.node).collect();
+        core.gossip.push(&nodes);
+    }
 }
 
 /// Copies the local state into chitchat. Returns whether anything changed.
@@ -239,48 +262,65 @@ fn sync_own_state(core: &PeerContext, chitchat: &mut Chitchat) -> bool {
     for (key, value) in own {
         state.set(key, value);
     }
+    mirror_own_state(core, state);
     state.max_version() != before
+}
+
+/// Copies chitchat's versions of the local state into the table of partial digests. With equal
+/// versions, a peer can compare what it hears through either.
+fn mirror_own_state(core: &PeerContext, state: &NodeState) {
+    let mut table = lock(&core.large_cell.table);
+    let (key, generation) = (table.own_key(), state.chitchat_id().generation_id);
+    table.update(key, |own| {
+        if own.generation != generation {
+            (own.generation, own.state) = (generation, VersionedState::default());
+        }
+        let entries = state.key_values_including_deleted();
+        let mut newer: Vec<_> = entries
+            .filter(|(_, v)| v.version > own.state.version())
+            .collect();
+        newer.sort_by_key(|(_, entry)| entry.version);
+        for (key, entry) in newer {
+            let value = (!entry.is_deleted()).then_some(entry.value.as_str());
+            own.state.write_at(key, value, entry.version);
+        }
+    });
 }
 
 /// Changed keys as (node, key, new value).
 type GossipChanges = Vec<(NodeId, String, Option<String>)>;
 
-/// Updates `seen` from chitchat and returns the changes.
+/// Updates `seen` from chitchat and from the table of partial digests, and returns the changes.
 fn read_changes(core: &PeerContext, chitchat: &Chitchat) -> GossipChanges {
     let directory = lock(&core.gossip.directory).clone();
+    let mut table = lock(&core.large_cell.table);
+    let former = table.records().filter(|(_, r)| !core.is_member(r.identity));
+    for key in former.map(|(key, _)| key).collect::<Vec<_>>() {
+        table.remove(key);
+    }
     let mut seen = lock(&core.gossip.seen);
     seen.retain(|n, _| core.is_member(*n));
     let mut changes = GossipChanges::new();
     for (id, state) in chitchat.node_states() {
-        let Some(&node) = directory.get(&id.gossip_advertise_addr) else {
-            continue;
-        };
-        if node == core.me || !core.is_member(node) {
-            continue;
+        if let Some(&node) = directory.get(&id.gossip_advertise_addr)
+            && node != core.me
+            && core.is_member(node)
+        {
+            let stamp = (id.generation_id, state.max_version());
+            let keys = seen
+                .entry(node)
+                .or_default()
+                .advance(stamp, state.key_values());
+            changes.extend(keys.into_iter().map(|(key, value)| (node, key, value)));
         }
-        let version = state.max_version();
-        let old = seen.entry(node).or_default();
-        let news = (id.generation_id, version) > (old.generation, old.version);
-        if version == 0 || !news {
-            continue;
-        }
-        let values: BTreeMap<String, String> = state
-            .key_values()
-            .map(|(k, v)| (k.to_owned(), v.to_owned()))
-            .collect();
-        for (key, value) in &values {
-            if old.values.get(key) != Some(value) {
-                changes.push((node, key.clone(), Some(value.clone())));
-            }
-        }
-        for key in old.values.keys().filter(|k| !values.contains_key(*k)) {
-            changes.push((node, key.clone(), None));
-        }
-        *old = RemoteGossipState {
-            generation: id.generation_id,
-            version,
-            values,
-        };
+    }
+    for (_, record) in table.records().filter(|(_, r)| r.identity != core.me) {
+        let (node, stamp) = (record.identity, (record.generation, record.state.version()));
+        let keys = seen
+            .entry(node)
+            .or_default()
+            .advance(stamp, record.state.iter());
+        changes.extend(keys.into_iter().map(|(key, value)| (node, key, value)));
     }
     changes
 }

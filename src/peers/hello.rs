@@ -4,7 +4,7 @@
 //! against the local log. The dialler sends nothing further before checking the acceptor's
 //! certificate. The handshake takes at most [`HELLO_TIMEOUT`].
 
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
@@ -25,6 +25,10 @@ pub const PROTOCOL_VERSION: u16 = crate::base::format::PEER_PROTOCOL;
 pub(crate) const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of a hello: a certificate chain and a few addresses.
 const HELLO_BYTES_MAX: usize = 64 << 10;
+/// Among a hello's addresses, says that the sender understands the messages of a large cell. Older
+/// releases skip every address with port 0.
+pub(crate) const SCALABLE_MARK: SocketAddr =
+    SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::new(0, 0, 0, 1), 0));
 /// Start of every first frame.
 const MAGIC: [u8; 6] = *b"cellfs";
 
@@ -65,6 +69,8 @@ pub(crate) struct CompletedHandshake {
     pub(crate) hello: HelloMessage,
     /// The remote clock minus the local clock.
     pub(crate) skew_ms: i64,
+    /// Whether the hello had the [`SCALABLE_MARK`].
+    pub(crate) is_scalable: bool,
     pub(crate) control: (SendStream, RecvStream),
 }
 
@@ -228,6 +234,7 @@ fn complete_handshake(
     skew_ms: i64,
     control: (SendStream, RecvStream),
 ) -> CompletedHandshake {
+    let is_scalable = hello.addrs.contains(&SCALABLE_MARK);
     hello.addrs.truncate(ADDRS_MAX);
     hello.release = hello
         .release
@@ -238,6 +245,7 @@ fn complete_handshake(
     CompletedHandshake {
         hello,
         skew_ms,
+        is_scalable,
         control,
     }
 }

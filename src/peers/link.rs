@@ -49,6 +49,14 @@ pub(crate) enum LinkRequestKind {
     Verifiers = 3,
 }
 
+/// First byte of a message stream.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum LinkMessageKind {
+    Gossip = 1,
+    Announce = 2,
+    LargeCell = 3,
+}
+
 /// A live connection to a member.
 #[derive(Debug)]
 pub(crate) struct PeerLink {
@@ -57,16 +65,18 @@ pub(crate) struct PeerLink {
     pub(crate) boot: u64,
     pub(crate) skew_ms: i64,
     pub(crate) release: String,
+    /// Whether the member understands the messages of a large cell.
+    pub(crate) is_scalable: bool,
     pub(crate) bulk: Arc<BulkPool>,
     control: mpsc::Sender<LinkControlFrame>,
-    gossip: mpsc::Sender<Bytes>,
+    gossip: mpsc::Sender<(LinkMessageKind, Bytes)>,
     announce: mpsc::Sender<Bytes>,
 }
 
 /// The receiving ends of a link's queues.
 pub(crate) struct LinkQueues {
     pub(super) control: mpsc::Receiver<LinkControlFrame>,
-    pub(super) gossip: mpsc::Receiver<Bytes>,
+    pub(super) gossip: mpsc::Receiver<(LinkMessageKind, Bytes)>,
     pub(super) announce: mpsc::Receiver<Bytes>,
 }
 
@@ -86,6 +96,7 @@ impl PeerLink {
             boot: handshake.hello.boot,
             skew_ms: handshake.skew_ms,
             release: handshake.hello.release,
+            is_scalable: handshake.is_scalable,
             bulk: Arc::default(),
             control,
             gossip,
@@ -132,7 +143,12 @@ impl PeerLink {
 
     /// Queues a gossip message.
     pub(crate) fn send_gossip(&self, message: Bytes) {
-        let _ = self.gossip.try_send(message);
+        let _ = self.gossip.try_send((LinkMessageKind::Gossip, message));
+    }
+
+    /// Queues a message of a large cell.
+    pub(crate) fn send_large_cell(&self, message: Bytes) {
+        let _ = self.gossip.try_send((LinkMessageKind::LargeCell, message));
     }
 
     /// Queues an announcement.

@@ -13,10 +13,10 @@ use tokio::time::timeout;
 
 use super::core::PeerContext;
 use super::flood::ANNOUNCE_BYTES_MAX;
-use super::link::{LinkControlFrame, LinkQueues, PeerLink};
+use super::link::{LinkControlFrame, LinkMessageKind, LinkQueues, PeerLink};
 use super::transport::{CloseReason, ConnectionEnd, RecvStream, SendStream};
 use super::wire::{read_frame, write_frame};
-use super::{gossip_tasks, proxy, verifier_sync};
+use super::{gossip_tasks, large_cell, proxy, verifier_sync};
 use crate::base::id::NodeId;
 
 /// Maximum number of messages read concurrently per peer.
@@ -27,13 +27,6 @@ const MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) const CONTROL_BYTES_MAX: usize = 4 << 20;
 /// Largest message: an announcement with its frame, or chitchat's largest.
 const MESSAGE_BYTES_MAX: usize = ANNOUNCE_BYTES_MAX + 4096;
-
-/// First byte of a message stream.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum LinkMessageKind {
-    Gossip = 1,
-    Announce = 2,
-}
 
 /// Runs a link until the connection ends, and returns the reason.
 pub(crate) async fn run(
@@ -99,14 +92,14 @@ async fn read_control(core: Arc<PeerContext>, link: Arc<PeerLink>, mut recv: Rec
 
 async fn write_messages(
     link: Arc<PeerLink>,
-    mut gossip: mpsc::Receiver<Bytes>,
+    mut gossip: mpsc::Receiver<(LinkMessageKind, Bytes)>,
     mut announce: mpsc::Receiver<Bytes>,
 ) {
     loop {
         let (kind, message) = tokio::select! {
             biased;
             Some(m) = announce.recv() => (LinkMessageKind::Announce, m),
-            Some(m) = gossip.recv() => (LinkMessageKind::Gossip, m),
+            Some(kind_and_message) = gossip.recv() => kind_and_message,
             else => return,
         };
         let written = async {
@@ -145,6 +138,7 @@ fn dispatch_message(core: &Arc<PeerContext>, from: NodeId, bytes: &[u8]) {
     match bytes.split_first() {
         Some((1, body)) => gossip_tasks::receive(core, from, body),
         Some((2, body)) => core.receive_announcement(body, Some(from)),
+        Some((3, body)) => large_cell::receive(core, from, body),
         _ => tracing::debug!(peer = ?from, "a message of unknown kind"),
     }
 }

@@ -6,6 +6,7 @@ mod admission;
 mod bulk_connections;
 mod flow;
 mod garbage;
+mod large_cell;
 mod measure;
 mod state;
 mod tickets;

@@ -1,4 +1,4 @@
-//! QUIC connections between node keys. The only file depending on iroh.
+//! QUIC connections between node keys. Only this file and the tunnel depend on iroh.
 //!
 //! Invariants: a [`QuicConnection`] is encrypted and mutually authenticated. Until
 //! [`QuicConnection::trust`] is called, the peer can open a single stream and have at most
@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use futures::future::{FutureExt, select_ok};
 use iroh::endpoint::{
     BindOpts, ConnectOptions, ConnectionError, IdleTimeout, Incoming as QuicIncoming, IncomingAddr,
     PortmapperConfig, QuicTransportConfig, Side, VarInt, presets,
@@ -24,6 +25,7 @@ use super::bulk_connections::BulkExchange;
 use super::error::{PeerRefusal, PeersError};
 use super::key::NodeKey;
 use super::ticket::ADDRS_MAX;
+use super::tunnel::{self, TunnelHub};
 use super::wire;
 use crate::base::id::NodeId;
 
@@ -33,6 +35,8 @@ pub(crate) const ALPN_PEER: &[u8] = b"cellfs/peer/1";
 pub(crate) const ALPN_JOIN: &[u8] = b"cellfs/join/1";
 /// Timeout for a dial.
 pub(crate) const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
+/// UDP has this long before a dial tries TCP too, and again after TCP has shown that the peer runs.
+const UDP_HEAD_START: Duration = Duration::from_secs(1);
 /// The round-trip time assumed before the first measurement. Shutdown waits about nine times as
 /// long for peers that never responded.
 const FIRST_RTT: Duration = Duration::from_millis(100);
@@ -133,13 +137,16 @@ fn quic_config(keep_alive: Duration) -> QuicTransportConfig {
 pub(crate) struct QuicTransport {
     endpoint: Endpoint,
     listen: SocketAddr,
+    tunnels: Arc<TunnelHub>,
 }
 
 impl QuicTransport {
     /// Opens the port.
     pub(crate) async fn bind(key: &NodeKey, listen: SocketAddr) -> Result<Self, PeersError> {
         let failed = |why: String| PeersError::Bind { addr: listen, why };
+        let tunnels = Arc::new(TunnelHub::new(key).map_err(|e| failed(e.to_string()))?);
         let mut builder = Endpoint::builder(presets::Minimal)
+            .add_custom_transport(tunnels.clone())
             .relay_mode(RelayMode::Disabled)
             .portmapper_config(PortmapperConfig::Disabled)
             .secret_key(SecretKey::from_bytes(&key.seed()))
@@ -160,7 +167,15 @@ impl QuicTransport {
                 .map_err(|e| failed(e.to_string()))?;
         }
         let endpoint = builder.bind().await.map_err(|e| failed(e.to_string()))?;
-        Ok(Self { endpoint, listen })
+        Ok(Self {
+            endpoint,
+            listen,
+            tunnels,
+        })
+    }
+
+    pub(super) fn tunnels(&self) -> &TunnelHub {
+        &self.tunnels
     }
 
     /// Returns the bound address.
@@ -186,15 +201,47 @@ impl QuicTransport {
         addrs
     }
 
-    /// Connects to a node at these addresses.
+    /// Connects to a node at these addresses: by UDP, or else through a tunnel on TCP.
     pub(crate) async fn dial(
         &self,
         node: NodeId,
         addrs: &[SocketAddr],
         alpn: &[u8],
     ) -> Result<QuicConnection, String> {
+        let udp = || addrs.iter().map(|addr| TransportAddr::Ip(*addr)).collect();
+        let own_port = self.local_addr().port();
+        let tunnel = async {
+            tokio::time::sleep(UDP_HEAD_START).await;
+            let dials = addrs
+                .iter()
+                .map(|addr| self.tunnels.dial(node, *addr, own_port).boxed());
+            match addrs.is_empty() {
+                true => None,
+                false => Some(select_ok(dials).await.ok()?.0),
+            }
+        };
+        let tunnel = tokio::select! {
+            connected = self.connect(node, udp(), alpn) => return connected,
+            Some(tunnel) = tunnel => tunnel,
+        };
+        // The peer may have started only just now.
+        let again = tokio::time::timeout(UDP_HEAD_START, self.connect(node, udp(), alpn));
+        if let Ok(connected) = again.await {
+            return connected;
+        }
+        tracing::info!(peer = ?node, "the node does not answer by UDP, so the connection uses TCP");
+        self.connect(node, vec![TransportAddr::Custom(tunnel)], alpn)
+            .await
+    }
+
+    async fn connect(
+        &self,
+        node: NodeId,
+        addrs: Vec<TransportAddr>,
+        alpn: &[u8],
+    ) -> Result<QuicConnection, String> {
         let id = EndpointId::from_bytes(&node.0).map_err(|e| e.to_string())?;
-        let to = EndpointAddr::new(id).with_addrs(addrs.iter().map(|a| TransportAddr::Ip(*a)));
+        let to = EndpointAddr::new(id).with_addrs(addrs);
         let options = ConnectOptions::new().with_transport_config(quic_config(DIALLER_KEEP_ALIVE));
         let connect = async {
             let connecting = self.endpoint.connect_with_opts(to, alpn, options).await;
@@ -217,6 +264,7 @@ impl QuicTransport {
     /// Closes the port after sending pending data.
     pub(crate) async fn close(&self) {
         self.endpoint.close().await;
+        self.tunnels.close();
     }
 }
 
@@ -244,6 +292,7 @@ impl IncomingConnection {
     pub(crate) fn addr(&self) -> Option<SocketAddr> {
         match self.0.remote_addr() {
             IncomingAddr::Ip(addr) => Some(addr),
+            IncomingAddr::Custom(addr) => tunnel::socket_addr_of(&addr),
             _ => None,
         }
     }
@@ -287,6 +336,7 @@ impl QuicConnection {
             .or_else(|| paths.iter().next())?;
         match path.remote_addr() {
             TransportAddr::Ip(addr) => Some(*addr),
+            TransportAddr::Custom(addr) => tunnel::socket_addr_of(addr),
             _ => None,
         }
     }

@@ -64,7 +64,7 @@ pub enum EventDetail {
     MemberLost(MemberEvent),
     /// A lost member is reachable again.
     MemberBack(MemberEvent),
-    /// A member's tags, `--keep` policy or release changed.
+    /// A member's tags, `--keep` policy, release or `cellfs kv` entries changed.
     MemberState(MemberEvent),
     /// A member's disk is nearly full.
     DiskLow(MemberEvent),

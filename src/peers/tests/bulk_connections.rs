@@ -5,7 +5,8 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
 
 use super::*;
-use crate::peers::bulk_connections::{SERVED_MAX, TlsIdentity};
+use crate::gossip::transport::tls::TlsIdentity;
+use crate::peers::bulk_connections::{ALPN_BULK, SERVED_MAX};
 use crate::peers::key::random;
 
 /// Restarts the node until its port number is also free for TCP.
@@ -157,7 +158,10 @@ async fn bulk_connections_close_with_the_link() {
 /// Connects with `key`, expecting the node `expects`. Returns the bytes received after the
 /// handshake.
 async fn try_connect(at: &PeerTestNode, expects: NodeId, key: &NodeKey) -> Vec<u8> {
-    let config = TlsIdentity::new(key).unwrap().client(expects).unwrap();
+    let config = TlsIdentity::new(&key.seed())
+        .unwrap()
+        .client(ALPN_BULK, expects.0)
+        .unwrap();
     let addr = at.peers.local_addr();
     let socket = TcpStream::connect(addr).await.unwrap();
     let name = ServerName::IpAddress(addr.ip().into());

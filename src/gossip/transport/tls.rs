@@ -1,7 +1,7 @@
-//! Authentication of bulk connections: mutual TLS 1.3 with the node keys as raw public keys (RFC
-//! 7250).
+//! Mutual TLS 1.3 with ed25519 keys as raw public keys (RFC 7250).
 //!
 //! Invariant: every handshake proves and authorizes the peer's key. Session resumption is disabled.
+//! Callers: the socket transport, and the TCP connections of a cell.
 
 use std::fmt;
 use std::sync::Arc;
@@ -24,11 +24,6 @@ use tokio_rustls::rustls::{
     PeerIncompatible, ServerConfig, SignatureScheme, version,
 };
 
-use crate::base::id::NodeId;
-use crate::peers::key::NodeKey;
-
-/// The ALPN protocol name of bulk connections.
-pub(crate) const ALPN_BULK: &[u8] = b"cellfs/lane/1";
 /// The PKCS #8 prefix of a 32-byte ed25519 seed.
 const SEED_HEAD: [u8; 16] = [
     0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20,
@@ -38,7 +33,7 @@ const KEY_HEAD: [u8; 12] = [
     0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00,
 ];
 
-/// The node's TLS identity for bulk connections.
+/// A key pair for both ends of TLS connections.
 #[derive(Debug)]
 pub(crate) struct TlsIdentity {
     key: Arc<CertifiedKey>,
@@ -46,7 +41,8 @@ pub(crate) struct TlsIdentity {
 }
 
 impl TlsIdentity {
-    pub(crate) fn new(key: &NodeKey) -> Result<Self, rustls::Error> {
+    /// Creates the identity with an ed25519 seed.
+    pub(crate) fn new(seed: &[u8; 32]) -> Result<Self, rustls::Error> {
         let mut provider = ring::default_provider();
         // List the fastest cipher first, since a few connections carry the entire large-file
         // traffic.
@@ -54,18 +50,23 @@ impl TlsIdentity {
             ring::cipher_suite::TLS13_AES_128_GCM_SHA256,
             ring::cipher_suite::TLS13_CHACHA20_POLY1305_SHA256,
         ];
-        let seed = PrivatePkcs8KeyDer::from([&SEED_HEAD[..], &key.seed()].concat());
+        let seed = PrivatePkcs8KeyDer::from([&SEED_HEAD[..], seed].concat());
         let signing = ring::sign::any_eddsa_type(&seed)?;
-        let public_key = CertificateDer::from([&KEY_HEAD[..], &key.node().0].concat());
+        let unknown = || rustls::Error::General("the key has no public part".to_owned());
+        let public_key = CertificateDer::from(signing.public_key().ok_or_else(unknown)?.to_vec());
         Ok(Self {
             key: Arc::new(CertifiedKey::new(vec![public_key], signing)),
             provider: Arc::new(provider),
         })
     }
 
-    /// Builds a client configuration accepting only the node `to`.
-    pub(crate) fn client(&self, to: NodeId) -> Result<ClientConfig, rustls::Error> {
-        let verifier = self.verifier(move |node| node == to);
+    pub(crate) fn public_key(&self) -> Option<[u8; 32]> {
+        raw_key_of(self.key.cert.first()?)
+    }
+
+    /// Builds a client configuration that accepts only the key `to`.
+    pub(crate) fn client(&self, alpn: &[u8], to: [u8; 32]) -> Result<ClientConfig, rustls::Error> {
+        let verifier = self.verifier(move |key| key == to);
         let mut config = ClientConfig::builder_with_provider(self.provider.clone())
             .with_protocol_versions(&[&version::TLS13])?
             .dangerous()
@@ -73,16 +74,17 @@ impl TlsIdentity {
             .with_client_cert_resolver(Arc::new(AlwaysResolvesClientRawPublicKeys::new(
                 self.key.clone(),
             )));
-        config.alpn_protocols = vec![ALPN_BULK.to_vec()];
+        config.alpn_protocols = vec![alpn.to_vec()];
         config.resumption = Resumption::disabled();
         config.enable_sni = false;
         Ok(config)
     }
 
-    /// Builds a server configuration accepting the nodes approved by `is_allowed`.
+    /// Builds a server configuration that accepts the keys approved by `is_allowed`.
     pub(crate) fn server(
         &self,
-        is_allowed: impl Fn(NodeId) -> bool + Send + Sync + 'static,
+        alpn: &[u8],
+        is_allowed: impl Fn([u8; 32]) -> bool + Send + Sync + 'static,
     ) -> Result<ServerConfig, rustls::Error> {
         let mut config = ServerConfig::builder_with_provider(self.provider.clone())
             .with_protocol_versions(&[&version::TLS13])?
@@ -90,7 +92,7 @@ impl TlsIdentity {
             .with_cert_resolver(Arc::new(AlwaysResolvesServerRawPublicKeys::new(
                 self.key.clone(),
             )));
-        config.alpn_protocols = vec![ALPN_BULK.to_vec()];
+        config.alpn_protocols = vec![alpn.to_vec()];
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
         Ok(config)
@@ -98,7 +100,7 @@ impl TlsIdentity {
 
     fn verifier(
         &self,
-        is_allowed: impl Fn(NodeId) -> bool + Send + Sync + 'static,
+        is_allowed: impl Fn([u8; 32]) -> bool + Send + Sync + 'static,
     ) -> NodeKeyVerifier {
         NodeKeyVerifier {
             algorithms: self.provider.signature_verification_algorithms,
@@ -107,16 +109,15 @@ impl TlsIdentity {
     }
 }
 
-/// Extracts the node id from a raw public key.
-pub(crate) fn node_of(public_key: &CertificateDer<'_>) -> Option<NodeId> {
-    let key = public_key.strip_prefix(&KEY_HEAD)?;
-    key.try_into().ok().map(NodeId)
+/// Extracts the ed25519 key from a raw public key.
+pub(crate) fn raw_key_of(public_key: &CertificateDer<'_>) -> Option<[u8; 32]> {
+    public_key.strip_prefix(&KEY_HEAD)?.try_into().ok()
 }
 
 /// Accepts the raw public keys of allowed nodes.
 struct NodeKeyVerifier {
     algorithms: WebPkiSupportedAlgorithms,
-    is_allowed: Box<dyn Fn(NodeId) -> bool + Send + Sync>,
+    is_allowed: Box<dyn Fn([u8; 32]) -> bool + Send + Sync>,
 }
 
 impl fmt::Debug for NodeKeyVerifier {
@@ -131,8 +132,8 @@ impl NodeKeyVerifier {
         key: &CertificateDer<'_>,
         more: &[CertificateDer<'_>],
     ) -> Result<(), rustls::Error> {
-        match node_of(key) {
-            Some(node) if more.is_empty() && (self.is_allowed)(node) => Ok(()),
+        match raw_key_of(key) {
+            Some(key) if more.is_empty() && (self.is_allowed)(key) => Ok(()),
             _ => Err(CertificateError::ApplicationVerificationFailure.into()),
         }
     }

@@ -1,0 +1,48 @@
+//! Members that cannot reach each other in the usual way: without UDP, or without a direct link.
+
+use std::fs;
+
+use super::net::{TestNetwork, cell, namespaces, sh};
+use crate::harness::{SOON, TestCluster, copies, wait_until};
+
+#[test]
+fn a_node_without_udp_joins_and_replicates_over_tcp() {
+    if !namespaces() {
+        return;
+    }
+    let lab = TestCluster::new();
+    let net = TestNetwork::bridge(2);
+    sh(&format!(
+        "ip netns exec {} nft 'add table inet shut; \
+         add chain inet shut in {{ type filter hook input priority 0; }}; \
+         add chain inet shut out {{ type filter hook output priority 0; }}; \
+         add rule inet shut in meta l4proto udp drop; add rule inet shut out meta l4proto udp drop'",
+        net.name(2)
+    ));
+    let mut nodes = cell(&net, &lab);
+    let (second, first) = (nodes.remove(1), nodes.remove(0));
+    let large = copies::noise(6 << 20);
+    first.write("large", &large);
+    second.write("back", "over TCP");
+    first.wait_for("back", "over TCP");
+    copies::wait_for_file(&second, "large", large.len());
+    assert!(fs::read(second.at("large")).expect("read") == large);
+
+    let first = first.kill().start();
+    first.write("later", "after a restart");
+    second.wait_for("later", "after a restart");
+}
+
+#[test]
+fn a_message_and_its_confirmation_pass_through_a_third_member() {
+    if !namespaces() {
+        return;
+    }
+    let lab = TestCluster::new();
+    let net = TestNetwork::bridge(3);
+    let nodes = cell(&net, &lab);
+    net.allow_only(|a, b| a == 2 || b == 2);
+    // The first attempts wait on the dead link, until the link times out.
+    let send = || nodes[0].try_cli(&["send", "tag", "--acks", "2", "--timeout", "10s"]);
+    wait_until(SOON, || send().status.success(), || format!("{:?}", send()));
+}

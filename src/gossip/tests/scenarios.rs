@@ -1,0 +1,73 @@
+//! The goals of the protocol, measured by the simulator. All times are virtual.
+
+use super::*;
+use crate::gossip::eval::{EvalReport, EvalScenario};
+
+/// Runs a variant of 64 nodes at a round trip of 100 ms, and checks that nothing went missing.
+fn run(change: impl FnOnce(&mut EvalScenario)) -> EvalReport {
+    let mut scenario = EvalScenario {
+        latency: SECOND / 10,
+        duration: 20 * SECOND,
+        ..EvalScenario::default()
+    };
+    change(&mut scenario);
+    let report = scenario.run(drop).unwrap();
+    let faults = [
+        report.missed_deliveries,
+        report.repeated_deliveries,
+        report.missed_changes,
+    ];
+    assert_eq!(
+        (faults, report.false_failures, report.converged),
+        ([0; 3], 0, true),
+        "{report}"
+    );
+    report
+}
+
+#[test]
+fn updates_reach_all_in_a_few_hops_even_with_loss() {
+    for loss in [0.0, 0.05] {
+        let report = run(|scenario| scenario.loss = loss);
+        assert_eq!(report.deliveries, 40 * 63);
+        assert!((100..=200).contains(&report.update_ms.p50), "{report}");
+        assert!(report.update_ms.p99 <= 300, "{report}");
+    }
+}
+
+#[test]
+fn the_survivors_notice_a_mass_failure_within_ten_seconds() {
+    let report = run(|scenario| (scenario.kill, scenario.partition) = (0.3, SECOND));
+    assert_eq!(report.failure_ms.count, 19);
+    assert!(report.failure_ms.max < 10_000, "{report}");
+}
+
+#[test]
+fn a_tree_sends_few_surplus_payloads_under_churn() {
+    let report = run(|scenario| (scenario.churn, scenario.config.flood_members_max) = (0.2, 16));
+    assert!(report.redundancy < 0.2, "{report}");
+}
+
+#[test]
+fn the_seed_decides_the_trace() {
+    let trace = |seed| {
+        let report = run(|s| (s.nodes, s.loss, s.churn, s.seed) = (12, 0.05, 0.5, seed));
+        report.trace
+    };
+    assert_eq!(trace(1), trace(1));
+    assert_ne!(trace(1), trace(2));
+}
+
+#[test]
+fn the_report_shows_what_a_hopeless_network_loses() {
+    let scenario = EvalScenario {
+        nodes: 8,
+        loss: 0.9,
+        ..EvalScenario::default()
+    };
+    let report = scenario.run(drop).unwrap();
+    assert!(
+        report.reliability < 0.99 && report.false_failures > 0 && !report.converged,
+        "{report}"
+    );
+}

@@ -1,0 +1,263 @@
+//! Carries QUIC packets over TLS on TCP, between nodes that cannot exchange UDP.
+//!
+//! To iroh a tunnel is one more path, so links, joins and their checks work unchanged inside it.
+//! Invariant: a tunnel grants nothing. Its TLS handshake only proves the key under which its
+//! packets are filed. Full queues drop packets, as a router would. Tasks: one for each tunnel.
+
+use std::collections::HashMap;
+use std::io::{self, IoSliceMut};
+use std::net::SocketAddr;
+use std::num::NonZeroUsize;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use iroh::endpoint::transports::{
+    CustomEndpoint, CustomSender, CustomTransport, RecvInfo, Transmit,
+};
+use iroh_base::CustomAddr;
+use n0_watcher::{Direct, Watchable};
+use noq::udp::RecvMeta;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::sync::{Semaphore, mpsc};
+use tokio::time::timeout;
+use tokio_rustls::rustls::pki_types::ServerName;
+use tokio_rustls::server::StartHandshake;
+use tokio_rustls::{TlsConnector, TlsStream};
+use tokio_util::sync::CancellationToken;
+
+use super::bulk_connections::ALPN_BULK;
+use super::handshake_permits::AddressLimiter;
+use super::key::NodeKey;
+use crate::base::id::NodeId;
+use crate::base::sync::lock;
+use crate::gossip::transport::tcp;
+use crate::gossip::transport::tls::{TlsIdentity, raw_key_of};
+
+const ALPN_TUNNEL: &[u8] = b"cellfs/tunnel/1";
+/// Marks tunnel addresses among iroh's custom addresses.
+const TRANSPORT_ID: u64 = u64::from_be_bytes(*b"cellfs/t");
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Longer than the pings of an idle link are apart.
+const IDLE_MAX: Duration = Duration::from_secs(20);
+const QUEUE_PACKETS_MAX: usize = 1024;
+/// Accepted tunnels of members, and of other nodes such as joiners.
+const MEMBER_TUNNELS_MAX: usize = 4096;
+const STRANGER_TUNNELS_MAX: usize = 256;
+/// iroh batches packets only as far as every transport allows, so a lower value would slow UDP.
+const SEGMENTS_MAX: NonZeroUsize = NonZeroUsize::new(64).expect("64 is not zero");
+
+type TunnelPacket = (CustomAddr, Bytes);
+
+/// The open tunnels of one endpoint.
+#[derive(Debug)]
+pub(super) struct TunnelHub {
+    identity: TlsIdentity,
+    queues: Arc<TunnelQueues>,
+    arrivals: mpsc::Sender<TunnelPacket>,
+    /// Taken when iroh binds the transport.
+    inbox: Mutex<Option<mpsc::Receiver<TunnelPacket>>>,
+    members: Arc<Semaphore>,
+    strangers: Arc<Semaphore>,
+    per_address: AddressLimiter,
+    closed: CancellationToken,
+}
+
+impl Drop for TunnelHub {
+    fn drop(&mut self) {
+        self.close();
+    }
+}
+
+/// Returns the address that the other end of a tunnel listens on.
+pub(super) fn socket_addr_of(addr: &CustomAddr) -> Option<SocketAddr> {
+    let (_, addr): (NodeId, SocketAddr) = postcard::from_bytes(addr.data()).ok()?;
+    Some(addr)
+}
+
+impl TunnelHub {
+    pub(super) fn new(key: &NodeKey) -> io::Result<Self> {
+        let (arrivals, inbox) = mpsc::channel(QUEUE_PACKETS_MAX);
+        Ok(Self {
+            identity: TlsIdentity::new(&key.seed()).map_err(io::Error::other)?,
+            queues: Arc::default(),
+            arrivals,
+            inbox: Mutex::new(Some(inbox)),
+            members: Arc::new(Semaphore::new(MEMBER_TUNNELS_MAX)),
+            strangers: Arc::new(Semaphore::new(STRANGER_TUNNELS_MAX)),
+            per_address: AddressLimiter::default(),
+            closed: CancellationToken::new(),
+        })
+    }
+
+    pub(super) fn close(&self) {
+        self.closed.cancel();
+    }
+
+    /// Opens a tunnel to a node. `own_port` is the port that the local node listens on.
+    pub(super) async fn dial(
+        &self,
+        node: NodeId,
+        addr: SocketAddr,
+        own_port: u16,
+    ) -> io::Result<CustomAddr> {
+        let config = self.identity.client(ALPN_TUNNEL, node.0);
+        let mut config = config.map_err(io::Error::other)?;
+        // The port hands clients with this name to the peer network, and not to HTTP.
+        config.alpn_protocols.push(ALPN_BULK.to_vec());
+        let stream = TcpStream::connect(addr).await?;
+        tcp::configure(&stream)?;
+        let tls = TlsConnector::from(Arc::new(config));
+        let mut stream = tls.connect(ServerName::from(addr.ip()), stream).await?;
+        if stream.get_ref().1.alpn_protocol() != Some(ALPN_TUNNEL) {
+            return Err(io::Error::other("its release needs UDP"));
+        }
+        stream.write_u16(own_port).await?;
+        stream.flush().await?;
+        self.run((node, addr), stream.into(), ())
+    }
+
+    /// Returns whether a TLS client asks for a tunnel.
+    pub(super) fn is_wanted(begun: &StartHandshake<TcpStream>) -> bool {
+        let offered = begun.client_hello().alpn();
+        offered.is_some_and(|mut names| names.any(|name| name == ALPN_TUNNEL))
+    }
+
+    /// Accepts a tunnel, and returns after the handshake.
+    pub(super) async fn accept(
+        &self,
+        begun: StartHandshake<TcpStream>,
+        is_member: impl FnOnce(NodeId) -> bool,
+    ) -> io::Result<()> {
+        tcp::configure(&begun.io)?;
+        let ip = begun.io.peer_addr()?.ip().to_canonical();
+        let config = self.identity.server(ALPN_TUNNEL, |_| true);
+        let config = Arc::new(config.map_err(io::Error::other)?);
+        let handshake = async {
+            let mut stream = begun.into_stream(config).await?;
+            io::Result::Ok((stream.read_u16().await?, stream))
+        };
+        let (port, stream) = timeout(HANDSHAKE_TIMEOUT, handshake).await??;
+        let keys = stream.get_ref().1.peer_certificates();
+        let key = keys.and_then(|keys| raw_key_of(keys.first()?));
+        let node = NodeId(key.ok_or(io::ErrorKind::InvalidData)?);
+        let busy = || io::Error::other("too many tunnels are open");
+        let (slots, place) = match is_member(node) {
+            true => (&self.members, None),
+            false => {
+                let place = self.per_address.acquire(Some(ip)).ok_or_else(busy)?;
+                (&self.strangers, Some(place))
+            }
+        };
+        let slot = slots.clone().try_acquire_owned().map_err(|_| busy())?;
+        let peer = (node, SocketAddr::new(ip, port));
+        self.run(peer, stream.into(), (slot, place)).map(drop)
+    }
+
+    /// Starts a tunnel's task, which holds `permits`. Packets use the newest tunnel to a peer.
+    fn run(
+        &self,
+        peer: (NodeId, SocketAddr),
+        stream: TlsStream<TcpStream>,
+        permits: impl Send + 'static,
+    ) -> io::Result<CustomAddr> {
+        let data = postcard::to_stdvec(&peer).map_err(io::Error::other)?;
+        let addr = CustomAddr::from_parts(TRANSPORT_ID, &data);
+        let (queue, packets) = mpsc::channel(QUEUE_PACKETS_MAX);
+        lock(&self.queues.0).insert(addr.clone(), queue);
+        let (queues, arrivals, from) = (self.queues.clone(), self.arrivals.clone(), addr.clone());
+        tokio::spawn(self.closed.clone().run_until_cancelled_owned(async move {
+            let deliver = |packet| async {
+                let _fails_after_close = arrivals.send((from.clone(), packet)).await;
+            };
+            let error = tcp::exchange(stream, packets, IDLE_MAX, deliver).await;
+            tracing::debug!(?peer, %error, "a tunnel ended");
+            lock(&queues.0).retain(|_, queue| !queue.is_closed());
+            drop(permits);
+        }));
+        Ok(addr)
+    }
+}
+
+impl CustomTransport for TunnelHub {
+    fn bind(&self) -> io::Result<Box<dyn CustomEndpoint>> {
+        let inbox = lock(&self.inbox).take();
+        Ok(Box::new(TunnelEndpoint {
+            inbox: inbox.ok_or(io::ErrorKind::AddrInUse)?,
+            queues: self.queues.clone(),
+            local_addrs: Watchable::default(),
+        }))
+    }
+}
+
+/// The sending queue of each tunnel.
+#[derive(Debug, Default)]
+struct TunnelQueues(Mutex<HashMap<CustomAddr, mpsc::Sender<Bytes>>>);
+
+impl CustomSender for TunnelQueues {
+    fn is_valid_send_addr(&self, addr: &CustomAddr) -> bool {
+        addr.id() == TRANSPORT_ID
+    }
+
+    fn poll_send(
+        &self,
+        _: &mut Context<'_>,
+        to: &CustomAddr,
+        _: Option<&CustomAddr>,
+        transmit: &Transmit<'_>,
+    ) -> Poll<io::Result<()>> {
+        if let Some(queue) = lock(&self.0).get(to) {
+            let size = transmit.segment_size.unwrap_or(usize::MAX).max(1);
+            for packet in transmit.contents.chunks(size) {
+                let _dropped_if_full = queue.try_send(Bytes::copy_from_slice(packet));
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+#[derive(Debug)]
+struct TunnelEndpoint {
+    inbox: mpsc::Receiver<TunnelPacket>,
+    queues: Arc<TunnelQueues>,
+    /// Always empty: peers dial the node's ordinary addresses.
+    local_addrs: Watchable<Vec<CustomAddr>>,
+}
+
+impl CustomEndpoint for TunnelEndpoint {
+    fn watch_local_addrs(&self) -> Direct<Vec<CustomAddr>> {
+        self.local_addrs.watch()
+    }
+
+    fn create_sender(&self) -> Arc<dyn CustomSender> {
+        self.queues.clone()
+    }
+
+    fn poll_recv(
+        &mut self,
+        cx: &mut Context<'_>,
+        buffers: &mut [IoSliceMut<'_>],
+        metas: &mut [RecvMeta],
+        infos: &mut [RecvInfo],
+    ) -> Poll<io::Result<usize>> {
+        let mut slots = buffers.iter_mut().zip(metas).zip(infos);
+        let Some(((buffer, meta), info)) = slots.next() else {
+            return Poll::Ready(Ok(0));
+        };
+        while let Some((from, packet)) = ready!(self.inbox.poll_recv(cx)) {
+            if let Some(room) = buffer.get_mut(..packet.len()).filter(|r| !r.is_empty()) {
+                room.copy_from_slice(&packet);
+                (meta.len, meta.stride) = (packet.len(), packet.len());
+                *info = RecvInfo::new(from, None);
+                return Poll::Ready(Ok(1));
+            }
+        }
+        Poll::Pending
+    }
+
+    fn max_transmit_segments(&self) -> NonZeroUsize {
+        SEGMENTS_MAX
+    }
+}
