@@ -41,7 +41,7 @@ pub enum GossipError {
         source: io::Error,
     },
     /// No other member is alive, so a broadcast would reach no one.
-    #[error("no other member is connected")]
+    #[error("no other member is connected; check the seeds, the secret and the group's name")]
     NoPeers,
     /// Too few members confirmed in time. The broadcast can still reach the others.
     #[error("{} of {wanted} members confirmed the broadcast in time", receipt.confirmed.len())]
@@ -52,15 +52,15 @@ pub enum GossipError {
         receipt: BroadcastReceipt,
     },
     /// The neighbours did not catch up in time, so the broadcast was not sent.
-    #[error("the broadcast was not sent, because the neighbours are too far behind")]
+    #[error("the broadcast was not sent: the neighbours are too far behind; send it again later")]
     Congested,
     /// A value could not be encoded, or a body does not hold the requested type.
     #[error("cannot encode or decode the body: {0}")]
     Codec(String),
     /// A node that started later has the same name. This node has stopped.
-    #[error("this node has stopped, because the node at {0} has taken its name")]
+    #[error("this node has stopped: the node at {0} has taken its name; give each node its own")]
     NameTaken(SocketAddr),
     /// The node has left, or its transport has ended.
-    #[error("this node has stopped")]
+    #[error("this node has stopped; start a new one")]
     Stopped,
 }
