@@ -212,7 +212,13 @@ impl RandomOpsNode {
             };
             let file = table.inodes.get(&ino).map(ids).unwrap_or_default();
             let is_it = |i: &&VolumeInode| {
-                let shares = !ids(i).is_disjoint(&file) && ids(i) != file;
+                // With equal ids, a named inode is a conflict copy and survives. An inode without
+                // a name is an older version of the same file that is still open.
+                let mut entries = table.inodes[&ROOT_INO].children.iter();
+                let is_named = entries.any(
+                    |(_, entry)| matches!(entry, ChildEntry::Bound { ino, .. } if *ino == i.ino),
+                );
+                let shares = !ids(i).is_disjoint(&file) && (ids(i) != file || !is_named);
                 i.ino == ino || (i.dirty.is_some() && shares)
             };
             let all = table.inodes.values().filter(is_it);
