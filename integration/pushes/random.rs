@@ -429,9 +429,7 @@ impl PushSequence {
     }
 }
 
-#[test]
-fn random_pushes_match_a_bare_repository() {
-    let first = rounds("CELLFS_TEST_PUSHES_SEED", 0);
+fn assert_sequences_pass(seeds: impl Iterator<Item = usize>) {
     let fails = |seed: &usize| {
         let mut sequence = PushSequence::new(*seed);
         let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| sequence.run()));
@@ -439,7 +437,22 @@ fn random_pushes_match_a_bare_repository() {
             .inspect_err(|_| eprintln!("{}\n", sequence.log.join("\n")))
             .is_err()
     };
-    let seeds = first..first + rounds("CELLFS_TEST_PUSHES", 30);
     let failed: Vec<usize> = seeds.filter(fails).take(5).collect();
     assert!(failed.is_empty(), "failed seeds: {failed:?}");
+}
+
+#[test]
+fn random_pushes_match_a_bare_repository() {
+    let first = rounds("CELLFS_TEST_PUSHES_SEED", 0);
+    assert_sequences_pass(first..first + rounds("CELLFS_TEST_PUSHES", 30));
+}
+
+#[test]
+fn forced_push_replaces_a_file_that_outlived_a_removal_in_the_folder() {
+    assert_sequences_pass([12_251_227, 22_251_201, 32_251_673].into_iter());
+}
+
+#[test]
+fn replaced_commits_stay_out_when_their_root_is_pushed_again() {
+    assert_sequences_pass([32_251_133, 32_251_694].into_iter());
 }

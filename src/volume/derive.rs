@@ -99,6 +99,17 @@ pub fn derive_view(
     cache: &TrieCache,
     heads: Vec<HeadInfo>,
 ) -> VolumeResult<View> {
+    derive_view_within(objects, cache, heads, &[])
+}
+
+/// Like [`derive_view`], for states that hold versions of commits outside their own ancestry. The
+/// merge finds those commits in the ancestry of `history`.
+pub(super) fn derive_view_within(
+    objects: Arc<dyn ObjectStore>,
+    cache: &TrieCache,
+    heads: Vec<HeadInfo>,
+    history: &[HeadInfo],
+) -> VolumeResult<View> {
     let stage = Arc::new(MemoryStore::over(objects.clone()));
     let src = RecordStore::new(&*stage, cache);
     let Some(first) = heads.first().cloned() else {
@@ -119,7 +130,7 @@ pub fn derive_view(
             stage,
         });
     }
-    let found = dots::HeadAncestry::new(objects, &heads);
+    let found = dots::HeadAncestry::new(objects, &[&heads, history].concat());
     let joined: Vec<join::MergeHead> = heads
         .iter()
         .map(|h| join::MergeHead {

@@ -62,7 +62,7 @@ impl VolumeWorker<'_> {
         for tip in tips.iter().filter(|tip| !marked.contains(tip)) {
             parts.extend(self.replay_unmarked_push(view, &scratch, *tip, &marked)?);
         }
-        let mut base = self.join_parts(&scratch, &parts)?;
+        let mut base = self.join_parts(view, &scratch, &parts)?;
         if history.known.is_empty()
             && let [tip] = tips[..]
         {
@@ -143,7 +143,12 @@ impl VolumeWorker<'_> {
         Ok(parts)
     }
 
-    fn join_parts(&self, scratch: &Arc<MemoryStore>, parts: &[BasePart]) -> VolumeResult<View> {
+    fn join_parts(
+        &self,
+        view: &View,
+        scratch: &Arc<MemoryStore>,
+        parts: &[BasePart],
+    ) -> VolumeResult<View> {
         let is_covered = |(dot, head): &BasePart| {
             parts
                 .iter()
@@ -153,10 +158,13 @@ impl VolumeWorker<'_> {
             .iter()
             .filter(|part| !is_covered(part))
             .map(|(_, head)| head.clone());
-        let base = derive::derive_view(
+        // A pushed version outlives a removal in the folder. Its location then comes from the real
+        // commit of the push, which is no ancestor of the pusher's state.
+        let base = derive::derive_view_within(
             scratch.clone(),
             self.volume.cache(),
             derive::frontier_of(heads.collect()),
+            &view.heads,
         )?;
         base.stage.absorb(scratch);
         Ok(base)
@@ -181,7 +189,7 @@ impl VolumeWorker<'_> {
                 && let Some(record) = index.by_dot.get(&dot)
             {
                 let parts = self.recorded_parts(view, &graph.range(&[tip], marked)?)?;
-                let base = self.join_parts(scratch, &parts)?;
+                let base = self.join_parts(view, scratch, &parts)?;
                 let update = BranchUpdate {
                     commit: tip,
                     base,

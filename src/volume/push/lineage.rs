@@ -5,8 +5,10 @@
 //! a further commit cuts the old history off before a client can fetch the view.
 
 use std::collections::HashSet;
+use std::sync::Arc;
 
 use super::import::mint_content;
+use super::state::LineageCache;
 use crate::base::id::Oid;
 use crate::record::commit_graph::CommitGraph;
 use crate::record::ref_markers::{PUSHED, REPLACED, put_note};
@@ -50,6 +52,32 @@ pub(super) fn note_replaced(
     );
     let lines: Vec<String> = ids.iter().map(Oid::to_string).collect();
     Ok(put_note(graph.objs, &lines.join("\n"), Some(new))?)
+}
+
+impl LineageCache {
+    /// Returns the listed commits and their ancestors, as far as no pushed tip contains them.
+    ///
+    /// The ancestors count because a later push can bring back the oldest listed commit.
+    fn replaced_history(
+        &mut self,
+        graph: CommitGraph<'_>,
+        view: &View,
+        refs: &VolumeRefs,
+    ) -> VolumeResult<Arc<HashSet<Oid>>> {
+        if let Some((_, commits)) = self
+            .replaced
+            .as_ref()
+            .filter(|(id, _)| *id == view.state.refs)
+        {
+            return Ok(commits.clone());
+        }
+        let listed = refs.replaced_commits(graph.objs)?;
+        let commits = Arc::new(HashSet::from_iter(
+            graph.range(&listed, &marked_tips(refs))?,
+        ));
+        self.replaced = Some((view.state.refs, commits.clone()));
+        Ok(commits)
+    }
 }
 
 impl VolumeWorker<'_> {
@@ -103,17 +131,16 @@ impl VolumeWorker<'_> {
         };
         let graph = volume.graph(&*view.stage);
         let mut kept = marked_tips(&table.stored);
+        let replaced = self
+            .pushes
+            .lineage
+            .replaced_history(graph, &view, &table.stored)?;
         let clean = self
             .pushes
             .lineage
             .clean
             .filter(|(refs, _)| *refs == view.state.refs);
         kept.extend(clean.map(|(_, commit)| commit));
-        let replaced: HashSet<Oid> = table
-            .stored
-            .replaced_commits(graph.objs)?
-            .into_iter()
-            .collect();
         let mut tainted = HashSet::new();
         for id in graph.range(&[commit], &kept)?.into_iter().rev() {
             if replaced.contains(&id) || graph.node(id)?.parents.iter().any(|p| tainted.contains(p))

@@ -1,6 +1,7 @@
 //! The indexes and caches that the volume's thread keeps between pushes.
 
 use std::collections::{HashMap, HashSet, VecDeque};
+use std::sync::Arc;
 
 use super::positions::ClientPositions;
 use crate::base::id::Oid;
@@ -64,6 +65,8 @@ impl ContentIndex {
 pub(super) struct LineageCache {
     /// A content commit that reaches no replaced commit.
     pub(super) clean: Option<(Oid, Oid)>,
+    /// The commits that forced pushes dropped.
+    pub(super) replaced: Option<(Oid, Arc<HashSet<Oid>>)>,
     /// A content commit and its pushed tips.
     pub(super) tips: Option<(Oid, Oid, Vec<Oid>)>,
 }
