@@ -1,5 +1,8 @@
 //! The retention policy on real nodes: what gets deleted, what stays, and what users are told.
 
+mod history;
+mod purge;
+
 use std::fs::{self, File};
 use std::io::{Read, Write};
 use std::os::unix::fs::{FileExt, MetadataExt};

@@ -1,5 +1,4 @@
 //! Pushes to volumes that run in the test's own process, without mounts or sockets.
 
 mod cases;
-mod cell;
 mod random;

@@ -25,6 +25,7 @@ mod mount_point;
 mod objects;
 mod output;
 mod paths;
+mod purge;
 mod replicas;
 mod retention;
 mod screen;
@@ -211,6 +212,7 @@ fn run(args: CliArgs, process: ProcessContext<'_>) -> CommandResult<()> {
         CliCommand::Mirror(command) => mirror::run(command),
         CliCommand::Ignore(a) => ignore::run(&a),
         CliCommand::Retention(a) => retention::run(&a),
+        CliCommand::Purge(a) => purge::run(&a),
         CliCommand::Gc(a) => show::gc(&a.state.dir(), a.json),
         CliCommand::Scrub(a) => show::scrub(&a.state.dir(), a.json),
         CliCommand::Restart(a) => show::restart(&a.state.dir(), a.json),

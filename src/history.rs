@@ -25,6 +25,7 @@ use crate::store::repo::BareRepo;
 
 pub mod conflicts;
 pub mod error;
+mod expired;
 pub mod file;
 pub mod merges;
 mod paging;
@@ -68,11 +69,14 @@ pub struct HistoryCommit {
     pub births: u64,
     /// The parent record commits.
     pub frontier: Vec<Oid>,
+    /// Whether the history is cut below the commit.
+    pub lacks_parents: bool,
 }
 
 impl From<RecordCommit> for HistoryCommit {
     fn from(c: RecordCommit) -> Self {
         Self {
+            lacks_parents: c.lacks_parents(),
             id: c.id,
             stamp: c.head.stamp,
             node: c.head.node,
@@ -98,7 +102,8 @@ pub struct HistoryTip {
 }
 
 struct HistoryCaches {
-    commits: Mutex<LruCache<Oid, Arc<HistoryCommit>>>,
+    /// Keyed also by the repository's count of removals, which change the parents of commits.
+    commits: Mutex<LruCache<(u64, Oid), Arc<HistoryCommit>>>,
     records: TrieCache,
     /// The conflicts of the most recently queried state.
     conflicts: Mutex<Option<(RecordState, Arc<Vec<conflicts::PathConflict>>)>>,
@@ -154,15 +159,16 @@ impl VolumeHistory {
     /// Loads a record commit through the cache.
     fn load_commit(&self, id: &Oid) -> HistoryResult<Arc<HistoryCommit>> {
         let lock = || lock(&self.caches.commits);
-        if let Some(s) = lock().get(id) {
+        let key = (self.repo.removals(), *id);
+        if let Some(s) = lock().get(&key) {
             return Ok(s.clone());
         }
         let step = Arc::new(HistoryCommit::from(commit::decode(&*self.repo, id)?));
-        lock().put(*id, step.clone());
+        lock().put(key, step.clone());
         Ok(step)
     }
 
-    /// Returns the size of an object on disk or in `stage`.
+    /// Returns the size of an object on disk or in `stage`, or 0 for purged content.
     ///
     /// # Errors
     /// Fails if the object is missing.
@@ -170,7 +176,10 @@ impl VolumeHistory {
         if let Some(o) = stage.staged(id) {
             return Ok(o.data.len() as u64);
         }
-        Ok(self.repo.size(id)?)
+        match self.repo.size(id) {
+            Err(ObjectError::Purged(_)) => Ok(0),
+            size => Ok(size?),
+        }
     }
 
     /// Returns the size of a large file, or 0 if `head` is not a valid manifest head.

@@ -177,6 +177,12 @@ impl CommitListener for CommitForwarder {
         }
     }
 
+    fn gaps_changed(&self) {
+        if let Some(node) = self.node.upgrade() {
+            node.note_gaps();
+        }
+    }
+
     fn wants_previews(&self) -> bool {
         self.node
             .upgrade()

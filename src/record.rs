@@ -18,6 +18,7 @@ mod cycle;
 pub mod draft;
 mod fields;
 mod fill;
+pub mod gaps;
 pub mod git_commit;
 pub mod git_tree;
 pub mod model;

@@ -6,6 +6,7 @@
 //! Invariant: missing knowledge keeps content. The module is pure: the caller supplies the time and
 //! the history. `docs/dev/retention.md` has the whole argument.
 
+pub mod cut;
 pub mod judge;
 pub mod ledger;
 

@@ -12,6 +12,7 @@ pub mod incoming;
 mod links;
 pub mod objects;
 pub mod pack;
+pub mod prune;
 pub mod repack;
 pub mod repo;
 pub mod tail;

@@ -45,6 +45,7 @@ pub mod evict;
 pub mod expire;
 mod export;
 mod fetch_content;
+pub mod gaps;
 mod git;
 mod growth;
 mod growth_checks;
@@ -52,6 +53,7 @@ pub mod handover;
 mod ignore;
 pub mod inode;
 pub mod inode_table;
+mod journal_trim;
 pub mod large;
 pub mod local;
 pub mod name_change;
@@ -127,6 +129,9 @@ pub trait CommitListener: Send + Sync {
     /// Called when heads of other nodes have changed the view.
     fn admitted(&self, _volume: &VolumeName) {}
 
+    /// Called when the view has got a cut or a purge.
+    fn gaps_changed(&self) {}
+
     /// Returns whether any peer would receive a preview.
     fn wants_previews(&self) -> bool {
         false
@@ -194,6 +199,7 @@ pub struct Volume {
     /// no commit references yet.
     eviction_lock: RwLock<()>,
     expiry: expire::ExpiryState,
+    gap_state: gaps::GapState,
     local: local::LocalTree,
     ignore_cache: ignore::IgnoreCache,
     refs: ref_files::RefCache,
@@ -287,6 +293,7 @@ impl Volume {
             copy_states: copy_state::CopyStateLog::open(dir.join("away"))?,
             eviction_lock: RwLock::default(),
             expiry: expire::ExpiryState::default(),
+            gap_state: gaps::GapState::load(dir),
             local: local::LocalTree::open(dir.join("local"), is_handover)?,
             ignore_cache: ignore::IgnoreCache::default(),
             dir: dir.to_owned(),
@@ -322,6 +329,7 @@ impl Volume {
                 startup::recover(&volume, found)?;
             }
         }
+        volume.gaps()?;
         volume.start(inbox)?;
         Ok(volume)
     }

@@ -272,7 +272,23 @@ fn retention_examples_run() {
     let script = runnable_blocks(&read_page("retention.md")).concat();
     assert_contains_all(
         &ExampleMachine::new("desktop").run(&script),
-        &["would free 2", "(older than the retention policy)"],
+        &[
+            "would free 2",
+            "(older than the retention policy)",
+            "would free about",
+        ],
+    );
+}
+
+#[test]
+fn purge_examples_run() {
+    if !fuse() {
+        return;
+    }
+    let script = runnable_blocks(&read_page("purge.md")).concat();
+    assert_contains_all(
+        &ExampleMachine::new("desktop").run(&script),
+        &["(purged)", "done"],
     );
 }
 

@@ -22,11 +22,11 @@ use cellfs::control::wire::{
     DiffRequest, EventPage, EventQuery, FileHolder, FilePlacement, GossipRequest, HeadStatus,
     HealthReport, IgnoreReport, IgnoreRequest, InviteRequest, LocateReport, LogEntry, LogRequest,
     MemberEntry, MemberTags, MergesRequest, MergesResponse, MirrorChange, MountStatus, NodeStatus,
-    ObjectQuery, ObjectStat, PathRequest, PinReport, PinRequest, PlacementReport, ReadOnlyTicket,
-    ReplicaReport, RepoSizeReport, ReportedMerge, ReportedMergeSide, ResolveRequest,
-    RestoreRequest, RetentionReport, RetentionRequest, SecretText, SyncRequest, TagsRequest,
-    TokenRequest, TokenResponse, UrlRequest, VersionReport, VolumeGcReport, VolumeScrubReport,
-    VolumeStatus, VolumeSummary,
+    ObjectQuery, ObjectStat, PathRequest, PinReport, PinRequest, PlacementReport, PurgeReport,
+    PurgeRequest, ReadOnlyTicket, ReplicaReport, RepoSizeReport, ReportedMerge, ReportedMergeSide,
+    ResolveRequest, RestoreRequest, RetentionReport, RetentionRequest, SecretText, SyncRequest,
+    TagsRequest, TokenRequest, TokenResponse, UrlRequest, VersionReport, VolumeGcReport,
+    VolumeScrubReport, VolumeStatus, VolumeSummary,
 };
 use sha2::Digest;
 use tokio::signal::unix::{SignalKind, signal};
@@ -413,6 +413,10 @@ impl ControlApi for FakeNode {
 
     async fn retention(&self, _: RetentionRequest) -> CommandResult<RetentionReport> {
         Err(CommandError::failed("the fake node has no large files"))
+    }
+
+    async fn purge(&self, _: PurgeRequest) -> CommandResult<PurgeReport> {
+        Err(CommandError::failed("the fake node has no history"))
     }
 
     async fn volumes(&self) -> CommandResult<Vec<VolumeSummary>> {

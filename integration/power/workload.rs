@@ -11,16 +11,19 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use cellfs::base::id::{NodeId, Oid, VolumeName};
+use cellfs::base::path::VolumePath;
+use cellfs::base::retention_policy::RetentionPolicy;
 use cellfs::fs::{CallerCredentials, RenameMode, SetAttr, SetXattrMode, VolumeFs};
 use cellfs::record::model::FileKind;
 use cellfs::store::incoming;
 use cellfs::volume::chain::CommitStorage;
+use cellfs::volume::gaps::{HistoryRule, PurgeSelection};
 use cellfs::volume::inode::{InodeNumber, ROOT_INO};
 use cellfs::volume::view::HeadInfo;
 use cellfs::volume::{AuthorIdentity, CommitListener, RequestedRefUpdate, Volume};
 
 /// The phases in order. Every phase runs in a new process that exits abruptly.
-pub(crate) const PHASES: [fn(&Path); 3] = [first, second, third];
+pub(crate) const PHASES: [fn(&Path); 4] = [first, second, third, fourth];
 
 const ME: CallerCredentials = CallerCredentials {
     uid: 0,
@@ -730,5 +733,37 @@ fn third(base: &Path) {
     cellfs::store::repack::repack(r.v.repo()).expect("rolled up");
     r.v.repo().refresh();
     r.put("third", b"third", true);
+    r.v.stop().expect("stopped");
+}
+
+/// Cuts the history, and then purges a file.
+fn fourth(base: &Path) {
+    let r = WorkloadRun::start(base);
+    let prune = || {
+        let pruned = r.v.prune(r.v.gaps().expect("the gaps"), Arc::new(Vec::new));
+        assert!(pruned.expect("pruned"));
+    };
+    r.put("secret", b"secret", true);
+    r.commit();
+    let rule = HistoryRule {
+        policy: RetentionPolicy {
+            keep_within: 1,
+            keep_daily: 0,
+            keep_monthly: 0,
+        },
+        ref_patterns: Vec::new(),
+    };
+    let plan = r.v.plan_cut(&rule, cellfs::base::clock::now_ms() + 2000);
+    assert!(r.v.commit_cut(&plan.expect("planned")).expect("cut"));
+    r.put("during-cut", b"acknowledged before the prune", true);
+    prune();
+    let selection = PurgeSelection::Versions(VolumePath::new(b"secret").expect("a path"), None);
+    let plan = r.v.plan_purge(&selection).expect("planned");
+    r.intend("secret", None);
+    assert!(r.v.commit_purge(selection, plan).expect("purged"));
+    r.done();
+    prune();
+    r.acked("secret");
+    r.put("fourth", b"fourth", true);
     r.v.stop().expect("stopped");
 }

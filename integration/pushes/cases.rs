@@ -5,7 +5,7 @@ use cellfs::fs::RenameMode;
 use cellfs::store::objects::ObjectKind;
 use cellfs::volume::inode::ROOT_INO;
 
-use super::cell::{FileTexts, LocalCell, visible_refs};
+use crate::local_cell::{FileTexts, LocalCell, visible_refs};
 
 fn files(pairs: &[(&str, &str)]) -> FileTexts {
     pairs

@@ -18,8 +18,8 @@ use cellfs::store::objects::ObjectKind;
 use cellfs::store::{pack, repo::BareRepo};
 use cellfs::volume::RequestedRefUpdate;
 
-use super::cell::{FileTexts, LocalCell, missing_objects, visible_refs};
 use crate::harness::{git::command, rounds};
+use crate::local_cell::{FileTexts, LocalCell, missing_objects, visible_refs};
 
 const STEPS: usize = 12;
 const NAMES: [&str; 12] = [
@@ -404,7 +404,11 @@ impl PushSequence {
         for (node, volume) in self.cell.nodes.iter().enumerate() {
             assert_eq!(self.cell.read_default(node), tip);
             assert_eq!(visible_refs(volume.repo()), expected);
-            assert_eq!(self.cell.folder_files(node), self.expected_files());
+            assert_eq!(
+                self.cell.folder_files(node),
+                self.expected_files(),
+                "node {node}"
+            );
             let head = std::fs::read_to_string(volume.repo().path().join("HEAD")).expect("HEAD");
             assert_eq!(head, format!("ref: {default}\n"));
             assert_eq!(volume.warnings(), [""; 0]);
@@ -455,4 +459,9 @@ fn forced_push_replaces_a_file_that_outlived_a_removal_in_the_folder() {
 #[test]
 fn replaced_commits_stay_out_when_their_root_is_pushed_again() {
     assert_sequences_pass([32_251_133, 32_251_694].into_iter());
+}
+
+#[test]
+fn removed_file_leaves_a_unified_directory_that_loses_its_first_id() {
+    assert_sequences_pass([141_230_444].into_iter());
 }

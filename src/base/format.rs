@@ -36,6 +36,8 @@ pub const PROMISES: u8 = 1;
 pub const SETTINGS: u8 = 1;
 /// The retention ledger and retention policies. Stored as the first byte of each.
 pub const RETENTION: u8 = 1;
+/// The notes of cuts and purges, and the files that record their local effects.
+pub const GAPS: u8 = 1;
 /// Named tokens. Stored as the first byte of a setting's value.
 pub const TOKENS: u8 = 1;
 
@@ -43,10 +45,11 @@ pub const TOKENS: u8 = 1;
 pub const HANDOVER: u8 = 2;
 
 /// Names and versions of the on-disk formats.
-pub const DISK: [(&str, u8); 18] = [
+pub const DISK: [(&str, u8); 19] = [
     ("away", COPY_STATES),
     ("cell", CELL),
     ("chunks", CHUNKS),
+    ("gaps", GAPS),
     ("handed", HANDOVER),
     ("journal", JOURNAL),
     ("lfs-heads", LFS_HEADS),

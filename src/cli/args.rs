@@ -97,6 +97,8 @@ pub(super) enum CliCommand {
     Ignore(super::ignore::IgnoreArgs),
     /// Show or set how long old versions of large files are kept
     Retention(super::retention::RetentionArgs),
+    /// Remove a file's content from the whole history on every node, for good
+    Purge(super::purge::PurgeArgs),
     /// Delete expired versions of large files, and compact the node's repositories
     Gc(OutputArgs),
     /// Verify stored large files and fetch damaged chunks from other nodes

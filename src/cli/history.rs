@@ -114,9 +114,10 @@ pub(super) fn log(args: &LogArgs) -> CommandResult<()> {
                     .map(VolumePath::to_string)
                     .unwrap_or_default()]);
             }
-            row.push(match e.expired {
-                true => format!("{} (older than the retention policy)", e.summary),
-                false => e.summary.clone(),
+            row.push(match (e.expired, e.purged) {
+                (true, _) => format!("{} (older than the retention policy)", e.summary),
+                (_, true) => format!("{} (purged)", e.summary),
+                _ => e.summary.clone(),
             });
             row
         })

@@ -3,7 +3,7 @@
 use clap::Args as Group;
 
 use super::args::{OutputArgs, VolumeArgs};
-use super::output::{CommandOutput, sanitize};
+use super::output::{CommandOutput, sanitize, time};
 use super::screen::size;
 use crate::base::duration;
 use crate::base::retention_policy::RetentionPolicy;
@@ -22,6 +22,12 @@ pub(super) struct RetentionArgs {
     /// Before that period, keep the state at the end of N months
     #[arg(long, value_name = "N")]
     keep_monthly: Option<u32>,
+    /// Also remove the commits and small files that the policy does not keep
+    #[arg(long, requires = "keep_within")]
+    history: bool,
+    /// With --history, also cut the branches and tags that match, such as "nightly-*". Repeatable
+    #[arg(long, value_name = "PATTERN", requires = "history")]
+    history_of: Vec<String>,
     /// Keep every version forever
     #[arg(long, conflicts_with_all = ["keep_within", "keep_daily", "keep_monthly"])]
     keep_all: bool,
@@ -64,6 +70,7 @@ pub(super) fn run(args: &RetentionArgs) -> CommandResult<()> {
     let request = RetentionRequest {
         volume: args.volume.name()?,
         change: args.change(),
+        history: args.history.then(|| args.history_of.clone()),
         dry_run: args.dry_run,
     };
     let report = ControlClient::connect(&args.show.state.dir())?.retention(request)?;
@@ -75,7 +82,16 @@ pub(super) fn run(args: &RetentionArgs) -> CommandResult<()> {
 
 fn print_report(report: &RetentionReport) -> CommandResult<()> {
     let mut out = CommandOutput::new();
-    let policy = (report.policy).map_or_else(|| "--keep-all".to_owned(), |it| it.to_string());
+    let mut policy = (report.policy).map_or_else(|| "--keep-all".to_owned(), |it| it.to_string());
+    if let Some(history) = &report.history {
+        policy += " --history";
+        policy.extend(
+            history
+                .refs
+                .iter()
+                .map(|it| format!(" --history-of '{}'", sanitize(it))),
+        );
+    }
     let note = match report.dry_run {
         true => " (dry run, not set)",
         false => "",
@@ -89,17 +105,40 @@ fn print_report(report: &RetentionReport) -> CommandResult<()> {
             size(kept.amount.bytes),
         ]
     };
-    let rows: Vec<_> = report.kept.iter().map(row).collect();
+    let mut rows: Vec<_> = report.kept.iter().map(row).collect();
+    if let Some(history) = &report.history {
+        let kept = format!(
+            "commits and small files, with {} snapshots",
+            history.snapshots
+        );
+        rows.push(vec![kept, history.commits.to_string(), size(history.bytes)]);
+        let refs = "commits that only other branches and tags need".to_owned();
+        rows.extend(
+            (history.ref_bytes > 0).then(|| vec![refs, String::new(), size(history.ref_bytes)]),
+        );
+    }
     out.table(&["KEPT ON THIS NODE", "VERSIONS", "SIZE"], &rows)?;
     let (versions, bytes) = (report.expired.versions, size(report.expired.bytes));
     let plural = if versions == 1 { "" } else { "s" };
-    out.line(match (versions, report.dry_run) {
-        (0, _) => "nothing to free".to_owned(),
-        (_, true) => format!("would free {bytes} in {versions} version{plural}"),
-        (_, false) => format!(
-            "to free: {bytes} in {versions} version{plural}, once the node is quiet or with: cellfs gc"
-        ),
+    let mut parts =
+        Vec::from_iter((versions > 0).then(|| format!("{bytes} in {versions} version{plural}")));
+    if let Some(history) = report.history.as_ref().filter(|it| it.expired_commits > 0) {
+        let (bytes, commits) = (size(history.expired_bytes), history.expired_commits);
+        parts.push(format!(
+            "about {bytes} in {commits} commit{}",
+            if commits == 1 { "" } else { "s" }
+        ));
+    }
+    let amount = parts.join(" and ");
+    out.line(match (parts.is_empty(), report.dry_run) {
+        (true, _) => "nothing to free".to_owned(),
+        (_, true) => format!("would free {amount}"),
+        (_, false) => format!("to free: {amount}, once the node is quiet or with: cellfs gc"),
     })?;
+    if let Some(from) = report.history.as_ref().and_then(|it| it.complete_from) {
+        let from = time(i64::try_from(from).unwrap_or(i64::MAX));
+        out.line(format_args!("the history is complete from {from}"))?;
+    }
     if !report.unreached.is_empty() {
         let names = sanitize(&report.unreached.join(", "));
         out.line(format_args!(

@@ -15,9 +15,10 @@ use super::wire::{
     AttachRequest, ChangeReport, ConflictCheckout, ConflictPage, ConflictsRequest, ControlRequest,
     DefaultBranchRequest, DiffExport, DiffRequest, IgnoreReport, IgnoreRequest, InviteRequest,
     LogEntry, LogRequest, MemberEntry, MemberTags, MergesRequest, MergesResponse, NodeStatus,
-    PathRequest, PinReport, PinRequest, PlacementReport, ReplicaReport, RequestLine,
-    ResolveRequest, ResponseLine, RestoreRequest, RetentionReport, RetentionRequest, SyncRequest,
-    SyncUpdate, TagsRequest, UrlRequest, VolumeGcReport, VolumeScrubReport, VolumeSummary,
+    PathRequest, PinReport, PinRequest, PlacementReport, PurgeReport, PurgeRequest, ReplicaReport,
+    RequestLine, ResolveRequest, ResponseLine, RestoreRequest, RetentionReport, RetentionRequest,
+    SyncRequest, SyncUpdate, TagsRequest, UrlRequest, VolumeGcReport, VolumeScrubReport,
+    VolumeSummary,
 };
 use super::{LINE_BYTES_MAX, PROTOCOL_VERSION, SOCKET_NAME};
 
@@ -355,6 +356,16 @@ impl ControlClient {
         let unlimited = self.stream.get_mut().set_read_timeout(None);
         unlimited.map_err(|e| self.no_response_error(&e))?;
         self.call(ControlRequest::Retention(request))
+    }
+
+    /// Purges content or lists the purges, without a timeout.
+    ///
+    /// # Errors
+    /// See [`Self::call`].
+    pub fn purge(&mut self, request: PurgeRequest) -> CommandResult<PurgeReport> {
+        let unlimited = self.stream.get_mut().set_read_timeout(None);
+        unlimited.map_err(|e| self.no_response_error(&e))?;
+        self.call(ControlRequest::Purge(request))
     }
 
     /// Verifies the stored large-file content, without a timeout.

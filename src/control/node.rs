@@ -13,9 +13,9 @@ use super::wire::{
     EventQuery, GossipRequest, HealthReport, IgnoreReport, IgnoreRequest, InviteRequest,
     LocateReport, LogEntry, LogRequest, MemberEntry, MemberTags, MergesRequest, MergesResponse,
     MirrorChange, NodeStatus, ObjectQuery, ObjectStat, PathRequest, PinReport, PinRequest,
-    PlacementReport, ReadOnlyTicket, ReplicaReport, ResolveRequest, RestoreRequest,
-    RetentionReport, RetentionRequest, SecretText, SyncRequest, TagsRequest, TokenRequest,
-    TokenResponse, UrlRequest, VolumeGcReport, VolumeScrubReport, VolumeSummary,
+    PlacementReport, PurgeReport, PurgeRequest, ReadOnlyTicket, ReplicaReport, ResolveRequest,
+    RestoreRequest, RetentionReport, RetentionRequest, SecretText, SyncRequest, TagsRequest,
+    TokenRequest, TokenResponse, UrlRequest, VolumeGcReport, VolumeScrubReport, VolumeSummary,
 };
 
 /// Receives the state of a wait for other nodes.
@@ -97,6 +97,8 @@ pub trait ControlApi: Send + Sync + 'static {
     async fn ignored(&self, request: IgnoreRequest) -> CommandResult<IgnoreReport>;
     /// Shows or changes the retention policy of a volume.
     async fn retention(&self, request: RetentionRequest) -> CommandResult<RetentionReport>;
+    /// Removes content from the whole history on all nodes, or lists the purges.
+    async fn purge(&self, request: PurgeRequest) -> CommandResult<PurgeReport>;
     /// Deletes expired content, compacts the volumes' repositories and waits for completion.
     async fn gc(&self) -> CommandResult<Vec<VolumeGcReport>>;
     /// Lists the volumes.

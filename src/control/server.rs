@@ -236,6 +236,7 @@ async fn dispatch(
         ControlRequest::AddMirror(request) => to_json(node.add_mirror(request).await?),
         ControlRequest::RemoveMirror { mirror } => to_json(node.remove_mirror(mirror).await?),
         ControlRequest::Retention(request) => to_json(node.retention(request).await?),
+        ControlRequest::Purge(request) => to_json(node.purge(request).await?),
         ControlRequest::Ignored(request) => to_json(node.ignored(request).await?),
         ControlRequest::Gc => to_json(node.gc().await?),
         ControlRequest::Volumes => to_json(node.volumes().await?),

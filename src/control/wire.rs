@@ -19,6 +19,7 @@ mod history;
 mod ignore;
 mod mirrors;
 mod objects;
+mod purge;
 mod replicas;
 mod retention;
 mod tokens;
@@ -45,11 +46,13 @@ pub use history::{
 pub use ignore::{IgnoreReport, IgnoreRequest, IgnoreSuggestion};
 pub use mirrors::{AddMirrorRequest, MirrorChange, MirrorStatus, SecretText};
 pub use objects::{AddRequest, AddResponse, ObjectQuery, ObjectStat};
+pub use purge::{ListedPurge, PurgeNodeState, PurgeReport, PurgeRequest, PurgeVersionReport};
 pub use replicas::{
     LackingNode, LocateReport, LocatedVersion, ReplicaReport, SyncRequest, SyncUpdate,
 };
 pub use retention::{
-    ContentAmount, ExpiryReport, KeptContent, PolicyChange, RetentionReport, RetentionRequest,
+    ContentAmount, ExpiryReport, HistoryReport, KeptContent, PolicyChange, RetentionReport,
+    RetentionRequest,
 };
 pub use tokens::{NewTokenRequest, ReadOnlyTicket, TokenRequest, TokenResponse, TokenSummary};
 pub use volumes::{DefaultBranchRequest, VolumeSummary};
@@ -173,6 +176,8 @@ pub enum ControlRequest {
     Ignored(IgnoreRequest),
     /// Shows or changes a retention policy. Returns a [`RetentionReport`].
     Retention(RetentionRequest),
+    /// Purges content, or lists the purges. Returns a [`PurgeReport`].
+    Purge(PurgeRequest),
     /// Deletes expired content and compacts the repositories. Returns a [`VolumeGcReport`] per volume.
     Gc,
     /// Verifies large-file content. Returns a [`VolumeScrubReport`] per volume.
@@ -472,4 +477,7 @@ pub struct LogEntry {
     /// The version is older than the retention policy, and its content is gone.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub expired: bool,
+    /// The version's content was purged.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub purged: bool,
 }

@@ -13,7 +13,7 @@ pub fn errno(e: &VolumeError) -> i32 {
         VolumeError::NotDir => libc::ENOTDIR,
         VolumeError::IsDir => libc::EISDIR,
         VolumeError::NotEmpty => libc::ENOTEMPTY,
-        VolumeError::NoData | VolumeError::Expired => libc::ENODATA,
+        VolumeError::NoData | VolumeError::Expired | VolumeError::Purged => libc::ENODATA,
         VolumeError::XattrLimit => libc::ENOSPC,
         VolumeError::CrossesLocalBorder => libc::EXDEV,
         VolumeError::Local(io) => io.raw_os_error().unwrap_or(libc::EIO),
@@ -44,6 +44,8 @@ pub fn errno(e: &VolumeError) -> i32 {
         | VolumeError::Objects(_)
         | VolumeError::Record(_)
         | VolumeError::Records(_)
+        | VolumeError::PredatesPurge
+        | VolumeError::Busy(_)
         | VolumeError::Stopped => libc::EIO,
     }
 }

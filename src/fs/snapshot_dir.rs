@@ -280,6 +280,11 @@ impl SnapshotDir {
                 Ok(Some(snapshot))
             }
             Err(HistoryError::Records(e)) => Err(e.into()),
+            Err(error @ (HistoryError::Expired { .. } | HistoryError::UnknownOrExpired { .. })) => {
+                // A program sees only the errno, so the log gives the cause.
+                tracing::warn!("cannot show .cellfs/at/{text}: {error}");
+                Err(VolumeError::Expired)
+            }
             Err(e) => {
                 tracing::debug!(spec = text, error = %e, "no such snapshot");
                 Ok(None)
@@ -352,15 +357,15 @@ impl SnapshotDir {
             return Err(VolumeError::IsDir);
         }
         let n = self.node(ino)?;
-        let mut hold = None;
-        if let Some(head) = data_of(&n).manifest() {
-            hold = Some(self.volume.hold_content(head));
-            // A program sees only the errno, so the log gives the cause.
-            self.volume.check_not_expired(&head).inspect_err(|error| {
-                let name = String::from_utf8_lossy(n.entry.name.as_bytes());
-                tracing::warn!("cannot open {name} below .cellfs/at: {error}");
-            })?;
-        }
+        let hold = data_of(&n)
+            .manifest()
+            .map(|head| self.volume.hold_content(head));
+        // A program sees only the errno, so the log gives the cause.
+        let readable = self.volume.check_readable(n.entry.kind, n.entry.blob);
+        readable.inspect_err(|error| {
+            let name = String::from_utf8_lossy(n.entry.name.as_bytes());
+            tracing::warn!("cannot open {name} below .cellfs/at: {error}");
+        })?;
         self.table().open.entry(ino).or_insert((0, n, hold)).0 += 1;
         Ok(None)
     }

@@ -12,8 +12,8 @@ mod body;
 mod child;
 pub mod hook;
 mod hook_server;
+mod notice;
 mod pkt;
-mod pointer_notice;
 mod push_refs;
 pub mod repo;
 mod screen;
@@ -33,7 +33,7 @@ pub use self::screen::{FetchVerdict, UploadPackRequest};
 use self::slots::ProcessPool;
 use super::http::{HttpGateway, HttpPeer, ResponseBody};
 use crate::base::access::AccessGrant;
-use crate::base::id::VolumeName;
+use crate::base::id::{Oid, VolumeName};
 pub use crate::base::ref_update::{FetchReport, PushAdvertisement, RequestedRefUpdate};
 
 /// The most git processes for each of ref listings, fetches and pushes; further requests wait.
@@ -55,6 +55,15 @@ pub enum GitRefusal {
     /// The node failed.
     #[error("{0}")]
     Failed(String),
+}
+
+/// The host's terms for one push.
+#[derive(Clone, Debug, Default)]
+pub struct PushAdmission {
+    /// Lives as long as git and its hooks run.
+    pub guard: Option<Arc<dyn std::fmt::Debug + Send + Sync>>,
+    /// Whether the repository takes the oldest commits of a shallow clone without their parents.
+    pub accepts_shallow: bool,
 }
 
 /// The node operations needed by the git gateway.
@@ -90,6 +99,16 @@ pub trait GitHost: Send + Sync + 'static {
 
     /// Called before a client with write access receives a pack.
     async fn note_fetch(&self, _volume: &VolumeName, _fetch: FetchReport) {}
+
+    /// Called before git receives a push. `shallow` lists the commits at which the client's own
+    /// history ends.
+    async fn begin_push(
+        &self,
+        _volume: &VolumeName,
+        _shallow: Vec<Oid>,
+    ) -> Result<PushAdmission, GitRefusal> {
+        Ok(PushAdmission::default())
+    }
 
     /// Checks a push while the objects are in quarantine and not yet readable. A refusal leaves no
     /// objects behind. `quarantine` is their directory, unless the push brings no objects.

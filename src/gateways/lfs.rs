@@ -122,6 +122,11 @@ pub enum LfsRefusal {
     /// The uploaded content does not match the object id.
     #[error("the uploaded bytes are not those of object {0}")]
     HashMismatch(LfsId),
+    /// The upload would bring purged content back.
+    #[error(
+        "object {0} was purged from this volume; clone again instead of pushing from an older clone"
+    )]
+    Purged(LfsId),
     /// The disk is full.
     #[error("the disk of this node is full")]
     Full,

@@ -42,6 +42,26 @@ pub enum HistoryError {
         /// When the first commit was made, in seconds since 1970.
         first: i64,
     },
+    /// The time is before the cut of the history, and no kept snapshot has its state.
+    #[error(
+        "that time is older than the retention policy: the history is complete from {}{}",
+        calendar::format_utc(*.from),
+        snapshot.map(|it| format!(", and the snapshot before that time is from {}", calendar::format_utc(it))).unwrap_or_default()
+    )]
+    Expired {
+        /// The time of the cut, in seconds since 1970.
+        from: i64,
+        /// The time of the latest earlier snapshot.
+        snapshot: Option<i64>,
+    },
+    /// The kept history has no such commit or path.
+    #[error("{what} is unknown, or older than the retention policy: the history is complete from {}", calendar::format_utc(*.from))]
+    UnknownOrExpired {
+        /// The commit or path.
+        what: String,
+        /// The time of the cut, in seconds since 1970.
+        from: i64,
+    },
     /// The time is in the future.
     #[error("{0:?} is in the future")]
     Future(String),

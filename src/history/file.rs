@@ -34,16 +34,17 @@ pub struct FileHistoryEvent {
     pub author: String,
     /// The subject line of a pushed commit.
     pub message: Option<String>,
-    /// `created`, `edited`, `moved`, `mode`, `owner`, `time`, `deleted`, `restored`.
+    /// `created`, `edited`, `moved`, `mode`, `owner`, `time`, `deleted`, `restored`. Where the
+    /// history is cut, `snapshot` marks a version whose own commit is gone.
     pub what: Vec<&'static str>,
     /// The path after the commit, or the last path of a deleted file.
     pub path: VolumePath,
     /// The previous path of a moved file.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub from: Option<VolumePath>,
-    /// The manifest head of the file after the commit, if the file is large.
+    /// The type and the blob of the file after the commit.
     #[serde(skip)]
-    pub manifest: Option<Oid>,
+    pub content: Option<(FileKind, Oid)>,
 }
 
 /// A file's record and path at a commit, with the dots that determine the record and path.
@@ -114,7 +115,9 @@ impl VolumeHistory {
         path: &VolumePath,
         limit: usize,
     ) -> HistoryResult<Vec<FileHistoryEvent>> {
-        let ids = self.ids_at(current, path)?;
+        let ids = self
+            .ids_at(current, path)
+            .map_err(|error| current.blame_cut(error))?;
         let src = self.source(&*current.stage);
         let mut wanted = BTreeSet::new();
         let mut tracks = Vec::new();
@@ -129,7 +132,7 @@ impl VolumeHistory {
             wanted.extend(seen.into_iter().flat_map(|s| s.dots));
         }
         let mut out: Vec<FileHistoryEvent> = Vec::new();
-        let mut walk = self.walk(&current.heads)?;
+        let mut walk = self.walk_with_snapshots(current)?;
         while let Some(step) = walk.next()? {
             let open = |t: &FollowedFile| !t.done && (out.len() < limit || t.restored_at.is_some());
             if !tracks.iter().any(open) {
@@ -137,7 +140,7 @@ impl VolumeHistory {
             }
             let named = wanted.contains(&step.stamp.dot());
             for t in tracks.iter_mut().filter(|t| !t.done) {
-                if named || t.absent {
+                if named || t.absent || step.lacks_parents {
                     self.inspect_commit(&step, t, &mut wanted, &mut out)?;
                 }
                 let minted = t.id.branch & PATH_BIT == 0 && t.id.branch == step.stamp.branch.0;
@@ -182,7 +185,20 @@ impl VolumeHistory {
             wanted.extend(&s.dots);
         }
         let was = before.iter().flatten().next();
+        let version = (after.as_ref()).and_then(|it| it.record.visible_versions().first());
+        let content = version.map(|it| (it.kind, it.blob));
         let (what, path, from) = match &after {
+            Some(current)
+                if step.lacks_parents
+                    && version
+                        .is_some_and(|it| it.stamp != step.stamp || !it.replaces.is_empty()) =>
+            {
+                wanted.extend(&current.dots);
+                t.absent = false;
+                // The oldest entry for the same content stands for all kept states that have it.
+                out.pop_if(|last| last.what == ["snapshot"] && last.content == content);
+                (vec!["snapshot"], current.path.clone(), None)
+            }
             None if all_had => {
                 t.absent = false;
                 let Some(was) = was else { return Ok(()) };
@@ -222,9 +238,8 @@ impl VolumeHistory {
             Some((author, message)) => (author, Some(message)),
             None => (o.name.unwrap_or_default(), None),
         };
-        let version = (after.as_ref()).and_then(|it| it.record.visible_versions().first());
         out.push(FileHistoryEvent {
-            manifest: (version.filter(|it| it.kind == FileKind::Large)).map(|it| it.blob),
+            content,
             id: id.to_string(),
             time: i64::try_from(o.time_ms / 1000).unwrap_or(0),
             node: o.node.to_string(),
@@ -266,7 +281,7 @@ impl VolumeHistory {
         current: &HistoryTip,
         path: &VolumePath,
     ) -> HistoryResult<Option<VolumeSnapshot>> {
-        let mut walk = self.walk(&current.heads)?;
+        let mut walk = self.walk_with_snapshots(current)?;
         let mut last: Option<Oid> = None;
         while let Some(step) = walk.next()? {
             // Most commits do not change the name trie.

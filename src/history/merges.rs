@@ -254,7 +254,7 @@ impl VolumeHistory {
         out: &mut Vec<MergeLogEntry>,
     ) -> HistoryResult<()> {
         let frontier = step.frontier.as_slice();
-        if frontier.is_empty() {
+        if frontier.is_empty() || step.lacks_parents {
             return Ok(());
         }
         let base = self.merged_snapshot(frontier)?;

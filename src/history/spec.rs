@@ -25,6 +25,11 @@ impl VolumeHistory {
     /// # Errors
     /// Fails if the text is invalid or matches no snapshot.
     pub fn snapshot_at(&self, now: &HistoryTip, spec: &str) -> HistoryResult<VolumeSnapshot> {
+        self.resolve_spec(now, spec)
+            .map_err(|error| now.blame_cut(error))
+    }
+
+    fn resolve_spec(&self, now: &HistoryTip, spec: &str) -> HistoryResult<VolumeSnapshot> {
         let default = now
             .state
             .refs(self.source(&*now.stage))?
@@ -99,6 +104,9 @@ impl VolumeHistory {
 
     /// Returns the merge of the locally known commits made up to `at`, in milliseconds since 1970.
     fn at_time(&self, now: &HistoryTip, at: i64) -> HistoryResult<VolumeSnapshot> {
+        if let Some(snapshot) = self.before_cut(now, at)? {
+            return Ok(snapshot);
+        }
         let by = |ms: u64| i64::try_from(ms).is_ok_and(|ms| ms <= at);
         let mut walk = self.walk(&now.heads)?;
         let mut found = Vec::new();
@@ -172,10 +180,11 @@ impl VolumeHistory {
         let c = git_commit::read(&*now.stage, &content)?;
         // `git commit --amend` copies the header, and changes the committer.
         if let Some(dot) = dot_of(&c).filter(|_| c.author == c.committer) {
-            let found = HistoryAncestry::new(self, now.heads.clone());
-            return Ok(crate::record::draft::DotResolver::record_commit(
-                &found, dot,
-            )?);
+            if let Some(id) = HistoryAncestry::new(self, now.heads.clone()).exact_commit(dot)? {
+                return Ok(Some(id));
+            }
+            let mut kept = self.kept_snapshots(now)?.into_iter();
+            return Ok(kept.find(|it| it.content == Some(content)).map(|it| it.id));
         }
         // The commit has no dot, so search for the importing commit. Clocks differ, so time cannot
         // bound the walk.

@@ -7,9 +7,9 @@ use super::{HistoryCommit, HistoryResult, VolumeHistory};
 use crate::base::id::{NodeId, Oid};
 use crate::base::stamp::{Dot, Stamp};
 use crate::merge::view::{MERGE_HEADER, TOKEN_TRAILER, dot_of};
-use crate::record::commit;
 use crate::record::draft::DotResolver;
-use crate::record::git_commit;
+use crate::record::gaps::HistoryGaps;
+use crate::record::{RecordResult, commit, git_commit};
 
 /// Yields commits in descending stamp order, without duplicates.
 pub(super) struct HistoryWalk<'a> {
@@ -151,28 +151,57 @@ impl VolumeHistory {
 pub(super) struct HistoryAncestry<'a> {
     history: &'a VolumeHistory,
     heads: Vec<Oid>,
+    /// The purged blobs, if the history has gaps.
+    gaps: Option<HistoryGaps>,
 }
 
 impl<'a> HistoryAncestry<'a> {
     pub(super) fn new(history: &'a VolumeHistory, heads: Vec<Oid>) -> Self {
-        Self { history, heads }
+        let objects = history.repo.declared_gaps();
+        let has_gaps = !(objects.edges.is_empty() && objects.blobs.is_empty());
+        let gaps = has_gaps.then(|| HistoryGaps {
+            objects,
+            ..HistoryGaps::default()
+        });
+        Self {
+            history,
+            heads,
+            gaps,
+        }
     }
-}
 
-impl DotResolver for HistoryAncestry<'_> {
-    fn record_commit(&self, dot: Dot) -> crate::record::RecordResult<Option<Oid>> {
+    /// Returns the commit `dot`, unless the history is cut above it.
+    pub(super) fn exact_commit(&self, dot: Dot) -> RecordResult<Option<Oid>> {
+        Ok(self.search(dot)?.filter(|it| it.1).map(|it| it.0))
+    }
+
+    /// Returns the commit `dot` with `true`, or else its earliest kept descendant with `false`.
+    fn search(&self, dot: Dot) -> RecordResult<Option<(Oid, bool)>> {
+        let mut descendant: Option<(Stamp, Oid)> = None;
         let mut queue: VecDeque<Oid> = self.heads.iter().copied().collect();
         let mut visited: HashSet<Oid> = queue.iter().copied().collect();
         while let Some(id) = queue.pop_front() {
             let c = commit::decode(&*self.history.repo, &id)?;
             if c.head.stamp.dot() == dot {
-                return Ok(Some(id));
+                return Ok(Some((id, true)));
             }
             // If a commit has not seen the dot, neither have the commit's ancestors.
             if c.head.has_seen(dot) {
+                let candidate = c.lacks_parents().then_some((c.head.stamp, id));
+                descendant = descendant.into_iter().chain(candidate).min();
                 queue.extend(c.frontier.iter().copied().filter(|p| visited.insert(*p)));
             }
         }
-        Ok(None)
+        Ok(descendant.map(|it| (it.1, false)))
+    }
+}
+
+impl DotResolver for HistoryAncestry<'_> {
+    fn record_commit(&self, dot: Dot) -> RecordResult<Option<Oid>> {
+        Ok(self.search(dot)?.map(|it| it.0))
+    }
+
+    fn gaps(&self) -> RecordResult<Option<&HistoryGaps>> {
+        Ok(self.gaps.as_ref())
     }
 }

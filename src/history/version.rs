@@ -10,7 +10,6 @@ use super::{HistoryError, HistoryResult, HistoryTip, VolumeHistory};
 use crate::base::id::{BranchId, Oid};
 use crate::base::stamp::Dot;
 use crate::merge::visible::VisibleEntry;
-use crate::record::draft::DotResolver;
 
 /// The most commits in one name, which keeps names short enough for a header.
 const PARTS_MAX: usize = 32;
@@ -85,7 +84,7 @@ impl VolumeHistory {
         let mut commits = parse_heads(text).unwrap_or_default();
         let ancestry = HistoryAncestry::new(self, now.heads.clone());
         for dot in parse_tag(text).unwrap_or_default() {
-            commits.push(ancestry.record_commit(dot)?.ok_or_else(unknown)?);
+            commits.push(ancestry.exact_commit(dot)?.ok_or_else(unknown)?);
         }
         if commits.is_empty() {
             return Ok(None);

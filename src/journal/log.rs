@@ -416,14 +416,32 @@ impl Journal {
         if self.tail().len < SEGMENT_BYTES {
             return Ok(());
         }
+        self.rotate(first_needed, preamble()).map(drop)
+    }
+
+    /// Like [`Journal::trim`], for a segment of any size. Returns the new segment's first number.
+    ///
+    /// # Errors
+    /// See [`Journal::append`].
+    pub fn rotate(
+        &self,
+        first_needed: u64,
+        preamble: Vec<JournalEntry>,
+    ) -> Result<u64, JournalError> {
         let first = self.begin_segment()?;
         let mut last = first;
-        for e in preamble() {
+        for e in preamble {
             last = self.append(&e)?;
         }
         self.sync(last)?;
         self.drop_before(first_needed.min(first));
-        Ok(())
+        Ok(first)
+    }
+
+    /// Returns the number of the oldest entry on the disk.
+    #[must_use]
+    pub fn first(&self) -> u64 {
+        self.tail().segments.first().copied().unwrap_or(1)
     }
 
     /// Replaces the whole journal with a new segment holding `preamble`, so nothing depends on
@@ -432,14 +450,7 @@ impl Journal {
     /// # Errors
     /// See [`Journal::append`]. The old segments remain.
     pub fn restart(&self, preamble: Vec<JournalEntry>) -> Result<(), JournalError> {
-        let first = self.begin_segment()?;
-        let mut last = first;
-        for e in preamble {
-            last = self.append(&e)?;
-        }
-        self.sync(last)?;
-        self.drop_before(first);
-        Ok(())
+        self.rotate(u64::MAX, preamble).map(drop)
     }
 
     /// Switches to a new segment and returns the segment's first entry number.

@@ -94,6 +94,7 @@ pub fn join(
     }
     let heads = JoinInputs::new(src, dots, &heads)?;
     let mut draft = StateDraft::new(src, dots, first.state, None)?;
+    draft.merged_states = rest.iter().map(|h| h.state).collect();
     let roots: Vec<Oid> = heads.all.iter().map(|h| h.state.ids).collect();
     trie::visit_differing(src, &roots, &mut |id, row: &[Option<&Record>]| {
         draft.set(id, Some(join_record(id, &heads, row)))

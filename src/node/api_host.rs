@@ -56,6 +56,14 @@ impl NodeInner {
 
     fn api_volume(&self, name: &VolumeName) -> ApiResult<Arc<Volume>> {
         if let Some(volume) = self.volume(name) {
+            if !volume.has_applied_purges() {
+                let error = format!("volume {name} is removing purged content");
+                return Err(ApiError::new(
+                    StatusCode::SERVICE_UNAVAILABLE,
+                    error,
+                    "try again, or ask another node",
+                ));
+            }
             return Ok(volume);
         }
         Err(match self.open_failures().contains_key(name) {

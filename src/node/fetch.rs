@@ -17,7 +17,7 @@ use crate::replicator::HeadAnnouncement;
 use crate::replicator::exchange::{self, ExchangeError, HaveSet, VerifiedHeads, oid_to_bytes};
 use crate::replicator::machine::WantedHead;
 use crate::store::incoming::{self, IncomingError};
-use crate::store::objects::ObjectStore;
+use crate::store::objects::{MemoryStore, ObjectError, ObjectStore};
 use crate::volume::Volume;
 use crate::volume::chain::CommitStorage;
 
@@ -32,6 +32,8 @@ pub(super) enum FetchError {
     GivenUp,
     #[error("the peer has none of the wanted heads")]
     NotHere,
+    #[error("the peer has yet to merge a cut or purge of the history")]
+    Outdated,
     #[error("{0}")]
     Incoming(#[from] IncomingError),
     #[error("{0}")]
@@ -106,6 +108,7 @@ fn admit_inline_packs(
     want: Vec<WantedHead>,
     under_way: &FetchHandle,
 ) -> Result<Vec<HeadAnnouncement>, FetchError> {
+    let _lease = volume.repo().lease();
     let mut here = Vec::new();
     let mut rest = Vec::new();
     for WantedHead { head, pack } in want {
@@ -142,6 +145,11 @@ fn store_inline_pack(
         return Ok(exchange::verify_heads(repo, volume.cache(), &[head])?);
     }
     let (objects, judged) = exchange::verify_pack(&pack, repo, volume.cache(), &[head])?;
+    let arrived = MemoryStore::over(volume.repo().clone());
+    objects
+        .iter()
+        .for_each(|(id, object)| arrived.insert(*id, object.clone()));
+    volume.screen_heads(&arrived, &judged.valid)?;
     volume.hold(pack, objects)?;
     Ok(judged)
 }
@@ -158,9 +166,15 @@ fn receive_pack(
     let came = incoming::receive_with_progress(repo, from, &under_way.pack)?;
     under_way.mark_received();
     let judged = exchange::verify_heads(&came.layered_over(repo), volume.cache(), heads)?;
+    let gaps = volume.screen_heads(&came.layered_over(repo), &judged.valid)?;
     let held_lasts = || volume.sync(volume.last()).map_err(io::Error::other);
-    came.admit(repo, &judged.roots, held_lasts)?;
-    Ok(judged)
+    match came.admit_around(repo, &judged.roots, &gaps.objects, held_lasts) {
+        // Asking for more would make the peer send the history that the cut has removed.
+        Err(IncomingError::Objects(ObjectError::Missing(_))) if gaps.predates_cut => {
+            Err(FetchError::Outdated)
+        }
+        admitted => Ok(admitted.map(|()| judged)?),
+    }
 }
 
 /// Fetches the closure of the wanted heads from a peer and admits the heads.
@@ -172,20 +186,19 @@ async fn fetch_from_peer(
 ) -> Result<(), FetchError> {
     let view = volume.view();
     let have = HaveSet::new(view.heads.iter().map(|h| h.id), view.seen());
-    let plain = have.without_seen();
-    match (
-        request_closure(node, &volume, &want, have, under_way).await,
-        plain,
-    ) {
-        (Err(e), Some(plain)) if e.is_incomplete_response() => {
-            tracing::debug!(error = %e, "incomplete response; retrying with head ids only");
-            // Sequence numbers mislead the peer if two commits share a dot. Retry with head ids
-            // only.
-            under_way.reset();
-            request_closure(node, &volume, &want, plain, under_way).await
-        }
-        (done, _) => done,
+    // Sequence numbers mislead the peer if two commits share a dot. Heads mislead the peer if it
+    // has not received the same cuts. A request that names less gets more.
+    let nothing = (!volume.gaps()?.is_empty()).then(HaveSet::default);
+    let mut fallbacks = have.without_seen().into_iter().chain(nothing);
+    let mut done = request_closure(node, &volume, &want, have, under_way).await;
+    while let Some(error) = done.as_ref().err().filter(|it| it.is_incomplete_response())
+        && let Some(have) = fallbacks.next()
+    {
+        tracing::debug!(%error, "incomplete response; asking for more");
+        under_way.reset();
+        done = request_closure(node, &volume, &want, have, under_way).await;
     }
+    done
 }
 
 async fn request_closure(
@@ -220,6 +233,7 @@ async fn request_closure(
             return Err(FetchError::NotHere);
         }
         let repo = &**volume.repo();
+        let _lease = repo.lease();
         let (heads, missing) = exchange::match_offered_heads(repo, &ids, &want)?;
         let judged = if missing {
             receive_pack(&volume, answer, &heads, &under_way)?

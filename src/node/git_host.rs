@@ -4,18 +4,22 @@ use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use async_trait::async_trait;
 
 use super::NodeInner;
 use super::before_accept::WriteProposal;
 use crate::base::access::{AccessGrant, AccessRights};
-use crate::base::id::VolumeName;
+use crate::base::id::{Oid, VolumeName};
 use crate::base::ref_update::{FetchReport, PushAdvertisement};
 use crate::gateways::git::{
-    FetchVerdict, GitHost, GitRefusal, RequestedRefUpdate, UploadPackRequest,
+    FetchVerdict, GitHost, GitRefusal, PushAdmission, RequestedRefUpdate, UploadPackRequest,
 };
 use crate::volume::{Volume, VolumeResult};
+
+/// How long a request waits for a purge on this node.
+const PURGE_WAIT: Duration = Duration::from_secs(20);
 
 /// Gives the git and git-lfs gateways access to the node's volumes.
 #[derive(Debug)]
@@ -38,7 +42,18 @@ fn screen_fetch(volume: &Volume, fetch: &UploadPackRequest) -> VolumeResult<Fetc
     let have = fetch.haves.iter().find(|id| !unexported.contains(*id));
     let brings_pointers =
         is_allowed(&unexported) && volume.brings_pointers(&fetch.wants, have.copied())?;
+    let haves: Vec<_> = fetch
+        .haves
+        .iter()
+        .filter(|id| !unexported.contains(*id))
+        .copied()
+        .collect();
+    let cut_ms = is_allowed(&unexported).then(|| volume.fetch_reaches_cut(&fetch.wants, &haves));
     Ok(FetchVerdict {
+        history_from: cut_ms
+            .transpose()?
+            .flatten()
+            .map(|ms| i64::try_from(ms / 1000).unwrap_or(i64::MAX)),
         unexported,
         brings_pointers,
     })
@@ -52,6 +67,10 @@ impl GitHost for GatewayBackend {
 
     async fn repo(&self, name: &VolumeName, create: bool) -> Result<PathBuf, GitRefusal> {
         if let Some(v) = self.0.volume(name) {
+            self.0
+                .wait_until_purged(&v, PURGE_WAIT)
+                .await
+                .map_err(GitRefusal::Busy)?;
             return Ok(v.repo().path().to_owned());
         }
         if let Some(why) = self.0.open_failures().get(name) {
@@ -110,6 +129,32 @@ impl GitHost for GatewayBackend {
         }
     }
 
+    async fn begin_push(
+        &self,
+        name: &VolumeName,
+        shallow: Vec<Oid>,
+    ) -> Result<PushAdmission, GitRefusal> {
+        let volume = self
+            .0
+            .volume(name)
+            .ok_or_else(|| GitRefusal::NotFound(name.clone()))?;
+        let admit = move || -> VolumeResult<_> {
+            let lease = volume.repo().lease();
+            let accepts_shallow = !volume.gaps()?.points.is_empty();
+            if accepts_shallow {
+                volume.expect_shallow_commits(shallow)?;
+            }
+            Ok(PushAdmission {
+                guard: Some(Arc::new(lease)),
+                accepts_shallow,
+            })
+        };
+        tokio::task::spawn_blocking(admit)
+            .await
+            .map_err(failed)?
+            .map_err(failed)
+    }
+
     async fn precheck_push(
         &self,
         name: &VolumeName,
@@ -118,6 +163,18 @@ impl GitHost for GatewayBackend {
         quarantine: Option<&Path>,
     ) -> Result<(), String> {
         let repo = self.repo(name, false).await.map_err(|e| e.to_string())?;
+        if let Some((volume, dir)) = self.0.volume(name).zip(quarantine.map(Path::to_owned)) {
+            let found = tokio::task::spawn_blocking(move || volume.find_purged_in(&dir)).await;
+            if let Some(blob) = found
+                .map_err(|e| e.to_string())?
+                .map_err(|e| e.to_string())?
+            {
+                return Err(format!(
+                    "this push would bring back content that was purged (blob {blob}). \
+                     Clone again, and cherry-pick your own commits into the new clone"
+                ));
+            }
+        }
         let proposal = WriteProposal::new("push", name, &grant.name);
         let proposal = proposal.with_refs(updates, &repo, quarantine);
         self.0.before_accept(&proposal).await

@@ -24,13 +24,15 @@ use crate::control::wire::{
     EventQuery, ExpiryReport, GossipRequest, HeadStatus, HealthReport, IgnoreReport, IgnoreRequest,
     InviteRequest, LocateReport, LogEntry, LogRequest, MemberEntry, MemberTags, MergesRequest,
     MergesResponse, MirrorChange, MountStatus, NodeStatus, ObjectQuery, ObjectStat, PathRequest,
-    PeerStatus, PinReport, PinRequest, PlacementReport, ReadOnlyTicket, ReplicaReport,
-    RepoSizeReport, ResolveRequest, RestoreRequest, RetentionReport, RetentionRequest, SecretText,
-    SyncRequest, TagsRequest, TokenRequest, TokenResponse, TransferSource, TransferStatus,
-    UrlRequest, VolumeGcReport, VolumeScrubReport, VolumeStatus, VolumeSummary,
+    PeerStatus, PinReport, PinRequest, PlacementReport, PurgeReport, PurgeRequest, ReadOnlyTicket,
+    ReplicaReport, RepoSizeReport, ResolveRequest, RestoreRequest, RetentionReport,
+    RetentionRequest, SecretText, SyncRequest, TagsRequest, TokenRequest, TokenResponse,
+    TransferSource, TransferStatus, UrlRequest, VolumeGcReport, VolumeScrubReport, VolumeStatus,
+    VolumeSummary,
 };
 use crate::gateways::http::{BulkConnectionHandler, NodeEndpoints};
 use crate::peers::{self, MemberState, PeerNetwork, PeersError};
+use crate::store::gc::{self, RepoSize};
 use crate::volume::Volume;
 
 /// Clock skew above this many seconds produces a warning.
@@ -425,7 +427,13 @@ impl ControlApi for NodeHandlers {
                 let w = v.clone();
                 let settled = move |_: &_| w.flush_held().map_err(CommandError::failed);
                 self.0.blocking(settled).await?;
-                super::history::log(&v, what.path, what.limit).await
+                let mut entries = super::history::log(&v, what.path, what.limit).await?;
+                let limit = usize::try_from(what.limit).unwrap_or(usize::MAX);
+                let extend = move |n: &NodeInner| {
+                    n.add_snapshots_to_log(&v, &mut entries, limit)
+                        .map(|()| entries)
+                };
+                self.0.blocking(extend).await
             }
         }
     }
@@ -503,8 +511,14 @@ impl ControlApi for NodeHandlers {
         for v in self.0.all_volumes() {
             let begin = Instant::now();
             // Deleting comes first, because compacting needs free space.
-            let expiry = self.0.delete_expired(&v).await?;
-            let compact = move |_: &NodeInner| compact_repository(&v, begin, expiry);
+            let mut expiry = self.0.delete_expired(&v).await?;
+            let before = gc::size(v.repo().path()).map_err(CommandError::failed)?;
+            let refusal = self.0.cut_history(&v).await?;
+            expiry.blocked = expiry.blocked.or(refusal);
+            self.0.remove_objects(&v).await?;
+            let pruned_from =
+                (!v.gaps().map_err(CommandError::failed)?.is_empty()).then_some(before);
+            let compact = move |_: &NodeInner| compact_repository(&v, begin, pruned_from, expiry);
             out.push(self.0.blocking(compact).await?);
         }
         Ok(out)
@@ -516,6 +530,10 @@ impl ControlApi for NodeHandlers {
 
     async fn retention(&self, request: RetentionRequest) -> CommandResult<RetentionReport> {
         self.0.retention(request).await
+    }
+
+    async fn purge(&self, request: PurgeRequest) -> CommandResult<PurgeReport> {
+        self.0.purge(request).await
     }
 
     async fn volumes(&self) -> CommandResult<Vec<VolumeSummary>> {
@@ -563,12 +581,13 @@ impl ControlApi for NodeHandlers {
 fn compact_repository(
     v: &Volume,
     begin: Instant,
+    pruned_from: Option<RepoSize>,
     expiry: ExpiryReport,
 ) -> CommandResult<VolumeGcReport> {
     let done = v
         .gc()
         .map_err(|e| CommandError::failed(format!("volume {}: {e}", v.name())))?;
-    let [before, after] = [done.0, done.1].map(|s| RepoSizeReport {
+    let [before, after] = [pruned_from.unwrap_or(done.0), done.1].map(|s| RepoSizeReport {
         packs: s.packs,
         objects: s.objects,
         bytes: s.bytes,

@@ -41,9 +41,11 @@ impl From<HistoryError> for CommandError {
         let f = Self::failed(&e);
         let word = |p: &VolumePath| p.for_shell();
         match &e {
-            HistoryError::NoPath(_) | HistoryError::BeforeFirst { .. } | HistoryError::Empty => {
-                f.hint(LOG)
-            }
+            HistoryError::NoPath(_)
+            | HistoryError::BeforeFirst { .. }
+            | HistoryError::Empty
+            | HistoryError::Expired { .. }
+            | HistoryError::UnknownOrExpired { .. } => f.hint(LOG),
             HistoryError::NotNow(p) => f.hint(format!("see its history: cellfs log {}", word(p))),
             HistoryError::NotThen { path, .. } => {
                 f.hint(format!("see when it existed: cellfs log {}", word(path)))
@@ -322,7 +324,7 @@ impl NodeInner {
         // command.
         let past = history.snapshot_at(&history_tip(&v.view()), &what.at)?;
         let _holds = self.hold_restored_content(&v, &what, &past)?;
-        let (at, spec) = (path.clone(), what.at);
+        let (at, spec, volume) = (path.clone(), what.at, v.clone());
         let made = v.apply_changes(move |view, stage, mint| {
             let now = history_tip(view);
             let mut keep = |_: &Oid, bytes: Arc<Vec<u8>>| {
@@ -330,6 +332,17 @@ impl NodeInner {
                 Ok(())
             };
             let done = history.restore(&now, &at, (&past, &spec), mint, &mut keep)?;
+            for (kind, blob) in done
+                .changes
+                .iter()
+                .filter_map(|it| it.kind().zip(it.blob()))
+            {
+                volume.check_not_purged(kind, blob).map_err(|error| {
+                    CommandError::failed(format!("cannot restore {at} as of {spec}: {error}")).hint(
+                        "cellfs log FILE marks purged versions; restore the other paths one by one",
+                    )
+                })?;
+            }
             let shown = if at.is_root() {
                 "all".to_owned()
             } else {
@@ -366,12 +379,19 @@ impl NodeInner {
             Err(HistoryError::NotFile(_)) => return Ok(None),
             Err(e) => return Err(e.into()),
         };
-        if events.iter().any(|e| e.manifest.is_some()) {
+        if events
+            .iter()
+            .any(|e| matches!(e.content, Some((FileKind::Large, _))))
+        {
             self.refresh_expired(&v)?;
         }
-        let is_gone = |head| matches!(v.check_not_expired(&head), Err(VolumeError::Expired));
+        let is_cut =
+            events.len() < limit && events.last().is_none_or(|it| !it.what.contains(&"created"));
         let names = self.member_names();
         let entry = |e: crate::history::file::FileHistoryEvent| {
+            let refusal = e
+                .content
+                .and_then(|(kind, blob)| v.check_readable(kind, blob).err());
             let mut author = e.author;
             if e.message.is_none() {
                 use_current_name(&mut author, &e.node, &names);
@@ -392,10 +412,45 @@ impl NodeInner {
                 what: e.what.iter().map(|w| (*w).to_owned()).collect(),
                 path: Some(e.path),
                 from: e.from,
-                expired: e.manifest.is_some_and(is_gone),
+                expired: matches!(refusal, Some(VolumeError::Expired)),
+                purged: matches!(refusal, Some(VolumeError::Purged)),
             }
         };
-        Ok(Some(events.into_iter().map(entry).collect()))
+        let mut entries: Vec<_> = events.into_iter().map(entry).collect();
+        let from = history_tip(&v.view()).complete_from()?;
+        entries.extend(from.filter(|_| is_cut).map(cut_entry));
+        Ok(Some(entries))
+    }
+
+    /// Continues the log of a volume below the cut of its history, up to `limit` entries.
+    pub(super) fn add_snapshots_to_log(
+        &self,
+        volume: &Volume,
+        entries: &mut Vec<LogEntry>,
+        limit: usize,
+    ) -> CommandResult<()> {
+        let now = history_tip(&volume.view());
+        entries.extend(now.complete_from()?.map(cut_entry));
+        for commit in self.history(volume).kept_snapshots(&now)? {
+            entries.push(LogEntry {
+                id: commit.id.to_string(),
+                time: i64::try_from(commit.stamp.hlc.wall_ms() / 1000).unwrap_or(0),
+                summary: "snapshot".to_owned(),
+                ..LogEntry::default()
+            });
+        }
+        entries.truncate(limit);
+        Ok(())
+    }
+}
+
+/// Returns the entry of a log that stands for the commits before a cut.
+fn cut_entry(time: i64) -> LogEntry {
+    LogEntry {
+        time,
+        summary: "earlier changes".to_owned(),
+        expired: true,
+        ..LogEntry::default()
     }
 }
 

@@ -299,6 +299,7 @@ impl LargeFileIndex {
         chunked_file: &ChunkedFile,
         path: TempPath,
     ) -> Result<ManifestHead, LargeFileIndexError> {
+        let _lease = self.volume.repo().lease();
         let head = self.store_manifest(chunked_file)?;
         let _eviction_guard = self.volume.block_eviction();
         self.volume.note_upload(head.sha256);

@@ -43,7 +43,13 @@ impl From<LargeFileIndexError> for LfsRefusal {
 impl GatewayBackend {
     fn volume(&self, name: &VolumeName) -> Result<Arc<Volume>, LfsRefusal> {
         let v = self.0.volume(name);
-        v.ok_or_else(|| LfsRefusal::NotFound(name.clone()))
+        let volume = v.ok_or_else(|| LfsRefusal::NotFound(name.clone()))?;
+        match volume.has_applied_purges() {
+            true => Ok(volume),
+            false => Err(LfsRefusal::Busy(format!(
+                "volume {name} is removing purged content"
+            ))),
+        }
     }
 
     fn has_peers(&self) -> bool {
@@ -183,6 +189,13 @@ impl LfsHost for GatewayBackend {
         id: LfsId,
         file: TempPath,
     ) -> Result<(), LfsRefusal> {
+        if self
+            .volume(name)?
+            .check_large_not_purged(&Sha256(id.0))
+            .is_err()
+        {
+            return Err(LfsRefusal::Purged(id));
+        }
         self.with_index(name, move |index| index.store_upload(&Sha256(id.0), file))
             .await
     }

@@ -116,6 +116,12 @@ impl NodeInner {
         valid.take(MIRRORS_MAX).collect()
     }
 
+    pub(super) fn has_mirror(&self, volume: &VolumeName) -> bool {
+        self.configured_mirrors()
+            .iter()
+            .any(|it| it.setting.volume == *volume)
+    }
+
     fn gossiped(&self, node: NodeId, key: &str) -> Option<String> {
         match node == self.id() {
             true => self.peers()?.own_state(key),

@@ -19,6 +19,7 @@ use super::objects::KIND_FIND;
 use super::read_only::KIND_PUBLISH;
 use super::replicas::wire::KIND_REPLICAS;
 use super::retention::consent::KIND_CONSENT;
+use super::retention::inquiry::KIND_INQUIRY;
 use super::settings::KIND_SETTINGS;
 use crate::base::id::{Oid, VolumeName};
 use crate::copies::wire::KIND_COPY;
@@ -52,6 +53,8 @@ pub(super) enum PeerRequestKind {
     Message,
     /// Consent to the deletion of expired content.
     Consent,
+    /// The progress of purges, or consent to a cut of the history.
+    Inquiry,
 }
 
 impl PeerRequestKind {
@@ -68,6 +71,7 @@ impl PeerRequestKind {
             KIND_REPLICAS => Some(Self::Replicas),
             KIND_FORWARD => Some(Self::Forward),
             KIND_CONSENT => Some(Self::Consent),
+            KIND_INQUIRY => Some(Self::Inquiry),
             KIND_MESSAGE => Some(Self::Message),
             _ => None,
         }

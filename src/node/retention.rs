@@ -2,7 +2,8 @@
 //!
 //! A pass has three steps. [`survey`] finds the content that this node has no reason to keep.
 //! [`consent`] asks each connected member whether the member has a reason. The volume then deletes
-//! the rest. [`presence`] keeps track of the members that cannot be asked.
+//! the rest. [`presence`] keeps track of the members that cannot be asked. [`history`] and
+//! [`purge`] remove commits and small files.
 //!
 //! Invariant: nothing is deleted unless every connected member has answered. Tasks: one for the
 //! passes and one for presence, with disk access on blocking threads. Lock order: a volume's
@@ -10,12 +11,16 @@
 
 mod commands;
 pub(super) mod consent;
+pub(super) mod history;
+pub(super) mod inquiry;
 mod policy;
 pub(super) mod presence;
+mod purge;
 mod restore;
 mod survey;
 
 use std::collections::BTreeMap;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -48,6 +53,11 @@ pub(super) struct ExpiryService {
     indexes: Mutex<BTreeMap<VolumeName, Arc<Mutex<VersionIndex>>>>,
     /// Held for the duration of a pass.
     pass: tokio::sync::Mutex<()>,
+    /// Held while objects are removed after a cut or purge.
+    removal: tokio::sync::Mutex<()>,
+    gaps_changed: tokio::sync::Notify,
+    /// Set once a volume has a cut or a purge. Release 0.1.0 cannot receive such a volume.
+    has_gaps: Arc<AtomicBool>,
     started: Instant,
 }
 
@@ -57,8 +67,16 @@ impl ExpiryService {
             ledger: LedgerStore::open(state_dir.join("retention")),
             indexes: Mutex::default(),
             pass: tokio::sync::Mutex::default(),
+            removal: tokio::sync::Mutex::default(),
+            gaps_changed: tokio::sync::Notify::new(),
+            has_gaps: Arc::default(),
             started: Instant::now(),
         }
+    }
+
+    /// Returns the flag that is set once a volume has a cut or a purge.
+    pub(super) fn has_gaps(&self) -> Arc<AtomicBool> {
+        self.has_gaps.clone()
     }
 
     fn index(&self, volume: &VolumeName) -> Arc<Mutex<VersionIndex>> {

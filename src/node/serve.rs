@@ -70,6 +70,9 @@ async fn route_request(
         Some(PeerRequestKind::Consent) => {
             retention::consent::serve(node, len, request, reply).await?;
         }
+        Some(PeerRequestKind::Inquiry) => {
+            retention::inquiry::serve(node, len, request, reply).await?
+        }
         Some(PeerRequestKind::Message) => messages::serve(&node, peer, len, request, reply).await?,
         Some(PeerRequestKind::ContentById) => {
             let _permit = SERVE_PERMITS.acquire().await.map_err(io::Error::other)?;
@@ -101,7 +104,7 @@ fn serve_fetch(
     let want: Vec<Oid> = request.want.iter().map(|b| Oid::from(*b)).collect();
     let volume = node.volume(&request.volume);
     let want = match &volume {
-        Some(v) => exchange::filter_present(&**v.repo(), &want),
+        Some(v) => v.servable_heads(&want),
         None => Vec::new(),
     };
     let count = u32::try_from(want.len()).map_err(io::Error::other)?;
@@ -113,10 +116,19 @@ fn serve_fetch(
     to.flush()?;
     let sent = match volume {
         Some(v) if !want.is_empty() => {
-            let sent =
-                exchange::send_missing(&**v.repo(), v.cache(), &want, &request.have, &mut to);
+            let (repo, withheld) = (&**v.repo(), v.withheld_blobs().map_err(io::Error::other)?);
+            let (is_withheld, removals) = (|id: &Oid| withheld.contains(id), repo.removals());
+            let sent = exchange::send_missing_except(
+                repo,
+                v.cache(),
+                &want,
+                &request.have,
+                &is_withheld,
+                &mut to,
+            );
             let warning = match &sent {
-                Err(IncomingError::Objects(cause)) => {
+                // After a prune during the request, the peer asks again.
+                Err(IncomingError::Objects(cause)) if removals == repo.removals() => {
                     Some(format!("cannot send changes to other nodes: {cause}"))
                 }
                 _ => None,

@@ -85,7 +85,7 @@ async fn serve(
     let port = HttpPort::bind(&options).await?;
     // With port 0, peers use the UDP port of the number that TCP got.
     options.listen = port.listener.local_addr().map_err(CommandError::bug)?;
-    let config = PeerConfig::new(
+    let mut config = PeerConfig::new(
         key.clone(),
         options.state.clone(),
         options.listen,
@@ -95,6 +95,7 @@ async fn serve(
     options.read_only |= cell.is_read_only();
     let (core, messages) = mpsc::channel(replicate::QUEUE_CAPACITY);
     let (node, inbox) = build_node(options, key, &cell, inherited, core)?;
+    config.refuses_first_release = node.expiry.has_gaps();
     let tasks = NodeTasks::spawn(&node, config, cell, messages, inbox).await?;
     // Install the signal handlers before reporting readiness or mounting, so a signal cannot leave
     // a dead mount.
@@ -296,6 +297,12 @@ async fn start_services(
     tokio::spawn(spread::run(node.clone()));
     tokio::spawn(retention::run(node.clone()));
     tokio::spawn(retention::presence::run(node.clone()));
+    tokio::spawn(retention::history::run(node.clone()));
+    // After `cellfs restart` the node has missed nothing, and programs are using the folders.
+    let was_off = origin != MembershipOrigin::Joined && !crate::control::restart::takes_over();
+    if was_off && node.options.join.is_empty() {
+        node.catch_up_on_purges(readiness).await;
+    }
     let site = HttpSite {
         endpoints: Arc::new(NodeHandlers(node.clone())),
         gateway: api,
@@ -313,6 +320,9 @@ async fn start_services(
         first_sync(node, &volume, readiness).await;
     } else {
         reconnect_at_start(node, readiness).await?;
+        if was_off && !node.options.join.is_empty() {
+            node.catch_up_on_purges(readiness).await;
+        }
     }
     if let Some(dir) = dir.clone() {
         let v = volume.clone();

@@ -2,6 +2,8 @@
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use super::hello::PROTOCOL_VERSION;
@@ -27,6 +29,8 @@ pub struct PeerConfig {
     pub protocol: u16,
     /// A cell with more members uses the tree of announcements and partial digests.
     pub small_cell_members_max: usize,
+    /// While set, nodes of release 0.1.0 are refused and told to upgrade.
+    pub refuses_first_release: Arc<AtomicBool>,
 }
 
 impl PeerConfig {
@@ -41,6 +45,7 @@ impl PeerConfig {
             name: name.to_owned(),
             gossip_interval: Duration::from_millis(500),
             advertise: Vec::new(),
+            refuses_first_release: Arc::default(),
             protocol: PROTOCOL_VERSION,
             small_cell_members_max: FLOOD_MEMBERS_MAX,
         }

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 use std::net::SocketAddr;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -452,7 +452,13 @@ impl PeerContext {
                 if self.is_blocked(node) {
                     return Err(PeerRefusal::Busy);
                 }
-                self.with_log(|r| check_membership(r, node, hello))
+                self.with_log(|r| check_membership(r, node, hello))?;
+                let refuses = self.config.refuses_first_release.load(Ordering::Relaxed);
+                // That release shows this refusal as "install the same release of cellfs on both".
+                match refuses && !hello.addrs.contains(&SCALABLE_MARK) {
+                    true => Err(PeerRefusal::Malformed),
+                    false => Ok(()),
+                }
             },
         };
         if dialled {

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use crate::base::id::{BranchId, NodeId, Oid};
 use crate::base::limit;
 use crate::base::stamp::{Dot, Stamp};
-use crate::record::git_commit::{EMAIL, GitCommit, NAME, identity, read};
+use crate::record::git_commit::{EMAIL, GitCommit, NAME, identity, read_exact};
 use crate::record::git_tree::{self, FILE, TREE, TreeEntry};
 use crate::record::model::{maybe_oid_bytes, oid_bytes};
 use crate::record::state::RecordState;
@@ -125,10 +125,24 @@ pub struct RecordCommit {
     pub head: RecordHeader,
     /// The state at the commit.
     pub state: RecordState,
-    /// The parent record commits.
+    /// The parent record commits, without those at which the history is cut.
     pub frontier: Vec<Oid>,
     /// Keep-alive parents: ref tips or keep-commits.
     pub tips: Vec<Oid>,
+}
+
+impl RecordCommit {
+    /// Returns whether the history is cut below the commit.
+    #[must_use]
+    pub fn lacks_parents(&self) -> bool {
+        self.frontier.len() < self.head.frontier as usize
+    }
+}
+
+/// Returns whether a commit has the author and the message of a record commit.
+#[must_use]
+pub fn is_record_commit(commit: &GitCommit) -> bool {
+    commit.message == MESSAGE && commit.is_internal()
 }
 
 /// Writes a record commit and returns the id.
@@ -223,6 +237,20 @@ pub fn keep_alive(
     trees: BTreeSet<Oid>,
     head: Stamp,
 ) -> RecordResult<Oid> {
+    let tree = keep_tree(objs, blobs, trees)?;
+    let seconds = i64::try_from(head.hlc.wall_ms() / 1000).unwrap_or(i64::MAX);
+    internal_commit(tree, Vec::new(), seconds, KEEP_MESSAGE).put(objs)
+}
+
+/// Writes a tree that names the given objects by their ids.
+///
+/// # Errors
+/// Fails if the store cannot be written.
+pub fn keep_tree(
+    objs: &dyn ObjectStore,
+    blobs: BTreeSet<Oid>,
+    trees: BTreeSet<Oid>,
+) -> RecordResult<Oid> {
     let entry = |mode| {
         move |id: Oid| TreeEntry {
             mode,
@@ -232,9 +260,7 @@ pub fn keep_alive(
     };
     let blobs = blobs.into_iter().map(entry(FILE));
     let all = blobs.chain(trees.into_iter().map(entry(TREE)));
-    let tree = git_tree::put(objs, all.collect())?;
-    let seconds = i64::try_from(head.hlc.wall_ms() / 1000).unwrap_or(i64::MAX);
-    internal_commit(tree, Vec::new(), seconds, KEEP_MESSAGE).put(objs)
+    git_tree::put(objs, all.collect())
 }
 
 /// Returns the state of a record commit without validating the header.
@@ -242,7 +268,7 @@ pub fn keep_alive(
 /// # Errors
 /// Fails if the commit or the tree is missing or malformed.
 pub fn state_of(objs: &dyn ObjectStore, id: &Oid) -> RecordResult<RecordState> {
-    Ok(read_root_tree(objs, *id, &read(objs, id)?)?.0)
+    Ok(read_root_tree(objs, *id, &read_exact(objs, id)?)?.0)
 }
 
 fn read_root_tree(
@@ -281,7 +307,7 @@ fn read_root_tree(
 /// Fails if the commit is missing or deviates from the format of [`encode`].
 pub fn decode(objs: &dyn ObjectStore, id: &Oid) -> RecordResult<RecordCommit> {
     let bad = |why| RecordError::Commit { id: *id, why };
-    let commit = read(objs, id)?;
+    let commit = read_exact(objs, id)?;
     let (state, head_id) = read_root_tree(objs, *id, &commit)?;
     let blob = objs.get(&head_id, ObjectKind::Blob)?;
     let Some((&VERSION, body)) = blob.split_first() else {
@@ -313,11 +339,17 @@ pub fn decode(objs: &dyn ObjectStore, id: &Oid) -> RecordResult<RecordCommit> {
     if commit != expected || commit.parents.len() > limit::PARENTS_MAX {
         return Err(bad("its headers are not those of a record commit"));
     }
+    let shown = |ids: &[Oid]| {
+        ids.iter()
+            .filter(|it| !objs.hides_parent(id, it))
+            .copied()
+            .collect()
+    };
     Ok(RecordCommit {
         id: *id,
         state,
-        frontier: frontier.to_vec(),
-        tips: tips.to_vec(),
+        frontier: shown(frontier),
+        tips: shown(tips),
         head,
     })
 }
@@ -350,6 +382,7 @@ pub fn check_state(src: crate::record::RecordStore<'_>, state: &RecordState) -> 
 mod tests {
     use super::*;
     use crate::base::stamp::Hlc;
+    use crate::record::git_commit::read;
     use crate::record::{RecordStore, cache::TrieCache};
     use crate::store::objects::MemoryStore;
 

@@ -26,6 +26,13 @@ pub struct GraphNode {
 #[derive(Debug, Default)]
 pub struct GraphCache(Mutex<HashMap<Oid, GraphNode>>);
 
+impl GraphCache {
+    /// Forgets all commits.
+    pub fn clear(&self) {
+        lock(&self.0).clear();
+    }
+}
+
 /// A cache together with the store that fills the cache.
 #[derive(Clone, Copy)]
 pub struct CommitGraph<'a> {

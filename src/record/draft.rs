@@ -16,6 +16,7 @@ use crate::base::id::{FileId, Oid};
 use crate::base::name::EntryName;
 use crate::base::stamp::{Dot, Stamp};
 use crate::record::attributes::is_attributes_file;
+use crate::record::gaps::HistoryGaps;
 use crate::record::model::{FileKind, Record};
 use crate::record::refs::{self, VolumeRefs};
 use crate::record::state::{DISPLACED, MULTI_VERSION, NameEntry, RecordState, read_list};
@@ -24,11 +25,20 @@ use crate::record::{RecordResult, RecordStore, commit};
 
 /// Resolves dots to record commits, for deriving missing parts from past states.
 pub trait DotResolver {
-    /// Returns the record commit for `dot`, if known locally.
+    /// Returns the record commit for `dot`, if known locally. For a commit before a cut, returns
+    /// the commit that stands in.
     ///
     /// # Errors
     /// Fails if the store cannot be read.
     fn record_commit(&self, dot: Dot) -> RecordResult<Option<Oid>>;
+
+    /// Returns the gaps of the history, if there are any.
+    ///
+    /// # Errors
+    /// Fails if the store cannot be read.
+    fn gaps(&self) -> RecordResult<Option<&HistoryGaps>> {
+        Ok(None)
+    }
 }
 
 /// Resolves no dots. Sufficient for the first state of a volume.
@@ -44,7 +54,9 @@ impl DotResolver for EmptyDotResolver {
 /// A state under modification. See the module documentation.
 pub struct StateDraft<'a> {
     pub(crate) src: RecordStore<'a>,
-    dots: &'a dyn DotResolver,
+    pub(crate) dots: &'a dyn DotResolver,
+    /// Further states whose merged texts stay valid if the history lacks the merge base.
+    pub(crate) merged_states: Vec<RecordState>,
     pub(crate) base: RecordState,
     /// The dot of the commit under construction. Resolves to the base state.
     own: Option<Dot>,
@@ -89,6 +101,7 @@ impl<'a> StateDraft<'a> {
         Ok(Self {
             src,
             dots,
+            merged_states: Vec::new(),
             base,
             own,
             records: BTreeMap::new(),

@@ -86,6 +86,14 @@ impl StateDraft<'_> {
         let Some(then) = state.record(self.src, file)? else {
             return Ok(FormerLocation::Unknown);
         };
+        // A cut point is later than the version, and lacks the names that were unlinked since.
+        let is_shown = |v: &FileVersion| v.stamp == version.stamp;
+        if !(version.unlinked_from.is_empty()
+            || then.is_visible() && then.visible_versions().iter().any(is_shown))
+            && (self.dots.gaps()?).is_some_and(|gaps| gaps.stand_in(version.stamp.dot()).is_some())
+        {
+            return Ok(FormerLocation::Unlinked);
+        }
         let mut places = Vec::new();
         places.extend(then.visible_location().cloned());
         if then.derived.links > 0 {

@@ -45,6 +45,13 @@ impl GitCommit {
             .unwrap_or(0)
     }
 
+    /// Returns whether cellfs made the commit for its own use, so that the tree holds no files.
+    #[must_use]
+    pub fn is_internal(&self) -> bool {
+        let committer = format!("{NAME} <{EMAIL}>");
+        self.committer.starts_with(committer.as_bytes()) && !self.message.starts_with(b"Merge")
+    }
+
     /// Encodes the commit.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
@@ -102,11 +109,23 @@ pub fn identity(name: &str, email: &str, seconds: i64) -> Vec<u8> {
     .into_bytes()
 }
 
-/// Reads a commit.
+/// Reads a commit, without the parents at which the history is cut.
 ///
 /// # Errors
 /// Fails if the object is missing or not a valid commit.
 pub fn read(objs: &dyn ObjectStore, id: &Oid) -> RecordResult<GitCommit> {
+    let mut commit = read_exact(objs, id)?;
+    commit
+        .parents
+        .retain(|parent| !objs.hides_parent(id, parent));
+    Ok(commit)
+}
+
+/// Reads a commit with all the parents that the commit names.
+///
+/// # Errors
+/// See [`read`].
+pub fn read_exact(objs: &dyn ObjectStore, id: &Oid) -> RecordResult<GitCommit> {
     let data = objs.get(id, ObjectKind::Commit)?;
     parse(&data).ok_or_else(|| RecordError::malformed(*id, "a commit", "its headers do not parse"))
 }

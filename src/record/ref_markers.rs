@@ -21,6 +21,10 @@ pub const PUSHED: &str = "refs/cellfs/pushed";
 pub const PUSHED_STATE: &str = "refs/cellfs/pushed-state";
 /// A note that lists commits which forced pushes took off the default branch, newest first.
 pub const REPLACED: &str = "refs/cellfs/replaced";
+/// Notes that say where the history is cut; see [`crate::record::gaps`].
+pub const CUT: &str = "refs/cellfs/cut";
+/// One note for each purge; see [`crate::record::gaps`].
+pub const PURGES: &str = "refs/cellfs/purges";
 
 /// One node's choice of the default branch.
 #[derive(Debug)]

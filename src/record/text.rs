@@ -9,9 +9,10 @@ use std::collections::{BTreeMap, HashMap};
 use crate::base::id::{FileId, Oid};
 use crate::base::stamp::{Dot, Stamp};
 use crate::driver::MergeDriver;
-use crate::record::RecordResult;
 use crate::record::draft::StateDraft;
+use crate::record::gaps::HistoryGaps;
 use crate::record::model::{FileKind, FileVersion, MergedText, Record};
+use crate::record::{RecordResult, commit};
 use crate::store::objects::ObjectKind;
 
 /// Maximum number of versions visited in the search for a merge base.
@@ -93,6 +94,41 @@ impl StateDraft<'_> {
             return Ok(None);
         }
         memo.results.insert(key.clone(), None);
+        let merged = match self.fold_uncached(id, versions, memo)? {
+            None => self.earlier_result(id, &key)?,
+            merged => merged,
+        };
+        memo.results.insert(key, merged);
+        Ok(merged)
+    }
+
+    /// Returns the text that an input state or a cut point has for the same versions. A file thus
+    /// stays merged when a cut or a purge removes the base.
+    fn earlier_result(&self, id: FileId, versions: &[Dot]) -> RecordResult<Option<Oid>> {
+        let Some(gaps) = self.dots.gaps()? else {
+            return Ok(None);
+        };
+        let mut states = [&[self.base][..], &self.merged_states].concat();
+        for point in &gaps.points {
+            states.push(commit::state_of(self.src.objs, &point.commit)?);
+        }
+        for state in states {
+            if let Some(text) = state.record(self.src, id)?.and_then(|it| it.derived.text)
+                && text.versions == versions
+                && !gaps.objects.blobs.contains(&text.blob)
+            {
+                return Ok(Some(text.blob));
+            }
+        }
+        Ok(None)
+    }
+
+    fn fold_uncached(
+        &mut self,
+        id: FileId,
+        versions: Vec<FileVersion>,
+        memo: &mut TextMergeMemo,
+    ) -> RecordResult<Option<Oid>> {
         let mut folded: Vec<FileVersion> = Vec::new();
         let mut merged: Option<Oid> = None;
         for next in versions.into_iter().rev() {
@@ -114,7 +150,6 @@ impl StateDraft<'_> {
             };
             folded.push(next);
         }
-        memo.results.insert(key, merged);
         Ok(merged)
     }
 
@@ -172,6 +207,15 @@ impl StateDraft<'_> {
         driver: &MergeDriver,
         [a, base, b]: [Oid; 3],
     ) -> RecordResult<Option<Oid>> {
+        // The result must not depend on whether this node has erased the content yet.
+        let is_purged = |gaps: &HistoryGaps| {
+            [a, base, b]
+                .iter()
+                .any(|id| gaps.objects.blobs.contains(id))
+        };
+        if self.dots.gaps()?.is_some_and(is_purged) {
+            return Ok(None);
+        }
         let objs = self.src.objs;
         let get = |id| objs.get(&id, ObjectKind::Blob);
         let Some(merged) = driver.merge(&get(a)?, &get(base)?, &get(b)?) else {

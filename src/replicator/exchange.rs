@@ -10,10 +10,11 @@ use serde::{Deserialize, Serialize};
 use crate::base::id::{BranchId, Oid};
 use crate::record::cache::TrieCache;
 use crate::record::commit::{self, RecordCommit, has_seen};
+use crate::record::gaps::HistoryGaps;
 use crate::record::{RecordError, RecordStore};
 use crate::replicator::HeadAnnouncement;
 use crate::store::incoming::{self, IncomingError};
-use crate::store::objects::{GitObject, ObjectError, ObjectStore};
+use crate::store::objects::{GappedStore, GitObject, ObjectError, ObjectStore};
 
 /// Why a response is rejected.
 #[derive(Debug, thiserror::Error)]
@@ -167,8 +168,18 @@ pub fn oid_to_bytes(id: &Oid) -> [u8; 20] {
     <[u8; 20]>::try_from(id.as_slice()).unwrap_or([0; 20])
 }
 
-/// Returns the commits where the history of `want` reaches the commits in `seen`.
-fn common_ancestors(held: &dyn ObjectStore, want: &[Oid], seen: &[(BranchId, u64)]) -> Vec<Oid> {
+/// Returns the commits where the history of `want` reaches the commits in `seen`. The requester
+/// may have removed the commits before a cut, so those do not count.
+fn common_ancestors(
+    held: &dyn ObjectStore,
+    want: &[Oid],
+    seen: &[(BranchId, u64)],
+    gaps: &HistoryGaps,
+) -> Vec<Oid> {
+    let held = &GappedStore {
+        objs: held,
+        gaps: &gaps.objects,
+    };
     let mut out = Vec::new();
     if seen.is_empty() {
         return out;
@@ -181,7 +192,7 @@ fn common_ancestors(held: &dyn ObjectStore, want: &[Oid], seen: &[(BranchId, u64
         };
         // The requester lacks a wanted commit, regardless of the commit's dot.
         if has_seen(seen, c.head.stamp.dot()) && !want.contains(&id) {
-            out.push(id);
+            out.extend(gaps.stand_in(c.head.stamp.dot()).is_none().then_some(id));
         } else {
             todo.extend(c.frontier.into_iter().filter(|p| visited.insert(*p)));
         }
@@ -208,6 +219,21 @@ pub fn send_missing(
     have: &HaveSet,
     to: &mut dyn std::io::Write,
 ) -> Result<u32, IncomingError> {
+    send_missing_except(held, cache, want, have, &|_| false, to)
+}
+
+/// Like [`send_missing`], but leaves out the blobs for which `is_withheld` returns true.
+///
+/// # Errors
+/// See [`send_missing`].
+pub fn send_missing_except(
+    held: &dyn ObjectStore,
+    cache: &TrieCache,
+    want: &[Oid],
+    have: &HaveSet,
+    is_withheld: &dyn Fn(&Oid) -> bool,
+    to: &mut dyn std::io::Write,
+) -> Result<u32, IncomingError> {
     let with_refs = |ids: &[Oid]| -> Vec<Oid> {
         let here = filter_present(held, ids);
         let values = here.iter().flat_map(|id| {
@@ -219,8 +245,14 @@ pub fn send_missing(
         ids.iter().copied().chain(values).collect()
     };
     let mut bases: Vec<Oid> = have.heads.iter().map(|h| Oid::from(*h)).collect();
-    bases.extend(common_ancestors(held, want, &have.seen));
-    incoming::send(held, &with_refs(want), &with_refs(&bases), to)
+    let states = want
+        .iter()
+        .chain(&bases)
+        .filter_map(|id| commit::state_of(held, id).ok());
+    let gaps = HistoryGaps::read(held, states.map(|state| state.refs)).unwrap_or_default();
+    bases.extend(common_ancestors(held, want, &have.seen, &gaps));
+    let (want, bases) = (with_refs(want), with_refs(&bases));
+    incoming::send_around(held, &want, &bases, &gaps.objects, is_withheld, to)
 }
 
 #[cfg(test)]

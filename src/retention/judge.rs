@@ -52,7 +52,7 @@ pub enum KeepReason {
 }
 
 /// The commits that gave one file a content, or one ref a value, and the commits that took it away.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct VersionLifetime {
     /// The commits that have the version while a parent lacks the version.
     pub written: Vec<Stamp>,

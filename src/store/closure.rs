@@ -8,8 +8,11 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashMap, HashSet};
 
 use super::links::{CommitLinks, parse_commit, parse_tag, parse_tree};
-use super::objects::{GitObject, ObjectError, ObjectKind, ObjectStore};
+use super::objects::{GappedStore, GitObject, ObjectError, ObjectGaps, ObjectKind, ObjectStore};
 use crate::base::id::Oid;
+
+/// The trees of the peer with which a commit that has lost a parent is compared.
+const SPARE_BASES_MAX: usize = 8;
 
 fn malformed(id: &Oid, expected: &'static str, why: impl ToString) -> ObjectError {
     ObjectError::Malformed {
@@ -20,7 +23,13 @@ fn malformed(id: &Oid, expected: &'static str, why: impl ToString) -> ObjectErro
 }
 
 fn read_links(objs: &dyn ObjectStore, id: &Oid) -> Result<CommitLinks, ObjectError> {
-    parse_commit(id, &objs.get(id, ObjectKind::Commit)?)
+    let mut links = parse_commit(id, &objs.get(id, ObjectKind::Commit)?)?;
+    let count = links.parents.len();
+    links
+        .parents
+        .retain(|parent| !objs.hides_parent(id, parent));
+    links.is_shallow = links.parents.len() < count;
+    Ok(links)
 }
 
 /// Follows annotated tags to the final target, appending the visited tags to `tags`.
@@ -118,6 +127,14 @@ impl MissingCommitWalk<'_> {
 }
 
 impl MissingCommitWalk<'_> {
+    /// Returns the trees of the peer's first commits and of their parents.
+    fn spare_bases(&self, have: &[Oid]) -> Result<Vec<Oid>, ObjectError> {
+        let known = have.iter().filter_map(|id| Some((id, self.links.get(id)?)));
+        let commits = known.flat_map(|(id, links)| links.parents.iter().rev().chain([id]));
+        let trees = commits.map(|id| Ok(read_links(self.objs, id)?.tree));
+        trees.take(SPARE_BASES_MAX).collect()
+    }
+
     /// Sorts commits topologically, parents first.
     fn parents_first(&self, commits: &[Oid], ours: &HashSet<Oid>) -> Vec<Oid> {
         let mut out = Vec::with_capacity(commits.len());
@@ -150,6 +167,20 @@ pub fn missing(
     want: &[Oid],
     have: &[Oid],
 ) -> Result<Vec<Oid>, ObjectError> {
+    missing_around(objs, want, have, &ObjectGaps::default())
+}
+
+/// Like [`missing`], for a history with gaps. Lists purged blobs whether or not they are stored.
+///
+/// # Errors
+/// See [`missing`].
+pub fn missing_around(
+    objs: &dyn ObjectStore,
+    want: &[Oid],
+    have: &[Oid],
+    gaps: &ObjectGaps,
+) -> Result<Vec<Oid>, ObjectError> {
+    let objs: &dyn ObjectStore = &GappedStore { objs, gaps };
     let mut walk = MissingCommitWalk {
         objs,
         links: HashMap::new(),
@@ -197,6 +228,9 @@ pub fn missing(
             };
             bases.push((tree, !ours.contains(p)));
         }
+        if l.is_shallow {
+            bases.extend(walk.spare_bases(have)?.into_iter().map(|tree| (tree, true)));
+        }
         trees.compare(l.tree, &bases)?;
     }
     for id in plain {
@@ -206,7 +240,9 @@ pub fn missing(
     let mut all = tags;
     all.extend(commits);
     let old = trees.old;
-    all.extend(trees.listed.into_iter().filter(|id| !old.contains(id)));
+    // A tree of the peer does not prove that the peer has a purged blob.
+    let is_new = |id: &Oid| !old.contains(id) || gaps.blobs.contains(id);
+    all.extend(trees.listed.into_iter().filter(is_new));
     let mut once = HashSet::new();
     all.retain(|id| once.insert(*id));
     Ok(all)
@@ -320,6 +356,21 @@ pub fn verify(
     want: &[Oid],
     new: &BTreeSet<Oid>,
 ) -> Result<(), ObjectError> {
+    verify_around(objs, held, want, new, &ObjectGaps::default()).map(drop)
+}
+
+/// Like [`verify`], but excuses the given gaps. Returns the new commits that lack a parent.
+///
+/// # Errors
+/// See [`verify`].
+pub fn verify_around(
+    objs: &dyn ObjectStore,
+    held: &dyn ObjectStore,
+    want: &[Oid],
+    new: &BTreeSet<Oid>,
+    gaps: &ObjectGaps,
+) -> Result<BTreeSet<Oid>, ObjectError> {
+    let mut shallow = BTreeSet::new();
     let roots = new.iter().chain(want);
     let mut stack: Vec<(Oid, Option<ObjectKind>)> = roots.map(|id| (*id, None)).collect();
     let mut seen = HashSet::new();
@@ -328,7 +379,7 @@ pub fn verify(
             continue;
         }
         if !new.contains(&id) {
-            if held.has(&id)? {
+            if held.has(&id)? || expected == Some(ObjectKind::Blob) && gaps.blobs.contains(&id) {
                 continue;
             }
             return Err(ObjectError::Missing(id));
@@ -350,7 +401,16 @@ pub fn verify(
             ObjectKind::Commit => {
                 let l = read_links(objs, &id)?;
                 stack.push((l.tree, Some(ObjectKind::Tree)));
-                stack.extend(l.parents.iter().map(|p| (*p, Some(ObjectKind::Commit))));
+                for parent in l.parents {
+                    if gaps.edges.contains(&(id, parent))
+                        && !new.contains(&parent)
+                        && !held.has(&parent)?
+                    {
+                        shallow.insert(id);
+                    } else {
+                        stack.push((parent, Some(ObjectKind::Commit)));
+                    }
+                }
             }
             ObjectKind::Tree => {
                 super::check::tree(&id, &o.data)?;
@@ -365,7 +425,7 @@ pub fn verify(
             }
         }
     }
-    Ok(())
+    Ok(shallow)
 }
 
 #[cfg(test)]

@@ -102,7 +102,8 @@ fn write_combined_pack(repo: &BareRepo, scratch: &Path) -> io::Result<Vec<PathBu
         .args(["pack-objects", "-q", "--non-empty", "--delta-base-offset"])
         .args(["--all", "--keep-unreachable", "--pack-loose-unreachable"])
         .arg("--honor-pack-keep")
-        .arg(scratch.join("pack")))?;
+        .arg(scratch.join("pack")))
+    .inspect_err(|_| super::repack::discard_partial_packs(repo.path()))?;
     let mut new = BTreeSet::new();
     for hash in String::from_utf8_lossy(&out).split_whitespace() {
         let name = format!("pack-{hash}");
@@ -114,7 +115,7 @@ fn write_combined_pack(repo: &BareRepo, scratch: &Path) -> io::Result<Vec<PathBu
 }
 
 /// Moves a pack into the pack directory. The index moves last and makes the pack visible.
-fn install(from: &Path, to: &Path) -> io::Result<PathBuf> {
+pub(super) fn install(from: &Path, to: &Path) -> io::Result<PathBuf> {
     let idx = to.with_extension("idx");
     // Pack names are content hashes, so an existing pack is identical.
     if idx.exists() {
@@ -131,8 +132,8 @@ fn install(from: &Path, to: &Path) -> io::Result<PathBuf> {
     Ok(idx)
 }
 
-/// Writes the commit-graph, making git's walks of long histories several times faster. The graph
-/// stays valid because commits are never deleted.
+/// Writes the commit-graph, making git's walks of long histories several times faster. A removal of
+/// objects deletes the graph.
 fn write_commit_graph(repo: &BareRepo, scratch: &Path) -> io::Result<()> {
     let objects = scratch.join("objects");
     fs::create_dir(&objects)?;
@@ -144,7 +145,7 @@ fn write_commit_graph(repo: &BareRepo, scratch: &Path) -> io::Result<()> {
         )
         .args(["commit-graph", "write", "--reachable"]))?;
     let from = objects.join("info/commit-graph");
-    // git writes no graph for a repository without commits.
+    // git writes no graph for a repository that is shallow or has no commits.
     if !from.exists() {
         return Ok(());
     }

@@ -12,7 +12,7 @@ use flate2::{Decompress, FlushDecompress, Status};
 
 use super::check;
 use super::closure::{self, verify};
-use super::objects::{GitObject, MemoryStore, ObjectError, ObjectKind, ObjectStore};
+use super::objects::{GitObject, MemoryStore, ObjectError, ObjectGaps, ObjectKind, ObjectStore};
 use super::pack::{PackWriter, WrittenPack, write_entry_header};
 use super::repo::BareRepo;
 use crate::base::id::Oid;
@@ -368,6 +368,10 @@ impl ObjectStore for QuarantineView<'_> {
         }))
     }
 
+    fn has(&self, id: &Oid) -> Result<bool, ObjectError> {
+        Ok(self.ids.contains(id) || self.held.has(id)?)
+    }
+
     fn may_be_non_blob(&self, id: &Oid) -> bool {
         self.objects.staged(id).is_some()
     }
@@ -394,9 +398,24 @@ impl QuarantinedPack {
         want: &[Oid],
         sync_existing: impl FnOnce() -> io::Result<()>,
     ) -> Result<(), IncomingError> {
+        self.admit_around(repo, want, &ObjectGaps::default(), sync_existing)
+    }
+
+    /// Like [`Self::admit`], for a history with gaps.
+    ///
+    /// # Errors
+    /// See [`Self::admit`].
+    pub fn admit_around(
+        self,
+        repo: &BareRepo,
+        want: &[Oid],
+        gaps: &ObjectGaps,
+        sync_existing: impl FnOnce() -> io::Result<()>,
+    ) -> Result<(), IncomingError> {
         let with = self.layered_over(repo);
-        verify(&with, repo, want, &self.ids)?;
+        let shallow = closure::verify_around(&with, repo, want, &self.ids, gaps)?;
         sync_existing()?;
+        repo.add_shallow(shallow)?;
         repo.install(self.pack.index_and_sync()?)?;
         Ok(())
     }
@@ -457,7 +476,25 @@ pub fn send(
     have: &[Oid],
     to: &mut dyn io::Write,
 ) -> Result<u32, IncomingError> {
-    let ids = closure::missing(held, want, have)?;
+    send_around(held, want, have, &ObjectGaps::default(), &|_| false, to)
+}
+
+/// Like [`send`], for a history with gaps. Leaves out the purged blobs that are erased, and those
+/// for which `is_withheld` returns true.
+///
+/// # Errors
+/// See [`send`].
+pub fn send_around(
+    held: &dyn ObjectStore,
+    want: &[Oid],
+    have: &[Oid],
+    gaps: &ObjectGaps,
+    is_withheld: &dyn Fn(&Oid) -> bool,
+    to: &mut dyn io::Write,
+) -> Result<u32, IncomingError> {
+    let mut ids = closure::missing_around(held, want, have, gaps)?;
+    let is_erased = |id: &Oid| gaps.blobs.contains(id) && matches!(held.has(id), Ok(false));
+    ids.retain(|id| !is_erased(id) && !is_withheld(id));
     let count = u32::try_from(ids.len()).map_err(|_| format_error("too many objects"))?;
     let mut out = PackChecksumWriter {
         to,

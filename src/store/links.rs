@@ -13,6 +13,8 @@ pub(super) struct CommitLinks {
     pub(super) parents: Vec<Oid>,
     /// The commit time in seconds since 1970, or 0 if the header is unreadable.
     pub(super) time: i64,
+    /// Whether the reader has left out a parent at which the history is cut.
+    pub(super) is_shallow: bool,
 }
 
 /// One entry of a tree.
@@ -55,6 +57,7 @@ pub(super) fn parse_commit(id: &Oid, data: &[u8]) -> Result<CommitLinks, ObjectE
         tree,
         parents,
         time: time.unwrap_or(0),
+        is_shallow: false,
     })
 }
 

@@ -1,8 +1,11 @@
 //! The interface to git object storage, with in-memory implementations.
 
+mod gaps;
+
 use std::collections::HashMap;
 use std::sync::{Arc, RwLock};
 
+pub use gaps::{GappedStore, ObjectGaps, RedactedStore};
 pub use gix::object::Kind as ObjectKind;
 
 use crate::base::id::Oid;
@@ -23,6 +26,9 @@ pub enum ObjectError {
     /// A referenced object is not in the store.
     #[error("object {0} is missing")]
     Missing(Oid),
+    /// The object is a blob that `cellfs purge` has erased.
+    #[error("the content was purged (blob {0})")]
+    Purged(Oid),
     /// The object is malformed or of the wrong kind.
     #[error("object {id} is not {expected}: {why}")]
     Malformed {
@@ -65,6 +71,12 @@ pub trait ObjectStore: Send + Sync {
     /// Fails if the store cannot be read.
     fn has(&self, id: &Oid) -> Result<bool, ObjectError> {
         Ok(self.find(id)?.is_some())
+    }
+
+    /// Returns whether the history is cut between a commit and one of its parents. Readers of
+    /// commits leave such a parent out.
+    fn hides_parent(&self, _child: &Oid, _parent: &Oid) -> bool {
+        false
     }
 
     /// Returns `false` only if the object is known to be a blob.
@@ -215,6 +227,10 @@ impl ObjectStore for MemoryStore {
         }
         self.base.as_ref().map_or(Ok(false), |b| b.has(id))
     }
+
+    fn hides_parent(&self, child: &Oid, parent: &Oid) -> bool {
+        (self.base.as_ref()).is_some_and(|base| base.hides_parent(child, parent))
+    }
 }
 
 /// Reads from two stores in order.
@@ -247,6 +263,14 @@ impl ObjectStore for LayeredStore {
 
     fn put(&self, kind: ObjectKind, data: Vec<u8>) -> Result<Oid, ObjectError> {
         self.second.put(kind, data)
+    }
+
+    fn has(&self, id: &Oid) -> Result<bool, ObjectError> {
+        Ok(self.first.has(id)? || self.second.has(id)?)
+    }
+
+    fn hides_parent(&self, child: &Oid, parent: &Oid) -> bool {
+        self.second.hides_parent(child, parent)
     }
 }
 

@@ -4,7 +4,7 @@
 //! constant modification, new packs arrive faster than the search proceeds. If the backlog grows
 //! too large, the repack restarts without delta search, leaving the deltas to a later repack.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 use std::fs;
 use std::io;
 use std::os::unix::process::CommandExt;
@@ -16,6 +16,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 
 use super::repo::BareRepo;
 use crate::base::durable;
+use crate::base::id::Oid;
 
 /// A higher pack count triggers a repack.
 pub const REPACK_THRESHOLD: usize = 200;
@@ -102,7 +103,7 @@ pub(super) fn run(command: &mut Command) -> io::Result<Vec<u8>> {
     stdout_or_error(command.output()?)
 }
 
-fn stdout_or_error(out: Output) -> io::Result<Vec<u8>> {
+pub(super) fn stdout_or_error(out: Output) -> io::Result<Vec<u8>> {
     if out.status.success() {
         return Ok(out.stdout);
     }
@@ -125,6 +126,19 @@ fn wait_while(mut child: Child, should_continue: impl Fn() -> bool) -> io::Resul
         std::thread::sleep(POLL_INTERVAL);
     }
     child.wait_with_output().map(Some)
+}
+
+/// Removes what a failed `pack-objects` has written. On a full disk, that is all the free space.
+pub(super) fn discard_partial_packs(path: &Path) {
+    let entries = fs::read_dir(path.join("objects/pack"))
+        .into_iter()
+        .flatten();
+    for entry in entries.flatten() {
+        if entry.file_name().to_string_lossy().starts_with("tmp_") {
+            // The next start removes what stays.
+            let _ = fs::remove_file(entry.path());
+        }
+    }
 }
 
 /// Removes the temporary files of a terminated git process.
@@ -158,7 +172,7 @@ fn merge_packs(path: &Path, with_deltas: bool) -> io::Result<Option<Vec<PathBuf>
     let child = git.process_group(0).spawn()?;
     let pid = child.id();
     match wait_while(child, should_continue)? {
-        Some(out) => drop(stdout_or_error(out)?),
+        Some(out) => drop(stdout_or_error(out).inspect_err(|_| discard_partial_packs(path))?),
         None => {
             remove_temp_files(path, pid)?;
             return Ok(None);
@@ -185,6 +199,25 @@ pub(super) fn redundant_packs(
         }
     }
     Ok(out)
+}
+
+/// Returns those of `ids` that a pack in `dir` has.
+///
+/// # Errors
+/// Fails if an index cannot be read.
+pub fn find_in_packs(dir: &Path, ids: &HashSet<Oid>) -> io::Result<Vec<Oid>> {
+    let mut found = Vec::new();
+    if ids.is_empty() || !dir.exists() {
+        return Ok(found);
+    }
+    for entry in fs::read_dir(dir)? {
+        let path = entry?.path();
+        if path.extension().is_some_and(|it| it == "idx") {
+            let index = open_index(&path)?;
+            found.extend(ids.iter().filter(|id| index.lookup(id).is_some()));
+        }
+    }
+    Ok(found)
 }
 
 /// Removes a pack, index first, because readers find packs through the index.

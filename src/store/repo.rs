@@ -1,12 +1,13 @@
 //! A bare git repository. Reads use gix, writes add whole packs, and refs are plain files.
 //!
-//! Invariant: objects are never removed. Threads: callable from any thread. gix handles are pooled
-//! because a handle cannot be used concurrently.
+//! Invariant: only [`super::prune`] removes objects. Threads: callable from any thread. gix handles
+//! are pooled because a handle cannot be used concurrently.
 
 use std::collections::HashMap;
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, RwLock};
 
 use gix::odb::store::init::{Options, Slots};
@@ -20,8 +21,12 @@ use crate::base::durable;
 use crate::base::id::Oid;
 use crate::base::sync::{lock, read_lock, write_lock};
 
+mod gaps;
+mod leases;
 mod prefix;
 mod ref_files;
+
+pub use leases::{ObjectLease, RemovalPermit};
 
 type OdbHandle = gix::odb::Cache<gix::odb::store::Handle<Arc<gix::odb::Store>>>;
 
@@ -53,6 +58,9 @@ pub struct BareRepo {
     packing: Mutex<()>,
     /// Write-locked while packs are replaced. A lookup missing during a replacement is retried.
     replacing: RwLock<()>,
+    gaps: gaps::RepoGaps,
+    leases: Arc<leases::LeaseTable>,
+    removals: AtomicU64,
 }
 
 /// Idle gix handles created since the last scan of the pack directory.
@@ -115,6 +123,7 @@ impl BareRepo {
     /// # Errors
     /// Fails on I/O errors.
     pub fn open(path: &Path) -> io::Result<Self> {
+        super::prune::finish(path)?;
         sweep(&path.join("incoming"), &path.join("objects/pack"))?;
         let options = Options {
             slots: Slots::Given(PACKS_MAX),
@@ -136,6 +145,9 @@ impl BareRepo {
             flushing: Mutex::default(),
             packing: Mutex::default(),
             replacing: RwLock::default(),
+            gaps: gaps::RepoGaps::load(path)?,
+            leases: Arc::default(),
+            removals: AtomicU64::new(0),
         };
         // Load every pack before the first lookup. With concurrent lazy loading, a thread can miss
         // a pack being loaded by a second thread.
@@ -226,6 +238,19 @@ impl BareRepo {
         done
     }
 
+    /// Empties the cache of decoded objects after a removal.
+    pub(super) fn forget_removed_objects(&self) {
+        let mut recent = lock(&self.recent);
+        *recent = BytesLru::new(CACHED_BYTES_MAX);
+        self.removals.fetch_add(1, Ordering::SeqCst);
+    }
+
+    /// Counts the removals of objects. A cache of the history is outdated when the count changes.
+    #[must_use]
+    pub fn removals(&self) -> u64 {
+        self.removals.load(Ordering::SeqCst)
+    }
+
     /// Returns the scan generation. Blocks while packs are being replaced.
     fn scan_generation(&self) -> u64 {
         let _guard = self.replacing.read();
@@ -279,13 +304,15 @@ impl BareRepo {
         Ok(())
     }
 
-    fn cache_object(&self, id: &Oid, kind: ObjectKind, data: Vec<u8>) -> GitObject {
+    /// Caches an object that was read when [`Self::removals`] returned `removals`.
+    fn cache_object(&self, id: &Oid, kind: ObjectKind, data: Vec<u8>, removals: u64) -> GitObject {
         let o = GitObject {
             kind,
             data: Arc::new(data),
         };
         if o.data.len() <= CACHED_OBJECT_BYTES_MAX
             && let Ok(mut r) = self.recent.lock()
+            && removals == self.removals()
         {
             r.put(*id, o.clone(), o.data.len() + CACHE_ENTRY_OVERHEAD);
         }
@@ -314,7 +341,10 @@ impl BareRepo {
             let header = gix::odb::Header::try_header(h, id);
             header.map_err(|e| store_error("reading a header")(e.to_string().into()))
         })?;
-        found.map_or(Err(ObjectError::Missing(*id)), |header| Ok(header.size()))
+        match found {
+            Some(header) => Ok(header.size()),
+            None => self.check_missing(id).and(Err(ObjectError::Missing(*id))),
+        }
     }
 
     /// Holds objects in memory, readable only by this process until [`Self::flush_held`]. `log`
@@ -418,10 +448,11 @@ impl ObjectStore for BareRepo {
         if let Some(o) = self.find_held(id) {
             return Ok(Some(o));
         }
+        let removals = self.removals();
         if let Some((file, at)) = self.find_unscanned(id) {
             let (kind, data) =
                 read_entry(&file, at).map_err(|e| store_error("reading an object")(e.into()))?;
-            return Ok(Some(self.cache_object(id, kind, data)));
+            return Ok(Some(self.cache_object(id, kind, data, removals)));
         }
         let mut buf = Vec::new();
         let found = self.search_packs(|h| {
@@ -431,8 +462,14 @@ impl ObjectStore for BareRepo {
                 Err(e) => Err(store_error("reading an object")(e.to_string().into())),
             }
         })?;
-        let Some(kind) = found else { return Ok(None) };
-        Ok(Some(self.cache_object(id, kind, buf)))
+        let Some(kind) = found else {
+            return self.check_missing(id).map(|()| None);
+        };
+        Ok(Some(self.cache_object(id, kind, buf, removals)))
+    }
+
+    fn hides_parent(&self, child: &Oid, parent: &Oid) -> bool {
+        self.is_shallow(child) && matches!(self.has(parent), Ok(false))
     }
 
     fn put(&self, kind: ObjectKind, data: Vec<u8>) -> Result<Oid, ObjectError> {

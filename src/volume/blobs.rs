@@ -5,7 +5,7 @@
 //! deleted only after the last reference is dropped and the journal is synced. An overlay file
 //! still referenced at shutdown stays for the next start.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::fs::{self, File};
 use std::io::Write;
 use std::num::NonZeroUsize;
@@ -187,6 +187,17 @@ impl Volume {
             fs::remove_file(self.blobs.dir.join(old.to_string()))?;
         }
         Ok(f)
+    }
+
+    /// Drops blobs from the caches in memory and on the disk.
+    pub(super) fn drop_cached_blobs(&self, ids: &HashSet<Oid>) -> VolumeResult<()> {
+        for id in ids {
+            lock(&self.blobs.memory).pop(id);
+            if self.lock_cache_files().pop(id).is_some() {
+                fs::remove_file(self.blobs.dir.join(id.to_string()))?;
+            }
+        }
+        Ok(())
     }
 
     /// Returns whether a blob has a cache file.

@@ -234,7 +234,7 @@ pub fn create_keep_commit(
     let mut blobs: BTreeSet<Oid> = stored.filter_map(RecordChange::blob).collect();
     blobs.retain(|b| !b.is_null());
     if let (Some(content), false) = (content, blobs.is_empty()) {
-        let (_, named) = collect_unwritten(stage, &base.stage, content)?;
+        let (_, named) = collect_unwritten(stage, &base.stage, vec![content])?;
         blobs.retain(|b| !named.contains(b));
     }
     if blobs.is_empty() {
@@ -297,6 +297,7 @@ pub fn make_durable(
     let seen = record_commit::join_seen(known.chain([own.as_slice()]));
     let known = base.heads.iter().map(|h| h.unrecorded.as_slice());
     let carried = record_commit::join_unrecorded(known.chain([s.unrecorded.as_slice()]), &seen);
+    let mut roots = new_ref_values(context, stage, base, &s.state)?;
     let new = record_commit::NewRecordCommit {
         head: record_commit::RecordHeader {
             stamp: s.stamp,
@@ -309,14 +310,15 @@ pub fn make_durable(
         },
         state: s.state,
         frontier: base.heads.iter().map(|h| h.id).collect(),
-        tips: new_ref_tips(context, stage, base, &s.state)?
+        tips: peeled_commits(stage, &roots)?
             .into_iter()
             .chain(s.keep_commit)
             .collect(),
     };
     let id = record_commit::encode(stage, new)?;
+    roots.push(id);
     // The objects must precede the head record: recovery trusts every head in the journal.
-    let pack = store_objects(context, collect_unwritten(stage, &base.stage, id)?.0)?;
+    let pack = store_objects(context, collect_unwritten(stage, &base.stage, roots)?.0)?;
     let record = HeadRecord {
         stamp: s.stamp,
         head: id,
@@ -408,10 +410,8 @@ pub fn flush(disk: &dyn CommitStorage, objects: Vec<(Oid, GitObject)>) -> Volume
     disk.flush(objects)
 }
 
-/// Returns the commits that refs point to in `state` but not in `base`. The commits become parents
-/// of the record commit, and so stay reachable for git. A tag object cannot be a parent and is
-/// replicated through [`RecordState::ref_values`] instead.
-fn new_ref_tips(
+/// Returns the objects that refs point to in `state` but not in `base`.
+fn new_ref_values(
     context: &CommitContext<'_>,
     stage: &MemoryStore,
     base: &View,
@@ -423,22 +423,28 @@ fn new_ref_tips(
     let src = context.source(stage);
     let old: BTreeSet<Oid> = base.state.ref_values(src)?.into_iter().collect();
     let new: BTreeSet<Oid> = state.ref_values(src)?.into_iter().collect();
+    Ok(new.difference(&old).copied().collect())
+}
+
+/// Returns the commits behind ref values. The commits become parents of the record commit, and so
+/// stay reachable for git. A tag object cannot be a parent and is replicated through
+/// [`RecordState::ref_values`] instead.
+fn peeled_commits(stage: &MemoryStore, values: &[Oid]) -> VolumeResult<Vec<Oid>> {
     let mut out = BTreeSet::new();
-    for t in new.difference(&old) {
-        out.extend(closure::peeled_commit(stage, *t)?);
+    for value in values {
+        out.extend(closure::peeled_commit(stage, *value)?);
     }
     Ok(out.into_iter().collect())
 }
 
-/// Collects the objects reachable from `id` that exist only in memory.
+/// Collects the objects reachable from `stack` that exist only in memory.
 fn collect_unwritten(
     stage: &MemoryStore,
     below: &MemoryStore,
-    id: Oid,
+    mut stack: Vec<Oid>,
 ) -> VolumeResult<UnwrittenObjects> {
     let mut out = Vec::new();
     let mut seen = HashSet::new();
-    let mut stack = vec![id];
     while let Some(id) = stack.pop() {
         if !seen.insert(id) {
             continue;

@@ -55,7 +55,7 @@ type EntryPairs = BTreeMap<VolumePath, [Option<VisibleEntry>; 2]>;
 
 impl Volume {
     /// Lists the commits that `view` has beyond the heads `known`, parents first. Returns `None`
-    /// if there are more than `count_max`.
+    /// if there are more than `count_max`, or if a cut hides some.
     ///
     /// # Errors
     /// Fails if a commit cannot be read.
@@ -82,6 +82,9 @@ impl Volume {
             }
             let commit = commit::decode(&*self.repo, &id)?;
             if !has_seen(&seen, commit.head.stamp.dot()) {
+                if commit.lacks_parents() {
+                    return Ok(None);
+                }
                 stack.extend(&commit.frontier);
                 found.insert((commit.head.stamp, id), commit.frontier);
             }

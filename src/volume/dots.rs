@@ -1,7 +1,7 @@
 //! Finds the record commit that a dot names, by walking back from the heads.
 
 use std::collections::{HashSet, VecDeque};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use super::view::HeadInfo;
 use crate::base::id::Oid;
@@ -9,6 +9,7 @@ use crate::base::stamp::Dot;
 use crate::record::RecordResult;
 use crate::record::commit;
 use crate::record::draft::DotResolver;
+use crate::record::gaps::HistoryGaps;
 use crate::store::objects::ObjectStore;
 
 /// Resolves dots in the history of a set of heads. A linear walk suffices, because a merge asks
@@ -16,6 +17,9 @@ use crate::store::objects::ObjectStore;
 pub(super) struct HeadAncestry {
     objects: Arc<dyn ObjectStore>,
     heads: Vec<Oid>,
+    /// The heads' blobs of refs, which name the gaps.
+    refs: Vec<Oid>,
+    gaps: OnceLock<HistoryGaps>,
 }
 
 impl HeadAncestry {
@@ -23,12 +27,26 @@ impl HeadAncestry {
         Self {
             objects,
             heads: heads.iter().map(|h| h.id).collect(),
+            refs: heads.iter().map(|h| h.state.refs).collect(),
+            gaps: OnceLock::new(),
         }
     }
 }
 
 impl DotResolver for HeadAncestry {
+    fn gaps(&self) -> RecordResult<Option<&HistoryGaps>> {
+        if self.gaps.get().is_none() {
+            let gaps = HistoryGaps::read(&*self.objects, self.refs.iter().copied())?;
+            self.gaps.get_or_init(|| gaps);
+        }
+        Ok(self.gaps.get().filter(|gaps| !gaps.is_empty()))
+    }
+
     fn record_commit(&self, dot: Dot) -> RecordResult<Option<Oid>> {
+        // Other nodes may have removed the commit, and all nodes must merge alike.
+        if let Some(point) = self.gaps()?.and_then(|gaps| gaps.stand_in(dot)) {
+            return Ok(Some(point.commit));
+        }
         let mut queue: VecDeque<Oid> = self.heads.iter().copied().collect();
         let mut visited: HashSet<Oid> = queue.iter().copied().collect();
         while let Some(id) = queue.pop_front() {

@@ -94,6 +94,15 @@ pub enum VolumeError {
     /// The content of an old version of a large file was deleted.
     #[error("this version is older than the retention policy, and its content was deleted")]
     Expired,
+    /// The content of a version was purged.
+    #[error("this version was purged, and its content was deleted")]
+    Purged,
+    /// A received head does not contain a purge of this node.
+    #[error("the sender has not applied a purge yet")]
+    PredatesPurge,
+    /// Objects cannot be removed at the moment, for the given reason.
+    #[error("{0}")]
+    Busy(&'static str),
     /// Too many requests are already waiting for missing content.
     #[error("too many requests are waiting for content from other nodes")]
     TooManyWaiters,

@@ -125,12 +125,16 @@ impl Volume {
         compared.is_ok() && !is_back
     }
 
-    /// Fails if content has expired and is not completely on this node.
+    /// Fails if a version was purged, or is a large file that has expired and is not completely on this node.
     ///
     /// # Errors
-    /// Fails with [`VolumeError::Expired`], or on a store error.
-    pub fn check_not_expired(&self, head: &Oid) -> VolumeResult<()> {
-        match self.has_expired(head) && !self.missing_chunks(head, 1)?.is_empty() {
+    /// Fails with [`VolumeError::Purged`] or [`VolumeError::Expired`], or on a store error.
+    pub fn check_readable(&self, kind: FileKind, blob: Oid) -> VolumeResult<()> {
+        self.check_not_purged(kind, blob)?;
+        match kind == FileKind::Large
+            && self.has_expired(&blob)
+            && !self.missing_chunks(&blob, 1)?.is_empty()
+        {
             true => Err(VolumeError::Expired),
             false => Ok(()),
         }

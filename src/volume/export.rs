@@ -22,7 +22,8 @@ use std::sync::{Arc, Mutex};
 
 use self::commits::{CommitExporter, ExportSource};
 pub use self::filter::CloneFilter;
-use self::index::{ExportIndex, ExportStatus, ExportedCommit};
+pub(super) use self::index::ExportStatus;
+use self::index::{ExportIndex, ExportedCommit};
 use self::reachable::ReachableObjects;
 use super::view::{HeadInfo, View};
 use super::{Volume, VolumeResult, chain};
@@ -30,8 +31,9 @@ use crate::base::id::Oid;
 use crate::base::sync::lock;
 use crate::chunk::Sha256;
 use crate::chunk::pointer::parse_pointer;
+use crate::record::gaps::HistoryGaps;
 use crate::record::{self, git_commit};
-use crate::store::objects::{MemoryStore, ObjectError, ObjectKind, ObjectStore};
+use crate::store::objects::{MemoryStore, ObjectError, ObjectKind, ObjectStore, RedactedStore};
 use crate::store::repo::BareRepo;
 
 /// The message of a commit that changes no file and makes the export decide every path afresh.
@@ -39,6 +41,7 @@ use crate::store::repo::BareRepo;
 const REFRESH_MESSAGE: &str = "Apply .gitignore/.gitattributes to all files\n";
 /// Names a content commit that becomes a second parent of the exported refresh commit.
 const KEEPS_TRAILER: &str = "\nKeeps: ";
+const INDEX_FILE: &str = "exports";
 /// New objects go to a pack whenever they take this much memory.
 const STAGED_BYTES_MAX: usize = 32 << 20;
 /// The lengths that a git-lfs pointer can have.
@@ -62,8 +65,32 @@ impl Volume {
     /// # Errors
     /// Fails if the store cannot read the history or write the new objects.
     pub fn exported(&self, content: Oid) -> VolumeResult<Oid> {
-        let heads = self.view().heads;
-        self.with_exporter(|exporter| Ok(self.export_history(exporter, &heads, content)?.id))
+        self.exported_in(&self.view().heads, content)
+    }
+
+    /// Like [`Self::exported`], for a commit in the history of `heads`.
+    pub(super) fn exported_in(&self, heads: &[HeadInfo], content: Oid) -> VolumeResult<Oid> {
+        self.with_exporter(|exporter| Ok(self.export_history(exporter, heads, content)?.id))
+    }
+
+    /// Returns the exported form of a commit, if the export has reached the commit.
+    pub(super) fn known_export(&self, content: Oid) -> VolumeResult<Option<(Oid, ExportStatus)>> {
+        self.with_exporter(|exporter| Ok(exporter.index.get(&content).map(|it| (it.id, it.status))))
+    }
+
+    /// Runs `remove`, which deletes objects, while no export runs, and forgets what was deleted.
+    pub(super) fn remove_with_exports(
+        &self,
+        remove: impl FnOnce() -> std::io::Result<()>,
+    ) -> std::io::Result<()> {
+        let mut slot = lock(&self.export.exporter);
+        *slot = None;
+        let removed = remove();
+        ExportIndex::compact(&self.dir.join(INDEX_FILE), &*self.repo);
+        drop(slot);
+        *lock(&self.export.visible) = ReachableObjects::default();
+        *lock(&self.export.recorded) = ReachableObjects::default();
+        removed
     }
 
     /// Exports the history of all heads. Request threads call this first, so that a long backlog
@@ -170,7 +197,8 @@ impl Volume {
         work: impl FnOnce(&mut CommitExporter) -> VolumeResult<T>,
     ) -> VolumeResult<T> {
         let mut slot = lock(&self.export.exporter);
-        let load = || CommitExporter::new(ExportIndex::load(self.dir.join("exports"), &*self.repo));
+        let load =
+            || CommitExporter::new(ExportIndex::load(self.dir.join(INDEX_FILE), &*self.repo));
         // After a failure the index may name objects that were never written, so it is dropped.
         let mut exporter = slot.take().unwrap_or_else(load);
         let result = work(&mut exporter)?;
@@ -186,11 +214,20 @@ impl Volume {
         tip: Oid,
     ) -> VolumeResult<ExportedCommit> {
         let mut stack = vec![tip];
+        if exporter.index.get(&tip).is_none() {
+            let gaps = HistoryGaps::read(&*self.repo, heads.iter().map(|head| head.state.refs))?;
+            for seed in gaps.cuts.iter().flat_map(|it| &it.1.exports) {
+                exporter.index.seed(seed, &*self.repo);
+            }
+        }
         loop {
             if let Some(exported) = exporter.index.get(&tip) {
                 return Ok(exported);
             }
-            let batch = Arc::new(MemoryStore::over(self.repo.clone()));
+            // Clones never get a commit with purged content, but its successors depend on it.
+            let batch = Arc::new(MemoryStore::over(Arc::new(RedactedStore(
+                self.repo.clone(),
+            ))));
             let (mut objects, mut bytes) = (HashMap::new(), 0);
             while bytes < STAGED_BYTES_MAX
                 && let Some(id) = stack.pop()
@@ -233,7 +270,7 @@ pub(super) fn read_pointer(repo: &BareRepo, blob: &Oid) -> record::RecordResult<
             Ok(parse_pointer(&repo.get(blob, ObjectKind::Blob)?).map(|(sha256, _)| sha256))
         }
         // The merged text of a view without a checkpoint commit is not in the repository.
-        Ok(_) | Err(ObjectError::Missing(_)) => Ok(None),
+        Ok(_) | Err(ObjectError::Missing(_) | ObjectError::Purged(_)) => Ok(None),
         Err(error) => Err(error.into()),
     }
 }

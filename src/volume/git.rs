@@ -20,11 +20,11 @@ impl VolumeWorker<'_> {
         (stamp, table.counters.births)
     }
 
-    /// Makes a prepared commit the new head and notifies the node. The commit covers no new journal
-    /// entries.
+    /// Makes a commit on `base` the new head and notifies the node. `base` must contain the view.
+    /// The commit covers no new journal entries.
     pub(super) fn install_commit(
         &mut self,
-        before: &View,
+        base: &View,
         stage: &MemoryStore,
         prepared: PreparedCommit,
     ) -> VolumeResult<()> {
@@ -32,7 +32,7 @@ impl VolumeWorker<'_> {
         let coverage = JournalCoverage::of(self.volume.lock().last_committed.as_ref());
         let durable = chain::make_durable(
             &self.volume.commit_context(),
-            before,
+            base,
             stage,
             prepared,
             coverage,
@@ -47,9 +47,9 @@ impl VolumeWorker<'_> {
         {
             let mut table = self.volume.lock();
             table.last_committed = Some(record);
-            table.view = view.clone();
+            let before = std::mem::replace(&mut table.view, view.clone());
             if view.state != before.state {
-                self.reconcile_all(&mut table, before, &view, &mut stale)?;
+                self.reconcile_all(&mut table, &before, &view, &mut stale)?;
             }
         }
         self.volume

@@ -458,6 +458,11 @@ impl InodeMap {
         self.0.remove(ino).map(|i| *i)
     }
 
+    /// Iterates over the inodes for modification, in arbitrary order.
+    pub fn values_mut(&mut self) -> impl Iterator<Item = &mut VolumeInode> {
+        self.0.values_mut().map(|i| &mut **i)
+    }
+
     /// Iterates over the inodes in arbitrary order.
     pub fn values(&self) -> impl Iterator<Item = &VolumeInode> {
         self.0.values().map(|i| &**i)

@@ -293,6 +293,13 @@ impl Volume {
         *lock(&self.large.reported_view) = None;
     }
 
+    /// Starts the reports over if a prune has removed the heads of the last reported view.
+    pub(super) fn forget_reported_view(&self, is_kept: impl Fn(&Oid) -> bool) {
+        let is_stale =
+            |view: &mut View| view.heads.len() > 1 || !view.heads.iter().all(|it| is_kept(&it.id));
+        lock(&self.large.reported_view).take_if(is_stale);
+    }
+
     /// Returns the large files that entered the view since the last
     /// [`Volume::take_large_file_changes`].
     pub(super) fn unreported_large_files(&self) -> VolumeResult<BTreeSet<Oid>> {

@@ -6,9 +6,10 @@
 mod base;
 mod clients;
 mod default_branch;
-mod import;
-mod lineage;
+pub(super) mod import;
+pub(super) mod lineage;
 mod positions;
+mod stale_clone;
 pub(super) mod state;
 pub(super) mod upstream;
 mod verdict;
@@ -110,6 +111,15 @@ impl VolumeWorker<'_> {
         }
         let mut changes = table.plan_updates(volume.graph(&stage), others)?;
         changes.extend(markers);
+        let accepted = updates
+            .iter()
+            .zip(&decision.verdicts)
+            .filter(|it| it.1.is_ok());
+        changes.extend(volume.excuse_missing_parents(
+            &view,
+            &stage,
+            accepted.filter_map(|it| it.0.new),
+        )?);
         self.record_push(&view, &stage, changes, branch.as_ref())?;
         Ok(decision.verdicts)
     }

@@ -13,6 +13,7 @@ use super::chain::CommitContext;
 use super::commit::{self, CommitBatch, StoreContentFn, WriteBase, WrittenFile};
 use super::derive;
 use super::error::VolumeError;
+use super::gaps::HEAD_REF_DIRS;
 use super::inode::{InodeContent, PassthroughBinding};
 use super::large::KindAndThreshold;
 use super::numbers::BranchCounters;
@@ -305,12 +306,13 @@ fn clear_overlay(volume: &Volume) -> VolumeResult<()> {
     Ok(())
 }
 
-/// Returns the commit ids under `refs/cellfs/heads`.
+/// Returns the commit ids in the head refs.
 pub(super) fn head_refs(volume: &Volume) -> Vec<Oid> {
     // The journal names all heads too, so an unreadable ref does not stop the start.
-    let entries = fs::read_dir(volume.repo().path().join("refs/cellfs/heads"));
-    let texts = entries
+    let dirs = HEAD_REF_DIRS.map(|dir| fs::read_dir(volume.repo().path().join(dir)));
+    let texts = dirs
         .into_iter()
+        .flatten()
         .flatten()
         .filter_map(|e| fs::read(e.ok()?.path()).ok());
     texts

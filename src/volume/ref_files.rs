@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use super::dots::HeadAncestry;
-use super::view::View;
+use super::view::{HeadInfo, View};
 use super::{Volume, VolumeResult, derive};
 use crate::base::id::{NodeId, Oid};
 use crate::base::stamp::Stamp;
@@ -61,7 +61,40 @@ impl Volume {
         let id = HeadAncestry::new(self.repo.clone(), &view.heads)
             .record_commit(stamp.dot())
             .ok()??;
-        Some(derive::read_head(self.source(view), id).ok()?.node)
+        let head = derive::read_head(self.source(view), id).ok()?;
+        (head.stamp.dot() == stamp.dot()).then_some(head.node)
+    }
+
+    /// Writes the heads as git refs. The refs only mirror the journal, which is authoritative.
+    pub(super) fn write_refs(&self, view: &View, before: &View) {
+        let name = |view, head: &HeadInfo| self.head_ref_name(view, head.stamp.branch);
+        let mut edits: RefEdits = before
+            .heads
+            .iter()
+            .map(|it| (name(before, it), None))
+            .collect();
+        edits.extend(view.heads.iter().map(|it| (name(view, it), Some(it.id))));
+        // The old refs go last, so that the files always reach every commit.
+        let (removals, writes): (RefEdits, RefEdits) =
+            edits.into_iter().partition(|it| it.1.is_none());
+        for (name, to) in writes.iter().chain(&removals) {
+            if let Err(error) = self.repo.set_ref(name, to.as_ref()) {
+                tracing::warn!(%error, name, "cannot write or delete a ref");
+            }
+        }
+    }
+
+    /// Compares all ref files with the view, and corrects them.
+    pub(super) fn rewrite_ref_files(&self, view: &View) -> VolumeResult<()> {
+        let mut written = lock(&self.refs.written);
+        *written = None;
+        *written = Some(self.write_ref_files(view, None)?);
+        Ok(())
+    }
+
+    /// Forgets the ancestry of commits, after a prune.
+    pub(super) fn forget_commit_graph(&self) {
+        self.refs.graph.clear();
     }
 
     /// Brings the ref files up to date, or reports in `cellfs status` why that failed.
@@ -130,10 +163,7 @@ impl Volume {
             }
         }
         for head in view.heads.iter() {
-            edits.insert(
-                format!("refs/cellfs/heads/{}", head.stamp.branch),
-                Some(head.id),
-            );
+            edits.insert(self.head_ref_name(view, head.stamp.branch), Some(head.id));
         }
         edits.extend(
             table

@@ -49,6 +49,7 @@ pub(super) fn recover(volume: &Volume, found: RecoveredJournal) -> VolumeResult<
         table.view = done.view.clone();
         table.last_committed = done.committed;
     }
+    volume.gaps()?;
     match finish(volume, &left, done.recovered_files) {
         Err(e) if e.is_full() && left.recovered.damage.is_none() => {
             tracing::error!(volume = %volume.name(), error = %e, "the disk is full; the volume rejects writes until space is freed");

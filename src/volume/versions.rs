@@ -2,23 +2,26 @@
 //!
 //! Content is identified by its SHA-256, because git-lfs pointers name no manifest. The index lives
 //! in memory. The first update reads every record commit, and later updates only the new commits.
+//! Before a prune removes commits, the file `lifetimes` saves what they tell.
 //!
 //! Invariant: after an error the index has gaps and must be discarded. Threads: any that may block.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+
+use serde::{Deserialize, Serialize};
 
 use super::export::reachable::ReachableObjects;
 use super::export::read_pointer;
 use super::view::View;
 use super::{Volume, VolumeResult};
 use crate::base::id::{FileId, Oid};
-use crate::base::ref_name;
 use crate::base::stamp::Stamp;
+use crate::base::{durable, format, ref_name};
 use crate::chunk::{Sha256, manifest};
 use crate::record::cache::TrieCache;
 use crate::record::commit::{self, RecordCommit};
 use crate::record::model::{FileKind, Record};
-use crate::record::ref_markers::PUSHED_STATE;
+use crate::record::ref_markers::{CUT, PURGES, PUSHED_STATE};
 use crate::record::state::RecordState;
 use crate::record::{RecordResult, RecordStore, trie};
 use crate::retention::judge::{RetentionJudge, VersionLifetime};
@@ -26,11 +29,13 @@ use crate::store::objects::{ObjectKind, ObjectStore};
 
 /// Cache size for trie nodes during an update.
 const NODES_BYTES_MAX: usize = 4 << 20;
+const LIFETIMES_FILE: &str = "lifetimes";
 
 /// The history of one piece of content.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub struct ContentHistory {
     /// The manifest heads under which records have the content.
+    #[serde(with = "crate::record::gaps::oid_list")]
     pub heads: BTreeSet<Oid>,
     /// The lifetime of the content in each file.
     pub files: BTreeMap<FileId, VersionLifetime>,
@@ -60,6 +65,8 @@ pub struct RefContents {
 #[derive(Debug, Default)]
 pub struct VersionIndex {
     view: Option<View>,
+    /// The repository's count of removals when the index began.
+    removals: u64,
     contents: HashMap<Sha256, ContentHistory>,
     /// The lifetimes of the values of branches and tags.
     ref_values: HashMap<Oid, VersionLifetime>,
@@ -96,7 +103,7 @@ pub(super) fn large_contents(
 fn ref_values(src: RecordStore<'_>, state: &RecordState) -> RecordResult<BTreeSet<(Oid, bool)>> {
     let mut found = BTreeSet::new();
     for (name, values) in state.refs(src)?.0 {
-        if name != PUSHED_STATE {
+        if ![PUSHED_STATE, CUT, PURGES].contains(&name.as_str()) {
             found.extend((values.iter()).map(|it| (it.to, !ref_name::is_internal(&name))));
         }
     }
@@ -113,11 +120,15 @@ impl VersionIndex {
     /// # Errors
     /// Fails if the history cannot be read.
     pub fn update(&mut self, volume: &Volume, view: &View) -> VolumeResult<()> {
+        if self.view.is_none() || self.removals != volume.repo.removals() {
+            *self = Self::load(volume);
+        }
         let before = self.view.replace(view.clone());
         let known = before.as_ref().map(View::seen).unwrap_or_default();
         let cache = TrieCache::new(NODES_BYTES_MAX);
         let src = RecordStore::new(&*view.stage, &cache);
         let mut queue: Vec<Oid> = view.heads.iter().map(|head| head.id).collect();
+        queue.extend(volume.former_heads());
         let mut visited: HashSet<Oid> = queue.iter().copied().collect();
         let mut pushes = BTreeSet::new();
         while let Some(id) = queue.pop() {
@@ -146,7 +157,92 @@ impl VersionIndex {
         }
         volume.visit_large_contents(before.as_ref(), view, &mut |id, content, is_current| {
             self.lifetime_mut(id, content).is_current = is_current;
-        })
+        })?;
+        let gaps = volume.gaps()?;
+        for lifetime in (self
+            .contents
+            .values_mut()
+            .flat_map(|it| it.files.values_mut()))
+        .filter(|_| !gaps.points.is_empty())
+        {
+            // This node was away during the cut, and never gets the commit that removed the version.
+            let stand_ins: Option<Vec<_>> = lifetime
+                .written
+                .iter()
+                .map(|it| gaps.stand_in(it.dot()))
+                .collect();
+            if let Some(points) =
+                stand_ins.filter(|_| !lifetime.is_current && lifetime.removed.is_empty())
+            {
+                lifetime
+                    .removed
+                    .extend(points.iter().map(|point| point.stamp).max());
+            }
+        }
+        Ok(())
+    }
+
+    /// Starts from the saved lifetimes. Without them, content that only removed commits name stays.
+    fn load(volume: &Volume) -> Self {
+        let removals = volume.repo.removals();
+        let bytes = std::fs::read(volume.dir.join(LIFETIMES_FILE)).unwrap_or_default();
+        let body = bytes
+            .split_last_chunk()
+            .filter(|(body, sum)| **sum == crc32fast::hash(body).to_le_bytes());
+        let body = body.and_then(|(body, _)| body.strip_prefix(&[format::GAPS]));
+        let saved: Vec<([u8; 32], ContentHistory)> = body
+            .and_then(|it| postcard::from_bytes(it).ok())
+            .unwrap_or_default();
+        let mut contents = HashMap::new();
+        for (sha256, mut history) in saved {
+            // A prune keeps the manifests of all content that the node stores.
+            let had_heads = !history.heads.is_empty();
+            history
+                .heads
+                .retain(|head| volume.repo.has(head).unwrap_or(false));
+            history
+                .files
+                .values_mut()
+                .for_each(|it| it.is_current = false);
+            contents.extend(
+                (!had_heads || !history.heads.is_empty()).then_some((Sha256(sha256), history)),
+            );
+        }
+        Self {
+            contents,
+            removals,
+            ..Self::default()
+        }
+    }
+
+    /// Durably saves the lifetimes, so that they outlast the commits that they come from.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn save(&mut self, volume: &Volume) -> VolumeResult<()> {
+        for lifetime in self
+            .contents
+            .values_mut()
+            .flat_map(|it| it.files.values_mut())
+        {
+            for stamps in [&mut lifetime.written, &mut lifetime.removed] {
+                stamps.sort_unstable();
+                stamps.dedup();
+            }
+        }
+        let all: Vec<_> = self
+            .contents
+            .iter()
+            .map(|(sha256, it)| (sha256.0, it))
+            .collect();
+        let mut bytes =
+            postcard::to_extend(&all, vec![format::GAPS]).map_err(std::io::Error::other)?;
+        bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
+        Ok(durable::replace(
+            &volume.dir.join(LIFETIMES_FILE),
+            &bytes,
+            0o600,
+        )?)
     }
 
     fn lifetime_mut(

@@ -25,6 +25,12 @@ impl Volume {
         }
     }
 
+    /// Returns whether `topic` has a warning.
+    #[must_use]
+    pub fn has_warning(&self, topic: &str) -> bool {
+        lock(&self.warnings).contains_key(topic)
+    }
+
     /// Returns the current warnings, each prefixed with the volume's name.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {

@@ -13,13 +13,11 @@ use super::inode::InodeNumber;
 use super::inode_table::CacheInvalidation;
 use super::prehash::PrehashThread;
 use super::reconcile::ChangeOrigin;
-use super::recover;
 use super::view::View;
 use super::{Volume, VolumeResult, WorkerRequest};
 use crate::base::id::{FileId, Oid};
 use crate::base::metrics::{OperationLabel, OperationTimer};
 use crate::base::stamp::Dot;
-use crate::journal::JournalEntry;
 use crate::record::model::FileKind;
 use crate::store::objects::ObjectStore;
 use crate::store::repack::{REPACK_THRESHOLD, count_packs, repack};
@@ -143,7 +141,7 @@ pub(super) fn run(volume: &Arc<Volume>, inbox: &Receiver<WorkerRequest>) {
                         Err(_) => break,
                     }
                 }
-                let done = w.admit_heads(&all);
+                let done = w.admit_heads(&all).and_then(|()| volume.gaps().map(drop));
                 volume.listener.admitted(volume.name());
                 if let Err(e) = &done {
                     tracing::warn!(volume = %volume.name(), error = %e, "cannot admit heads");
@@ -381,6 +379,11 @@ impl VolumeWorker<'_> {
         self.commit_prehashed()?;
         let _timer = OperationTimer::start(OperationLabel::Volume("merge"));
         let base = self.volume.view();
+        if self.admit_across_gaps(ids)? {
+            let view = self.volume.view();
+            let fixed = or_warn(self.volume.separate_after_merge(&base, &view));
+            return fixed.map_or(Ok(()), |fixed| self.show_separation(&view, fixed));
+        }
         let Some(view) = chain::admit_heads(&self.volume.commit_context(), &base, ids)? else {
             return Ok(());
         };
@@ -558,49 +561,4 @@ fn or_warn(separation: VolumeResult<Option<chain::DurableCommit>>) -> Option<cha
         tracing::warn!(%error, "cannot separate a moved file from the file written at its old name");
         None
     })
-}
-
-impl Volume {
-    /// Writes the heads as git refs. The refs only mirror the journal, which is authoritative.
-    pub(super) fn write_refs(&self, view: &View, before: &View) {
-        for h in view.heads.iter() {
-            let name = format!("refs/cellfs/heads/{}", h.stamp.branch);
-            if let Err(e) = self.repo.set_ref(&name, Some(&h.id)) {
-                tracing::warn!(error = %e, name, "cannot write a ref");
-            }
-        }
-        for old in before.heads.iter() {
-            if !view
-                .heads
-                .iter()
-                .any(|h| h.stamp.branch == old.stamp.branch)
-            {
-                let name = format!("refs/cellfs/heads/{}", old.stamp.branch);
-                if let Err(e) = self.repo.set_ref(&name, None) {
-                    tracing::warn!(error = %e, name, "cannot delete a ref");
-                }
-            }
-        }
-    }
-
-    pub(super) fn trim_journal(&self, view: &View) {
-        // Read `last` first, so an entry appended between the two reads has a larger number.
-        let last = self.journal.last();
-        let waiting = self.repo.held_backlog().map_or(u64::MAX, |w| w.entry);
-        let (needed, preamble) = {
-            let table = self.lock();
-            // Keep the entries of uncommitted changes and unpacked objects. Also keep entries after
-            // `last`, which may still land in the segment being closed.
-            let needed = table.first_uncommitted_entry().min(waiting).min(last + 1);
-            let branch = table.counters.branch;
-            let mut preamble =
-                recover::segment_preamble(branch, view, table.last_committed.as_ref());
-            let bound = Self::current_bindings(&table);
-            preamble.extend((!bound.is_empty()).then_some(JournalEntry::Op(bound)));
-            (needed, preamble)
-        };
-        if let Err(e) = self.journal.trim(needed, || preamble) {
-            tracing::warn!(error = %e, "cannot trim the journal");
-        }
-    }
 }

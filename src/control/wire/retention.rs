@@ -12,6 +12,10 @@ pub struct RetentionRequest {
     pub volume: Option<VolumeName>,
     /// The new policy. If absent, nothing changes.
     pub change: Option<PolicyChange>,
+    /// With a new policy: the policy also cuts the history, of the default branch and of the
+    /// branches and tags that match these patterns.
+    #[serde(default)]
+    pub history: Option<Vec<String>>,
     /// Reports on the new policy without setting the policy.
     pub dry_run: bool,
 }
@@ -39,8 +43,32 @@ pub struct RetentionReport {
     pub kept: Vec<KeptContent>,
     /// The content that the node has no reason to keep.
     pub expired: ContentAmount,
+    /// The effect on commits and small files. Null if the policy keeps them all.
+    #[serde(default)]
+    pub history: Option<HistoryReport>,
     /// The members that have not confirmed a new policy yet.
     pub unreached: Vec<String>,
+}
+
+/// The effect of a policy on the repository of one node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HistoryReport {
+    /// Patterns of the branches and tags that are cut like the default branch.
+    pub refs: Vec<String>,
+    /// The time of the last cut in Unix seconds, or null before the first.
+    pub complete_from: Option<u64>,
+    /// The commits that the policy keeps.
+    pub commits: u64,
+    /// The older states that the policy keeps.
+    pub snapshots: u64,
+    /// The bytes of those commits and states.
+    pub bytes: u64,
+    /// The bytes that only other branches and tags need.
+    pub ref_bytes: u64,
+    /// The commits that the next cut removes.
+    pub expired_commits: u64,
+    /// An estimate of the bytes that the next cut frees.
+    pub expired_bytes: u64,
 }
 
 /// The content that is kept for one reason.

@@ -53,6 +53,11 @@ impl GitRequestBody {
         Ok(&mut self.ready)
     }
 
+    /// Drops the first bytes of what [`Self::peek`] has returned.
+    pub(super) fn skip(&mut self, length: usize) {
+        self.ready.advance(length.min(self.ready.len()));
+    }
+
     /// Decodes at least another byte, unless the body has ended.
     async fn fill(&mut self) -> io::Result<()> {
         let before = self.ready.len();

@@ -40,7 +40,8 @@ pub(super) async fn patch_ref_list(
             continue;
         }
         capabilities.get_or_insert_with(|| after.to_owned());
-        if line != NO_REFS && name_in(line) != shown.branch {
+        // A pushing client has no use for the list of the repository's shallow commits.
+        if line != NO_REFS && !line.starts_with("shallow ") && name_in(line) != shown.branch {
             lines.push(line.to_owned());
         }
     }

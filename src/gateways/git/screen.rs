@@ -93,6 +93,9 @@ pub struct FetchVerdict {
     pub unexported: HashSet<Oid>,
     /// Whether the client is about to receive git-lfs pointers.
     pub brings_pointers: bool,
+    /// The time of the cut in Unix seconds, if the client is about to receive the oldest commits
+    /// of a history that is cut.
+    pub history_from: Option<i64>,
 }
 
 const HAVE_KEYWORDS: [&str; 2] = ["have ", "shallow "];
@@ -122,6 +125,20 @@ pub(super) fn mask_haves(request: &mut [u8], unexported: &HashSet<Oid>) {
             digits.fill(b'f');
         }
     }
+}
+
+/// Returns the ids of the `shallow` lines at the start of a push, and the length of those lines.
+pub(super) fn leading_shallow_lines(request: &[u8]) -> (Vec<Oid>, usize) {
+    let (mut ids, mut length) = (Vec::new(), 0);
+    while let PeekedPktLine::Data(line) = pkt::peek(request.get(length..).unwrap_or_default())
+        && let Some(Ok(id)) = line
+            .strip_prefix(b"shallow ")
+            .map(|hex| Oid::from_hex(hex.trim_ascii_end()))
+    {
+        ids.push(id);
+        length += 4 + line.len();
+    }
+    (ids, length)
 }
 
 /// Whether an archive request may name one of the node's own refs. `git upload-archive` refuses

@@ -13,11 +13,11 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::body::GitRequestBody;
 use super::child::{self, GitInvocation, GitOutput};
-use super::pointer_notice::PointerNotice;
+use super::notice::FetchNotice;
 use super::screen::{self, UploadPackRequest};
 use super::session::ActivePush;
 use super::slots::ProcessPool;
-use super::{GitGateway, GitRefusal, pkt, push_refs};
+use super::{GitGateway, GitRefusal, PushAdmission, pkt, push_refs};
 use crate::base::access::AccessRights;
 use crate::base::id::VolumeName;
 use crate::gateways::http::{
@@ -28,6 +28,8 @@ use crate::gateways::http::{
 const PREFIX_BYTES: usize = 64 << 10;
 /// How long a client may take to send that part, or the rest of a fetch request.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+/// The `shallow` lines of a push that the host can take: about 5,000.
+const SHALLOW_BYTES_MAX: usize = 256 << 10;
 /// Maximum decoded size of a fetch request. Enough for about 600,000 ids.
 const FETCH_BYTES_MAX: u64 = 32 << 20;
 
@@ -200,7 +202,7 @@ async fn info_refs(
         head.freeze(),
         target.service,
         "advertisement",
-        false,
+        FetchNotice::default(),
     )
     .await
 }
@@ -302,7 +304,7 @@ async fn upload_pack(
         Bytes::new(),
         GitService::UploadPack,
         "result",
-        verdict.brings_pointers,
+        FetchNotice::new(&verdict),
     )
     .await
 }
@@ -319,17 +321,23 @@ async fn receive_pack(
     if screen::uses_sha256(start) {
         return Err(git_error(GitService::ReceivePack, screen::SHA256_REFUSAL));
     }
-    let repo = match &*start {
-        // Before a large push, git probes authorization with a lone flush packet.
-        b"0000" => gateway.empty.clone(),
-        _ => gateway
+    // Before a large push, git probes authorization with a lone flush packet.
+    let is_probe = &*start == b"0000";
+    let repo = match is_probe {
+        true => gateway.empty.clone(),
+        false => gateway
             .host
             .repo(&volume, true)
             .await
             .map_err(|r| refusal_response(&r))?,
     };
     let permit = acquire_permit(&gateway.pushes).await?;
+    let admission = match is_probe {
+        true => PushAdmission::default(),
+        false => admit_push(gateway, &volume, &mut input).await?,
+    };
     let push = ActivePush {
+        _admission: admission,
         volume,
         token,
         repo: repo.clone(),
@@ -352,9 +360,33 @@ async fn receive_pack(
         Bytes::new(),
         GitService::ReceivePack,
         "result",
-        false,
+        FetchNotice::default(),
     )
     .await
+}
+
+/// Asks the host for its terms. If the host takes the client's `shallow` lines, git must not see
+/// them: git would refuse the push, or write the repository's list of shallow commits itself.
+async fn admit_push(
+    gateway: &GitGateway,
+    volume: &VolumeName,
+    input: &mut GitRequestBody,
+) -> Result<PushAdmission, GitErrorResponse> {
+    let (mut shallow, mut length) = (Vec::new(), 0);
+    while length < SHALLOW_BYTES_MAX {
+        // A command of at least this length follows the last `shallow` line.
+        let (more, bytes) =
+            screen::leading_shallow_lines(&peek(input, length + 64).await?[length..]);
+        if more.is_empty() {
+            break;
+        }
+        shallow.extend(more);
+        length += bytes;
+    }
+    let admission = gateway.host.begin_push(volume, shallow).await;
+    let admission = admission.map_err(|r| refusal_response(&r))?;
+    input.skip(if admission.accepts_shallow { length } else { 0 });
+    Ok(admission)
 }
 
 /// Serves `git archive --remote`.
@@ -386,7 +418,7 @@ async fn upload_archive(
         Bytes::new(),
         GitService::UploadArchive,
         "result",
-        false,
+        FetchNotice::default(),
     )
     .await
 }
@@ -469,7 +501,7 @@ async fn respond(
     head: Bytes,
     service: GitService,
     what: &str,
-    brings_pointers: bool,
+    mut notice: FetchNotice,
 ) -> Result<Response<ResponseBody>, GitErrorResponse> {
     let first = match output.recv().await {
         Some(Ok(data)) => data,
@@ -483,7 +515,6 @@ async fn respond(
         .into_iter()
         .filter(|b| !b.is_empty())
         .map(Ok::<_, io::Error>);
-    let mut notice = PointerNotice::new(brings_pointers);
     let pieces = futures::stream::iter(begin).chain(rest);
     let body = stream(pieces.map(move |data| Ok(notice.filter(data?))));
     let mut r = Response::new(body);

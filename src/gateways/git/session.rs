@@ -24,6 +24,8 @@ pub(super) struct ActivePush {
     pub(super) repo: PathBuf,
     /// Number of ref updates, once reported by the pre-receive hook.
     pub(super) ref_count: Option<usize>,
+    /// The host's terms, which hold its guard.
+    pub(super) _admission: super::PushAdmission,
 }
 
 /// Registration guard for a push. After the drop, the push's hooks are refused.

@@ -117,7 +117,7 @@ pub(super) fn status(refusal: &LfsRefusal) -> StatusCode {
         LfsRefusal::NotFound(_) | LfsRefusal::Absent(_) | LfsRefusal::Partial(_) => {
             StatusCode::NOT_FOUND
         }
-        LfsRefusal::HashMismatch(_) => StatusCode::UNPROCESSABLE_ENTITY,
+        LfsRefusal::HashMismatch(_) | LfsRefusal::Purged(_) => StatusCode::UNPROCESSABLE_ENTITY,
         LfsRefusal::Full => StatusCode::INSUFFICIENT_STORAGE,
         LfsRefusal::Busy(_) => StatusCode::TOO_MANY_REQUESTS,
         LfsRefusal::Failed(_) => StatusCode::INTERNAL_SERVER_ERROR,

@@ -48,6 +48,11 @@ impl From<HistoryError> for ApiError {
                             Cellfs-Version or ETag that this node has, a branch or a tag";
         match error {
             HistoryError::Records(_) => Self::failed(error),
+            HistoryError::Expired { .. } => Self::new(
+                StatusCode::GONE,
+                error,
+                "cellfs log lists the states that are kept",
+            ),
             HistoryError::BeforeFirst { .. } | HistoryError::Empty => Self::new(
                 StatusCode::NOT_FOUND,
                 "the path did not exist at that time",
@@ -68,6 +73,11 @@ impl From<VolumeError> for ApiError {
                 StatusCode::GONE,
                 error,
                 "read a later version; cellfs retention shows the policy",
+            ),
+            VolumeError::Purged => Self::new(
+                StatusCode::GONE,
+                error,
+                "read another version; cellfs purge lists the purges",
             ),
             VolumeError::Stopped => Self::new(StatusCode::SERVICE_UNAVAILABLE, error, HINT),
             error => Self::failed(error),

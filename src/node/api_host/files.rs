@@ -292,9 +292,7 @@ fn read_contents(
         return Ok(PathContents::Directory(reader.list((path, dir), query)?));
     }
     let description = reader.describe(&entry)?;
-    if entry.kind == FileKind::Large {
-        volume.check_not_expired(&entry.blob)?;
-    }
+    volume.check_readable(entry.kind, entry.blob)?;
     let content = match entry.kind {
         FileKind::Large => StoredContent::Streamed(Box::new(LargeFileReader {
             volume: volume.clone(),

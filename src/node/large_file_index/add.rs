@@ -70,6 +70,7 @@ impl LargeFileIndex {
         if chunked_file.len > LARGE_FILE_THRESHOLD {
             return self.store_as_container(&chunked_file, path);
         }
+        let _lease = self.volume.repo().lease();
         let head = self.store_manifest(&chunked_file)?;
         let _eviction_guard = self.volume.block_eviction();
         self.volume.note_upload(head.sha256);

@@ -191,10 +191,11 @@ impl<'a> MirrorRound<'a> {
         let tip = listed.refs.get(branch).copied();
         let mut wants: Vec<Oid> = updates.iter().filter_map(|it| it.new).chain(tip).collect();
         let missing = self.with_volume(volume, move |volume| {
+            let lease = volume.repo().lease();
             wants.retain(|id| !volume.repo().has(id).unwrap_or(false));
-            Ok(wants)
+            Ok((wants, lease))
         });
-        let missing = missing.await?;
+        let (missing, _lease) = missing.await?;
         if !missing.is_empty() {
             remote.fetch(&missing, local.commit).await?;
         }

@@ -27,6 +27,7 @@ use crate::chunk::Sha256;
 use crate::chunk::manifest::{self, HEAD_BYTES, ManifestHead};
 use crate::node::NodeInner;
 use crate::peers::{PeerNetwork, RecvStream, SendStream};
+use crate::record::model::FileKind;
 use crate::store::objects::{GitObject, ObjectKind, ObjectStore, id_of};
 use crate::store::{incoming, pack};
 use crate::transfer::scheduler::wire::{ABSENT, GIVEN};
@@ -157,6 +158,7 @@ pub(super) fn receive_manifest(
     }
     let want = [id_of(ObjectKind::Blob, &bytes), head.top];
     let repo = &**volume.repo();
+    let _lease = repo.lease();
     let is_here = |id| repo.has(id).map_err(error_text);
     if is_here(&want[0])? && is_here(&want[1])? {
         return Ok(head);
@@ -237,7 +239,9 @@ fn write_response(node: &NodeInner, ask: &FindRequest, to: &mut dyn Write) -> io
             sent.map(drop).map_err(io::Error::other)
         }
         Cid::Git(id) => {
-            let Some(object) = repo.find(&id).map_err(io::Error::other)? else {
+            let is_purged = volume.check_not_purged(FileKind::File, id).is_err();
+            let found = (!is_purged).then(|| repo.find(&id)).transpose();
+            let Some(object) = found.map_err(io::Error::other)?.flatten() else {
                 return to.write_all(&[ABSENT]);
             };
             to.write_all(&[GIVEN])?;

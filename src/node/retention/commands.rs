@@ -7,17 +7,22 @@ use std::time::Duration;
 
 use super::policy::PolicySetting;
 use super::survey::{ContentSurvey, SurveyedContent};
+use crate::base::retention_policy::RetentionPolicy;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::wire::{
     ContentAmount, KeptContent, PolicyChange, RetentionReport, RetentionRequest,
 };
 use crate::node::NodeInner;
 use crate::retention::judge::KeepReason;
+use crate::volume::gaps::HistoryRule;
 use crate::volume::{Volume, VolumeResult};
 
 /// How long a new policy waits for the gossip of members that have just connected.
 const GOSSIP_TIMEOUT: Duration = Duration::from_secs(3);
 const GOSSIP_POLL: Duration = Duration::from_millis(50);
+/// Limits of `--history-of`, which keep the setting small.
+const PATTERNS_MAX: usize = 16;
+const PATTERN_BYTES_MAX: usize = 100;
 
 /// Returns the name of a reason in JSON, and its description for people.
 fn describe(reason: KeepReason) -> (&'static str, &'static str) {
@@ -41,6 +46,24 @@ fn describe(reason: KeepReason) -> (&'static str, &'static str) {
     }
 }
 
+fn check_history(policy: &RetentionPolicy, patterns: Option<&[String]>) -> CommandResult<()> {
+    let why = match patterns {
+        Some(_) if policy.keep_within == 0 => {
+            "--history needs a period in which every commit stays"
+        }
+        Some(all)
+            if all.len() > PATTERNS_MAX
+                || all
+                    .iter()
+                    .any(|it| !(1..=PATTERN_BYTES_MAX).contains(&it.len())) =>
+        {
+            "a policy has at most 16 patterns, each of 1 to 100 bytes"
+        }
+        _ => return Ok(()),
+    };
+    Err(CommandError::usage(why).hint("for example: cellfs retention --keep-within 30d --history"))
+}
+
 impl NodeInner {
     /// See [`crate::control::node::ControlApi::retention`].
     pub(in crate::node) async fn retention(
@@ -55,17 +78,29 @@ impl NodeInner {
                 policy.check().map_err(|why| {
                     CommandError::usage(why).hint("for example: cellfs retention --keep-within 30d")
                 })?;
-                self.require_support().await?;
+                check_history(&policy, request.history.as_deref())?;
+                self.require_support("set a policy").await?;
                 Some(PolicySetting {
                     policy,
                     is_default: false,
                 })
             }
         };
+        let rule = match request.change {
+            None => self.stored_history_rule(volume.name()),
+            Some(_) => {
+                (setting.zip(request.history.clone())).map(|(it, ref_patterns)| HistoryRule {
+                    policy: it.policy,
+                    ref_patterns,
+                })
+            }
+        };
         let mut unreached = Vec::new();
         if request.change.is_some() && !request.dry_run {
             self.refuse_if_read_only()?;
-            unreached = self.store_policy(volume.name(), setting).await?;
+            unreached = self
+                .store_policy(volume.name(), setting, request.history.as_deref())
+                .await?;
         }
         self.blocking(move |node| {
             node.observe_members();
@@ -83,13 +118,15 @@ impl NodeInner {
             };
             node.measure(&volume, &survey, &mut report)
                 .map_err(CommandError::failed)?;
+            let history = rule.map(|rule| node.report_history(&volume, &rule));
+            report.history = history.transpose().map_err(CommandError::failed)?;
             Ok(report)
         })
         .await
     }
 
     /// Fails unless every member is known to run a release with retention.
-    async fn require_support(&self) -> CommandResult<()> {
+    pub(super) async fn require_support(&self, action: &str) -> CommandResult<()> {
         let deadline = tokio::time::Instant::now() + GOSSIP_TIMEOUT;
         loop {
             let mut members = self.other_members();
@@ -100,7 +137,7 @@ impl NodeInner {
             if tokio::time::Instant::now() >= deadline {
                 let names: Vec<_> = members.into_iter().map(|member| member.name).collect();
                 let what = format!(
-                    "cannot set a policy: these members have not been seen with a release that has \
+                    "cannot {action}: these members have not been seen with a release that has \
                      retention: {}",
                     names.join(", ")
                 );

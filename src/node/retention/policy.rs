@@ -10,6 +10,7 @@ use crate::base::retention_policy::RetentionPolicy;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::node::NodeInner;
 use crate::peers::MemberInfo;
+use crate::volume::gaps::HistoryRule;
 
 /// The value of a volume's setting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,9 +27,25 @@ fn setting_key(volume: &VolumeName) -> String {
 
 impl NodeInner {
     pub(super) fn stored_policy(&self, volume: &VolumeName) -> Option<PolicySetting> {
+        self.read_setting(volume).map(|it| it.0)
+    }
+
+    /// Returns the policy of a volume if the policy includes the history.
+    pub(super) fn stored_history_rule(&self, volume: &VolumeName) -> Option<HistoryRule> {
+        let (setting, ref_patterns) = self.read_setting(volume)?;
+        Some(HistoryRule {
+            policy: setting.policy,
+            ref_patterns: ref_patterns?,
+        })
+    }
+
+    /// The patterns of `--history-of` follow the policy, if the policy includes the history.
+    fn read_setting(&self, volume: &VolumeName) -> Option<(PolicySetting, Option<Vec<String>>)> {
         let settings = self.settings();
         let value = settings.get(&setting_key(volume))?;
-        postcard::from_bytes(value.strip_prefix(&[format::RETENTION])?).ok()
+        let (setting, rest) =
+            postcard::take_from_bytes(value.strip_prefix(&[format::RETENTION])?).ok()?;
+        Some((setting, postcard::from_bytes(rest).ok().flatten()))
     }
 
     /// Sets or removes a policy. Returns the members that have not confirmed the change.
@@ -36,8 +53,9 @@ impl NodeInner {
         &self,
         volume: &VolumeName,
         setting: Option<PolicySetting>,
+        history: Option<&[String]>,
     ) -> CommandResult<Vec<MemberInfo>> {
-        let value = setting.map(|it| postcard::to_extend(&it, vec![format::RETENTION]));
+        let value = setting.map(|it| postcard::to_extend(&(it, history), vec![format::RETENTION]));
         let value = value.transpose().map_err(CommandError::bug)?;
         self.set_setting(&setting_key(volume), value).await
     }
@@ -48,7 +66,7 @@ impl NodeInner {
             policy: RetentionPolicy::NEW_CELL,
             is_default: true,
         };
-        let stored = self.store_policy(&self.options.volume, Some(setting));
+        let stored = self.store_policy(&self.options.volume, Some(setting), None);
         stored.await.map(drop)
     }
 }

@@ -6,9 +6,10 @@
 use std::collections::HashMap;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use crate::base::id::Oid;
+use crate::record::gaps::ExportSeed;
 use crate::store::objects::ObjectStore;
 
 const MAGIC: &[u8] = b"cellfsX1";
@@ -16,7 +17,7 @@ const RECORD_BYTES: usize = 45;
 
 /// How the export treats a content commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ExportStatus {
+pub(in crate::volume) enum ExportStatus {
     /// A git client made or brought the commit, so it keeps its id.
     Pushed = 0,
     /// Clones may have the commit from a release without the export, so it keeps its id.
@@ -70,6 +71,42 @@ impl ExportIndex {
         index
     }
 
+    /// Drops from the file the records whose commits are no longer stored.
+    pub(super) fn compact(path: &Path, objects: &dyn ObjectStore) {
+        let bytes = std::fs::read(path).unwrap_or_default();
+        let records = bytes
+            .strip_prefix(MAGIC)
+            .unwrap_or_default()
+            .chunks_exact(RECORD_BYTES);
+        let is_stored = |id: Oid| objects.has(&id).unwrap_or(false);
+        let is_valid =
+            |record: &&[u8]| decode(record).is_some_and(|it| is_stored(it.0) && is_stored(it.1.id));
+        let kept: Vec<&[u8]> = [MAGIC]
+            .into_iter()
+            .chain(records.filter(is_valid))
+            .collect();
+        if let Err(error) = std::fs::write(path, kept.concat()) {
+            tracing::warn!(%error, "cannot save the index of exported commits");
+        }
+    }
+
+    /// Takes over the exported form that the note of a cut gives for a commit.
+    pub(super) fn seed(&mut self, seed: &ExportSeed, objects: &dyn ObjectStore) {
+        if let (None, Some(status), Ok(true)) = (
+            self.get(&seed.content),
+            decode_status(seed.status),
+            objects.has(&seed.exported),
+        ) {
+            self.insert(
+                seed.content,
+                ExportedCommit {
+                    id: seed.exported,
+                    status,
+                },
+            );
+        }
+    }
+
     pub(super) fn get(&self, content: &Oid) -> Option<ExportedCommit> {
         self.by_content.get(content).copied()
     }
@@ -112,12 +149,18 @@ impl ExportIndex {
     }
 }
 
-fn decode(record: &[u8]) -> Option<(Oid, ExportedCommit)> {
+fn decode_status(byte: u8) -> Option<ExportStatus> {
     use ExportStatus::{Current, Legacy, Pushed, Withholding};
+    [Pushed, Legacy, Current, Withholding]
+        .get(usize::from(byte))
+        .copied()
+}
+
+fn decode(record: &[u8]) -> Option<(Oid, ExportedCommit)> {
     let (body, checksum) = record.split_last_chunk::<4>()?;
     let (content, rest) = body.split_first_chunk::<20>()?;
     let (id, rest) = rest.split_first_chunk::<20>()?;
-    let status = *[Pushed, Legacy, Current, Withholding].get(usize::from(*rest.first()?))?;
+    let status = decode_status(*rest.first()?)?;
     let exported = ExportedCommit {
         id: Oid::from(*id),
         status,

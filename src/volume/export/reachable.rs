@@ -70,6 +70,7 @@ impl ReachableObjects {
     pub(super) fn contains(&mut self, repo: &BareRepo, id: &Oid) -> RecordResult<bool> {
         let may_be_in_tree = |kind| matches!(kind, ObjectKind::Tree | ObjectKind::Blob);
         if !self.found.contains(id)
+            && repo.has(id)?
             && repo
                 .find(id)?
                 .is_some_and(|object| may_be_in_tree(object.kind))

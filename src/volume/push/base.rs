@@ -7,7 +7,6 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use super::import::BranchUpdate;
-use super::lineage::marked_tips;
 use crate::base::id::Oid;
 use crate::base::stamp::Dot;
 use crate::merge::unrecorded::UnrecordedCommits;
@@ -43,7 +42,7 @@ impl VolumeWorker<'_> {
         self.pushes.records.extend(view)?;
         let graph = self.volume.graph(&*view.stage);
         let tips = self.pushed_tips(view)?;
-        let marked = marked_tips(&self.volume.ref_table(view)?.stored);
+        let marked = self.volume.pushes_since_cut(view)?;
         let mut forced = !graph.contains(new, old.as_slice())?;
         // With several tips, the node may have advertised a commit that no client has fetched.
         let old = old.filter(|old| tips.len() < 2 || self.pushes.clients.holds(*old));

@@ -180,7 +180,8 @@ impl BranchUpdate {
     }
 }
 
-fn apply_changes(
+/// Applies changes to the state and the tree of `next`.
+pub(in crate::volume) fn apply_changes(
     volume: &Volume,
     view: &View,
     stage: &MemoryStore,
@@ -203,6 +204,17 @@ pub(super) fn mint_content(
     next: &mut PreparedCommit,
     parents: Vec<Oid>,
 ) -> VolumeResult<()> {
+    mint_content_with(volume, stage, next, parents, "merge a push")
+}
+
+/// Like [`mint_content`], with the message of the commit.
+pub(in crate::volume) fn mint_content_with(
+    volume: &Volume,
+    stage: &MemoryStore,
+    next: &mut PreparedCommit,
+    parents: Vec<Oid>,
+    message: &str,
+) -> VolumeResult<()> {
     if let [only] = volume.graph(stage).independent(&parents)?[..] {
         let tree = git_commit::read(stage, &only)?.tree;
         if have_same_files(stage, tree, next.tree)? {
@@ -218,7 +230,7 @@ pub(super) fn mint_content(
         name: &author.name,
         email: &author.email(),
         seconds: i64::try_from(next.stamp.hlc.wall_ms() / 1000).unwrap_or(i64::MAX),
-        message: "merge a push",
+        message,
         placed: Vec::new(),
     };
     next.content = Some(merge_view::write_content_commit(stage, new)?);

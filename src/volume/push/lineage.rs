@@ -22,12 +22,12 @@ use crate::volume::worker::VolumeWorker;
 /// Commits of earlier forced pushes that the [`REPLACED`] note keeps.
 const EARLIER_REPLACED_MAX: usize = 1024;
 
-pub(super) fn marked_tips(refs: &VolumeRefs) -> Vec<Oid> {
+fn marked_tips(refs: &VolumeRefs) -> Vec<Oid> {
     refs.values(PUSHED).iter().map(|value| value.to).collect()
 }
 
 /// Writes the [`REPLACED`] note for a forced push of `new` over the content commit `old`.
-pub(super) fn note_replaced(
+pub(in crate::volume) fn note_replaced(
     graph: CommitGraph<'_>,
     refs: &VolumeRefs,
     old: Option<Oid>,
@@ -71,7 +71,8 @@ impl LineageCache {
         {
             return Ok(commits.clone());
         }
-        let listed = refs.replaced_commits(graph.objs)?;
+        let mut listed = refs.replaced_commits(graph.objs)?;
+        listed.retain(|id| graph.objs.has(id).unwrap_or(true));
         let commits = Arc::new(HashSet::from_iter(
             graph.range(&listed, &marked_tips(refs))?,
         ));
@@ -87,8 +88,12 @@ impl VolumeWorker<'_> {
             return Ok(Vec::new());
         };
         let graph = self.volume.graph(&*view.stage);
-        let mut tips = marked_tips(&self.volume.ref_table(view)?.stored);
-        let mut hidden = tips.clone();
+        let mut tips = self.volume.pushes_since_cut(view)?;
+        let mut hidden = marked_tips(&self.volume.ref_table(view)?.stored);
+        // A cut disconnects earlier pushes from the marked one, so they would look unmarked.
+        if !hidden.is_empty() && !self.volume.gaps()?.points.is_empty() {
+            return Ok(graph.independent(&tips)?);
+        }
         if let Some((refs, walked, found)) = self.pushes.lineage.tips.take()
             && refs == view.state.refs
         {
@@ -130,7 +135,7 @@ impl VolumeWorker<'_> {
             return Ok(());
         };
         let graph = volume.graph(&*view.stage);
-        let mut kept = marked_tips(&table.stored);
+        let mut kept = volume.pushes_since_cut(&view)?;
         let replaced = self
             .pushes
             .lineage

@@ -7,6 +7,8 @@ use super::positions::ClientPositions;
 use crate::base::id::Oid;
 use crate::base::stamp::Dot;
 use crate::record::commit as record_commit;
+use crate::record::gaps::HistoryGaps;
+use crate::store::objects::ObjectStore;
 use crate::volume::view::View;
 use crate::volume::{Volume, VolumeResult};
 
@@ -25,6 +27,36 @@ impl PushState {
             clients: ClientPositions::load(volume),
             lineage: LineageCache::default(),
         }
+    }
+
+    /// Forgets the commits that a prune has removed, and the clones that are older than the cut.
+    pub(in crate::volume) fn forget_removed(
+        &mut self,
+        volume: &Volume,
+        gaps: &HistoryGaps,
+    ) -> VolumeResult<()> {
+        (self.records, self.lineage) = Default::default();
+        let repo = &**volume.repo();
+        self.clients
+            .served
+            .retain(|id| repo.has(id).unwrap_or(false));
+        self.clients
+            .positions
+            .retain(|id| repo.has(id).unwrap_or(false));
+        if let Some(point) = gaps.points.first()
+            && let Some(content) = record_commit::decode(repo, &point.commit)?.head.content
+        {
+            let (graph, oldest) = (volume.graph(repo), volume.exported(content)?);
+            // A position after a forced push or a purge shares no history with the cut.
+            let is_older =
+                |id: &Oid| *id != oldest && graph.contains(oldest, &[*id]).unwrap_or(true);
+            let is_snapshot = |id: &Oid| *id != oldest && repo.is_shallow(id);
+            self.clients
+                .positions
+                .retain(|id| !is_older(id) && !is_snapshot(id));
+        }
+        self.clients.save(volume);
+        Ok(())
     }
 }
 

@@ -99,7 +99,7 @@ impl VolumeWorker<'_> {
             Some(old) => self.pushes.clients.holds(old) || self.is_on_default_branch(view, old)?,
         };
         if is_current {
-            return Ok(Ok(()));
+            return self.check_clone_age(view, update.old, new);
         }
         let mut refusal = describe_stale(update, tips.first().copied().or(view.commit));
         if update.old.is_none() {

@@ -18,7 +18,7 @@ use cellfs::volume::view::HeadInfo;
 use cellfs::volume::{AuthorIdentity, CommitListener, RefVerdict, RequestedRefUpdate, Volume};
 
 /// The text of each file by its path.
-pub(super) type FileTexts = BTreeMap<String, String>;
+pub(crate) type FileTexts = BTreeMap<String, String>;
 
 const ROOT_USER: CallerCredentials = CallerCredentials {
     uid: 0,
@@ -32,10 +32,10 @@ impl CommitListener for SilentListener {
     fn committed(&self, _: &VolumeName, _: &HeadInfo, _: Option<Vec<u8>>) {}
 }
 
-pub(super) struct LocalCell {
-    pub(super) nodes: Vec<Arc<Volume>>,
-    pub(super) objects: MemoryStore,
-    pub(super) dir: tempfile::TempDir,
+pub(crate) struct LocalCell {
+    pub(crate) nodes: Vec<Arc<Volume>>,
+    pub(crate) objects: MemoryStore,
+    pub(crate) dir: tempfile::TempDir,
 }
 
 fn open_node(dir: &Path, node: usize) -> Arc<Volume> {
@@ -55,7 +55,7 @@ fn open_node(dir: &Path, node: usize) -> Arc<Volume> {
 }
 
 /// Lists the objects that `tips` reach in `from` and that `has` denies.
-pub(super) fn missing_objects(
+pub(crate) fn missing_objects(
     from: &dyn ObjectStore,
     mut tips: Vec<Oid>,
     has: impl Fn(&Oid) -> bool,
@@ -67,14 +67,17 @@ pub(super) fn missing_objects(
                 .find(&id)
                 .expect("readable")
                 .expect("a complete history");
-            closure::children(&id, &object, &mut tips).expect("parses");
+            let mut children = Vec::new();
+            closure::children(&id, &object, &mut children).expect("parses");
+            let is_cut_off = |child: &Oid| from.hides_parent(&id, child);
+            tips.extend(children.into_iter().filter(|child| !is_cut_off(child)));
             out.insert(id, object);
         }
     }
     out.into_iter().collect()
 }
 
-pub(super) fn visible_refs(repo: &BareRepo) -> BTreeMap<String, Oid> {
+pub(crate) fn visible_refs(repo: &BareRepo) -> BTreeMap<String, Oid> {
     let all = repo.refs().expect("refs").into_iter();
     let visible = all.filter(|(name, _)| !name.starts_with("refs/cellfs/"));
     visible
@@ -83,7 +86,7 @@ pub(super) fn visible_refs(repo: &BareRepo) -> BTreeMap<String, Oid> {
 }
 
 impl LocalCell {
-    pub(super) fn new(nodes: usize) -> Self {
+    pub(crate) fn new(nodes: usize) -> Self {
         let dir = tempfile::tempdir_in("/dev/shm")
             .or_else(|_| tempfile::tempdir())
             .expect("a directory");
@@ -95,44 +98,73 @@ impl LocalCell {
         }
     }
 
-    pub(super) fn restart(&mut self) {
-        for (node, volume) in self.nodes.iter_mut().enumerate() {
-            volume.stop().expect("stops");
-            *volume = open_node(self.dir.path(), node);
+    pub(crate) fn restart(&mut self) {
+        (0..self.nodes.len()).for_each(|node| self.restart_node(node));
+    }
+
+    pub(crate) fn restart_node(&mut self, node: usize) {
+        self.nodes[node].stop().expect("stops");
+        self.nodes[node] = open_node(self.dir.path(), node);
+    }
+
+    /// Adds an empty node, and returns its number.
+    pub(crate) fn add_node(&mut self) -> usize {
+        self.nodes
+            .push(open_node(self.dir.path(), self.nodes.len()));
+        self.nodes.len() - 1
+    }
+
+    /// Lets node `to` fetch the heads of node `from`, with the retries of a real node.
+    pub(crate) fn fetch(&self, from: usize, to: usize) -> Result<(), String> {
+        let heads = |v: &Volume| -> Vec<Oid> { v.view().heads.iter().map(|h| h.id).collect() };
+        let (from, to) = (&self.nodes[from], &self.nodes[to]);
+        let (view, repo) = (to.view(), to.repo());
+        let offered = from.view().heads.clone();
+        let new = offered
+            .iter()
+            .filter(|it| !view.contains(&[it.stamp.dot()]));
+        let want: Vec<Oid> = new.map(|head| head.id).collect();
+        let withheld = from.withheld_blobs().expect("the purges");
+        let mut requests = vec![HaveSet::new(heads(to), view.seen())];
+        if !to.gaps().expect("the gaps").is_empty() {
+            requests.extend([HaveSet::new(heads(to), Vec::new()), HaveSet::default()]);
         }
+        let mut outcome = Ok(());
+        let is_missing = want.iter().any(|id| !repo.has(id).expect("readable"));
+        for have in requests.iter().filter(|_| is_missing) {
+            let (held, mut pack) = (&**from.repo(), Vec::new());
+            let is_withheld = |id: &Oid| withheld.contains(id);
+            exchange::send_missing_except(held, from.cache(), &want, have, &is_withheld, &mut pack)
+                .map_err(|error| format!("cannot send: {error}"))?;
+            let received = incoming::receive(repo, pack.as_slice()).expect("received");
+            let gaps = to.screen_heads(&received.layered_over(repo), &want);
+            let gaps = gaps.map_err(|error| error.to_string())?;
+            let admitted = received.admit_around(repo, &want, &gaps.objects, || Ok(()));
+            outcome = admitted.map(drop).map_err(|error| error.to_string());
+            if outcome.is_ok() || gaps.predates_cut {
+                break;
+            }
+        }
+        outcome?;
+        to.admit(want).expect("merged");
+        Ok(())
     }
 
     /// Sends the heads of one node to all other nodes.
-    pub(super) fn spread(&self, node: usize) {
-        let heads = |v: &Volume| -> Vec<Oid> { v.view().heads.iter().map(|h| h.id).collect() };
-        let from = &self.nodes[node];
-        for to in &self.nodes {
-            let mut want = heads(from);
-            want.retain(|id| !to.repo().has(id).expect("readable"));
-            if want.is_empty() {
-                continue;
-            }
-            let (known, mut pack) = (HaveSet::new(heads(to), to.view().seen()), Vec::new());
-            exchange::send_missing(&**from.repo(), from.cache(), &want, &known, &mut pack)
-                .expect("sent");
-            let received = incoming::receive(to.repo(), pack.as_slice()).expect("received");
-            received
-                .admit(to.repo(), &want, || Ok(()))
-                .expect("complete");
-            to.admit(want).expect("merged");
-        }
+    pub(crate) fn spread(&self, node: usize) {
+        (0..self.nodes.len()).for_each(|to| self.fetch(node, to).expect("fetched"));
     }
 
-    pub(super) fn sync(&self) {
+    pub(crate) fn sync(&self) {
         (0..self.nodes.len()).for_each(|node| self.spread(node));
     }
 
-    pub(super) fn folder(&self, node: usize) -> VolumeFs {
+    pub(crate) fn folder(&self, node: usize) -> VolumeFs {
         VolumeFs::new(self.nodes[node].clone(), 1, false, ROOT_USER)
     }
 
     /// Writes a file through the folder, or removes the file and the directory that this empties.
-    pub(super) fn write(&self, node: usize, path: &str, text: Option<&str>) {
+    pub(crate) fn write(&self, node: usize, path: &str, text: Option<&str>) {
         let fs = self.folder(node);
         let find = |dir, name: &str| {
             fs.lookup(dir, name.as_bytes())
@@ -170,7 +202,7 @@ impl LocalCell {
         self.nodes[node].flush_all().expect("committed");
     }
 
-    pub(super) fn folder_files(&self, node: usize) -> FileTexts {
+    pub(crate) fn folder_files(&self, node: usize) -> FileTexts {
         let (fs, mut files) = (self.folder(node), FileTexts::new());
         let mut pending: Vec<(String, InodeNumber)> = vec![(String::new(), ROOT_INO)];
         while let Some((prefix, dir)) = pending.pop() {
@@ -193,7 +225,7 @@ impl LocalCell {
         files
     }
 
-    pub(super) fn commit_files(&self, commit: Option<Oid>) -> FileTexts {
+    pub(crate) fn commit_files(&self, commit: Option<Oid>) -> FileTexts {
         let mut files = FileTexts::new();
         let mut pending =
             Vec::from_iter(commit.map(|id| (String::new(), self.read_commit(id).tree)));
@@ -214,27 +246,27 @@ impl LocalCell {
         files
     }
 
-    pub(super) fn read_commit(&self, id: Oid) -> GitCommit {
+    pub(crate) fn read_commit(&self, id: Oid) -> GitCommit {
         git_commit::read(&self.objects, &id).expect("a commit")
     }
 
     /// Lists a commit and its ancestors, nearest first.
-    pub(super) fn history(&self, tip: Option<Oid>) -> Vec<Oid> {
+    pub(crate) fn history(&self, tip: Option<Oid>) -> Vec<Oid> {
         let (mut all, mut next) = (Vec::from_iter(tip), 0);
         while let Some(id) = all.get(next) {
             let mut parents = self.read_commit(*id).parents;
-            parents.retain(|parent| !all.contains(parent));
+            parents.retain(|it| !all.contains(it) && self.objects.has(it).expect("memory"));
             all.extend(parents);
             next += 1;
         }
         all
     }
 
-    pub(super) fn put(&self, kind: ObjectKind, data: impl Into<Vec<u8>>) -> Oid {
+    pub(crate) fn put(&self, kind: ObjectKind, data: impl Into<Vec<u8>>) -> Oid {
         self.objects.put(kind, data.into()).expect("memory")
     }
 
-    pub(super) fn tree(&self, files: &FileTexts) -> Oid {
+    pub(crate) fn tree(&self, files: &FileTexts) -> Oid {
         let (mut entries, mut dirs) = (Vec::new(), BTreeMap::<&str, FileTexts>::new());
         let mut add = |mode, name: &str, id| {
             entries.push(TreeEntry {
@@ -264,7 +296,7 @@ impl LocalCell {
     }
 
     /// Makes a commit that differs from all earlier ones.
-    pub(super) fn commit(&self, parent: Option<Oid>, tree: Oid) -> Oid {
+    pub(crate) fn commit(&self, parent: Option<Oid>, tree: Oid) -> Oid {
         let author = git_commit::identity("A", "a@example.invalid", 1_700_000_000);
         let message = format!("{}\n", self.objects.len()).into_bytes();
         let commit = GitCommit {
@@ -279,7 +311,7 @@ impl LocalCell {
     }
 
     /// Fetches the default branch with a read token.
-    pub(super) fn read_default(&self, node: usize) -> Option<Oid> {
+    pub(crate) fn read_default(&self, node: usize) -> Option<Oid> {
         let volume = &self.nodes[node];
         // Make the checkpoint commit first: publishing limits the rate of checkpoint commits and
         // may return the previous commit.
@@ -298,7 +330,7 @@ impl LocalCell {
     }
 
     /// Fetches the default branch with a write token, into a clone that is at `head`.
-    pub(super) fn pull(&self, node: usize, head: Option<Oid>) -> Option<Oid> {
+    pub(crate) fn pull(&self, node: usize, head: Option<Oid>) -> Option<Oid> {
         let tip = self.read_default(node)?;
         let haves = BTreeSet::from_iter(self.history(head));
         if !haves.contains(&tip) {
@@ -313,7 +345,7 @@ impl LocalCell {
     }
 
     /// Builds an update from the value that the node advertises.
-    pub(super) fn update(&self, node: usize, name: &str, new: Option<Oid>) -> RequestedRefUpdate {
+    pub(crate) fn update(&self, node: usize, name: &str, new: Option<Oid>) -> RequestedRefUpdate {
         let shown = self.nodes[node].advertise_for_push().expect("advertised");
         let old = if shown.branch == name {
             shown.value
@@ -327,7 +359,7 @@ impl LocalCell {
         }
     }
 
-    pub(super) fn send(
+    pub(crate) fn send(
         &self,
         node: usize,
         updates: Vec<RequestedRefUpdate>,

@@ -1,0 +1,210 @@
+//! Cuts the history where a policy asks for it, and prunes the repository after cuts and purges.
+//!
+//! Of the connected members, the one with the smallest id cuts. It first asks the others, so that
+//! one wrong clock or one outdated policy removes nothing. Every node prunes for itself.
+//! Tasks: one, with disk access on blocking threads.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use super::TICK;
+use crate::base::clock;
+use crate::base::id::VolumeName;
+use crate::base::sync::lock;
+use crate::control::failure::{CommandError, CommandResult};
+use crate::control::wire::HistoryReport;
+use crate::node::NodeInner;
+use crate::store::gc;
+use crate::volume::gaps::HistoryRule;
+use crate::volume::{Volume, VolumeResult};
+
+/// Each cut makes every node repack, so cuts are this many times rarer than the kept period.
+const CUTS_PER_PERIOD: u32 = 8;
+const CUT_PAUSE_MAX: Duration = Duration::from_secs(86_400);
+/// The pause after a look at the history is at least this many times as long as the look.
+const PAUSE_PER_PLAN: u32 = 20;
+/// The longest pause after a failure, or after a member's refusal.
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(600);
+
+/// When a volume is next examined.
+#[derive(Debug, Default)]
+struct RemovalSchedule {
+    /// The rule of the last attempt to cut, and the time of the next one.
+    next_cut: Option<(HistoryRule, Instant)>,
+    /// After a failed prune, the time of the next attempt and the pause before it.
+    next_prune: Option<(Instant, Duration)>,
+}
+
+fn cut_pause(rule: &HistoryRule) -> Duration {
+    (Duration::from_secs(rule.policy.keep_within) / CUTS_PER_PERIOD).min(CUT_PAUSE_MAX)
+}
+
+/// Cuts and prunes until the node stops.
+pub(in crate::node) async fn run(node: Arc<NodeInner>) {
+    let work = async {
+        let mut schedules = BTreeMap::<VolumeName, RemovalSchedule>::new();
+        // Cuts wait for the first tick, by which the members have connected.
+        let mut is_tick = false;
+        loop {
+            for volume in node.all_volumes() {
+                let schedule = schedules.entry(volume.name().clone()).or_default();
+                if is_tick {
+                    node.cut_if_due(&volume, schedule).await;
+                }
+                if !is_tick || schedule.next_prune.is_none_or(|it| it.0 <= Instant::now()) {
+                    let pause = schedule
+                        .next_prune
+                        .map_or(TICK, |it| (it.1 * 2).min(RETRY_PAUSE_MAX));
+                    let failed = node.remove_objects(&volume).await.is_err();
+                    schedule.next_prune = failed.then(|| (Instant::now() + pause / 2, pause));
+                }
+            }
+            let changed = node.expiry.gaps_changed.notified();
+            is_tick = tokio::time::timeout(TICK, changed).await.is_err();
+        }
+    };
+    node.stop.run_until_cancelled(work).await;
+}
+
+impl NodeInner {
+    /// Wakes the task, because a volume has got a cut or a purge.
+    pub(in crate::node) fn note_gaps(&self) {
+        self.expiry.has_gaps.store(true, Ordering::Relaxed);
+        self.expiry.gaps_changed.notify_one();
+    }
+
+    async fn cut_if_due(&self, volume: &Arc<Volume>, schedule: &mut RemovalSchedule) {
+        let Some(rule) = self.stored_history_rule(volume.name()) else {
+            return;
+        };
+        let goes_first = |node: &_| *node < self.id() && self.member_may_write(*node);
+        let is_waiting =
+            (schedule.next_cut.as_ref()).is_some_and(|it| it.0 == rule && it.1 > Instant::now());
+        if is_waiting || self.connected_members().iter().any(goes_first) {
+            return;
+        }
+        let began = Instant::now();
+        let why = self
+            .cut_history(volume)
+            .await
+            .unwrap_or_else(|error| Some(error.what));
+        let mut pause = cut_pause(&rule);
+        if let Some(why) = why {
+            tracing::info!(volume = %volume.name(), "old commits stay for now: {why}");
+            pause = pause.min(RETRY_PAUSE_MAX);
+        }
+        let pause = pause.max((began.elapsed() * PAUSE_PER_PLAN).min(RETRY_PAUSE_MAX));
+        schedule.next_cut = Some((rule, Instant::now() + pause));
+    }
+
+    /// Cuts the history now, if the policy asks for that. Returns why old commits stay.
+    pub(in crate::node) async fn cut_history(
+        &self,
+        volume: &Arc<Volume>,
+    ) -> CommandResult<Option<String>> {
+        let rule = self.stored_history_rule(volume.name());
+        let Some(rule) = rule.filter(|_| !self.is_read_only && !volume.is_waiting_for_space())
+        else {
+            return Ok(None);
+        };
+        let (v, now_ms) = (volume.clone(), clock::now_ms());
+        let plan = move |_: &Self| v.plan_cut(&rule, now_ms).map_err(CommandError::failed);
+        let plan = self.blocking(plan).await?;
+        if !plan.is_new {
+            return Ok(None);
+        }
+        if let Some(refusal) = self.ask_to_cut(volume.name(), &plan.cut).await {
+            return Ok(Some(refusal));
+        }
+        let (v, commits) = (volume.clone(), plan.expired_commits);
+        if self
+            .blocking(move |_| v.commit_cut(&plan).map_err(CommandError::failed))
+            .await?
+        {
+            tracing::info!(volume = %volume.name(), commits, "cut the history");
+        }
+        Ok(None)
+    }
+
+    /// Removes from the disk what the volume's cuts and purges allow to go.
+    pub(in crate::node) async fn remove_objects(&self, volume: &Arc<Volume>) -> CommandResult<()> {
+        if !self.expiry.has_gaps.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        let (_one_at_a_time, v) = (self.expiry.removal.lock().await, volume.clone());
+        let removed = self.blocking(move |node| {
+            node.prune_if_needed(&v).map_err(CommandError::failed)?;
+            node.erase_purged_files(&v)
+        });
+        let removed = removed.await.map_err(|error| {
+            CommandError::failed(format!(
+                "cannot remove old or purged content yet: {}",
+                error.what
+            ))
+        });
+        let warning = removed
+            .as_ref()
+            .err()
+            .map(|error| match volume.has_applied_purges() {
+                true => error.what.clone(),
+                false => format!(
+                    "{}. Until then, git and HTTP clients must use another node",
+                    error.what
+                ),
+            });
+        volume.set_warning("prune", warning);
+        removed
+    }
+
+    fn prune_if_needed(&self, volume: &Arc<Volume>) -> VolumeResult<()> {
+        if !volume.needs_prune()? {
+            return Ok(());
+        }
+        let gaps = volume.gaps()?;
+        self.scan_now(volume)?;
+        let known = self.known_files(volume)?;
+        if !gaps.points.is_empty() && !known().is_empty() {
+            let slot = self.expiry.index(volume.name());
+            let mut slot = lock(&slot);
+            let mut index = std::mem::take(&mut *slot);
+            index.update(volume, &volume.view())?;
+            index.save(volume)?;
+            *slot = index;
+        }
+        let began = Instant::now();
+        if volume.prune(gaps, known)? {
+            tracing::info!(volume = %volume.name(), took = ?began.elapsed(), "pruned the repository");
+            self.scans.request(volume.name());
+        }
+        Ok(())
+    }
+
+    /// Describes the effect of `rule` on this node's repository. Blocking.
+    pub(super) fn report_history(
+        &self,
+        volume: &Volume,
+        rule: &HistoryRule,
+    ) -> VolumeResult<HistoryReport> {
+        let plan = volume.plan_cut(rule, clock::now_ms())?;
+        let usage = volume.measure_history(&plan)?;
+        let unneeded = gc::size(volume.repo().path())?
+            .bytes
+            .saturating_sub(usage.kept_bytes + usage.ref_bytes);
+        Ok(HistoryReport {
+            refs: rule.ref_patterns.clone(),
+            complete_from: volume.gaps()?.complete_from_ms().map(|ms| ms / 1000),
+            commits: plan.kept_commits,
+            snapshots: plan.cut.snapshots.len() as u64,
+            bytes: usage.kept_bytes,
+            ref_bytes: usage.ref_bytes,
+            expired_commits: plan.expired_commits,
+            expired_bytes: if plan.expired_commits > 0 {
+                unneeded
+            } else {
+                0
+            },
+        })
+    }
+}

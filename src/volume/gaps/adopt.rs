@@ -1,0 +1,228 @@
+//! Commits a cut or a purge, and extends earlier ones to commits that their authors did not have.
+//!
+//! Invariant: a node that may write never shows a view in which a head predates a purge, or builds
+//! on a commit before the cut. The node merges such heads and applies the gaps in one commit.
+//! Runs on the volume's thread.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::kept::KeptHistory;
+use super::purge::ActivePurge;
+use crate::base::id::{BranchId, Oid};
+use crate::base::stamp::Dot;
+use crate::record::RecordResult;
+use crate::record::change::{self, RecordChange};
+use crate::record::commit::{self, has_seen, keep_tree};
+use crate::record::gaps::{CutPoint, HistoryCut, HistoryGaps, PurgeOrder, put_note, stand_in};
+use crate::record::ref_markers::{CUT, PURGES, PUSHED};
+use crate::store::objects::{GappedStore, MemoryStore, ObjectStore, RedactedStore};
+use crate::volume::chain::PreparedCommit;
+use crate::volume::dots::HeadAncestry;
+use crate::volume::push::import::mint_content_with;
+use crate::volume::view::{HeadInfo, View};
+use crate::volume::worker::VolumeWorker;
+use crate::volume::{VolumeResult, derive};
+
+/// What one commit adds to the gaps.
+#[derive(Debug, Default)]
+pub(super) struct GapCommit {
+    /// A note that replaces all notes of cuts.
+    pub(super) cut: Option<KeptHistory>,
+    /// A further purge.
+    pub(super) order: Option<PurgeOrder>,
+    /// The heads that build on commits before the cut.
+    pub(super) late: Vec<Oid>,
+}
+
+/// Returns whether a head has seen the commit `dot`.
+pub(super) fn knows(head: &HeadInfo, dot: Dot) -> bool {
+    has_seen(&head.seen, dot)
+}
+
+/// Returns the heads with an unexamined commit whose parent is before the cut.
+pub(super) fn late_heads<'a>(
+    objs: &dyn ObjectStore,
+    heads: impl Iterator<Item = &'a HeadInfo>,
+    points: &[CutPoint],
+    examined: &[(BranchId, u64)],
+) -> RecordResult<Vec<Oid>> {
+    let mut late = Vec::new();
+    for head in heads.filter(|head| !has_seen(examined, head.stamp.dot())) {
+        let (mut stack, mut visited) = (vec![head.id], BTreeSet::new());
+        while let Some(id) = stack.pop() {
+            let record = commit::decode(objs, &id)?;
+            let (dot, is_new) = (
+                record.head.stamp.dot(),
+                !has_seen(examined, record.head.stamp.dot()),
+            );
+            if stand_in(points, dot).is_some() || is_new && record.lacks_parents() {
+                late.push(head.id);
+                break;
+            }
+            if is_new {
+                stack.extend(record.frontier.into_iter().filter(|id| visited.insert(*id)));
+            }
+        }
+    }
+    Ok(late)
+}
+
+/// Returns the late heads among those that lack the note of a cut.
+pub(super) fn heads_to_adopt(
+    objs: &dyn ObjectStore,
+    heads: &[HeadInfo],
+    gaps: &HistoryGaps,
+) -> RecordResult<Vec<Oid>> {
+    let notes = gaps.cuts.iter().filter(|it| !it.1.points.is_empty());
+    let is_behind = |head: &&HeadInfo| notes.clone().any(|it| !knows(head, it.0.stamp.dot()));
+    late_heads(
+        objs,
+        heads.iter().filter(is_behind),
+        &gaps.points,
+        &gaps.examined(),
+    )
+}
+
+impl VolumeWorker<'_> {
+    /// Admits heads with a commit, if the gaps of some heads do not account for the others.
+    /// Returns whether the heads are admitted.
+    pub(in crate::volume) fn admit_across_gaps(&mut self, ids: &[Oid]) -> VolumeResult<bool> {
+        let (volume, base) = (self.volume, self.volume.view());
+        let arrived = ids
+            .iter()
+            .map(|id| derive::read_head(volume.source(&base), *id));
+        let arrived = arrived.collect::<VolumeResult<Vec<_>>>()?;
+        if arrived
+            .iter()
+            .all(|head| head.state.refs == base.state.refs)
+        {
+            return Ok(false);
+        }
+        let merge_into = |view: &View| derive::frontier_of([&view.heads[..], &arrived].concat());
+        let heads = merge_into(&base);
+        let gaps = HistoryGaps::read(&*base.stage, heads.iter().map(|head| head.state.refs))?;
+        if (base.heads.iter()).any(|head| gaps.stand_in(head.stamp.dot()).is_some()) {
+            volume.add_former_heads(&base)?;
+        }
+        let find_late = |heads: &[HeadInfo]| heads_to_adopt(&*base.stage, heads, &gaps);
+        let is_informed =
+            |head: &HeadInfo| gaps.purges.iter().all(|it| knows(head, it.0.stamp.dot()));
+        // Files that are still open count as commits without the purge.
+        let brings_purge = !base.heads.iter().all(is_informed) && volume.dirty() > 0;
+        if volume.require_commits().is_err()
+            || !brings_purge && heads.iter().all(is_informed) && find_late(&heads)?.is_empty()
+        {
+            return Ok(false);
+        }
+        self.commit(true)?;
+        let base = volume.view();
+        let heads = merge_into(&base);
+        let late = find_late(&heads)?;
+        let view = derive::derive_view(
+            Arc::new(RedactedStore(volume.repo.clone())),
+            volume.cache(),
+            heads,
+        )?;
+        let gaps = HistoryGaps::read(&*view.stage, [view.state.refs])?;
+        let mut work = GapCommit {
+            order: volume.extend_purges(&view, &gaps)?,
+            cut: None,
+            late,
+        };
+        if !work.late.is_empty() {
+            let cut = HistoryCut {
+                points: gaps.points.clone(),
+                snapshots: gaps.snapshots().into_iter().cloned().collect(),
+                ref_patterns: (gaps.cuts.iter().find(|it| !it.1.points.is_empty()))
+                    .map(|it| it.1.ref_patterns.clone())
+                    .unwrap_or_default(),
+                ..HistoryCut::default()
+            };
+            work.cut = Some(volume.find_kept_history(&view, &gaps, cut)?);
+        }
+        volume.lock().counters.observe_heads(&view.heads);
+        self.commit_gaps(&view, &gaps, work)?;
+        Ok(true)
+    }
+
+    /// Commits `work` on `view`, and applies every purge that some head has not seen.
+    pub(super) fn commit_gaps(
+        &mut self,
+        view: &View,
+        gaps: &HistoryGaps,
+        work: GapCommit,
+    ) -> VolumeResult<()> {
+        let volume = self.volume;
+        let (stamp, births) = self.next_stamp();
+        let (stage, table) = (
+            MemoryStore::over(view.stage.clone()),
+            volume.ref_table(view)?,
+        );
+        let mut next = PreparedCommit::checkpoint(view, stamp, births);
+        let (mut markers, time_ms) = (Vec::new(), stamp.hlc.wall_ms());
+        let mut object_gaps = gaps.objects.clone();
+        if let Some(kept) = &work.cut {
+            let tree = keep_tree(&stage, kept.blobs.clone(), kept.trees.clone())?;
+            let tree = Some(tree).filter(|_| !kept.blobs.is_empty());
+            let note = put_note(&stage, &kept.cut, kept.anchors(), tree, time_ms)?;
+            markers.push(table.stored.replace_all(CUT, Some(note)));
+            object_gaps = Arc::new(kept.object_gaps(gaps));
+        }
+        if let Some(order) = &work.order {
+            let to = Some(put_note(&stage, order, BTreeSet::new(), None, time_ms)?);
+            markers.push(RecordChange::Ref {
+                name: PURGES.to_owned(),
+                base: Vec::new(),
+                to,
+            });
+        }
+
+        // git refuses to pull a commit whose parent is cut off, so the folder commits of late heads
+        // stay out of the branch. Pushed commits are people's own, and stay in.
+        let mut lineage: Vec<&HeadInfo> = view
+            .heads
+            .iter()
+            .filter(|it| !work.late.contains(&it.id))
+            .collect();
+        let is_known = |dot| lineage.iter().any(|head| knows(head, dot));
+        if lineage.is_empty()
+            || !table
+                .stored
+                .values(PUSHED)
+                .iter()
+                .all(|it| is_known(it.stamp.dot()))
+        {
+            lineage = view.heads.iter().collect();
+        }
+        let mut parents: Vec<Oid> = lineage.iter().filter_map(|head| head.content).collect();
+        let purges = ActivePurge::list(view, gaps, work.order.as_ref());
+        if !purges.is_empty() {
+            volume.remove_purged_versions(view, &stage, &purges, &mut next)?;
+            let objs = GappedStore {
+                objs: &stage,
+                gaps: &object_gaps,
+            };
+            let rewritten = volume.rewrite_history(view, &objs, &purges, &lineage)?;
+            parents = rewritten.pushed.map_or(parents, |pushed| vec![pushed]);
+            markers.extend(rewritten.ref_changes);
+        }
+        if view.commit.is_some() && (!purges.is_empty() || lineage.len() < view.heads.len()) {
+            let message = match purges.is_empty() {
+                true => "merge changes from before the retention period",
+                false => "purge content",
+            };
+            mint_content_with(volume, &stage, &mut next, parents, message)?;
+        }
+        let dots = HeadAncestry::new(volume.repo.clone(), &view.heads);
+        next.state = change::apply(
+            volume.source_of(&stage),
+            &dots,
+            &next.state,
+            stamp,
+            &markers,
+        )?;
+        self.install_commit(view, &stage, next)?;
+        volume.gaps().map(drop)
+    }
+}

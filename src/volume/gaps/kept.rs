@@ -1,0 +1,422 @@
+//! Works out which commits and blobs a cut keeps, and from that the content of the cut's note.
+//!
+//! Invariant: a node that has only the closure of the note and of the heads, up to the absent
+//! commits, can merge, export and browse every kept state.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::sync::Arc;
+
+use gix::glob::wildmatch;
+
+use super::live::{LiveObjects, PurgedBlobs};
+use crate::base::id::Oid;
+use crate::base::ref_name::{self, BRANCHES, TAGS};
+use crate::base::stamp::Stamp;
+use crate::chunk::manifest;
+use crate::record::cache::TrieCache;
+use crate::record::commit::{self, RecordCommit};
+use crate::record::commit_graph::{CommitGraph, GraphCache};
+use crate::record::gaps::{AbsentParent, CutPoint, ExportSeed, HistoryCut, HistoryGaps, stand_in};
+use crate::record::model::{FileKind, Record};
+use crate::record::ref_markers::{DEFAULT, PUSHED, PUSHED_STATE};
+use crate::record::state::RecordState;
+use crate::record::{RecordResult, RecordStore, git_commit, refs, trie};
+use crate::store::closure::peeled_commit;
+use crate::store::objects::{GappedStore, ObjectGaps, ObjectKind, ObjectStore};
+use crate::volume::export::ExportStatus;
+use crate::volume::view::View;
+use crate::volume::{Volume, VolumeResult};
+
+/// Cache size for trie nodes during a walk over all states.
+pub(super) const NODES_BYTES_MAX: usize = 8 << 20;
+
+/// A record commit without its version vector, which can be long.
+#[derive(Debug)]
+pub(super) struct RecordOutline {
+    pub(super) id: Oid,
+    pub(super) stamp: Stamp,
+    pub(super) content: Option<Oid>,
+    pub(super) state: RecordState,
+    pub(super) frontier: Vec<Oid>,
+    tips: Vec<Oid>,
+    lacks_parents: bool,
+}
+
+impl From<RecordCommit> for RecordOutline {
+    fn from(commit: RecordCommit) -> Self {
+        Self {
+            lacks_parents: commit.lacks_parents(),
+            id: commit.id,
+            stamp: commit.head.stamp,
+            content: commit.head.content,
+            state: commit.state,
+            frontier: commit.frontier,
+            tips: commit.tips,
+        }
+    }
+}
+
+/// Walks back from `tips` to the commits for which `ends` holds. Returns the commits before those
+/// in ascending stamp order, and the ending commits themselves.
+pub(super) fn walk_records(
+    objs: &dyn ObjectStore,
+    mut tips: Vec<Oid>,
+    ends: impl Fn(&Stamp) -> bool,
+) -> RecordResult<(Vec<RecordOutline>, Vec<RecordOutline>)> {
+    let (mut inside, mut outside, mut visited) = (Vec::new(), Vec::new(), HashSet::new());
+    while let Some(id) = tips.pop() {
+        if !visited.insert(id) {
+            continue;
+        }
+        let record = RecordOutline::from(commit::decode(objs, &id)?);
+        if ends(&record.stamp) {
+            outside.push(record);
+        } else {
+            tips.extend(&record.frontier);
+            inside.push(record);
+        }
+    }
+    inside.sort_by_key(|record: &RecordOutline| record.stamp);
+    Ok((inside, outside))
+}
+
+/// Walks the records of a view back to a cut.
+pub(super) fn records_since(
+    view: &View,
+    points: &[CutPoint],
+) -> RecordResult<(Vec<RecordOutline>, Vec<RecordOutline>)> {
+    let heads = view.heads.iter().map(|head| head.id);
+    let tips = heads
+        .chain(points.iter().map(|point| point.commit))
+        .collect();
+    walk_records(&*view.stage, tips, |stamp| {
+        stand_in(points, stamp.dot()).is_some()
+    })
+}
+
+/// A cut, with what its note must keep reachable.
+#[derive(Debug, Clone)]
+pub(super) struct KeptHistory {
+    pub(super) cut: HistoryCut,
+    /// Blobs that only records name. The commits that kept them reachable are cut off.
+    pub(super) blobs: BTreeSet<Oid>,
+    /// The manifests of the large files among `blobs`.
+    pub(super) trees: BTreeSet<Oid>,
+    /// The edges to the commits that stay only for the sake of other branches and tags.
+    pub(super) ref_edges: Vec<(Oid, Oid)>,
+}
+
+impl KeptHistory {
+    /// Returns the commits that the note has as parents.
+    pub(super) fn anchors(&self) -> BTreeSet<Oid> {
+        let cut = &self.cut;
+        let snapshots = cut.snapshots.iter().flat_map(|it| &it.commits).copied();
+        let exports = cut.exports.iter().map(|seed| seed.exported);
+        (cut.points.iter().map(|it| it.commit))
+            .chain(snapshots)
+            .chain(exports)
+            .collect()
+    }
+
+    /// Returns the gaps that the history has once the note is committed.
+    pub(super) fn object_gaps(&self, gaps: &HistoryGaps) -> ObjectGaps {
+        ObjectGaps {
+            edges: self.cut.edges().collect(),
+            blobs: gaps.objects.blobs.clone(),
+        }
+    }
+}
+
+/// The starting points of the kept commits.
+#[derive(Default)]
+struct KeptRoots {
+    /// Kept without their ancestors.
+    single: HashSet<Oid>,
+    /// Kept with their ancestors, up to `expired`.
+    recent: HashSet<Oid>,
+    expired: Vec<Oid>,
+    /// Kept with all their ancestors.
+    complete: HashSet<Oid>,
+    /// The states of pushers, which name blobs like the states of records.
+    states: Vec<RecordState>,
+}
+
+fn is_named(patterns: &[String], name: &str) -> bool {
+    let short = name
+        .strip_prefix(BRANCHES)
+        .or_else(|| name.strip_prefix(TAGS));
+    let matches = |pattern: &String, name: &str| {
+        wildmatch(
+            pattern.as_str().into(),
+            name.into(),
+            wildmatch::Mode::empty(),
+        )
+    };
+    patterns
+        .iter()
+        .any(|it| matches(it, name) || short.is_some_and(|short| matches(it, short)))
+}
+
+impl KeptRoots {
+    /// Adds the values of a blob of refs. `is_point` says that a cut point has this blob.
+    fn add_refs(
+        &mut self,
+        objs: &dyn ObjectStore,
+        blob: Oid,
+        patterns: &[String],
+        is_point: bool,
+    ) -> RecordResult<()> {
+        for (name, values) in refs::get(objs, &blob)?.0 {
+            for value in &values {
+                // An annotated tag replicates only while it is a current value.
+                if !objs.has(&value.to)? {
+                    continue;
+                }
+                let Some(id) = peeled_commit(objs, value.to)? else {
+                    continue;
+                };
+                if name == PUSHED_STATE {
+                    let pusher = commit::decode(objs, &id)?;
+                    self.recent.extend(pusher.head.content);
+                    self.states.push(pusher.state);
+                    self.single.insert(id);
+                } else if name == PUSHED
+                    || !ref_name::is_internal(&name) && is_named(patterns, &name)
+                {
+                    self.recent.insert(id);
+                    if is_point {
+                        self.expired.extend(git_commit::read(objs, &id)?.parents);
+                    }
+                } else if !ref_name::is_internal(&name) || name == DEFAULT && values.len() > 1 {
+                    // The note of a branch that lost the race to be the default holds that branch.
+                    self.complete.insert(id);
+                } else {
+                    self.single.insert(id);
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Volume {
+    /// Completes `cut`, of which the points, the snapshots and the patterns are given.
+    pub(super) fn find_kept_history(
+        &self,
+        view: &View,
+        gaps: &HistoryGaps,
+        mut cut: HistoryCut,
+    ) -> VolumeResult<KeptHistory> {
+        let objs = &GappedStore {
+            objs: &*view.stage,
+            gaps: &gaps.objects,
+        };
+        let (records, old_parents) = records_since(view, &cut.points)?;
+        let mut snapshots = Vec::new();
+        for id in cut.snapshots.iter().flat_map(|it| &it.commits) {
+            snapshots.push(RecordOutline::from(commit::decode(objs, id)?));
+        }
+        let mut roots = self.find_roots(view, objs, &cut, [&records, &snapshots, &old_parents])?;
+        let graph = CommitGraph {
+            objs,
+            cache: &GraphCache::default(),
+        };
+        let recent = graph.range(
+            &Vec::from_iter(roots.recent.iter().copied()),
+            &roots.expired,
+        )?;
+        let recent: HashSet<Oid> = recent.into_iter().collect();
+        let mut kept: HashSet<Oid> = (roots.single.iter().chain(&roots.recent).chain(&recent))
+            .copied()
+            .collect();
+
+        let old: HashSet<Oid> = old_parents.iter().map(|it| it.id).collect();
+        let oldest = records
+            .iter()
+            .filter(|it| it.lacks_parents || it.frontier.iter().any(|id| old.contains(id)));
+        let oldest: HashSet<Oid> = oldest
+            .chain(&snapshots)
+            .filter_map(|it| it.content)
+            .collect();
+        let contents = recent
+            .iter()
+            .chain(&roots.recent)
+            .chain(&oldest)
+            .copied()
+            .collect();
+        cut.exports = self.find_export_seeds(view, contents, &oldest, &recent)?;
+        kept.extend(cut.exports.iter().map(|seed| seed.exported));
+
+        let complete = graph.range(&Vec::from_iter(roots.complete.drain()), &[])?;
+        let for_refs: HashSet<Oid> = complete.into_iter().filter(|id| kept.insert(*id)).collect();
+        let (mut absent, mut ref_edges) = (BTreeSet::new(), Vec::new());
+        for &child in &kept {
+            for parent in git_commit::read_exact(objs, &child)?.parents {
+                // An edge stays cut, because some node may have pruned behind it.
+                if !kept.contains(&parent) || objs.hides_parent(&child, &parent) {
+                    absent.insert(AbsentParent { child, parent });
+                } else if for_refs.contains(&parent) {
+                    ref_edges.push((child, parent));
+                }
+            }
+        }
+        (cut.absent, cut.examined) = (absent.into_iter().collect(), view.seen());
+        let mut history = KeptHistory {
+            cut,
+            blobs: BTreeSet::new(),
+            trees: BTreeSet::new(),
+            ref_edges,
+        };
+        roots
+            .states
+            .extend(snapshots.iter().chain(&records).map(|it| it.state));
+        self.add_named_blobs(view, gaps, &roots.states, &mut history)?;
+        Ok(history)
+    }
+
+    fn find_roots(
+        &self,
+        view: &View,
+        objs: &dyn ObjectStore,
+        cut: &HistoryCut,
+        [records, snapshots, old_parents]: [&[RecordOutline]; 3],
+    ) -> VolumeResult<KeptRoots> {
+        let (mut roots, mut ref_blobs) = (KeptRoots::default(), BTreeMap::new());
+        let both_forms = |content| {
+            Ok::<_, crate::volume::error::VolumeError>([
+                content,
+                self.exported_in(&view.heads, content)?,
+            ])
+        };
+        for record in records {
+            let is_point = cut.points.iter().any(|point| point.commit == record.id);
+            roots.single.extend(record.tips.iter().chain([&record.id]));
+            *ref_blobs.entry(record.state.refs).or_insert(false) |= is_point;
+            for id in record
+                .content
+                .map(both_forms)
+                .transpose()?
+                .into_iter()
+                .flatten()
+            {
+                roots.recent.insert(id);
+                if is_point {
+                    roots.expired.extend(git_commit::read(objs, &id)?.parents);
+                }
+            }
+        }
+        for record in snapshots {
+            roots.single.insert(record.id);
+            roots.single.extend(
+                record
+                    .content
+                    .map(both_forms)
+                    .transpose()?
+                    .into_iter()
+                    .flatten(),
+            );
+        }
+        for content in old_parents.iter().filter_map(|it| it.content) {
+            roots.expired.push(content);
+            roots
+                .expired
+                .extend(self.known_export(content)?.map(|it| it.0));
+        }
+        for (blob, is_point) in ref_blobs {
+            roots.add_refs(objs, blob, &cut.ref_patterns, is_point)?;
+        }
+        Ok(roots)
+    }
+
+    /// Lists the exported forms that a node could not compute from the kept commits.
+    fn find_export_seeds(
+        &self,
+        view: &View,
+        contents: BTreeSet<Oid>,
+        oldest: &HashSet<Oid>,
+        recent: &HashSet<Oid>,
+    ) -> VolumeResult<Vec<ExportSeed>> {
+        let mut seeds = Vec::new();
+        for content in contents {
+            let known = self.known_export(content)?;
+            let Some((exported, status)) = known.filter(|it| it.1 != ExportStatus::Pushed) else {
+                continue;
+            };
+            let parents = git_commit::read_exact(&*view.stage, &content)?.parents;
+            let mut is_needed = oldest.contains(&content);
+            for parent in &parents {
+                // The export walks through legacy commits, and compares the ancestries of a merge.
+                let reaches_back = self.known_export(*parent)?.is_some_and(|(id, its_status)| {
+                    its_status == ExportStatus::Legacy && status != its_status
+                        || parents.len() > 1 && !recent.contains(&id)
+                });
+                is_needed |= reaches_back || !recent.contains(parent);
+            }
+            if is_needed {
+                seeds.push(ExportSeed {
+                    content,
+                    exported,
+                    status: status as u8,
+                });
+            }
+        }
+        Ok(seeds)
+    }
+
+    /// Adds the blobs that `states` name and that no kept commit reaches.
+    fn add_named_blobs(
+        &self,
+        view: &View,
+        gaps: &HistoryGaps,
+        states: &[RecordState],
+        history: &mut KeptHistory,
+    ) -> VolumeResult<()> {
+        let (objs, cache) = (&*view.stage, TrieCache::new(NODES_BYTES_MAX));
+        let src = RecordStore::new(objs, &cache);
+        let mut live = LiveObjects::new(self.repo.clone(), Arc::new(history.object_gaps(gaps)));
+        let heads = view.heads.iter().map(|head| head.id);
+        live.add(objs, heads.chain(history.anchors()), PurgedBlobs::Skip)?;
+        let mut before = trie::empty::<Record>(src)?;
+        for state in states {
+            trie::visit_differing(src, &[before, state.ids], &mut |_,
+                                                                   row: &[Option<
+                &Record,
+            >]| {
+                for (kind, blob) in row
+                    .last()
+                    .copied()
+                    .flatten()
+                    .into_iter()
+                    .flat_map(contents_of)
+                {
+                    if live.contains(&blob)
+                        || gaps.objects.blobs.contains(&blob)
+                        || !objs.has(&blob)?
+                    {
+                        continue;
+                    }
+                    if history.blobs.insert(blob) && kind == FileKind::Large {
+                        let head = manifest::parse_head(&objs.get(&blob, ObjectKind::Blob)?);
+                        history.trees.extend(head.ok().map(|head| head.top));
+                    }
+                }
+                Ok(())
+            })?;
+            before = state.ids;
+        }
+        Ok(())
+    }
+}
+
+/// Lists the content of all versions of a record, and of their merged text.
+pub(super) fn contents_of(record: &Record) -> impl Iterator<Item = (FileKind, Oid)> {
+    let versions = record
+        .all_versions()
+        .map(|version| (version.kind, version.blob));
+    let text = record
+        .derived
+        .text
+        .iter()
+        .map(|text| (FileKind::File, text.blob));
+    versions.chain(text).filter(|(kind, _)| kind.has_bytes())
+}

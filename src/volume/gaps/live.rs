@@ -1,0 +1,159 @@
+//! Marks the objects that a set of roots reaches in a history with gaps.
+//!
+//! Invariant: an object that is missing without an excuse is an error, so a damaged repository is
+//! never pruned.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use crate::base::id::Oid;
+use crate::chunk::manifest;
+use crate::record::commit::{self, is_record_commit};
+use crate::record::git_tree::{self, GITLINK};
+use crate::record::model::FileKind;
+use crate::record::{RecordResult, git_commit};
+use crate::store::closure;
+use crate::store::objects::{ObjectError, ObjectGaps, ObjectKind, ObjectStore};
+use crate::store::prune::ObjectList;
+use crate::store::repo::BareRepo;
+
+/// Whether a walk keeps the purged blobs that it meets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum PurgedBlobs {
+    /// The blobs are the content that was purged.
+    Skip,
+    /// The blobs were written again after the purge, or only equal purged content.
+    Keep,
+}
+
+/// The objects marked so far.
+#[derive(Debug)]
+pub(super) struct LiveObjects {
+    repo: Arc<BareRepo>,
+    gaps: Arc<ObjectGaps>,
+    marked: HashSet<Oid>,
+    /// The marked commits and trees below which purged blobs are marked too.
+    marked_whole: HashSet<Oid>,
+    /// The marked objects of the repository that no caller has taken yet.
+    list: ObjectList,
+    /// Children with the parents that the walk did not follow.
+    cut_edges: Vec<(Oid, Oid)>,
+}
+
+impl LiveObjects {
+    pub(super) fn new(repo: Arc<BareRepo>, gaps: Arc<ObjectGaps>) -> Self {
+        Self {
+            repo,
+            gaps,
+            marked: HashSet::new(),
+            marked_whole: HashSet::new(),
+            list: ObjectList::default(),
+            cut_edges: Vec::new(),
+        }
+    }
+
+    pub(super) fn contains(&self, id: &Oid) -> bool {
+        self.marked.contains(id)
+    }
+
+    pub(super) fn take_list(&mut self) -> ObjectList {
+        std::mem::take(&mut self.list)
+    }
+
+    /// Returns the marked commits that have an unmarked parent.
+    pub(super) fn shallow_commits(&self) -> HashSet<Oid> {
+        let edges = self
+            .cut_edges
+            .iter()
+            .filter(|(_, parent)| !self.contains(parent));
+        edges.map(|(child, _)| *child).collect()
+    }
+
+    fn mark(&mut self, id: Oid, name: &[u8]) -> RecordResult<bool> {
+        let is_new = self.marked.insert(id);
+        // The objects of a merged view exist only in memory.
+        if is_new && self.repo.has(&id)? {
+            self.list.push(&id, name);
+        }
+        Ok(is_new)
+    }
+
+    /// Marks the content of a version, if it is stored.
+    pub(super) fn add_content(
+        &mut self,
+        objs: &dyn ObjectStore,
+        (kind, blob): (FileKind, Oid),
+        purged: PurgedBlobs,
+    ) -> RecordResult<()> {
+        let is_skipped = purged == PurgedBlobs::Skip && self.gaps.blobs.contains(&blob);
+        if is_skipped || !kind.has_bytes() || !objs.has(&blob)? {
+            return Ok(());
+        }
+        self.mark(blob, b"")?;
+        if kind == FileKind::Large
+            && let Ok(head) = manifest::parse_head(&objs.get(&blob, ObjectKind::Blob)?)
+            && objs.has(&head.top)?
+        {
+            self.add(objs, [head.top], PurgedBlobs::Keep)?;
+        }
+        Ok(())
+    }
+
+    /// Marks everything that `roots` reach.
+    pub(super) fn add(
+        &mut self,
+        objs: &dyn ObjectStore,
+        roots: impl IntoIterator<Item = Oid>,
+        purged: PurgedBlobs,
+    ) -> RecordResult<()> {
+        let mut stack: Vec<_> = roots
+            .into_iter()
+            .map(|id| (id, Vec::new(), purged))
+            .collect();
+        while let Some((id, name, purged)) = stack.pop() {
+            let keeps = purged == PurgedBlobs::Keep && !self.gaps.blobs.is_empty();
+            if self.gaps.blobs.contains(&id) && !(keeps && objs.has(&id)?) {
+                continue;
+            }
+            if !(self.mark(id, &name)? | (keeps && self.marked_whole.insert(id))) {
+                continue;
+            }
+            let object = objs.find(&id)?.ok_or(ObjectError::Missing(id))?;
+            let mut children = Vec::new();
+            match object.kind {
+                ObjectKind::Tree => {
+                    for entry in git_tree::read(objs, &id)? {
+                        if entry.is_tree() || self.gaps.blobs.contains(&entry.id) {
+                            stack.push((entry.id, entry.name, purged));
+                        } else if entry.mode != GITLINK
+                            && self.mark(entry.id, &entry.name)?
+                            && !objs.has(&entry.id)?
+                        {
+                            return Err(ObjectError::Missing(entry.id).into());
+                        }
+                    }
+                }
+                ObjectKind::Commit => {
+                    let commit = git_commit::read_exact(objs, &id)?;
+                    let is_record = is_record_commit(&commit) && commit::decode(objs, &id).is_ok();
+                    for parent in commit.parents {
+                        let is_cut = self.gaps.edges.contains(&(id, parent));
+                        match is_cut || objs.hides_parent(&id, &parent) {
+                            true => self.cut_edges.push((id, parent)),
+                            false => children.push(parent),
+                        }
+                    }
+                    stack.extend(children.drain(..).map(|id| (id, Vec::new(), purged)));
+                    // A purged file can have the same bytes as a node of the records.
+                    let purged = if is_record { PurgedBlobs::Keep } else { purged };
+                    stack.push((commit.tree, Vec::new(), purged));
+                }
+                ObjectKind::Tag | ObjectKind::Blob => {
+                    closure::children(&id, &object, &mut children)?
+                }
+            }
+            stack.extend(children.into_iter().map(|id| (id, Vec::new(), purged)));
+        }
+        Ok(())
+    }
+}

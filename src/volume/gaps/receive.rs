@@ -1,0 +1,224 @@
+//! Checks what peers and git clients send against the gaps of the history.
+//!
+//! Invariant: purged content does not come back through a node or a clone that predates the purge.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::Arc;
+
+use super::adopt::{heads_to_adopt, knows};
+use super::git_blob;
+use crate::base::id::Oid;
+use crate::record::change::RecordChange;
+use crate::record::commit::has_seen;
+use crate::record::gaps::{AbsentParent, HistoryCut, HistoryGaps, put_note};
+use crate::record::model::{FileKind, Record};
+use crate::record::ref_markers::CUT;
+use crate::record::{RecordStore, git_commit, trie};
+use crate::store::closure::peeled_commit;
+use crate::store::objects::{ObjectError, ObjectGaps, ObjectStore};
+use crate::store::repack::find_in_packs;
+use crate::volume::error::VolumeError;
+use crate::volume::view::{HeadInfo, View};
+use crate::volume::{Volume, VolumeResult, derive};
+
+/// The gaps that apply to received heads.
+#[derive(Debug, Default)]
+pub struct ReceivedGaps {
+    /// The objects that may be missing.
+    pub objects: Arc<ObjectGaps>,
+    /// A head builds on a commit before the cut. If its closure is incomplete, the sender is about to
+    /// make a commit that accounts for the cut.
+    pub predates_cut: bool,
+}
+
+impl Volume {
+    /// Examines heads that `objs` has in quarantine.
+    ///
+    /// # Errors
+    /// Fails with [`VolumeError::PredatesPurge`] if the sender has yet to apply a purge, or if a
+    /// head lacks purged content that its author has written again.
+    pub fn screen_heads(&self, objs: &dyn ObjectStore, ids: &[Oid]) -> VolumeResult<ReceivedGaps> {
+        let (view, own) = (self.view(), self.gaps()?);
+        let heads = ids
+            .iter()
+            .map(|id| derive::read_head(self.source_of(objs), *id));
+        let mut heads = derive::frontier_of(heads.collect::<VolumeResult<_>>()?);
+        heads.retain(|head| !view.contains(&[head.stamp.dot()]));
+        let mut received = ReceivedGaps {
+            objects: own.objects.clone(),
+            predates_cut: false,
+        };
+        for head in &heads {
+            let theirs = match head.state.refs == view.state.refs {
+                true => own.clone(),
+                false => Arc::new(HistoryGaps::read(objs, [head.state.refs])?),
+            };
+            // If each side lacks a note of the other, one of them has to go first.
+            if theirs
+                .removals()
+                .all(|note| view.contains(&[note.stamp.dot()]))
+            {
+                if own.purges.iter().any(|it| !knows(head, it.0.stamp.dot())) {
+                    return Err(VolumeError::PredatesPurge);
+                }
+                if own.removals().any(|note| !knows(head, note.stamp.dot())) {
+                    let all = view.heads.iter().chain([head]).map(|it| it.state.refs);
+                    let late = heads_to_adopt(
+                        objs,
+                        std::slice::from_ref(head),
+                        &HistoryGaps::read(objs, all)?,
+                    );
+                    // A commit that cannot be read is one that the cut has removed.
+                    received.predates_cut |= !late.is_ok_and(|it| it.is_empty());
+                }
+            }
+            if !theirs.is_empty() && !Arc::ptr_eq(&theirs, &own) {
+                let all = Arc::make_mut(&mut received.objects);
+                all.edges.extend(&theirs.objects.edges);
+                all.blobs.extend(&theirs.objects.blobs);
+            }
+            if !theirs.purges.is_empty() {
+                self.check_new_versions(objs, &view, head, &theirs.objects)?;
+            }
+        }
+        Ok(received)
+    }
+
+    /// Fails if a version that is new in `head` has purged content that did not arrive.
+    fn check_new_versions(
+        &self,
+        objs: &dyn ObjectStore,
+        view: &View,
+        head: &HeadInfo,
+        gaps: &ObjectGaps,
+    ) -> VolumeResult<()> {
+        let (src, seen) = (RecordStore::new(objs, &self.cache), view.seen());
+        let mut check = |record: &Record| {
+            for version in record
+                .content
+                .iter()
+                .filter(|it| !has_seen(&seen, it.stamp.dot()))
+            {
+                let id = git_blob(objs, version.kind, version.blob)?;
+                if gaps.blobs.contains(&id) && !objs.has(&id)? {
+                    return Err(ObjectError::Missing(id).into());
+                }
+            }
+            Ok(())
+        };
+        match view.heads.first() {
+            Some(own) => trie::visit_differing(
+                src,
+                &[own.state.ids, head.state.ids],
+                &mut |_, row: &[Option<&Record>]| {
+                    row.last().copied().flatten().map_or(Ok(()), &mut check)
+                },
+            )?,
+            None => head.state.records(src)?.iter().try_for_each(check)?,
+        }
+        Ok(())
+    }
+
+    /// Returns the commits of `want` that the node can send. A former head that predates a cut or
+    /// purge can lack objects, so the peer has to ask for a later head.
+    #[must_use]
+    pub fn servable_heads(&self, want: &[Oid]) -> Vec<Oid> {
+        let (view, gaps) = (self.view(), self.gaps().unwrap_or_default());
+        let is_informed =
+            |head: HeadInfo| gaps.removals().all(|note| knows(&head, note.stamp.dot()));
+        let is_whole = |id: Oid| {
+            gaps.is_empty()
+                || view.heads.iter().any(|head| head.id == id)
+                || derive::read_head(self.source(&view), id).is_ok_and(is_informed)
+        };
+        let stored = want.iter().filter(|id| self.repo.has(id).unwrap_or(false));
+        stored.copied().filter(|id| is_whole(*id)).collect()
+    }
+
+    /// Returns a purged blob that the quarantine of a push would bring back.
+    ///
+    /// # Errors
+    /// Fails if the quarantine cannot be read.
+    pub fn find_purged_in(&self, quarantine: &Path) -> VolumeResult<Option<Oid>> {
+        let gaps = self.gaps()?;
+        let found = find_in_packs(&quarantine.join("pack"), &gaps.objects.blobs)?;
+        Ok(found
+            .into_iter()
+            .find(|id| self.check_not_purged(FileKind::File, *id).is_err()))
+    }
+
+    /// Lets a push bring the oldest commits of a shallow clone, although their parents are missing.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn expect_shallow_commits(&self, mut commits: Vec<Oid>) -> VolumeResult<()> {
+        commits.retain(|id| matches!(self.repo.has(id), Ok(false)));
+        Ok(self.repo.add_shallow(commits)?)
+    }
+
+    /// Returns the change that excuses the missing parents in the history of pushed objects.
+    pub(in crate::volume) fn excuse_missing_parents(
+        &self,
+        view: &View,
+        stage: &dyn ObjectStore,
+        pushed: impl Iterator<Item = Oid>,
+    ) -> VolumeResult<Option<RecordChange>> {
+        let gaps = self.gaps()?;
+        if gaps.points.is_empty() {
+            return Ok(None);
+        }
+        let tips = pushed.filter_map(|id| peeled_commit(stage, id).transpose());
+        let (tips, mut absent) = (tips.collect::<Result<Vec<_>, _>>()?, BTreeSet::new());
+        for id in self.graph(stage).range(&tips, view.commit.as_slice())? {
+            if self.repo.is_shallow(&id) {
+                let parents = git_commit::read_exact(stage, &id)?.parents.into_iter();
+                let lost = parents.filter(|it| {
+                    stage.hides_parent(&id, it) && !gaps.objects.edges.contains(&(id, *it))
+                });
+                absent.extend(lost.map(|parent| AbsentParent { child: id, parent }));
+            }
+        }
+        if absent.is_empty() {
+            return Ok(None);
+        }
+        let cut = HistoryCut {
+            absent: absent.into_iter().collect(),
+            ..HistoryCut::default()
+        };
+        let to = Some(put_note(
+            stage,
+            &cut,
+            BTreeSet::new(),
+            None,
+            crate::base::clock::now_ms(),
+        )?);
+        Ok(Some(RecordChange::Ref {
+            name: CUT.to_owned(),
+            base: Vec::new(),
+            to,
+        }))
+    }
+
+    /// Returns the start of the complete history, if a fetch brings a commit without its parents.
+    ///
+    /// # Errors
+    /// Fails if a commit cannot be read.
+    pub fn fetch_reaches_cut(&self, wants: &[Oid], haves: &[Oid]) -> VolumeResult<Option<u64>> {
+        let Some(from_ms) = self.gaps()?.complete_from_ms() else {
+            return Ok(None);
+        };
+        let graph = self.graph(&*self.repo);
+        let commits = |ids: &[Oid]| -> Vec<Oid> {
+            ids.iter()
+                .copied()
+                .filter(|id| graph.is_commit(*id).unwrap_or(false))
+                .collect()
+        };
+        let sent = graph.range(&commits(wants), &commits(haves))?;
+        Ok(sent
+            .iter()
+            .any(|id| self.repo.is_shallow(id))
+            .then_some(from_ms))
+    }
+}

@@ -1,0 +1,209 @@
+//! Writes a git history anew without certain blobs.
+//!
+//! Invariants: an object that reaches none of the blobs keeps its id. The result depends only on
+//! the objects and the blobs, so nodes that rewrite a shared history get the same commits.
+
+use std::collections::{HashMap, HashSet};
+
+use gix::bstr::ByteSlice;
+
+use crate::base::id::Oid;
+use crate::record::git_tree::{self, TreeEntry};
+use crate::record::{RecordResult, git_commit};
+use crate::store::closure;
+use crate::store::objects::{GitObject, ObjectError, ObjectKind, ObjectStore};
+
+/// Headers that would be false in a rewritten commit: signatures, and the links to records.
+const DROPPED_HEADERS: [&[u8]; 5] = [b"tree ", b"parent ", b"gpgsig", b"mergetag ", b"cellfs-"];
+
+/// Rewrites objects, and remembers the results.
+pub(super) struct HistoryFilter<'a> {
+    objs: &'a dyn ObjectStore,
+    blobs: HashSet<Oid>,
+    /// `None` for an object of which nothing remains.
+    results: HashMap<Oid, Option<Oid>>,
+    /// The number of commits that got a new id.
+    pub(super) rewritten_commits: u64,
+}
+
+impl<'a> HistoryFilter<'a> {
+    pub(super) fn new(objs: &'a dyn ObjectStore, blobs: HashSet<Oid>) -> Self {
+        let results = blobs.iter().map(|id| (*id, None)).collect();
+        Self {
+            objs,
+            blobs,
+            results,
+            rewritten_commits: 0,
+        }
+    }
+
+    /// Returns the new form of an object, or `None` if nothing of it remains.
+    pub(super) fn rewrite(&mut self, root: Oid) -> RecordResult<Option<Oid>> {
+        let mut stack = vec![root];
+        while let Some(&id) = stack.last() {
+            if self.results.contains_key(&id) {
+                stack.pop();
+                continue;
+            }
+            let object = self.objs.find(&id)?.ok_or(ObjectError::Missing(id))?;
+            let children = self.children(id, &object)?;
+            let open = stack.len();
+            stack.extend(children.iter().filter(|it| !self.results.contains_key(*it)));
+            if stack.len() == open {
+                let is_same = children.iter().all(|it| self.results[it] == Some(*it));
+                let result = if is_same {
+                    Some(id)
+                } else {
+                    self.build(id, &object, &children)?
+                };
+                self.results.insert(id, result);
+            }
+        }
+        Ok(self.results[&root])
+    }
+
+    /// Lists the children that can change. A commit's tree comes first.
+    fn children(&self, id: Oid, object: &GitObject) -> RecordResult<Vec<Oid>> {
+        let mut children = Vec::new();
+        match object.kind {
+            ObjectKind::Commit => {
+                let commit = git_commit::read(self.objs, &id)?;
+                children.push(commit.tree);
+                children.extend(commit.parents);
+            }
+            ObjectKind::Tree => {
+                let entries = git_tree::read(self.objs, &id)?.into_iter();
+                children.extend(
+                    entries
+                        .filter(|it| it.is_tree() || self.blobs.contains(&it.id))
+                        .map(|it| it.id),
+                );
+            }
+            ObjectKind::Tag | ObjectKind::Blob => closure::children(&id, object, &mut children)?,
+        }
+        Ok(children)
+    }
+
+    fn build(
+        &mut self,
+        id: Oid,
+        object: &GitObject,
+        children: &[Oid],
+    ) -> RecordResult<Option<Oid>> {
+        let new = |id: &Oid| self.results.get(id).copied().unwrap_or(Some(*id));
+        let data = match (object.kind, children) {
+            (ObjectKind::Commit, [tree, parents @ ..]) => {
+                let tree = new(tree).map_or_else(|| git_tree::put(self.objs, Vec::new()), Ok)?;
+                let mut lines = vec![format!("tree {tree}\n")];
+                for line in parents
+                    .iter()
+                    .filter_map(new)
+                    .map(|id| format!("parent {id}\n"))
+                {
+                    if !lines.contains(&line) {
+                        lines.push(line);
+                    }
+                }
+                self.rewritten_commits += 1;
+                [
+                    lines.concat().into_bytes(),
+                    without_dropped_headers(&object.data),
+                ]
+                .concat()
+            }
+            (ObjectKind::Tag, [target]) => {
+                let Some(target) = new(target) else {
+                    return Ok(None);
+                };
+                let rest = object.data.split_once_str("\n").unwrap_or_default().1;
+                let unsigned = rest.rfind("\n-----BEGIN ").map_or(rest, |at| &rest[..=at]);
+                [format!("object {target}\n").as_bytes(), unsigned].concat()
+            }
+            _ => {
+                let entries = git_tree::read(self.objs, &id)?.into_iter();
+                let left: Vec<_> = entries
+                    .filter_map(|it| {
+                        Some(TreeEntry {
+                            id: new(&it.id)?,
+                            ..it
+                        })
+                    })
+                    .collect();
+                return (!left.is_empty())
+                    .then(|| git_tree::put(self.objs, left))
+                    .transpose();
+            }
+        };
+        Ok(Some(self.objs.put(object.kind, data)?))
+    }
+}
+
+fn without_dropped_headers(commit: &[u8]) -> Vec<u8> {
+    let (headers, message) = commit.split_at(commit.find("\n\n").map_or(commit.len(), |at| at + 1));
+    let (mut out, mut is_dropped) = (Vec::new(), false);
+    for line in headers.lines_with_terminator() {
+        // A line that starts with a space continues the header before it.
+        if !line.starts_with(b" ") {
+            is_dropped = DROPPED_HEADERS.iter().any(|name| line.starts_with(name));
+        }
+        if !is_dropped {
+            out.extend_from_slice(line);
+        }
+    }
+    [&out, message].concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::record::git_tree::{FILE, TREE};
+    use crate::store::objects::MemoryStore;
+
+    #[test]
+    fn later_commits_and_tags_lose_the_blob_and_their_signatures() {
+        let objs = MemoryStore::default();
+        let put = |kind, text: String| objs.put(kind, text.into_bytes()).unwrap();
+        let tree = |entries: &[(u32, &str, Oid)]| {
+            let entry = |(mode, name, id): &(u32, &str, Oid)| TreeEntry {
+                mode: *mode,
+                name: (*name).into(),
+                id: *id,
+            };
+            git_tree::put(&objs, entries.iter().map(entry).collect()).unwrap()
+        };
+        let [public, secret] =
+            ["public", "secret"].map(|text| put(ObjectKind::Blob, text.to_owned()));
+        let clean = tree(&[(FILE, "a", public)]);
+        let leaky = tree(&[
+            (FILE, "a", public),
+            (TREE, "d", tree(&[(FILE, "s", secret)])),
+        ]);
+        let who = "author A <a@b> 1 +0000\ncommitter A <a@b> 1 +0000\n";
+        let signed = format!("{who}gpgsig first\n second\nencoding latin1\n\nparent x\n");
+        let first = put(ObjectKind::Commit, format!("tree {clean}\n{signed}"));
+        let second = put(
+            ObjectKind::Commit,
+            format!("tree {leaky}\nparent {first}\n{signed}"),
+        );
+        let tag = |id, signature| {
+            put(
+                ObjectKind::Tag,
+                format!("object {id}\ntype commit\ntag v\n\nnote\n{signature}"),
+            )
+        };
+
+        let mut filter = HistoryFilter::new(&objs, HashSet::from([secret]));
+        let expected = put(
+            ObjectKind::Commit,
+            format!("tree {clean}\nparent {first}\n{who}encoding latin1\n\nparent x\n"),
+        );
+        let signature = "-----BEGIN PGP SIGNATURE-----\nx\n";
+        assert_eq!(
+            filter.rewrite(tag(second, signature)).unwrap(),
+            Some(tag(expected, ""))
+        );
+        assert_eq!(filter.rewrite(first).unwrap(), Some(first));
+        assert_eq!(filter.rewrite(secret).unwrap(), None);
+        assert_eq!(filter.rewritten_commits, 1);
+    }
+}

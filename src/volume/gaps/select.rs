@@ -1,0 +1,316 @@
+//! Finds all content that a path has had: in records, in git commits, and in exported form.
+//!
+//! A file brings along the versions that it had before it came to the path, as `cellfs log` lists
+//! them. Versions that a file got after it left the path are not selected.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+
+use super::git_blob;
+use super::kept::{NODES_BYTES_MAX, contents_of, walk_records};
+use crate::base::id::{FileId, Oid};
+use crate::base::path::VolumePath;
+use crate::record::cache::TrieCache;
+use crate::record::commit::{has_seen, join_seen};
+use crate::record::commit_graph::{CommitGraph, GraphCache};
+use crate::record::gaps::HistoryGaps;
+use crate::record::git_tree::{self, GITLINK};
+use crate::record::model::{FileKind, Record};
+use crate::record::state::RecordState;
+use crate::record::{RecordResult, RecordStore, commit, git_commit, trie};
+use crate::store::closure::peeled_commit;
+use crate::store::objects::ObjectStore;
+use crate::volume::view::{HeadInfo, View};
+use crate::volume::{Volume, VolumeResult};
+
+/// One piece of content, where and when it was first seen.
+#[derive(Clone, Debug)]
+pub(super) struct FoundContent {
+    pub(super) path: VolumePath,
+    pub(super) time_ms: u64,
+    /// For a large file, the manifest head.
+    pub(super) manifest: Option<Oid>,
+}
+
+/// Content by the blob that git trees have for it.
+#[derive(Debug, Default)]
+pub(super) struct FoundContents(pub(super) BTreeMap<Oid, FoundContent>);
+
+impl FoundContents {
+    pub(super) fn add(&mut self, id: Oid, found: FoundContent) {
+        let (time_ms, manifest) = (found.time_ms, found.manifest);
+        let known = self.0.entry(id).or_insert(found);
+        // git has only whole seconds, which must not make a version older than its record says.
+        if time_ms / 1000 < known.time_ms / 1000 {
+            known.time_ms = time_ms;
+        }
+        known.manifest = known.manifest.or(manifest);
+    }
+}
+
+/// Returns the path of a directory.
+pub(super) fn path_of(
+    src: RecordStore<'_>,
+    state: &RecordState,
+    mut dir: FileId,
+) -> RecordResult<VolumePath> {
+    let (mut names, mut visited) = (Vec::new(), HashSet::new());
+    while visited.insert(dir)
+        && let Some(place) = state.record(src, dir)?.and_then(|it| it.name_entry())
+    {
+        names.push(place.name);
+        dir = place.parent;
+    }
+    names.reverse();
+    Ok(VolumePath::from_names(&names))
+}
+
+/// Follows the records through a history.
+struct RecordSearch<'a> {
+    src: RecordStore<'a>,
+    target: &'a VolumePath,
+    /// Versions with these dots are not selected.
+    known: Vec<(crate::base::id::BranchId, u64)>,
+    /// The versions of each file that the file has not yet had at the target.
+    elsewhere: HashMap<FileId, Vec<(u64, FileKind, Oid)>>,
+    found: FoundContents,
+}
+
+impl RecordSearch<'_> {
+    fn compare(&mut self, before: Oid, state: &RecordState) -> RecordResult<()> {
+        let (src, mut places) = (self.src, Vec::new());
+        trie::visit_differing(src, &[before, state.ids], &mut |id,
+                                                               row: &[Option<
+            &Record,
+        >]| {
+            let Some(record) = row.last().copied().flatten() else {
+                return Ok(());
+            };
+            let latest = record
+                .all_versions()
+                .map(|it| it.stamp)
+                .filter(|it| !has_seen(&self.known, it.dot()))
+                .max();
+            for (kind, blob) in contents_of(record) {
+                let own = record
+                    .all_versions()
+                    .find(|it| it.blob == blob)
+                    .map(|it| it.stamp);
+                if let Some(stamp) = own.or(latest).filter(|it| !has_seen(&self.known, it.dot())) {
+                    self.elsewhere
+                        .entry(id)
+                        .or_default()
+                        .push((stamp.hlc.wall_ms(), kind, blob));
+                }
+            }
+            // The children of a new directory have changed records of their own.
+            let old = row.first().copied().flatten();
+            if record.kind() != Some(FileKind::Dir)
+                || old.is_some_and(|it| it.name_entry() != record.name_entry())
+            {
+                places.extend(state.name_entries(src, record)?);
+            }
+            Ok(())
+        })?;
+        let mut dirs = HashMap::new();
+        let mut stack = Vec::new();
+        for place in places {
+            if let std::collections::hash_map::Entry::Vacant(slot) = dirs.entry(place.parent) {
+                slot.insert(path_of(src, state, place.parent)?);
+            }
+            stack.push((place.id, dirs[&place.parent].join(&place.name)));
+        }
+        while let Some((id, path)) = stack.pop() {
+            if !path.starts_with(self.target) && !self.target.starts_with(&path) {
+                continue;
+            }
+            match state.record(src, id)?.and_then(|it| it.kind()) {
+                Some(FileKind::Dir) => {
+                    let children = state.children(src, id)?.into_iter();
+                    stack.extend(children.map(|(name, id)| (id, path.join(&name))));
+                }
+                Some(kind) if path.starts_with(self.target) => {
+                    self.select(kind.link_target().unwrap_or(id), &path)?
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    fn select(&mut self, file: FileId, path: &VolumePath) -> RecordResult<()> {
+        for (time_ms, kind, blob) in self.elsewhere.remove(&file).unwrap_or_default() {
+            let manifest = (kind == FileKind::Large).then_some(blob);
+            let found = FoundContent {
+                path: path.clone(),
+                time_ms,
+                manifest,
+            };
+            self.found.add(git_blob(self.src.objs, kind, blob)?, found);
+        }
+        Ok(())
+    }
+}
+
+/// Adds the blobs at or below `target` in a tree, skipping the subtrees in `visited`.
+pub(super) fn add_blobs_at(
+    objs: &dyn ObjectStore,
+    (tree, time_ms): (Oid, u64),
+    target: &VolumePath,
+    visited: &mut HashSet<Oid>,
+    found: &mut FoundContents,
+) -> RecordResult<()> {
+    let (mut mode, mut id) = (git_tree::TREE, tree);
+    for name in target.names() {
+        let entry = (mode == git_tree::TREE).then(|| git_tree::find(objs, &id, name.as_bytes()));
+        let Some(entry) = entry.transpose()?.flatten() else {
+            return Ok(());
+        };
+        (mode, id) = (entry.mode, entry.id);
+    }
+    let mut stack = vec![(mode, id, target.clone())];
+    while let Some((mode, id, path)) = stack.pop() {
+        if mode != git_tree::TREE && mode != GITLINK {
+            found.add(
+                id,
+                FoundContent {
+                    path,
+                    time_ms,
+                    manifest: None,
+                },
+            );
+        } else if mode != GITLINK && visited.insert(id) {
+            for entry in git_tree::read(objs, &id)? {
+                let name = crate::base::name::EntryName::new(entry.name);
+                stack.push((
+                    entry.mode,
+                    entry.id,
+                    name.map_or_else(|_| path.clone(), |name| path.join(&name)),
+                ));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// The part of a history that a purge examines: what the `informed` heads do not have.
+pub(super) struct PurgeSearch<'a> {
+    pub(super) volume: &'a Volume,
+    pub(super) view: &'a View,
+    informed: &'a [HeadInfo],
+    /// The commits with files, oldest first, each with its tree and time.
+    commits: Vec<(Oid, Oid, u64)>,
+}
+
+impl<'a> PurgeSearch<'a> {
+    pub(super) fn new(
+        volume: &'a Volume,
+        view: &'a View,
+        informed: &'a [HeadInfo],
+    ) -> VolumeResult<Self> {
+        let objs = &*view.stage;
+        let mut tips: Vec<Oid> = view.heads.iter().map(|head| head.id).collect();
+        for content in view.heads.iter().filter_map(|head| head.content) {
+            volume.exported_in(&view.heads, content)?;
+        }
+        for value in view.state.ref_values(volume.source(view))? {
+            tips.extend(peeled_commit(objs, value)?);
+        }
+        let hidden: Vec<Oid> = informed.iter().map(|head| head.id).collect();
+        let graph = CommitGraph {
+            objs,
+            cache: &GraphCache::default(),
+        };
+        let mut commits = Vec::new();
+        // A conflict copy that no commit has yet exists only in the tree of the view.
+        for id in graph
+            .range(&[&tips, view.commit.as_slice()].concat(), &hidden)?
+            .into_iter()
+            .rev()
+        {
+            let commit = git_commit::read(objs, &id)?;
+            if !commit.is_internal() {
+                commits.push((
+                    id,
+                    commit.tree,
+                    u64::try_from(commit.seconds())
+                        .unwrap_or(0)
+                        .saturating_mul(1000),
+                ));
+            }
+        }
+        Ok(Self {
+            volume,
+            view,
+            informed,
+            commits,
+        })
+    }
+
+    /// Finds the content that `target` has had.
+    pub(super) fn versions_of(
+        &self,
+        gaps: &HistoryGaps,
+        target: &VolumePath,
+    ) -> VolumeResult<FoundContents> {
+        let (objs, cache) = (&*self.view.stage, TrieCache::new(NODES_BYTES_MAX));
+        let mut search = RecordSearch {
+            src: RecordStore::new(objs, &cache),
+            target,
+            known: join_seen(self.informed.iter().map(|head| head.seen.as_slice())),
+            elsewhere: HashMap::new(),
+            found: FoundContents::default(),
+        };
+        let mut tips: Vec<Oid> = self.view.heads.iter().map(|head| head.id).collect();
+        tips.extend(gaps.snapshots().iter().flat_map(|it| &it.commits));
+        let (records, _) = walk_records(objs, tips, |stamp| has_seen(&search.known, stamp.dot()))?;
+        let empty = trie::empty::<Record>(search.src)?;
+        for record in &records {
+            let parent = record.frontier.first().map(|id| commit::state_of(objs, id));
+            search.compare(
+                parent.transpose()?.map_or(empty, |it| it.ids),
+                &record.state,
+            )?;
+        }
+        if let Some(head) = self.view.heads.first() {
+            search.compare(head.state.ids, &self.view.state)?;
+        }
+        let (mut found, mut visited) = (search.found, HashSet::new());
+        for (_, tree, time_ms) in &self.commits {
+            add_blobs_at(objs, (*tree, *time_ms), target, &mut visited, &mut found)?;
+        }
+        Ok(found)
+    }
+
+    /// Returns the blobs that clones have in place of found content, such as text with other line
+    /// endings, each with the original blob.
+    pub(super) fn exported_forms(&self, found: &FoundContents) -> VolumeResult<BTreeMap<Oid, Oid>> {
+        let (objs, mut forms, mut visited) = (&*self.view.stage, BTreeMap::new(), HashSet::new());
+        for (id, tree, _) in &self.commits {
+            let Some((exported, _)) = self.volume.known_export(*id)?.filter(|it| it.0 != *id)
+            else {
+                continue;
+            };
+            let mut stack = vec![(*tree, git_commit::read(objs, &exported)?.tree)];
+            while let Some((content, exported)) = stack.pop() {
+                if content == exported || !visited.insert((content, exported)) {
+                    continue;
+                }
+                let others = git_tree::read(objs, &exported)?.into_iter();
+                let others: HashMap<_, _> = others.map(|it| (it.name.clone(), it)).collect();
+                for entry in git_tree::read(objs, &content)? {
+                    match others
+                        .get(&entry.name)
+                        .filter(|it| it.id != entry.id && it.is_tree() == entry.is_tree())
+                    {
+                        Some(other) if other.is_tree() => stack.push((entry.id, other.id)),
+                        Some(other) if found.0.contains_key(&entry.id) => {
+                            _ = forms.insert(other.id, entry.id)
+                        }
+                        _ => {}
+                    }
+                }
+            }
+        }
+        Ok(forms)
+    }
+}
