@@ -41,7 +41,13 @@ impl Volume {
         // The diff needs the derived objects of the two views.
         let both = LayeredStore::new(from.stage.clone(), to.stage.clone());
         let known = |id| table.by_id.contains_key(&id);
-        let changes = diff::diff(self.source_of(&both), &from.state, &to.state, &known)?;
+        let mut changes = diff::diff(self.source_of(&both), &from.state, &to.state, &known)?;
+        // Names are looked up under their directory's ids, so those ids are updated first.
+        changes.names.sort_by_key(|c| !stays_a_directory(c));
+        // That update can take from an inode the id under which its old names are listed.
+        let old_dirs: HashMap<_, _> = (changes.names.iter())
+            .filter_map(|c| Some((c.dir, *table.by_id.get(&c.dir)?)))
+            .collect();
         let old_blobs: HashMap<_, _> = changes
             .names
             .iter()
@@ -50,7 +56,7 @@ impl Volume {
             .collect();
         let mut dirs = BTreeSet::new();
         for c in &changes.names {
-            let Some(dir) = table.by_id.get(&c.dir).copied() else {
+            let Some(dir) = table.by_id.get(&c.dir).or(old_dirs.get(&c.dir)).copied() else {
                 continue;
             };
             let old_ino = table.bound_inode(dir, &c.name);
@@ -157,6 +163,12 @@ impl Volume {
         }
         Ok(())
     }
+}
+
+fn stays_a_directory(change: &ChangedName) -> bool {
+    let is_dir =
+        |entry: &Option<VisibleEntry>| entry.as_ref().is_some_and(|it| !it.dirs.is_empty());
+    is_dir(&change.before) && is_dir(&change.after)
 }
 
 fn is_new_copy(change: &ChangedName) -> bool {
