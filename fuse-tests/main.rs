@@ -24,6 +24,7 @@ mod history;
 mod holes;
 mod keep;
 mod large;
+mod layout;
 mod links;
 mod listing;
 mod local_paths;

@@ -2,7 +2,7 @@
 # Runs the named benchmarks, by default files, large, derive and growth.
 #
 #   packaging/bench.sh [files] [large] [no-sha] [reader] [derive] [growth] [mount] [big] [http] [ignored]
-#                      [gossip]
+#                      [gossip] [copies]
 #
 # files   Replicates 5,000 files and small edits with cellfs, an rsync daemon and Syncthing, on
 #         loopback. A tool that is not available is skipped.
@@ -17,6 +17,8 @@
 #         gigabytes of memory.
 # http    Compares GET and PUT with nginx and its WebDAV module, and times the consistency levels.
 # gossip  Compares the gossip library with chitchat and memberlist. Needs root, and takes 8 minutes.
+# copies  Heals and rebalances copies, also beside SeaweedFS if `weed` is installed. Needs root and about
+#         100 GB of disk; `packaging/bench-copies.py --help` has smaller sizes and single parts.
 # ignored Times npm, cargo and venv in a directory that .cellfsignore keeps local, and on the disk.
 #
 # Method of `mount`: one ext4 image in memory backs all three file systems, so the disk has no
@@ -132,6 +134,12 @@ if wanted ignored; then
     cargo build --release --locked --quiet
     machine
     packaging/bench-ignored.sh "$target/release/cellfs"
+fi
+
+if wanted copies; then
+    cargo build --release --locked --quiet
+    machine
+    packaging/bench-copies.py "$target/release/cellfs"
 fi
 
 if wanted gossip; then

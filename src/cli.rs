@@ -16,6 +16,7 @@ mod ignore;
 mod import;
 mod keep;
 mod key_values;
+mod layout;
 mod logging;
 mod membership;
 mod messages;
@@ -199,6 +200,8 @@ fn run(args: CliArgs, process: ProcessContext<'_>) -> CommandResult<()> {
         CliCommand::Add(a) => objects::add(&a),
         CliCommand::Get(a) => objects::get(&a),
         CliCommand::Object(args::objects::ObjectCommand::Stat(a)) => objects::stat(&a),
+        CliCommand::Object(args::objects::ObjectCommand::List(a)) => objects::list(&a),
+        CliCommand::Object(args::objects::ObjectCommand::Rm(a)) => objects::remove(&a),
         CliCommand::Import(a) => import::import(&a),
         CliCommand::Sync(a) => replicas::sync(&a),
         CliCommand::Locate(a) => replicas::locate(&a),
@@ -208,6 +211,10 @@ fn run(args: CliArgs, process: ProcessContext<'_>) -> CommandResult<()> {
         CliCommand::Unpin(a) => keep::unpin(&a),
         CliCommand::Drop(a) => keep::drop(&a),
         CliCommand::Tags(a) => keep::tags(&a),
+        CliCommand::Replicas(a) => layout::replicas(&a),
+        CliCommand::Layout(a) => layout::layout(&a),
+        CliCommand::Drain(a) => layout::drain(&a),
+        CliCommand::Slot(a) => layout::slot(&a),
         CliCommand::Volume(command) => volumes::run(command),
         CliCommand::Mirror(command) => mirror::run(command),
         CliCommand::Ignore(a) => ignore::run(&a),

@@ -5,6 +5,7 @@
 
 mod file;
 pub mod paths;
+mod share;
 mod suggest;
 
 use std::net::SocketAddr;
@@ -18,6 +19,7 @@ use crate::base::mount_options::MountOptions;
 use crate::base::{duration, size};
 
 pub use file::KEYS;
+pub use share::{ShareOptions, parse_weight, parse_zone};
 
 /// The default port for peers (UDP) and HTTP (TCP).
 pub const PORT: u16 = 3838;
@@ -49,18 +51,24 @@ pub enum LogFormat {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum KeepPolicy {
-    /// Every file.
+    /// The files that the layout assigns to the node, and every file without a number of copies.
     #[default]
+    Share,
+    /// Every file.
     All,
     /// Pinned files.
     Pinned,
     /// Pinned files, and files assigned to a tag of the node.
     Tagged,
+    /// No file.
+    None,
 }
 
 impl std::fmt::Display for KeepPolicy {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
+            Self::Share => "share",
+            Self::None => "none",
             Self::All => "all",
             Self::Pinned => "pinned",
             Self::Tagged => "tagged",
@@ -113,6 +121,14 @@ pub struct ConfigLayer {
     pub cache_size: Option<String>,
     /// Number of peers required to retain a file before a local drop.
     pub copies: Option<u32>,
+    /// The node's failure domain.
+    pub zone: Option<String>,
+    /// The size that the node's share is proportional to.
+    pub weight: Option<String>,
+    /// The free space below which the node takes no new copies.
+    pub disk_reserve: Option<String>,
+    /// The most bytes per second for moving and healing copies.
+    pub rebalance_rate: Option<String>,
     /// Filter of log lines.
     pub log: Option<String>,
     /// Form of log lines.
@@ -173,6 +189,8 @@ pub struct NodeOptions {
     pub cache_bytes: Option<u64>,
     /// Number of promises from peers required before dropping a local copy.
     pub copies: u32,
+    /// How the node takes part in the layout.
+    pub share: ShareOptions,
     /// Filter of log lines.
     pub log: String,
     /// Form of log lines.
@@ -289,6 +307,10 @@ impl ConfigLayer {
             keep: self.keep.or(below.keep),
             cache_size: self.cache_size.or(below.cache_size),
             copies: self.copies.or(below.copies),
+            zone: self.zone.or(below.zone),
+            weight: self.weight.or(below.weight),
+            disk_reserve: self.disk_reserve.or(below.disk_reserve),
+            rebalance_rate: self.rebalance_rate.or(below.rebalance_rate),
             log: self.log.or(below.log),
             log_format: self.log_format.or(below.log_format),
         }
@@ -299,6 +321,7 @@ impl ConfigLayer {
     /// # Errors
     /// Fails if a value is invalid.
     pub fn options(self, dir: Option<PathBuf>) -> Result<NodeOptions, ConfigError> {
+        let share = ShareOptions::parse(&self)?;
         let volume = self.volume.unwrap_or_else(|| VOLUME.to_owned());
         let tls = match (self.tls_cert, self.tls_key) {
             (Some(cert), Some(key)) => Some(TlsFiles {
@@ -330,6 +353,7 @@ impl ConfigLayer {
             keep: self.keep.unwrap_or_default(),
             cache_bytes: cache_bytes(self.cache_size)?,
             copies: copies(self.copies)?,
+            share,
             log: self.log.unwrap_or_else(|| LOG.to_owned()),
             log_format: self.log_format.unwrap_or_default(),
             started_in: std::env::current_dir().unwrap_or_else(|_| PathBuf::from("/")),

@@ -42,6 +42,8 @@ pub mod node;
 #[cfg(feature = "program")]
 pub mod peers;
 #[cfg(feature = "program")]
+pub mod placement;
+#[cfg(feature = "program")]
 pub mod record;
 #[cfg(feature = "program")]
 pub mod replicator;

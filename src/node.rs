@@ -60,6 +60,7 @@ mod mounts;
 mod objects;
 mod observer_host;
 mod peer_lag;
+mod placement;
 mod previews;
 mod read_only;
 mod reconnect;
@@ -73,6 +74,7 @@ mod settings;
 mod start;
 mod token_commands;
 mod tokens;
+mod volume_hosts;
 mod volumes;
 
 pub use start::run;
@@ -115,6 +117,10 @@ pub(crate) struct NodeInner {
     eviction_needed: tokio::sync::Notify,
     /// Promises made to peers, and local attempts to drop a copy.
     copies: copies::PromiseService,
+    /// Keeps the number of copies of large files and objects.
+    placement: placement::PlacementService,
+    pack_scrubber: keep::pack_scrub::PackScrubber,
+    announced_volumes: volume_hosts::AnnouncedVolumes,
     /// Signalled when commits or large files have arrived from other nodes.
     arrivals: tokio::sync::Notify,
     /// The ids that were added and deleted, on any node.
@@ -235,6 +241,7 @@ impl NodeInner {
         if let Some(v) = self.volume(name) {
             return Ok(v);
         }
+        self.check_may_open(name)?;
         if self.all_volumes().len() >= VOLUMES_MAX {
             return Err(CommandError::failed(format!(
                 "this node has reached the limit of {VOLUMES_MAX} volumes"
@@ -260,6 +267,9 @@ impl NodeInner {
         if self.is_read_only {
             v.refuse_commits();
         }
+        let read_failed = self.pack_scrubber.read_failed.clone();
+        v.repo()
+            .on_unreadable_object(move || read_failed.notify_one());
         v.set_fetcher(Arc::new(keep::PeerContentFetcher {
             node: self.me.clone(),
             volume: name.clone(),

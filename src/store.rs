@@ -14,5 +14,6 @@ pub mod objects;
 pub mod pack;
 pub mod prune;
 pub mod repack;
+pub mod repair;
 pub mod repo;
 pub mod tail;

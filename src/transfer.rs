@@ -41,7 +41,7 @@ use crate::chunk::store::ChunkStore;
 use crate::peers::PeerNetwork;
 use crate::store::objects::ObjectStore;
 use crate::transfer::scheduler::chunk_set::{ChunkAvailability, ChunkSet};
-use crate::transfer::scheduler::{ChunkFailure, DownloadId};
+use crate::transfer::scheduler::{ChunkFailure, DownloadId, DownloadPace};
 
 /// Capacity of the driver's queue. Senders block when the queue is full.
 const QUEUE_CAPACITY: usize = 1024;
@@ -139,7 +139,9 @@ type TransferKey = (VolumeName, Oid);
 /// A message to the driver task.
 #[derive(Debug)]
 enum TransferMessage {
-    Keep(VolumeName, Vec<(Oid, Option<Oid>)>),
+    /// The flag is true for paced downloads.
+    Keep(VolumeName, Vec<(Oid, Option<Oid>)>, bool),
+    Pace(DownloadPace),
     Unkeep(VolumeName, Vec<Oid>),
     Fetch(RangeRequest),
     Loaded(TransferKey, Option<(Arc<DownloadEntry>, ChunkSet)>),
@@ -287,7 +289,20 @@ impl TransferService {
     /// whose local chunks serve as delta bases. Blocks while the driver's queue is full, so must
     /// not be called on a runtime thread.
     pub fn keep(&self, volume: &VolumeName, heads: Vec<(Oid, Option<Oid>)>) {
-        let m = TransferMessage::Keep(volume.clone(), heads);
+        self.send_blocking(TransferMessage::Keep(volume.clone(), heads, false));
+    }
+
+    /// Like [`Self::keep`], within the limits of [`Self::set_pace`].
+    pub fn keep_paced(&self, volume: &VolumeName, heads: Vec<(Oid, Option<Oid>)>) {
+        self.send_blocking(TransferMessage::Keep(volume.clone(), heads, true));
+    }
+
+    /// Sets the limits of paced downloads. Must not be called on a runtime thread.
+    pub fn set_pace(&self, pace: DownloadPace) {
+        self.send_blocking(TransferMessage::Pace(pace));
+    }
+
+    fn send_blocking(&self, m: TransferMessage) {
         if self.shared.to_driver.blocking_send(m).is_err() {
             tracing::debug!("download request dropped during shutdown");
         }

@@ -293,6 +293,19 @@ fn purge_examples_run() {
 }
 
 #[test]
+fn copies_examples_run() {
+    if !fuse() {
+        return;
+    }
+    let script = runnable_blocks(&read_page("copies.md")).concat();
+    let output = ExampleMachine::new("desktop").run(&script);
+    assert_contains_all(
+        &output,
+        &["copies 3, heal after 30 min", "volume media is stored on"],
+    );
+}
+
+#[test]
 fn token_examples_run() {
     if !fuse() {
         return;

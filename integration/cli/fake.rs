@@ -359,10 +359,20 @@ impl ControlApi for FakeNode {
                 because: "--keep pinned".to_owned(),
                 coming: Some("content is fetched when it is read".to_owned()),
                 nodes: vec![holder("a", 5_000_000, false), holder("b", 20_000_000, true)],
+                placement: None,
             }],
             more: 2,
             silent: vec!["c".to_owned()],
         })
+    }
+
+    async fn placement(
+        &self,
+        _: cellfs::control::wire::PlacementRequest,
+    ) -> CommandResult<serde_json::Value> {
+        Ok(serde_json::json!(
+            cellfs::control::wire::LayoutReport::default()
+        ))
     }
 
     async fn pin(&self, what: PinRequest) -> CommandResult<PinReport> {
@@ -452,6 +462,8 @@ impl ControlApi for FakeNode {
 
     async fn scrub(&self) -> CommandResult<Vec<VolumeScrubReport>> {
         Ok(vec![VolumeScrubReport {
+            damaged_packs: 0,
+            repaired_packs: 0,
             volume: "cell".to_owned(),
             bytes: 4_000_000_000,
             damaged: 2,

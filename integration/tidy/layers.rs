@@ -42,6 +42,7 @@ const LAYERS: &[ModuleLayer] = &[
     layer("merge", 3, &["base", "store::objects", "chunk", "record"]),
     layer("mirror", 3, &["base", "gateways::git"]),
     layer("journal", 3, &["base", "record"]),
+    layer("placement", 3, &["base"]),
     layer(
         "replicator",
         3,
@@ -85,6 +86,7 @@ const LAYERS: &[ModuleLayer] = &[
             "gateways",
             "transfer",
             "copies",
+            "placement",
             "retention",
             "settings",
             "events",

@@ -72,7 +72,7 @@ pub(super) enum CliCommand {
     Add(objects::AddArgs),
     /// Write the content with the given id to a file
     Get(objects::GetArgs),
-    /// Inspect content by id
+    /// Inspect, list or delete content by id
     #[command(subcommand)]
     Object(objects::ObjectCommand),
     /// Store the content of every file below a directory
@@ -93,6 +93,14 @@ pub(super) enum CliCommand {
     Drop(keep::PlacementArgs),
     /// List the nodes' tags, or set this node's tags
     Tags(keep::TagsArgs),
+    /// Show or set the number of copies of large files and objects
+    Replicas(super::layout::ReplicasArgs),
+    /// Show the nodes with their weights, zones and copies, or change a node
+    Layout(super::layout::LayoutArgs),
+    /// Move a node's copies to the other nodes
+    Drain(super::layout::DrainArgs),
+    /// Show the slot and the owners of a large file or an object
+    Slot(super::layout::SlotArgs),
     /// List the paths that .cellfsignore keeps on this node
     Ignore(super::ignore::IgnoreArgs),
     /// Show or set how long old versions of large files are kept
@@ -101,9 +109,9 @@ pub(super) enum CliCommand {
     Purge(super::purge::PurgeArgs),
     /// Delete expired versions of large files, and compact the node's repositories
     Gc(OutputArgs),
-    /// Verify stored large files and fetch damaged chunks from other nodes
+    /// Verify all stored content and repair damage from other nodes
     Scrub(OutputArgs),
-    /// List volumes, or change the branch that a folder shows
+    /// List or create volumes, or change the branch that a folder shows
     #[command(subcommand)]
     Volume(super::volumes::VolumeCommand),
     /// Keep a volume in step with a git repository on a server
@@ -247,8 +255,9 @@ pub(super) struct NodeArgs {
     #[arg(long, env = "CELLFS_READ_ONLY", value_name = "BOOL", num_args = 0..=1,
           require_equals = true, default_missing_value = "true")]
     read_only: Option<bool>,
-    /// Large files to keep locally; tagged means pinned files plus files for the node's tags. Other
-    /// files are fetched when read [default: all]
+    /// Large files to keep locally; share means all until `cellfs replicas` sets a number, and tagged
+    /// means pinned files plus files for the node's tags. Other files are fetched when read
+    /// [default: share]
     #[arg(
         long,
         value_name = "WHICH",
@@ -273,6 +282,38 @@ pub(super) struct NodeArgs {
         help_heading = "Large files"
     )]
     copies: Option<u32>,
+    /// Room or site of this node; copies go to distinct zones [default: none]
+    #[arg(
+        long,
+        value_name = "NAME",
+        env = "CELLFS_ZONE",
+        help_heading = "Large files"
+    )]
+    zone: Option<String>,
+    /// Size that this node's share is proportional to [default: the size of the disk]
+    #[arg(
+        long,
+        value_name = "SIZE",
+        env = "CELLFS_WEIGHT",
+        help_heading = "Large files"
+    )]
+    weight: Option<String>,
+    /// Take no new copies with less free space [default: 2 % of the disk, at most 1G]
+    #[arg(
+        long,
+        value_name = "SIZE",
+        env = "CELLFS_DISK_RESERVE",
+        help_heading = "Large files"
+    )]
+    disk_reserve: Option<String>,
+    /// Most bytes per second that this node fetches to move or heal copies [default: no limit]
+    #[arg(
+        long,
+        value_name = "SIZE",
+        env = "CELLFS_REBALANCE_RATE",
+        help_heading = "Large files"
+    )]
+    rebalance_rate: Option<String>,
     /// Run in the foreground
     #[arg(short, long)]
     pub(super) foreground: bool,
@@ -312,9 +353,11 @@ enum LogFormatArg {
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum KeepPolicyArg {
+    Share,
     All,
     Pinned,
     Tagged,
+    None,
 }
 
 impl NodeArgs {
@@ -360,12 +403,18 @@ impl NodeArgs {
             read_only: self.read_only,
             options: None,
             keep: self.keep.map(|k| match k {
+                KeepPolicyArg::Share => KeepPolicy::Share,
+                KeepPolicyArg::None => KeepPolicy::None,
                 KeepPolicyArg::All => KeepPolicy::All,
                 KeepPolicyArg::Pinned => KeepPolicy::Pinned,
                 KeepPolicyArg::Tagged => KeepPolicy::Tagged,
             }),
             cache_size: self.cache_size.clone(),
             copies: self.copies,
+            zone: self.zone.clone(),
+            weight: self.weight.clone(),
+            disk_reserve: self.disk_reserve.clone(),
+            rebalance_rate: self.rebalance_rate.clone(),
             log: self.log.clone(),
             log_format: self.log_format.map(|f| match f {
                 LogFormatArg::Text => LogFormat::Text,

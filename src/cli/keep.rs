@@ -70,6 +70,11 @@ pub(super) fn whereabouts(args: &PlacementArgs) -> CommandResult<()> {
         })
         .collect();
     out.table(&["FILE", "SIZE", "NODES"], &rows)?;
+    for file in &report.files {
+        if let Some(placement) = &file.placement {
+            out.line(sanitize(&format!("{}: {}", file.path, placement.summary)))?;
+        }
+    }
     print_notes(&mut out, &report)
 }
 
@@ -86,6 +91,9 @@ pub(super) fn why(args: &PlacementArgs) -> CommandResult<()> {
             "  it {kept} to be kept here: {}",
             sanitize(&f.because)
         ))?;
+        if let Some(placement) = &f.placement {
+            out.line(format_args!("  {}", sanitize(&placement.summary)))?;
+        }
         match &f.coming {
             None => out.line("  all of it is here")?,
             Some(how) => out.line(format_args!("  not all of it is here; {}", sanitize(how)))?,

@@ -57,6 +57,9 @@ pub(super) fn leave(state: &Path, mut force: bool) -> CommandResult<()> {
             ));
         }
     }
+    if !force && !is_last {
+        super::layout::drain_before_leaving(state)?;
+    }
     // A second connection, because the node closes one that stays idle during the question.
     stop_node(state, |client| client.leave(force))?;
     if is_last {

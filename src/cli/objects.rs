@@ -1,4 +1,4 @@
-//! `cellfs add`, `get` and `object stat`: content by id.
+//! `cellfs add`, `get` and `object`: content by id.
 //!
 //! The command reads and writes files with the invoking user's permissions, and streams the content
 //! through the control socket. Invariant: the output of `get` appears only when complete, verified
@@ -7,16 +7,21 @@
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::Path;
+use std::time::{Duration, Instant};
 
-use super::args::objects::{AddArgs, GetArgs, StatArgs};
+use super::args::objects::{AddArgs, GetArgs, ListArgs, ObjectWaitArgs, RemoveArgs, StatArgs};
 use super::atomic_file::AtomicOutputFile;
-use super::output::CommandOutput;
+use super::membership::print_note;
+use super::output::{CommandOutput, sanitize, time};
 use super::paths::quoted;
 use crate::base::cid::Cid;
+use crate::base::consistency::ConsistencyDemand;
 use crate::base::sha256::Sha256Hasher;
 use crate::control::client::ControlClient;
 use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
-use crate::control::wire::{AddRequest, ObjectQuery};
+use crate::control::wire::{
+    AddRequest, ObjectChange, ObjectPage, ObjectQuery, PlacementRequest, ReplicaReport,
+};
 
 /// The file name meaning standard input or output.
 const STANDARD: &str = "-";
@@ -43,13 +48,121 @@ pub(super) fn open(path: &Path) -> CommandResult<File> {
 pub(super) fn add(args: &AddArgs) -> CommandResult<()> {
     let volume = args.volume.name()?;
     let mut client = ControlClient::connect(&args.state.dir())?;
-    let what = AddRequest { volume };
+    let what = AddRequest {
+        volume: volume.clone(),
+    };
     let added = if args.file.as_os_str() == STANDARD {
         client.add(what, &mut io::stdin().lock())?
     } else {
         client.add(what, &mut open(&args.file)?)?
     };
-    CommandOutput::new().line(added.id)
+    CommandOutput::new().line(added.id)?;
+    if args.wait.on.is_none() {
+        return Ok(());
+    }
+    let object = ObjectQuery {
+        volume,
+        id: added.id,
+    };
+    require_level(&change_object(
+        &mut client,
+        &object,
+        ObjectChange::Spread,
+        &args.wait,
+    )?)
+}
+
+/// Makes a change and waits for its level, with a line of progress every few seconds.
+fn change_object(
+    client: &mut ControlClient,
+    object: &ObjectQuery,
+    mut change: ObjectChange,
+    wait: &ObjectWaitArgs,
+) -> CommandResult<ReplicaReport> {
+    const ROUND: Duration = Duration::from_secs(5);
+    let deadline = Instant::now() + wait.timeout;
+    loop {
+        let demand = ConsistencyDemand {
+            level: wait.on.unwrap_or_default(),
+            timeout: deadline
+                .saturating_duration_since(Instant::now())
+                .min(ROUND),
+        };
+        let object = object.clone();
+        let report: ReplicaReport = client.placement(PlacementRequest::ChangeObject {
+            object,
+            change,
+            demand,
+        })?;
+        if report.reached || report.lacking.is_empty() || Instant::now() >= deadline {
+            return Ok(report);
+        }
+        print_note(&super::replicas::describe_progress(Some(&report)));
+        change = ObjectChange::Await;
+    }
+}
+
+fn require_level(report: &ReplicaReport) -> CommandResult<()> {
+    if report.reached {
+        return Ok(());
+    }
+    let what = format!(
+        "{}: {}",
+        report.describe_shortfall(),
+        report.describe_lacking()
+    );
+    Err(CommandError::failed(sanitize(&what))
+        .hint("use a smaller --on or a longer --timeout; cellfs layout shows the nodes"))
+}
+
+pub(super) fn remove(args: &RemoveArgs) -> CommandResult<()> {
+    let object = ObjectQuery {
+        volume: args.volume.name()?,
+        id: args.id,
+    };
+    let mut client = ControlClient::connect(&args.show.state.dir())?;
+    let report = change_object(&mut client, &object, ObjectChange::Delete, &args.wait)?;
+    match args.show.json {
+        true => CommandOutput::new().json(None, &report)?,
+        false => CommandOutput::new().line(format_args!("deleted {}", args.id))?,
+    }
+    require_level(&report)
+}
+
+pub(super) fn list(args: &ListArgs) -> CommandResult<()> {
+    let mut client = ControlClient::connect(&args.show.state.dir())?;
+    let (mut out, mut all, mut after) = (CommandOutput::new(), ObjectPage::default(), None);
+    loop {
+        let volume = args.volume.name()?;
+        let page: ObjectPage = client.placement(PlacementRequest::ListObjects { volume, after })?;
+        after = page.objects.last().map(|object| object.id);
+        all.silent.extend(page.silent);
+        if args.show.json {
+            all.objects.extend(page.objects);
+        } else {
+            for object in page.objects {
+                out.line(format_args!(
+                    "{}\t{}\t{}",
+                    object.id,
+                    object.length,
+                    time(object.time)
+                ))?;
+            }
+        }
+        if !page.more {
+            break;
+        }
+    }
+    if args.show.json {
+        return out.json(None, &all);
+    }
+    if !all.silent.is_empty() {
+        print_note(&format!(
+            "the latest changes of these nodes may be missing: {}",
+            all.silent.join(", ")
+        ));
+    }
+    Ok(())
 }
 
 /// A writer that hashes and counts the written bytes.

@@ -57,7 +57,7 @@ pub(super) fn sync(args: &SyncArgs) -> CommandResult<()> {
     Err(CommandError::failed(sanitize(&what)).hint(hint))
 }
 
-fn describe_progress(progress: Option<&ReplicaReport>) -> String {
+pub(super) fn describe_progress(progress: Option<&ReplicaReport>) -> String {
     match progress {
         None => "committing the writes".to_owned(),
         Some(it) => format!(
@@ -95,5 +95,9 @@ pub(super) fn locate(args: &PlacementArgs) -> CommandResult<()> {
         ]
     };
     let rows: Vec<_> = report.nodes.iter().map(row).collect();
-    out.table(&["NODE", "NAME", "ROLE", "CONTENT", "VERSION"], &rows)
+    out.table(&["NODE", "NAME", "ROLE", "CONTENT", "VERSION"], &rows)?;
+    report
+        .placement
+        .iter()
+        .try_for_each(|it| out.line(sanitize(&it.summary)))
 }

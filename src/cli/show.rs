@@ -42,6 +42,12 @@ pub(super) fn status(state: &Path, json: bool) -> CommandResult<()> {
             "local    volume {name}: {count} {paths} on this node; see cellfs ignore"
         ))?;
     }
+    for note in status.copies.iter().flat_map(|it| &it.notes) {
+        out.line(format_args!("copies   {}", sanitize(note)))?;
+    }
+    for repair in &status.repairs {
+        out.line(format_args!("scrub    {}", sanitize(repair)))?;
+    }
     for warning in &status.warnings {
         out.line(format_args!("warning  {}", sanitize(warning)))?;
     }
@@ -271,6 +277,7 @@ pub(super) fn scrub(state: &Path, json: bool) -> CommandResult<()> {
         .iter()
         .map(|s| {
             let damaged = match s.damaged {
+                0 if s.damaged_packs > 0 => "packs".to_owned(),
                 0 => "nothing".to_owned(),
                 1 => "1 chunk, which is fetched again".to_owned(),
                 n => format!("{n} chunks, which are fetched again"),
@@ -284,7 +291,14 @@ pub(super) fn scrub(state: &Path, json: bool) -> CommandResult<()> {
             ]
         })
         .collect();
-    out.table(&["VOLUME", "MB", "SECONDS", "DAMAGED"], &rows)
+    out.table(&["VOLUME", "MB", "SECONDS", "DAMAGED"], &rows)?;
+    for report in done.iter().filter(|it| it.damaged_packs > 0) {
+        out.line(format_args!(
+            "volume {}: damaged packs of small files and history: {} found, {} repaired",
+            report.volume, report.damaged_packs, report.repaired_packs
+        ))?;
+    }
+    Ok(())
 }
 
 pub(super) fn restart(state: &Path, json: bool) -> CommandResult<()> {

@@ -7,7 +7,7 @@ use super::{ConfigError, ConfigLayer, OneOrMany, suggest};
 use crate::base::{pasted, text_file};
 
 /// The allowed keys: the long flags available in a file.
-pub const KEYS: [&str; 18] = [
+pub const KEYS: [&str; 22] = [
     "join",
     "join-timeout",
     "token",
@@ -24,6 +24,10 @@ pub const KEYS: [&str; 18] = [
     "keep",
     "cache-size",
     "copies",
+    "zone",
+    "weight",
+    "disk-reserve",
+    "rebalance-rate",
     "log",
     "log-format",
 ];
@@ -87,7 +91,10 @@ fn normalize_value(key: &str, value: &mut toml::Value) -> Result<(), String> {
         ));
     }
     match (key, &*value) {
-        ("cache-size" | "join-timeout", toml::Value::Integer(n)) => *value = n.to_string().into(),
+        (
+            "cache-size" | "join-timeout" | "zone" | "weight" | "disk-reserve" | "rebalance-rate",
+            toml::Value::Integer(n),
+        ) => *value = n.to_string().into(),
         ("keep" | "log-format", toml::Value::String(word)) => {
             *value = word.trim().to_lowercase().into();
         }

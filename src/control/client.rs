@@ -328,6 +328,19 @@ impl ControlClient {
         self.call(ControlRequest::Tags(what))
     }
 
+    /// Sends a request about copies, without a timeout: a report visits every large file.
+    ///
+    /// # Errors
+    /// See [`Self::call`].
+    pub fn placement<T: DeserializeOwned>(
+        &mut self,
+        request: super::wire::PlacementRequest,
+    ) -> CommandResult<T> {
+        let unlimited = self.stream.get_mut().set_read_timeout(None);
+        unlimited.map_err(|e| self.no_response_error(&e))?;
+        self.call(ControlRequest::Placement(request))
+    }
+
     /// Compacts the volumes' repositories, without a timeout.
     ///
     /// # Errors

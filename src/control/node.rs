@@ -1,5 +1,6 @@
 //! The control API, implemented by the daemon and called by the control server.
 
+use super::wire::PlacementRequest;
 use std::path::PathBuf;
 
 use async_trait::async_trait;
@@ -87,6 +88,8 @@ pub trait ControlApi: Send + Sync + 'static {
     async fn events(&self, query: EventQuery) -> CommandResult<EventPage>;
     /// Serves `cellfs kv`, `send` and `receive`.
     async fn gossip(&self, request: GossipRequest) -> CommandResult<serde_json::Value>;
+    /// Serves `cellfs replicas`, `layout`, `drain`, `slot`, `object list|rm` and `volume create`.
+    async fn placement(&self, request: PlacementRequest) -> CommandResult<serde_json::Value>;
     /// Judges the node's health.
     async fn health(&self) -> CommandResult<HealthReport>;
     /// Adds or replaces a mirror.

@@ -232,6 +232,7 @@ async fn dispatch(
         ControlRequest::Tags(params) => to_json(node.tags(params).await?),
         ControlRequest::Events(query) => to_json(node.events(query).await?),
         ControlRequest::Gossip(request) => node.gossip(request).await,
+        ControlRequest::Placement(request) => node.placement(request).await,
         ControlRequest::Health => to_json(node.health().await?),
         ControlRequest::AddMirror(request) => to_json(node.add_mirror(request).await?),
         ControlRequest::RemoveMirror { mirror } => to_json(node.remove_mirror(mirror).await?),

@@ -19,6 +19,7 @@ mod history;
 mod ignore;
 mod mirrors;
 mod objects;
+mod placement;
 mod purge;
 mod replicas;
 mod retention;
@@ -46,6 +47,11 @@ pub use history::{
 pub use ignore::{IgnoreReport, IgnoreRequest, IgnoreSuggestion};
 pub use mirrors::{AddMirrorRequest, MirrorChange, MirrorStatus, SecretText};
 pub use objects::{AddRequest, AddResponse, ObjectQuery, ObjectStat};
+pub use placement::{
+    CatalogObject, CopiesStatus, FileTotal, LayoutChange, LayoutEntry, LayoutPlan, LayoutReport,
+    ObjectChange, ObjectPage, PlacementRequest, PlannedNode, SlotOwner, SlotReport,
+    VolumeHostsReport,
+};
 pub use purge::{ListedPurge, PurgeNodeState, PurgeReport, PurgeRequest, PurgeVersionReport};
 pub use replicas::{
     LackingNode, LocateReport, LocatedVersion, ReplicaReport, SyncRequest, SyncUpdate,
@@ -159,6 +165,8 @@ pub enum ControlRequest {
     Pin(PinRequest),
     /// Returns the [`MemberTags`] per member.
     Tags(TagsRequest),
+    /// Concerns the number or the place of copies. The request names its answer.
+    Placement(PlacementRequest),
     /// Waits for events. Returns an [`EventPage`].
     Events(EventQuery),
     /// Uses the gossiped entries or the broadcasts. The request names its answer.
@@ -301,6 +309,12 @@ pub struct NodeStatus {
     /// Large-file downloads. Absent before the first download since the start.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub transfer: Option<TransferStatus>,
+    /// The state of the content with a number of copies. Absent until a number is set.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub copies: Option<CopiesStatus>,
+    /// The damage that the node has found and repaired since its start, in sentences.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub repairs: Vec<String>,
 }
 
 /// The progress of large-file downloads.

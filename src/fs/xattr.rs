@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use super::acl::{self, PosixAcl};
 use super::{Field, FsResult, VolumeFs};
 use crate::base::clock;
+use crate::base::copy_number::{COPIES_XATTR, CopyNumber};
 use crate::journal::JournalPatch;
 use crate::record::change::RecordChange;
 use crate::record::model::{FileKind, XattrName};
@@ -91,6 +92,10 @@ impl VolumeFs {
         how: SetXattrMode,
     ) -> FsResult<()> {
         self.check_xattrs_writable(ino)?;
+        if name == COPIES_XATTR {
+            let number = String::from_utf8_lossy(value).parse::<CopyNumber>();
+            number.map_err(VolumeError::Invalid)?;
+        }
         let acl = match acl::is_acl(name) {
             true => Some(acl_to_set(name, value)?),
             false => None,

@@ -139,7 +139,10 @@ impl ContentStore for GatewayBackend {
                     .await?
             }
             None => {
-                (node.with_enough_members(level, deadline, |peer| node.copy_catalog(peer))).await
+                (node.with_enough_members(node.current_members(), (level, deadline), |peer| {
+                    node.copy_catalog(peer)
+                }))
+                .await
             }
         })
     }

@@ -29,6 +29,7 @@ use crate::base::id::{NodeId, Oid, VolumeName};
 use crate::base::sync::lock;
 use crate::base::{durable, format};
 use crate::chunk::manifest::{ManifestCursor, ManifestNodeKind};
+use crate::control::failure::CommandError;
 use crate::copies::wire::{self, CopyRequest, CopyRequestKind, CopyStatus};
 use crate::copies::{CopyInput, CopyOutput, DropRefusal, PromiseMachine};
 use crate::peers::{PeerNetwork, RecvStream, SendStream};
@@ -53,6 +54,13 @@ type StoredPromises = BTreeMap<CopyKey, BTreeMap<NodeId, u64>>;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub(super) struct DropCopyError(pub(super) String);
+
+/// The promises that a drop needs, and the members to ask for them.
+#[derive(Debug)]
+pub(super) struct DropTerms {
+    pub(super) promises: u32,
+    pub(super) peers: Vec<NodeId>,
+}
 
 /// Tasks waiting for an output of the state machine.
 #[derive(Debug, Default)]
@@ -450,11 +458,29 @@ impl NodeInner {
     }
 
     /// Asks members to retain a file, and marks the local copy as cached once enough members have
-    /// promised.
-    pub(super) async fn drop_copy(&self, v: &Arc<Volume>, head: Oid) -> Result<(), DropCopyError> {
+    /// promised. Never settles for fewer promises than `--copies` and the file's current number of
+    /// copies ask for. Without `terms`, all connected members are asked.
+    pub(super) async fn drop_copy(
+        &self,
+        v: &Arc<Volume>,
+        head: Oid,
+        terms: Option<DropTerms>,
+    ) -> Result<(), DropCopyError> {
         let stays = |why: &str| DropCopyError(why.to_owned());
         let peers = self.peers().ok_or_else(|| stays("the node is starting"))?;
-        let peers: Vec<NodeId> = peers.connected().into_iter().map(|(n, _)| n).collect();
+        let DropTerms { promises, peers } = terms.unwrap_or_else(|| DropTerms {
+            promises: self.options.copies,
+            peers: peers.connected().into_iter().map(|(n, _)| n).collect(),
+        });
+        let volume = v.clone();
+        let item = self.blocking(move |n| {
+            let item = n
+                .scan_now(&volume)
+                .and_then(|()| n.item_by_head(&volume, &head));
+            item.map_err(CommandError::failed)
+        });
+        let item = item.await.map_err(|error| stays(&error.what))?;
+        let wanted = promises.max(item.and_then(|it| it.copies).map_or(0, u32::from));
         let mut random = [0; 8];
         getrandom::fill(&mut random).map_err(|_| stays("cannot get random bytes"))?;
         let attempt = u64::from_le_bytes(random);
@@ -464,7 +490,7 @@ impl NodeInner {
         self.handle_copy_input(CopyInput::StartDrop {
             file: (v.name().clone(), head),
             attempt,
-            wanted: self.options.copies,
+            wanted,
             peers,
             until,
         })

@@ -53,7 +53,7 @@ impl NodeInner {
             volume: volume.clone(),
             path: grant.path.as_bytes().to_vec(),
         };
-        let members = self.current_members().iter().map(|it| it.node).collect();
+        let members = self.hosts_of(volume).iter().map(|it| it.node).collect();
         for owner in rank_owners(volume, key, members) {
             if owner == self.id() && self.check_takes_writes().is_ok() {
                 break;

@@ -18,6 +18,7 @@ use crate::control::byte_stream::ByteStream;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::node::{ControlApi, SyncObserver};
 use crate::control::readiness::ReadyInfo;
+use crate::control::wire::PlacementRequest;
 use crate::control::wire::{
     AddMirrorRequest, AddRequest, AddResponse, AttachRequest, ChangeReport, ConflictCheckout,
     ConflictPage, ConflictsRequest, DefaultBranchRequest, DiffExport, DiffRequest, EventPage,
@@ -262,6 +263,8 @@ impl NodeInner {
                 .collect(),
             volumes,
             transfer: self.transfer_status(),
+            copies: self.copies_status(),
+            repairs: self.describe_repairs(),
         }
     }
 
@@ -327,6 +330,12 @@ impl NodeInner {
             return Err(CommandError::failed(why));
         }
         self.volume(&name).ok_or_else(|| {
+            if !self.hosts_volume(self.id(), &name) {
+                return CommandError::failed(format!(
+                    "volume {name} is not on this node; `cellfs volume list` names the nodes that store it"
+                ))
+                .hint(format!("mount it first: cellfs mount DIR --volume {name}"));
+            }
             CommandError::failed(format!("there is no volume {name} here")).hint("cellfs status")
         })
     }
@@ -550,6 +559,10 @@ impl ControlApi for NodeHandlers {
 
     async fn gossip(&self, request: GossipRequest) -> CommandResult<serde_json::Value> {
         self.0.answer_gossip(request).await
+    }
+
+    async fn placement(&self, request: PlacementRequest) -> CommandResult<serde_json::Value> {
+        self.0.answer_placement(request).await
     }
 
     async fn health(&self) -> CommandResult<HealthReport> {

@@ -85,6 +85,14 @@ impl NodeInner {
         let failing = failures.into_iter();
         let mut reasons: Vec<_> = failing.map(|why| reason(Red, "writes-fail", why)).collect();
         reasons.extend(self.member_reasons());
+        let damaged = self.describe_damaged_packs().into_iter();
+        reasons.extend(damaged.map(|why| reason(Yellow, "pack-damaged", why)));
+        if let count @ 1.. = self.placement.count_overdue() {
+            let message = format!(
+                "large files and objects with fewer copies than their number: {count}; see: cellfs layout"
+            );
+            reasons.push(reason(Yellow, "copy-missing", message));
+        }
         for mirror in self.mirror_statuses() {
             if let Some(why) = mirror.message.filter(|_| mirror.state == "failing") {
                 let message = format!("mirror {}: {why}", mirror.url);

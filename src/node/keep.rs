@@ -8,6 +8,7 @@
 //! single task, running scans on blocking threads.
 
 pub(super) mod eviction;
+pub(super) mod pack_scrub;
 pub(super) mod rules;
 pub(super) mod scrub;
 pub(super) mod state;
@@ -58,6 +59,7 @@ impl TransferStorage for NodeVolumes {
         }
         if let Some(node) = self.0.upgrade() {
             node.arrivals.notify_waiters();
+            node.placement.request_pass();
         }
     }
 
@@ -120,6 +122,11 @@ impl ScanQueue {
         self.requested.notify_one();
     }
 
+    /// Keeps scans from running while the guard lives.
+    pub(super) fn exclude_scans(&self) -> MutexGuard<'_, ()> {
+        lock(&self.scan_lock)
+    }
+
     fn next(&self) -> Option<VolumeName> {
         let mut all = lock(&self.volumes);
         all.pop_first()
@@ -162,9 +169,22 @@ impl NodeInner {
         self.scan_locked(v, &lock(&self.scans.scan_lock))
     }
 
+    /// Like [`Self::scan_now`]. With `needs_items`, describes the files even if none has a number.
+    pub(super) fn scan_with_items(&self, v: &Arc<Volume>, needs_items: bool) -> VolumeResult<()> {
+        let guard = self.scans.exclude_scans();
+        if self.update_keep_basis(v, needs_items)? {
+            v.reset_large_file_changes();
+        }
+        self.scan_locked(v, &guard)
+    }
+
     /// Scans a volume under the scan lock, so a second caller finds the downloads already started.
     fn scan_locked(&self, v: &Arc<Volume>, _guard: &MutexGuard<'_, ()>) -> VolumeResult<()> {
-        let found = v.take_large_file_changes()?;
+        let mut found = v.take_large_file_changes()?;
+        if self.update_keep_basis(v, found.mentions_copies)? {
+            v.reset_large_file_changes();
+            found = v.take_large_file_changes()?;
+        }
         let done = self.apply_retention(v, &found);
         if done.is_err() {
             // The changes are consumed, so the next scan must visit every file.

@@ -85,6 +85,7 @@ async fn wait_until_replicated(node: &Arc<NodeInner>) -> CommandResult<()> {
             .hint("`cellfs leave --force` confirms; `cellfs umount --all` only stops the node"));
     }
     require_writing_successor(node, p).await?;
+    hand_over_copies(node).await?;
     let began = Instant::now();
     let mut kept = BTreeSet::new();
     loop {
@@ -115,6 +116,34 @@ async fn wait_until_replicated(node: &Arc<NodeInner>) -> CommandResult<()> {
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Drains the node until it retains no content with a number of copies. Each of its copies has then
+/// gone through the promise protocol, so nodes that leave together cannot rely on each other.
+async fn hand_over_copies(node: &NodeInner) -> CommandResult<()> {
+    if node.is_read_only {
+        return Ok(());
+    }
+    let (began, mut is_draining) = (Instant::now(), false);
+    loop {
+        let count = node.blocking(|n| {
+            flush(n)?;
+            n.count_placed_copies().map_err(CommandError::failed)
+        });
+        let count = count.await?;
+        if count == 0 {
+            break;
+        }
+        if !std::mem::replace(&mut is_draining, true) {
+            node.drain_self().await?;
+        }
+        if began.elapsed() > REPLICATION_TIMEOUT {
+            return Err(CommandError::failed(format!("this node is draining; copies that the cell still needs from it: {count}"))
+                .hint("try again later; `cellfs layout` shows the progress; `cellfs leave --force` leaves anyway"));
+        }
+        tokio::time::sleep(POLL_INTERVAL * 10).await;
+    }
+    Ok(())
 }
 
 /// Fails unless a member that may write remains, and has the settings that this node changed.

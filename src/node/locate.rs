@@ -16,6 +16,7 @@ use crate::base::cid::Cid;
 use crate::base::id::{NodeId, Oid};
 use crate::base::path::VolumePath;
 use crate::base::sync::lock;
+use crate::config::KeepPolicy;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::wire::{
     DeferredDrop, FileHolder, FilePlacement, MemberTags, PathRequest, PinReport, PinRequest,
@@ -88,10 +89,12 @@ impl NodeInner {
                 ..PlacementReport::default()
             });
         }
+        self.refresh_claims().await;
         let volume = v.clone();
         let (files, more) = self
             .blocking(move |n| {
                 let mut files = files_at(&volume, &what.path)?;
+                n.scan_now(&volume).map_err(CommandError::failed)?;
                 let more = files.len().saturating_sub(FILES_MAX) as u64;
                 files.truncate(FILES_MAX);
                 let status = files.iter().map(|p| n.local_placement(&volume, p));
@@ -150,6 +153,25 @@ impl NodeInner {
         let view = v.view();
         let judged = self.evaluate_retention(v, &p.path, &mut ViewPathResolver::new(v, &view));
         let (kept, reason) = judged.map_err(CommandError::failed)?;
+        let item = self.item_by_head(v, &head).map_err(CommandError::failed)?;
+        let basis = self.keep_basis(v.name());
+        let (kept, because) = match (self.owns_item(v, item.as_ref()), reason) {
+            (Some(false), _) if basis.is_draining => (false, "this node is draining".to_owned()),
+            (Some(true), RetentionReason::Keep(KeepPolicy::Share)) => {
+                (true, "the layout makes this node an owner".to_owned())
+            }
+            (Some(false), RetentionReason::Keep(KeepPolicy::Share)) => {
+                (false, "the layout gives it to other nodes".to_owned())
+            }
+            (_, RetentionReason::Keep(_)) if !self.hosts_volume(self.id(), v.name()) => {
+                (false, "this node does not host the volume".to_owned())
+            }
+            (None, RetentionReason::Keep(KeepPolicy::Share)) => (
+                true,
+                "--keep all, which share means without a number of copies".to_owned(),
+            ),
+            (owns, reason) => (owns.unwrap_or(kept), reason.describe()),
+        };
         let status = self.local_copy_status(&(v.name().clone(), head));
         let status =
             status.ok_or_else(|| CommandError::failed("cannot read the file's manifest"))?;
@@ -164,7 +186,8 @@ impl NodeInner {
             id: Cid::File(list.sha256.0),
             length: list.len,
             kept,
-            because: reason.describe(),
+            because,
+            placement: self.placement_of(v, &head)?,
             coming: (status.stored < status.len).then(|| self.describe_download(v, &head, kept)),
             nodes: Vec::from([ours].map(|h| (h.bytes > 0).then_some(h)))
                 .into_iter()
@@ -198,6 +221,10 @@ impl NodeInner {
     /// See [`crate::control::node::ControlApi::pin`].
     pub(super) async fn pin(&self, what: PinRequest) -> CommandResult<PinReport> {
         let v = self.require_volume(what.volume)?;
+        if what.kept == Some(true) && self.options.keep == KeepPolicy::None {
+            return Err(CommandError::failed("this node runs with --keep none")
+                .hint("start it with --keep pinned to pin files"));
+        }
         let (volume, path, kept) = (v.clone(), what.path.clone(), what.kept);
         let files = self
             .blocking(move |n| {
@@ -302,7 +329,7 @@ impl NodeInner {
                     name: m.name,
                     us,
                     keeps: match us {
-                        true => self.options.keep.to_string(),
+                        true => self.shown_keep_policy().to_string(),
                         false => keeps,
                     },
                     tags: tags::parse(&status),
@@ -317,7 +344,8 @@ impl NodeInner {
     pub(super) fn publish_tags(&self) -> CommandResult<()> {
         let peers = self.require_peers()?;
         peers.set_state(tags::KEY, &self.tags.to_gossip())?;
-        peers.set_state(tags::KEY_KEEPS, &self.options.keep.to_string())?;
+        self.gossip_own_facts()?;
+        peers.set_state(tags::KEY_KEEPS, &self.shown_keep_policy().to_string())?;
         self.events.mark_members();
         Ok(())
     }

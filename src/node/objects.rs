@@ -11,6 +11,7 @@
 //! threads.
 
 pub(super) mod catalog;
+mod commands;
 mod find;
 pub(super) mod spread;
 
@@ -261,6 +262,16 @@ impl NodeInner {
         learned.map_err(|why| not_found_error(&id, volume, &why))
     }
 
+    /// Gets a git object from any connected member, and checks it against its id.
+    pub(super) async fn fetch_git_object(
+        &self,
+        volume: &Volume,
+        id: Oid,
+    ) -> Result<objects::GitObject, String> {
+        let take = move |response| find::receive_object(&id, response);
+        self.ask_members(volume, Cid::Git(id), take).await
+    }
+
     /// Returns a git object, and whether the object is stored locally.
     pub(super) async fn find_git_object(
         &self,
@@ -272,8 +283,7 @@ impl NodeInner {
         if let Some(o) = here.await? {
             return Ok((o, true));
         }
-        let take = move |response| find::receive_object(&id, response);
-        let fetched = self.ask_members(volume, Cid::Git(id), take).await;
+        let fetched = self.fetch_git_object(volume, id).await;
         let object = fetched.map_err(|why| not_found_error(&Cid::Git(id), volume, &why))?;
         Ok((object, false))
     }

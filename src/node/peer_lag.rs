@@ -24,6 +24,9 @@ impl NodeInner {
             // Most peers report the same heads.
             let mut by_report = HashMap::new();
             lags.retain(|node, total| {
+                if !self.hosts_volume(*node, volume.name()) {
+                    return true;
+                }
                 let report = states
                     .get(node)
                     .and_then(|s| s.get(&key))

@@ -209,11 +209,16 @@ impl ReplicationDriver<'_> {
                     .map(|h| self.sign_announcement(name.clone(), h))
                     .collect();
                 announcements.extend(kept);
+                let is_restricted = self.node.volume_hosts(&name).is_some();
                 let shown = frontier(name, &view);
                 self.dispatch(ReplicationEvent::Opened {
                     shown,
                     announcements,
                 });
+                if is_restricted {
+                    // A guest has ignored the volume's heads so far.
+                    self.sweep();
+                }
             }
             ReplicatorMessage::Fetched {
                 volume,
@@ -270,6 +275,7 @@ impl ReplicationDriver<'_> {
     fn handle_peer_event(&mut self, e: peers::PeerEvent) {
         self.node.settings.handle_peer_event(&e);
         self.node.object_sync.observe(&e);
+        self.node.placement.observe(&e);
         self.node.note_presence_event(&e);
         self.node.events.note_peer_event(&e);
         match e {
@@ -281,7 +287,9 @@ impl ReplicationDriver<'_> {
             peers::PeerEvent::Announce { author, payload } => {
                 if let Some(CommitBroadcast { head, pack }) = decode(&payload) {
                     let from = author;
-                    self.dispatch(ReplicationEvent::Announced { from, head, pack });
+                    if self.node.follows_volume(&head.volume, from) {
+                        self.dispatch(ReplicationEvent::Announced { from, head, pack });
+                    }
                 } else {
                     self.node.receive_preview(author, &payload);
                     self.node.receive_flooded_message(author, &payload);
@@ -318,7 +326,8 @@ impl ReplicationDriver<'_> {
         if !key.starts_with(GOSSIP_KEY) || node == self.node.id() {
             return;
         }
-        let (from, heads) = (node, decode_gossiped_heads(value));
+        let (from, mut heads) = (node, decode_gossiped_heads(value));
+        heads.retain(|head| self.node.follows_volume(&head.volume, from));
         self.dispatch(ReplicationEvent::Gossiped { from, heads });
     }
 

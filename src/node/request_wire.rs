@@ -16,6 +16,7 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 use super::forward::KIND_FORWARD;
 use super::messages::KIND_MESSAGE;
 use super::objects::KIND_FIND;
+use super::placement::exchange::KIND_CLAIMS;
 use super::read_only::KIND_PUBLISH;
 use super::replicas::wire::KIND_REPLICAS;
 use super::retention::consent::KIND_CONSENT;
@@ -55,6 +56,8 @@ pub(super) enum PeerRequestKind {
     Consent,
     /// The progress of purges, or consent to a cut of the history.
     Inquiry,
+    /// The copies that a member holds.
+    Claims,
 }
 
 impl PeerRequestKind {
@@ -72,6 +75,7 @@ impl PeerRequestKind {
             KIND_FORWARD => Some(Self::Forward),
             KIND_CONSENT => Some(Self::Consent),
             KIND_INQUIRY => Some(Self::Inquiry),
+            KIND_CLAIMS => Some(Self::Claims),
             KIND_MESSAGE => Some(Self::Message),
             _ => None,
         }

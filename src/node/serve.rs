@@ -71,7 +71,10 @@ async fn route_request(
             retention::consent::serve(node, len, request, reply).await?;
         }
         Some(PeerRequestKind::Inquiry) => {
-            retention::inquiry::serve(node, len, request, reply).await?
+            retention::inquiry::serve(node, len, request, reply).await?;
+        }
+        Some(PeerRequestKind::Claims) => {
+            super::placement::exchange::serve(node, len, request, reply).await?;
         }
         Some(PeerRequestKind::Message) => messages::serve(&node, peer, len, request, reply).await?,
         Some(PeerRequestKind::ContentById) => {

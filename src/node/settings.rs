@@ -30,7 +30,7 @@ use crate::settings::{CellSettings, SettingEntry, SettingId, TOTAL_BYTES_MAX};
 /// The kind byte of an offer of settings.
 pub(super) const KIND_SETTINGS: u8 = 7;
 /// The gossip key of the digest. Releases without settings lack the key.
-const GOSSIP_KEY: &str = "settings";
+pub(super) const GOSSIP_KEY: &str = "settings";
 /// A change waits this long for the connected members.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time limit of an exchange, which can carry the whole map.

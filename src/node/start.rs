@@ -162,6 +162,9 @@ fn build_node(
         tags,
         eviction_needed: tokio::sync::Notify::new(),
         copies,
+        placement: super::placement::PlacementService::new(),
+        pack_scrubber: Default::default(),
+        announced_volumes: Default::default(),
         arrivals: tokio::sync::Notify::new(),
         objects,
         object_sync: spread::CatalogSync::default(),
@@ -228,6 +231,7 @@ impl NodeTasks {
         tokio::spawn(keep::run(node.clone()));
         tokio::spawn(keep::eviction::run(node.clone()));
         tokio::spawn(keep::scrub::run(node.clone()));
+        tokio::spawn(keep::pack_scrub::run(node.clone()));
         tokio::spawn(copies::run(node.clone()));
         tokio::spawn(settings::run(node.clone(), peers.clone()));
         peers.set_state(super::member_state::VERSION_KEY, env!("CARGO_PKG_VERSION"))?;
@@ -295,6 +299,7 @@ async fn start_services(
     let api = Arc::new(ApiGateway::new(lfs, host));
     node.api.get_or_init(|| Arc::downgrade(&api));
     tokio::spawn(spread::run(node.clone()));
+    tokio::spawn(super::placement::run(node.clone()));
     tokio::spawn(retention::run(node.clone()));
     tokio::spawn(retention::presence::run(node.clone()));
     tokio::spawn(retention::history::run(node.clone()));

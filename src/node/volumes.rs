@@ -55,6 +55,17 @@ impl NodeInner {
                     ..VolumeSummary::default()
                 }),
         );
+        for name in self.restricted_volumes() {
+            let nodes = self.host_names(&name);
+            match all.iter_mut().find(|it| it.name == name.as_str()) {
+                Some(summary) => summary.nodes = nodes,
+                None => all.push(VolumeSummary {
+                    name: name.to_string(),
+                    nodes,
+                    ..VolumeSummary::default()
+                }),
+            }
+        }
         all.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(all)
     }
@@ -99,6 +110,7 @@ fn summarize(volume: &Volume) -> VolumeSummary {
             .map(|table| table.default.replacen(BRANCHES, "", 1)),
         view: view.commit.map(|id| id.to_string()),
         error: table.err().map(|error| error.to_string()),
+        nodes: None,
     }
 }
 

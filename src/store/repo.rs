@@ -61,6 +61,7 @@ pub struct BareRepo {
     gaps: gaps::RepoGaps,
     leases: Arc<leases::LeaseTable>,
     removals: AtomicU64,
+    pub(super) damage: super::repair::DamageAlarm,
 }
 
 /// Idle gix handles created since the last scan of the pack directory.
@@ -148,6 +149,7 @@ impl BareRepo {
             gaps: gaps::RepoGaps::load(path)?,
             leases: Arc::default(),
             removals: AtomicU64::new(0),
+            damage: Default::default(),
         };
         // Load every pack before the first lookup. With concurrent lazy loading, a thread can miss
         // a pack being loaded by a second thread.
@@ -438,8 +440,8 @@ fn write_once(path: &Path, bytes: &[u8]) -> io::Result<()> {
     durable::replace(path, bytes, 0o666)
 }
 
-impl ObjectStore for BareRepo {
-    fn find(&self, id: &Oid) -> Result<Option<GitObject>, ObjectError> {
+impl BareRepo {
+    fn read_object(&self, id: &Oid) -> Result<Option<GitObject>, ObjectError> {
         if let Ok(mut r) = self.recent.lock()
             && let Some(o) = r.get(id)
         {
@@ -466,6 +468,16 @@ impl ObjectStore for BareRepo {
             return self.check_missing(id).map(|()| None);
         };
         Ok(Some(self.cache_object(id, kind, buf, removals)))
+    }
+}
+
+impl ObjectStore for BareRepo {
+    fn find(&self, id: &Oid) -> Result<Option<GitObject>, ObjectError> {
+        let read = || self.read_object(id);
+        match read() {
+            purged @ Err(ObjectError::Purged(_)) => purged,
+            found => found.or_else(|error| self.damage.repair_and_retry(id, read).ok_or(error)),
+        }
     }
 
     fn hides_parent(&self, child: &Oid, parent: &Oid) -> bool {

@@ -77,6 +77,8 @@ struct TransferDriver {
     /// Files to download completely, whether queued, loading or active, with the previous local
     /// version.
     wanted: HashMap<TransferKey, Option<Oid>>,
+    /// The wanted files whose download is paced.
+    paced: HashSet<TransferKey>,
     /// Maps the latest version of a file to the superseded versions.
     superseded: HashMap<TransferKey, Vec<Oid>>,
     /// When complete latest versions are due to become containers.
@@ -110,6 +112,7 @@ pub(super) async fn run(
         loading: HashMap::new(),
         queue: VecDeque::new(),
         wanted: HashMap::new(),
+        paced: HashSet::new(),
         superseded: HashMap::new(),
         finalize_at: BTreeMap::new(),
         is_finalizing: false,
@@ -168,8 +171,10 @@ impl TransferDriver {
 
     fn handle_message(&mut self, m: TransferMessage) {
         match m {
-            TransferMessage::Keep(volume, heads) => {
+            TransferMessage::Pace(pace) => self.dispatch(SchedulerInput::Pace(pace)),
+            TransferMessage::Keep(volume, heads, is_paced) => {
                 for (head, previous) in heads {
+                    self.set_paced((volume.clone(), head), is_paced);
                     self.keep_file((volume.clone(), head), previous);
                 }
                 self.start_queued();
@@ -278,6 +283,18 @@ impl TransferDriver {
         }
     }
 
+    /// A download that anyone wants at full speed is not paced.
+    fn set_paced(&mut self, name: TransferKey, is_paced: bool) {
+        if is_paced && !self.wanted.contains_key(&name) {
+            self.paced.insert(name);
+        } else if !is_paced
+            && self.paced.remove(&name)
+            && let Some(file) = self.files.get(&name).copied()
+        {
+            self.dispatch(SchedulerInput::Paced(file, false));
+        }
+    }
+
     fn keep_file(&mut self, name: TransferKey, previous: Option<Oid>) {
         let raw = previous;
         // If the previous version is still downloading, use its predecessor as the delta base.
@@ -310,6 +327,7 @@ impl TransferDriver {
     }
 
     fn unkeep(&mut self, name: TransferKey) {
+        self.paced.remove(&name);
         self.superseded.remove(&name);
         self.finalize_at.remove(&name);
         if self.wanted.remove(&name).is_none() {
@@ -388,6 +406,7 @@ impl TransferDriver {
             for w in waiters {
                 let _reader_may_be_gone = w.reply.try_send(Ok(()));
             }
+            self.paced.remove(&name);
             if self.wanted.remove(&name).is_some() {
                 self.schedule_finalize(name);
             }
@@ -413,6 +432,7 @@ impl TransferDriver {
         };
         let lens = open.entry.lens();
         self.open.insert(file, open);
+        let is_paced = self.paced.contains(&name);
         self.files.insert(name, file);
         self.dispatch(SchedulerInput::Open {
             file,
@@ -420,6 +440,9 @@ impl TransferDriver {
             missing,
             keep,
         });
+        if is_paced {
+            self.dispatch(SchedulerInput::Paced(file, true));
+        }
         for w in waiters {
             self.register_reader(file, w);
         }
@@ -568,6 +591,7 @@ impl TransferDriver {
         if ok {
             tracing::info!(volume = %name.0, head = %name.1, "large file downloaded");
             self.wanted.remove(&name);
+            self.paced.remove(&name);
             self.schedule_finalize(name);
         } else if self.wanted.contains_key(&name) {
             self.queue.push_back((self.now() + RETRY_DELAY_MS, name));

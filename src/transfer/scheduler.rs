@@ -21,6 +21,7 @@
 
 pub mod chunk_set;
 mod file;
+mod pace;
 mod peer;
 mod plan;
 #[cfg(test)]
@@ -35,6 +36,8 @@ use std::sync::Arc;
 use crate::base::id::NodeId;
 use chunk_set::{ChunkAvailability, ChunkSet};
 use file::ScheduledFile;
+pub use pace::DownloadPace;
+use pace::DownloadPacer;
 use peer::ScheduledPeer;
 
 /// A caller-assigned file number. Lower numbers are downloaded first.
@@ -97,6 +100,10 @@ pub enum SchedulerInput {
     },
     /// Turns the background download of a file on or off.
     Keep(DownloadId, bool),
+    /// Subjects the background download of a file to the pace, or frees the download.
+    Paced(DownloadId, bool),
+    /// Sets the limits of paced downloads.
+    Pace(DownloadPace),
     /// Removes a file and its readers.
     Drop(DownloadId),
     /// A reader waits.
@@ -276,6 +283,7 @@ pub struct ChunkScheduler {
     /// Set when availability queries may be due.
     queries_due: bool,
     rng_state: u64,
+    pacer: DownloadPacer,
 }
 
 impl ChunkScheduler {
@@ -291,6 +299,7 @@ impl ChunkScheduler {
             hedge_budget: HEDGE_BYTES_MAX,
             queries_due: false,
             rng_state: seed | 1,
+            pacer: DownloadPacer::default(),
         }
     }
 
@@ -310,6 +319,12 @@ impl ChunkScheduler {
                     self.clear_exhausted();
                 }
             }
+            SchedulerInput::Paced(file, is_paced) => {
+                if let Some(f) = self.files.get_mut(&file) {
+                    f.is_paced = is_paced;
+                }
+            }
+            SchedulerInput::Pace(pace) => self.pacer.pace = pace,
             SchedulerInput::Drop(file) => self.drop_file(file, &mut out),
             SchedulerInput::Need {
                 reader,

@@ -7,11 +7,12 @@ use gix::attrs::StateRef;
 use gix::bstr::ByteSlice;
 
 use crate::base::consistency::ConsistencyLevel;
+use crate::base::copy_number::CopyNumber;
 use crate::base::{size, text_file};
 use crate::driver::{BYTES_MAX, NAMES};
 
 /// The attributes that cellfs reads.
-const ATTRIBUTES: [&str; 5] = ["merge", "large", "keep", "filter", "level"];
+const ATTRIBUTES: [&str; 6] = ["merge", "large", "keep", "filter", "level", "copies"];
 
 /// Describes up to `limit` mistakes, at most one for each line.
 pub(super) fn find_mistakes(bytes: &[u8], limit: usize) -> Vec<String> {
@@ -83,7 +84,7 @@ fn check_assignment(name: &str, state: StateRef<'_>) -> Option<String> {
     }
     let value = match state {
         StateRef::Value(value) => value.as_bstr().to_string(),
-        StateRef::Set if matches!(name, "large" | "keep" | "level") => String::new(),
+        StateRef::Set if matches!(name, "large" | "keep" | "level" | "copies") => String::new(),
         _ => return None,
     };
     let lower = value.to_ascii_lowercase();
@@ -100,6 +101,10 @@ fn check_assignment(name: &str, state: StateRef<'_>) -> Option<String> {
         "level" => ConsistencyLevel::parse_for_folder(&value)
             .err()
             .map(|why| format!("level is ignored: {why}")),
+        "copies" => value
+            .parse::<CopyNumber>()
+            .err()
+            .map(|why| format!("copies is ignored: {why}")),
         "keep" if !value.split(',').all(is_tag) => {
             Some("write the tags without spaces or quotes, such as keep=archive,ssd".to_owned())
         }

@@ -19,6 +19,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, RwLock, Weak};
 use std::time::Instant;
 
+use gix::bstr::ByteSlice;
 use lru::LruCache;
 
 use super::blobs::read_at;
@@ -27,6 +28,7 @@ use super::inode::{InodeContent, InodeNumber};
 use super::overlay_file::OverlayFile;
 use super::view::View;
 use super::{Volume, VolumeResult};
+use crate::base::copy_number::{COPIES_ATTRIBUTE, COPIES_XATTR};
 use crate::base::id::{FileId, Oid};
 use crate::base::limit::FILE_BYTES_MAX;
 use crate::base::sync::{lock, read_lock, write_lock};
@@ -38,7 +40,7 @@ use crate::chunk::pointer::{self, POINTER_BYTES_MAX};
 use crate::chunk::store::{ChunkError, ChunkStore};
 use crate::chunk::{self, ChunkId, ChunkedFile, Sha256, cut};
 use crate::record::attributes::is_attributes_file;
-use crate::record::model::{FileKind, Record};
+use crate::record::model::{FileKind, FileVersion, Record};
 use crate::record::trie;
 use crate::store::objects::{LayeredStore, ObjectError, ObjectKind, ObjectStore, id_of};
 
@@ -92,6 +94,8 @@ pub struct LargeFileChanges {
     pub files: Vec<(FileId, Vec<Oid>)>,
     /// The paths or attributes of unlisted files may have changed too.
     pub paths_changed: bool,
+    /// A changed `.gitattributes` file or extended attribute may set a number of copies.
+    pub mentions_copies: bool,
 }
 
 /// Cached state for reading a large file.
@@ -212,10 +216,27 @@ fn malformed(id: Oid, why: String) -> ObjectError {
     }
 }
 
-/// Returns whether a change to the record can affect the paths or attributes of further files.
-fn affects_other_paths(r: &Record) -> bool {
-    let is_dir = r.content.iter().any(|c| c.kind == FileKind::Dir);
-    is_dir || r.name_entry().is_some_and(|p| is_attributes_file(&p))
+/// Returns whether the change of a record can affect the paths or attributes of further files.
+fn affects_other_paths([was, now]: [Option<&Record>; 2]) -> bool {
+    let place = |record: Option<&Record>| record.map(|it| (it.name_entry(), it.kind()));
+    [was, now].into_iter().flatten().any(|record| {
+        let is_dir = record.content.iter().any(|c| c.kind == FileKind::Dir);
+        is_dir && place(was) != place(now)
+            || record.name_entry().is_some_and(|p| is_attributes_file(&p))
+    })
+}
+
+/// Returns whether a record may set a number of copies.
+fn sets_copies(objects: &dyn ObjectStore, record: &Record) -> bool {
+    let mentions = |version: &FileVersion| {
+        let text = objects.get(&version.blob, ObjectKind::Blob);
+        text.is_ok_and(|text| text.contains_str(COPIES_ATTRIBUTE))
+    };
+    record.fields.xattrs.contains_key(COPIES_XATTR)
+        || record
+            .name_entry()
+            .is_some_and(|place| is_attributes_file(&place))
+            && record.all_versions().any(mentions)
 }
 
 /// Returns the manifest heads of a record's large versions, starting with the visible version.
@@ -321,9 +342,11 @@ impl Volume {
         let view = self.view();
         let mut heads: BTreeMap<Oid, Option<Oid>> = BTreeMap::new();
         let (mut files, mut paths_changed) = (Vec::new(), reported.is_none());
+        let mut mentions_copies = false;
         self.visit_changed_records(reported.as_ref(), &view, &mut |id, row| {
             let rows = [row.first(), row.last()].map(|r| r.copied().flatten());
-            paths_changed |= rows.iter().flatten().any(|r| affects_other_paths(r));
+            paths_changed |= affects_other_paths(rows);
+            mentions_copies |= rows[1].is_some_and(|record| sets_copies(&*view.stage, record));
             let [was, now] = rows.map(manifest_heads);
             if !was.is_empty() || !now.is_empty() {
                 files.push((id, now.clone()));
@@ -354,6 +377,7 @@ impl Volume {
             added: out,
             files,
             paths_changed,
+            mentions_copies,
         })
     }
 

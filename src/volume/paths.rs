@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use super::view::View;
 use super::{Volume, VolumeResult};
+use crate::base::copy_number::{COPIES_ATTRIBUTE, COPIES_XATTR, CopyNumber};
 use crate::base::id::{FileId, Oid};
 use crate::driver::BYTES_MAX;
 use crate::driver::attributes::{self, FILE_NAME, GitAttributesFile};
@@ -81,6 +82,31 @@ impl<'a> ViewPathResolver<'a> {
             }
         }
         Ok(path)
+    }
+
+    /// Returns the number of copies that a file's extended attribute or path sets, and the time of
+    /// the file's latest version in milliseconds. An invalid number counts as none.
+    ///
+    /// # Errors
+    /// Fails on an object store error.
+    pub fn copy_number(
+        &mut self,
+        id: FileId,
+        path: &[u8],
+    ) -> VolumeResult<(Option<CopyNumber>, u64)> {
+        let Some(record) = self.view.state.record(self.volume.source(self.view), id)? else {
+            return Ok((None, 0));
+        };
+        let written_ms = record.all_versions().map(|it| it.stamp.hlc.wall_ms()).max();
+        let own = record.fields.xattrs.get(COPIES_XATTR);
+        let number = match own.and_then(|it| str::from_utf8(it.value.as_ref()?).ok()?.parse().ok())
+        {
+            None => self
+                .attribute(path, COPIES_ATTRIBUTE)?
+                .and_then(|text| text.parse().ok()),
+            own => own,
+        };
+        Ok((number, written_ms.unwrap_or(0)))
     }
 
     /// Returns the value of a git attribute for a path.

@@ -1,11 +1,13 @@
 //! Arguments of the commands that address content by id.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::{Args as Group, Subcommand};
 
 use super::{OutputArgs, StateArgs, VolumeArgs};
 use crate::base::cid::Cid;
+use crate::base::consistency::{ConsistencyLevel, parse_timeout};
 
 /// Maximum for `--parallel`. Leaves control connections free for further commands.
 const PARALLEL_MAX: i64 = 32;
@@ -19,6 +21,8 @@ fn parse_id(text: &str) -> Result<Cid, String> {
 pub(in crate::cli) struct AddArgs {
     /// The file; - for standard input
     pub(in crate::cli) file: PathBuf,
+    #[command(flatten)]
+    pub(in crate::cli) wait: ObjectWaitArgs,
     #[command(flatten)]
     pub(in crate::cli) volume: VolumeArgs,
     #[command(flatten)]
@@ -45,6 +49,10 @@ pub(in crate::cli) struct GetArgs {
 pub(in crate::cli) enum ObjectCommand {
     /// Show the length, the kind and the locally stored amount
     Stat(StatArgs),
+    /// List the objects that were added on any node
+    List(ListArgs),
+    /// Delete an object on all nodes
+    Rm(RemoveArgs),
 }
 
 #[derive(Debug, Group)]
@@ -76,4 +84,35 @@ pub(in crate::cli) struct ImportArgs {
     pub(in crate::cli) volume: VolumeArgs,
     #[command(flatten)]
     pub(in crate::cli) state: StateArgs,
+}
+
+#[derive(Debug, Group)]
+pub(in crate::cli) struct ObjectWaitArgs {
+    /// Return once these nodes have the change on disk: a number, quorum or all [default: this node]
+    #[arg(long, value_name = "LEVEL", value_parser = ConsistencyLevel::parse_for_folder)]
+    pub(in crate::cli) on: Option<ConsistencyLevel>,
+    /// Give up waiting for --on after this long; the change stays and goes on spreading
+    #[arg(long, value_name = "TIME", default_value = "10min", value_parser = parse_timeout)]
+    pub(in crate::cli) timeout: Duration,
+}
+
+#[derive(Debug, Group)]
+pub(in crate::cli) struct ListArgs {
+    #[command(flatten)]
+    pub(in crate::cli) volume: VolumeArgs,
+    #[command(flatten)]
+    pub(in crate::cli) show: OutputArgs,
+}
+
+#[derive(Debug, Group)]
+pub(in crate::cli) struct RemoveArgs {
+    /// An id printed by cellfs add, or a SHA-256
+    #[arg(value_parser = parse_id)]
+    pub(in crate::cli) id: Cid,
+    #[command(flatten)]
+    pub(in crate::cli) wait: ObjectWaitArgs,
+    #[command(flatten)]
+    pub(in crate::cli) volume: VolumeArgs,
+    #[command(flatten)]
+    pub(in crate::cli) show: OutputArgs,
 }

@@ -74,6 +74,9 @@ pub struct FilePlacement {
     pub coming: Option<String>,
     /// The nodes storing any part of the file, local node first.
     pub nodes: Vec<FileHolder>,
+    /// The owners of the content. Absent without a number of copies.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub placement: Option<super::SlotReport>,
 }
 
 /// A node storing at least part of a file.
@@ -106,7 +109,7 @@ pub struct MemberTags {
     pub name: String,
     /// Whether the node is the local node.
     pub us: bool,
-    /// The `--keep` policy: `all`, `pinned` or `tagged`. Empty while unknown.
+    /// The `--keep` policy: `share` shows as `all` until the cell has a number of copies. Empty while unknown.
     pub keeps: String,
     /// The node's tags.
     pub tags: Vec<String>,

@@ -31,7 +31,7 @@ pub struct RepoSizeReport {
     pub bytes: u64,
 }
 
-/// The result of verifying a volume's large files.
+/// The result of verifying a volume's content.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct VolumeScrubReport {
     /// The volume's name.
@@ -40,6 +40,12 @@ pub struct VolumeScrubReport {
     pub bytes: u64,
     /// Number of damaged chunks, now marked as missing.
     pub damaged: u64,
+    /// Number of damaged git packs.
+    #[serde(default)]
+    pub damaged_packs: u64,
+    /// Number of those packs that were replaced with intact ones.
+    #[serde(default)]
+    pub repaired_packs: u64,
     /// The duration.
     pub seconds: f64,
 }

@@ -83,6 +83,9 @@ pub struct LocateReport {
     pub holders: Vec<String>,
     /// All members, in the order of their claim to the path.
     pub nodes: Vec<LocatedVersion>,
+    /// The owners of the content. Absent without a number of copies.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub placement: Option<super::SlotReport>,
 }
 
 /// The state of a path on one member.

@@ -15,6 +15,9 @@ pub struct VolumeSummary {
     pub view: Option<String>,
     /// Why the volume cannot be opened; otherwise null.
     pub error: Option<String>,
+    /// The names of the nodes that store the volume; absent if all do.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub nodes: Option<Vec<String>>,
 }
 
 /// A request to show or change a default branch.

@@ -12,7 +12,6 @@ use std::time::{Duration, Instant, SystemTime};
 use crate::base::id::Oid;
 use crate::base::sync::lock;
 use crate::chunk::Sha256;
-use crate::config::KeepPolicy;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::node::NodeInner;
 use crate::node::copies::DropCopyError;
@@ -51,7 +50,7 @@ async fn evict_unwanted(node: &Arc<NodeInner>, v: &Arc<Volume>) {
     match surplus {
         Ok(surplus) => {
             for some in surplus.chunks(CONCURRENT_DROPS) {
-                let asked = some.iter().map(|head| node.drop_copy(v, *head));
+                let asked = some.iter().map(|head| node.drop_copy(v, *head, None));
                 let done = futures::future::join_all(asked).await;
                 let (dropped, refused) = partition_by_outcome(some, &done);
                 node.schedule_drop_retry(v, &refused);
@@ -69,7 +68,7 @@ async fn evict_unwanted(node: &Arc<NodeInner>, v: &Arc<Volume>) {
     }
     let volume = v.clone();
     let freed = node
-        .blocking(move |n| n.free_cache(&volume).map_err(CommandError::failed))
+        .blocking(move |n| n.free_cache(&volume, 0).map_err(CommandError::failed))
         .await;
     if let Err(e) = freed {
         tracing::warn!(volume = %v.name(), error = %e, "cannot shrink the cache");
@@ -84,27 +83,24 @@ fn partition_by_outcome(all: &[Oid], done: &[Result<(), DropCopyError>]) -> (Vec
 }
 
 impl NodeInner {
-    /// Returns the retained files that are no longer wanted. Marks unwanted files that were never
-    /// complete as cached.
+    /// Returns the retained files that are no longer wanted and have no number of copies. Marks
+    /// unwanted files that were never complete as cached.
     fn surplus_copies(&self, v: &Arc<Volume>) -> VolumeResult<Vec<Oid>> {
         let state = self.retention_state(v)?;
-        let (wanted, shown) = {
+        // A number of copies must be known before a file counts as surplus.
+        self.scan_now(v)?;
+        let (wanted, shown, keeps_old_versions) = {
             let state = lock(&state);
-            if self.wants_all(&state) {
+            if state.wants_all() {
                 return Ok(Vec::new());
             }
-            (state.wanted(), state.visible())
+            (state.wanted(), state.visible(), state.keeps_old_versions())
         };
-        let all = match self.options.keep {
-            // Past versions stay retained, so only files in the view are candidates.
-            KeepPolicy::All => shown.into_iter().collect::<Vec<Oid>>(),
-            KeepPolicy::Pinned | KeepPolicy::Tagged => {
-                let known: Vec<Oid> = (self.known_files(v)?)();
-                let mut all: HashSet<Oid> = known.into_iter().collect();
-                all.extend(v.retained_files());
-                all.into_iter().collect::<Vec<Oid>>()
-            }
-        };
+        let mut all = shown;
+        if !keeps_old_versions {
+            all.extend((self.known_files(v)?)());
+            all.extend(v.retained_files());
+        }
         let mut out = Vec::new();
         let mut incomplete = Vec::new();
         for head in all {
@@ -112,7 +108,10 @@ impl NodeInner {
                 lock(&state).drop_retries.remove(&head);
                 continue;
             }
-            if lock(&state).is_backing_off(&head) {
+            let is_placed = self
+                .item_by_head(v, &head)
+                .is_ok_and(|it| it.is_some_and(|it| it.copies.is_some()));
+            if is_placed || lock(&state).is_backing_off(&head) {
                 continue;
             }
             // Dropping a damaged copy needs promises, like dropping a complete copy.
@@ -126,7 +125,7 @@ impl NodeInner {
         Ok(out)
     }
 
-    fn schedule_drop_retry(&self, v: &Volume, heads: &[Oid]) {
+    pub(in crate::node) fn schedule_drop_retry(&self, v: &Volume, heads: &[Oid]) {
         let Ok(state) = self.retention_state(v) else {
             return;
         };
@@ -156,7 +155,7 @@ impl NodeInner {
     }
 
     /// Marks the given unwanted files as cached if the local copy was never complete.
-    pub(super) fn mark_incomplete_as_cached(
+    pub(in crate::node) fn mark_incomplete_as_cached(
         &self,
         v: &Arc<Volume>,
         heads: &[Oid],
@@ -173,9 +172,9 @@ impl NodeInner {
         v.mark_cached_unless_retained(&cached_files)
     }
 
-    /// Shrinks the cache to the limit. Returns the number of bytes freed.
-    fn free_cache(&self, v: &Arc<Volume>) -> VolumeResult<u64> {
-        let shortfall = free_space_shortfall(v)?;
+    /// Shrinks the cache to the limit, and by at least `needed` bytes. Returns the bytes freed.
+    pub(in crate::node) fn free_cache(&self, v: &Arc<Volume>, needed: u64) -> VolumeResult<u64> {
+        let shortfall = free_space_shortfall(v)?.max(needed);
         if self.options.cache_bytes.is_none() && shortfall == 0 {
             return Ok(0);
         }
@@ -206,21 +205,30 @@ impl NodeInner {
         let excess = excess.max(shortfall);
         let mut freed = 0;
         let known = self.known_files(v)?;
-        for (head, bytes) in by_use.into_values() {
-            if freed >= excess {
-                break;
+        let mut oldest = by_use.into_values().peekable();
+        // Each eviction reads all manifests, so files go in batches. Open files stay.
+        while freed < excess && oldest.peek().is_some() {
+            let (mut batch, mut planned) = (HashMap::new(), freed);
+            while planned < excess
+                && let Some((head, bytes)) = oldest.next()
+            {
+                batch.insert(head, bytes);
+                planned += bytes;
             }
-            if !v.evict(vec![head], &known)?.is_empty() {
-                freed += bytes;
-                tracing::debug!(volume = %v.name(), %head, bytes, "evicted from the cache");
-            }
+            let gone = v.evict(batch.keys().copied().collect(), &known)?;
+            freed += gone.iter().filter_map(|head| batch.get(head)).sum::<u64>();
+            tracing::debug!(volume = %v.name(), files = gone.len(), freed, "evicted from the cache");
         }
         Ok(freed)
     }
 
     /// Deletes dropped files without a container right away. Chunks in packs have no access time to
     /// order eviction by.
-    fn free_packs(&self, v: &Arc<Volume>, mut dropped: Vec<Oid>) -> VolumeResult<()> {
+    pub(in crate::node) fn free_packs(
+        &self,
+        v: &Arc<Volume>,
+        mut dropped: Vec<Oid>,
+    ) -> VolumeResult<()> {
         let chunks = v.chunks()?;
         let mut fault = Ok(());
         dropped.retain(|head| match v.manifest_head(head) {
@@ -246,7 +254,8 @@ impl NodeInner {
         let mut refused = HashMap::new();
         for some in heads.chunks(CONCURRENT_DROPS) {
             let retained = some.iter().filter(|h| !v.is_cached_only(h));
-            let asked = retained.map(|head| async move { (*head, self.drop_copy(v, *head).await) });
+            let asked =
+                retained.map(|head| async move { (*head, self.drop_copy(v, *head, None).await) });
             for (head, done) in futures::future::join_all(asked).await {
                 if let Err(why) = done {
                     refused.insert(head, why.0);

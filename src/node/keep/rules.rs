@@ -121,12 +121,15 @@ impl PinRules {
         path: &[u8],
         places: &mut ViewPathResolver<'_>,
     ) -> VolumeResult<(bool, RetentionReason)> {
-        if let Some((above, kept)) = self.longest_match(path) {
+        if let Some((above, kept)) = self
+            .longest_match(path)
+            .filter(|_| keep != KeepPolicy::None)
+        {
             return Ok((kept, RetentionReason::Rule(above.to_vec())));
         }
         Ok(match keep {
-            KeepPolicy::All => (true, RetentionReason::Keep(keep)),
-            KeepPolicy::Pinned => (false, RetentionReason::Keep(keep)),
+            KeepPolicy::All | KeepPolicy::Share => (true, RetentionReason::Keep(keep)),
+            KeepPolicy::Pinned | KeepPolicy::None => (false, RetentionReason::Keep(keep)),
             KeepPolicy::Tagged => {
                 let rules = places.attribute(path, ATTRIBUTE)?;
                 let ours = rules.as_deref().into_iter().flat_map(|s| s.split(','));

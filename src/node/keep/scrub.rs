@@ -14,13 +14,19 @@ use crate::node::NodeInner;
 use crate::volume::{Volume, VolumeResult};
 
 /// Interval between scrub steps.
-const STEP_INTERVAL: Duration = Duration::from_secs(60);
+pub(super) const STEP_INTERVAL: Duration = Duration::from_secs(60);
 /// Target duration of a full pass, subject to `STEP_BYTES_RANGE`.
 const FULL_PASS: Duration = Duration::from_secs(30 * 24 * 3600);
 /// Minimum and maximum bytes per background step.
 const STEP_BYTES_RANGE: (u64, u64) = (4 << 20, 1 << 30);
 /// Bytes per step of `cellfs scrub`.
 const STEP_BYTES: u64 = 64 << 20;
+
+/// Returns the bytes that a background step reads of a store with `total` bytes.
+pub(super) fn step_bytes(total: u64) -> u64 {
+    let (least, most) = STEP_BYTES_RANGE;
+    (total.saturating_mul(STEP_INTERVAL.as_secs()) / FULL_PASS.as_secs()).clamp(least, most)
+}
 
 /// Scrubs until the node stops.
 pub(in crate::node) async fn run(node: Arc<NodeInner>) {
@@ -54,10 +60,7 @@ impl NodeInner {
         }
         let chunks = v.chunks()?;
         let stats = chunks.stats();
-        let all = stats.live_bytes + stats.container_bytes;
-        let (least, most) = STEP_BYTES_RANGE;
-        let part = all.saturating_mul(STEP_INTERVAL.as_secs()) / FULL_PASS.as_secs();
-        let done = chunks.scrub(part.clamp(least, most));
+        let done = chunks.scrub(step_bytes(stats.live_bytes + stats.container_bytes));
         let damage = chunks.damaged_count();
         if damage != before {
             self.repair(v)?;
@@ -68,23 +71,40 @@ impl NodeInner {
 
     /// Starts fetching the missing chunks of wanted files.
     fn repair(&self, v: &Arc<Volume>) -> VolumeResult<()> {
+        self.placement.request_pass();
         v.reset_large_file_changes();
         self.scan_now(v)
     }
 
-    /// Verifies the large-file content of every volume. Blocking.
+    /// Verifies the content of every volume. Blocking.
     pub(in crate::node) fn scrub_all(&self) -> CommandResult<Vec<VolumeScrubReport>> {
         let mut out = Vec::new();
         for v in self.all_volumes() {
-            if v.has_chunks() {
-                out.push(self.scrub_volume(&v).map_err(CommandError::failed)?);
-            }
+            out.push(self.scrub_volume(&v).map_err(CommandError::failed)?);
         }
         Ok(out)
     }
 
     fn scrub_volume(&self, v: &Arc<Volume>) -> VolumeResult<VolumeScrubReport> {
         let begin = Instant::now();
+        // Packs come first, because they hold the manifests.
+        let packs = self.check_all_packs(v)?;
+        let (bytes, damaged) = match v.has_chunks() {
+            true => self.scrub_chunks(v)?,
+            false => (0, 0),
+        };
+        Ok(VolumeScrubReport {
+            volume: v.name().to_string(),
+            bytes: bytes + packs.bytes,
+            damaged,
+            damaged_packs: packs.damaged,
+            repaired_packs: packs.repaired,
+            seconds: begin.elapsed().as_secs_f64(),
+        })
+    }
+
+    /// Returns the bytes read and the number of damaged chunks.
+    fn scrub_chunks(&self, v: &Arc<Volume>) -> VolumeResult<(u64, u64)> {
         let chunks = v.chunks()?;
         let before = chunks.damaged_count();
         let mut bytes = 0;
@@ -99,11 +119,6 @@ impl NodeInner {
         if damaged > 0 {
             self.repair(v)?;
         }
-        Ok(VolumeScrubReport {
-            volume: v.name().to_string(),
-            bytes,
-            damaged,
-            seconds: begin.elapsed().as_secs_f64(),
-        })
+        Ok((bytes, damaged))
     }
 }

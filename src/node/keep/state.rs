@@ -1,4 +1,7 @@
-//! The large files wanted on the local node, per volume, as of the last scan.
+//! The large files wanted on the local node by its own rules, per volume, as of the last scan.
+//!
+//! Files with a number of copies are only described here. [`crate::node::placement`] fetches and
+//! drops them, unless a rule of this node keeps them.
 //!
 //! Invariants: a wanted file is never marked as cached, and missing content is fetched. An unwanted
 //! file is dropped only if [`crate::copies`] allows the drop, or if the local copy was never
@@ -9,35 +12,72 @@ use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use super::rules::{PinRules, RetentionReason};
+use super::tags;
+use crate::base::copy_number::CopyNumber;
 use crate::base::id::{FileId, Oid, VolumeName};
 use crate::base::sync::lock;
 use crate::config::KeepPolicy;
 use crate::node::NodeInner;
+use crate::node::placement::contents::StoredItem;
+use crate::placement::claims::KeepStance;
+use crate::placement::slot_of;
 use crate::volume::large::LargeFileChanges;
 use crate::volume::paths::ViewPathResolver;
 use crate::volume::{Volume, VolumeResult};
+
+/// What the decisions depend on, beside the view, the pin rules and the tags.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(in crate::node) struct KeepBasis {
+    /// The node's policy in this volume.
+    pub(in crate::node) keep: KeepPolicy,
+    /// The cell's number of copies.
+    pub(in crate::node) number: CopyNumber,
+    pub(in crate::node) is_draining: bool,
+}
+
+/// A large file of the view.
+#[derive(Debug, Default)]
+struct TrackedFile {
+    heads: Vec<Oid>,
+    is_wanted: bool,
+    stance: KeepStance,
+    /// The number that the file's path or extended attribute sets.
+    number: Option<CopyNumber>,
+    tags: Arc<[String]>,
+    written_ms: u64,
+    /// The latest earlier version that this node has retained.
+    previous: Option<Oid>,
+}
+
+/// The versions of the large files in a view, by manifest head.
+pub(in crate::node) type StoredItems = HashMap<Oid, StoredItem>;
 
 /// The retention rules and decisions for a volume.
 #[derive(Debug, Default)]
 pub(in crate::node) struct RetentionState {
     pub(in crate::node) rules: PinRules,
-    /// For every large file in the view: the versions, and whether the file is wanted.
-    files: BTreeMap<FileId, (Vec<Oid>, bool)>,
-    /// The rules or tags have changed.
+    pub(in crate::node) basis: KeepBasis,
+    files: BTreeMap<FileId, TrackedFile>,
+    /// The rules, the tags or the basis have changed.
     is_stale: bool,
+    /// Whether any file may have a number of copies. Until then, `items` is empty.
+    is_placed: bool,
+    pub(in crate::node) items: Arc<StoredItems>,
+    /// The files that the placement is downloading. Scans leave them alone.
+    pub(in crate::node) arriving: HashSet<Oid>,
     /// Files that could not be dropped, with the next retry time and the number of attempts.
-    pub(super) drop_retries: HashMap<Oid, (Instant, u32)>,
+    pub(in crate::node) drop_retries: HashMap<Oid, (Instant, u32)>,
 }
 
 impl RetentionState {
     /// Returns the versions of the wanted files in the view.
     pub(in crate::node) fn wanted(&self) -> HashSet<Oid> {
-        let all = self.files.values().filter(|(_, wanted)| *wanted);
-        all.flat_map(|(heads, _)| heads.iter().copied()).collect()
+        let all = self.files.values().filter(|file| file.is_wanted);
+        all.flat_map(|file| file.heads.iter().copied()).collect()
     }
 
     /// Returns whether the next attempt to drop a file is not due yet.
-    pub(super) fn is_backing_off(&self, head: &Oid) -> bool {
+    pub(in crate::node) fn is_backing_off(&self, head: &Oid) -> bool {
         let until = self.drop_retries.get(head);
         until.is_some_and(|(until, _)| *until > Instant::now())
     }
@@ -45,7 +85,91 @@ impl RetentionState {
     /// Returns the versions of every tracked file in the view.
     pub(in crate::node) fn visible(&self) -> HashSet<Oid> {
         let all = self.files.values();
-        all.flat_map(|(heads, _)| heads.iter().copied()).collect()
+        all.flat_map(|file| file.heads.iter().copied()).collect()
+    }
+
+    /// Returns whether versions that have left the view stay until they expire.
+    pub(super) fn keeps_old_versions(&self) -> bool {
+        matches!(self.basis.keep, KeepPolicy::All | KeepPolicy::Share)
+    }
+
+    /// Returns whether every large file of the volume is wanted, regardless of path.
+    pub(super) fn wants_all(&self) -> bool {
+        self.keeps_old_versions() && self.rules.is_empty() && !self.is_placed
+    }
+
+    /// Describes the versions in the view, assuming that the cell's number is `number`.
+    pub(in crate::node) fn items_under(&self, volume: &Volume, number: CopyNumber) -> StoredItems {
+        let mut items = StoredItems::new();
+        for (id, file) in &self.files {
+            let copies = file.number.unwrap_or(number).count();
+            for head in &file.heads {
+                // Of several files with equal content, the first gives the slot.
+                if let Some(item) = items.get_mut(head) {
+                    item.copies = item.copies.zip(copies).map(|(one, other)| one.max(other));
+                    item.stance = item.stance.max(file.stance);
+                    continue;
+                }
+                let known = self.items.get(head).map(|it| (it.sha256, it.len));
+                let read = || {
+                    volume
+                        .manifest_head(head)
+                        .ok()
+                        .map(|it| (it.sha256.0, it.len))
+                };
+                let Some((sha256, len)) = known.or_else(read) else {
+                    continue;
+                };
+                let item = StoredItem {
+                    sha256,
+                    len,
+                    slot: slot_of(id.branch, id.n),
+                    copies,
+                    tags: file.tags.clone(),
+                    stance: file.stance,
+                    written_ms: file.written_ms,
+                    head: Some(*head),
+                    previous: file.previous,
+                    is_file: true,
+                };
+                items.insert(*head, item);
+            }
+        }
+        items
+    }
+
+    /// Applies the rules to one file.
+    fn evaluate_file(
+        &mut self,
+        id: FileId,
+        own_tags: &BTreeSet<String>,
+        places: &mut ViewPathResolver<'_>,
+    ) -> VolumeResult<()> {
+        let Some(file) = self.files.get_mut(&id) else {
+            return Ok(());
+        };
+        let Some(path) = places.path(id)? else {
+            (file.is_wanted, file.stance) = (false, KeepStance::Neutral);
+            return Ok(());
+        };
+        let (is_wanted, reason) =
+            (self.rules).evaluate(self.basis.keep, own_tags, &path, places)?;
+        file.is_wanted = is_wanted;
+        if !self.is_placed {
+            return Ok(());
+        }
+        (file.number, file.written_ms) = places.copy_number(id, &path)?;
+        file.tags = tags::parse(&places.attribute(&path, "keep")?.unwrap_or_default()).into();
+        file.stance = match (is_wanted, reason) {
+            (false, RetentionReason::Rule(_)) => KeepStance::Declines,
+            (false, _) | (_, RetentionReason::Keep(KeepPolicy::Share)) => KeepStance::Neutral,
+            (true, _) if self.basis.is_draining => KeepStance::Neutral,
+            (true, _) => KeepStance::Keeps,
+        };
+        if file.number.unwrap_or(self.basis.number) != CopyNumber::All {
+            file.is_wanted = file.stance == KeepStance::Keeps;
+        }
+        Ok(())
     }
 }
 
@@ -72,9 +196,9 @@ impl NodeInner {
         if let Some(d) = all.get(v.name()) {
             return Ok(d.clone());
         }
-        let rules = PinRules::open(&v.dir().join("pins"))?;
         let state = RetentionState {
-            rules,
+            rules: PinRules::open(&v.dir().join("pins"))?,
+            basis: self.keep_basis(v.name()),
             ..RetentionState::default()
         };
         let state = Arc::new(Mutex::new(state));
@@ -82,9 +206,16 @@ impl NodeInner {
         Ok(state)
     }
 
-    /// Returns whether every large file of the volume is wanted, regardless of path.
-    pub(in crate::node) fn wants_all(&self, state: &RetentionState) -> bool {
-        self.options.keep == KeepPolicy::All && state.rules.is_empty()
+    /// Adopts the current settings. Returns whether the scan must visit every file, because files
+    /// were not tracked before. `needs_items` starts the tracking without a number for the cell.
+    pub(super) fn update_keep_basis(&self, v: &Volume, needs_items: bool) -> VolumeResult<bool> {
+        let (state, basis) = (self.retention_state(v)?, self.keep_basis(v.name()));
+        let mut state = lock(&state);
+        let is_placed = state.is_placed || needs_items || basis.number != CopyNumber::All;
+        let is_changed = (state.basis, state.is_placed) != (basis, is_placed);
+        (state.basis, state.is_placed) = (basis, is_placed);
+        state.is_stale |= is_changed;
+        Ok(is_changed && state.files.is_empty())
     }
 
     /// Pins a path (`Some(true)`), excludes the path (`Some(false)`) or removes the rule (`None`).
@@ -126,24 +257,35 @@ impl NodeInner {
         let mut state = lock(&state);
         let mut out = RetentionPlan::default();
         // Without rules every file is wanted, so paths need no tracking.
-        if self.wants_all(&state) && state.files.is_empty() {
+        if state.wants_all() && state.files.is_empty() {
             out.wanted = m.added.iter().map(|m| (m.head, m.replaces)).collect();
             return Ok(out);
         }
         let over: HashMap<Oid, Option<Oid>> =
             m.added.iter().map(|m| (m.head, m.replaces)).collect();
         let mut changed: BTreeSet<Oid> = over.keys().copied().collect();
-        let tags = self.tags.own();
-        let view = v.view();
-        let mut places = ViewPathResolver::new(v, &view);
         let mut ids: BTreeSet<FileId> = BTreeSet::new();
         for (id, heads) in &m.files {
             // The file no longer holds on to deleted or replaced versions.
-            if let Some((before, _)) = state.files.remove(id) {
-                changed.extend(before);
-            }
+            let before = state.files.remove(id).unwrap_or_default();
+            let is_base = |head: &&Oid| !heads.contains(head) && v.is_retained(head);
+            let previous = before
+                .heads
+                .iter()
+                .find(is_base)
+                .copied()
+                .or(before.previous);
+            changed.extend(before.heads);
             if !heads.is_empty() {
-                state.files.insert(*id, (heads.clone(), false));
+                let heads = heads.clone();
+                state.files.insert(
+                    *id,
+                    TrackedFile {
+                        heads,
+                        previous,
+                        ..TrackedFile::default()
+                    },
+                );
                 ids.insert(*id);
             }
         }
@@ -151,31 +293,37 @@ impl NodeInner {
         if std::mem::take(&mut state.is_stale) || m.paths_changed {
             ids.extend(state.files.keys());
         }
-        let keep = self.options.keep;
+        let (tags, view) = (self.tags.own(), v.view());
+        let mut places = ViewPathResolver::new(v, &view);
         for id in ids {
-            let wants = match places.path(id)? {
-                Some(path) => state.rules.evaluate(keep, &tags, &path, &mut places)?.0,
-                None => false,
-            };
-            if let Some((heads, wanted)) = state.files.get_mut(&id) {
-                changed.extend(heads.iter().copied());
-                *wanted = wants;
-            }
+            state.evaluate_file(id, &tags, &mut places)?;
+            changed.extend(state.files.get(&id).into_iter().flat_map(|it| &it.heads));
         }
-        let wanted = state.wanted();
-        let shown = state.visible();
+        if changed.is_empty() {
+            return Ok(out);
+        }
+        if state.is_placed {
+            state.items = Arc::new(state.items_under(v, state.basis.number));
+            if state.items.values().any(|item| item.copies.is_some()) {
+                self.placement.activate();
+            }
+            self.placement.request_pass();
+        }
+        let (wanted, shown) = (state.wanted(), state.visible());
         for head in changed {
             if wanted.contains(&head) {
-                let over = over.get(&head).copied().flatten();
-                out.wanted.push((head, over));
-            } else if keep != KeepPolicy::All || shown.contains(&head) {
+                out.wanted.push((head, over.get(&head).copied().flatten()));
+            } else if !state.arriving.contains(&head)
+                && (!state.keeps_old_versions() || shown.contains(&head))
+            {
                 out.unwanted.push(head);
             }
         }
         Ok(out)
     }
 
-    /// Returns whether the file at `path` is to be retained locally, and the reason.
+    /// Returns whether this node's own rules keep the file at `path`, and the reason. The answer
+    /// ignores the layout.
     pub(in crate::node) fn evaluate_retention(
         &self,
         v: &Volume,
@@ -185,6 +333,6 @@ impl NodeInner {
         let state = self.retention_state(v)?;
         let tags = self.tags.own();
         let state = lock(&state);
-        state.rules.evaluate(self.options.keep, &tags, path, places)
+        state.rules.evaluate(state.basis.keep, &tags, path, places)
     }
 }

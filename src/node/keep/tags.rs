@@ -26,7 +26,7 @@ pub(in crate::node) struct NodeTags {
 }
 
 /// Returns an error message if the tag is invalid.
-fn validation_error(tag: &str) -> Option<String> {
+pub(in crate::node) fn validation_error(tag: &str) -> Option<String> {
     let is_good = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
     let good = (1..=TAG_BYTES_MAX).contains(&tag.len()) && tag.chars().all(is_good);
     let shown = tag.escape_debug();

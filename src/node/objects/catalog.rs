@@ -28,6 +28,8 @@ const _: () = assert!(MAGIC[7] == b'0' + format::OBJECTS);
 const RECORD_BYTES: usize = 65;
 /// The most entries in a page for a member.
 const PAGE_ENTRIES_MAX: usize = 8192;
+/// The most entries in a batch, which also fit one line of the control socket.
+const BATCH_ENTRIES_MAX: usize = 2048;
 /// The most ids in the catalog, including deleted ids.
 const IDS_MAX: usize = 10_000_000;
 
@@ -37,9 +39,9 @@ type VolumeKey = [u8; 16];
 /// What is to become of an object. At equal times the later variant wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(in crate::node) enum ObjectFate {
-    /// The content stays on the nodes that have added or fetched it.
+    /// Without a number of copies, the content stays on the nodes that have added or fetched it.
     Stored,
-    /// Every node with `--keep all` fetches the content.
+    /// Without a number of copies, every node that keeps everything fetches the content.
     Replicated,
     Deleted,
 }
@@ -260,6 +262,22 @@ impl ObjectCatalog {
             },
             has_more: position < log.len(),
         }
+    }
+
+    /// Returns the next objects of a volume by id. The batch is empty after the last object.
+    pub(in crate::node) fn batch_after(
+        &self,
+        volume: &VolumeName,
+        after: Option<[u8; 32]>,
+    ) -> Vec<CatalogEntry> {
+        let query = ListingQuery {
+            after: after
+                .map(|it| Cid::File(it).to_string().into_bytes())
+                .unwrap_or_default(),
+            limit: BATCH_ENTRIES_MAX,
+            ..ListingQuery::default()
+        };
+        self.list(volume, &query).0
     }
 
     /// Returns a page of a volume's objects by id, and whether more follow.

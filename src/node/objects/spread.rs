@@ -12,6 +12,7 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 use super::catalog::{CatalogCursor, CatalogEntry, CatalogPage, ObjectFate};
+use crate::base::copy_number::CopyNumber;
 use crate::base::id::{NodeId, Oid, VolumeName};
 use crate::base::sync::lock;
 use crate::chunk::Sha256;
@@ -38,7 +39,7 @@ const CONCURRENCY: usize = 8;
 pub(in crate::node) struct CatalogSync {
     cursors: Mutex<BTreeMap<NodeId, CatalogCursor>>,
     /// Signalled when this catalog or a member's catalog may have changed.
-    pub(super) changed: Notify,
+    pub(in crate::node) changed: Notify,
 }
 
 impl CatalogSync {
@@ -56,13 +57,23 @@ impl CatalogSync {
 pub(in crate::node) async fn run(node: Arc<NodeInner>) {
     let work = async {
         let (mut examined, mut wanted) = (CatalogCursor::default(), Vec::new());
+        let mut number = node.cell_copies();
         loop {
             let is_complete = node.copy_changed_catalogs().await;
+            // Without a number of copies, this task fetches the objects. With one, the placement does.
+            if std::mem::replace(&mut number, node.cell_copies()) != number
+                && number == CopyNumber::All
+            {
+                examined = CatalogCursor::default();
+            }
             while examined != node.objects.end() {
+                node.placement.request_pass();
                 let page = node.objects.page_after(examined);
                 examined = page.next;
                 let is_wanted = |it: &CatalogEntry| {
-                    it.fate == ObjectFate::Replicated && node.options.keep == KeepPolicy::All
+                    it.fate == ObjectFate::Replicated
+                        && number == CopyNumber::All
+                        && node.shown_keep_policy() == KeepPolicy::All
                 };
                 wanted.extend(page.entries.into_iter().filter(is_wanted));
             }
@@ -141,7 +152,10 @@ impl NodeInner {
         let owned = name.clone();
         let volume = self.blocking(move |n| n.open_volume(&owned)).await?;
         self.merge_catalog(vec![entry]).await?;
-        match entry.fate == ObjectFate::Replicated && self.options.keep == KeepPolicy::All {
+        let v = volume.clone();
+        let is_kept =
+            self.blocking(move |n| n.keeps_object(&v, &entry).map_err(CommandError::failed));
+        match entry.fate == ObjectFate::Replicated && is_kept.await? {
             true => self.learn_manifest(&volume, Sha256(entry.sha256)).await,
             false => Ok(()),
         }
@@ -152,7 +166,9 @@ impl NodeInner {
         let volumes = &self.all_volumes();
         let request = |entry: CatalogEntry| async move {
             let volume = volumes.iter().find(|it| entry.is_in(it.name()))?.clone();
-            if self.objects.entry(volume.name(), &entry.sha256) != Some(entry) {
+            if self.objects.entry(volume.name(), &entry.sha256) != Some(entry)
+                || !self.keeps_all_objects(&volume)
+            {
                 return Some(());
             }
             self.learn_manifest(&volume, Sha256(entry.sha256))
@@ -173,6 +189,18 @@ impl NodeInner {
         let attempts = futures::stream::iter(entries).map(attempt);
         let failed: Vec<_> = attempts.buffer_unordered(CONCURRENCY).collect().await;
         failed.into_iter().flatten().collect()
+    }
+
+    /// Returns whether this node is to keep the content of an object. Blocking.
+    pub(in crate::node) fn keeps_object(
+        &self,
+        volume: &Arc<Volume>,
+        entry: &CatalogEntry,
+    ) -> VolumeResult<bool> {
+        let item = self.item_by_sha256(volume, entry.sha256)?;
+        Ok(self
+            .owns_item(volume, item.as_ref())
+            .unwrap_or_else(|| self.keeps_all_objects(volume)))
     }
 
     /// Returns the manifest head of an object, if this node knows one. Blocking.

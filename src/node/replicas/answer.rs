@@ -14,11 +14,11 @@ use tokio::time::{Instant, timeout};
 use super::wire::{ITEMS_MAX, PathVersion, ReplicaClaim, ReplicaItem, ReplicaQuery};
 use crate::base::id::{NodeId, Oid, VolumeName};
 use crate::base::path::VolumePath;
-use crate::config::KeepPolicy;
 use crate::consistency::ReplicaState;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::fs::by_path::{PathReader, PathResult, PathVisibility};
 use crate::node::objects::catalog::{CatalogEntry, ObjectFate};
+use crate::node::placement::contents::StoredItem;
 use crate::node::{NodeInner, request_wire};
 use crate::peers::{RecvStream, SendStream};
 use crate::record::model::FileKind;
@@ -113,12 +113,35 @@ impl NodeInner {
         let state = |item: &ReplicaItem| match item {
             ReplicaItem::Commits => Ok(ReplicaState::Durable),
             ReplicaItem::LargeFile { path, head } => {
-                let (is_kept, _) = self.evaluate_retention(&volume, path, &mut paths)?;
+                let item = self.item_of_version(&volume, path, head)?;
+                let is_kept = match self.owns_item(&volume, item.as_ref()) {
+                    Some(owns) => owns,
+                    None => self.evaluate_retention(&volume, path, &mut paths)?.0,
+                };
                 self.content_state(&volume, Some(*head), is_kept)
             }
             ReplicaItem::Object(entry) => self.object_state(&volume, entry),
         };
         claim.items.iter().map(state).collect()
+    }
+
+    /// Returns the item of a version. A replaced version has the owners of its successor.
+    pub(super) fn item_of_version(
+        &self,
+        volume: &Volume,
+        path: &[u8],
+        head: &Oid,
+    ) -> VolumeResult<Option<StoredItem>> {
+        if !self.placement.is_active() {
+            return Ok(None);
+        }
+        if let Some(item) = self.item_by_head(volume, head)? {
+            return Ok(Some(item));
+        }
+        let successor = VolumePath::new(path)
+            .ok()
+            .and_then(|path| self.large_file_at(volume, &path));
+        successor.map_or(Ok(None), |head| self.item_by_head(volume, &head))
     }
 
     fn object_state(
@@ -133,7 +156,7 @@ impl NodeInner {
                 Some(known) if known.fate == ObjectFate::Deleted => ReplicaState::Durable,
                 Some(_) => {
                     let head = self.object_head(volume, entry.sha256)?;
-                    self.content_state(volume, head, self.options.keep == KeepPolicy::All)?
+                    self.content_state(volume, head, self.keeps_object(volume, entry)?)?
                 }
             },
         )

@@ -130,7 +130,7 @@ impl NodeInner {
         deadline: Instant,
         observer: Option<&SyncObserver>,
     ) -> ReplicaReport {
-        let members = self.current_members();
+        let members = self.hosts_of(&claim.volume);
         let ids: Vec<NodeId> = members.iter().map(|member| member.node).collect();
         let mut tally = ReplicaTally::new(level, &ids, claim.items.len());
         // This node's own answer counts however short the timeout is.
@@ -201,8 +201,8 @@ impl NodeInner {
         }
     }
 
-    /// Judges by their gossiped `--keep` and tags which items members are to keep, for members that
-    /// are not asked or cannot answer. Their pins are unknown.
+    /// Judges by the layout, or else by their gossiped `--keep` and tags, which items members are to
+    /// keep, for members that are not asked or cannot answer. Their pins are unknown.
     async fn assume_states(
         &self,
         nodes: Vec<NodeId>,
@@ -216,6 +216,7 @@ impl NodeInner {
             let volume = n.require_volume(Some(claim.volume.clone()))?;
             let (gossip, view) = (n.require_peers()?.states(), volume.view());
             let mut paths = ViewPathResolver::new(&volume, &view);
+            let owners = n.owners_of_items(&volume, &claim.items)?;
             let mut assumed = BTreeMap::new();
             for node in nodes {
                 let gossiped = |key| gossip.get(&node).and_then(|state| state.get(key));
@@ -230,17 +231,47 @@ impl NodeInner {
                         let wanted = tags::parse(&wanted.unwrap_or_default());
                         wanted.iter().any(|tag| own_tags.contains(tag))
                     }
-                    _ => !is(KeepPolicy::Pinned) && !is(KeepPolicy::Tagged),
+                    _ => ![KeepPolicy::Pinned, KeepPolicy::Tagged, KeepPolicy::None]
+                        .into_iter()
+                        .any(is),
                 };
-                let state = |item| match keeps(item) {
+                let state = |(item, owners): (_, &Option<Vec<NodeId>>)| match owners
+                    .as_ref()
+                    .map_or_else(|| keeps(item), |it| it.contains(&node))
+                {
                     true => ReplicaState::Pending,
                     false => ReplicaState::NotKept,
                 };
-                assumed.insert(node, claim.items.iter().map(state).collect());
+                assumed.insert(node, claim.items.iter().zip(&owners).map(state).collect());
             }
             Ok(assumed)
         });
         assumed.await.unwrap_or_default()
+    }
+
+    /// Returns the owners of each item that has a number of copies. Blocking.
+    fn owners_of_items(
+        &self,
+        volume: &Arc<Volume>,
+        items: &[ReplicaItem],
+    ) -> CommandResult<Vec<Option<Vec<NodeId>>>> {
+        if !self.placement.is_active() {
+            return Ok(vec![None; items.len()]);
+        }
+        let cell = self.cell_snapshot()?;
+        let placement = self.volume_placement(&cell, volume.name());
+        let owners = |item: &ReplicaItem| {
+            let item = match item {
+                ReplicaItem::Commits => Ok(None),
+                ReplicaItem::LargeFile { path, head } => self.item_of_version(volume, path, head),
+                ReplicaItem::Object(entry) if entry.fate == ObjectFate::Deleted => Ok(None),
+                ReplicaItem::Object(entry) => self.item_by_sha256(volume, entry.sha256),
+            };
+            Ok(item
+                .map_err(CommandError::failed)?
+                .and_then(|it| placement.owners_of(&it)))
+        };
+        items.iter().map(owners).collect()
     }
 
     /// Commits everything that programs have written, and waits for the level of `cellfs sync`.

@@ -21,6 +21,7 @@ use crate::consistency::rank_owners;
 use crate::control::failure::CommandResult;
 use crate::control::wire::{LocateReport, LocatedVersion, ReplicaReport};
 use crate::node::NodeInner;
+use crate::peers::MemberInfo;
 
 /// A member that is silent for this long does not count as reachable.
 const LOCATE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -52,27 +53,26 @@ impl NodeInner {
             Ok(())
         };
         Ok(self
-            .with_enough_members(level, deadline, catch_up_with)
+            .with_enough_members(self.hosts_of(volume), (level, deadline), catch_up_with)
             .await)
     }
 
-    /// Runs `attempt` for each other member until enough attempts have succeeded. This node counts
-    /// as the first success.
+    /// Runs `attempt` for the other `members` until enough attempts have succeeded. This node, if
+    /// listed, counts as the first success.
     pub(in crate::node) async fn with_enough_members<
         F: Future<Output = Result<(), QueryFailure>>,
     >(
         &self,
-        level: ConsistencyLevel,
-        deadline: Instant,
+        members: Vec<MemberInfo>,
+        (level, deadline): (ConsistencyLevel, Instant),
         attempt: impl Fn(NodeId) -> F,
     ) -> ReplicaReport {
-        let members = self.current_members();
         let others = members
             .iter()
             .map(|it| it.node)
             .filter(|it| *it != self.id());
         let open: BTreeMap<_, _> = others.clone().map(|node| (node, REASON_SILENT)).collect();
-        let (nodes, open, attempt) = (open.len() + 1, &Mutex::new(open), &attempt);
+        let (nodes, open, attempt) = (members.len().max(1), &Mutex::new(open), &attempt);
         let repeat = |node| async move {
             while let Err(failure) = attempt(node).await {
                 lock(open).insert(node, failure.reason());
@@ -102,7 +102,7 @@ impl NodeInner {
         volume: &VolumeName,
         path: &VolumePath,
     ) -> CommandResult<LocateReport> {
-        let members = self.current_members().into_iter();
+        let members = self.hosts_of(volume).into_iter();
         let mut names: BTreeMap<_, _> = members.map(|it| (it.node, it.name)).collect();
         let ranked = rank_owners(volume, path.as_bytes(), names.keys().copied().collect());
         let own = &self.path_version(volume.clone(), path.clone()).await?;
@@ -118,7 +118,15 @@ impl NodeInner {
             answer.await.ok()?.ok()
         };
         let answers = futures::future::join_all(ranked.iter().copied().map(ask)).await;
+        self.refresh_claims().await;
+        let (name, file) = (volume.clone(), path.clone());
+        let placement = self.blocking(move |n| {
+            let volume = n.volume(&name).filter(|_| n.placement.is_active());
+            let found = volume.and_then(|it| Some((n.large_file_at(&it, &file)?, it)));
+            found.map_or(Ok(None), |(head, volume)| n.placement_of(&volume, &head))
+        });
         let mut report = LocateReport {
+            placement: placement.await?,
             path: path.clone(),
             ..LocateReport::default()
         };

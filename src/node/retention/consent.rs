@@ -70,6 +70,10 @@ pub(in crate::node) async fn serve(
 
 impl NodeInner {
     async fn find_needed(&self, request: ConsentRequest) -> CommandResult<Option<Vec<bool>>> {
+        if self.volume(&request.volume).is_none() && !self.hosts_volume(self.id(), &request.volume)
+        {
+            return Ok(Some(vec![false; request.files.len()]));
+        }
         let caught_up = || async {
             let volume = self.volume(&request.volume)?;
             volume.view().contains(&request.heads).then_some(volume)

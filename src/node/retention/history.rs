@@ -79,7 +79,11 @@ impl NodeInner {
         let Some(rule) = self.stored_history_rule(volume.name()) else {
             return;
         };
-        let goes_first = |node: &_| *node < self.id() && self.member_may_write(*node);
+        let goes_first = |node: &_| {
+            *node < self.id()
+                && self.member_may_write(*node)
+                && self.hosts_volume(*node, volume.name())
+        };
         let is_waiting =
             (schedule.next_cut.as_ref()).is_some_and(|it| it.0 == rule && it.1 > Instant::now());
         if is_waiting || self.connected_members().iter().any(goes_first) {

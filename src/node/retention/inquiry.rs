@@ -43,6 +43,8 @@ enum RemovalInquiry {
         /// The time by which the asker chose the snapshots.
         now_ms: u64,
     },
+    /// The answer says whether the member has the volume, or is to get it.
+    Stores(VolumeName),
 }
 
 /// The purges that a node knows, each with the volume, the note and the node's progress.
@@ -60,6 +62,9 @@ pub(in crate::node) async fn serve(
             RemovalInquiry::Purges => {
                 postcard::to_stdvec(&node.own_purges().await.map_err(io::Error::other)?)
             }
+            RemovalInquiry::Stores(name) => postcard::to_stdvec(
+                &(node.volume(&name).is_some() || node.hosts_volume(node.id(), &name)),
+            ),
             RemovalInquiry::MayCut {
                 volume,
                 policy,
@@ -104,6 +109,15 @@ impl NodeInner {
     /// Asks each connected member for its purges.
     pub(super) async fn ask_for_purges(&self) -> Vec<(NodeId, Option<PurgeList>)> {
         self.inquire(&RemovalInquiry::Purges).await
+    }
+
+    /// Returns the connected members that have nothing of a volume.
+    pub(super) async fn members_without(&self, volume: &VolumeName) -> Vec<NodeId> {
+        let answers = self
+            .inquire::<bool>(&RemovalInquiry::Stores(volume.clone()))
+            .await;
+        let without = answers.into_iter().filter(|it| it.1 == Some(false));
+        without.map(|it| it.0).collect()
     }
 
     /// Returns why a connected member stands against a cut, if one does.

@@ -215,7 +215,9 @@ impl NodeInner {
                 "nothing was purged: content of {} is also stored by id",
                 version.path
             );
-            return Err(CommandError::failed(what).hint("delete that object first"));
+            return Err(
+                CommandError::failed(what).hint("delete that object first: cellfs object rm ID")
+            );
         }
         Ok(())
     }
@@ -228,8 +230,10 @@ impl NodeInner {
         awaited: Option<Oid>,
     ) -> CommandResult<Vec<ListedPurge>> {
         let (name, began) = (volume.name(), Instant::now());
+        let unaffected = self.members_without(name).await;
         let mut answers = loop {
-            let answers = self.ask_for_purges().await;
+            let mut answers = self.ask_for_purges().await;
+            answers.retain(|it| !unaffected.contains(&it.0));
             let lists = answers.iter().filter_map(|it| it.1.as_ref());
             let timeout =
                 match awaited.and_then(|note| lists.map(|it| progress_in(it, name, note)).min()) {
@@ -267,7 +271,8 @@ impl NodeInner {
             crate::record::refs::RefValue,
             crate::record::gaps::PurgeOrder,
         )| {
-            let nodes = members.iter().map(|member| PurgeNodeState {
+            let affected = members.iter().filter(|it| !unaffected.contains(&it.node));
+            let nodes = affected.map(|member| PurgeNodeState {
                 node: member.node.to_string(),
                 name: member.name.clone(),
                 state: state_of(member.node, note.to).to_owned(),

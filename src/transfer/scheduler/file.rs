@@ -57,6 +57,8 @@ pub(super) struct ScheduledFile {
     pub(super) lens: Arc<[u32]>,
     /// Whether to download the whole file instead of only the readers' chunks.
     pub(super) keep: bool,
+    /// Whether the background download only moves a copy, and so can wait.
+    pub(super) is_paced: bool,
     pub(super) missing: ChunkSet,
     pub(super) requested: ChunkSet,
     pub(super) holders: BTreeMap<NodeId, PeerAvailability>,
@@ -82,6 +84,7 @@ impl ScheduledFile {
         let requested = ChunkSet::none(missing.len());
         Self {
             keep,
+            is_paced: false,
             missing,
             requested,
             holders: BTreeMap::new(),

@@ -35,8 +35,10 @@ impl ChunkScheduler {
             self.query_availability(now, out);
         }
         if !self.readers.is_empty() {
+            self.pacer.note_reader(now);
             self.serve_readers(now, out);
         }
+        self.pacer.refill(now);
         self.request_background(now, out);
     }
 
@@ -342,17 +344,17 @@ impl ChunkScheduler {
     /// Returns the next background chunk for a peer, if the window has capacity.
     fn next_background_chunk(&mut self, peer: NodeId, now: u64) -> Option<(DownloadId, u32)> {
         let random = self.next_random();
+        let is_open = self.pacer.is_open(now);
+        let is_due =
+            |f: &ScheduledFile| f.keep && f.paused_until <= now && (is_open || !f.is_paced);
         let p = self.peers.get_mut(&peer)?;
         let current_run = p.run.and_then(|(file, chunk, left)| {
             let f = self.files.get(&file)?;
-            let good = left > 0 && f.keep && f.paused_until <= now;
+            let good = left > 0 && is_due(f);
             (good && f.needs_request(chunk) && f.holds(peer, chunk)).then_some((file, chunk, left))
         });
         let found = current_run.or_else(|| {
-            let mut kept = self
-                .files
-                .iter()
-                .filter(|(_, f)| f.keep && f.paused_until <= now);
+            let mut kept = self.files.iter().filter(|(_, f)| is_due(f));
             kept.find_map(|(file, f)| {
                 let (chunk, count) = f.rarest(peer, random)?;
                 Some((*file, chunk, count))
@@ -370,6 +372,9 @@ impl ChunkScheduler {
             return None;
         }
         p.run = Some((file, chunk + 1, left - 1));
+        if self.files.get(&file)?.is_paced {
+            self.pacer.spend(len);
+        }
         Some((file, chunk))
     }
 

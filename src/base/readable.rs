@@ -1,0 +1,27 @@
+//! Formats sizes, periods and counts for sentences that people read.
+
+/// Formats a size in the units that [`super::size::parse`] reads, such as `1.5 GiB`.
+#[must_use]
+pub fn format_bytes(bytes: u64) -> String {
+    let units = [(40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")];
+    match units.into_iter().find(|(shift, _)| bytes >> shift > 0) {
+        Some((shift, unit)) => format!("{:.1} {unit}", bytes as f64 / (1_u64 << shift) as f64),
+        None => format!("{bytes} B"),
+    }
+}
+
+/// Formats a period in its largest unit that gives at least 2, such as `30 min`.
+#[must_use]
+pub fn format_seconds(seconds: u64) -> String {
+    let units = [(86_400, "d"), (3_600, "h"), (60, "min")];
+    match units.into_iter().find(|(size, _)| seconds >= 2 * size) {
+        Some((size, unit)) => format!("{} {unit}", seconds.saturating_add(size / 2) / size),
+        None => format!("{seconds} s"),
+    }
+}
+
+/// Formats a count with the singular or the plural of its noun.
+#[must_use]
+pub fn format_count(count: u64, singular: &str, plural: &str) -> String {
+    format!("{count} {}", if count == 1 { singular } else { plural })
+}

@@ -1,0 +1,329 @@
+//! The commands `replicas`, `layout`, `drain` and `slot`.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use clap::Args as Group;
+
+use super::args::{OutputArgs, VolumeArgs};
+use super::history::resolve_path;
+use super::membership::print_note;
+use super::output::{CommandOutput, sanitize};
+use super::show::short_id;
+use crate::base::copy_number::CopyNumber;
+use crate::base::duration;
+use crate::base::readable::{format_bytes, format_count, format_seconds};
+use crate::config::{parse_weight, parse_zone};
+use crate::control::client::ControlClient;
+use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
+use crate::control::wire::{
+    LayoutChange, LayoutEntry, LayoutReport, ObjectQuery, PlacementRequest, PlannedNode, SlotReport,
+};
+
+/// The pause between two questions about a draining node.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The least time between two lines of progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
+/// The wait for a draining node ends after this long without progress: without a visible cause,
+/// when the owners may be reading a huge file, and with one.
+const STALL_TIMEOUTS: [Duration; 2] = [Duration::from_secs(900), Duration::from_secs(30)];
+
+#[derive(Debug, Group)]
+pub(super) struct ReplicasArgs {
+    /// The number of copies, from 1 to 16, or all for a copy on every node
+    #[arg(value_name = "N")]
+    copies: Option<CopyNumber>,
+    /// Replace the copies of a node that has been away for this long [default: 30min]
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
+    heal_after: Option<u64>,
+    /// Show what the change would move, without applying it
+    #[arg(long)]
+    plan: bool,
+    #[command(flatten)]
+    show: OutputArgs,
+}
+
+#[derive(Debug, Group)]
+pub(super) struct LayoutArgs {
+    /// The node to change, by name or id [default: this node]
+    #[arg(long, value_name = "NODE")]
+    node: Option<String>,
+    /// Set the size that the node's share is proportional to, such as 4T
+    #[arg(long, value_name = "SIZE", value_parser = parse_weight)]
+    weight: Option<u64>,
+    /// Set the node's zone
+    #[arg(long, value_name = "NAME", value_parser = parse_zone)]
+    zone: Option<String>,
+    /// Return to the weight and zone that the node was started with
+    #[arg(long, conflicts_with_all = ["weight", "zone"])]
+    reset: bool,
+    /// Show what the change would move, without applying it
+    #[arg(long)]
+    plan: bool,
+    /// Plan for a new node of this weight; may be repeated
+    #[arg(long, value_name = "SIZE[,ZONE]", requires = "plan", value_parser = parse_planned_node)]
+    add: Vec<PlannedNode>,
+    #[command(flatten)]
+    show: OutputArgs,
+}
+
+#[derive(Debug, Group)]
+pub(super) struct DrainArgs {
+    /// The node's name, id or id prefix
+    node: String,
+    /// Let the node take copies again
+    #[arg(long)]
+    cancel: bool,
+    /// Return at once instead of waiting until the node is empty
+    #[arg(long)]
+    no_wait: bool,
+    /// Show what the change would move, without applying it
+    #[arg(long)]
+    plan: bool,
+    #[command(flatten)]
+    show: OutputArgs,
+}
+
+#[derive(Debug, Group)]
+pub(super) struct SlotArgs {
+    /// A content id, or a large file: a path in a mounted folder, or relative to the root of --volume
+    #[arg(value_name = "CONTENT")]
+    content: PathBuf,
+    #[command(flatten)]
+    volume: VolumeArgs,
+    #[command(flatten)]
+    show: OutputArgs,
+}
+
+fn parse_planned_node(text: &str) -> Result<PlannedNode, &'static str> {
+    let (weight, zone) = text
+        .split_once(',')
+        .map_or((text, None), |(weight, zone)| (weight, Some(zone)));
+    Ok(PlannedNode {
+        weight: parse_weight(weight)?,
+        zone: zone.map(parse_zone).transpose()?,
+    })
+}
+
+fn ask_layout(state: &Path, change: LayoutChange, plan: bool) -> CommandResult<LayoutReport> {
+    ControlClient::connect(state)?.placement(PlacementRequest::Layout { change, plan })
+}
+
+pub(super) fn replicas(args: &ReplicasArgs) -> CommandResult<()> {
+    let change = LayoutChange {
+        copies: args.copies,
+        heal_after: args.heal_after,
+        ..LayoutChange::default()
+    };
+    print_report(
+        &ask_layout(&args.show.state.dir(), change, args.plan)?,
+        args.show.json,
+    )
+}
+
+pub(super) fn layout(args: &LayoutArgs) -> CommandResult<()> {
+    let change = LayoutChange {
+        node: args.node.clone(),
+        weight: args.weight,
+        zone: args.zone.clone(),
+        reset: args.reset,
+        add: args.add.clone(),
+        ..LayoutChange::default()
+    };
+    print_report(
+        &ask_layout(&args.show.state.dir(), change, args.plan)?,
+        args.show.json,
+    )
+}
+
+pub(super) fn drain(args: &DrainArgs) -> CommandResult<()> {
+    let change = LayoutChange {
+        node: Some(args.node.clone()),
+        draining: Some(!args.cancel),
+        ..LayoutChange::default()
+    };
+    let state = args.show.state.dir();
+    let mut report = ask_layout(&state, change, args.plan)?;
+    if !(args.cancel || args.no_wait || args.plan) {
+        report = wait_until_drained(&state, report)?;
+    }
+    print_report(&report, args.show.json)
+}
+
+fn find_subject(report: &LayoutReport) -> Option<&LayoutEntry> {
+    report.nodes.iter().find(|it| it.node == report.subject)
+}
+
+/// Drains this node if it holds copies that have a number.
+pub(super) fn drain_before_leaving(state: &Path) -> CommandResult<()> {
+    let report = match ask_layout(state, LayoutChange::default(), false) {
+        // The running node is of a release without layouts.
+        Err(failure) if failure.code == CommandExitCode::Usage => return Ok(()),
+        report => report?,
+    };
+    let holds_copies =
+        |it: &LayoutEntry| it.state != "read-only" && it.held.is_some_and(|held| held.files > 0);
+    if !find_subject(&report).is_some_and(holds_copies) {
+        return Ok(());
+    }
+    let change = LayoutChange {
+        draining: Some(true),
+        ..LayoutChange::default()
+    };
+    let drained = ask_layout(state, change, false).and_then(|it| wait_until_drained(state, it));
+    drained.map(drop).map_err(|failure| {
+        let hint = failure
+            .hint
+            .clone()
+            .map(|hint| hint + "; ")
+            .unwrap_or_default();
+        failure.hint(hint + "`cellfs leave --force` leaves anyway")
+    })
+}
+
+/// Waits until the report's subject holds no copy or, if it is absent, until it has been replaced.
+fn wait_until_drained(state: &Path, mut report: LayoutReport) -> CommandResult<LayoutReport> {
+    let (mut printed, mut could_move) = (None::<Instant>, Instant::now());
+    let mut left_before = 0;
+    loop {
+        let gone = || CommandError::failed("the node is no longer a member").hint("cellfs members");
+        let (node, status) = (find_subject(&report).ok_or_else(gone)?, &report.status);
+        let name = sanitize(&node.name);
+        if node.state != "draining" {
+            return Err(CommandError::failed(format!(
+                "the drain of {name} was cancelled"
+            )));
+        }
+        let left = match node.connected {
+            true => node.held.unwrap_or(status.content),
+            false => status.under,
+        };
+        if left.files == 0 {
+            print_note(&format!(
+                "{name} is drained: the other nodes have all its copies"
+            ));
+            return Ok(report);
+        }
+        // A drain can take days, so only a lack of progress ends the wait.
+        let is_receiving = |it: &LayoutEntry| it.connected && it.incoming.files > 0;
+        let is_moving = status.unavailable.files == 0 && report.nodes.iter().any(is_receiving);
+        if std::mem::replace(&mut left_before, left.files) != left.files || is_moving {
+            could_move = Instant::now();
+        }
+        let has_cause = status.unplaceable.files + status.unavailable.files > 0
+            || report.nodes.iter().any(|it| !it.connected);
+        if could_move.elapsed() > STALL_TIMEOUTS[usize::from(has_cause)] {
+            let what = format!(
+                "{name} cannot finish draining now: {}",
+                status.notes.join("; ")
+            );
+            return Err(CommandError::failed(sanitize(&what)).hint(format!(
+                "the drain goes on when it can; to stop it: cellfs drain {name} --cancel"
+            )));
+        }
+        if printed.is_none_or(|at| at.elapsed() >= PROGRESS_INTERVAL) {
+            printed = Some(Instant::now());
+            print_note(&format!(
+                "draining {name}: {} ({}) left; the other nodes have {} to fetch",
+                format_count(left.files, "copy", "copies"),
+                format_bytes(left.bytes),
+                format_bytes(status.moving.bytes)
+            ));
+        }
+        let change = LayoutChange {
+            node: Some(report.subject),
+            ..LayoutChange::default()
+        };
+        let asked = Instant::now();
+        report = ask_layout(state, change, false)?;
+        std::thread::sleep(POLL_INTERVAL.max(asked.elapsed() * 4));
+    }
+}
+
+fn print_report(report: &LayoutReport, json: bool) -> CommandResult<()> {
+    let mut out = CommandOutput::new();
+    if json {
+        return out.json(None, report);
+    }
+    let (number, heal_after) = (report.status.number, format_seconds(report.heal_after));
+    out.line(format_args!("copies {number}, heal after {heal_after}\n"))?;
+    let all_shares: f64 = report.nodes.iter().map(|it| it.share.bytes as f64).sum();
+    let row = |it: &LayoutEntry| {
+        vec![
+            short_id(&it.node),
+            it.name.clone(),
+            it.state.clone(),
+            it.keeps.clone(),
+            it.zone.clone().unwrap_or_default(),
+            it.weight.map(format_bytes).unwrap_or_default(),
+            it.held
+                .map_or_else(|| "?".to_owned(), |held| format_bytes(held.bytes)),
+            format!(
+                "{:.1} %",
+                100.0 * it.share.bytes as f64 / all_shares.max(1.0)
+            ),
+            format_bytes(it.incoming.bytes),
+            format_bytes(it.surplus.bytes),
+        ]
+    };
+    let headings = [
+        "NODE", "NAME", "STATE", "KEEPS", "ZONE", "WEIGHT", "USED", "SHARE", "TO FETCH", "TO DROP",
+    ];
+    out.table(&headings, &report.nodes.iter().map(row).collect::<Vec<_>>())?;
+    out.line("")?;
+    for note in &report.status.notes {
+        out.line(sanitize(note))?;
+    }
+    if let Some(plan) = report.plan {
+        out.line(format_args!(
+            "plan, not applied: {} would move in about {}, at {}/s for each node without --rebalance-rate",
+            format_bytes(plan.bytes),
+            format_seconds(plan.seconds),
+            format_bytes(plan.assumed_rate)
+        ))?;
+    }
+    if !report.unreached.is_empty() {
+        let names = sanitize(&report.unreached.join(", "));
+        out.line(format_args!(
+            "these members have not confirmed the change: {names}"
+        ))?;
+    }
+    Ok(())
+}
+
+pub(super) fn slot(args: &SlotArgs) -> CommandResult<()> {
+    let mut client = ControlClient::connect(&args.show.state.dir())?;
+    let request = match args.content.to_str().and_then(|text| text.parse().ok()) {
+        Some(id) => PlacementRequest::SlotOfId(ObjectQuery {
+            volume: args.volume.name()?,
+            id,
+        }),
+        None => {
+            PlacementRequest::SlotOfPath(resolve_path(&mut client, &args.content, &args.volume)?)
+        }
+    };
+    let report: SlotReport = client.placement(request)?;
+    let mut out = CommandOutput::new();
+    if args.show.json {
+        return out.json(None, &report);
+    }
+    out.line(format_args!(
+        "slot {}: {}",
+        report.slot,
+        sanitize(&report.summary)
+    ))?;
+    let rows: Vec<_> = (report.owners.into_iter())
+        .map(|it| {
+            let copy = it
+                .holds
+                .map_or("", |holds| if holds { "held" } else { "missing" });
+            vec![
+                short_id(&it.node),
+                it.name,
+                it.zone.unwrap_or_default(),
+                copy.to_owned(),
+            ]
+        })
+        .collect();
+    out.table(&["OWNER", "NAME", "ZONE", "COPY"], &rows)
+}

@@ -1,0 +1,210 @@
+//! Lists the content that the layout places: the large files of a view, and the objects.
+//!
+//! Objects are read from the catalog in batches, so a visit needs no memory for each object. Content
+//! that is both a file and an object counts as the file, with the higher number. All functions block.
+
+use std::sync::Arc;
+
+use crate::base::copy_number::CopyNumber;
+use crate::base::id::Oid;
+use crate::base::sync::lock;
+use crate::chunk::Sha256;
+use crate::config::KeepPolicy;
+use crate::node::NodeInner;
+use crate::node::keep::state::{KeepBasis, StoredItems};
+use crate::node::large_file_index::head_id;
+use crate::node::objects::catalog::{CatalogEntry, ObjectFate};
+use crate::placement::claims::KeepStance;
+use crate::placement::{PlacedContent, object_slot};
+use crate::volume::{Volume, VolumeResult};
+
+/// A version of a large file, or an object.
+#[derive(Clone, Debug)]
+pub(in crate::node) struct StoredItem {
+    pub(in crate::node) sha256: [u8; 32],
+    pub(in crate::node) len: u64,
+    pub(in crate::node) slot: u16,
+    /// `None` if the content has no number of copies.
+    pub(in crate::node) copies: Option<u8>,
+    pub(in crate::node) tags: Arc<[String]>,
+    /// What this node's own rules say.
+    pub(in crate::node) stance: KeepStance,
+    pub(in crate::node) written_ms: u64,
+    /// `None` for an object whose manifest is not here.
+    pub(in crate::node) head: Option<Oid>,
+    /// An earlier version that can serve as the base of deltas.
+    pub(in crate::node) previous: Option<Oid>,
+    pub(in crate::node) is_file: bool,
+}
+
+impl StoredItem {
+    pub(super) fn placed(&self) -> Option<PlacedContent<'_>> {
+        Some(PlacedContent {
+            slot: self.slot,
+            len: self.len,
+            copies: self.copies?,
+            tags: &self.tags,
+        })
+    }
+
+    fn of_object(entry: &CatalogEntry, head: Option<Oid>, basis: KeepBasis) -> Self {
+        Self {
+            sha256: entry.sha256,
+            len: entry.len,
+            slot: object_slot(&entry.sha256),
+            copies: basis.number.count(),
+            tags: Arc::default(),
+            stance: match basis.keep == KeepPolicy::All && !basis.is_draining {
+                true => KeepStance::Keeps,
+                false => KeepStance::Neutral,
+            },
+            written_ms: entry.time_ms,
+            head,
+            previous: None,
+            is_file: false,
+        }
+    }
+}
+
+impl NodeInner {
+    fn live_object(&self, volume: &Volume, sha256: &[u8; 32]) -> Option<CatalogEntry> {
+        let entry = self.objects.entry(volume.name(), sha256);
+        entry.filter(|entry| entry.fate != ObjectFate::Deleted)
+    }
+
+    fn merge_with_object(
+        &self,
+        volume: &Volume,
+        file: &StoredItem,
+        number: CopyNumber,
+    ) -> StoredItem {
+        let mut file = file.clone();
+        if file.copies.is_some()
+            && file.copies < number.count()
+            && self.live_object(volume, &file.sha256).is_some()
+        {
+            file.copies = number.count();
+        }
+        file
+    }
+
+    /// Returns the files as of the last scan.
+    pub(super) fn scanned_items(
+        &self,
+        volume: &Volume,
+    ) -> VolumeResult<(Arc<StoredItems>, KeepBasis)> {
+        let state = self.retention_state(volume)?;
+        let state = lock(&state);
+        Ok((state.items.clone(), state.basis))
+    }
+
+    /// Returns the file or the object with a manifest head, as of the last scan.
+    pub(in crate::node) fn item_by_head(
+        &self,
+        volume: &Volume,
+        head: &Oid,
+    ) -> VolumeResult<Option<StoredItem>> {
+        let (files, basis) = self.scanned_items(volume)?;
+        if let Some(file) = files.get(head) {
+            return Ok(Some(self.merge_with_object(volume, file, basis.number)));
+        }
+        if basis.number == CopyNumber::All {
+            return Ok(None);
+        }
+        let entry = self.live_object(volume, &volume.manifest_head(head)?.sha256.0);
+        Ok(entry.map(|entry| StoredItem::of_object(&entry, Some(*head), basis)))
+    }
+
+    /// Returns the file or the object with a SHA-256.
+    pub(in crate::node) fn item_by_sha256(
+        &self,
+        volume: &Arc<Volume>,
+        sha256: [u8; 32],
+    ) -> VolumeResult<Option<StoredItem>> {
+        let (head, basis) = (
+            self.object_head(volume, sha256)?,
+            self.keep_basis(volume.name()),
+        );
+        if let Some(file) = self
+            .scanned_items(volume)?
+            .0
+            .get(&head.unwrap_or_else(|| Oid::from([0; 20])))
+        {
+            return Ok(Some(self.merge_with_object(volume, file, basis.number)));
+        }
+        Ok(self
+            .live_object(volume, &sha256)
+            .map(|entry| StoredItem::of_object(&entry, head, basis)))
+    }
+
+    /// Visits `files` and the volume's objects, as far as they have a number. The order is stable.
+    pub(super) fn visit_items(
+        &self,
+        volume: &Arc<Volume>,
+        (files, basis): (&StoredItems, KeepBasis),
+        visit: &mut dyn FnMut(&StoredItem) -> VolumeResult<()>,
+    ) -> VolumeResult<()> {
+        let mut sorted: Vec<_> = files.values().filter(|it| it.copies.is_some()).collect();
+        sorted.sort_unstable_by_key(|it| (it.slot, it.head));
+        for file in sorted {
+            visit(&self.merge_with_object(volume, file, basis.number))?;
+        }
+        if basis.number == CopyNumber::All {
+            return Ok(());
+        }
+        let mut after = None;
+        loop {
+            let batch = self.objects.batch_after(volume.name(), after);
+            let Some(last) = batch.last() else { break };
+            after = Some(last.sha256);
+            let index = self
+                .large_file_index(volume)
+                .map_err(std::io::Error::other)?;
+            for entry in &batch {
+                let head = index.head(&Sha256(entry.sha256)).map(|head| head_id(&head));
+                if !head.is_some_and(|head| files.contains_key(&head)) {
+                    visit(&StoredItem::of_object(entry, head, basis))?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether this node is to keep an item, or `None` if the item has no number.
+    pub(in crate::node) fn owns_item(
+        &self,
+        volume: &Volume,
+        item: Option<&StoredItem>,
+    ) -> Option<bool> {
+        let item = item.filter(|item| item.copies.is_some())?;
+        if item.stance != KeepStance::Neutral {
+            return Some(item.stance == KeepStance::Keeps);
+        }
+        let cell = self.cell_snapshot().ok()?;
+        Some(
+            self.volume_placement(&cell, volume.name())
+                .owners_of(item)?
+                .contains(&self.id()),
+        )
+    }
+
+    /// Returns whether this node fetches every replicated object of a volume, without the layout.
+    pub(in crate::node) fn keeps_all_objects(&self, volume: &Volume) -> bool {
+        let basis = self.keep_basis(volume.name());
+        basis.number == CopyNumber::All && matches!(basis.keep, KeepPolicy::All | KeepPolicy::Share)
+    }
+
+    /// Counts the retained copies that have a number of copies.
+    pub(in crate::node) fn count_placed_copies(&self) -> VolumeResult<u64> {
+        let mut count = 0;
+        for volume in self.all_volumes() {
+            self.scan_now(&volume)?;
+            let (files, basis) = self.scanned_items(&volume)?;
+            self.visit_items(&volume, (&files, basis), &mut |item| {
+                count += u64::from(item.head.is_some_and(|head| volume.is_retained(&head)));
+                Ok(())
+            })?;
+        }
+        Ok(count)
+    }
+}

@@ -1,0 +1,87 @@
+//! Sums up where content is and where it has to go, in memory that does not grow with the content.
+
+use super::claims::CopyClaim;
+use super::{NodeCondition, PlacedContent};
+
+/// A number of files and objects, with their total length.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ContentTotal {
+    /// The files and objects.
+    pub files: u64,
+    /// Their length.
+    pub bytes: u64,
+}
+
+impl ContentTotal {
+    fn add_if(&mut self, condition: bool, len: u64) {
+        if condition {
+            self.files += 1;
+            self.bytes = self.bytes.saturating_add(len);
+        }
+    }
+}
+
+/// The content of one node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct NodeLoad {
+    /// What the node holds.
+    pub held: ContentTotal,
+    /// What the node is to keep.
+    pub owned: ContentTotal,
+    /// What the node is to keep and does not hold.
+    pub incoming: ContentTotal,
+    /// What the node holds and is not to keep, while it is connected.
+    pub surplus: ContentTotal,
+}
+
+/// The content of a cell.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PlacementTally {
+    /// All content with a number of copies.
+    pub all: ContentTotal,
+    /// Content with fewer copies on connected nodes than its number.
+    pub under: ContentTotal,
+    /// Content without a copy on a connected node.
+    pub unavailable: ContentTotal,
+    /// Content with fewer owners than its number.
+    pub unplaceable: ContentTotal,
+    /// One entry for each node of the layout.
+    pub nodes: Vec<NodeLoad>,
+}
+
+impl PlacementTally {
+    /// Creates an empty tally for a layout of `nodes` nodes.
+    #[must_use]
+    pub fn new(nodes: usize) -> Self {
+        Self {
+            nodes: vec![NodeLoad::default(); nodes],
+            ..Self::default()
+        }
+    }
+
+    /// Counts one piece of content. Returns its copies on connected nodes.
+    pub fn add(
+        &mut self,
+        content: &PlacedContent<'_>,
+        owners: &[usize],
+        conditions: &[NodeCondition],
+        claims: &[CopyClaim],
+    ) -> usize {
+        let (len, copies) = (content.len, usize::from(content.copies));
+        let mut reachable = 0;
+        for (at, load) in self.nodes.iter_mut().enumerate() {
+            let (is_held, is_owner) = (claims[at].is_held, owners.contains(&at));
+            reachable += usize::from(is_held && conditions[at].is_connected);
+            load.held.add_if(is_held, len);
+            load.owned.add_if(is_owner, len);
+            load.incoming.add_if(is_owner && !is_held, len);
+            load.surplus
+                .add_if(is_held && !is_owner && conditions[at].is_connected, len);
+        }
+        self.all.add_if(true, len);
+        self.under.add_if(reachable < copies, len);
+        self.unavailable.add_if(reachable == 0, len);
+        self.unplaceable.add_if(owners.len() < copies, len);
+        reachable
+    }
+}
