@@ -7,12 +7,14 @@ use std::sync::Arc;
 use cellfs::base::id::{NodeId, Oid, VolumeName};
 use cellfs::base::ref_update::FetchReport;
 use cellfs::fs::{CallerCredentials, VolumeFs};
+use cellfs::record::RecordStore;
 use cellfs::record::git_commit::{self, GitCommit};
 use cellfs::record::git_tree::{self, TreeEntry};
 use cellfs::record::model::FileKind;
 use cellfs::replicator::exchange::{self, HaveSet};
 use cellfs::store::objects::{GitObject, MemoryStore, ObjectKind, ObjectStore};
 use cellfs::store::{closure, incoming, repo::BareRepo};
+use cellfs::volume::error::VolumeError;
 use cellfs::volume::inode::{InodeNumber, ROOT_INO};
 use cellfs::volume::view::HeadInfo;
 use cellfs::volume::{AuthorIdentity, CommitListener, RefVerdict, RequestedRefUpdate, Volume};
@@ -119,11 +121,15 @@ impl LocalCell {
         let heads = |v: &Volume| -> Vec<Oid> { v.view().heads.iter().map(|h| h.id).collect() };
         let (from, to) = (&self.nodes[from], &self.nodes[to]);
         let (view, repo) = (to.view(), to.repo());
-        let offered = from.view().heads.clone();
+        let offered = from.view().heads;
         let new = offered
             .iter()
             .filter(|it| !view.contains(&[it.stamp.dot()]));
         let want: Vec<Oid> = new.map(|head| head.id).collect();
+        let src = RecordStore::new(&**from.repo(), from.cache());
+        let wanted = offered.iter().filter(|head| want.contains(&head.id));
+        let values = wanted.flat_map(|head| head.state.ref_values(src).expect("the refs"));
+        let roots: Vec<Oid> = values.chain(want.iter().copied()).collect();
         let withheld = from.withheld_blobs().expect("the purges");
         let mut requests = vec![HaveSet::new(heads(to), view.seen())];
         if !to.gaps().expect("the gaps").is_empty() {
@@ -137,9 +143,14 @@ impl LocalCell {
             exchange::send_missing_except(held, from.cache(), &want, have, &is_withheld, &mut pack)
                 .map_err(|error| format!("cannot send: {error}"))?;
             let received = incoming::receive(repo, pack.as_slice()).expect("received");
-            let gaps = to.screen_heads(&received.layered_over(repo), &want);
-            let gaps = gaps.map_err(|error| error.to_string())?;
-            let admitted = received.admit_around(repo, &want, &gaps.objects, || Ok(()));
+            let gaps = match to.screen_heads(&received.layered_over(repo), &want) {
+                Err(error @ VolumeError::Records(_)) => {
+                    outcome = Err(error.to_string());
+                    continue;
+                }
+                gaps => gaps.map_err(|error| error.to_string())?,
+            };
+            let admitted = received.admit_around(repo, &roots, &gaps.objects, || Ok(()));
             outcome = admitted.map(drop).map_err(|error| error.to_string());
             if outcome.is_ok() || gaps.predates_cut {
                 break;

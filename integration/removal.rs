@@ -478,8 +478,10 @@ fn cuts_and_purges_lose_nothing_and_revive_nothing() {
 }
 
 #[test]
-fn node_fetches_everything_when_a_concurrent_cut_has_removed_a_shared_object() {
-    assert_eq!(find_failure(1028, None), None);
+fn cuts_tolerate_concurrent_cuts_and_pushes() {
+    for seed in [1028, 1265, 1284] {
+        assert_eq!(find_failure(seed, None), None);
+    }
 }
 
 #[test]

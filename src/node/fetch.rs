@@ -20,6 +20,7 @@ use crate::store::incoming::{self, IncomingError};
 use crate::store::objects::{MemoryStore, ObjectError, ObjectStore};
 use crate::volume::Volume;
 use crate::volume::chain::CommitStorage;
+use crate::volume::error::VolumeError;
 
 /// Why a fetch failed.
 #[derive(Debug, thiserror::Error)]
@@ -39,7 +40,7 @@ pub(super) enum FetchError {
     #[error("{0}")]
     Exchange(#[from] ExchangeError),
     #[error("{0}")]
-    Volume(#[from] crate::volume::error::VolumeError),
+    Volume(#[from] VolumeError),
     #[error("{0}")]
     Node(String),
 }
@@ -48,7 +49,9 @@ impl FetchError {
     /// Returns whether the response lacked required objects.
     fn is_incomplete_response(&self) -> bool {
         let incomplete = matches!(self, Self::Incoming(IncomingError::Objects(_)));
-        incomplete || matches!(self, Self::Exchange(_))
+        // The note of a cut is read before the closure is checked.
+        let lacks_note = matches!(self, Self::Volume(VolumeError::Records(_)));
+        incomplete || lacks_note || matches!(self, Self::Exchange(_))
     }
 }
 

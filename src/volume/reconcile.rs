@@ -56,7 +56,12 @@ impl Volume {
             .collect();
         let mut dirs = BTreeSet::new();
         for c in &changes.names {
-            let Some(dir) = table.by_id.get(&c.dir).or(old_dirs.get(&c.dir)).copied() else {
+            let Some(dir) = table
+                .by_id
+                .get(&c.dir)
+                .or_else(|| old_dirs.get(&c.dir))
+                .copied()
+            else {
                 continue;
             };
             let old_ino = table.bound_inode(dir, &c.name);

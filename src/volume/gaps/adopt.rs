@@ -10,12 +10,14 @@ use std::sync::Arc;
 use super::kept::KeptHistory;
 use super::purge::ActivePurge;
 use crate::base::id::{BranchId, Oid};
+use crate::base::ref_name;
 use crate::base::stamp::Dot;
 use crate::record::RecordResult;
 use crate::record::change::{self, RecordChange};
 use crate::record::commit::{self, has_seen, keep_tree};
 use crate::record::gaps::{CutPoint, HistoryCut, HistoryGaps, PurgeOrder, put_note, stand_in};
 use crate::record::ref_markers::{CUT, PURGES, PUSHED};
+use crate::record::refs;
 use crate::store::objects::{GappedStore, MemoryStore, ObjectStore, RedactedStore};
 use crate::volume::chain::PreparedCommit;
 use crate::volume::dots::HeadAncestry;
@@ -74,14 +76,51 @@ pub(super) fn heads_to_adopt(
     heads: &[HeadInfo],
     gaps: &HistoryGaps,
 ) -> RecordResult<Vec<Oid>> {
-    let notes = gaps.cuts.iter().filter(|it| !it.1.points.is_empty());
-    let is_behind = |head: &&HeadInfo| notes.clone().any(|it| !knows(head, it.0.stamp.dot()));
     late_heads(
         objs,
-        heads.iter().filter(is_behind),
+        heads.iter().filter(|it| lacks_cut(it, gaps)),
         &gaps.points,
         &gaps.examined(),
     )
+}
+
+/// Returns whether a head has an unexamined push. Pushed commits can reach old history, and with
+/// it edges that only replaced notes list.
+pub(super) fn has_unexamined_push(
+    objs: &dyn ObjectStore,
+    heads: &[HeadInfo],
+    examined: &[(BranchId, u64)],
+) -> RecordResult<bool> {
+    for head in heads {
+        let all = refs::get(objs, &head.state.refs)?.0.into_iter();
+        let pushed = all.filter(|(name, _)| name == PUSHED || !ref_name::is_internal(name));
+        if pushed
+            .flat_map(|it| it.1)
+            .any(|it| !has_seen(examined, it.stamp.dot()))
+        {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Like [`has_unexamined_push`], for the heads that lack the note of a cut.
+fn push_crosses_cut(
+    objs: &dyn ObjectStore,
+    heads: &[HeadInfo],
+    gaps: &HistoryGaps,
+) -> RecordResult<bool> {
+    let behind: Vec<HeadInfo> = heads
+        .iter()
+        .filter(|it| lacks_cut(it, gaps))
+        .cloned()
+        .collect();
+    has_unexamined_push(objs, &behind, &gaps.examined())
+}
+
+fn lacks_cut(head: &HeadInfo, gaps: &HistoryGaps) -> bool {
+    let mut notes = gaps.cuts.iter().filter(|it| !it.1.points.is_empty());
+    notes.any(|it| !knows(head, it.0.stamp.dot()))
 }
 
 impl VolumeWorker<'_> {
@@ -111,7 +150,10 @@ impl VolumeWorker<'_> {
         // Files that are still open count as commits without the purge.
         let brings_purge = !base.heads.iter().all(is_informed) && volume.dirty() > 0;
         if volume.require_commits().is_err()
-            || !brings_purge && heads.iter().all(is_informed) && find_late(&heads)?.is_empty()
+            || !brings_purge
+                && heads.iter().all(is_informed)
+                && find_late(&heads)?.is_empty()
+                && !push_crosses_cut(&*base.stage, &heads, &gaps)?
         {
             return Ok(false);
         }
@@ -119,6 +161,7 @@ impl VolumeWorker<'_> {
         let base = volume.view();
         let heads = merge_into(&base);
         let late = find_late(&heads)?;
+        let needs_note = !late.is_empty() || push_crosses_cut(&*base.stage, &heads, &gaps)?;
         let view = derive::derive_view(
             Arc::new(RedactedStore(volume.repo.clone())),
             volume.cache(),
@@ -130,7 +173,7 @@ impl VolumeWorker<'_> {
             cut: None,
             late,
         };
-        if !work.late.is_empty() {
+        if needs_note {
             let cut = HistoryCut {
                 points: gaps.points.clone(),
                 snapshots: gaps.snapshots().into_iter().cloned().collect(),

@@ -6,7 +6,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
-use super::adopt::{GapCommit, late_heads};
+use super::adopt::{GapCommit, has_unexamined_push, late_heads};
 use super::kept::{KeptHistory, RecordOutline, records_since};
 use super::live::{LiveObjects, PurgedBlobs};
 use crate::base::id::Oid;
@@ -199,6 +199,10 @@ impl Volume {
             {
                 return Ok(false);
             }
+            let kept = match has_unexamined_push(&*view.stage, &view.heads, &cut.examined)? {
+                true => worker.volume.find_kept_history(&view, &gaps, kept.cut)?,
+                false => kept,
+            };
             let work = GapCommit {
                 cut: Some(kept),
                 ..GapCommit::default()

@@ -149,7 +149,7 @@ impl LiveObjects {
                     stack.push((commit.tree, Vec::new(), purged));
                 }
                 ObjectKind::Tag | ObjectKind::Blob => {
-                    closure::children(&id, &object, &mut children)?
+                    closure::children(&id, &object, &mut children)?;
                 }
             }
             stack.extend(children.into_iter().map(|id| (id, Vec::new(), purged)));

@@ -11,12 +11,13 @@ use super::git_blob;
 use crate::base::id::Oid;
 use crate::record::change::RecordChange;
 use crate::record::commit::has_seen;
+use crate::record::commit_graph::{CommitGraph, GraphCache};
 use crate::record::gaps::{AbsentParent, HistoryCut, HistoryGaps, put_note};
 use crate::record::model::{FileKind, Record};
 use crate::record::ref_markers::CUT;
 use crate::record::{RecordStore, git_commit, trie};
 use crate::store::closure::peeled_commit;
-use crate::store::objects::{ObjectError, ObjectGaps, ObjectStore};
+use crate::store::objects::{GappedStore, ObjectError, ObjectGaps, ObjectStore};
 use crate::store::repack::find_in_packs;
 use crate::volume::error::VolumeError;
 use crate::volume::view::{HeadInfo, View};
@@ -170,7 +171,16 @@ impl Volume {
         }
         let tips = pushed.filter_map(|id| peeled_commit(stage, id).transpose());
         let (tips, mut absent) = (tips.collect::<Result<Vec<_>, _>>()?, BTreeSet::new());
-        for id in self.graph(stage).range(&tips, view.commit.as_slice())? {
+        // Until the prune, the repository has more history than the branch.
+        let objs = &GappedStore {
+            objs: stage,
+            gaps: &gaps.objects,
+        };
+        let graph = CommitGraph {
+            objs,
+            cache: &GraphCache::default(),
+        };
+        for id in graph.range(&tips, view.commit.as_slice())? {
             if self.repo.is_shallow(&id) {
                 let parents = git_commit::read_exact(stage, &id)?.parents.into_iter();
                 let lost = parents.filter(|it| {

@@ -129,7 +129,7 @@ impl RecordSearch<'_> {
                     stack.extend(children.map(|(name, id)| (id, path.join(&name))));
                 }
                 Some(kind) if path.starts_with(self.target) => {
-                    self.select(kind.link_target().unwrap_or(id), &path)?
+                    self.select(kind.link_target().unwrap_or(id), &path)?;
                 }
                 _ => {}
             }
@@ -304,7 +304,7 @@ impl<'a> PurgeSearch<'a> {
                     {
                         Some(other) if other.is_tree() => stack.push((entry.id, other.id)),
                         Some(other) if found.0.contains_key(&entry.id) => {
-                            _ = forms.insert(other.id, entry.id)
+                            _ = forms.insert(other.id, entry.id);
                         }
                         _ => {}
                     }
