@@ -389,8 +389,8 @@ impl FaultSweep {
         let what = format!("{fault:?} from {k} in {below}, errors {failed:?}");
         let mut wrong = self.ledger.mismatches(node.dir(), &below);
         if fault.persistent && fault.calls.contains("open") {
-            // While `open` fails, reads from a pack that is not yet open return EIO.
-            wrong.retain(|w| !w.ends_with("(os error 5)"));
+            // While `open` fails, a read fails if its pack or overlay file is not open.
+            wrong.retain(|w| !w.ends_with("(os error 5)") && !w.ends_with("(os error 28)"));
         }
         assert!(wrong.is_empty(), "{what}: while the disk fails: {wrong:#?}");
         let injected = tracer.detach();
