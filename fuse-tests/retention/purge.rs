@@ -68,7 +68,7 @@ fn files_with_secret(path: &Path) -> Vec<PathBuf> {
 fn assert_purged(node: &RunningNode) {
     assert_eq!(
         files_with_secret(node.state()),
-        [Path::new(""); 0],
+        Vec::<PathBuf>::new(),
         "{}",
         node.log()
     );

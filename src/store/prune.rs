@@ -2,7 +2,7 @@
 //!
 //! Invariant: the removal is all or nothing. A stored tree is trusted to have its entries, so a
 //! half-finished removal would corrupt later commits. The file `pruning` therefore lists the files
-//! to delete, and [`finish`] completes the deletion after a crash.
+//! to delete, and the next start completes the deletion after a crash.
 
 use std::collections::{BTreeSet, HashSet};
 use std::fs;
