@@ -347,6 +347,13 @@ impl TestNodeBuilder {
         self
     }
 
+    /// Runs the node with its clock ahead by an offset such as `+1h`.
+    pub(crate) fn clock_ahead(self, offset: &str) -> Self {
+        // A killed faketime leaves files that keep the next one with its process id from starting.
+        let script = r#"rm -f /dev/shm/sem.faketime_sem_$$ /dev/shm/faketime_shm_$$; exec "$@""#;
+        self.under(["sh", "-c", script, "sh", "faketime", "-m", "-f", offset])
+    }
+
     /// Starts the node and waits until ready.
     pub(crate) fn start(self) -> RunningNode {
         self.spawn().ready()

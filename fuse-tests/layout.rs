@@ -1,5 +1,7 @@
 //! A number of copies on real nodes: sharing, healing, draining, objects, volumes and repairs.
 
+mod old_versions;
+
 use std::fs;
 use std::os::unix::fs::{FileExt, PermissionsExt};
 
@@ -130,6 +132,53 @@ fn copies_follow_nodes_that_join_die_and_leave() {
         wait_for_same(&nodes, path, bytes);
     }
     refused(&nodes[1], &["leave"], "too few nodes remain");
+}
+
+#[test]
+fn a_lost_owner_blocks_no_level_and_brings_no_deleted_object_back() {
+    if !harness::fuse() {
+        return;
+    }
+    let lab = TestCluster::new();
+    let [a, b, c]: [_; 3] = lab.cell(3).try_into().expect("three");
+    a.cli(&["replicas", "2", "--heal-after", "1h"]);
+    let source = lab.path("object");
+    fs::write(&source, noise(LEN)).expect("written");
+    let id = a.cli(&["add", source.to_str().expect("UTF-8"), "--on", "2"]);
+    let id = id.trim();
+    let owners = json::<SlotReport>(&a, &["slot", id]).owners;
+    let (absent, b) = match owners.iter().any(|it| it.node == b.id) {
+        true => (b.stop(), c),
+        false => (c.stop(), b),
+    };
+    write_files(&a, "", 24);
+    std::thread::scope(|scope| {
+        let sync =
+            scope.spawn(|| a.cli(&["sync", "--on", "2", "--timeout", "90s", "--volume", "cell"]));
+        refused(
+            &a,
+            &["sync", "--on", "2", "--timeout", "2s", "--volume", "cell"],
+            "1 of",
+        );
+        b.cli(&["replicas", "--heal-after", "1s"]);
+        sync.join().expect("reached");
+    });
+    settle(&a, 50);
+
+    // An owner that was away does not bring a deleted object back.
+    a.cli(&["object", "rm", id]);
+    let returned = absent.start();
+    wait_until(
+        LONG,
+        || {
+            json::<ObjectPage>(&returned, &["object", "list"])
+                .objects
+                .is_empty()
+        },
+        || returned.log(),
+    );
+    settle(&returned, 48);
+    refused(&a, &["get", id, "-"], "was deleted");
 }
 
 #[test]

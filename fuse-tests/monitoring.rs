@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::process::Command;
 
-use crate::harness::copies::noise;
+use crate::harness::copies::{noise, wait_for_same};
 use crate::harness::observers::{BackgroundProcess, fetch_route, wait_for_health};
 use crate::harness::{SOON, TestCluster, fuse, run, tool, wait_converged, wait_until};
 
@@ -68,10 +68,14 @@ fn health_and_metrics_follow_disks_members_and_copies() {
         "red",
         &["content-unavailable", "member-unreachable", "copy-missing"],
     );
-    let _full = stopped.start();
+    let full = stopped.start();
     assert_eq!(fs::read(small.at("large")).expect("fetched").len(), 5 << 20);
     wait_for_health(&small, "green", &[]);
 
+    // Traffic counts by connection, and the first connection after a restart may be replaced.
+    let second = noise(5 << 20);
+    full.write("large", &second);
+    wait_for_same(std::slice::from_ref(&small), "large", &second);
     small.write("small", "1");
     small.wait_committed();
     let (status, page) = fetch_route(&small, "/metrics", &[]);

@@ -5,7 +5,7 @@ mod purge;
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::Command;
 
@@ -14,6 +14,7 @@ use serde::de::DeserializeOwned;
 
 use crate::harness::copies::{noise, wait_for_copy, wait_for_same};
 use crate::harness::git::{self, git};
+use crate::harness::tree::{chunk_bytes, disk_use};
 use crate::harness::{
     self, RunningNode, SOON, TestCluster, TestNodeBuilder, rounds, wait_converged, wait_until,
 };
@@ -23,8 +24,7 @@ const ATTRIBUTES: &str = "*.bin large=1K\n";
 const EXPIRED: &str = "older than the retention policy";
 
 fn days_later(setup: TestNodeBuilder, days: u32) -> RunningNode {
-    let clock = ["faketime", "-m", "-f", &format!("+{days}d")];
-    setup.under(clock).start()
+    setup.clock_ahead(&format!("+{days}d")).start()
 }
 
 fn json_field<T: DeserializeOwned>(node: &RunningNode, args: &[&str], field: &str) -> T {
@@ -71,17 +71,6 @@ fn failure(node: &RunningNode, args: &[&str]) -> (Option<i32>, String) {
     let output = node.try_cli(args);
     let message = String::from_utf8_lossy(&output.stderr).into_owned();
     (output.status.code(), message)
-}
-
-fn disk_use(path: &Path) -> u64 {
-    // The node may remove files during the walk.
-    let own = fs::symlink_metadata(path).map_or(0, |it| it.blocks() * 512);
-    let entries = fs::read_dir(path).into_iter().flatten().flatten();
-    own + entries.map(|it| disk_use(&it.path())).sum::<u64>()
-}
-
-fn chunk_bytes(node: &RunningNode) -> u64 {
-    disk_use(&node.state().join("volumes/cell/chunks"))
 }
 
 fn commit(node: &RunningNode, path: &str, bytes: impl AsRef<[u8]>) {

@@ -240,8 +240,7 @@ fn clock_skew_is_reported_and_does_not_block_writes() {
     }
     let lab = TestCluster::new();
     let a = lab.first("a");
-    let ahead = ["faketime", "-m", "-f", "+1h"];
-    let b = lab.node("b").under(ahead).join(&a.invite(1)).start();
+    let b = lab.node("b").clock_ahead("+1h").join(&a.invite(1)).start();
     b.write("x", "by b, an hour ahead");
     a.wait_for("x", "by b, an hour ahead");
     // Causal order wins over the wall clock.

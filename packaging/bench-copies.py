@@ -1,22 +1,19 @@
 #!/usr/bin/env python3
-"""Measures and checks a cell that keeps a number of copies. All traffic stays on loopback.
+"""Measures and checks a cell that keeps a number of copies. Needs root, for a network namespace.
 
 heal     Five nodes with 3 copies lose two nodes and gain two, while every file is read.
-speed    Heals a lost node of three when idle and while somebody edits, and times the edits.
+disk     Heals a lost node of three when idle and while somebody edits, and times the edits.
+link     Does the same with nodes that each send 50 MB/s.
 seaweed  Heals a lost node of three with SeaweedFS. Needs `weed` on the PATH.
-four     Reads a file from four nodes that each send 25 MB/s. Needs root.
+four     Reads a file from four nodes that each send 25 MB/s.
 million  Plans a new node for a million objects.
-soak     Crashes, pauses, drains and reconfigures five nodes at random. Runs only when named.
 """
 
 import argparse
-import hashlib
 import json
 import os
 import random
 import shutil
-import signal
-import socket
 import statistics
 import struct
 import subprocess
@@ -26,150 +23,32 @@ import threading
 import time
 import urllib.request
 import zlib
+from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
-MB = 10**6
-LARGE_AT_ANY_SIZE = "*.bin large=1K\n"
-
-
-def wait_for(condition, what, seconds=3600, pause=0.5):
-    """Returns the seconds until `condition` holds."""
-    start = time.monotonic()
-    while not condition():
-        if time.monotonic() - start > seconds:
-            sys.exit(f"timed out waiting for {what}")
-        time.sleep(pause)
-    return time.monotonic() - start
-
-
-class Node:
-    """A node in the foreground, with its own state directory and folder."""
-
-    def __init__(self, cell, name, flags, address):
-        self.program, self.name = cell.program, name
-        self.state, self.folder = cell.top / f"{name}.state", cell.top / name
-        self.folder.mkdir()
-        with socket.create_server((address, 0)) as probe:
-            self.flags = ["--listen", f"{address}:{probe.getsockname()[1]}", *flags]
-        self.process = None
-
-    def start(self, *flags):
-        command = [self.program, "mount", self.folder, "-f", "--state", self.state, "--name", self.name]
-        with open(self.folder.with_suffix(".log"), "a") as log:
-            self.process = subprocess.Popen([*command, *self.flags, *flags], stdout=log, stderr=log)
-        wait_for(lambda: os.path.ismount(self.folder), f"{self.name} to start", 300, 0.05)
-
-    def kill(self):
-        if self.process:
-            self.process.kill()
-            self.process.wait()
-            self.process = None
-            subprocess.run(["fusermount3", "-uz", self.folder], stderr=subprocess.DEVNULL, check=False)
-
-    def run(self, *words, check=True):
-        done = subprocess.run([self.program, *map(str, words), "--state", self.state], capture_output=True, text=True, check=False)
-        if check and done.returncode:
-            sys.exit(f"{self.name}: {words}: {done.stderr}")
-        return done.stdout.strip()
-
-    def ask(self, *words):
-        return json.loads(self.run(*words, "--json"))
-
-    def received(self):
-        return self.ask("status").get("transfer", {}).get("bytes_done", 0)
-
-    def retained(self):
-        """Reads the retained manifest heads from the disk, without asking the node."""
-        path = self.state / "volumes/cell/away"
-        records = path.read_bytes()[8:] if path.exists() else b""
-        states = {records[at + 1 : at + 21]: records[at] for at in range(0, len(records) - 24, 25)}
-        return {head for head, state in states.items() if state == 2}
-
-
-class Cell:
-    def __init__(self, program):
-        self.program, self.nodes, self.digests = program, [], {}
-        self.top = Path(tempfile.mkdtemp(prefix="bench-copies-"))
-        self.everyone = []
-
-    def __enter__(self):
-        return self
-
-    def __exit__(self, failure, *_):
-        for node in self.everyone:
-            node.kill()
-            if failure:
-                print(node.name, *node.folder.with_suffix(".log").read_text().splitlines()[-5:], sep="\n  ")
-        shutil.rmtree(self.top)
-
-    def add(self, *flags, address="127.0.0.1"):
-        node = Node(self, f"n{len(self.everyone) + 1}", flags, address)
-        self.everyone.append(node)
-        node.start(*(["--join", self.nodes[0].run("invite")] if self.nodes else []))
-        self.nodes.append(node)
-        return node
-
-    def destroy(self, node):
-        node.kill()
-        self.nodes.remove(node)
-        shutil.rmtree(node.state)
-
-    def create(self, count, copies, *flags):
-        for _ in range(count):
-            self.add(*flags)
-        self.nodes[0].run("replicas", copies)
-        (self.nodes[0].folder / ".gitattributes").write_text(LARGE_AT_ANY_SIZE)
-        self.nodes[0].run("sync", "--volume", "cell")
-
-    def write(self, node, name, size):
-        content = os.urandom(size)
-        (node.folder / name).write_bytes(content)
-        self.digests[name] = hashlib.sha256(content).digest()
-
-    def fill(self, files, total):
-        for number in range(files):
-            self.write(self.nodes[number * len(self.nodes) // files], f"{number}.bin", total // files)
-        self.settle()
-
-    def check(self, node, name):
-        if hashlib.sha256((node.folder / name).read_bytes()).digest() != self.digests[name]:
-            raise ValueError(f"{name} has the wrong content on {node.name}")
-
-    def is_settled(self, parts=("under", "moving", "surplus")):
-        layout = self.nodes[0].ask("layout")
-        connected = sum(node["connected"] for node in layout["nodes"])
-        has_all = layout["content"]["files"] == len(self.digests) and connected == len(self.nodes)
-        return has_all and not any(layout[part]["files"] for part in parts)
-
-    def settle(self):
-        return wait_for(self.is_settled, "the copies to settle", pause=1)
-
-    def count_copies(self):
-        """Returns the least and the most copies of any file, and the number of files."""
-        counts = {}
-        for node in self.nodes:
-            for head in node.retained():
-                counts[head] = counts.get(head, 0) + 1
-        return min(counts.values()), max(counts.values()), len(counts)
+from loopback_cell import MB, Cell, Node, enter_network_namespace, wait_for
 
 
 class Repeat(threading.Thread):
     """Calls a function again and again, and collects its results and errors."""
 
-    def __init__(self, work, pause):
+    def __init__(self, work: Callable[[], Any], pause: float) -> None:
         super().__init__(daemon=True)
-        self.work, self.pause, self.results, self.errors = work, pause, [], []
+        self.work, self.pause = work, pause
+        self.results: list[Any] = []
+        self.errors: list[Exception] = []
         self.stopped = threading.Event()
         self.start()
 
-    def run(self):
+    def run(self) -> None:
         while not self.stopped.wait(self.pause):
             try:
                 self.results.append(self.work())
             except (OSError, ValueError) as error:
                 self.errors.append(error)
 
-    def finish(self):
+    def finish(self) -> list[Any]:
         self.stopped.set()
         self.join()
         if self.errors:
@@ -177,7 +56,7 @@ class Repeat(threading.Thread):
         return self.results
 
 
-def heal(args):
+def heal(args: argparse.Namespace) -> None:
     total = int(args.gigabytes * 1000 * MB)
     with Cell(args.program) as cell:
         cell.create(5, 3, "--cache-size", "0")
@@ -210,7 +89,7 @@ def heal(args):
         print("every file has its content")
 
 
-def time_edit(writer, reader):
+def time_edit(writer: Node, reader: Node) -> float:
     text, start = os.urandom(8).hex(), time.monotonic()
     (writer.folder / "note").write_text(text)
     while not (reader.folder / "note").exists() or (reader.folder / "note").read_text() != text:
@@ -218,60 +97,95 @@ def time_edit(writer, reader):
     return (time.monotonic() - start) * 1000
 
 
-def disk_speed(directory, total):
-    block, start = os.urandom(MB), time.monotonic()
-    with tempfile.TemporaryFile(dir=directory) as file:
-        for _ in range(total // MB):
-            file.write(block)
+def copy_speed(directory: Path, total: int) -> float:
+    """Returns the MB/s of a durable copy of a file that is not in the page cache."""
+    source, target = directory / "source", directory / "target"
+    with open(source, "wb") as file:
+        file.writelines(os.urandom(MB) for _ in range(total // MB))
+        file.flush()
         os.fsync(file.fileno())
-    return total / MB / (time.monotonic() - start)
+        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+    start = time.monotonic()
+    subprocess.run(["dd", f"if={source}", f"of={target}", "bs=1M", "conv=fsync", "status=none"], check=True)
+    seconds = time.monotonic() - start
+    source.unlink()
+    target.unlink()
+    return total / MB / seconds
 
 
-def speed(args):
+def limit_senders(hosts: range, megabytes: int) -> None:
+    """Limits what each of the addresses 127.0.0.HOST sends per second."""
+    rules = ["qdisc add dev lo root handle 1: htb"]
+    for host in hosts:
+        rules.append(f"class add dev lo parent 1: classid 1:{host} htb rate {8 * megabytes}mbit burst 256k cburst 256k quantum 65536")
+        rules.append(f"filter add dev lo parent 1: protocol ip u32 match ip src 127.0.0.{host} flowid 1:{host}")
+    subprocess.run(["tc", "-batch", "-"], input="\n".join(rules), text=True, check=True)
+
+
+def time_healing(cell: Cell, limit: float, is_busy: bool) -> None:
+    """Destroys the last of three nodes, and compares the speed of the healing with `limit` MB/s."""
+    first, second, victim = cell.nodes
+    quiet = statistics.median(time_edit(first, second) for _ in range(50))
+    lost = next(it for it in first.ask("layout")["nodes"] if it["name"] == victim.name)["held"]["bytes"]
+    cell.destroy(victim)
+    editor = Repeat(lambda: time_edit(first, second), 0.1) if is_busy else None
+    time.sleep(15)
+    start, earlier_edits = time.monotonic(), len(editor.results) if editor else 0
+    first.run("forget", victim.name)
+    wait_for(lambda: cell.count_copies()[0] == 2, "healing", pause=0.1)
+    seconds = time.monotonic() - start
+    rate = lost / MB / seconds
+    print(f"healing {lost / MB:.0f} MB, {'busy' if is_busy else 'idle'}: {seconds:.1f} s, {rate:.0f} MB/s, {rate / limit:.2f} of the limit")
+    if editor:
+        during = sorted(editor.finish()[earlier_edits:])
+        print(f"edit to visible: median {statistics.median(during):.1f} ms ({quiet:.1f} ms without healing), 99 % within {during[len(during) * 99 // 100]:.0f} ms")
+
+
+def disk(args: argparse.Namespace) -> None:
     total = int(args.gigabytes * 500 * MB)
     with Cell(args.program) as cell:
+        limit = copy_speed(cell.top, total // 3)
+        print(f"the disk copies a file at {limit:.0f} MB/s")
         cell.create(3, 2, "--cache-size", "0")
         cell.fill(max(total // (20 * MB), 30), total)
-        print(f"disk: {disk_speed(cell.top, total // 2):.0f} MB/s")
-        start = time.monotonic()
-        plain = cell.add("--keep", "pinned")
-        plain.run("pin", plain.folder)
-        wait_for(lambda: len(plain.retained()) == len(cell.digests), "the download", pause=0.1)
-        print(f"an ordinary download of everything: {total / MB / (time.monotonic() - start):.0f} MB/s")
-        cell.destroy(plain)
-        cell.nodes[0].run("forget", plain.name)
-        for is_busy in (False, True):
-            cell.settle()
-            first, second, victim = cell.nodes
-            quiet = statistics.median(time_edit(first, second) for _ in range(50))
-            lost = next(it for it in first.ask("layout")["nodes"] if it["name"] == victim.name)["held"]["bytes"]
-            cell.destroy(victim)
-            editor = Repeat(lambda a=first, b=second: time_edit(a, b), 0.1) if is_busy else None
-            time.sleep(15)
-            start = time.monotonic()
-            first.run("forget", victim.name)
-            wait_for(lambda: cell.count_copies()[0] == 2, "healing", pause=0.1)
-            seconds = time.monotonic() - start
-            print(f"healing {lost / MB:.0f} of {total / MB:.0f} MB, {'busy' if is_busy else 'idle'}: {seconds:.1f} s, {lost / MB / seconds:.0f} MB/s")
-            if editor:
-                during = editor.finish()[-int(seconds / 0.12) :]
-                print(f"median edit to visible: {statistics.median(during):.1f} ms, {quiet:.1f} ms without healing")
-            else:
-                cell.add()
+        time_healing(cell, limit, is_busy=False)
+        cell.add("--cache-size", "0")
+        cell.settle()
+        time_healing(cell, limit, is_busy=True)
 
 
-def seaweed(args):
+def link(args: argparse.Namespace) -> None:
+    total, rate = int(args.gigabytes * 100 * MB), 50
+    with Cell(args.program) as cell:
+        for host in range(2, 5):
+            cell.add("--cache-size", "0", address=f"127.0.0.{host}")
+        cell.nodes[0].run("replicas", 2)
+        cell.fill(max(total // (20 * MB), 30), total)
+        limit_senders(range(2, 4), rate)
+        # Each survivor sends to the other, so the one with more to send sets the time.
+        first, second = (node.retained() for node in cell.nodes[:2])
+        to_send = len(first - second), len(second - first)
+        limit = rate * sum(to_send) / max(to_send)
+        print(f"two links of {rate} MB/s allow {limit:.0f} MB/s")
+        time_healing(cell, limit, is_busy=False)
+        cell.add("--cache-size", "0")
+        cell.settle()
+        time_healing(cell, limit, is_busy=True)
+
+
+def seaweed(args: argparse.Namespace) -> None:
     if not shutil.which("weed"):
         print("SeaweedFS is not installed (micromamba install -c conda-forge seaweedfs): left out")
         return
-    total, processes = int(args.gigabytes * 500 * MB), []
+    total = int(args.gigabytes * 500 * MB)
+    processes: list[subprocess.Popen[bytes]] = []
     local = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
-    def start(*words):
+    def start(*words: str) -> None:
         command = ["weed", *words, "-ip=127.0.0.1", "-ip.bind=127.0.0.1"]
         processes.append(subprocess.Popen(command, cwd=top, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL))
 
-    def stored(ports):
+    def stored(ports: list[int]) -> int:
         return sum(path.stat().st_size for port in ports for path in Path(top, str(port)).glob("*.dat"))
 
     with tempfile.TemporaryDirectory(prefix="bench-copies-") as top:
@@ -290,12 +204,14 @@ def seaweed(args):
             lost = stored([18083])
             processes[-1].kill()
             time.sleep(15)
-            begin = time.monotonic()
-            # The command pauses before it returns, so the time ends when the data has arrived.
+            before = stored([18081, 18082])
             Path(top, "script").write_text("lock\nvolume.fix.replication -apply\nunlock\n")
             with open(Path(top, "script")) as script:
                 command = ["weed", "shell", "-master=127.0.0.1:19333"]
-                processes.append(subprocess.Popen(command, stdin=script, stdout=subprocess.DEVNULL, cwd=top))
+                processes.append(subprocess.Popen(command, stdin=script, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, cwd=top))
+            # The command pauses before and after its work, so only the time of the copying counts.
+            wait_for(lambda: stored([18081, 18082]) > before, "SeaweedFS to begin", 600, 0.02)
+            begin = time.monotonic()
             wait_for(lambda: stored([18081, 18082]) >= 2 * (total - files), "SeaweedFS to heal", 600, 0.1)
             os.sync()
             seconds = time.monotonic() - begin
@@ -306,12 +222,7 @@ def seaweed(args):
                 process.wait()
 
 
-def four(args):
-    if not os.environ.get("CELLFS_BENCH_NAMESPACE"):
-        command = ["unshare", "--net", sys.executable, __file__, args.program, "four", f"--gigabytes={args.gigabytes}"]
-        subprocess.run(command, env={**os.environ, "CELLFS_BENCH_NAMESPACE": "1"}, check=True)
-        return
-    subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+def four(args: argparse.Namespace) -> None:
     size = min(int(args.gigabytes * 250 * MB), 1000 * MB)
     with Cell(args.program) as cell:
         for number in range(4):
@@ -320,11 +231,7 @@ def four(args):
         reader.run("replicas", 4)
         cell.write(cell.nodes[0], "big.bin", size)
         cell.settle()
-        rules = ["qdisc add dev lo root handle 1: htb"]
-        for host in range(2, 6):
-            rules.append(f"class add dev lo parent 1: classid 1:{host} htb rate 200mbit burst 256k cburst 256k quantum 65536")
-            rules.append(f"filter add dev lo parent 1: protocol ip u32 match ip src 127.0.0.{host} flowid 1:{host}")
-        subprocess.run(["tc", "-batch", "-"], input="\n".join(rules), text=True, check=True)
+        limit_senders(range(2, 6), 25)
         start = time.monotonic()
         with open(reader.folder / "big.bin", "rb", buffering=0) as file:
             while file.read(MB):
@@ -335,7 +242,7 @@ def four(args):
         print(f"reading {size / MB:.0f} MB from four nodes: {size / MB / seconds:.0f} MB/s ({rates})")
 
 
-def million(args):
+def million(args: argparse.Namespace) -> None:
     with Cell(args.program) as cell:
         node, source = cell.add(), cell.top / "object"
         source.write_text("x")
@@ -349,8 +256,8 @@ def million(args):
                 catalog.write(record + struct.pack("<I", zlib.crc32(record)))
         node.start()
 
-        def memory(field):
-            lines = Path(f"/proc/{node.process.pid}/status").read_text().splitlines()
+        def memory(field: str) -> float:
+            lines = Path(f"/proc/{node.pid()}/status").read_text().splitlines()
             return next(int(line.split()[1]) for line in lines if line.startswith(field)) / 1000
 
         before = memory("VmRSS")
@@ -362,71 +269,20 @@ def million(args):
         print(f"plan for a million objects: {seconds:.1f} s, {memory('VmHWM') - before:.0f} MB above the catalog's {before:.0f} MB")
 
 
-def soak(args):
-    """At most two nodes fail at a time, and each file has reached three nodes, so every read must work."""
-    with Cell(args.program) as cell:
-        cell.create(5, 3, "--cache-size", "1M")
-        cell.fill(100, 10 * MB)
-        cell.nodes[0].run("replicas", "--heal-after", "4s")
-        end, rounds, reads = time.monotonic() + args.minutes * 60, 0, 0
-        while time.monotonic() < end:
-            rounds += 1
-            *healthy, first, second = random.sample(cell.nodes, 5)
-            for node in cell.nodes:
-                change = random.choice([["--weight", f"{random.randint(1, 3)}T"], ["--zone", random.choice("abcd")], ["--reset"]])
-                if random.random() < 0.3:
-                    node.run("layout", "--node", random.choice(cell.nodes).name, *change)
-            healthy[0].run("drain", first.name, "--no-wait", check=False)
-            time.sleep(random.random())
-            faults = {node: random.choice(["kill", "pause", "full", "none"]) for node in (first, second)}
-            for node, fault in faults.items():
-                if fault == "pause":
-                    node.process.send_signal(signal.SIGSTOP)
-                elif fault != "none":
-                    node.kill()
-                if fault == "full":
-                    node.start("--disk-reserve", "9000T")
-            for _ in range(random.randint(2, 25)):
-                cell.check(random.choice(healthy), random.choice(list(cell.digests)))
-                reads += 1
-                # A copy that moves while the disks are read can be missed once.
-                assert any(cell.count_copies()[0] >= 3 for _ in range(3)), f"under 3 copies in round {rounds}"
-                time.sleep(1)
-            for node, fault in faults.items():
-                if fault == "pause":
-                    node.process.send_signal(signal.SIGCONT)
-                elif fault != "none":
-                    node.kill()
-                    node.start()
-            healthy[0].run("drain", first.name, "--cancel")
-            writer = random.choice(healthy)
-            cell.write(writer, f"round{rounds}.bin", 100_000)
-            for node in cell.nodes:
-                wait_for(lambda path=node.folder / f"round{rounds}.bin": path.exists(), "a new file", 300)
-            wait_for(lambda: cell.is_settled(["under"]), "three copies", 300)
-        cell.settle()
-        assert cell.count_copies() == (3, 3, len(cell.digests)), cell.count_copies()
-        for node in cell.nodes:
-            for name in cell.digests:
-                cell.check(node, name)
-        print(f"{rounds} rounds of faults in {args.minutes} min, {reads} reads: never under 3 copies, and exactly 3 at the end")
-
-
-def main():
-    parts = {part.__name__: part for part in (heal, speed, seaweed, four, million, soak)}
+def main() -> None:
+    parts = {part.__name__: part for part in (heal, disk, link, seaweed, four, million)}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("program", type=os.path.abspath, help="the cellfs program")
     parser.add_argument("parts", nargs="*", help="the parts to run")
     parser.add_argument("--files", type=int, default=10_000, help="files in `heal` (10000)")
-    parser.add_argument("--gigabytes", type=float, default=20, help="data in `heal`; `speed` and `seaweed` use half (20)")
-    parser.add_argument("--minutes", type=float, default=60, help="duration of `soak` (60)")
+    parser.add_argument("--gigabytes", type=float, default=20, help="data in `heal`; `disk` and `seaweed` use half, `link` a tenth (20)")
     args = parser.parse_args()
     if unknown := set(args.parts) - set(parts):
         parser.error(f"there is no part {min(unknown)}")
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
-    sys.stdout.reconfigure(line_buffering=True)
-    for name in args.parts or list(parts)[:-1]:
+    enter_network_namespace()
+    for name in args.parts or parts:
         parts[name](args)
+        subprocess.run(["tc", "qdisc", "del", "dev", "lo", "root"], stderr=subprocess.DEVNULL, check=False)
 
 
 if __name__ == "__main__":

@@ -18,7 +18,7 @@
 # http    Compares GET and PUT with nginx and its WebDAV module, and times the consistency levels.
 # gossip  Compares the gossip library with chitchat and memberlist. Needs root, and takes 8 minutes.
 # copies  Heals and rebalances copies, also beside SeaweedFS if `weed` is installed. Needs root and about
-#         100 GB of disk; `packaging/bench-copies.py --help` has smaller sizes and single parts.
+#         70 GB of disk; `packaging/bench-copies.py --help` has smaller sizes and single parts.
 # ignored Times npm, cargo and venv in a directory that .cellfsignore keeps local, and on the disk.
 #
 # Method of `mount`: one ext4 image in memory backs all three file systems, so the disk has no

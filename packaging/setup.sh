@@ -66,12 +66,12 @@ if [ "${1-}" = --for-tests ]; then
             cargo install --locked --debug --quiet "$tool"
         fi
     done
-    # Python clients for the tests of the HTTP API.
+    # Python clients for the tests of the HTTP API, and the checkers for the scripts.
     tools=${CARGO_HOME:-$HOME/.cargo}
-    if [ ! -x "$tools/bin/openapi-python-client" ]; then
+    if [ ! -x "$tools/bin/openapi-python-client" ] || [ ! -x "$tools/cellfs-python/bin/mypy" ]; then
         say "Python clients: installing them in $tools/cellfs-python"
         python3 -m venv "$tools/cellfs-python"
-        "$tools/cellfs-python/bin/pip" install --quiet openapi-python-client==0.29.1 requests==2.34.2 ruff==0.17.8
+        "$tools/cellfs-python/bin/pip" install --quiet openapi-python-client==0.29.1 requests==2.34.2 ruff==0.17.8 mypy==2.5.0
         mkdir -p "$tools/bin"
         ln -sfn "$tools/cellfs-python/bin/openapi-python-client" "$tools/bin/"
     fi

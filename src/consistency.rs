@@ -116,6 +116,15 @@ impl ReplicaTally {
         let states = self.states.get(&node);
         states.is_some_and(|states| states.contains(&ReplicaState::Pending))
     }
+
+    /// Returns whether a member could help by becoming the keeper of an item that another one lacks.
+    #[must_use]
+    pub fn could_stand_in(&self, node: NodeId) -> bool {
+        let is_awaited =
+            |item| (self.states.values()).any(|it| it.get(item) == Some(&ReplicaState::Pending));
+        let mut states = self.states.get(&node).into_iter().flatten().enumerate();
+        states.any(|(item, state)| *state != ReplicaState::Durable && is_awaited(item))
+    }
 }
 
 /// Orders members by rendezvous hashing. A change of membership moves only the keys of the member

@@ -133,14 +133,24 @@ impl DownloadStatus {
     }
 }
 
+/// Why a whole file is downloaded.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DownloadPurpose {
+    /// The content is new or pinned, and comes at full speed.
+    NewContent,
+    /// An existing copy moves or heals, within the limits of [`TransferService::set_pace`].
+    Rebalance,
+    /// Like `Rebalance`, but the base is a later version, which keeps its container.
+    OldVersion,
+}
+
 /// Identifies a large file by volume and manifest head.
 type TransferKey = (VolumeName, Oid);
 
 /// A message to the driver task.
 #[derive(Debug)]
 enum TransferMessage {
-    /// The flag is true for paced downloads.
-    Keep(VolumeName, Vec<(Oid, Option<Oid>)>, bool),
+    Keep(VolumeName, Vec<(Oid, Option<Oid>)>, DownloadPurpose),
     Pace(DownloadPace),
     Unkeep(VolumeName, Vec<Oid>),
     Fetch(RangeRequest),
@@ -289,12 +299,17 @@ impl TransferService {
     /// whose local chunks serve as delta bases. Blocks while the driver's queue is full, so must
     /// not be called on a runtime thread.
     pub fn keep(&self, volume: &VolumeName, heads: Vec<(Oid, Option<Oid>)>) {
-        self.send_blocking(TransferMessage::Keep(volume.clone(), heads, false));
+        self.keep_for(DownloadPurpose::NewContent, volume, heads);
     }
 
-    /// Like [`Self::keep`], within the limits of [`Self::set_pace`].
-    pub fn keep_paced(&self, volume: &VolumeName, heads: Vec<(Oid, Option<Oid>)>) {
-        self.send_blocking(TransferMessage::Keep(volume.clone(), heads, true));
+    /// Like [`Self::keep`], for any purpose.
+    pub fn keep_for(
+        &self,
+        purpose: DownloadPurpose,
+        volume: &VolumeName,
+        heads: Vec<(Oid, Option<Oid>)>,
+    ) {
+        self.send_blocking(TransferMessage::Keep(volume.clone(), heads, purpose));
     }
 
     /// Sets the limits of paced downloads. Must not be called on a runtime thread.

@@ -17,7 +17,8 @@ use crate::config::{parse_weight, parse_zone};
 use crate::control::client::ControlClient;
 use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
 use crate::control::wire::{
-    LayoutChange, LayoutEntry, LayoutReport, ObjectQuery, PlacementRequest, PlannedNode, SlotReport,
+    FileTotal, LayoutChange, LayoutEntry, LayoutReport, ObjectQuery, PlacementRequest, PlannedNode,
+    SlotReport,
 };
 
 /// The pause between two questions about a draining node.
@@ -196,7 +197,10 @@ fn wait_until_drained(state: &Path, mut report: LayoutReport) -> CommandResult<L
         }
         let left = match node.connected {
             true => node.held.unwrap_or(status.content),
-            false => status.under,
+            false => FileTotal {
+                files: status.under.files + status.old_under.files,
+                bytes: status.under.bytes.saturating_add(status.old_under.bytes),
+            },
         };
         if left.files == 0 {
             print_note(&format!(

@@ -1,7 +1,8 @@
 //! Keeps the number of copies: network, disk and clock for [`crate::placement`].
 //!
 //! [`facts`] builds the layout from the settings. A [`pass`] over all [`contents`] publishes this
-//! node's claims, which [`exchange`] carries to the members, and hands its actions to [`moves`].
+//! node's claims, which [`exchange`] carries to the members, and hands the actions of the
+//! [`planner`] to [`moves`].
 //! [`commands`] and [`report`] serve people.
 //!
 //! Invariant: only [`NodeInner::drop_copy`] removes a retained copy. Tasks: one for passes and
@@ -12,7 +13,9 @@ pub(super) mod contents;
 pub(super) mod exchange;
 pub(super) mod facts;
 mod moves;
+mod old_versions;
 mod pass;
+mod planner;
 mod report;
 
 use std::collections::BTreeMap;
@@ -23,10 +26,11 @@ use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
 use self::moves::{DownloadQueue, SurplusCopy};
+use self::old_versions::OldVersions;
 use self::pass::{PassMemory, PassSummary};
 use super::NodeInner;
 use crate::base::copy_number::CopyNumber;
-use crate::base::id::NodeId;
+use crate::base::id::{NodeId, VolumeName};
 use crate::base::sync::lock;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::peers::PeerEvent;
@@ -65,6 +69,7 @@ pub(super) struct PlacementService {
     /// `None` until the first pass, so that members never take an empty log for an empty disk.
     own_claims: Mutex<Option<ClaimLog>>,
     member_claims: Mutex<BTreeMap<NodeId, MemberClaims>>,
+    old_versions: Mutex<BTreeMap<VolumeName, Arc<OldVersions>>>,
     summary: Mutex<Option<PassSummary>>,
     surplus: Mutex<Vec<SurplusCopy>>,
     /// The bytes per second of the last seconds, while downloads make progress.
@@ -86,6 +91,7 @@ impl PlacementService {
             layout: Mutex::default(),
             own_claims: Mutex::default(),
             member_claims: Mutex::default(),
+            old_versions: Mutex::default(),
             summary: Mutex::default(),
             surplus: Mutex::default(),
             download_rate: Mutex::default(),
@@ -217,6 +223,12 @@ async fn step(
         let snapshot = n.cell_snapshot()?;
         if n.notice_changes(memory, &snapshot) {
             service.is_pass_due.store(true, Ordering::SeqCst);
+        }
+        if memory.next_pass.is_none() {
+            // The first reading of the history would make the pause after the first pass far too long.
+            for volume in n.all_volumes() {
+                let _reported_by_the_pass = n.kept_versions(&volume, |_| true);
+            }
         }
         let began = Instant::now();
         if memory.next_pass.is_none_or(|at| at <= began)

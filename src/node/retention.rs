@@ -3,7 +3,7 @@
 //! A pass has three steps. [`survey`] finds the content that this node has no reason to keep.
 //! [`consent`] asks each connected member whether the member has a reason. The volume then deletes
 //! the rest. [`presence`] keeps track of the members that cannot be asked. [`history`] and
-//! [`purge`] remove commits and small files.
+//! [`purge`] remove commits and small files. [`kept_versions`] serves the placement.
 //!
 //! Invariant: nothing is deleted unless every connected member has answered. Tasks: one for the
 //! passes and one for presence, with disk access on blocking threads. Lock order: a volume's
@@ -13,6 +13,7 @@ mod commands;
 pub(super) mod consent;
 pub(super) mod history;
 pub(super) mod inquiry;
+pub(super) mod kept_versions;
 mod policy;
 pub(super) mod presence;
 mod purge;
@@ -233,6 +234,7 @@ impl NodeInner {
                 report.blocked.get_or_insert_with(|| why.to_owned());
             }
             self.transfers.unkeep(volume.name(), deleted);
+            self.placement.request_pass();
         }
         // A crash may have interrupted the compaction of an earlier pass.
         if survey.has_expired_content() {

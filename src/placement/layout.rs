@@ -152,8 +152,8 @@ impl CellLayout {
             .collect();
         let ranking = self.ranking(content.slot, content.copies);
         for needs_tag in [true, false] {
-            // Prefer a new zone on a new machine, then a new machine, then any node.
-            for distinct in [&[0, 1][..], &[1], &[]] {
+            // Prefer a new zone on a new machine, then a new machine, then a new zone, then any node.
+            for distinct in [&[0, 1][..], &[1], &[0], &[]] {
                 for &at in ranking.iter() {
                     if owners.len() >= content.copies.into() {
                         return owners;

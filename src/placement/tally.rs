@@ -34,9 +34,9 @@ pub struct NodeLoad {
     pub surplus: ContentTotal,
 }
 
-/// The content of a cell.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct PlacementTally {
+/// How well some content is copied.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ContentHealth {
     /// All content with a number of copies.
     pub all: ContentTotal,
     /// Content with fewer copies on connected nodes than its number.
@@ -45,6 +45,15 @@ pub struct PlacementTally {
     pub unavailable: ContentTotal,
     /// Content with fewer owners than its number.
     pub unplaceable: ContentTotal,
+}
+
+/// The content of a cell.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PlacementTally {
+    /// The files of the views, and the objects.
+    pub current: ContentHealth,
+    /// The old versions.
+    pub old: ContentHealth,
     /// One entry for each node of the layout.
     pub nodes: Vec<NodeLoad>,
 }
@@ -59,10 +68,17 @@ impl PlacementTally {
         }
     }
 
+    /// Returns whether nothing was counted.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.current.all.files + self.old.all.files == 0
+    }
+
     /// Counts one piece of content. Returns its copies on connected nodes.
     pub fn add(
         &mut self,
         content: &PlacedContent<'_>,
+        is_old: bool,
         owners: &[usize],
         conditions: &[NodeCondition],
         claims: &[CopyClaim],
@@ -78,10 +94,15 @@ impl PlacementTally {
             load.surplus
                 .add_if(is_held && !is_owner && conditions[at].is_connected, len);
         }
-        self.all.add_if(true, len);
-        self.under.add_if(reachable < copies, len);
-        self.unavailable.add_if(reachable == 0, len);
-        self.unplaceable.add_if(owners.len() < copies, len);
+        let health = if is_old {
+            &mut self.old
+        } else {
+            &mut self.current
+        };
+        health.all.add_if(true, len);
+        health.under.add_if(reachable < copies, len);
+        health.unavailable.add_if(reachable == 0, len);
+        health.unplaceable.add_if(owners.len() < copies, len);
         reachable
     }
 }

@@ -12,8 +12,8 @@ use tokio::task::AbortHandle;
 
 use super::entry::DownloadEntry;
 use super::{
-    KEEP_MAX, LOADED_CHUNKS_MAX, RangeRequest, TransferContext, TransferError, TransferKey,
-    TransferMessage, download,
+    DownloadPurpose, KEEP_MAX, LOADED_CHUNKS_MAX, RangeRequest, TransferContext, TransferError,
+    TransferKey, TransferMessage, download,
 };
 use crate::base::id::{NodeId, Oid, VolumeName};
 use crate::transfer::scheduler::chunk_set::ChunkSet;
@@ -172,10 +172,11 @@ impl TransferDriver {
     fn handle_message(&mut self, m: TransferMessage) {
         match m {
             TransferMessage::Pace(pace) => self.dispatch(SchedulerInput::Pace(pace)),
-            TransferMessage::Keep(volume, heads, is_paced) => {
+            TransferMessage::Keep(volume, heads, purpose) => {
+                let is_paced = purpose != DownloadPurpose::NewContent;
                 for (head, previous) in heads {
                     self.set_paced((volume.clone(), head), is_paced);
-                    self.keep_file((volume.clone(), head), previous);
+                    self.keep_file((volume.clone(), head), previous, purpose);
                 }
                 self.start_queued();
             }
@@ -295,8 +296,8 @@ impl TransferDriver {
         }
     }
 
-    fn keep_file(&mut self, name: TransferKey, previous: Option<Oid>) {
-        let raw = previous;
+    fn keep_file(&mut self, name: TransferKey, previous: Option<Oid>, purpose: DownloadPurpose) {
+        let replaced = previous.filter(|_| purpose != DownloadPurpose::OldVersion);
         // If the previous version is still downloading, use its predecessor as the delta base.
         let before =
             previous.and_then(|o| self.wanted.get(&(name.0.clone(), o)).copied().flatten());
@@ -305,7 +306,7 @@ impl TransferDriver {
             tracing::warn!(volume = %name.0, "the download queue is full");
             return;
         }
-        if let Some(o) = raw
+        if let Some(o) = replaced
             && o != name.1
         {
             let old = (name.0.clone(), o);

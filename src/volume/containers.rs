@@ -15,6 +15,7 @@
 //! containers. Lock order: the freeze lock comes before the locks of the chunk store and of
 //! [`super::large::LargeFileState`].
 
+use std::collections::HashSet;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
@@ -287,7 +288,7 @@ impl Volume {
     /// # Errors
     /// Fails on a chunk store error.
     pub fn dissolve_if_mostly_shared(&self, old: &Oid, now: &Oid) -> VolumeResult<()> {
-        let (from, to) = (self.open_large(now)?.head, self.open_large(old)?.head);
+        let to = self.manifest_head(old)?;
         if self
             .chunks()?
             .container_matching(&to.sha256, old)?
@@ -295,12 +296,31 @@ impl Volume {
         {
             return Ok(());
         }
-        let mut get = |id: &Oid, kind| read_manifest_node(&*self.repo, id, kind);
-        let unique_bytes = manifest::diff(&from, &to, &mut get)?.bytes();
-        if unique_bytes <= to.len / 2 {
+        if self.bytes_lacking_in(old, now)? <= to.len / 2 {
             self.dissolve_container(&to.sha256)?;
         }
         Ok(())
+    }
+
+    /// Returns the bytes of the chunks of `version` that `other` lacks. May count moved chunks.
+    ///
+    /// # Errors
+    /// Fails if a manifest cannot be read.
+    pub fn bytes_lacking_in(&self, version: &Oid, other: &Oid) -> VolumeResult<u64> {
+        let (from, to) = (self.manifest_head(other)?, self.manifest_head(version)?);
+        let mut get = |id: &Oid, kind| read_manifest_node(&*self.repo, id, kind);
+        // A diff has whole leaves, so most of its chunks are also in the opposite diff.
+        let (mut opposite, mut known) = (manifest::diff(&to, &from, &mut get)?, HashSet::new());
+        while let Some(place) = opposite.next(&mut get)? {
+            known.insert(place.chunk.id);
+        }
+        let (mut diff, mut bytes) = (manifest::diff(&from, &to, &mut get)?, 0);
+        while let Some(place) = diff.next(&mut get)? {
+            if known.insert(place.chunk.id) {
+                bytes += u64::from(place.chunk.len);
+            }
+        }
+        Ok(bytes)
     }
 
     /// Moves a container's unshared chunks into packs and removes the container, unless open for

@@ -11,8 +11,9 @@ use crate::base::copy_number::{COPIES_ATTRIBUTE, COPIES_XATTR, CopyNumber};
 use crate::base::id::{FileId, Oid};
 use crate::driver::BYTES_MAX;
 use crate::driver::attributes::{self, FILE_NAME, GitAttributesFile};
-use crate::record::git_tree;
-use crate::record::model::FileKind;
+use crate::record::model::{FileKind, Record};
+use crate::record::state::RecordState;
+use crate::record::{RecordResult, RecordStore, git_tree};
 use crate::store::objects::{ObjectKind, ObjectStore};
 
 /// Files nested deeper than this limit are treated as having no path.
@@ -98,15 +99,24 @@ impl<'a> ViewPathResolver<'a> {
             return Ok((None, 0));
         };
         let written_ms = record.all_versions().map(|it| it.stamp.hlc.wall_ms()).max();
-        let own = record.fields.xattrs.get(COPIES_XATTR);
-        let number = match own.and_then(|it| str::from_utf8(it.value.as_ref()?).ok()?.parse().ok())
-        {
-            None => self
-                .attribute(path, COPIES_ATTRIBUTE)?
-                .and_then(|text| text.parse().ok()),
-            own => own,
-        };
+        let number = self.copy_number_at(path, own_copy_number(&record))?;
         Ok((number, written_ms.unwrap_or(0)))
+    }
+
+    /// Returns a file's `own` number of copies, or else the number that its path sets.
+    ///
+    /// # Errors
+    /// Fails on an object store error.
+    pub fn copy_number_at(
+        &mut self,
+        path: &[u8],
+        own: Option<CopyNumber>,
+    ) -> VolumeResult<Option<CopyNumber>> {
+        if own.is_some() {
+            return Ok(own);
+        }
+        let text = self.attribute(path, COPIES_ATTRIBUTE)?;
+        Ok(text.and_then(|text| text.parse().ok()))
     }
 
     /// Returns the value of a git attribute for a path.
@@ -133,6 +143,31 @@ impl<'a> ViewPathResolver<'a> {
         }
         Ok(attributes::value(&files, path, name))
     }
+}
+
+/// Returns the number of copies in a file's extended attribute.
+pub(super) fn own_copy_number(record: &Record) -> Option<CopyNumber> {
+    let value = record.fields.xattrs.get(COPIES_XATTR)?.value.as_ref()?;
+    str::from_utf8(value).ok()?.parse().ok()
+}
+
+/// Like [`ViewPathResolver::path`], for one file in any state of the history.
+pub(super) fn path_in_state(
+    src: RecordStore<'_>,
+    state: &RecordState,
+    mut id: FileId,
+) -> RecordResult<Option<Vec<u8>>> {
+    let mut names = Vec::new();
+    while id != FileId::ROOT {
+        let entry = state.record(src, id)?.and_then(|it| it.name_entry());
+        let Some(entry) = entry.filter(|_| names.len() < DEPTH_MAX) else {
+            return Ok(None);
+        };
+        names.push(entry.name.as_bytes().to_vec());
+        id = entry.parent;
+    }
+    names.reverse();
+    Ok(Some(names.join(&b'/')))
 }
 
 /// Returns the content of a directory's `.gitattributes`, if present.
@@ -184,7 +219,7 @@ impl Volume {
         self.visit_changed_records(None, view, &mut |id, row| {
             let record = row.last().copied().flatten();
             let heads = super::large::manifest_heads(record);
-            let shown = record.and_then(crate::record::model::Record::kind);
+            let shown = record.and_then(Record::kind);
             if let (Some(FileKind::Large), Some(head)) = (shown, heads.first().copied()) {
                 files.push((id, head, heads));
             }

@@ -7,13 +7,16 @@
 //! Invariant: after an error the index has gaps and must be discarded. Threads: any that may block.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
 use super::export::reachable::ReachableObjects;
 use super::export::read_pointer;
+use super::paths::{own_copy_number, path_in_state};
 use super::view::View;
 use super::{Volume, VolumeResult};
+use crate::base::copy_number::CopyNumber;
 use crate::base::id::{FileId, Oid};
 use crate::base::stamp::Stamp;
 use crate::base::{durable, format, ref_name};
@@ -52,6 +55,17 @@ impl ContentHistory {
     }
 }
 
+/// What decided the number of copies of a large file when the file was deleted.
+#[derive(Debug)]
+pub struct DeletedFile {
+    /// The deleting commit.
+    stamp: Stamp,
+    /// The last path.
+    pub path: Vec<u8>,
+    /// The number in the file's extended attribute.
+    pub number: Option<CopyNumber>,
+}
+
 /// The content that refs reach.
 #[derive(Debug)]
 pub struct RefContents {
@@ -68,6 +82,7 @@ pub struct VersionIndex {
     /// The repository's count of removals when the index began.
     removals: u64,
     contents: HashMap<Sha256, ContentHistory>,
+    deleted_files: HashMap<FileId, Arc<DeletedFile>>,
     /// The lifetimes of the values of branches and tags.
     ref_values: HashMap<Oid, VersionLifetime>,
     first_push: Option<Stamp>,
@@ -275,6 +290,23 @@ impl VersionIndex {
                 for content in before.difference(&after) {
                     self.lifetime_mut(id, *content).removed.push(stamp);
                 }
+                if let [Some(record), now] = row
+                    && !before.is_empty()
+                    && now.is_none_or(|it| it.name_entry().is_none())
+                    && self
+                        .deleted_files
+                        .get(&id)
+                        .is_none_or(|it| it.stamp < stamp)
+                    && let Some(path) = path_in_state(src, parent, id)?
+                {
+                    let number = own_copy_number(record);
+                    let deleted = DeletedFile {
+                        stamp,
+                        path,
+                        number,
+                    };
+                    self.deleted_files.insert(id, Arc::new(deleted));
+                }
                 Ok(())
             })?;
         }
@@ -312,6 +344,12 @@ impl VersionIndex {
     #[must_use]
     pub fn contents(&self) -> &HashMap<Sha256, ContentHistory> {
         &self.contents
+    }
+
+    /// Describes the latest deletion of a large file, unless the deleting commit was cut away.
+    #[must_use]
+    pub fn deleted_file(&self, id: FileId) -> Option<Arc<DeletedFile>> {
+        self.deleted_files.get(&id).cloned()
     }
 
     /// Returns the commits that removed a version of a file or a value of a ref.

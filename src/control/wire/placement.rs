@@ -107,7 +107,7 @@ pub struct FileTotal {
 pub struct CopiesStatus {
     /// The cell's number of copies.
     pub number: CopyNumber,
-    /// All content with a number.
+    /// The current files and the objects that have a number.
     pub content: FileTotal,
     /// Content with fewer copies on connected nodes than its number.
     pub under: FileTotal,
@@ -115,6 +115,12 @@ pub struct CopiesStatus {
     pub unavailable: FileTotal,
     /// Content for which too few nodes can take a copy.
     pub unplaceable: FileTotal,
+    /// The old versions with a number, each with the bytes that its successor lacks.
+    #[serde(default)]
+    pub old_versions: FileTotal,
+    /// The old versions with fewer copies on connected nodes than their number.
+    #[serde(default)]
+    pub old_under: FileTotal,
     /// The copies that their owners have yet to fetch.
     pub moving: FileTotal,
     /// The copies on nodes that are not to keep them.

@@ -18,11 +18,12 @@ use crate::base::id::{FileId, Oid, VolumeName};
 use crate::base::sync::lock;
 use crate::config::KeepPolicy;
 use crate::node::NodeInner;
-use crate::node::placement::contents::StoredItem;
+use crate::node::placement::contents::{ItemKind, StoredItem, StoredItems};
 use crate::placement::claims::KeepStance;
 use crate::placement::slot_of;
 use crate::volume::large::LargeFileChanges;
 use crate::volume::paths::ViewPathResolver;
+use crate::volume::versions::DeletedFile;
 use crate::volume::{Volume, VolumeResult};
 
 /// What the decisions depend on, beside the view, the pin rules and the tags.
@@ -35,22 +36,63 @@ pub(in crate::node) struct KeepBasis {
     pub(in crate::node) is_draining: bool,
 }
 
+impl KeepBasis {
+    /// Returns what the node's own rules say about content that no pin or tag can name.
+    pub(in crate::node) fn stance_without_path(self) -> KeepStance {
+        match self.keep == KeepPolicy::All && !self.is_draining {
+            true => KeepStance::Keeps,
+            false => KeepStance::Neutral,
+        }
+    }
+}
+
+/// What a file's attributes and this node's own rules say about the file's copies.
+#[derive(Clone, Debug, Default)]
+pub(in crate::node) struct FileRule {
+    pub(in crate::node) stance: KeepStance,
+    /// The number that the file's path or extended attribute sets.
+    pub(in crate::node) number: Option<CopyNumber>,
+    pub(in crate::node) tags: Arc<[String]>,
+}
+
+impl FileRule {
+    /// Returns the rule for content that has no path.
+    pub(in crate::node) fn without_path(basis: KeepBasis) -> Self {
+        Self {
+            stance: basis.stance_without_path(),
+            ..Self::default()
+        }
+    }
+
+    fn new(
+        basis: KeepBasis,
+        (is_wanted, reason): &(bool, RetentionReason),
+        number: Option<CopyNumber>,
+        tags: Option<String>,
+    ) -> Self {
+        Self {
+            stance: match (is_wanted, reason) {
+                (false, RetentionReason::Rule(_)) => KeepStance::Declines,
+                (false, _) | (_, RetentionReason::Keep(KeepPolicy::Share)) => KeepStance::Neutral,
+                (true, _) if basis.is_draining => KeepStance::Neutral,
+                (true, _) => KeepStance::Keeps,
+            },
+            number,
+            tags: tags::parse(&tags.unwrap_or_default()).into(),
+        }
+    }
+}
+
 /// A large file of the view.
 #[derive(Debug, Default)]
 struct TrackedFile {
     heads: Vec<Oid>,
     is_wanted: bool,
-    stance: KeepStance,
-    /// The number that the file's path or extended attribute sets.
-    number: Option<CopyNumber>,
-    tags: Arc<[String]>,
+    rule: FileRule,
     written_ms: u64,
     /// The latest earlier version that this node has retained.
     previous: Option<Oid>,
 }
-
-/// The versions of the large files in a view, by manifest head.
-pub(in crate::node) type StoredItems = HashMap<Oid, StoredItem>;
 
 /// The retention rules and decisions for a volume.
 #[derive(Debug, Default)]
@@ -102,12 +144,12 @@ impl RetentionState {
     pub(in crate::node) fn items_under(&self, volume: &Volume, number: CopyNumber) -> StoredItems {
         let mut items = StoredItems::new();
         for (id, file) in &self.files {
-            let copies = file.number.unwrap_or(number).count();
+            let copies = file.rule.number.unwrap_or(number).count();
             for head in &file.heads {
                 // Of several files with equal content, the first gives the slot.
                 if let Some(item) = items.get_mut(head) {
                     item.copies = item.copies.zip(copies).map(|(one, other)| one.max(other));
-                    item.stance = item.stance.max(file.stance);
+                    item.stance = item.stance.max(file.rule.stance);
                     continue;
                 }
                 let known = self.items.get(head).map(|it| (it.sha256, it.len));
@@ -125,12 +167,12 @@ impl RetentionState {
                     len,
                     slot: slot_of(id.branch, id.n),
                     copies,
-                    tags: file.tags.clone(),
-                    stance: file.stance,
+                    tags: file.rule.tags.clone(),
+                    stance: file.rule.stance,
                     written_ms: file.written_ms,
                     head: Some(*head),
                     previous: file.previous,
-                    is_file: true,
+                    kind: ItemKind::File,
                 };
                 items.insert(*head, item);
             }
@@ -149,25 +191,20 @@ impl RetentionState {
             return Ok(());
         };
         let Some(path) = places.path(id)? else {
-            (file.is_wanted, file.stance) = (false, KeepStance::Neutral);
+            (file.is_wanted, file.rule.stance) = (false, KeepStance::Neutral);
             return Ok(());
         };
-        let (is_wanted, reason) =
-            (self.rules).evaluate(self.basis.keep, own_tags, &path, places)?;
-        file.is_wanted = is_wanted;
+        let verdict = (self.rules).evaluate(self.basis.keep, own_tags, &path, places)?;
+        file.is_wanted = verdict.0;
         if !self.is_placed {
             return Ok(());
         }
-        (file.number, file.written_ms) = places.copy_number(id, &path)?;
-        file.tags = tags::parse(&places.attribute(&path, "keep")?.unwrap_or_default()).into();
-        file.stance = match (is_wanted, reason) {
-            (false, RetentionReason::Rule(_)) => KeepStance::Declines,
-            (false, _) | (_, RetentionReason::Keep(KeepPolicy::Share)) => KeepStance::Neutral,
-            (true, _) if self.basis.is_draining => KeepStance::Neutral,
-            (true, _) => KeepStance::Keeps,
-        };
-        if file.number.unwrap_or(self.basis.number) != CopyNumber::All {
-            file.is_wanted = file.stance == KeepStance::Keeps;
+        let (number, written_ms) = places.copy_number(id, &path)?;
+        let tags = places.attribute(&path, "keep")?;
+        file.rule = FileRule::new(self.basis, &verdict, number, tags);
+        file.written_ms = written_ms;
+        if number.unwrap_or(self.basis.number) != CopyNumber::All {
+            file.is_wanted = file.rule.stance == KeepStance::Keeps;
         }
         Ok(())
     }
@@ -320,6 +357,35 @@ impl NodeInner {
             }
         }
         Ok(out)
+    }
+
+    /// Returns the rule for a file that is or was large, and its current version if it is still large.
+    /// A deleted file is judged by its last path.
+    pub(in crate::node) fn rule_of_file(
+        &self,
+        v: &Volume,
+        id: FileId,
+        deleted: Option<&DeletedFile>,
+        places: &mut ViewPathResolver<'_>,
+    ) -> VolumeResult<(FileRule, Option<Oid>)> {
+        let basis = {
+            let state = self.retention_state(v)?;
+            let state = lock(&state);
+            if let Some(file) = state.files.get(&id) {
+                return Ok((file.rule.clone(), file.heads.first().copied()));
+            }
+            state.basis
+        };
+        let (number, path) = match (places.path(id)?, deleted) {
+            (Some(path), _) => (places.copy_number(id, &path)?.0, path.to_vec()),
+            (None, Some(DeletedFile { path, number, .. })) => {
+                (places.copy_number_at(path, *number)?, path.clone())
+            }
+            (None, None) => return Ok((FileRule::without_path(basis), None)),
+        };
+        let verdict = self.evaluate_retention(v, &path, places)?;
+        let tags = places.attribute(&path, "keep")?;
+        Ok((FileRule::new(basis, &verdict, number, tags), None))
     }
 
     /// Returns whether this node's own rules keep the file at `path`, and the reason. The answer

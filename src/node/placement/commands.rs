@@ -234,7 +234,7 @@ impl NodeInner {
     fn check_drain(&self, settings: &SettingChanges, node: NodeId) -> CommandResult<()> {
         let cell = self.cell_snapshot_after(settings)?;
         let after = self.tally_content(&cell).map_err(CommandError::failed)?;
-        if cell.number == CopyNumber::All && after.all.files == 0 {
+        if cell.number == CopyNumber::All && after.is_empty() {
             return Err(CommandError::failed(
                 "nothing has a number of copies, so there is nothing to move",
             )
@@ -242,9 +242,13 @@ impl NodeInner {
         }
         let mut loads = cell.layout.nodes().iter().zip(&after.nodes);
         let holds_copies = loads.any(|(it, load)| it.id == node && load.held.files > 0);
-        if holds_copies && after.unplaceable.files > 0 {
+        let files = match (after.current.unplaceable.files, after.old.unplaceable.files) {
+            (0, 0) => None,
+            (0, count) => Some(format_count(count, "old version", "old versions")),
+            (count, _) => Some(format_count(count, "file", "files")),
+        };
+        if let Some(files) = files.filter(|_| holds_copies) {
             let name = self.name_of(node);
-            let files = format_count(after.unplaceable.files, "file", "files");
             return Err(CommandError::failed(format!(
                 "without {name}, too few nodes remain for the copies of {files}"
             ))

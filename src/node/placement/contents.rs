@@ -1,22 +1,38 @@
-//! Lists the content that the layout places: the large files of a view, and the objects.
+//! Lists the content that the layout places: the large files of a view, the objects, and the
+//! [old versions](super::old_versions).
 //!
 //! Objects are read from the catalog in batches, so a visit needs no memory for each object. Content
 //! that is both a file and an object counts as the file, with the higher number. All functions block.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
+use super::old_versions::OldVersions;
 use crate::base::copy_number::CopyNumber;
 use crate::base::id::Oid;
 use crate::base::sync::lock;
 use crate::chunk::Sha256;
 use crate::config::KeepPolicy;
 use crate::node::NodeInner;
-use crate::node::keep::state::{KeepBasis, StoredItems};
+use crate::node::keep::state::KeepBasis;
 use crate::node::large_file_index::head_id;
 use crate::node::objects::catalog::{CatalogEntry, ObjectFate};
 use crate::placement::claims::KeepStance;
 use crate::placement::{PlacedContent, object_slot};
 use crate::volume::{Volume, VolumeResult};
+
+/// Why content is stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::node) enum ItemKind {
+    /// A large file of the view has the content.
+    File,
+    Object,
+    /// The retention policy keeps the content.
+    OldVersion,
+}
+
+/// The versions of the large files in a view, by manifest head.
+pub(in crate::node) type StoredItems = HashMap<Oid, StoredItem>;
 
 /// A version of a large file, or an object.
 #[derive(Clone, Debug)]
@@ -30,11 +46,11 @@ pub(in crate::node) struct StoredItem {
     /// What this node's own rules say.
     pub(in crate::node) stance: KeepStance,
     pub(in crate::node) written_ms: u64,
-    /// `None` for an object whose manifest is not here.
+    /// `None` for content whose manifest is not here.
     pub(in crate::node) head: Option<Oid>,
-    /// An earlier version that can serve as the base of deltas.
+    /// Another version that can serve as the base of deltas.
     pub(in crate::node) previous: Option<Oid>,
-    pub(in crate::node) is_file: bool,
+    pub(in crate::node) kind: ItemKind,
 }
 
 impl StoredItem {
@@ -54,20 +70,17 @@ impl StoredItem {
             slot: object_slot(&entry.sha256),
             copies: basis.number.count(),
             tags: Arc::default(),
-            stance: match basis.keep == KeepPolicy::All && !basis.is_draining {
-                true => KeepStance::Keeps,
-                false => KeepStance::Neutral,
-            },
+            stance: basis.stance_without_path(),
             written_ms: entry.time_ms,
             head,
             previous: None,
-            is_file: false,
+            kind: ItemKind::Object,
         }
     }
 }
 
 impl NodeInner {
-    fn live_object(&self, volume: &Volume, sha256: &[u8; 32]) -> Option<CatalogEntry> {
+    pub(super) fn live_object(&self, volume: &Volume, sha256: &[u8; 32]) -> Option<CatalogEntry> {
         let entry = self.objects.entry(volume.name(), sha256);
         entry.filter(|entry| entry.fate != ObjectFate::Deleted)
     }
@@ -98,7 +111,7 @@ impl NodeInner {
         Ok((state.items.clone(), state.basis))
     }
 
-    /// Returns the file or the object with a manifest head, as of the last scan.
+    /// Returns the content with a manifest head, as of the last scan and pass.
     pub(in crate::node) fn item_by_head(
         &self,
         volume: &Volume,
@@ -107,6 +120,9 @@ impl NodeInner {
         let (files, basis) = self.scanned_items(volume)?;
         if let Some(file) = files.get(head) {
             return Ok(Some(self.merge_with_object(volume, file, basis.number)));
+        }
+        if let Some(version) = self.known_old_versions(volume).find(head) {
+            return Ok(Some(version.clone()));
         }
         if basis.number == CopyNumber::All {
             return Ok(None);
@@ -137,11 +153,13 @@ impl NodeInner {
             .map(|entry| StoredItem::of_object(&entry, head, basis)))
     }
 
-    /// Visits `files` and the volume's objects, as far as they have a number. The order is stable.
+    /// Visits `files`, the volume's objects and `old`, as far as they have a number. The order is
+    /// stable, and decides what gets the room on a disk that fills up.
     pub(super) fn visit_items(
         &self,
         volume: &Arc<Volume>,
         (files, basis): (&StoredItems, KeepBasis),
+        old: &OldVersions,
         visit: &mut dyn FnMut(&StoredItem) -> VolumeResult<()>,
     ) -> VolumeResult<()> {
         let mut sorted: Vec<_> = files.values().filter(|it| it.copies.is_some()).collect();
@@ -149,9 +167,18 @@ impl NodeInner {
         for file in sorted {
             visit(&self.merge_with_object(volume, file, basis.number))?;
         }
-        if basis.number == CopyNumber::All {
-            return Ok(());
+        if basis.number != CopyNumber::All {
+            self.visit_objects(volume, (files, basis), visit)?;
         }
+        old.items.iter().try_for_each(visit)
+    }
+
+    fn visit_objects(
+        &self,
+        volume: &Arc<Volume>,
+        (files, basis): (&StoredItems, KeepBasis),
+        visit: &mut dyn FnMut(&StoredItem) -> VolumeResult<()>,
+    ) -> VolumeResult<()> {
         let mut after = None;
         loop {
             let batch = self.objects.batch_after(volume.name(), after);
@@ -200,7 +227,8 @@ impl NodeInner {
         for volume in self.all_volumes() {
             self.scan_now(&volume)?;
             let (files, basis) = self.scanned_items(&volume)?;
-            self.visit_items(&volume, (&files, basis), &mut |item| {
+            let old = self.list_old_versions(&volume, (&files, basis))?;
+            self.visit_items(&volume, (&files, basis), &old, &mut |item| {
                 count += u64::from(item.head.is_some_and(|head| volume.is_retained(&head)));
                 Ok(())
             })?;

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use futures::StreamExt;
 use tokio::time::{sleep, timeout};
 
+use super::contents::ItemKind;
 use super::facts::{CLAIMS_KEY, FACTS_KEY};
 use crate::base::id::NodeId;
 use crate::base::sync::lock;
@@ -170,15 +171,20 @@ impl NodeInner {
                 volume.name().clone(),
                 self.volume_placement(&cell, volume.name()),
             );
+            let old = self.known_old_versions(&volume);
             let (files, _) = self
                 .blocking(move |n| n.scanned_items(&volume).map_err(CommandError::failed))
                 .await?;
-            for (head, item) in files.iter().filter(|(_, item)| item.copies.is_some()) {
-                let status = self.peer_copy_status(peer, &(name.clone(), *head)).await;
+            for item in files.values().chain(&old.items) {
+                let Some(head) = item.head.filter(|_| item.copies.is_some()) else {
+                    continue;
+                };
+                let status = self.peer_copy_status(peer, &(name.clone(), head)).await;
                 let status =
                     status.ok_or_else(|| CommandError::failed("the member does not answer"))?;
-                let is_tagged =
-                    policy == "tagged" && item.tags.iter().any(|tag| own_tags.contains(tag));
+                let is_tagged = policy == "tagged"
+                    && item.kind == ItemKind::File
+                    && item.tags.iter().any(|tag| own_tags.contains(tag));
                 let stance = match policy == "all" || is_tagged {
                     true => KeepStance::Keeps,
                     false => KeepStance::Neutral,

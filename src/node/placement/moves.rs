@@ -1,7 +1,7 @@
 //! Fetches the copies that this node lacks, and gives surplus copies away.
 //!
 //! New content is fetched at once. Content that only moves or heals is fetched a few files at a
-//! time, those with the fewest copies first, at the pace of `--rebalance-rate`.
+//! time, those with the fewest copies first, at the pace of `--rebalance-rate`. Old versions come last.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 
-use super::contents::StoredItem;
+use super::contents::{ItemKind, StoredItem};
 use crate::base::id::{NodeId, Oid};
 use crate::base::sync::lock;
 use crate::chunk::Sha256;
@@ -18,8 +18,8 @@ use crate::control::failure::{CommandError, CommandResult};
 use crate::node::NodeInner;
 use crate::node::copies::DropTerms;
 use crate::placement::claims::{ContentKey, KeepStance};
-use crate::transfer::DownloadStatus;
 use crate::transfer::scheduler::DownloadPace;
+use crate::transfer::{DownloadPurpose, DownloadStatus};
 use crate::volume::{Volume, VolumeResult};
 
 /// The most paced downloads. The transfer service runs 16, so new files always find a place.
@@ -113,7 +113,8 @@ impl DownloadQueue {
     /// Takes the waiting downloads that may start.
     fn take_startable(&mut self) -> Vec<MissingCopy> {
         let mut paced = self.running.values().filter(|it| !it.copy.is_new).count();
-        let mut taken = Vec::new();
+        let mut slots: HashSet<u16> = self.running.values().map(|it| it.copy.item.slot).collect();
+        let (mut taken, mut postponed) = (Vec::new(), Vec::new());
         while self.running.len() + taken.len() < RUNNING_MAX
             && self
                 .waiting
@@ -121,8 +122,16 @@ impl DownloadQueue {
                 .is_some_and(|it| it.is_new || paced < PACED_MAX)
             && let Some(copy) = self.waiting.pop_front()
         {
+            // An old version waits for its successor, and then needs only the chunks that differ.
+            if !slots.insert(copy.item.slot) && copy.item.kind == ItemKind::OldVersion {
+                postponed.push(copy);
+                continue;
+            }
             paced += usize::from(!copy.is_new);
             taken.push(copy);
+        }
+        for copy in postponed.into_iter().rev() {
+            self.waiting.push_front(copy);
         }
         taken
     }
@@ -172,10 +181,10 @@ impl NodeInner {
             .collect();
         for (_, running) in unwanted {
             // A version that was replaced meanwhile goes on arriving: the next one needs its chunks.
-            let is_current = self
-                .item_by_head(&running.copy.volume, &running.head)?
-                .is_some();
-            self.end_download(&running, is_current || !running.copy.item.is_file)?;
+            let now = self.item_by_head(&running.copy.volume, &running.head)?;
+            let is_replaced = running.copy.item.kind == ItemKind::File
+                && now.is_none_or(|it| it.kind == ItemKind::OldVersion);
+            self.end_download(&running, !is_replaced)?;
         }
         missing.retain(|it| {
             let is_paused = queue
@@ -185,7 +194,10 @@ impl NodeInner {
             !is_paused && !queue.is_running(it.key)
         });
         // Content without a known copy comes last: only a cache may still have its chunks.
-        missing.sort_by_key(|it| (!it.is_new, it.copies == 0, it.copies));
+        missing.sort_by_key(|it| match it.item.kind {
+            ItemKind::OldVersion => (true, true, usize::MAX),
+            _ => (!it.is_new, it.copies == 0, it.copies),
+        });
         queue.waiting = missing.into();
         Ok(())
     }
@@ -287,10 +299,12 @@ impl NodeInner {
                 .arriving
                 .insert(head);
             let files = vec![(head, copy.item.previous)];
-            match copy.is_new {
-                true => self.transfers.keep(copy.volume.name(), files),
-                false => self.transfers.keep_paced(copy.volume.name(), files),
-            }
+            let purpose = match copy.item.kind {
+                ItemKind::OldVersion => DownloadPurpose::OldVersion,
+                _ if copy.is_new => DownloadPurpose::NewContent,
+                _ => DownloadPurpose::Rebalance,
+            };
+            self.transfers.keep_for(purpose, copy.volume.name(), files);
             queue.running.insert(copy.key, running);
         }
         Ok(())

@@ -7,20 +7,20 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use super::facts::{CLAIMS_KEY, CellSnapshot, ROOM_KEY};
-use super::moves::{DownloadQueue, MissingCopy, SurplusCopy};
+use super::moves::DownloadQueue;
+use super::planner::{PassOutcome, SlotOrder, VolumePlanner};
 use crate::base::clock;
 use crate::base::id::{Oid, VolumeName};
 use crate::base::sync::lock;
 use crate::node::NodeInner;
 use crate::placement::NodeCondition;
-use crate::placement::claims::{ClaimLog, ClaimMap, KeepStance};
+use crate::placement::claims::ClaimLog;
 use crate::placement::layout::CellLayout;
-use crate::placement::plan::{LocalCopy, PlacementAction, PlacementPass};
+use crate::placement::plan::PlacementPass;
 use crate::placement::tally::PlacementTally;
+use crate::record::state::RecordState;
 use crate::volume::{Volume, VolumeResult};
 
-/// The most drops, and downloads of each urgency, that a pass queues. Later passes queue the rest.
-const QUEUED_MAX: usize = 16_384;
 /// The default disk reserve is a fiftieth of the disk, and at most this.
 const RESERVE_BYTES_MAX: u64 = 1 << 30;
 /// A node that has declined copies looks again once its free space has grown by this much.
@@ -29,11 +29,9 @@ const ROOM_STEP_BYTES: u64 = 16 << 20;
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 /// The interval of passes while a surplus copy waits for another attempt, or new content spreads.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(5);
-/// New content has this long to reach its number of copies before the health check minds.
-const SPREAD_TIME_MS: u64 = 60_000;
 /// The interval for emptying the cache while the disk stays under its reserve.
 const EVICTION_INTERVAL: Duration = Duration::from_secs(30);
-/// People count as working for this long after a commit on any node.
+/// People count as working for this long after a change on any node.
 const BUSY_TIME: Duration = Duration::from_secs(3);
 
 /// What one pass leaves for the next.
@@ -49,7 +47,8 @@ pub(super) struct PassMemory {
     declined_at_free: Option<u64>,
     /// By volume: the count of damaged chunks at the last check, and the copies that lacked chunks.
     damage: BTreeMap<VolumeName, (u64, HashSet<Oid>)>,
-    last_commit: Option<(Vec<Oid>, Instant)>,
+    /// The state of each volume, and when a file or a ref last changed.
+    last_change: Option<(Vec<RecordState>, Instant)>,
     last_eviction: Option<Instant>,
 }
 
@@ -61,19 +60,6 @@ pub(super) struct PassSummary {
     pub(super) declined_bytes: u64,
     /// The files and objects under their number of copies that are not new.
     pub(super) overdue: u64,
-}
-
-/// What a pass has decided.
-#[derive(Default)]
-struct PassOutcome {
-    tally: PlacementTally,
-    claims: ClaimMap,
-    missing: Vec<MissingCopy>,
-    /// The entries of `missing` with no copy, one copy and more copies.
-    missing_counts: [usize; 3],
-    surplus: Vec<SurplusCopy>,
-    overdue: u64,
-    declined_bytes: u64,
 }
 
 impl NodeInner {
@@ -130,21 +116,23 @@ impl NodeInner {
     /// Looks for the changes that send no signal. Returns whether a pass is due.
     pub(super) fn notice_changes(&self, memory: &mut PassMemory, cell: &CellSnapshot) -> bool {
         let volumes = self.all_volumes();
-        let heads: Vec<Oid> = volumes
-            .iter()
-            .flat_map(|it| {
-                it.view()
-                    .heads
-                    .iter()
-                    .map(|head| head.id)
-                    .collect::<Vec<_>>()
-            })
-            .collect();
+        // Commits that change nothing, such as those that cover a forgotten node, are nobody's work.
+        let states: Vec<_> = volumes.iter().map(|it| it.view().state).collect();
         let (known, since) = memory
-            .last_commit
-            .get_or_insert_with(|| (heads.clone(), Instant::now()));
-        if *known != heads {
-            (*known, *since) = (heads, Instant::now());
+            .last_change
+            .get_or_insert_with(|| (states.clone(), Instant::now()));
+        // A push can name content that no file has.
+        let has_push = !known
+            .iter()
+            .map(|it| it.refs)
+            .eq(states.iter().map(|it| it.refs));
+        if has_push
+            || !known
+                .iter()
+                .map(|it| it.ids)
+                .eq(states.iter().map(|it| it.ids))
+        {
+            (*known, *since) = (states, Instant::now());
         }
         self.placement
             .is_busy
@@ -178,6 +166,7 @@ impl NodeInner {
             memory.reshuffled_ms = clock::now_ms();
         }
         !is_same
+            || has_push
             || has_room
             || has_damage
             || memory.repeat_at.is_some_and(|at| at <= Instant::now())
@@ -215,7 +204,7 @@ impl NodeInner {
                 .set_state(CLAIMS_KEY, &end)
                 .map_err(std::io::Error::other)?;
         }
-        let is_spreading = outcome.tally.under.files > outcome.overdue;
+        let is_spreading = outcome.tally.current.under.files > outcome.overdue;
         *lock(&service.summary) = Some(PassSummary {
             overdue: outcome.overdue,
             layout: cell.layout.clone(),
@@ -264,7 +253,7 @@ impl NodeInner {
                     .or_insert_with(|| (u64::MAX, HashSet::new())),
             )?;
             let placement = self.volume_placement(cell, volume.name());
-            let mut pass = PlacementPass {
+            let pass = PlacementPass {
                 layout: &cell.layout,
                 conditions: &placement.conditions,
                 own: cell.own,
@@ -272,85 +261,44 @@ impl NodeInner {
                 room,
                 declined_bytes: 0,
             };
-            self.visit_items(&volume, (&files, basis), &mut |item| {
-                let Some(content) = item.placed() else {
-                    return Ok(());
-                };
-                let (key, mut claims) = (placement.key_of(item), placement.claims_of(item));
-                let local = match item.head {
-                    Some(head) if damaged.contains(&head) => LocalCopy::Damaged,
-                    Some(head) if volume.is_retained(&head) => LocalCopy::Complete,
-                    _ if downloads.is_running(key) => LocalCopy::Arriving,
-                    _ => LocalCopy::Absent,
-                };
-                claims[cell.own].stance = item.stance;
-                let (action, owners) = pass.plan(&content, local, &mut claims);
-                let copies = outcome
-                    .tally
-                    .add(&content, &owners, pass.conditions, &claims);
-                if claims[cell.own] != Default::default() {
-                    outcome.claims.insert(key, claims[cell.own]);
-                }
-                let is_overdue = copies < content.copies.into()
-                    && item.written_ms.abs_diff(now_ms) > SPREAD_TIME_MS;
-                outcome.overdue += u64::from(is_overdue);
-                let is_new = item.written_ms >= memory.reshuffled_ms;
-                let is_cached = item.head.is_some_and(|head| volume.is_cached_only(&head));
-                match (action, item.head) {
-                    // The scan downloads the files that this node keeps by its own rules.
-                    (PlacementAction::Fetch, _)
-                        if item.is_file && item.stance == KeepStance::Keeps && !is_cached => {}
-                    (PlacementAction::Fetch, _)
-                        if outcome.missing_counts[copies.min(2)] < QUEUED_MAX
-                            || is_new
-                            || downloads.is_running(key) =>
-                    {
-                        outcome.missing_counts[copies.min(2)] += 1;
-                        let (volume, item) = (volume.clone(), item.clone());
-                        outcome.missing.push(MissingCopy {
-                            volume,
-                            key,
-                            item,
-                            copies,
-                            is_new,
-                        });
-                    }
-                    (PlacementAction::Drop { promises, peers }, Some(head))
-                        if outcome.surplus.len() < QUEUED_MAX =>
-                    {
-                        // The writer of a new file is likely to use the file again.
-                        let (volume, stays_cached) = (volume.clone(), is_new && item.is_file);
-                        outcome.surplus.push(SurplusCopy {
-                            volume,
-                            head,
-                            promises,
-                            peers,
-                            stays_cached,
-                        });
-                    }
-                    (PlacementAction::Ignore, Some(head))
-                        if !is_cached && local == LocalCopy::Absent =>
-                    {
-                        self.settle_unmarked(&volume, head)?;
-                    }
-                    _ => {}
-                }
+            let old = self.update_old_versions(&volume, (&files, basis));
+            let mut planner = VolumePlanner {
+                volume: &volume,
+                placement: &placement,
+                pass,
+                downloads,
+                damaged: &damaged,
+                now_ms,
+                reshuffled_ms: memory.reshuffled_ms,
+                outcome: &mut outcome,
+                slots: SlotOrder::default(),
+                unmarked: Vec::new(),
+            };
+            self.visit_items(&volume, (&files, basis), &old, &mut |item| {
+                planner.plan(item);
                 Ok(())
             })?;
-            room = pass.room;
-            outcome.declined_bytes = outcome.declined_bytes.saturating_add(pass.declined_bytes);
+            let (room_left, unmarked) = planner.finish();
+            self.settle_unmarked(&volume, unmarked)?;
+            room = room_left;
         }
         Ok(outcome)
     }
 
     /// Gives a state to content that a reader has fetched. A complete copy may be the last one, so
     /// it goes only with promises.
-    fn settle_unmarked(&self, volume: &Arc<Volume>, head: Oid) -> VolumeResult<()> {
-        if self.retain_if_complete(volume, head)? {
+    fn settle_unmarked(&self, volume: &Arc<Volume>, heads: Vec<Oid>) -> VolumeResult<()> {
+        let mut incomplete = Vec::new();
+        for head in heads {
+            if !self.retain_if_complete(volume, head)? {
+                incomplete.push(head);
+            }
+        }
+        if incomplete.is_empty() {
             return Ok(());
         }
-        self.transfers.unkeep(volume.name(), vec![head]);
-        self.mark_incomplete_as_cached(volume, &[head])
+        self.transfers.unkeep(volume.name(), incomplete.clone());
+        self.mark_incomplete_as_cached(volume, &incomplete)
     }
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::contents::StoredItem;
+use super::contents::{ItemKind, StoredItem};
 use super::facts::{CellSnapshot, MemberSnapshot};
 use crate::base::copy_number::CopyNumber;
 use crate::base::id::Oid;
@@ -51,6 +51,7 @@ fn describe_total(total: FileTotal, (singular, plural): (&str, &str)) -> String 
 }
 
 const FILES: (&str, &str) = ("file", "files");
+const OLD_VERSIONS: (&str, &str) = ("old version", "old versions");
 const COPIES: (&str, &str) = ("copy", "copies");
 
 impl CellSnapshot {
@@ -115,33 +116,52 @@ impl CellSnapshot {
     pub(super) fn summarize(&self, tally: &PlacementTally) -> CopiesStatus {
         let mut status = CopiesStatus {
             number: self.number,
-            content: to_wire(tally.all),
-            under: to_wire(tally.under),
-            unavailable: to_wire(tally.unavailable),
-            unplaceable: to_wire(tally.unplaceable),
+            content: to_wire(tally.current.all),
+            under: to_wire(tally.current.under),
+            unavailable: to_wire(tally.current.unavailable),
+            unplaceable: to_wire(tally.current.unplaceable),
+            old_versions: to_wire(tally.old.all),
+            old_under: to_wire(tally.old.under),
             moving: sum_loads(tally, |it| it.incoming),
             surplus: sum_loads(tally, |it| it.surplus),
             ..CopiesStatus::default()
         };
         let content = describe_total(status.content, FILES);
         status.notes.push(match (self.number, status.content.files, status.under.files) {
-            (CopyNumber::All, 0, _) => "no number of copies is set, so nodes keep everything; set one with: cellfs replicas 3".to_owned(),
-            (_, 0, _) => "there are no large files or objects yet".to_owned(),
+            (CopyNumber::All, 0, _) if status.old_versions.files == 0 => "no number of copies is set, so nodes keep everything; set one with: cellfs replicas 3".to_owned(),
+            (_, 0, _) => "there are no large files or objects".to_owned(),
             (_, _, 0) => format!("every file has its number of copies: {content}"),
             _ => format!("under their number of copies on connected nodes: {} of {content}", describe_total(status.under, FILES)),
         });
+        let old = describe_total(status.old_versions, OLD_VERSIONS);
+        status
+            .notes
+            .extend(match (status.old_versions.files, status.old_under.files) {
+                (0, _) => None,
+                (_, 0) => Some(format!("every old version has its number of copies: {old}")),
+                (_, under) => Some(format!(
+                    "under their number of copies on connected nodes: {under} of {old}"
+                )),
+            });
+        let (missing, no_room) = (
+            "without a copy on a connected node",
+            "too few nodes have room for",
+        );
+        let make_room = "; add a node, free space, or lower the number";
         let details = [
             (
                 status.unavailable,
                 FILES,
-                "without a copy on a connected node",
+                missing,
                 "; start a node that has them",
             ),
+            (to_wire(tally.old.unavailable), OLD_VERSIONS, missing, ""),
+            (status.unplaceable, FILES, no_room, make_room),
             (
-                status.unplaceable,
-                FILES,
-                "too few nodes have room for",
-                "; add a node, free space, or lower the number",
+                to_wire(tally.old.unplaceable),
+                OLD_VERSIONS,
+                no_room,
+                make_room,
             ),
             (status.moving, COPIES, "still to reach their owners", ""),
             (
@@ -274,15 +294,17 @@ impl NodeInner {
                 ),
             };
             let placement = self.volume_placement(cell, volume.name());
-            self.visit_items(&volume, (&files, basis), &mut |item| {
+            let old = self.list_old_versions(&volume, (&files, basis))?;
+            let claimed_old = self.known_old_versions(&volume);
+            self.visit_items(&volume, (&files, basis), &old, &mut |item| {
                 let Some(content) = item.placed() else {
                     return Ok(());
                 };
                 let mut claims = placement.claims_of(item);
-                let is_claimed = item
-                    .head
-                    .and_then(|head| current.get(&head))
-                    .map_or(has_number, |it| it.copies.is_some());
+                let is_old = item.kind == ItemKind::OldVersion;
+                let claimed = |head| current.get(&head).or_else(|| claimed_old.find(&head));
+                let is_claimed =
+                    (item.head.and_then(claimed)).map_or(has_number, |it| it.copies.is_some());
                 if !is_claimed {
                     // Nobody makes claims about content without a number. It is on all nodes that keep everything.
                     for (at, claim) in claims.iter_mut().enumerate() {
@@ -290,12 +312,15 @@ impl NodeInner {
                             && !placement.conditions[at].is_excluded;
                     }
                 }
-                if !is_claimed || cell.members[cell.own].claims.is_none() {
+                if !is_claimed || is_old || cell.members[cell.own].claims.is_none() {
                     claims[cell.own].is_held =
                         item.head.is_some_and(|head| volume.is_retained(&head));
                 }
+                if is_old && !claims.iter().any(|it| it.is_held) {
+                    return Ok(());
+                }
                 let owners = cell.layout.owners(&content, &placement.conditions, &claims);
-                tally.add(&content, &owners, &placement.conditions, &claims);
+                tally.add(&content, is_old, &owners, &placement.conditions, &claims);
                 Ok(())
             })?;
         }
@@ -306,7 +331,7 @@ impl NodeInner {
     pub(in crate::node) fn copies_status(&self) -> Option<CopiesStatus> {
         let summary = lock(&self.placement.summary).clone()?;
         let cell = self.cell_snapshot().ok()?;
-        if cell.number == CopyNumber::All && summary.tally.all.files == 0 {
+        if cell.number == CopyNumber::All && summary.tally.is_empty() {
             return None;
         }
         // Members may have come or gone since the pass.

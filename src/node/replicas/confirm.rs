@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, Weak};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use tokio::runtime::Handle;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Duration, Instant, sleep, timeout_at};
 
 use super::wire::{ITEMS_MAX, ReplicaClaim, ReplicaItem, ReplicaQuery};
 use super::{QueryFailure, REASON_BEHIND, REASON_SILENT, RETRY_DELAY, name_lacking};
@@ -33,6 +33,9 @@ use crate::record::model::FileKind;
 use crate::volume::paths::ViewPathResolver;
 use crate::volume::view::View;
 use crate::volume::{ReplicaWaiter, Volume};
+
+/// Pause before a member is asked again whether it has become an owner.
+const OWNER_RECHECK_DELAY: Duration = Duration::from_secs(1);
 
 /// What a confirmation has heard so far.
 struct ConfirmProgress {
@@ -166,7 +169,7 @@ impl NodeInner {
         }
     }
 
-    /// Asks a member until it lacks nothing, or until the level is reached.
+    /// Asks a member until it lacks nothing and cannot replace an owner, or until the level is reached.
     async fn ask_until_durable(
         &self,
         node: NodeId,
@@ -174,9 +177,11 @@ impl NodeInner {
         progress: &Mutex<ConfirmProgress>,
     ) {
         let query = ReplicaQuery::Confirm(ReplicaClaim::clone(claim));
+        let is_lacking = || lock(progress).tally.is_lacking(node);
         let is_open = || {
             let tally = &lock(progress).tally;
-            tally.is_lacking(node) && !tally.is_reached()
+            let may_own = self.placement.is_active() && tally.could_stand_in(node);
+            (tally.is_lacking(node) || may_own) && !tally.is_reached()
         };
         let mut is_assumed = false;
         while is_open() {
@@ -195,8 +200,10 @@ impl NodeInner {
                 let reason = answer.as_ref().err().copied().map(QueryFailure::reason);
                 (progress.reasons).insert(node, reason.unwrap_or(REASON_BEHIND));
             }
-            if answer.is_err() && is_open() {
-                sleep(RETRY_DELAY).await;
+            match (is_open(), is_lacking()) {
+                (true, false) => sleep(OWNER_RECHECK_DELAY).await,
+                (true, true) if answer.is_err() => sleep(RETRY_DELAY).await,
+                _ => {}
             }
         }
     }

@@ -10,7 +10,6 @@ use super::policy::PolicySetting;
 use crate::base::clock;
 use crate::base::id::{FileId, NodeId, Oid, VolumeName};
 use crate::base::retention_policy::RetentionPolicy;
-use crate::base::sync::lock;
 use crate::chunk::Sha256;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::node::NodeInner;
@@ -64,6 +63,13 @@ impl ContentSurvey {
         let expired = (self.contents.values())
             .filter(|it| matches!(it.reason, None | Some(KeepReason::AbsentMember(_))));
         expired.flat_map(|it| &it.heads).copied().collect()
+    }
+}
+
+impl PolicySetting {
+    /// Returns the policy, unless it is the default and the volume began as a git repository.
+    pub(super) fn policy_for(self, index: &VersionIndex) -> Option<RetentionPolicy> {
+        (!(self.is_default && index.began_with_push())).then_some(self.policy)
     }
 }
 
@@ -130,16 +136,11 @@ impl NodeInner {
         setting: Option<PolicySetting>,
         asked: &[NodeId],
     ) -> CommandResult<ContentSurvey> {
-        let slot = self.expiry.index(volume.name());
-        let mut slot = lock(&slot);
-        let mut index = std::mem::take(&mut *slot);
-        let survey = self.survey_with(volume, &mut index, setting, asked);
-        let survey = survey.map_err(|error| {
+        let survey = |index: &mut VersionIndex| self.survey_with(volume, index, setting, asked);
+        self.with_version_index(volume, survey).map_err(|error| {
             let name = volume.name();
             CommandError::failed(format!("cannot read the history of volume {name}: {error}"))
-        })?;
-        *slot = index;
-        Ok(survey)
+        })
     }
 
     fn survey_with(
@@ -153,13 +154,12 @@ impl NodeInner {
         // The scan takes the cached mark off content that has returned to the view.
         self.scan_now(volume)?;
         index.update(volume, &view)?;
-        let applies = |it: &PolicySetting| !(it.is_default && index.began_with_push());
         let mut survey = ContentSurvey {
             volume: volume.name().clone(),
             view,
             decided_ms,
             setting,
-            policy: setting.filter(applies).map(|it| it.policy),
+            policy: setting.and_then(|it| it.policy_for(index)),
             contents: HashMap::new(),
             deletable: Vec::new(),
             pending_uploads: BTreeMap::new(),

@@ -73,6 +73,16 @@ fn new_nodes_get_their_weight_and_nothing_else_moves() {
 }
 
 #[test]
+fn zones_also_count_on_a_single_machine() {
+    let mut nodes = with_weights(&[1; 3]);
+    for (node, zone) in nodes.iter_mut().zip(["a", "a", "b"]) {
+        (node.zone, node.machine) = (Some(zone.to_owned()), "one".to_owned());
+    }
+    let all = assign(&nodes, 2, &[], &[]);
+    assert!(all.iter().all(|owners| owners.contains(&nodes[2].id)));
+}
+
+#[test]
 fn copies_go_to_distinct_zones_then_to_distinct_machines() {
     let mut nodes = with_weights(&[1; 6]);
     for (node, (zone, machine)) in
