@@ -75,7 +75,9 @@ def heal(args: argparse.Namespace) -> None:
 
         before = sum(node.received() for node in cell.nodes)
         watcher = Repeat(lambda: cell.count_copies()[0], 1)
-        new = [cell.add(), cell.add("--weight", str(shutil.disk_usage(cell.top).total * 3 // 2))]
+        # All nodes share one disk, which has no room for the new copies unless the old ones go meanwhile.
+        flags = ["--cache-size", "0", "--rebalance-rate", "25M"]
+        new = [cell.add(*flags), cell.add(*flags, "--weight", str(shutil.disk_usage(cell.top).total * 3 // 2))]
         seconds = cell.settle()
         moved = sum(node.received() for node in cell.nodes) - before
         assert cell.count_copies() == (3, 3, args.files), cell.count_copies()

@@ -24,6 +24,7 @@ use crate::base::format;
 use crate::base::id::Oid;
 use crate::base::record_file::RecordFile;
 use crate::base::sync::lock;
+use crate::store::objects::ObjectStore;
 
 const MAGIC: &[u8; 8] = b"cellfsA1";
 const _: () = assert!(MAGIC[7] == b'0' + format::COPY_STATES);
@@ -105,6 +106,12 @@ impl CopyStateLog {
         self.list().heads.get(head).copied()
     }
 
+    fn heads_in(&self, wanted: CopyState) -> Vec<Oid> {
+        let list = self.list();
+        let found = list.heads.iter().filter(|(_, state)| **state == wanted);
+        found.map(|(head, _)| *head).collect()
+    }
+
     /// Sets the state of every file in `heads` whose current state satisfies the predicate.
     fn set(
         &self,
@@ -162,26 +169,19 @@ impl Volume {
         self.copy_states.state_of(head) == Some(CopyState::Retained)
     }
 
-    /// Returns the manifest heads of the retained files.
+    /// Returns the manifest heads of the retained files. A commit marks a file before it stores the
+    /// manifest, so this leaves out the marks of commits that are running or were interrupted.
     #[must_use]
     pub fn retained_files(&self) -> Vec<Oid> {
-        let list = self.copy_states.list();
-        let counted = list
-            .heads
-            .iter()
-            .filter(|(_, state)| **state == CopyState::Retained);
-        counted.map(|(head, _)| *head).collect()
+        let mut heads = self.copy_states.heads_in(CopyState::Retained);
+        heads.retain(|head| self.repo.has(head).unwrap_or(true));
+        heads
     }
 
     /// Returns the manifest heads of the cached-only files.
     #[must_use]
     pub fn cached_only_files(&self) -> Vec<Oid> {
-        let list = self.copy_states.list();
-        let away = list
-            .heads
-            .iter()
-            .filter(|(_, state)| **state == CopyState::Cached);
-        away.map(|(head, _)| *head).collect()
+        self.copy_states.heads_in(CopyState::Cached)
     }
 
     /// Marks large files that the caller found incomplete as cached. Skips files retained since,
@@ -249,9 +249,7 @@ mod tests {
     }
 
     fn all(a: &CopyStateLog, state: CopyState) -> Vec<Oid> {
-        let list = a.list();
-        let of = list.heads.iter().filter(|(_, i)| **i == state);
-        let mut all: Vec<Oid> = of.map(|(h, _)| *h).collect();
+        let mut all = a.heads_in(state);
         all.sort();
         all
     }

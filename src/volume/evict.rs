@@ -66,6 +66,10 @@ impl Volume {
             }
             gone.append(&mut self.evict_batch(batch, known)?);
         }
+        // Not on the worker, where commits would wait for the chunks of running downloads.
+        if !gone.is_empty() {
+            self.chunks()?.flush()?;
+        }
         Ok(gone)
     }
 
@@ -163,7 +167,6 @@ impl Volume {
             .copied()
             .collect();
         chunks.remove(&gone)?;
-        chunks.flush()?;
         Ok(())
     }
 

@@ -82,6 +82,22 @@ fn eviction_keeps_chunks_shared_with_retained_files() {
 }
 
 #[test]
+fn the_mark_of_an_interrupted_commit_does_not_stop_eviction() {
+    ABOVE.set(TEST_THRESHOLD);
+    let root = tempfile::tempdir().unwrap();
+    let v = volume(&root.path().join("v"), 1);
+    put_bytes(&fs(&v), "x", &noise(5, LEN));
+    v.flush_all().unwrap();
+    let hx = head(&v, "x");
+    v.mark_retained(&Oid::from([7; 20])).unwrap();
+    let v = crash(&v, &root.path().join("v"), 1);
+    assert_eq!(v.retained_files(), [hx]);
+    v.mark_cached(&[hx]).unwrap();
+    assert_eq!(v.evict(vec![hx], &known(&[hx])).unwrap(), [hx]);
+    assert!(lacks(&v, &hx) > 0);
+}
+
+#[test]
 fn open_file_is_not_evicted() {
     ABOVE.set(TEST_THRESHOLD);
     let root = tempfile::tempdir().unwrap();

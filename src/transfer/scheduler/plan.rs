@@ -40,6 +40,8 @@ impl ChunkScheduler {
         }
         self.pacer.refill(now);
         self.request_background(now, out);
+        let is_running = |f: &ScheduledFile| f.is_paced && !f.requested.is_empty();
+        self.pacer.has_requests = self.files.values().any(is_running);
     }
 
     /// Handles timeouts and periodic work.
@@ -344,7 +346,7 @@ impl ChunkScheduler {
     /// Returns the next background chunk for a peer, if the window has capacity.
     fn next_background_chunk(&mut self, peer: NodeId, now: u64) -> Option<(DownloadId, u32)> {
         let random = self.next_random();
-        let is_open = self.pacer.is_open(now);
+        let is_open = self.pacer.is_open();
         let is_due =
             |f: &ScheduledFile| f.keep && f.paused_until <= now && (is_open || !f.is_paced);
         let p = self.peers.get_mut(&peer)?;
