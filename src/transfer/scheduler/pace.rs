@@ -1,8 +1,9 @@
 //! Limits the downloads that only move existing copies, so that they do not get in people's way.
 
 /// While the downloads yield, they run for one part in this many of the time, which includes the
-/// requests still in flight. A share of the time needs no estimate of the speed.
-const TIME_PARTS: i64 = 7;
+/// requests still in flight. A share of the time needs no estimate of the speed. The
+/// disk gets about twice that share, because it writes the chunks during the pauses.
+const TIME_PARTS: i64 = 10;
 /// The downloads resume once they may run for this long.
 const RUN_MS: i64 = 100;
 /// Requests that hang cause a pause as if they had taken this long.
@@ -98,10 +99,10 @@ mod tests {
     }
 
     #[test]
-    fn yielding_takes_a_seventh_of_fast_and_slow_links() {
+    fn yielding_takes_a_tenth_of_fast_and_slow_links() {
         for chunk_ms in [1, 30, 500, 3000] {
-            let percent = chunks_sent(None, true, chunk_ms) * chunk_ms / 12_000;
-            assert_eq!(percent, 14, "{chunk_ms} ms for a chunk");
+            let percent = (chunks_sent(None, true, chunk_ms) * chunk_ms + 6000) / 12_000;
+            assert_eq!(percent, 10, "{chunk_ms} ms for a chunk");
         }
     }
 }
