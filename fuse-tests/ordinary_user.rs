@@ -175,7 +175,11 @@ fn mounts_writes_reads_and_unmounts() {
     let restart = format!("{} restart", user.program.display());
     assert_eq!(
         user.sh(&script.replace("{}", &restart)),
-        "cellfs 0.1.0 serves 2 folders\nmore\nhello\nmore\n"
+        concat!(
+            "cellfs ",
+            env!("CARGO_PKG_VERSION"),
+            " serves 2 folders\nmore\nhello\nmore\n"
+        )
     );
     user.cellfs(&["umount", &second]);
     assert!(mounts(&other).is_empty());

@@ -260,7 +260,7 @@ fn a_commit_that_an_earlier_release_served_stays_an_ancestor() {
     let exported = tip(&node);
     let (served, repo) = (node.cell().view.expect("a commit"), node.repo("cell"));
     let stopped = node.stop();
-    // Release 0.1.0 points the branch at the content commit itself.
+    // The first release points the branch at the content commit itself.
     git(&repo, &["update-ref", "refs/heads/main", &served]);
     let node = stopped.start();
     let work = clone(&lab, &node, "work");

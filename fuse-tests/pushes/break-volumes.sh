@@ -1,5 +1,5 @@
 #!/bin/bash
-# Makes broken-volumes.tar.gz: volumes of two nodes, each broken by a push to cellfs 0.1.0.
+# Makes broken-volumes.tar.gz: volumes of two nodes, each broken by a push to the first release.
 # usage: break-volumes.sh CELLFS-0.1.0 EMPTY-DIRECTORY
 set -eu
 cellfs=$(realpath "$1")

@@ -1,5 +1,5 @@
 #!/bin/bash
-# Makes first-release.tar.gz: the state of a node of cellfs 0.1.0 with three versions of a large
+# Makes first-release.tar.gz: the state of a node of the first release with three versions of a large
 # file, content stored by id, and a second member.
 # usage: make-first-release.sh CELLFS-0.1.0 EMPTY-DIRECTORY
 set -eu

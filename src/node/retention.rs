@@ -57,7 +57,7 @@ pub(super) struct ExpiryService {
     /// Held while objects are removed after a cut or purge.
     removal: tokio::sync::Mutex<()>,
     gaps_changed: tokio::sync::Notify,
-    /// Set once a volume has a cut or a purge. Release 0.1.0 cannot receive such a volume.
+    /// Set once a volume has a cut or a purge. The first release cannot receive such a volume.
     has_gaps: Arc<AtomicBool>,
     started: Instant,
 }

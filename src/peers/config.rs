@@ -29,7 +29,7 @@ pub struct PeerConfig {
     pub protocol: u16,
     /// A cell with more members uses the tree of announcements and partial digests.
     pub small_cell_members_max: usize,
-    /// While set, nodes of release 0.1.0 are refused and told to upgrade.
+    /// While set, nodes of the first release are refused and told to upgrade.
     pub refuses_first_release: Arc<AtomicBool>,
 }
 

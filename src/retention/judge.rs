@@ -45,7 +45,7 @@ pub enum KeepReason {
     InUse,
     /// The content of the file's current version is still missing on this node.
     SuccessorMissing,
-    /// No commit names the content. Release 0.1.0 stored content by id without a record.
+    /// No commit names the content. The first release stored content by id without a record.
     UnknownOrigin,
     /// An absent member may still show the content, and can copy or rename the file.
     AbsentMember(NodeId),

@@ -149,7 +149,7 @@ impl NodeInner {
         let known = self.catalog_entry(&volume, id);
         let len = match known {
             Some(entry) => entry.len,
-            // The entry may still be on its way, and content of release 0.1.0 has none.
+            // The entry may still be on its way, and content of the first release has none.
             None => {
                 let query = ObjectQuery {
                     volume: Some(volume.name().clone()),

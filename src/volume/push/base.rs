@@ -169,7 +169,7 @@ impl VolumeWorker<'_> {
         Ok(base)
     }
 
-    /// Rebuilds the pusher's state of a push that version 0.1.0 merged with folder writes.
+    /// Rebuilds the pusher's state of a push that the first release merged with folder writes.
     fn replay_unmarked_push(
         &self,
         view: &View,

@@ -100,7 +100,7 @@ impl VolumeWorker<'_> {
             hidden.push(walked);
             tips.extend(found);
         }
-        // Nodes of version 0.1.0 accept pushes without setting a marker.
+        // Nodes of the first release accept pushes without setting a marker.
         for id in graph.range(&[commit], &hidden)? {
             if !graph.node(id)?.by_cellfs {
                 tips.push(id);
