@@ -1,7 +1,9 @@
 //! The HTTP gateway: access rules with and without TLS, and malformed requests.
 
+mod namespace;
+
 use std::io::{Read, Write};
-use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
+use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
@@ -12,6 +14,7 @@ use async_trait::async_trait;
 use cellfs::gateways::http::{BulkConnectionHandler, CONNECTIONS_MAX, load_tls};
 use tokio_rustls::server::StartHandshake;
 
+use self::namespace::{REMOTE_IP, with_remote_address};
 use crate::git_gateway::git;
 use crate::git_gateway::host::{READ, TestServer, WRITE, eventually};
 
@@ -36,14 +39,6 @@ fn get(addr: SocketAddr, path: &str, headers: &str) -> String {
 fn basic(token: &str) -> String {
     let pair = data_encoding::BASE64.encode(format!("cell:{token}").as_bytes());
     format!("Authorization: Basic {pair}\r\n")
-}
-
-/// Returns a local non-loopback address, if any.
-fn non_loopback_ip() -> Option<IpAddr> {
-    let socket = UdpSocket::bind("0.0.0.0:0").ok()?;
-    socket.connect("192.0.2.1:9").ok()?;
-    let ip = socket.local_addr().ok()?.ip();
-    (!ip.is_loopback() && !ip.is_unspecified()).then_some(ip)
 }
 
 #[test]
@@ -72,9 +67,11 @@ fn loopback_clients_read_status_without_a_token() {
 
 #[test]
 fn remote_plain_http_gets_only_node_info_by_default() {
-    let ip = non_loopback_ip()
-        .expect("an address other than loopback: ip addr add 192.0.2.77/24 dev ...");
-    let at = |s: &TestServer| SocketAddr::new(ip, s.addr.port());
+    with_remote_address(check_remote_plain_http);
+}
+
+fn check_remote_plain_http() {
+    let at = |s: &TestServer| SocketAddr::new(REMOTE_IP, s.addr.port());
     let closed = TestServer::start_with("0.0.0.0:0", |_| {});
     assert!(get(at(&closed), "/v1/node", "Host: x\r\n").contains("abc"));
     let headers = format!("Host: x\r\n{}", basic(WRITE));
@@ -118,6 +115,10 @@ fn handshake_succeeds(port: u16, alpn: &str) -> bool {
 
 #[test]
 fn one_port_speaks_tls_and_plain() {
+    with_remote_address(check_tls_and_plain);
+}
+
+fn check_tls_and_plain() {
     let dir = tempfile::tempdir().expect("tempdir");
     let (cert, key) = certificate(dir.path());
     let tls = load_tls(&cert, &key).expect("good");
@@ -147,17 +148,14 @@ fn one_port_speaks_tls_and_plain() {
     };
     secure(&["init", "-q"]);
     secure(&["commit", "-q", "--allow-empty", "-m", "x"]);
-    let ip = non_loopback_ip().unwrap_or_else(|| local.ip());
-    let url = format!("https://cell:{WRITE}@{ip}:{port}/cell.git");
+    let url = format!("https://cell:{WRITE}@{REMOTE_IP}:{port}/cell.git");
     secure(&["push", "-q", &url, "main"]);
     secure(&["clone", "-q", &url, "../clone"]);
-    if !ip.is_loopback() {
-        let said = get(SocketAddr::new(ip, port), "/v1/status", &basic(READ));
-        assert!(
-            said.starts_with("HTTP/1.1 403") && said.contains("https://"),
-            "{said}"
-        );
-    }
+    let said = get(SocketAddr::new(REMOTE_IP, port), "/v1/status", &basic(READ));
+    assert!(
+        said.starts_with("HTTP/1.1 403") && said.contains("https://"),
+        "{said}"
+    );
 }
 
 pub(crate) fn certificate(dir: &Path) -> (std::path::PathBuf, std::path::PathBuf) {

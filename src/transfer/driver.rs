@@ -433,6 +433,8 @@ impl TransferDriver {
         };
         let lens = open.entry.lens();
         self.open.insert(file, open);
+        // A download can end before the next tick. The status must not be idle in the meantime.
+        self.publish_status();
         let is_paced = self.paced.contains(&name);
         self.files.insert(name, file);
         self.dispatch(SchedulerInput::Open {

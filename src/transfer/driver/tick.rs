@@ -129,11 +129,15 @@ impl TransferDriver {
         }
     }
 
-    fn publish_status(&self) {
+    pub(super) fn publish_status(&self) {
         let now = self.now();
+        let starting = self
+            .loading
+            .keys()
+            .filter(|it| self.wanted.contains_key(it));
         let mut s = DownloadStatus {
             files: self.open.len() as u64,
-            waiting: self.queue.len() as u64,
+            waiting: (self.queue.len() + starting.count()) as u64,
             bytes_done: self.bytes_received,
             ..DownloadStatus::default()
         };
