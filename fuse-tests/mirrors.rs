@@ -1,5 +1,7 @@
 //! Mirrors of one node. `integration/cluster/observers.rs` has a cell with a partition.
 
+mod cuts;
+
 use std::fs;
 use std::path::Path;
 use std::process::Command;

@@ -113,6 +113,9 @@ fn change_mirror(request: ControlRequest, verb: &str, show: &OutputArgs) -> Comm
         out.line(format_args!("webhook  POST /v1/hooks/{volume} on any node"))?;
         out.line(format_args!("secret   {secret}"))?;
     }
+    if let Some(note) = &change.note {
+        let _ = writeln!(io::stderr(), "Warning: {}", sanitize(note));
+    }
     if !change.unconfirmed.is_empty() {
         let names = sanitize(&change.unconfirmed.join(", "));
         let _ = writeln!(

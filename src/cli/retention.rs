@@ -1,5 +1,7 @@
 //! The command `cellfs retention`.
 
+use std::io::{self, IsTerminal, Write};
+
 use clap::Args as Group;
 
 use super::args::{OutputArgs, VolumeArgs};
@@ -8,10 +10,18 @@ use super::screen::size;
 use crate::base::duration;
 use crate::base::retention_policy::RetentionPolicy;
 use crate::control::client::ControlClient;
-use crate::control::failure::CommandResult;
-use crate::control::wire::{KeptContent, PolicyChange, RetentionReport, RetentionRequest};
+use crate::control::failure::{CommandError, CommandResult};
+use crate::control::wire::{
+    KeptContent, PolicyChange, PolicyLoss, RetentionReport, RetentionRequest,
+};
+
+const WHOLE_POLICY: &str =
+    "The flags of one command are the whole policy: omitted flags keep nothing.
+For example, --keep-daily 7 alone expires every old version of today.
+On a terminal, the command asks before it expires content that the current policy keeps.";
 
 #[derive(Debug, Group)]
+#[command(after_help = WHOLE_POLICY)]
 pub(super) struct RetentionArgs {
     /// Keep every version of this last period, such as 30d, 12h or "1 month"
     #[arg(long, value_name = "DURATION", value_parser = parse_period)]
@@ -34,6 +44,9 @@ pub(super) struct RetentionArgs {
     /// Show the effect of the policy without setting it
     #[arg(long)]
     dry_run: bool,
+    /// Do not ask before content expires
+    #[arg(short, long)]
+    yes: bool,
     #[command(flatten)]
     volume: VolumeArgs,
     #[command(flatten)]
@@ -73,11 +86,76 @@ pub(super) fn run(args: &RetentionArgs) -> CommandResult<()> {
         history: args.history.then(|| args.history_of.clone()),
         dry_run: args.dry_run,
     };
-    let report = ControlClient::connect(&args.show.state.dir())?.retention(request)?;
+    // Each request has its own connection, because the node closes one that stays idle.
+    let send = |request| ControlClient::connect(&args.show.state.dir())?.retention(request);
+    let may_expire = matches!(request.change, Some(PolicyChange::Set(_))) && !args.dry_run;
+    if may_expire && !args.yes && io::stdin().is_terminal() {
+        let trial = RetentionRequest {
+            dry_run: true,
+            ..request.clone()
+        };
+        confirm_loss(&send(trial)?)?;
+    }
+    let report = send(request)?;
     match args.show.json {
         true => CommandOutput::new().json(None, &report),
         false => print_report(&report),
     }
+}
+
+fn count(number: u64, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
+}
+
+/// Lists what a change of the policy expires, if anything.
+fn describe_loss(loss: &PolicyLoss) -> Option<String> {
+    let (versions, bytes) = (count(loss.versions, "old version"), size(loss.bytes));
+    let refs = format!(
+        "{} of history on other branches and tags",
+        size(loss.ref_bytes)
+    );
+    let parts = [
+        (
+            loss.versions,
+            format!("{versions} of large files ({bytes})"),
+        ),
+        (loss.commits, count(loss.commits, "commit")),
+        (loss.snapshots, count(loss.snapshots, "snapshot")),
+        (loss.ref_bytes, refs),
+    ];
+    let lost = parts.into_iter().filter(|it| it.0 > 0);
+    lost.map(|it| it.1)
+        .reduce(|all, next| format!("{all}, {next}"))
+}
+
+/// Asks the user if the dry run `trial` shows a loss.
+fn confirm_loss(trial: &RetentionReport) -> CommandResult<()> {
+    // A node of an earlier release does not compare the policies, so all expired content counts.
+    let loss = trial.loss.unwrap_or_else(|| PolicyLoss {
+        versions: trial.expired.versions,
+        bytes: trial.expired.bytes,
+        commits: trial.history.as_ref().map_or(0, |it| it.expired_commits),
+        ..PolicyLoss::default()
+    });
+    let Some(loss) = describe_loss(&loss) else {
+        return Ok(());
+    };
+    let _ = write!(
+        io::stderr(),
+        "The new policy of volume {} expires content that the current policy keeps: {loss}.\n\
+         Omitted flags keep nothing, and every node deletes expired content for good.\n\
+         Set the policy? [y/N] ",
+        trial.volume
+    );
+    let mut answer = String::new();
+    let _ = io::stdin().read_line(&mut answer);
+    if matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes") {
+        return Ok(());
+    }
+    if !answer.ends_with('\n') {
+        let _ = writeln!(io::stderr());
+    }
+    Err(CommandError::failed("the policy was not changed").hint("answer y, or add --yes"))
 }
 
 fn print_report(report: &RetentionReport) -> CommandResult<()> {
@@ -97,6 +175,12 @@ fn print_report(report: &RetentionReport) -> CommandResult<()> {
         false => "",
     };
     out.line(format_args!("volume {}: {policy}{note}", report.volume))?;
+    if let Some(loss) = report.loss.as_ref().and_then(describe_loss) {
+        out.line(match report.dry_run {
+            true => format!("would expire content that the current policy keeps: {loss}"),
+            false => format!("expires content that the previous policy kept: {loss}"),
+        })?;
+    }
     let row = |kept: &KeptContent| {
         let node = kept.node.as_deref().unwrap_or_default();
         vec![
@@ -119,15 +203,12 @@ fn print_report(report: &RetentionReport) -> CommandResult<()> {
     }
     out.table(&["KEPT ON THIS NODE", "VERSIONS", "SIZE"], &rows)?;
     let (versions, bytes) = (report.expired.versions, size(report.expired.bytes));
-    let plural = if versions == 1 { "" } else { "s" };
-    let mut parts =
-        Vec::from_iter((versions > 0).then(|| format!("{bytes} in {versions} version{plural}")));
+    let mut parts = Vec::from_iter(
+        (versions > 0).then(|| format!("{bytes} in {}", count(versions, "version"))),
+    );
     if let Some(history) = report.history.as_ref().filter(|it| it.expired_commits > 0) {
         let (bytes, commits) = (size(history.expired_bytes), history.expired_commits);
-        parts.push(format!(
-            "about {bytes} in {commits} commit{}",
-            if commits == 1 { "" } else { "s" }
-        ));
+        parts.push(format!("about {bytes} in {}", count(commits, "commit")));
     }
     let amount = parts.join(" and ");
     out.line(match (parts.is_empty(), report.dry_run) {
@@ -138,6 +219,9 @@ fn print_report(report: &RetentionReport) -> CommandResult<()> {
     if let Some(from) = report.history.as_ref().and_then(|it| it.complete_from) {
         let from = time(i64::try_from(from).unwrap_or(i64::MAX));
         out.line(format_args!("the history is complete from {from}"))?;
+    }
+    for hold in report.history.iter().flat_map(|it| &it.held_by) {
+        out.line(sanitize(&hold.to_string()))?;
     }
     if !report.unreached.is_empty() {
         let names = sanitize(&report.unreached.join(", "));

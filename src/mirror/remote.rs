@@ -130,14 +130,20 @@ impl MirrorRemote<'_> {
     /// Creates a commit that merges `upstream` into `ours`.
     ///
     /// # Errors
-    /// Fails if the commits conflict.
-    pub async fn merge(&self, ours: Oid, upstream: Oid) -> Result<Oid, MirrorError> {
+    /// Fails if the commits conflict, or if `needs_base` and they have no common ancestor.
+    pub async fn merge(
+        &self,
+        ours: Oid,
+        upstream: Oid,
+        needs_base: bool,
+    ) -> Result<Oid, MirrorError> {
         let objects = self.new_object_dir()?;
         let (ours, upstream) = (ours.to_string(), upstream.to_string());
         let git = || self.git(Some(objects.path()));
         let mut merge = git();
         merge
-            .args(["merge-tree", "--write-tree", "--allow-unrelated-histories"])
+            .args(["merge-tree", "--write-tree"])
+            .args((!needs_base).then_some("--allow-unrelated-histories"))
             .args([&ours, &upstream]);
         let tree = self.run(merge, "", TRANSFER_TIMEOUT).await?;
         let (mut record, message) = (git(), format!("Merge {}\n", self.address));

@@ -4,8 +4,10 @@
 //! all nodes derive the worker and the state. A node that receives a webhook gossips that too, so
 //! the worker alone pulls. No lock is held.
 
+pub(super) mod positions;
 mod round;
 mod task;
+mod trial;
 
 use async_trait::async_trait;
 use serde::{Deserialize, Serialize};
@@ -218,6 +220,8 @@ impl NodeInner {
         }
         let value = serde_json::to_vec(&mirror.setting).map_err(CommandError::bug)?;
         let mut change = self.store_mirror(&mirror, Some(value)).await?;
+        let is_new = existing.iter().all(|old| old.id != mirror.id);
+        trial::check_against_cut(self, &mirror, is_new, &mut change).await?;
         change.secret = request.pull.then_some(mirror.setting.secret);
         Ok(change)
     }
@@ -244,6 +248,7 @@ impl NodeInner {
         Ok(MirrorChange {
             mirror: self.mirror_status(mirror),
             secret: None,
+            note: None,
             unconfirmed: unconfirmed.into_iter().map(|member| member.name).collect(),
         })
     }

@@ -41,6 +41,9 @@ pub struct MirrorChange {
     pub secret: Option<SecretText>,
     /// The names of the members that get the change later.
     pub unconfirmed: Vec<String>,
+    /// Why a cut of the history stops the added mirror, or may stop it.
+    #[serde(default)]
+    pub note: Option<String>,
 }
 
 /// A mirror and its state.

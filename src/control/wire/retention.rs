@@ -1,5 +1,7 @@
 //! Requests and answers of `cellfs retention`, and the part of `cellfs gc` that deletes content.
 
+use std::fmt;
+
 use serde::{Deserialize, Serialize};
 
 use crate::base::id::VolumeName;
@@ -48,6 +50,47 @@ pub struct RetentionReport {
     pub history: Option<HistoryReport>,
     /// The members that have not confirmed a new policy yet.
     pub unreached: Vec<String>,
+    /// What a new policy expires that the previous one keeps. Null without a new policy.
+    #[serde(default)]
+    pub loss: Option<PolicyLoss>,
+}
+
+/// The content of a volume that a change of the policy expires at once, on all nodes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PolicyLoss {
+    /// The versions of large files.
+    pub versions: u64,
+    /// The sum of their lengths.
+    pub bytes: u64,
+    /// The commits of the continuous history.
+    pub commits: u64,
+    /// The daily and monthly states before the cut.
+    pub snapshots: u64,
+    /// The bytes of old commits on the branches and tags that the policy newly names.
+    pub ref_bytes: u64,
+}
+
+/// A mirror that holds a cut back.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MirrorHold {
+    /// The mirror's id.
+    pub id: String,
+    /// The URL without credentials.
+    pub url: String,
+    /// The commit that the server has, or null if the node knows of none.
+    pub commit: Option<String>,
+}
+
+impl fmt::Display for MirrorHold {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { id, url, commit } = self;
+        write!(f, "mirror {id} ({url}) holds the cut back: ")?;
+        match commit {
+            Some(commit) => write!(f, "its server is at commit {commit:.10}")?,
+            None => write!(f, "no round has found a commit on its server yet")?,
+        }
+        write!(f, ". To cut anyway: cellfs mirror remove {id}")
+    }
 }
 
 /// The effect of a policy on the repository of one node.
@@ -69,6 +112,9 @@ pub struct HistoryReport {
     pub expired_commits: u64,
     /// An estimate of the bytes that the next cut frees.
     pub expired_bytes: u64,
+    /// The mirrors for whose sake older commits stay.
+    #[serde(default)]
+    pub held_by: Vec<MirrorHold>,
 }
 
 /// The content that is kept for one reason.

@@ -13,6 +13,7 @@ use crate::base::id::Oid;
 use crate::base::ref_name::{BRANCHES, TAGS};
 use crate::base::sync::lock;
 use crate::control::failure::CommandError;
+use crate::mirror::cut::{self, CUT_CAUSE};
 use crate::mirror::remote::{MirrorError, MirrorRemote, RemoteRefs};
 use crate::node::NodeInner;
 use crate::node::before_accept::WriteProposal;
@@ -36,6 +37,8 @@ struct PublishedRefs {
     branch: Option<String>,
     commit: Option<Oid>,
     tags: BTreeMap<String, Oid>,
+    /// Whether the history lacks its oldest commits.
+    is_cut: bool,
 }
 
 /// Runs the rounds of one mirror, and remembers the last success.
@@ -74,6 +77,8 @@ impl<'a> MirrorRound<'a> {
         if !must_ask && self.pushed.as_ref() == Some(&local) {
             return Ok(());
         }
+        let is_cut = local.is_cut;
+        let explain = |error| if is_cut { cut::explain(error) } else { error };
         let remote = MirrorRemote {
             repo: volume.repo().path(),
             address: &self.mirror.address,
@@ -85,13 +90,15 @@ impl<'a> MirrorRound<'a> {
         if setting.pull
             && self
                 .pull(&volume, &remote, &local, &listed, &branch)
-                .await?
+                .await
+                .map_err(explain)?
         {
             local = self.publish(&volume).await?;
         }
         if setting.push {
             self.push(&volume, &remote, &local, &listed, &branch)
-                .await?;
+                .await
+                .map_err(explain)?;
             commit = local.commit.or(commit);
         }
         let differs =
@@ -133,6 +140,7 @@ impl<'a> MirrorRound<'a> {
                 branch: volume.decided_branch()?,
                 commit,
                 tags: tags.map(|(name, tag)| (name.clone(), tag.to)).collect(),
+                is_cut: !volume.gaps()?.points.is_empty(),
             };
             // git reads only packs, and a tag may have arrived just now.
             volume.flush_held()?;
@@ -211,7 +219,8 @@ impl<'a> MirrorRound<'a> {
                 }
                 UpstreamRelation::Ahead(pushes) => {
                     for pushed in pushes {
-                        tip = remote.merge(pushed, tip).await.map_err(|why| {
+                        // After a cut, histories can look unrelated because their base is gone.
+                        tip = remote.merge(pushed, tip, local.is_cut).await.map_err(|why| {
                             MirrorError(format!(
                                 "cannot merge the server's commits with those pushed to the cell; \
                                  merge them in a clone and push that to the cell: {why}"
@@ -262,6 +271,13 @@ impl<'a> MirrorRound<'a> {
                 {
                     UpstreamRelation::Included => {}
                     UpstreamRelation::Replaced => lease = Some((branch, theirs)),
+                    UpstreamRelation::Unknown if local.is_cut => {
+                        return Err(MirrorError(format!(
+                            "{branch} on the server has commits that the volume lacks. They are \
+                             new, or they are gone because {CUT_CAUSE}. To merge new commits, add \
+                             the mirror again with --pull --push"
+                        )));
+                    }
                     UpstreamRelation::Unknown | UpstreamRelation::Ahead(_) => {
                         return Err(MirrorError(format!(
                             "{branch} on the server has commits that the volume lacks; to merge \

@@ -11,7 +11,8 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::round::MirrorRound;
-use super::{ABLE_KEY, ConfiguredMirror, MirrorReport};
+use super::{ABLE_KEY, ConfiguredMirror, MirrorReport, positions};
+use crate::control::failure::CommandError;
 use crate::mirror::schedule::{MirrorInput, MirrorSchedule, MirrorStep};
 use crate::node::NodeInner;
 use crate::node::keep::tags;
@@ -40,6 +41,7 @@ pub(in crate::node) async fn run(node: Arc<NodeInner>, peers: Arc<PeerNetwork>) 
             if !is_current {
                 let _ = peers.delete_state(&running.key());
                 let _ = peers.delete_state(&running.hook_key());
+                positions::remove(&node, running);
             }
             is_current
         });
@@ -75,8 +77,14 @@ async fn serve(
     let mut schedule = MirrorSchedule::new(mirror.setting.pull);
     let mut round = MirrorRound::new(&node, &mirror);
     let (mut last_heads, mut last_hooks) = (None, BTreeMap::new());
+    let mut saved_commit = None;
     loop {
         changes.mark_unchanged();
+        if let Some(MirrorReport { commit, .. }) = positions::last_success(&node, &mirror)
+            && saved_commit.replace(commit.clone()).as_ref() != Some(&commit)
+        {
+            save_position(&node, mirror.clone(), commit).await;
+        }
         let members = node.reachable_members();
         let is_worker = node.mirror_workers(&mirror, &members).contains(&node.id());
         schedule.handle(MirrorInput::Turn(is_worker), now_ms());
@@ -118,6 +126,15 @@ async fn serve(
                 }
             }
         }
+    }
+}
+
+async fn save_position(node: &NodeInner, mirror: ConfiguredMirror, commit: Option<String>) {
+    let save = move |node: &NodeInner| {
+        positions::save(node, &mirror, commit.as_deref()).map_err(CommandError::failed)
+    };
+    if let Err(error) = node.blocking(save).await {
+        tracing::warn!(%error, "cannot store the commit of a mirror's server");
     }
 }
 

@@ -2,6 +2,8 @@
 //!
 //! Threads: the runtime, with disk access on blocking threads.
 
+mod loss;
+
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
@@ -10,7 +12,7 @@ use super::survey::{ContentSurvey, SurveyedContent};
 use crate::base::retention_policy::RetentionPolicy;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::wire::{
-    ContentAmount, KeptContent, PolicyChange, RetentionReport, RetentionRequest,
+    ContentAmount, KeptContent, PolicyChange, PolicyLoss, RetentionReport, RetentionRequest,
 };
 use crate::node::NodeInner;
 use crate::retention::judge::KeepReason;
@@ -95,6 +97,16 @@ impl NodeInner {
                 })
             }
         };
+        let loss = match (request.change, setting) {
+            (None, _) => None,
+            (Some(_), None) => Some(PolicyLoss::default()),
+            (Some(_), Some(setting)) => {
+                let (volume, rule) = (volume.clone(), rule.clone());
+                let measure =
+                    move |node: &Self| loss::measure(node, &volume, setting, rule.as_ref());
+                Some(self.blocking(measure).await?)
+            }
+        };
         let mut unreached = Vec::new();
         if request.change.is_some() && !request.dry_run {
             self.refuse_if_read_only()?;
@@ -114,6 +126,7 @@ impl NodeInner {
                 policy: survey.policy,
                 dry_run: request.dry_run,
                 unreached: unreached.into_iter().map(|it| it.name).collect(),
+                loss,
                 ..RetentionReport::default()
             };
             node.measure(&volume, &survey, &mut report)

@@ -1,0 +1,101 @@
+//! What `cellfs retention` asks and prints before a new policy expires content.
+
+use std::io::Write;
+use std::process::{Command, Stdio};
+
+use super::{ATTRIBUTES, commit, days_later, gc, retention};
+use crate::harness::copies::noise;
+use crate::harness::{self, RunningNode, SOON, TestCluster, wait_until};
+
+const QUESTION: &str = "Set the policy? [y/N]";
+
+/// Runs the command on a pseudo-terminal and types `keys`. Returns the exit code and the screen.
+fn on_terminal(node: &RunningNode, flags: &str, keys: &str) -> (Option<i32>, String) {
+    let mut script = Command::new("script")
+        .args(["--quiet", "--return", "--command"])
+        .args([&format!(r#""$PROGRAM" retention {flags}"#), "/dev/null"])
+        .env("SHELL", "/bin/sh")
+        .env("PROGRAM", harness::program())
+        .env("CELLFS_STATE", node.state())
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .expect("util-linux is installed");
+    let keyboard = script.stdin.as_mut().expect("piped");
+    keyboard.write_all(keys.as_bytes()).expect("typed");
+    let output = script.wait_with_output().expect("a child");
+    let screen = String::from_utf8_lossy(&output.stdout).into_owned();
+    (output.status.code(), screen)
+}
+
+fn assert_asks(node: &RunningNode, flags: &str, keys: &str, loss: &str, code: i32) {
+    let (status, screen) = on_terminal(node, flags, keys);
+    let (before, _) = screen.split_once(QUESTION).unwrap_or_default();
+    assert!(status == Some(code) && before.contains(loss), "{screen}");
+}
+
+fn assert_goes_ahead(node: &RunningNode, flags: &str) {
+    let (status, screen) = on_terminal(node, flags, "");
+    assert!(status == Some(0) && !screen.contains(QUESTION), "{screen}");
+}
+
+#[test]
+fn terminal_is_asked_before_versions_expire_and_a_script_is_told() {
+    if !harness::fuse() {
+        return;
+    }
+    let lab = TestCluster::new();
+    let node = lab.first("a");
+    commit(&node, ".gitattributes", ATTRIBUTES);
+    commit(&node, "film.bin", noise(5000));
+    commit(&node, "film.bin", noise(6000));
+    let policy = || retention(&node, &[]).policy;
+    let (initial, loss) = (policy(), "1 old version of large files");
+    for keys in ["n\n", "\n", "\x04"] {
+        assert_asks(&node, "--keep-daily 7", keys, loss, 1);
+    }
+    assert_goes_ahead(&node, "--keep-daily 7 --dry-run");
+    assert_eq!(policy(), initial);
+    assert_goes_ahead(&node, "--keep-within 1d");
+
+    assert_asks(&node, "--keep-daily 7 --json", "y\n", loss, 0);
+    assert_eq!(policy().map(|it| it.keep_daily), Some(7));
+    // The version has expired already.
+    assert_goes_ahead(&node, "--keep-daily 6");
+    assert_goes_ahead(&node, "--keep-all");
+    assert_goes_ahead(&node, "--keep-daily 5 --yes");
+    assert_eq!(policy().map(|it| it.keep_daily), Some(5));
+
+    node.cli(&["retention", "--keep-all"]);
+    commit(&node, "other.bin", noise(7000));
+    commit(&node, "other.bin", noise(8000));
+    let printed = node.cli(&["retention", "--keep-daily", "4"]);
+    assert!(printed.contains("previous policy kept"), "{printed}");
+    assert_eq!(policy().map(|it| it.keep_daily), Some(4));
+    let help = node.cli(&["retention", "--help"]);
+    assert!(help.contains("omitted flags keep nothing"), "{help}");
+}
+
+#[test]
+fn terminal_is_asked_before_commits_or_snapshots_expire() {
+    if !harness::fuse() {
+        return;
+    }
+    let lab = TestCluster::new();
+    let node = lab.first("a");
+    commit(&node, "notes", "morning");
+    commit(&node, "notes", "evening");
+    let node = days_later(node.stop(), 2);
+    commit(&node, "notes", "third day");
+    let node = days_later(node.stop(), 4);
+    assert_goes_ahead(&node, "--keep-within 1d");
+    let daily = "--keep-within 1d --keep-daily 4 --history";
+    assert_asks(&node, daily, "y\n", " commits", 0);
+    let is_cut = || {
+        gc(&node);
+        (retention(&node, &[]).history).is_some_and(|it| it.complete_from.is_some())
+    };
+    wait_until(SOON, is_cut, || node.cli(&["gc"]));
+    assert_goes_ahead(&node, daily);
+    assert_asks(&node, "--keep-within 1d --history", "n\n", "1 snapshot", 1);
+}

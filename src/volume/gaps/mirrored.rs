@@ -1,0 +1,278 @@
+//! Keeps a cut from passing the commits that the servers of mirrors have.
+//!
+//! A cut at a record removes the ancestors of the record's exported commit. A pull needs the
+//! server's commit as its base. A push also needs every commit that the server lacks, with its
+//! parents, because git refuses to receive a commit whose parents are cut off.
+//!
+//! Invariant: a mirror whose commit is unknown, or not on the default branch, allows no cut.
+//! Threads: any that may block.
+
+use std::collections::HashSet;
+
+use super::kept::RecordOutline;
+use crate::base::id::Oid;
+use crate::record::RecordResult;
+use crate::record::commit_graph::{CommitGraph, GraphCache};
+use crate::record::gaps::HistoryGaps;
+use crate::record::ref_markers::CUT;
+use crate::retention::cut::{CommitOutline, ancestry};
+use crate::store::objects::GappedStore;
+use crate::volume::view::View;
+use crate::volume::{Volume, VolumeResult};
+
+/// What a node knows of the server of one mirror.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MirrorPosition {
+    /// The mirror's id.
+    pub id: String,
+    /// The URL without credentials.
+    pub url: String,
+    /// The server's branch after a successful round. An outdated value only keeps more.
+    pub commit: Option<Oid>,
+    /// Whether the volume pushes to the server.
+    pub pushes: bool,
+    /// Whether the last round succeeded, and no absent member can be pushing on its own.
+    pub is_in_step: bool,
+}
+
+/// The records since the last cut, in both of their forms.
+type RecordHistory<'a> = (&'a [RecordOutline], &'a [CommitOutline]);
+
+/// Returns the commits at which a cut would remove something that the server's branch needs.
+fn commits_past(
+    graph: CommitGraph<'_>,
+    (tips, exports): (&[Oid], &[Oid]),
+    server: Oid,
+    pushes: bool,
+) -> RecordResult<HashSet<Oid>> {
+    let (mut needed, mut past) = (HashSet::from([server]), HashSet::new());
+    if pushes {
+        for unsent in graph.range(tips, &[server])? {
+            needed.extend(graph.node(unsent)?.parents.iter());
+            past.insert(unsent);
+        }
+    }
+    for id in graph.range(exports, &[])?.into_iter().rev() {
+        let parents = graph.node(id)?.parents;
+        if (parents.iter()).any(|it| needed.contains(it) || past.contains(it)) {
+            past.insert(id);
+        }
+    }
+    Ok(past)
+}
+
+/// Flags the records at which a cut would pass a mirror. `exports` has the exported commit of each
+/// record, and `tips` those of the heads.
+fn flag_passing(
+    graph: CommitGraph<'_>,
+    history: &[CommitOutline],
+    (tips, exports): (&[Oid], &[Option<Oid>]),
+    mirror: &MirrorPosition,
+) -> RecordResult<Vec<bool>> {
+    let server = match mirror.commit {
+        Some(id) if graph.is_commit(id)? && graph.range(&[id], tips)?.is_empty() => id,
+        _ => return Ok(vec![true; history.len()]),
+    };
+    let all: Vec<Oid> = exports.iter().flatten().copied().collect();
+    let past = commits_past(graph, (tips, &all), server, mirror.pushes)?;
+    // Later records with the same export can have tags that the server lacks. An absent member may
+    // lack those records, and a cut at one of them would disown what that member has pushed.
+    let stops_at_first = mirror.pushes && !mirror.is_in_step;
+    let mut flags: Vec<bool> = Vec::with_capacity(history.len());
+    for (record, export) in history.iter().zip(exports) {
+        let follows = |at: &usize| {
+            flags.get(*at) == Some(&true) || stops_at_first && exports[*at] == Some(server)
+        };
+        let passes = export.is_some_and(|id| past.contains(&id));
+        flags.push(passes || record.parents.iter().any(follows));
+    }
+    Ok(flags)
+}
+
+/// Returns the point at or before `wanted` at which no flagged record loses a parent.
+fn retreat(history: &[CommitOutline], passing: &[bool], wanted: usize) -> Option<usize> {
+    if !passing[wanted] {
+        return Some(wanted);
+    }
+    let before = ancestry(history, &[wanted]);
+    let may_go = |at: &usize| before[*at] && !passing[*at];
+    let staying = (0..history.len()).filter(|at| !may_go(at));
+    let forks = staying.flat_map(|at| &history[at].parents).copied();
+    forks.filter(may_go).min()
+}
+
+impl Volume {
+    /// Moves the point `wanted` back until it passes no mirror. Also returns the mirrors that keep
+    /// an earlier state in this way.
+    pub(super) fn limit_to_mirrors(
+        &self,
+        (view, gaps): (&View, &HistoryGaps),
+        (records, history): RecordHistory<'_>,
+        wanted: Option<usize>,
+        mirrors: &[MirrorPosition],
+    ) -> VolumeResult<(Option<usize>, Vec<MirrorPosition>)> {
+        let Some(wanted) = wanted.filter(|_| !mirrors.is_empty()) else {
+            return Ok((wanted, Vec::new()));
+        };
+        let export = |content| self.exported_in(&view.heads, content);
+        let exports = records.iter().map(|it| it.content.map(export).transpose());
+        let exports = exports.collect::<VolumeResult<Vec<_>>>()?;
+        let tips = view.heads.iter().filter_map(|it| it.content).map(export);
+        let tips = tips.collect::<VolumeResult<Vec<_>>>()?;
+        // Until the prune, the repository has more history than the branch.
+        let graph = CommitGraph {
+            objs: &GappedStore {
+                objs: &*view.stage,
+                gaps: &gaps.objects,
+            },
+            cache: &GraphCache::default(),
+        };
+        let (mut passing, mut holding) = (vec![false; history.len()], Vec::new());
+        for mirror in mirrors {
+            let flags = flag_passing(graph, history, (&tips, &exports), mirror)?;
+            holding.extend(flags[wanted].then(|| mirror.clone()));
+            (passing.iter_mut().zip(flags)).for_each(|(all, one)| *all |= one);
+        }
+        let point = retreat(history, &passing, wanted);
+        if !self.keeps_other_states(view, (records, history), point, wanted)? {
+            holding.clear();
+        }
+        Ok((point, holding))
+    }
+
+    /// Returns whether a cut at `point` keeps more than a cut at `wanted`, apart from notes.
+    fn keeps_other_states(
+        &self,
+        view: &View,
+        (records, history): RecordHistory<'_>,
+        point: Option<usize>,
+        wanted: usize,
+    ) -> VolumeResult<bool> {
+        let state_of = |record: &RecordOutline| {
+            record.state.refs(self.source(view)).map(|mut refs| {
+                refs.0.remove(CUT);
+                (record.state.ids, record.content, refs)
+            })
+        };
+        let removed_by =
+            |point: Option<usize>| ancestry(history, point.map_or(&[], |at| &history[at].parents));
+        let (expired, removed) = (removed_by(Some(wanted)), removed_by(point));
+        let latest = state_of(&records[wanted])?;
+        for at in (0..records.len()).filter(|at| expired[*at] && !removed[*at]) {
+            if state_of(&records[at])? != latest {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::stamp::Stamp;
+    use crate::record::git_commit::{EMAIL, GitCommit, NAME, identity};
+    use crate::record::git_tree;
+    use crate::store::objects::MemoryStore;
+
+    /// A history in which each record exports a commit of its own, with the same parents.
+    struct TestHistory {
+        objs: MemoryStore,
+        records: Vec<CommitOutline>,
+        exports: Vec<Option<Oid>>,
+    }
+
+    impl TestHistory {
+        fn new(parents: &[Vec<usize>]) -> Self {
+            let (objs, mut exports) = (MemoryStore::default(), Vec::<Option<Oid>>::new());
+            for (n, parents) in parents.iter().enumerate() {
+                let commit = GitCommit {
+                    tree: git_tree::put(&objs, Vec::new()).unwrap(),
+                    parents: parents.iter().filter_map(|at| exports[*at]).collect(),
+                    author: identity(NAME, EMAIL, 0),
+                    committer: identity(NAME, EMAIL, 0),
+                    extra: Vec::new(),
+                    message: format!("{n}\n").into_bytes(),
+                };
+                exports.push(Some(commit.put(&objs).unwrap()));
+            }
+            let outline = |parents: &Vec<usize>| CommitOutline {
+                stamp: Stamp::default(),
+                parents: parents.clone(),
+            };
+            let records = parents.iter().map(outline).collect();
+            Self {
+                objs,
+                records,
+                exports,
+            }
+        }
+
+        /// Returns the point of a cut that would otherwise be at the last record.
+        fn point(&self, server: Option<usize>, pushes: bool, is_in_step: bool) -> Option<usize> {
+            let mirror = MirrorPosition {
+                commit: server.and_then(|at| self.exports[at]),
+                pushes,
+                is_in_step,
+                ..MirrorPosition::default()
+            };
+            let graph = CommitGraph {
+                objs: &self.objs,
+                cache: &GraphCache::default(),
+            };
+            let last = self.records.len() - 1;
+            let commits = (self.exports[last].as_slice(), &self.exports[..]);
+            let flags = flag_passing(graph, &self.records, commits, &mirror).unwrap();
+            retreat(&self.records, &flags, last)
+        }
+    }
+
+    #[test]
+    fn cut_stops_at_the_commit_of_the_server() {
+        let history = TestHistory::new(&[vec![], vec![0], vec![1], vec![1], vec![3]]);
+        for pushes in [false, true] {
+            let point = |server| history.point(server, pushes, true);
+            assert_eq!([point(Some(4)), point(Some(3))], [Some(4), Some(1)]);
+            // A forced push has replaced commit 2.
+            assert_eq!([point(None), point(Some(2))], [None, None]);
+        }
+    }
+
+    #[test]
+    fn records_without_news_for_the_server_go_only_while_it_is_in_step() {
+        let mut history = TestHistory::new(&[vec![], vec![0], vec![1], vec![2]]);
+        let second = history.exports[1];
+        history.exports[2..].fill(second);
+        assert_eq!(history.point(Some(1), true, true), Some(3));
+        assert_eq!(history.point(Some(1), true, false), Some(1));
+        assert_eq!(history.point(Some(1), false, false), Some(3));
+    }
+
+    #[test]
+    fn server_keeps_its_commit_and_unsent_commits_keep_their_parents() {
+        let mut cuts = 0;
+        for seed in 0..300 {
+            let mut random = fastrand::Rng::with_seed(seed);
+            let mut parents_of = |n: usize| -> Vec<usize> {
+                let count = random.usize(1..3).min(n);
+                (0..count)
+                    .map(|_| random.usize(n.saturating_sub(4)..n))
+                    .collect()
+            };
+            let history = TestHistory::new(&(0..20).map(&mut parents_of).collect::<Vec<_>>());
+            let (records, server, pushes) = (&history.records, random.usize(..20), random.bool());
+            let Some(point) = history.point(Some(server), pushes, true) else {
+                continue;
+            };
+            let removed = ancestry(records, &records[point].parents);
+            cuts += usize::from(removed.contains(&true));
+            assert!(!removed[server], "seed {seed}");
+            let (on_branch, sent) = (ancestry(records, &[19]), ancestry(records, &[server]));
+            for at in (0..20).filter(|at| pushes && on_branch[*at] && !sent[*at]) {
+                let loses = removed[at] || records[at].parents.iter().any(|it| removed[*it]);
+                assert!(!loses, "seed {seed}");
+            }
+        }
+        assert!(cuts > 50, "{cuts}");
+    }
+}
