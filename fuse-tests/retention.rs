@@ -2,6 +2,7 @@
 
 mod history;
 mod purge;
+mod question;
 
 use std::fs::{self, File};
 use std::io::{Read, Write};

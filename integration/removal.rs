@@ -197,7 +197,7 @@ impl RemovalRun {
         };
         let volume = &self.cell.nodes[node];
         let plan = volume
-            .plan_cut(&rule, self.times[step] + 1000)
+            .plan_cut(&rule, self.times[step] + 1000, &[])
             .expect("planned");
         if plan.is_new && volume.commit_cut(&plan).expect("cut") {
             self.note(node, "  done");

@@ -16,10 +16,6 @@ packaging/setup.sh --for-tests
 
 [ -c /dev/fuse ] || modprobe fuse 2>/dev/null || mknod -m 666 /dev/fuse c 10 229
 (exec 3<>/dev/fuse) 2>/dev/null || die '/dev/fuse cannot be opened; load the fuse module'
-if [ -z "$(ip -o addr show scope global)" ]; then
-    # A node treats any address outside 127/8 as remote, even on the loopback device.
-    ip addr add 192.0.2.77/32 dev lo || die 'this machine needs an address outside 127/8'
-fi
 echo "$(nproc) cores, $(git --version), $(fusermount3 --version 2>&1)"
 
 if [ "${1-}" = --soak ]; then

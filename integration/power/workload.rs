@@ -753,7 +753,8 @@ fn fourth(base: &Path) {
         },
         ref_patterns: Vec::new(),
     };
-    let plan = r.v.plan_cut(&rule, cellfs::base::clock::now_ms() + 2000);
+    let plan =
+        r.v.plan_cut(&rule, cellfs::base::clock::now_ms() + 2000, &[]);
     assert!(r.v.commit_cut(&plan.expect("planned")).expect("cut"));
     r.put("during-cut", b"acknowledged before the prune", true);
     prune();

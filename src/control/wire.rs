@@ -57,8 +57,8 @@ pub use replicas::{
     LackingNode, LocateReport, LocatedVersion, ReplicaReport, SyncRequest, SyncUpdate,
 };
 pub use retention::{
-    ContentAmount, ExpiryReport, HistoryReport, KeptContent, PolicyChange, RetentionReport,
-    RetentionRequest,
+    ContentAmount, ExpiryReport, HistoryReport, KeptContent, MirrorHold, PolicyChange, PolicyLoss,
+    RetentionReport, RetentionRequest,
 };
 pub use tokens::{NewTokenRequest, ReadOnlyTicket, TokenRequest, TokenResponse, TokenSummary};
 pub use volumes::{DefaultBranchRequest, VolumeSummary};

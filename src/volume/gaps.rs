@@ -10,6 +10,7 @@ mod adopt;
 mod cut;
 mod kept;
 mod live;
+mod mirrored;
 mod prune;
 mod purge;
 mod receive;
@@ -22,6 +23,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 pub use self::cut::{CutPlan, HistoryRule, HistoryUsage};
+pub use self::mirrored::MirrorPosition;
 pub use self::purge::{PurgePlan, PurgeSelection, PurgedVersion};
 pub use self::receive::ReceivedGaps;
 use super::error::VolumeError;

@@ -16,6 +16,7 @@ use crate::base::sync::lock;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::wire::HistoryReport;
 use crate::node::NodeInner;
+use crate::node::mirrors::positions;
 use crate::store::gc;
 use crate::volume::gaps::HistoryRule;
 use crate::volume::{Volume, VolumeResult};
@@ -114,10 +115,15 @@ impl NodeInner {
             return Ok(None);
         };
         let (v, now_ms) = (volume.clone(), clock::now_ms());
-        let plan = move |_: &Self| v.plan_cut(&rule, now_ms).map_err(CommandError::failed);
+        let plan = move |node: &Self| {
+            let mirrors = positions::list(node, v.name());
+            v.plan_cut(&rule, now_ms, &mirrors)
+                .map_err(CommandError::failed)
+        };
         let plan = self.blocking(plan).await?;
+        let held = positions::describe_holds(&plan.held_by);
         if !plan.is_new {
-            return Ok(None);
+            return Ok(held);
         }
         if let Some(refusal) = self.ask_to_cut(volume.name(), &plan.cut).await {
             return Ok(Some(refusal));
@@ -129,7 +135,7 @@ impl NodeInner {
         {
             tracing::info!(volume = %volume.name(), commits, "cut the history");
         }
-        Ok(None)
+        Ok(held)
     }
 
     /// Removes from the disk what the volume's cuts and purges allow to go.
@@ -191,12 +197,13 @@ impl NodeInner {
         volume: &Volume,
         rule: &HistoryRule,
     ) -> VolumeResult<HistoryReport> {
-        let plan = volume.plan_cut(rule, clock::now_ms())?;
+        let plan = volume.plan_cut(rule, clock::now_ms(), &positions::list(self, volume.name()))?;
         let usage = volume.measure_history(&plan)?;
         let unneeded = gc::size(volume.repo().path())?
             .bytes
             .saturating_sub(usage.kept_bytes + usage.ref_bytes);
         Ok(HistoryReport {
+            held_by: positions::report_holds(&plan.held_by),
             refs: rule.ref_patterns.clone(),
             complete_from: volume.gaps()?.complete_from_ms().map(|ms| ms / 1000),
             commits: plan.kept_commits,

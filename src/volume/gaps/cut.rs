@@ -9,6 +9,7 @@ use std::sync::Arc;
 use super::adopt::{GapCommit, has_unexamined_push, late_heads};
 use super::kept::{KeptHistory, RecordOutline, records_since};
 use super::live::{LiveObjects, PurgedBlobs};
+use super::mirrored::MirrorPosition;
 use crate::base::id::Oid;
 use crate::base::retention_policy::RetentionPolicy;
 use crate::record::commit;
@@ -40,6 +41,8 @@ pub struct CutPlan {
     pub kept_commits: u64,
     /// The record commits before the cut that the current cut keeps.
     pub expired_commits: u64,
+    /// The mirrors for whose sake older commits stay.
+    pub held_by: Vec<MirrorPosition>,
 }
 
 /// The disk space of a history under a plan.
@@ -96,17 +99,25 @@ fn choose_snapshots(
 }
 
 impl Volume {
-    /// Finds the cut that `rule` asks for at `now_ms`.
+    /// Finds the cut that `rule` asks for at `now_ms`, and that passes none of `mirrors`.
     ///
     /// # Errors
     /// Fails if the history cannot be read.
-    pub fn plan_cut(&self, rule: &HistoryRule, now_ms: u64) -> VolumeResult<CutPlan> {
+    pub fn plan_cut(
+        &self,
+        rule: &HistoryRule,
+        now_ms: u64,
+        mirrors: &[MirrorPosition],
+    ) -> VolumeResult<CutPlan> {
         let (view, gaps) =
             self.run_on_worker(|it| it.volume.gaps().map(|gaps| (it.volume.view(), gaps)))??;
         let (records, _) = records_since(&view, &gaps.points)?;
         let history = outline(&records);
         let (mut points, mut expired_commits) = (gaps.points.clone(), 0);
-        if let Some(at) = choose_point(&history, rule.policy.horizon_ms(now_ms))
+        let wanted = choose_point(&history, rule.policy.horizon_ms(now_ms));
+        let (point, held_by) =
+            self.limit_to_mirrors((&view, &gaps), (&records, &history), wanted, mirrors)?;
+        if let Some(at) = point
             && self.differs_from_points(&view, &gaps, &records[at])?
         {
             let (commit, stamp) = (records[at].id, records[at].stamp);
@@ -145,6 +156,7 @@ impl Volume {
             gaps,
             is_new,
             expired_commits,
+            held_by,
         })
     }
 
