@@ -75,11 +75,6 @@ fn copies_follow_nodes_that_join_die_and_leave() {
     let mut nodes = lab.cell(3);
     let files = write_files(&nodes[0], "", 24);
     nodes[0].cli(&["sync", "--timeout", "90s", "--volume", "cell"]);
-    refused(
-        &nodes[0],
-        &["drain", nodes[1].name()],
-        "nothing has a number",
-    );
     let plan: LayoutReport = json(&nodes[0], &["replicas", "2", "--plan"]);
     assert_eq!(
         (plan.status.surplus.files, plan.status.moving.files),

@@ -18,6 +18,7 @@ mod fetches;
 mod gc;
 mod git;
 mod gossip;
+mod handover;
 mod harness;
 mod held_open;
 mod history;

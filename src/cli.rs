@@ -7,6 +7,7 @@
 
 mod args;
 mod atomic_file;
+mod departure;
 mod eval;
 mod folder;
 mod follow;
@@ -234,11 +235,8 @@ fn run(args: CliArgs, process: ProcessContext<'_>) -> CommandResult<()> {
             let member = ControlClient::connect(&a.state.dir())?.admit(a.code)?;
             CommandOutput::new().line(format_args!("admitted {} ({})", member.node, member.name))
         }
-        CliCommand::Forget(a) => {
-            let member = ControlClient::connect(&a.state.dir())?.forget(a.node)?;
-            CommandOutput::new().line(format_args!("forgot {} ({})", member.node, member.name))
-        }
-        CliCommand::Leave(a) => membership::leave(&a.state.dir(), a.force),
+        CliCommand::Forget(a) => departure::forget(&a),
+        CliCommand::Leave(a) => departure::leave(&a.state.dir(), a.force),
         CliCommand::Hook(a) => hook::run(&a),
     }
 }

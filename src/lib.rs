@@ -32,6 +32,8 @@ pub mod gossip;
 #[cfg(feature = "program")]
 pub mod history;
 #[cfg(feature = "program")]
+pub mod inventory;
+#[cfg(feature = "program")]
 pub mod journal;
 #[cfg(feature = "program")]
 pub mod merge;

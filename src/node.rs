@@ -43,6 +43,7 @@ mod gossip_commands;
 mod handlers;
 mod health;
 mod history;
+mod inventory;
 mod join;
 mod join_target;
 mod keep;
@@ -131,8 +132,8 @@ pub(crate) struct NodeInner {
     /// Small files that HTTP clients have read.
     hot_files: api_host::HotFileCache,
     runtime: tokio::runtime::Handle,
-    /// What health checks know of large files that are not on this node.
-    copy_survey: health::CopySurvey,
+    /// Knows what content exists and who has it, and hands it over when the node goes.
+    inventory: inventory::InventoryService,
     events: Arc<events::EventService>,
     messages: messages::MessageService,
     entry_file_lock: key_values::EntryFileLock,

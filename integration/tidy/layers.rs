@@ -43,6 +43,7 @@ const LAYERS: &[ModuleLayer] = &[
     layer("mirror", 3, &["base", "gateways::git"]),
     layer("journal", 3, &["base", "record"]),
     layer("placement", 3, &["base"]),
+    layer("inventory", 3, &["base", "retention"]),
     layer(
         "replicator",
         3,
@@ -59,6 +60,7 @@ const LAYERS: &[ModuleLayer] = &[
             "driver",
             "record",
             "retention",
+            "inventory",
             "merge",
             "journal",
         ],
@@ -87,6 +89,7 @@ const LAYERS: &[ModuleLayer] = &[
             "transfer",
             "copies",
             "placement",
+            "inventory",
             "retention",
             "settings",
             "events",

@@ -97,7 +97,7 @@ pub(super) enum CliCommand {
     Replicas(super::layout::ReplicasArgs),
     /// Show the nodes with their weights, zones and copies, or change a node
     Layout(super::layout::LayoutArgs),
-    /// Move a node's copies to the other nodes
+    /// Move everything that a node holds to the other nodes
     Drain(super::layout::DrainArgs),
     /// Show the slot and the owners of a large file or an object
     Slot(super::layout::SlotArgs),
@@ -548,7 +548,7 @@ pub(super) struct AdmitArgs {
 
 #[derive(Debug, Group)]
 pub(super) struct LeaveArgs {
-    /// Leave even if this node is the last member, or has changes that no other member has
+    /// Leave at once, even as the last member; lists the content that is lost
     #[arg(long)]
     pub(super) force: bool,
     #[command(flatten)]
@@ -559,6 +559,9 @@ pub(super) struct LeaveArgs {
 pub(super) struct ForgetArgs {
     /// The node's id, id prefix or name
     pub(super) node: String,
+    /// Do not ask, even if content is lost with the node
+    #[arg(short, long)]
+    pub(super) yes: bool,
     #[command(flatten)]
     pub(super) state: StateArgs,
 }

@@ -10,11 +10,13 @@ use std::process::{Command, Stdio};
 
 use super::args::history::{ConflictsArgs, DiffArgs, MergesArgs, ResolveArgs, RestoreArgs};
 use super::args::{LogArgs, VolumeArgs};
+use super::membership::print_note;
 use super::output::{CommandOutput, sanitize, time};
 use super::paths::{lexical, quoted};
 use super::show::short_id;
 use crate::base::id::VolumeName;
 use crate::base::path::VolumePath;
+use crate::base::readable::format_count;
 use crate::base::text_file;
 use crate::control::client::ControlClient;
 use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
@@ -83,6 +85,23 @@ pub(super) fn resolve_path(
         volume: volume.or(named),
         path,
     })
+}
+
+/// Like [`resolve_path`], for a command that changes or removes content. Refuses a relative path
+/// that names something outside every folder, because the volume's path of that name is another one.
+pub(super) fn resolve_target(
+    client: &mut ControlClient,
+    path: &Path,
+    volume: &VolumeArgs,
+) -> CommandResult<PathRequest> {
+    let of = resolve_path(client, path, volume)?;
+    if of.volume.is_none() && path.symlink_metadata().is_ok() {
+        let what = format!("{} is in no mounted folder", quoted(&lexical(path)));
+        return Err(CommandError::failed(what).hint(
+            "name a path in a folder, or add --volume NAME for the path from that volume's root",
+        ));
+    }
+    Ok(of)
 }
 
 pub(super) fn log(args: &LogArgs) -> CommandResult<()> {
@@ -199,7 +218,7 @@ pub(super) fn conflicts(args: &ConflictsArgs) -> CommandResult<()> {
 
 pub(super) fn resolve(args: &ResolveArgs) -> CommandResult<()> {
     let mut client = ControlClient::connect(&args.show.state.dir())?;
-    let of = resolve_path(&mut client, &args.path, &args.volume)?;
+    let of = resolve_target(&mut client, &args.path, &args.volume)?;
     let done = match &args.take {
         Some(take) => client.resolve(ResolveRequest {
             take: parse_take(take)?,
@@ -459,12 +478,12 @@ fn print_file_diff(d: &DiffExport, path: &VolumePath) -> CommandResult<()> {
 
 pub(super) fn restore(args: &RestoreArgs) -> CommandResult<()> {
     let mut client = ControlClient::connect(&args.show.state.dir())?;
-    let of = resolve_path(&mut client, &args.path, &args.volume)?;
+    let of = resolve_target(&mut client, &args.path, &args.volume)?;
     let done = client.restore(RestoreRequest {
         of,
         at: args.at.clone(),
     })?;
-    if done.commit.is_none() && !args.show.json {
+    if done.commit.is_none() && done.skipped.is_empty() && !args.show.json {
         let path = quoted(&args.path);
         return CommandOutput::new().line(format_args!(
             "{path} is as it was at {}",
@@ -479,7 +498,27 @@ pub(super) fn restore(args: &RestoreArgs) -> CommandResult<()> {
             n.0, n.1, n.2
         ))?;
     }
-    Ok(())
+    let Some(first) = done.skipped.first() else {
+        return Ok(());
+    };
+    for it in &done.skipped {
+        print_note(&format!(
+            "not restored: {}: {}",
+            it.path,
+            it.reason.describe()
+        ));
+    }
+    let count = format_count(
+        done.skipped.len() as u64 + done.more_skipped,
+        "file",
+        "files",
+    );
+    let unlisted = match done.more_skipped {
+        0 => "",
+        _ => "; restore one directory at a time to list them all",
+    };
+    let what = format!("everything else is restored, but not {count}{unlisted}");
+    Err(CommandError::failed(what).hint(first.reason.hint()))
 }
 
 #[cfg(test)]

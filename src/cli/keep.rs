@@ -1,7 +1,7 @@
 //! The large-file placement commands: `where`, `why`, `pin`, `unpin`, `drop` and `tags`.
 
 use super::args::keep::{PlacementArgs, TagsArgs};
-use super::history::resolve_path;
+use super::history::{resolve_path, resolve_target};
 use super::output::{CommandOutput, sanitize};
 use super::show::short_id;
 use crate::control::client::ControlClient;
@@ -108,7 +108,7 @@ pub(super) fn why(args: &PlacementArgs) -> CommandResult<()> {
 
 fn set_rule(args: &PlacementArgs, kept: Option<bool>) -> CommandResult<PinReport> {
     let mut client = ControlClient::connect(&args.show.state.dir())?;
-    let of = resolve_path(&mut client, &args.path, &args.volume)?;
+    let of = resolve_target(&mut client, &args.path, &args.volume)?;
     client.pin(PinRequest {
         volume: of.volume,
         path: of.path,

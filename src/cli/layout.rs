@@ -1,33 +1,24 @@
 //! The commands `replicas`, `layout`, `drain` and `slot`.
 
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
 
 use clap::Args as Group;
 
 use super::args::{OutputArgs, VolumeArgs};
+use super::departure::show_progress_during;
 use super::history::resolve_path;
 use super::membership::print_note;
 use super::output::{CommandOutput, sanitize};
 use super::show::short_id;
 use crate::base::copy_number::CopyNumber;
 use crate::base::duration;
-use crate::base::readable::{format_bytes, format_count, format_seconds};
+use crate::base::readable::{format_bytes, format_seconds};
 use crate::config::{parse_weight, parse_zone};
 use crate::control::client::ControlClient;
-use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
+use crate::control::failure::CommandResult;
 use crate::control::wire::{
-    FileTotal, LayoutChange, LayoutEntry, LayoutReport, ObjectQuery, PlacementRequest, PlannedNode,
-    SlotReport,
+    LayoutChange, LayoutEntry, LayoutReport, ObjectQuery, PlacementRequest, PlannedNode, SlotReport,
 };
-
-/// The pause between two questions about a draining node.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The least time between two lines of progress.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
-/// The wait for a draining node ends after this long without progress: without a visible cause,
-/// when the owners may be reading a huge file, and with one.
-const STALL_TIMEOUTS: [Duration; 2] = [Duration::from_secs(900), Duration::from_secs(30)];
 
 #[derive(Debug, Group)]
 pub(super) struct ReplicasArgs {
@@ -146,102 +137,28 @@ pub(super) fn drain(args: &DrainArgs) -> CommandResult<()> {
     let state = args.show.state.dir();
     let mut report = ask_layout(&state, change, args.plan)?;
     if !(args.cancel || args.no_wait || args.plan) {
-        report = wait_until_drained(&state, report)?;
+        report = wait_until_drained(&state, report.subject)?;
     }
     print_report(&report, args.show.json)
 }
 
-fn find_subject(report: &LayoutReport) -> Option<&LayoutEntry> {
-    report.nodes.iter().find(|it| it.node == report.subject)
-}
-
-/// Drains this node if it holds copies that have a number.
-pub(super) fn drain_before_leaving(state: &Path) -> CommandResult<()> {
-    let report = match ask_layout(state, LayoutChange::default(), false) {
-        // The running node is of a release without layouts.
-        Err(failure) if failure.code == CommandExitCode::Usage => return Ok(()),
-        report => report?,
-    };
-    let holds_copies =
-        |it: &LayoutEntry| it.state != "read-only" && it.held.is_some_and(|held| held.files > 0);
-    if !find_subject(&report).is_some_and(holds_copies) {
-        return Ok(());
-    }
+/// Waits until other members have promised to keep everything that a node holds.
+fn wait_until_drained(state: &Path, node: String) -> CommandResult<LayoutReport> {
+    let request = PlacementRequest::AwaitDrain { node: node.clone() };
+    let wait = || ControlClient::connect(state)?.placement::<()>(request);
+    show_progress_during(state, Some(&node), wait)?;
     let change = LayoutChange {
-        draining: Some(true),
+        node: Some(node),
         ..LayoutChange::default()
     };
-    let drained = ask_layout(state, change, false).and_then(|it| wait_until_drained(state, it));
-    drained.map(drop).map_err(|failure| {
-        let hint = failure
-            .hint
-            .clone()
-            .map(|hint| hint + "; ")
-            .unwrap_or_default();
-        failure.hint(hint + "`cellfs leave --force` leaves anyway")
-    })
-}
-
-/// Waits until the report's subject holds no copy or, if it is absent, until it has been replaced.
-fn wait_until_drained(state: &Path, mut report: LayoutReport) -> CommandResult<LayoutReport> {
-    let (mut printed, mut could_move) = (None::<Instant>, Instant::now());
-    let mut left_before = 0;
-    loop {
-        let gone = || CommandError::failed("the node is no longer a member").hint("cellfs members");
-        let (node, status) = (find_subject(&report).ok_or_else(gone)?, &report.status);
-        let name = sanitize(&node.name);
-        if node.state != "draining" {
-            return Err(CommandError::failed(format!(
-                "the drain of {name} was cancelled"
-            )));
-        }
-        let left = match node.connected {
-            true => node.held.unwrap_or(status.content),
-            false => FileTotal {
-                files: status.under.files + status.old_under.files,
-                bytes: status.under.bytes.saturating_add(status.old_under.bytes),
-            },
-        };
-        if left.files == 0 {
-            print_note(&format!(
-                "{name} is drained: the other nodes have all its copies"
-            ));
-            return Ok(report);
-        }
-        // A drain can take days, so only a lack of progress ends the wait.
-        let is_receiving = |it: &LayoutEntry| it.connected && it.incoming.files > 0;
-        let is_moving = status.unavailable.files == 0 && report.nodes.iter().any(is_receiving);
-        if std::mem::replace(&mut left_before, left.files) != left.files || is_moving {
-            could_move = Instant::now();
-        }
-        let has_cause = status.unplaceable.files + status.unavailable.files > 0
-            || report.nodes.iter().any(|it| !it.connected);
-        if could_move.elapsed() > STALL_TIMEOUTS[usize::from(has_cause)] {
-            let what = format!(
-                "{name} cannot finish draining now: {}",
-                status.notes.join("; ")
-            );
-            return Err(CommandError::failed(sanitize(&what)).hint(format!(
-                "the drain goes on when it can; to stop it: cellfs drain {name} --cancel"
-            )));
-        }
-        if printed.is_none_or(|at| at.elapsed() >= PROGRESS_INTERVAL) {
-            printed = Some(Instant::now());
-            print_note(&format!(
-                "draining {name}: {} ({}) left; the other nodes have {} to fetch",
-                format_count(left.files, "copy", "copies"),
-                format_bytes(left.bytes),
-                format_bytes(status.moving.bytes)
-            ));
-        }
-        let change = LayoutChange {
-            node: Some(report.subject),
-            ..LayoutChange::default()
-        };
-        let asked = Instant::now();
-        report = ask_layout(state, change, false)?;
-        std::thread::sleep(POLL_INTERVAL.max(asked.elapsed() * 4));
+    let report = ask_layout(state, change, false)?;
+    for entry in report.nodes.iter().filter(|it| it.node == report.subject) {
+        let name = &entry.name;
+        print_note(&format!(
+            "{name} is drained: the other nodes have everything that it holds"
+        ));
     }
+    Ok(report)
 }
 
 fn print_report(report: &LayoutReport, json: bool) -> CommandResult<()> {

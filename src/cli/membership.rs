@@ -1,17 +1,15 @@
-//! The command-line side of `cellfs invite` and `cellfs leave`, and of `--join` while the node is running.
+//! The command-line side of `cellfs invite`, and of `--join` while the node is running.
 
-use std::io::{self, IsTerminal, Write};
-use std::path::Path;
+use std::io::{self, Write};
 
 use super::args::InviteArgs;
-use super::folder::stop_node;
 use super::output::{CommandOutput, sanitize};
 use super::paths::lexical;
 use crate::base::{duration, pasted};
 use crate::config::NodeOptions;
 use crate::control::client::ControlClient;
 use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
-use crate::control::wire::{ControlRequest, InviteRequest, LAST_MEMBER, ReadOnlyTicket};
+use crate::control::wire::{ControlRequest, InviteRequest, ReadOnlyTicket};
 
 pub(super) fn invite(args: &InviteArgs) -> CommandResult<()> {
     let expires_s = duration::parse(&args.expires).map_err(|why| {
@@ -35,41 +33,6 @@ pub(super) fn invite(args: &InviteArgs) -> CommandResult<()> {
         ));
     }
     CommandOutput::new().line(issued.ticket)
-}
-
-/// Leaves the cell. On a terminal, the last member asks first.
-pub(super) fn leave(state: &Path, mut force: bool) -> CommandResult<()> {
-    let members = ControlClient::connect(state)?.members()?;
-    let is_last = members.iter().filter(|m| m.state == "member").count() == 1;
-    if is_last && !force && io::stdin().is_terminal() {
-        let _ = write!(
-            io::stderr(),
-            "Warning: {LAST_MEMBER}.\nEnd the cell? [y/N] "
-        );
-        let mut answer = String::new();
-        io::stdin()
-            .read_line(&mut answer)
-            .map_err(CommandError::failed)?;
-        force = matches!(answer.trim().to_lowercase().as_str(), "y" | "yes");
-        if !force {
-            return Err(CommandError::failed(
-                "not confirmed; this node is still a member",
-            ));
-        }
-    }
-    if !force && !is_last {
-        super::layout::drain_before_leaving(state)?;
-    }
-    // A second connection, because the node closes one that stays idle during the question.
-    stop_node(state, |client| client.leave(force))?;
-    if is_last {
-        print_note(&format!(
-            "the last member left, so the cell has ended. To start a new cell with the same files, \
-             remove {} and mount again",
-            state.join("cell").display()
-        ));
-    }
-    Ok(())
 }
 
 /// Passes `--join` to the running node, if there is one.

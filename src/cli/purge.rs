@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clap::Args as Group;
 
 use super::args::{OutputArgs, VolumeArgs};
-use super::history::resolve_path;
+use super::history::resolve_target;
 use super::output::{CommandOutput, sanitize, time};
 use super::screen::size;
 use super::show::short_id;
@@ -57,7 +57,7 @@ pub(super) fn run(args: &PurgeArgs) -> CommandResult<()> {
         ..PurgeRequest::default()
     };
     if let Some(path) = &args.path {
-        let of = resolve_path(&mut client, path, &args.volume)?;
+        let of = resolve_target(&mut client, path, &args.volume)?;
         (request.volume, request.path) = (of.volume, Some(of.path));
     }
     let (mut report, mut out) = (client.purge(request.clone())?, CommandOutput::new());

@@ -94,6 +94,13 @@ impl ControlClient {
         self.read_response()
     }
 
+    /// Like [`Self::call`], for work that may take any time.
+    fn call_patiently<T: DeserializeOwned>(&mut self, request: ControlRequest) -> CommandResult<T> {
+        let unlimited = self.stream.get_mut().set_read_timeout(None);
+        unlimited.map_err(|e| self.no_response_error(&e))?;
+        self.call(request)
+    }
+
     /// Waits until enough nodes have the writes so far. Calls `show` every second.
     ///
     /// # Errors
@@ -234,7 +241,7 @@ impl ControlClient {
     /// # Errors
     /// See [`Self::call`].
     pub fn leave(&mut self, force: bool) -> CommandResult<()> {
-        self.call(ControlRequest::Leave { force })
+        self.call_patiently(ControlRequest::Leave { force })
     }
 
     /// Removes a node from the cell.
@@ -298,7 +305,7 @@ impl ControlClient {
     /// # Errors
     /// See [`Self::call`].
     pub fn restore(&mut self, what: RestoreRequest) -> CommandResult<ChangeReport> {
-        self.call(ControlRequest::Restore(what))
+        self.call_patiently(ControlRequest::Restore(what))
     }
 
     /// Lists the nodes holding the large files at a path.
@@ -315,9 +322,7 @@ impl ControlClient {
     /// # Errors
     /// See [`Self::call`].
     pub fn pin(&mut self, what: PinRequest) -> CommandResult<PinReport> {
-        let result = self.stream.get_mut().set_read_timeout(None);
-        result.map_err(|e| self.no_response_error(&e))?;
-        self.call(ControlRequest::Pin(what))
+        self.call_patiently(ControlRequest::Pin(what))
     }
 
     /// Optionally sets the node's tags, and lists the members' tags.
@@ -336,9 +341,7 @@ impl ControlClient {
         &mut self,
         request: super::wire::PlacementRequest,
     ) -> CommandResult<T> {
-        let unlimited = self.stream.get_mut().set_read_timeout(None);
-        unlimited.map_err(|e| self.no_response_error(&e))?;
-        self.call(ControlRequest::Placement(request))
+        self.call_patiently(ControlRequest::Placement(request))
     }
 
     /// Compacts the volumes' repositories, without a timeout.
@@ -346,9 +349,7 @@ impl ControlClient {
     /// # Errors
     /// See [`Self::call`].
     pub fn gc(&mut self) -> CommandResult<Vec<VolumeGcReport>> {
-        let result = self.stream.get_mut().set_read_timeout(None);
-        result.map_err(|e| self.no_response_error(&e))?;
-        self.call(ControlRequest::Gc)
+        self.call_patiently(ControlRequest::Gc)
     }
 
     /// Lists or suggests local paths, without a timeout.
@@ -356,9 +357,7 @@ impl ControlClient {
     /// # Errors
     /// See [`Self::call`].
     pub fn ignored(&mut self, request: IgnoreRequest) -> CommandResult<IgnoreReport> {
-        let unlimited = self.stream.get_mut().set_read_timeout(None);
-        unlimited.map_err(|e| self.no_response_error(&e))?;
-        self.call(ControlRequest::Ignored(request))
+        self.call_patiently(ControlRequest::Ignored(request))
     }
 
     /// Shows or changes a retention policy, without a timeout.
@@ -366,9 +365,7 @@ impl ControlClient {
     /// # Errors
     /// See [`Self::call`].
     pub fn retention(&mut self, request: RetentionRequest) -> CommandResult<RetentionReport> {
-        let unlimited = self.stream.get_mut().set_read_timeout(None);
-        unlimited.map_err(|e| self.no_response_error(&e))?;
-        self.call(ControlRequest::Retention(request))
+        self.call_patiently(ControlRequest::Retention(request))
     }
 
     /// Purges content or lists the purges, without a timeout.
@@ -376,9 +373,7 @@ impl ControlClient {
     /// # Errors
     /// See [`Self::call`].
     pub fn purge(&mut self, request: PurgeRequest) -> CommandResult<PurgeReport> {
-        let unlimited = self.stream.get_mut().set_read_timeout(None);
-        unlimited.map_err(|e| self.no_response_error(&e))?;
-        self.call(ControlRequest::Purge(request))
+        self.call_patiently(ControlRequest::Purge(request))
     }
 
     /// Verifies the stored large-file content, without a timeout.
@@ -386,9 +381,7 @@ impl ControlClient {
     /// # Errors
     /// See [`Self::call`].
     pub fn scrub(&mut self) -> CommandResult<Vec<VolumeScrubReport>> {
-        let result = self.stream.get_mut().set_read_timeout(None);
-        result.map_err(|e| self.no_response_error(&e))?;
-        self.call(ControlRequest::Scrub)
+        self.call_patiently(ControlRequest::Scrub)
     }
 
     /// Shows or changes a default branch. Waits without a limit, because the tree may be large.
@@ -399,9 +392,7 @@ impl ControlClient {
         &mut self,
         request: DefaultBranchRequest,
     ) -> CommandResult<VolumeSummary> {
-        let unlimited = self.stream.get_mut().set_read_timeout(None);
-        unlimited.map_err(|e| self.no_response_error(&e))?;
-        self.call(ControlRequest::DefaultBranch(request))
+        self.call_patiently(ControlRequest::DefaultBranch(request))
     }
 
     /// Restarts the node as `program` and waits until the new process responds.

@@ -17,7 +17,9 @@ use super::failure::{CommandError, CommandResult};
 use super::lock::StateLock;
 use super::node::ControlApi;
 use super::socket::SocketPath;
-use super::wire::{ControlRequest, RequestLine, ResponseLine, SyncRequest, SyncUpdate};
+use super::wire::{
+    ControlRequest, PlacementRequest, RequestLine, ResponseLine, SyncRequest, SyncUpdate,
+};
 use super::{CONNECTIONS_MAX, LINE_BYTES_MAX, PROTOCOL_VERSION, SOCKET_NAME};
 
 /// Idle connections are closed after this time.
@@ -128,8 +130,12 @@ async fn serve(stream: UnixStream, node: &dyn ControlApi) -> io::Result<()> {
             Ok(ControlRequest::Sync(params)) => {
                 sync_with_progress(params, node, &mut write).await?
             }
-            // A watcher that was ended must not hold its connection until the wait is over.
-            Ok(request @ ControlRequest::Events(_)) => tokio::select! {
+            // These waits end with their command, which may have been interrupted.
+            Ok(
+                request @ (ControlRequest::Events(_)
+                | ControlRequest::Leave { .. }
+                | ControlRequest::Placement(PlacementRequest::AwaitDrain { .. })),
+            ) => tokio::select! {
                 biased;
                 answer = dispatch(request, node) => answer,
                 Ok([]) | Err(_) = read.fill_buf() => return Ok(()),

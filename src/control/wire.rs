@@ -14,6 +14,7 @@ mod copies;
 mod events;
 mod gc;
 mod gossip;
+mod handover;
 mod health;
 mod history;
 mod ignore;
@@ -38,11 +39,12 @@ pub use gc::{RepoSizeReport, VolumeGcReport, VolumeScrubReport};
 pub use gossip::{
     CellMessage, GossipRequest, MemberEntries, MessageCursor, MessagePage, SendReport, SendRequest,
 };
+pub use handover::{HandoverProgress, LossReport};
 pub use health::{HealthColor, HealthReason, HealthReport};
 pub use history::{
     ChangeReport, ConflictCheckout, ConflictPage, ConflictReport, ConflictsRequest, DiffExport,
     DiffRequest, MergesRequest, MergesResponse, PathRequest, ReportedMerge, ReportedMergeSide,
-    RequestedResolution, ResolveRequest, RestoreRequest, VersionReport,
+    RequestedResolution, ResolveRequest, RestoreRequest, SkipReason, SkippedPath, VersionReport,
 };
 pub use ignore::{IgnoreReport, IgnoreRequest, IgnoreSuggestion};
 pub use mirrors::{AddMirrorRequest, MirrorChange, MirrorStatus, SecretText};

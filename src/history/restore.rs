@@ -3,7 +3,7 @@
 //! A file still at the path keeps its id and gets the old content. A deleted file returns with the
 //! old id. A file that has moved elsewhere stays there, and the old content becomes a new file. A
 //! directory is restored completely: newer entries are deleted, and entries moved within the
-//! directory are moved back.
+//! directory are moved back. A file whose old content cannot be read stays as it is.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,6 +28,24 @@ pub struct RestorePlan {
     pub changed: u64,
     /// Number of entries deleted.
     pub removed: u64,
+    /// The entries whose content cannot be read.
+    pub skipped: Vec<SnapshotEntry>,
+}
+
+/// The state to restore.
+pub struct RestoreSource<'a> {
+    /// The state.
+    pub snapshot: &'a VolumeSnapshot,
+    /// The user's name for the state.
+    pub spec: &'a str,
+    /// Tells whether the content of an entry can be read.
+    pub is_readable: &'a dyn Fn(&SnapshotEntry) -> bool,
+}
+
+impl std::fmt::Debug for RestoreSource<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("RestoreSource").field(&self.spec).finish()
+    }
 }
 
 impl VolumeHistory {
@@ -40,11 +58,11 @@ impl VolumeHistory {
         &self,
         now: &HistoryTip,
         path: &VolumePath,
-        (snapshot, spec): (&VolumeSnapshot, &str),
+        source: &RestoreSource<'_>,
         mint: &mut dyn FnMut() -> FileId,
         keep: &mut StageBlobFn<'_>,
     ) -> HistoryResult<RestorePlan> {
-        let src = self.source(&*now.stage);
+        let (snapshot, spec, src) = (source.snapshot, source.spec, self.source(&*now.stage));
         let sight = IntentContext {
             src,
             state: &now.state,
@@ -52,6 +70,7 @@ impl VolumeHistory {
         let mut planner = RestorePlanner {
             sight,
             snapshot,
+            is_readable: source.is_readable,
             mint,
             keep,
             extra: Vec::new(),
@@ -105,6 +124,7 @@ type EntryToRestore = (Vec<FileId>, EntryName, SnapshotEntry);
 struct RestorePlanner<'a, 'b> {
     sight: IntentContext<'a>,
     snapshot: &'a VolumeSnapshot,
+    is_readable: &'a dyn Fn(&SnapshotEntry) -> bool,
     mint: &'b mut dyn FnMut() -> FileId,
     keep: &'b mut StageBlobFn<'b>,
     /// Current entries absent from the snapshot.
@@ -240,6 +260,7 @@ impl RestorePlanner<'_, '_> {
                 return Ok(Some((dir.clone(), s.dirs)));
             }
             (Some(s), None) if s.kind != FileKind::Dir => self.rewrite(&s, e)?,
+            (Some(_), None) if self.skip_if_unreadable(e) => {}
             (s, _) => {
                 self.extra.extend(s);
                 self.missing.push((dirs.to_vec(), name.clone(), e.clone()));
@@ -248,8 +269,18 @@ impl RestorePlanner<'_, '_> {
         Ok(None)
     }
 
+    /// Returns whether an entry is left out.
+    fn skip_if_unreadable(&mut self, e: &SnapshotEntry) -> bool {
+        let is_skipped = !(self.is_readable)(e);
+        self.out.skipped.extend(is_skipped.then(|| e.clone()));
+        is_skipped
+    }
+
     fn rewrite(&mut self, s: &VisibleEntry, e: &SnapshotEntry) -> HistoryResult<()> {
         let bytes_differ = (s.kind, s.blob) != (e.kind, e.blob);
+        if bytes_differ && self.skip_if_unreadable(e) {
+            return Ok(());
+        }
         let mut none = None;
         let mut ids: Vec<FileId> = s.versions.iter().map(|v| v.id).collect();
         if bytes_differ {
@@ -363,6 +394,9 @@ impl RestorePlanner<'_, '_> {
                     self.cancel_deletion(&mut deletions, &s)?;
                     self.move_back(&dirs, &name, &e, &s)?;
                     self.schedule_deletions(&mut deletions)?;
+                    continue;
+                }
+                if self.skip_if_unreadable(&e) {
                     continue;
                 }
                 let id = self.recreate(&dirs, &name, &e)?;

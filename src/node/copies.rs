@@ -3,7 +3,8 @@
 //!
 //! Invariants:
 //! - A promise is durable before a peer receives the promise.
-//! - The node promises only a retained file whose chunks were verified within [`VERIFIED_TTL`].
+//! - The node promises only a retained file whose chunks were verified within [`VERIFIED_TTL`], and
+//!   nothing while it drains or leaves.
 //! - The file stays retained from the final check until the promise is durable
 //!   ([`PromiseService::lock_promises`]).
 //! - [`NodeInner::drop_copy`] marks a file as cached only while enough peers promise to retain the
@@ -25,6 +26,8 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::NodeInner;
+use super::inventory::handover::is_going;
+use super::inventory::wire::predates_inventory;
 use crate::base::id::{NodeId, Oid, VolumeName};
 use crate::base::sync::lock;
 use crate::base::{durable, format};
@@ -60,6 +63,8 @@ pub(super) struct DropCopyError(pub(super) String);
 pub(super) struct DropTerms {
     pub(super) promises: u32,
     pub(super) peers: Vec<NodeId>,
+    /// Whether the copy is one of those that the content's number of copies asks for.
+    pub(super) counts_for_number: bool,
 }
 
 /// Tasks waiting for an output of the state machine.
@@ -182,6 +187,11 @@ impl PromiseService {
         out
     }
 
+    /// Makes the next promise for each file read the file again.
+    pub(super) fn forget_verifications(&self) {
+        lock(&self.verified).clear();
+    }
+
     fn is_verified(&self, file: &CopyKey) -> bool {
         let at = lock(&self.verified).get(file).copied();
         at.is_some_and(|at| at.elapsed() < VERIFIED_TTL)
@@ -200,7 +210,7 @@ impl PromiseService {
 }
 
 /// Returns whether the local copy is complete, durable and intact. Reads the whole file. Blocking.
-fn verify_copy(v: &Volume, head: &Oid) -> VolumeResult<bool> {
+pub(super) fn verify_copy(v: &Volume, head: &Oid) -> VolumeResult<bool> {
     let chunks = v.chunks()?;
     let list = v.manifest_head(head)?;
     chunks.flush()?;
@@ -404,11 +414,10 @@ impl NodeInner {
     ) -> Vec<CopyOutput<CopyKey>> {
         let v = self.volume(&file.0);
         let is_retained = |v: &Volume| !v.is_cached_only(&file.1);
-        let mut sound = v.as_deref().is_some_and(is_retained);
-        if let Some(v) = v
-            .as_deref()
-            .filter(|_| sound && !self.copies.is_verified(&file))
-        {
+        let mut sound = v.as_deref().is_some_and(is_retained) && !is_going(self);
+        // A draining node's disk may be thrown away next.
+        let is_verified = self.copies.is_verified(&file) && !self.is_draining(peer);
+        if let Some(v) = v.as_deref().filter(|_| sound && !is_verified) {
             let checked = verify_copy(v, &file.1);
             sound = *checked.as_ref().unwrap_or(&false);
             match checked {
@@ -427,7 +436,9 @@ impl NodeInner {
             is_retained(v) && lacks.is_ok_and(|l| l.is_empty())
         };
         let noted = |v: &Volume| v.mark_retained_unless_cached(&[file.1]).is_ok();
-        let sound = sound && v.as_deref().is_some_and(|v| is_here(v) && noted(v));
+        // The mark comes first: a handover that begins after the last check then finds the copy.
+        let sound =
+            sound && v.as_deref().is_some_and(|v| is_here(v) && noted(v)) && !is_going(self);
         let input = CopyInput::Checked {
             peer,
             file,
@@ -468,9 +479,14 @@ impl NodeInner {
     ) -> Result<(), DropCopyError> {
         let stays = |why: &str| DropCopyError(why.to_owned());
         let peers = self.peers().ok_or_else(|| stays("the node is starting"))?;
-        let DropTerms { promises, peers } = terms.unwrap_or_else(|| DropTerms {
+        let DropTerms {
+            promises,
+            peers,
+            counts_for_number,
+        } = terms.unwrap_or_else(|| DropTerms {
             promises: self.options.copies,
             peers: peers.connected().into_iter().map(|(n, _)| n).collect(),
+            counts_for_number: true,
         });
         let volume = v.clone();
         let item = self.blocking(move |n| {
@@ -480,7 +496,8 @@ impl NodeInner {
             item.map_err(CommandError::failed)
         });
         let item = item.await.map_err(|error| stays(&error.what))?;
-        let wanted = promises.max(item.and_then(|it| it.copies).map_or(0, u32::from));
+        let number = item.and_then(|it| it.copies).filter(|_| counts_for_number);
+        let wanted = promises.max(number.map_or(0, u32::from));
         let mut random = [0; 8];
         getrandom::fill(&mut random).map_err(|_| stays("cannot get random bytes"))?;
         let attempt = u64::from_le_bytes(random);
@@ -585,11 +602,13 @@ pub(super) async fn serve(
         CopyRequestKind::Status => {
             let told = node.blocking(move |n| Ok(n.local_copy_status(&file))).await;
             let told = told.map_err(|f| io::Error::other(f.what))?;
-            let told = told.unwrap_or(CopyStatus {
+            let mut told = told.unwrap_or(CopyStatus {
                 retained: false,
                 len: 0,
                 stored: 0,
             });
+            // A node of an earlier release leaves on the strength of this answer alone.
+            told.retained &= !(is_going(&node) && predates_inventory(&node, peer));
             timeout(REPLY_TIMEOUT, reply.write_all(&told.encode())).await??;
             reply.finish();
             return Ok(());

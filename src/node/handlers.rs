@@ -9,6 +9,7 @@ use async_trait::async_trait;
 use tokio::net::TcpStream;
 use tokio_rustls::server::StartHandshake;
 
+use super::inventory::{handover, restore};
 use super::member_state::{VERSION_KEY, gossiped_disk};
 use super::{NodeInner, address};
 use crate::base::access::AccessGrant;
@@ -227,6 +228,7 @@ impl NodeInner {
         warnings.extend(self.refusal_warnings());
         warnings.extend(self.read_only_warnings());
         warnings.extend(self.events.failure());
+        warnings.extend(handover::describe_drain(self));
         let mut volumes = Vec::new();
         for volume in self.all_volumes() {
             warnings.extend(self.attribute_warnings(&volume));
@@ -470,7 +472,7 @@ impl ControlApi for NodeHandlers {
 
     async fn restore(&self, what: RestoreRequest) -> CommandResult<ChangeReport> {
         self.0.refuse_if_read_only()?;
-        self.0.blocking(move |n| n.restore(what)).await
+        self.0.blocking(move |n| restore::restore(n, &what)).await
     }
 
     async fn add(
@@ -499,7 +501,7 @@ impl ControlApi for NodeHandlers {
         what: SyncRequest,
         observer: &SyncObserver,
     ) -> CommandResult<ReplicaReport> {
-        self.0.sync(what, observer).await
+        super::replicas::sync::run(&self.0, what, observer).await
     }
 
     async fn locate(&self, what: PathRequest) -> CommandResult<LocateReport> {

@@ -20,7 +20,7 @@ use crate::control::failure::{CommandError, CommandResult};
 use crate::control::wire::{
     ChangeReport, ConflictCheckout, ConflictPage, ConflictReport, ConflictsRequest, DiffExport,
     DiffRequest, LogEntry, LogRequest, MergesRequest, MergesResponse, PathRequest,
-    RequestedResolution, ResolveRequest, RestoreRequest,
+    RequestedResolution, ResolveRequest,
 };
 use crate::fs::history_tip;
 use crate::history::snapshot::{SnapshotDirId, SnapshotEntry, VolumeSnapshot};
@@ -313,54 +313,6 @@ impl NodeInner {
         Ok(DiffExport {
             dir,
             paths: paths.into_iter().map(|(p, ..)| p).collect(),
-        })
-    }
-
-    pub(super) fn restore(&self, what: RestoreRequest) -> CommandResult<ChangeReport> {
-        let v = self.require_volume(what.of.volume.clone())?;
-        let history = self.history(&v);
-        let path = what.of.path.clone();
-        // Resolve the time before committing pending writes, so `1s` means a second before the
-        // command.
-        let past = history.snapshot_at(&history_tip(&v.view()), &what.at)?;
-        let _holds = self.hold_restored_content(&v, &what, &past)?;
-        let (at, spec, volume) = (path.clone(), what.at, v.clone());
-        let made = v.apply_changes(move |view, stage, mint| {
-            let now = history_tip(view);
-            let mut keep = |_: &Oid, bytes: Arc<Vec<u8>>| {
-                stage.put(ObjectKind::Blob, bytes.as_ref().clone())?;
-                Ok(())
-            };
-            let done = history.restore(&now, &at, (&past, &spec), mint, &mut keep)?;
-            for (kind, blob) in done
-                .changes
-                .iter()
-                .filter_map(|it| it.kind().zip(it.blob()))
-            {
-                volume.check_not_purged(kind, blob).map_err(|error| {
-                    CommandError::failed(format!("cannot restore {at} as of {spec}: {error}")).hint(
-                        "cellfs log FILE marks purged versions; restore the other paths one by one",
-                    )
-                })?;
-            }
-            let shown = if at.is_root() {
-                "all".to_owned()
-            } else {
-                at.to_string()
-            };
-            Ok::<_, CommandError>(ChangeRequest {
-                message: format!("restore {shown} as of {spec}"),
-                output: (done.made, done.changed, done.removed),
-                changes: done.changes,
-            })
-        });
-        let ((made, changed, removed), commit) = made.map_err(to_failure)??;
-        Ok(ChangeReport {
-            path,
-            commit: commit.map(|c| c.to_string()),
-            made,
-            changed,
-            removed,
         })
     }
 

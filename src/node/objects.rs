@@ -157,7 +157,7 @@ impl NodeInner {
         file.flush().await.map_err(while_adding)?;
         drop(file);
         let (sha256, length) = self.blocking(move |_| Ok(index.add(path)?)).await?;
-        self.record_object(&volume, (sha256, length), ObjectFate::Stored)
+        self.record_object(&volume, (sha256, length), ObjectFate::Replicated)
             .await?;
         let id = Cid::File(sha256.0);
         Ok(AddResponse { id, length })

@@ -1,7 +1,7 @@
 //! Consistency levels on a running node: asks members to confirm writes and to name versions.
 //!
 //! [`confirm`] waits until a write is durable on enough nodes, [`versions`] brings newer versions
-//! here before a read, and [`answer`] is the side of the asked member. [`crate::consistency`] does
+//! here before a read, [`sync`] serves the command, and [`answer`] is the side of the asked member. [`crate::consistency`] does
 //! the counting.
 //!
 //! Invariants: no wait outlasts its deadline, and giving up changes nothing. Threads: the runtime,
@@ -9,6 +9,7 @@
 
 mod answer;
 pub(super) mod confirm;
+pub(super) mod sync;
 mod versions;
 pub(super) mod wire;
 

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
 use super::forward::KIND_FORWARD;
+use super::inventory::wire::KIND_INVENTORY;
 use super::messages::KIND_MESSAGE;
 use super::objects::KIND_FIND;
 use super::placement::exchange::KIND_CLAIMS;
@@ -58,6 +59,8 @@ pub(super) enum PeerRequestKind {
     Inquiry,
     /// The copies that a member holds.
     Claims,
+    /// What a member has, and whether it takes the content of a node that goes.
+    Inventory,
 }
 
 impl PeerRequestKind {
@@ -76,6 +79,7 @@ impl PeerRequestKind {
             KIND_CONSENT => Some(Self::Consent),
             KIND_INQUIRY => Some(Self::Inquiry),
             KIND_CLAIMS => Some(Self::Claims),
+            KIND_INVENTORY => Some(Self::Inventory),
             KIND_MESSAGE => Some(Self::Message),
             _ => None,
         }

@@ -14,11 +14,10 @@ pub(super) mod consent;
 pub(super) mod history;
 pub(super) mod inquiry;
 pub(super) mod kept_versions;
-mod policy;
+pub(super) mod policy;
 pub(super) mod presence;
 mod purge;
-mod restore;
-mod survey;
+pub(super) mod survey;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
@@ -196,7 +195,7 @@ impl NodeInner {
         Ok((report, survey_time))
     }
 
-    fn connected_members(&self) -> Vec<NodeId> {
+    pub(super) fn connected_members(&self) -> Vec<NodeId> {
         let connected = self.peers().map(|p| p.connected()).unwrap_or_default();
         connected.into_iter().map(|(node, _)| node).collect()
     }

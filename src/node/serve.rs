@@ -76,6 +76,9 @@ async fn route_request(
         Some(PeerRequestKind::Claims) => {
             super::placement::exchange::serve(node, len, request, reply).await?;
         }
+        Some(PeerRequestKind::Inventory) => {
+            super::inventory::wire::serve(node, peer, len, request, reply).await?;
+        }
         Some(PeerRequestKind::Message) => messages::serve(&node, peer, len, request, reply).await?,
         Some(PeerRequestKind::ContentById) => {
             let _permit = SERVE_PERMITS.acquire().await.map_err(io::Error::other)?;

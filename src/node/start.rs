@@ -184,7 +184,7 @@ fn build_node(
         settings,
         behind: Mutex::default(),
         fetches: Mutex::default(),
-        copy_survey: super::health::CopySurvey::default(),
+        inventory: Default::default(),
         events: Arc::default(),
         messages: Default::default(),
         entry_file_lock: Default::default(),
@@ -300,6 +300,7 @@ async fn start_services(
     node.api.get_or_init(|| Arc::downgrade(&api));
     tokio::spawn(spread::run(node.clone()));
     tokio::spawn(super::placement::run(node.clone()));
+    tokio::spawn(super::inventory::handover::run(node.clone()));
     tokio::spawn(retention::run(node.clone()));
     tokio::spawn(retention::presence::run(node.clone()));
     tokio::spawn(retention::history::run(node.clone()));

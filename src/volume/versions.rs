@@ -11,9 +11,11 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::error::VolumeError;
 use super::export::reachable::ReachableObjects;
 use super::export::read_pointer;
 use super::paths::{own_copy_number, path_in_state};
+use super::snapshot_contents::SnapshotContents;
 use super::view::View;
 use super::{Volume, VolumeResult};
 use crate::base::copy_number::CopyNumber;
@@ -21,13 +23,14 @@ use crate::base::id::{FileId, Oid};
 use crate::base::stamp::Stamp;
 use crate::base::{durable, format, ref_name};
 use crate::chunk::{Sha256, manifest};
+use crate::inventory::ContentEvidence;
 use crate::record::cache::TrieCache;
 use crate::record::commit::{self, RecordCommit};
 use crate::record::model::{FileKind, Record};
 use crate::record::ref_markers::{CUT, PURGES, PUSHED_STATE};
 use crate::record::state::RecordState;
 use crate::record::{RecordResult, RecordStore, trie};
-use crate::retention::judge::{RetentionJudge, VersionLifetime};
+use crate::retention::judge::{ContentFacts, RetentionJudge, VersionLifetime};
 use crate::store::objects::{ObjectKind, ObjectStore};
 
 /// Cache size for trie nodes during an update.
@@ -52,6 +55,16 @@ impl ContentHistory {
     pub fn lifetimes(&self) -> Vec<&VersionLifetime> {
         let pushed = self.pushed.iter().filter(|_| self.files.is_empty());
         self.files.values().chain(pushed).collect()
+    }
+
+    /// Returns the file that has the content or had it last, and the commit that took it from there.
+    #[must_use]
+    pub fn last_file(&self) -> Option<(FileId, Option<Stamp>)> {
+        let files = self.files.iter();
+        let (_, removed, id) = files
+            .map(|(id, it)| (it.is_current, it.removed.iter().max(), *id))
+            .max()?;
+        Some((id, removed.copied()))
     }
 }
 
@@ -90,6 +103,7 @@ pub struct VersionIndex {
     all_pushes: ReachableObjects,
     current_refs: ReachableObjects,
     former_refs: ReachableObjects,
+    snapshots: SnapshotContents,
 }
 
 /// Returns the large content in a record, each with its manifest head unless it is a pointer.
@@ -194,7 +208,66 @@ impl VersionIndex {
                     .extend(points.iter().map(|point| point.stamp).max());
             }
         }
+        // A node that joined after the cut knows these versions from nowhere else.
+        for version in self.snapshots.update(volume, src, &gaps.snapshots())? {
+            let lifetime = self.lifetime_mut(version.file, version.content);
+            if lifetime.written.is_empty() && lifetime.removed.is_empty() {
+                lifetime.written.push(version.stamp);
+                lifetime.removed.push(version.stamp);
+            }
+            if let Some((path, number)) = version.place
+                && (self.deleted_files.get(&version.file)).is_none_or(|it| it.stamp < version.stamp)
+            {
+                let stamp = version.stamp;
+                (self.deleted_files).insert(
+                    version.file,
+                    Arc::new(DeletedFile {
+                        stamp,
+                        path,
+                        number,
+                    }),
+                );
+            }
+        }
         Ok(())
+    }
+
+    /// Returns what the history says of a piece of content. All nodes with this view agree on it.
+    #[must_use]
+    pub fn evidence(
+        &self,
+        volume: &Volume,
+        refs: &RefContents,
+        sha256: &Sha256,
+    ) -> ContentEvidence<'_> {
+        let history = self.contents.get(sha256);
+        ContentEvidence {
+            facts: ContentFacts {
+                lifetimes: history.map(ContentHistory::lifetimes).unwrap_or_default(),
+                ..ContentFacts::default()
+            },
+            has_manifest: history.is_some_and(|it| !it.heads.is_empty()),
+            snapshots: self.snapshots.spans(sha256),
+            is_in_ref: refs.current.contains(sha256),
+            is_in_former_ref: refs.former.contains(sha256),
+            is_in_use: false,
+            lacks_successor: false,
+            is_purged: matches!(
+                volume.check_large_not_purged(sha256),
+                Err(VolumeError::Purged)
+            ),
+        }
+    }
+
+    /// Returns the content that branches and tags reach now. Needs no update.
+    ///
+    /// # Errors
+    /// Fails if the repository cannot be read.
+    pub fn current_ref_contents(&mut self, volume: &Volume) -> VolumeResult<HashSet<Sha256>> {
+        let refs = volume.ref_table(&volume.view())?;
+        let tips = refs.visible.values().map(|it| it.to).collect();
+        self.current_refs.set_tips(&volume.repo, tips)?;
+        Ok(self.current_refs.all_files(&volume.repo)?.clone())
     }
 
     /// Starts from the saved lifetimes. Without them, content that only removed commits name stays.

@@ -138,6 +138,56 @@ pub struct ChangeReport {
     pub changed: u64,
     /// Number of removed entries.
     pub removed: u64,
+    /// The files that a restore has left as they are.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub skipped: Vec<SkippedPath>,
+    /// The further such files that did not fit the report.
+    #[serde(default)]
+    pub more_skipped: u64,
+}
+
+/// A file whose earlier content cannot be read.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SkippedPath {
+    /// The path.
+    pub path: VolumePath,
+    /// The cause.
+    pub reason: SkipReason,
+}
+
+/// Why earlier content cannot be read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum SkipReason {
+    /// The retention policy no longer keeps the content.
+    Expired,
+    /// A purge has removed the content.
+    Purged,
+    /// No connected node has an intact copy.
+    Unavailable,
+}
+
+impl SkipReason {
+    /// Describes the cause.
+    #[must_use]
+    pub fn describe(self) -> &'static str {
+        match self {
+            Self::Expired => "that version is older than the retention policy, and has expired",
+            Self::Purged => "that version was purged",
+            Self::Unavailable => {
+                "no connected node has that version; it may have expired under an earlier policy"
+            }
+        }
+    }
+
+    /// Names the command that tells more.
+    #[must_use]
+    pub fn hint(self) -> &'static str {
+        match self {
+            Self::Expired | Self::Purged => "cellfs log FILE marks such versions",
+            Self::Unavailable => "start a node that had the version: cellfs members",
+        }
+    }
 }
 
 /// The parameters of `cellfs merges`.

@@ -19,6 +19,21 @@ pub enum PlacementRequest {
         /// Only report the layout that the change would give.
         plan: bool,
     },
+    /// Returns the [`super::HandoverProgress`] of a node that goes, or null if it cannot be asked.
+    HandoverProgress {
+        /// The node's name or id. Defaults to this node.
+        node: Option<String>,
+    },
+    /// Returns once other members have promised to keep everything that a draining node holds.
+    AwaitDrain {
+        /// The node's name or id.
+        node: String,
+    },
+    /// Returns the [`super::LossReport`] of a node.
+    Losses {
+        /// The node's name or id. Defaults to this node.
+        node: Option<String>,
+    },
     /// Returns the [`SlotReport`] of a large file.
     SlotOfPath(PathRequest),
     /// Returns the [`SlotReport`] of an object, or of a large file by its content.

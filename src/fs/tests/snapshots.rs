@@ -49,7 +49,12 @@ pub(super) fn restore(v: &Volume, p: &str, at: &str) -> crate::history::HistoryR
     let (p, at) = (path(p), at.to_owned());
     let past = history(v).snapshot_at(&history_tip(&v.view()), &at)?;
     commit_changes(v, move |h, now, mint, keep| {
-        Ok(h.restore(now, &p, (&past, &at), mint, keep)?.changes)
+        let source = crate::history::restore::RestoreSource {
+            snapshot: &past,
+            spec: &at,
+            is_readable: &|_| true,
+        };
+        Ok(h.restore(now, &p, &source, mint, keep)?.changes)
     })
 }
 

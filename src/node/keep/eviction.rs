@@ -91,7 +91,8 @@ impl NodeInner {
         self.scan_now(v)?;
         let (wanted, shown, keeps_old_versions) = {
             let state = lock(&state);
-            if state.wants_all() {
+            // The handover gives away the copies of a draining node.
+            if state.wants_all() || state.basis.is_draining {
                 return Ok(Vec::new());
             }
             (state.wanted(), state.visible(), state.keeps_old_versions())

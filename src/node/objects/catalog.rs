@@ -39,7 +39,8 @@ type VolumeKey = [u8; 16];
 /// What is to become of an object. At equal times the later variant wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(in crate::node) enum ObjectFate {
-    /// Without a number of copies, the content stays on the nodes that have added or fetched it.
+    /// Written by release 0.1.0, whose nodes do not fetch such content without a number of copies.
+    /// Later releases treat it like `Replicated`.
     Stored,
     /// Without a number of copies, every node that keeps everything fetches the content.
     Replicated,

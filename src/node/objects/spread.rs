@@ -19,6 +19,7 @@ use crate::chunk::Sha256;
 use crate::config::KeepPolicy;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::node::NodeInner;
+use crate::node::inventory::handover::is_going;
 use crate::node::large_file_index::head_id;
 use crate::node::replicas::QueryFailure;
 use crate::node::replicas::wire::ReplicaQuery;
@@ -57,13 +58,12 @@ impl CatalogSync {
 pub(in crate::node) async fn run(node: Arc<NodeInner>) {
     let work = async {
         let (mut examined, mut wanted) = (CatalogCursor::default(), Vec::new());
-        let mut number = node.cell_copies();
+        let fetches_objects = || node.cell_copies() == CopyNumber::All && !is_going(&node);
+        let mut is_fetching = fetches_objects();
         loop {
             let is_complete = node.copy_changed_catalogs().await;
             // Without a number of copies, this task fetches the objects. With one, the placement does.
-            if std::mem::replace(&mut number, node.cell_copies()) != number
-                && number == CopyNumber::All
-            {
+            if !std::mem::replace(&mut is_fetching, fetches_objects()) && is_fetching {
                 examined = CatalogCursor::default();
             }
             while examined != node.objects.end() {
@@ -71,8 +71,8 @@ pub(in crate::node) async fn run(node: Arc<NodeInner>) {
                 let page = node.objects.page_after(examined);
                 examined = page.next;
                 let is_wanted = |it: &CatalogEntry| {
-                    it.fate == ObjectFate::Replicated
-                        && number == CopyNumber::All
+                    it.fate != ObjectFate::Deleted
+                        && is_fetching
                         && node.shown_keep_policy() == KeepPolicy::All
                 };
                 wanted.extend(page.entries.into_iter().filter(is_wanted));
@@ -155,7 +155,7 @@ impl NodeInner {
         let v = volume.clone();
         let is_kept =
             self.blocking(move |n| n.keeps_object(&v, &entry).map_err(CommandError::failed));
-        match entry.fate == ObjectFate::Replicated && is_kept.await? {
+        match entry.fate != ObjectFate::Deleted && is_kept.await? {
             true => self.learn_manifest(&volume, Sha256(entry.sha256)).await,
             false => Ok(()),
         }

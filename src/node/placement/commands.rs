@@ -21,6 +21,7 @@ use crate::control::wire::{
 use crate::fs::history_tip;
 use crate::node::NodeInner;
 use crate::node::handlers::find_member;
+use crate::node::inventory::{handover, losses};
 use crate::placement::NodeCondition;
 use crate::placement::layout::{CellLayout, LayoutNode, StorageRole};
 use crate::record::model::FileKind;
@@ -108,7 +109,24 @@ impl NodeInner {
         &self,
         request: PlacementRequest,
     ) -> CommandResult<serde_json::Value> {
+        let find = |name: Option<String>| match name {
+            Some(name) => find_member(self.require_peers()?, &name),
+            None => Ok(self.id()),
+        };
         match request {
+            PlacementRequest::HandoverProgress { node } => {
+                to_json(handover::progress_of(self, find(node)?).await)
+            }
+            PlacementRequest::AwaitDrain { node } => {
+                let subject = find(Some(node))?;
+                to_json(handover::wait(self, subject).await.map_err(|why| {
+                    let name = self.name_of(subject);
+                    CommandError::failed(format!("{name} cannot finish draining now: {why}")).hint(
+                        format!("the drain goes on when it can; to stop it: cellfs drain {name} --cancel"),
+                    )
+                })?)
+            }
+            PlacementRequest::Losses { node } => to_json(losses::list(self, find(node)?).await?),
             PlacementRequest::Layout { change, plan } => {
                 to_json(self.change_layout(change, plan).await?)
             }
@@ -145,10 +163,10 @@ impl NodeInner {
         }
     }
 
-    /// Makes this node drain, unless too few nodes would remain.
-    pub(in crate::node) async fn drain_self(&self) -> CommandResult<()> {
+    /// Starts or ends a drain of this node. Refuses a drain if too few nodes would remain.
+    pub(in crate::node) async fn set_own_drain(&self, is_draining: bool) -> CommandResult<()> {
         let change = LayoutChange {
-            draining: Some(true),
+            draining: Some(is_draining),
             ..LayoutChange::default()
         };
         self.change_layout(change, false).await.map(drop)
@@ -234,12 +252,6 @@ impl NodeInner {
     fn check_drain(&self, settings: &SettingChanges, node: NodeId) -> CommandResult<()> {
         let cell = self.cell_snapshot_after(settings)?;
         let after = self.tally_content(&cell).map_err(CommandError::failed)?;
-        if cell.number == CopyNumber::All && after.is_empty() {
-            return Err(CommandError::failed(
-                "nothing has a number of copies, so there is nothing to move",
-            )
-            .hint("set a number with `cellfs replicas N`, or remove a node with `cellfs leave`"));
-        }
         let mut loads = cell.layout.nodes().iter().zip(&after.nodes);
         let holds_copies = loads.any(|(it, load)| it.id == node && load.held.files > 0);
         let files = match (after.current.unplaceable.files, after.old.unplaceable.files) {

@@ -131,7 +131,7 @@ impl NodeInner {
         Ok(entry.map(|entry| StoredItem::of_object(&entry, Some(*head), basis)))
     }
 
-    /// Returns the file or the object with a SHA-256.
+    /// Returns the file, the object or the old version with a SHA-256.
     pub(in crate::node) fn item_by_sha256(
         &self,
         volume: &Arc<Volume>,
@@ -150,7 +150,12 @@ impl NodeInner {
         }
         Ok(self
             .live_object(volume, &sha256)
-            .map(|entry| StoredItem::of_object(&entry, head, basis)))
+            .map(|entry| StoredItem::of_object(&entry, head, basis))
+            .or_else(|| {
+                self.known_old_versions(volume)
+                    .find_content(&sha256)
+                    .cloned()
+            }))
     }
 
     /// Visits `files`, the volume's objects and `old`, as far as they have a number. The order is
@@ -219,20 +224,5 @@ impl NodeInner {
     pub(in crate::node) fn keeps_all_objects(&self, volume: &Volume) -> bool {
         let basis = self.keep_basis(volume.name());
         basis.number == CopyNumber::All && matches!(basis.keep, KeepPolicy::All | KeepPolicy::Share)
-    }
-
-    /// Counts the retained copies that have a number of copies.
-    pub(in crate::node) fn count_placed_copies(&self) -> VolumeResult<u64> {
-        let mut count = 0;
-        for volume in self.all_volumes() {
-            self.scan_now(&volume)?;
-            let (files, basis) = self.scanned_items(&volume)?;
-            let old = self.list_old_versions(&volume, (&files, basis))?;
-            self.visit_items(&volume, (&files, basis), &old, &mut |item| {
-                count += u64::from(item.head.is_some_and(|head| volume.is_retained(&head)));
-                Ok(())
-            })?;
-        }
-        Ok(count)
     }
 }

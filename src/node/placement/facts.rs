@@ -16,6 +16,7 @@ use crate::base::sync::lock;
 use crate::config::KeepPolicy;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::node::NodeInner;
+use crate::node::inventory::handover::is_going;
 use crate::node::keep::state::KeepBasis;
 use crate::node::keep::tags;
 use crate::peers::{MemberInfo, MemberState};
@@ -158,8 +159,10 @@ impl NodeInner {
     }
 
     pub(in crate::node) fn keep_basis(&self, volume: &VolumeName) -> KeepBasis {
+        let is_draining = is_going(self);
         KeepBasis {
             keep: match self.options.keep {
+                _ if is_draining => KeepPolicy::None,
                 KeepPolicy::None => KeepPolicy::None,
                 _ if !self.hosts_volume(self.id(), volume) => KeepPolicy::Pinned,
                 // A read-only member gets no share, and would otherwise keep nothing.
@@ -167,10 +170,24 @@ impl NodeInner {
                 keep => keep,
             },
             number: self.cell_copies(),
-            is_draining: self
-                .setting_text(&node_setting("draining", self.id()))
-                .is_some_and(|mark| Some(mark) == self.drain_mark(self.id())),
+            is_draining,
         }
+    }
+
+    /// Returns whether the settings make a member drain.
+    pub(in crate::node) fn is_draining(&self, node: NodeId) -> bool {
+        let mark = self.setting_text(&node_setting("draining", node));
+        mark.is_some() && mark == self.drain_mark(node)
+    }
+
+    /// Returns whether a member's own rules let it keep any content of a volume. That is assumed of
+    /// a member that has not been heard since this node started.
+    pub(in crate::node) fn keeps_everything(&self, node: NodeId, volume: &VolumeName) -> bool {
+        let keep = self
+            .peers()
+            .and_then(|it| it.state_value(node, tags::KEY_KEEPS));
+        keep.is_none_or(|it| ["all", "share"].contains(&it.as_str()))
+            && self.hosts_volume(node, volume)
     }
 
     fn stored_facts(&self, node: NodeId) -> Option<NodeFacts> {

@@ -139,7 +139,11 @@ impl DownloadQueue {
 
 impl NodeInner {
     /// Marks a file as retained if all its chunks are here. Blocking.
-    pub(super) fn retain_if_complete(&self, volume: &Volume, head: Oid) -> VolumeResult<bool> {
+    pub(in crate::node) fn retain_if_complete(
+        &self,
+        volume: &Volume,
+        head: Oid,
+    ) -> VolumeResult<bool> {
         // No eviction may remove a shared chunk between the check and the mark.
         let _eviction_guard = volume.block_eviction();
         let is_complete = volume.missing_chunks(&head, 1)?.is_empty();
@@ -351,6 +355,7 @@ impl NodeInner {
                 let terms = DropTerms {
                     promises: it.promises,
                     peers: it.peers.clone(),
+                    counts_for_number: true,
                 };
                 self.drop_copy(&it.volume, it.head, Some(terms))
             });

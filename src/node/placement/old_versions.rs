@@ -28,11 +28,19 @@ pub(super) struct OldVersions {
     /// that the successor lacks.
     pub(super) items: Vec<StoredItem>,
     positions: HashMap<Oid, usize>,
+    /// The same by SHA-256, for content whose manifest is not here.
+    content_positions: HashMap<[u8; 32], usize>,
 }
 
 impl OldVersions {
     pub(super) fn find(&self, head: &Oid) -> Option<&StoredItem> {
         self.positions.get(head).map(|at| &self.items[*at])
+    }
+
+    pub(super) fn find_content(&self, sha256: &[u8; 32]) -> Option<&StoredItem> {
+        self.content_positions
+            .get(sha256)
+            .map(|at| &self.items[*at])
     }
 
     /// Returns the bytes that a version adds to its successor. Reuses the figure of this list.
@@ -120,6 +128,8 @@ impl NodeInner {
                     continue;
                 };
                 list.positions.extend(head.zip(Some(list.items.len())));
+                list.content_positions
+                    .insert(version.sha256.0, list.items.len());
                 list.items.push(StoredItem {
                     sha256: version.sha256.0,
                     len,

@@ -64,7 +64,7 @@ pub(super) struct PassSummary {
 
 impl NodeInner {
     /// Returns the free bytes and the disk reserve.
-    pub(super) fn measure_room(&self) -> std::io::Result<(u64, u64)> {
+    pub(in crate::node) fn measure_room(&self) -> std::io::Result<(u64, u64)> {
         let (free, total) = self.measure_disk()?;
         Ok((
             free,

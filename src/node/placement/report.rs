@@ -80,7 +80,7 @@ impl CellSnapshot {
             }
             "draining" if load.held.files == 0 => {
                 format!(
-                    "{name} is drained and can go: run cellfs leave on it, or undo with: cellfs drain {name} --cancel"
+                    "{name} is draining; cellfs drain {name} waits until it can go, and --cancel undoes it"
                 )
             }
             "draining" => format!(

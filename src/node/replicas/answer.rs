@@ -12,8 +12,10 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
 use super::wire::{ITEMS_MAX, PathVersion, ReplicaClaim, ReplicaItem, ReplicaQuery};
+use crate::base::copy_number::CopyNumber;
 use crate::base::id::{NodeId, Oid, VolumeName};
 use crate::base::path::VolumePath;
+use crate::chunk::Sha256;
 use crate::consistency::ReplicaState;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::fs::by_path::{PathReader, PathResult, PathVisibility};
@@ -78,6 +80,12 @@ impl NodeInner {
             {
                 tracing::debug!(%error, "cannot take over an object yet");
             }
+            if let ReplicaItem::LfsFile(sha256) = item
+                && let Some(volume) = self.volume(&claim.volume)
+                && let Err(error) = self.learn_manifest(&volume, Sha256(*sha256)).await
+            {
+                tracing::debug!(%error, "cannot get the manifest of a git-lfs file yet");
+            }
         }
         loop {
             let check = async {
@@ -121,6 +129,18 @@ impl NodeInner {
                 self.content_state(&volume, Some(*head), is_kept)
             }
             ReplicaItem::Object(entry) => self.object_state(&volume, entry),
+            ReplicaItem::LfsFile(sha256) => {
+                let item = self.item_by_sha256(&volume, *sha256)?;
+                let is_kept = match self.owns_item(&volume, item.as_ref()) {
+                    Some(owns) => owns,
+                    // The next pass of the placement lists the content.
+                    None if item.is_none() && self.cell_copies() != CopyNumber::All => {
+                        return Ok(ReplicaState::Pending);
+                    }
+                    None => self.keeps_all_objects(&volume),
+                };
+                self.content_state(&volume, self.object_head(&volume, *sha256)?, is_kept)
+            }
         };
         claim.items.iter().map(state).collect()
     }

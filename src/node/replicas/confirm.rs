@@ -22,7 +22,7 @@ use crate::config::KeepPolicy;
 use crate::consistency::{ReplicaState, ReplicaTally};
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::node::SyncObserver;
-use crate::control::wire::{ReplicaReport, SyncRequest};
+use crate::control::wire::ReplicaReport;
 use crate::fs::by_path::PathResult;
 use crate::fs::history_tip;
 use crate::node::NodeInner;
@@ -273,33 +273,13 @@ impl NodeInner {
                 ReplicaItem::LargeFile { path, head } => self.item_of_version(volume, path, head),
                 ReplicaItem::Object(entry) if entry.fate == ObjectFate::Deleted => Ok(None),
                 ReplicaItem::Object(entry) => self.item_by_sha256(volume, entry.sha256),
+                ReplicaItem::LfsFile(sha256) => self.item_by_sha256(volume, *sha256),
             };
             Ok(item
                 .map_err(CommandError::failed)?
                 .and_then(|it| placement.owners_of(&it)))
         };
         items.iter().map(owners).collect()
-    }
-
-    /// Commits everything that programs have written, and waits for the level of `cellfs sync`.
-    pub(in crate::node) async fn sync(
-        &self,
-        what: SyncRequest,
-        observer: &SyncObserver,
-    ) -> CommandResult<ReplicaReport> {
-        let deadline = Instant::now() + what.demand.timeout;
-        let volume = self.require_volume(what.of.volume)?;
-        self.check_level(what.demand.level)?;
-        let claim = self.blocking(move |n| {
-            volume.flush_all().map_err(|error| {
-                CommandError::failed(format!("cannot commit the writes: {error}"))
-                    .hint("cellfs status")
-            })?;
-            let claim = n.claim_for((&volume, &volume.view()), Some(&what.of.path));
-            claim.map_err(CommandError::failed)
-        });
-        let (claim, level) = (claim.await?, what.demand.level);
-        Ok(self.confirm(&claim, level, deadline, Some(observer)).await)
     }
 
     /// Refuses a level that asks for more nodes than the cell has.

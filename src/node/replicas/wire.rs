@@ -48,6 +48,8 @@ pub(in crate::node) enum ReplicaItem {
     },
     /// An object with its content, or the deletion of an object.
     Object(CatalogEntry),
+    /// The git-lfs content of a branch or tag, by its SHA-256. Release 0.1.0 refuses the query.
+    LfsFile([u8; 32]),
 }
 
 /// A member's state of a path.

@@ -11,6 +11,7 @@ use crate::base::id::{FileId, Oid};
 use crate::base::stamp::Stamp;
 use crate::base::sync::lock;
 use crate::chunk::Sha256;
+use crate::inventory::{SnapshotJudge, classify};
 use crate::node::NodeInner;
 use crate::retention::judge::RetentionJudge;
 use crate::volume::versions::{DeletedFile, VersionIndex};
@@ -31,7 +32,7 @@ pub(in crate::node) struct KeptVersion {
 
 impl NodeInner {
     /// Runs `work` on the volume's version index, which is discarded after an error.
-    pub(super) fn with_version_index<T>(
+    pub(in crate::node) fn with_version_index<T>(
         &self,
         volume: &Volume,
         work: impl FnOnce(&mut VersionIndex) -> VolumeResult<T>,
@@ -51,40 +52,30 @@ impl NodeInner {
         is_current: impl Fn(&Oid) -> bool,
     ) -> VolumeResult<Vec<KeptVersion>> {
         let setting = self.stored_policy(volume.name());
-        let mut kept = self.with_version_index(volume, |index| {
+        self.with_version_index(volume, |index| {
             index.update(volume, &volume.view())?;
             let policy = setting.and_then(|it| it.policy_for(index));
             let judge = RetentionJudge::new(policy, clock::now_ms(), Vec::new(), BTreeMap::new());
             let refs = index.ref_contents(volume, &judge)?;
+            let snapshot_judge = SnapshotJudge::new(policy, clock::now_ms());
             let mut kept = Vec::new();
             for (sha256, history) in index.contents() {
-                let is_kept = || {
-                    refs.current.contains(sha256)
-                        || refs.former.contains(sha256)
-                        || (history.lifetimes().iter()).any(|it| judge.judge_version(it).is_some())
-                };
-                // A file that is newer than the caller's scan is not an old version either.
-                let is_shown = history.files.values().any(|it| it.is_current);
-                if is_shown && !history.heads.is_empty()
-                    || history.heads.iter().any(&is_current)
-                    || !is_kept()
-                {
+                let evidence = index.evidence(volume, &refs, sha256);
+                let (kind, _) = classify(&evidence, (&judge, &snapshot_judge));
+                if !kind.rules().is_placed_as_version || history.heads.iter().any(&is_current) {
                     continue;
                 }
-                let files = history.files.iter();
-                let last = files.map(|(id, it)| (it.removed.iter().max(), *id)).max();
+                let last = history.last_file();
                 let retained = history.heads.iter().find(|it| volume.is_retained(it));
                 kept.push(KeptVersion {
                     sha256: *sha256,
                     head: retained.or_else(|| history.heads.first()).copied(),
-                    file: last.map(|(_, id)| id),
-                    removed: last.and_then(|(stamp, _)| stamp.copied()),
-                    deleted: last.and_then(|(_, id)| index.deleted_file(id)),
+                    file: last.map(|(id, _)| id),
+                    removed: last.and_then(|(_, stamp)| stamp),
+                    deleted: last.and_then(|(id, _)| index.deleted_file(id)),
                 });
             }
             Ok(kept)
-        })?;
-        kept.retain(|it| volume.check_large_not_purged(&it.sha256).is_ok());
-        Ok(kept)
+        })
     }
 }

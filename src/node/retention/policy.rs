@@ -14,7 +14,7 @@ use crate::volume::gaps::HistoryRule;
 
 /// The value of a volume's setting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct PolicySetting {
+pub(in crate::node) struct PolicySetting {
     pub(super) policy: RetentionPolicy,
     /// The founder of the cell set the policy on its own. Such a policy does not apply to a volume
     /// that begins with a git push.
@@ -26,7 +26,7 @@ fn setting_key(volume: &VolumeName) -> String {
 }
 
 impl NodeInner {
-    pub(super) fn stored_policy(&self, volume: &VolumeName) -> Option<PolicySetting> {
+    pub(in crate::node) fn stored_policy(&self, volume: &VolumeName) -> Option<PolicySetting> {
         self.read_setting(volume).map(|it| it.0)
     }
 

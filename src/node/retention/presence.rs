@@ -163,7 +163,7 @@ impl NodeInner {
     }
 
     /// Returns the current members except this node.
-    pub(super) fn other_members(&self) -> Vec<MemberInfo> {
+    pub(in crate::node) fn other_members(&self) -> Vec<MemberInfo> {
         let mut members = self.current_members();
         members.retain(|member| member.state != MemberState::Us);
         members

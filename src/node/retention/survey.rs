@@ -1,4 +1,4 @@
-//! Gathers what this node knows of each piece of large content, and has the judge decide.
+//! Gathers what this node knows of each piece of large content, and has the inventory classify it.
 //!
 //! Invariant: a survey deletes nothing. Threads: any that may block.
 
@@ -10,8 +10,10 @@ use super::policy::PolicySetting;
 use crate::base::clock;
 use crate::base::id::{FileId, NodeId, Oid, VolumeName};
 use crate::base::retention_policy::RetentionPolicy;
+use crate::base::stamp::Stamp;
 use crate::chunk::Sha256;
 use crate::control::failure::{CommandError, CommandResult};
+use crate::inventory::{ContentEvidence, ContentKind, SnapshotJudge, classify};
 use crate::node::NodeInner;
 use crate::node::objects::catalog::ObjectFate;
 use crate::record::commit;
@@ -19,7 +21,7 @@ use crate::retention::judge::{
     CatalogChange, ContentFacts, KeepReason, RetentionJudge, VersionVector,
 };
 use crate::retention::ledger::{HeadIds, SaveUrgency};
-use crate::volume::versions::VersionIndex;
+use crate::volume::versions::{ContentHistory, DeletedFile, VersionIndex};
 use crate::volume::view::View;
 use crate::volume::{Volume, VolumeResult};
 
@@ -27,26 +29,30 @@ use crate::volume::{Volume, VolumeResult};
 const CATCH_UP_TIME: Duration = Duration::from_secs(60);
 
 /// The verdict on one piece of content.
-#[derive(Debug, Default)]
-pub(super) struct SurveyedContent {
+#[derive(Debug)]
+pub(in crate::node) struct SurveyedContent {
+    pub(in crate::node) kind: ContentKind,
     /// The manifests that claim the content's SHA-256.
-    pub(super) heads: BTreeSet<Oid>,
+    pub(in crate::node) heads: BTreeSet<Oid>,
     /// `None` if the content has expired.
     pub(super) reason: Option<KeepReason>,
     /// Whether this node may store a part of the content.
     pub(super) is_stored: bool,
+    /// The file that has the content or had it last, and the commit that took the content from it.
+    pub(in crate::node) file: Option<(FileId, Option<Stamp>)>,
+    pub(in crate::node) deleted: Option<Arc<DeletedFile>>,
 }
 
 /// The verdicts on all large content of a volume.
 #[derive(Debug)]
-pub(super) struct ContentSurvey {
+pub(in crate::node) struct ContentSurvey {
     pub(super) volume: VolumeName,
     pub(super) view: View,
     pub(super) decided_ms: u64,
     pub(super) setting: Option<PolicySetting>,
     /// The policy of `setting`, if that policy applies to the volume.
     pub(super) policy: Option<RetentionPolicy>,
-    pub(super) contents: HashMap<Sha256, SurveyedContent>,
+    pub(in crate::node) contents: HashMap<Sha256, SurveyedContent>,
     /// The expired content that this node stores and has promised to no member.
     pub(super) deletable: Vec<Sha256>,
     /// The times of the uploads that no commit names yet.
@@ -130,7 +136,7 @@ impl NodeInner {
     }
 
     /// Judges all content under `setting`. The members in `asked` speak for themselves.
-    pub(super) fn survey(
+    pub(in crate::node) fn survey(
         &self,
         volume: &Arc<Volume>,
         setting: Option<PolicySetting>,
@@ -164,15 +170,21 @@ impl NodeInner {
             deletable: Vec::new(),
             pending_uploads: BTreeMap::new(),
         };
-        for (sha256, history) in index.contents() {
-            survey.contents.entry(*sha256).or_default().heads = history.heads.clone();
-        }
-        let files = self.large_file_index(volume);
-        for (sha256, head) in files.map_err(std::io::Error::other)?.heads_by_sha256() {
-            (survey.contents.entry(sha256).or_default().heads).insert(head);
+        let named = index.contents().iter();
+        let mut heads: HashMap<_, _> = named
+            .map(|(sha256, it)| (*sha256, it.heads.clone()))
+            .collect();
+        let files = self
+            .large_file_index(volume)
+            .map_err(std::io::Error::other)?;
+        // An interrupted write or download can leave a copy that the index lacks.
+        let retained = volume.retained_files().into_iter();
+        let retained = retained.filter_map(|it| Some((volume.manifest_head(&it).ok()?.sha256, it)));
+        for (sha256, head) in files.heads_by_sha256().into_iter().chain(retained) {
+            heads.entry(sha256).or_default().insert(head);
         }
         let judge = self.create_judge(&survey, index, asked);
-        self.judge_contents(volume, index, &judge, &mut survey)?;
+        self.judge_contents(volume, index, (&judge, heads), &mut survey)?;
         let promises = self.copies.lock_promises();
         let deletable = survey.contents.iter().filter(|(_, it)| {
             let is_promised = |head| promises.is_bound(volume.name(), head);
@@ -219,42 +231,56 @@ impl NodeInner {
         &self,
         volume: &Volume,
         index: &mut VersionIndex,
-        judge: &RetentionJudge,
+        (judge, mut heads): (&RetentionJudge, HashMap<Sha256, BTreeSet<Oid>>),
         survey: &mut ContentSurvey,
     ) -> VolumeResult<()> {
         let (refs, chunks) = (index.ref_contents(volume, judge)?, volume.chunks()?);
         let (in_use, incomplete) = (volume.contents_in_use(), incomplete_files(volume, index));
         let earlier_uploads = self.expiry.ledger.lock().uploads(volume.name());
         let recent_uploads = volume.recent_uploads();
-        for (sha256, content) in &mut survey.contents {
+        let snapshot_judge = SnapshotJudge::new(survey.policy, survey.decided_ms);
+        for sha256 in refs.current.iter().chain(&refs.former) {
+            heads.entry(*sha256).or_default();
+        }
+        for (ref sha256, heads) in heads {
             let history = index.contents().get(sha256);
             let mut files = history.into_iter().flat_map(|it| it.files.keys());
-            let other_reasons = [
-                (refs.current.contains(sha256)).then_some(KeepReason::Ref),
-                (refs.former.contains(sha256)).then_some(KeepReason::FormerRef),
-                (content.heads.iter().any(|it| in_use.contains(it))).then_some(KeepReason::InUse),
-                (files.any(|it| incomplete.contains(it))).then_some(KeepReason::SuccessorMissing),
-            ];
             let object = self.objects.entry(volume.name(), &sha256.0);
             let uploaded_ms = recent_uploads
                 .get(sha256)
                 .max(earlier_uploads.get(&sha256.0));
+            let shared = index.evidence(volume, &refs, sha256);
             let facts = ContentFacts {
-                lifetimes: history.map(|it| it.lifetimes()).unwrap_or_default(),
                 object: object.map(|entry| CatalogChange {
                     is_deletion: entry.fate == ObjectFate::Deleted,
                     time_ms: entry.time_ms,
                 }),
                 uploaded_ms: uploaded_ms.copied(),
-                other_reason: other_reasons.into_iter().flatten().min(),
+                ..shared.facts.clone()
             };
-            content.reason = judge.judge_content(&facts);
-            content.is_stored = content.heads.iter().any(|head| {
+            let evidence = ContentEvidence {
+                facts,
+                is_in_use: heads.iter().any(|it| in_use.contains(it)),
+                lacks_successor: files.any(|it| incomplete.contains(it)),
+                ..shared
+            };
+            let (kind, reason) = classify(&evidence, (judge, &snapshot_judge));
+            let is_stored = heads.iter().any(|head| {
                 !volume.is_cached_only(head) || chunks.container_head(sha256) == Some(*head)
             });
-            if let Some(ms) = facts.pending_upload_ms().filter(|_| content.is_stored) {
+            if let Some(ms) = evidence.facts.pending_upload_ms().filter(|_| is_stored) {
                 survey.pending_uploads.insert(sha256.0, ms);
             }
+            let file = history.and_then(ContentHistory::last_file);
+            let content = SurveyedContent {
+                kind,
+                heads,
+                reason,
+                is_stored,
+                file,
+                deleted: file.and_then(|(id, _)| index.deleted_file(id)),
+            };
+            survey.contents.insert(*sha256, content);
         }
         Ok(())
     }

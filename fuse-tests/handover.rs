@@ -1,0 +1,388 @@
+//! `leave`, `drain`, `forget`, `sync`, `restore` and the health check overlook no kind of content.
+
+use std::fs;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::process::{Command, Output};
+
+use crate::harness::copies::{LONG, noise};
+use crate::harness::git::{self, git};
+use crate::harness::{self, RunningNode, TestCluster, wait_converged, wait_until};
+
+const LEN: usize = 40_000;
+
+fn messages(output: &Output) -> String {
+    String::from_utf8_lossy(&output.stderr).into_owned()
+}
+
+/// Runs a command that must exit with 1, and returns its messages.
+fn refusal(node: &RunningNode, args: &[&str]) -> String {
+    let output = node.try_cli(args);
+    assert_eq!(output.status.code(), Some(1), "{args:?}: {output:?}");
+    messages(&output)
+}
+
+fn assert_names(text: &str, parts: &[&str]) {
+    for part in parts {
+        assert!(text.contains(part), "no {part:?} in {text}");
+    }
+}
+
+/// Commits the writes, and returns the commit.
+fn commit(node: &RunningNode) -> String {
+    node.cli(&["sync", "--on", "1", "--volume", "cell"]);
+    let log = node.cli(&["log", "-n", "1", "--json", "--volume", "cell"]);
+    let log: serde_json::Value = serde_json::from_str(&log).expect("JSON");
+    log["log"][0]["id"].as_str().expect("a commit").to_owned()
+}
+
+fn start_first(lab: &TestCluster, name: &str) -> RunningNode {
+    let node = lab.first(name);
+    node.write(".gitattributes", "*.bin large=1K\n");
+    commit(&node);
+    node
+}
+
+fn join(lab: &TestCluster, via: &RunningNode, name: &str, keep: &str) -> RunningNode {
+    let node = lab.node(name).join(&via.invite(1)).args(["--keep", keep]);
+    let node = node.start();
+    wait_converged(&[via, &node], "cell", LONG);
+    node
+}
+
+/// One piece of each kind of content, as only the first node of a cell has it.
+struct MixedContent {
+    /// The paths in the folder or its history, with their content.
+    paths: Vec<(String, Vec<u8>)>,
+    /// The ids of an object and of the git-lfs file of a branch, with their content.
+    ids: Vec<(String, Vec<u8>)>,
+}
+
+impl MixedContent {
+    fn write(lab: &TestCluster, node: &RunningNode) -> Self {
+        let [old, current, object, pushed] = [(); 4].map(|()| noise(LEN));
+        node.write("deleted.bin", &old);
+        let old_path = format!(".cellfs/at/{}/deleted.bin", commit(node));
+        fs::remove_file(node.at("deleted.bin")).expect("removed");
+        node.write("current.bin", &current);
+        commit(node);
+        fs::write(lab.path("object"), &object).expect("written");
+        let object_id = node.cli(&["add", lab.path("object").to_str().expect("UTF-8")]);
+        let work = git::init(lab.path("work"));
+        git(&work, &["lfs", "install", "--local"]);
+        git(&work, &["lfs", "track", "*.raw"]);
+        fs::write(work.join("side.raw"), &pushed).expect("written");
+        git::commit_all(&work, "side");
+        let pushed_id = git(&work, &["lfs", "ls-files", "--long"])[..64].to_owned();
+        git(&work, &["push", &node.url("cell"), "HEAD:refs/heads/side"]);
+        Self {
+            paths: vec![(old_path, old), ("current.bin".to_owned(), current)],
+            ids: vec![(object_id.trim().to_owned(), object), (pushed_id, pushed)],
+        }
+    }
+
+    fn assert_ids_on(&self, node: &RunningNode) {
+        for (id, bytes) in &self.ids {
+            assert!(node.try_cli(&["get", id, "-"]).stdout == *bytes, "{id}");
+        }
+    }
+
+    fn assert_on(&self, node: &RunningNode) {
+        for (path, bytes) in &self.paths {
+            assert!(fs::read(node.at(path)).expect(path) == *bytes, "{path}");
+        }
+        self.assert_ids_on(node);
+    }
+
+    fn assert_named_in(&self, text: &str) {
+        let ids = [self.ids[0].0.as_str(), &self.ids[1].0];
+        assert_names(
+            text,
+            &[
+                "file current.bin",
+                "old version deleted.bin",
+                ids[0],
+                ids[1],
+            ],
+        );
+    }
+}
+
+#[test]
+fn every_kind_of_content_moves_on_with_drain_and_leave() {
+    if !harness::fuse() {
+        return;
+    }
+    let lab = TestCluster::new();
+    let a = start_first(&lab, "a");
+    let content = MixedContent::write(&lab, &a);
+    let b = join(&lab, &a, "b", "share");
+    b.cli(&["drain", "a"]);
+    assert_names(&a.cli(&["status"]), &["cellfs drain a --cancel"]);
+    let a = a.stop();
+    let c = join(&lab, &b, "c", "share");
+    b.cli(&["leave"]);
+    content.assert_on(&c);
+    assert_names(&refusal(&c, &["drain", "a"]), &["a is unreachable"]);
+    drop(a);
+}
+
+#[test]
+fn commands_that_give_content_up_name_all_of_it() {
+    if !harness::fuse() {
+        return;
+    }
+    let lab = TestCluster::new();
+    let a = start_first(&lab, "a");
+    let content = MixedContent::write(&lab, &a);
+    let b = join(&lab, &a, "b", "none");
+    assert_names(
+        &refusal(&a, &["leave"]),
+        &["current.bin", "too few nodes", "--force"],
+    );
+    content.assert_on(&a);
+    content.assert_named_in(&messages(&a.try_cli(&["leave", "--force"])));
+    let health = b.try_cli(&["status", "--check"]);
+    assert_eq!(health.status.code(), Some(7), "{health:?}");
+    let forgotten = b.try_cli(&["forget", "a"]);
+    assert!(forgotten.status.success(), "{forgotten:?}");
+    content.assert_named_in(&messages(&forgotten));
+}
+
+#[test]
+fn two_nodes_that_leave_at_once_do_not_rely_on_each_other() {
+    if !harness::fuse() {
+        return;
+    }
+    let lab = TestCluster::new();
+    let a = start_first(&lab, "a");
+    let (b, c) = (join(&lab, &a, "b", "share"), join(&lab, &a, "c", "none"));
+    let bytes = noise(LEN);
+    a.write("film.bin", &bytes);
+    a.cli(&["sync"]);
+    let outputs = std::thread::scope(|scope| {
+        let leaves =
+            [a.state(), b.state()].map(|it| scope.spawn(move || harness::cellfs(it, &["leave"])));
+        leaves.map(|it| it.join().expect("ended"))
+    });
+    assert!(outputs.iter().any(|it| !it.status.success()), "{outputs:?}");
+    assert!(fs::read(c.at("film.bin")).expect("read") == bytes);
+}
+
+/// Overwrites the stored bytes of a large file, as a failing disk would.
+fn damage(dir: &Path, bytes: &[u8]) -> bool {
+    let mut is_damaged = false;
+    for entry in fs::read_dir(dir).expect("listed") {
+        let path = entry.expect("an entry").path();
+        if path.is_dir() {
+            is_damaged |= damage(&path, bytes);
+        } else if let Ok(stored) = fs::read(&path)
+            && let Some(at) = stored.windows(32).position(|it| *it == bytes[..32])
+        {
+            let file = fs::OpenOptions::new()
+                .write(true)
+                .open(path)
+                .expect("opened");
+            file.write_all_at(b"rot", at as u64 + 100).expect("written");
+            is_damaged = true;
+        }
+    }
+    is_damaged
+}
+
+#[test]
+fn a_damaged_copy_is_repaired_before_the_good_one_leaves() {
+    if !harness::fuse() {
+        return;
+    }
+    let lab = TestCluster::new();
+    let a = start_first(&lab, "a");
+    let (b, bytes) = (join(&lab, &a, "b", "share"), noise(LEN));
+    a.write("film.bin", &bytes);
+    a.cli(&["sync"]);
+    // This makes `b` read its copy, and trust it for hours.
+    b.cli(&["drain", "a"]);
+    b.cli(&["drain", "a", "--cancel"]);
+    assert!(damage(&b.state().join("volumes/cell/chunks"), &bytes));
+    a.cli(&["leave"]);
+    assert!(fs::read(b.at("film.bin")).expect("read") == bytes);
+}
+
+#[test]
+fn a_volume_that_the_asked_node_lacks_counts() {
+    if !harness::fuse() {
+        return;
+    }
+    let lab = TestCluster::new();
+    let a = start_first(&lab, "a");
+    let b = join(&lab, &a, "b", "share");
+    b.cli(&["volume", "create", "media", "--nodes", "b"]);
+    let (path, bytes) = (lab.path("object"), noise(LEN));
+    fs::write(&path, &bytes).expect("written");
+    let id = b.cli(&["add", "--volume", "media", path.to_str().expect("UTF-8")]);
+    assert_names(&refusal(&a, &["drain", "b"]), &["volume media"]);
+    let b = b.stop();
+    let health = || String::from_utf8_lossy(&a.try_cli(&["status", "--check"]).stdout).into_owned();
+    wait_until(
+        LONG,
+        || health().contains("media is only on unreachable"),
+        health,
+    );
+    let b = b.start();
+    a.cli(&["volume", "create", "media", "--nodes", "a"]);
+    a.cli(&["drain", "b"]);
+    drop(b.stop());
+    assert!(
+        a.try_cli(&["get", "--volume", "media", id.trim(), "-"])
+            .stdout
+            == bytes
+    );
+}
+
+#[test]
+fn sync_covers_objects_and_branches_and_refuses_what_stays_here() {
+    if !harness::fuse() {
+        return;
+    }
+    let lab = TestCluster::new();
+    let a = start_first(&lab, "a");
+    let b = join(&lab, &a, "b", "share");
+    let content = MixedContent::write(&lab, &a);
+    a.write(".cellfsignore", "*.local\n");
+    a.write("notes.local", "mine");
+    let sync = |path| ["sync", "--volume", "cell", path];
+    assert_names(&refusal(&a, &sync("notes.local")), &["is local"]);
+    assert_names(&refusal(&a, &sync("typo")), &["never was"]);
+    assert_names(&a.cli(&sync("deleted.bin")), &["durable on 2 of 2"]);
+    a.cli(&["sync"]);
+    drop(a.stop());
+    content.assert_ids_on(&b);
+}
+
+#[test]
+fn restore_brings_back_what_it_can_and_spoils_nothing() {
+    if !harness::fuse() {
+        return;
+    }
+    let lab = TestCluster::new();
+    let a = start_first(&lab, "a");
+    fs::create_dir(a.at("p")).expect("created");
+    a.write("p/text", "one");
+    a.write("p/key", "hunter2");
+    a.write("p/film.bin", noise(LEN));
+    a.write("p/moved.bin", noise(LEN));
+    let old = commit(&a);
+    let (film, moved) = (noise(LEN), noise(LEN));
+    a.write("p/film.bin", &film);
+    a.write("p/moved.bin", &moved);
+    fs::rename(a.at("p/moved.bin"), a.at("p/renamed.bin")).expect("renamed");
+    fs::remove_file(a.at("p/text")).expect("removed");
+    a.cli(&["purge", "--volume", "cell", "p/key", "--yes"]);
+    a.cli(&["retention", "--keep-within", "1s"]);
+    let has_expired = || {
+        a.cli(&["gc"]);
+        !a.cli(&["retention"]).contains("old versions")
+            && fs::read(a.at(format!(".cellfs/at/{old}/p/film.bin"))).is_err()
+    };
+    wait_until(LONG, has_expired, || a.cli(&["retention"]));
+    a.cli(&["retention", "--keep-all"]);
+
+    let restore = |path| ["restore", "--volume", "cell", path, "--at", &old];
+    assert_names(
+        &refusal(&a, &restore("p/film.bin")),
+        &["cannot restore", "expired"],
+    );
+    let said = refusal(&a, &restore("p"));
+    assert_names(
+        &said,
+        &[
+            "p/key: that version was purged",
+            "p/film.bin",
+            "p/moved.bin",
+        ],
+    );
+    assert!(a.has("p/text", "one") && !a.at("p/key").exists());
+    assert!(fs::read(a.at("p/film.bin")).expect("read") == film);
+    assert!(fs::read(a.at("p/moved.bin")).expect("read") == moved);
+}
+
+#[test]
+fn commands_refuse_a_relative_path_that_exists_outside_the_folder() {
+    if !harness::fuse() {
+        return;
+    }
+    let lab = TestCluster::new();
+    let a = lab.first("a");
+    a.write("notes", "one");
+    let old = commit(&a);
+    a.write("notes", "two");
+    let outside = lab.dir("outside");
+    fs::write(outside.join("notes"), "another file").expect("written");
+    let run = |args: &[&str]| {
+        let mut command = Command::new(harness::program());
+        let command = command.args(args).arg("--state").arg(a.state());
+        command.current_dir(&outside).output().expect("run")
+    };
+    let commands: [&[&str]; 7] = [
+        &["restore", ".", "--at", &old],
+        &["restore", "notes", "--at", &old],
+        &["purge", "notes", "--yes"],
+        &["resolve", "notes", "--take", "main"],
+        &["pin", "notes"],
+        &["unpin", "notes"],
+        &["drop", "notes"],
+    ];
+    for args in commands {
+        assert_names(
+            &messages(&run(args)),
+            &["is in no mounted folder", "--volume"],
+        );
+    }
+    assert!(a.has("notes", "two"));
+    assert!(
+        run(&["restore", "notes", "--at", &old, "--volume", "cell"])
+            .status
+            .success()
+    );
+    a.wait_for("notes", "one");
+}
+
+#[test]
+fn snapshots_move_to_a_node_that_joined_after_the_cut() {
+    if !harness::fuse() {
+        return;
+    }
+    let lab = TestCluster::new();
+    let a = start_first(&lab, "a");
+    let (bytes, later) = (noise(LEN), |days: u32| format!("+{days}d"));
+    a.write("film.bin", &bytes);
+    commit(&a);
+    let a = a.stop().clock_ahead(&later(3)).start();
+    fs::remove_file(a.at("film.bin")).expect("removed");
+    commit(&a);
+    let a = a.stop().clock_ahead(&later(9)).start();
+    a.write("text", "now");
+    a.cli(&[
+        "retention",
+        "--keep-within",
+        "1d",
+        "--keep-daily",
+        "30",
+        "--history",
+    ]);
+    let is_cut = || {
+        a.cli(&["gc"]);
+        a.repo("cell").join("shallow").exists()
+    };
+    wait_until(LONG, is_cut, || a.cli(&["retention"]));
+    a.cli(&["replicas", "1"]);
+    let b = lab
+        .node("b")
+        .join(&a.invite(1))
+        .clock_ahead(&later(9))
+        .start();
+    wait_converged(&[&a, &b], "cell", LONG);
+    a.cli(&["leave"]);
+    assert!(fs::read(b.at(".cellfs/at/8d/film.bin")).expect("read") == bytes);
+    assert_names(&b.cli(&["retention"]), &["--keep-daily"]);
+}

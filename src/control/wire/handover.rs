@@ -1,0 +1,46 @@
+//! The messages of `cellfs drain`, `leave` and `forget` about content that must not be lost.
+
+use serde::{Deserialize, Serialize};
+
+/// How far a node has got with giving its content to the other members.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct HandoverProgress {
+    /// The pieces of content that other members have not promised to keep yet.
+    pub files: u64,
+    /// The bytes of those.
+    pub bytes: u64,
+    /// The volumes whose commits no other member has confirmed yet.
+    pub volumes: u64,
+    /// What held up the last attempt, in sentences.
+    pub obstacles: Vec<String>,
+}
+
+/// What the cell loses if a node goes now.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LossReport {
+    /// The node's id.
+    pub node: String,
+    /// The node's name.
+    pub name: String,
+    /// The content that no other reachable member has, in a line each.
+    pub lost: Vec<String>,
+    /// The further lines that did not fit.
+    pub more: u64,
+    /// What could not be checked, in sentences.
+    pub doubts: Vec<String>,
+}
+
+impl LossReport {
+    /// The most lines in a report. With the longest paths they fit one response.
+    const LINES_MAX: usize = 100;
+
+    /// Adds a line, or counts it if the report is full.
+    pub fn add(&mut self, line: impl FnOnce() -> String) {
+        match self.lost.len() < Self::LINES_MAX {
+            true => self.lost.push(line()),
+            false => self.more += 1,
+        }
+    }
+}

@@ -1,0 +1,213 @@
+//! Finds the current content that too few reachable nodes have, for the health check.
+//!
+//! A search has a time limit, and the next search goes on where it ended. Threads: the runtime.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use tokio::sync::Mutex;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::wire::{self, ContentName, InventoryQuery};
+use super::{InventoryItem, holdings, visit_current};
+use crate::base::id::{NodeId, VolumeName};
+use crate::control::failure::{CommandError, CommandResult};
+use crate::control::wire::{HealthColor, HealthReason};
+use crate::inventory::CopyHolding;
+use crate::inventory::search::{ContentSafety, CopySearch};
+use crate::node::NodeInner;
+use crate::volume::Volume;
+
+/// The time limit for asking the members about one volume.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
+/// The result of a search is reused for this long, and for this many times as long as the listing.
+const REUSE_TIME: Duration = Duration::from_secs(2);
+const REUSE_PER_LISTING: u32 = 10;
+/// The pieces of content in one question, which a slow link carries within the time limit.
+const BATCH_SIZE: usize = 256;
+
+/// The outcome of a search in one volume.
+#[derive(Clone, Debug, Default)]
+pub(super) struct VolumeAvailability {
+    /// How much content no reachable node has, and an example.
+    pub(super) unavailable: Option<(u64, String)>,
+    /// The content with fewer copies than `--copies` asks for.
+    scarce: u64,
+    /// The content that no search has reached yet.
+    unchecked: u64,
+}
+
+type SearchOutcome = BTreeMap<VolumeName, VolumeAvailability>;
+
+#[derive(Debug, Default)]
+struct SearchMemory {
+    searches: BTreeMap<VolumeName, CopySearch<ContentName>>,
+    /// The last outcome, until when it holds, and the members that were connected.
+    last: Option<(SearchOutcome, Instant, Vec<NodeId>)>,
+}
+
+/// What the searches have found out.
+#[derive(Debug, Default)]
+pub(super) struct AvailabilityCache(Mutex<SearchMemory>);
+
+/// Searches the volumes of this node.
+pub(super) async fn search(node: &NodeInner) -> CommandResult<SearchOutcome> {
+    let mut memory = node.inventory.availability.0.lock().await;
+    let mut connected = node.connected_members();
+    connected.sort_unstable();
+    if let Some((outcome, until, members)) = &memory.last
+        && Instant::now() < *until
+        && *members == connected
+    {
+        return Ok(outcome.clone());
+    }
+    let (mut outcome, mut listing_time) = (SearchOutcome::new(), Duration::ZERO);
+    // Until its recovery is stored, a volume has a view whose commits are not on the disk.
+    for volume in node
+        .all_volumes()
+        .into_iter()
+        .filter(|it| !it.is_waiting_for_space())
+    {
+        let (began, own) = (Instant::now(), volume.clone());
+        let lacking = node.blocking(move |n| {
+            let mut lacking = HashMap::new();
+            let mut add = |item: InventoryItem| match item.own_holding(&own) {
+                CopyHolding::Retained => {}
+                holding => drop(lacking.insert(ContentName::of(&item), (item, holding))),
+            };
+            visit_current(n, &own, &mut add).map_err(CommandError::failed)?;
+            Ok(lacking)
+        });
+        let lacking = lacking.await;
+        listing_time += began.elapsed();
+        let search = memory.searches.entry(volume.name().clone()).or_default();
+        let found = match lacking {
+            Ok(lacking) => search_volume(node, &volume, search, &lacking, &connected).await,
+            Err(error) => VolumeAvailability {
+                unavailable: Some((1, format!("volume {}: {}", volume.name(), error.what))),
+                ..VolumeAvailability::default()
+            },
+        };
+        outcome.insert(volume.name().clone(), found);
+    }
+    let until = Instant::now() + REUSE_TIME.max(listing_time * REUSE_PER_LISTING);
+    memory.last = Some((outcome.clone(), until, connected));
+    Ok(outcome)
+}
+
+async fn search_volume(
+    node: &NodeInner,
+    volume: &Arc<Volume>,
+    search: &mut CopySearch<ContentName>,
+    lacking: &HashMap<ContentName, (InventoryItem, CopyHolding)>,
+    connected: &[NodeId],
+) -> VolumeAvailability {
+    let deadline = Instant::now() + SEARCH_TIMEOUT;
+    let downloads = node.transfers.status().downloads.into_iter();
+    let arriving: HashSet<_> = downloads
+        .filter(|it| it.stuck.is_none())
+        .map(|it| it.head)
+        .collect();
+    for batch in search
+        .begin(lacking.keys().copied(), connected)
+        .chunks(BATCH_SIZE)
+    {
+        // One silent member must not hide the answers of the others.
+        let asks = connected.iter().map(|peer| async move {
+            let peer = [*peer];
+            let asking = holdings::ask_members(node, volume, (batch, false), &peer);
+            timeout_at(deadline, asking).await.unwrap_or_default()
+        });
+        let columns = join_all(asks.collect::<Vec<_>>()).await;
+        for (at, name) in batch.iter().enumerate() {
+            let answer = |(peer, column): (&NodeId, &Vec<holdings::MemberHoldings>)| {
+                (*peer, column.get(at).and_then(|it| it.first()?.1))
+            };
+            let answers: Vec<_> = connected.iter().zip(&columns).map(answer).collect();
+            let wanted = match name.head().is_some_and(|it| arriving.contains(&it)) {
+                true => 1,
+                false => node.options.copies.max(1) as usize,
+            };
+            search.record(
+                *name,
+                ContentSafety::judge(lacking[name].1, &answers, wanted),
+            );
+        }
+        if Instant::now() >= deadline {
+            break;
+        }
+    }
+    let mut found = VolumeAvailability::default();
+    for (name, safety) in search.results() {
+        match safety {
+            None => found.unchecked += 1,
+            Some(ContentSafety::Kept(_)) => {}
+            Some(ContentSafety::Scarce) => found.scarce += 1,
+            Some(ContentSafety::Unavailable) => {
+                let example = || (0, lacking[name].0.describe(volume));
+                found.unavailable.get_or_insert_with(example).0 += 1;
+            }
+        }
+    }
+    found
+}
+
+/// Asks a host about a volume that this node does not store.
+async fn search_foreign_volume(node: &NodeInner, name: VolumeName) -> Option<String> {
+    let hosts = node.hosts_of(&name);
+    let Some(host) = hosts.iter().find(|it| it.connected) else {
+        let names: Vec<_> = hosts.iter().map(|it| it.name.as_str()).collect();
+        let message = format!(
+            "volume {name} is only on unreachable nodes: {}",
+            names.join(", ")
+        );
+        return (!hosts.is_empty()).then_some(message);
+    };
+    let query = InventoryQuery::Unavailable(name);
+    let answer = timeout(SEARCH_TIMEOUT * 2, wire::ask(node, host.node, &query)).await;
+    answer.ok()?.ok().flatten().map(describe_unavailable)
+}
+
+fn describe_unavailable((count, example): (u64, String)) -> String {
+    let more = match count {
+        0 | 1 => String::new(),
+        _ => format!(" and {} more", count - 1),
+    };
+    format!("no reachable node has all of: {example}{more}; see: cellfs members")
+}
+
+/// Returns the reasons for the health that concern content, in all volumes of the cell.
+pub(in crate::node) async fn list_reasons(node: &NodeInner) -> CommandResult<Vec<HealthReason>> {
+    let mut foreign = node.restricted_volumes();
+    foreign.retain(|it| node.volume(it).is_none() && !node.hosts_volume(node.id(), it));
+    let foreign = join_all(
+        foreign
+            .into_iter()
+            .map(|name| search_foreign_volume(node, name)),
+    );
+    let (own, foreign) = tokio::join!(search(node), foreign);
+    let (mut red, mut yellow): (Vec<_>, Vec<_>) =
+        (foreign.into_iter().flatten().collect(), Vec::new());
+    for (name, found) in own? {
+        red.extend(found.unavailable.map(describe_unavailable));
+        let counts = [
+            (found.scarce, "with fewer copies than --copies asks for"),
+            (found.unchecked, "whose copies are still being checked"),
+        ];
+        for (count, what) in counts.into_iter().filter(|it| it.0 > 0) {
+            yellow.push(format!(
+                "volume {name}: large files and objects {what}: {count}; see: cellfs where . --volume {name}"
+            ));
+        }
+    }
+    let reason = |status, code: &str, message| HealthReason {
+        status,
+        code: code.to_owned(),
+        message,
+    };
+    let red = (red.into_iter()).map(|it| reason(HealthColor::Red, "content-unavailable", it));
+    let yellow = (yellow.into_iter()).map(|it| reason(HealthColor::Yellow, "copy-missing", it));
+    Ok(red.chain(yellow).collect())
+}

@@ -1,0 +1,164 @@
+//! Lists what the cell loses if a node goes without a handover, for `cellfs forget` and
+//! `cellfs leave --force`. Moves nothing. Threads: the runtime, with disk access on blocking threads.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+
+use super::wire::{self, ContentName, InventoryQuery};
+use super::{InventoryItem, holdings, list_survivors};
+use crate::base::id::{NodeId, VolumeName};
+use crate::base::readable::format_count;
+use crate::consistency::ReplicaState;
+use crate::control::failure::{CommandError, CommandResult};
+use crate::control::wire::LossReport;
+use crate::inventory::CopyHolding;
+use crate::node::NodeInner;
+use crate::node::replicas::wire::{ReplicaClaim, ReplicaItem, ReplicaQuery};
+use crate::volume::Volume;
+
+/// How long a member has to confirm commits.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Lists what only `subject` has, in all volumes of the cell.
+pub(in crate::node) async fn list(node: &NodeInner, subject: NodeId) -> CommandResult<LossReport> {
+    let own_list = match subject == node.id() {
+        true => Some(list_in_own_volumes(node, subject, None).await?),
+        false => ask(node, subject, InventoryQuery::Losses(subject, None)).await,
+    };
+    let name = node.name_of(subject);
+    let mut report = match own_list {
+        Some(report) => report,
+        None => {
+            let mut report = list_in_own_volumes(node, subject, None).await?;
+            add_foreign_volumes(node, subject, &mut report).await;
+            (report.doubts).push(format!(
+                "{name} cannot be asked for changes that it has not sent"
+            ));
+            report
+        }
+    };
+    let mut away = node.other_members();
+    away.retain(|it| !it.connected && it.node != subject);
+    if !away.is_empty() && !report.lost.is_empty() {
+        let names: Vec<_> = away.into_iter().map(|it| it.name).collect();
+        (report.doubts).push(format!(
+            "these unreachable members may have copies: {}",
+            names.join(", ")
+        ));
+    }
+    (report.node, report.name) = (subject.to_string(), name);
+    Ok(report)
+}
+
+async fn ask(node: &NodeInner, peer: NodeId, query: InventoryQuery) -> Option<LossReport> {
+    wire::ask_for_report(node, peer, &query).await.ok()
+}
+
+/// Asks the hosts of the volumes that this node does not store.
+async fn add_foreign_volumes(node: &NodeInner, subject: NodeId, report: &mut LossReport) {
+    for name in node.restricted_volumes() {
+        if node.volume(&name).is_some() || !node.hosts_volume(subject, &name) {
+            continue;
+        }
+        let mut found = None;
+        for host in node.hosts_of(&name).iter().filter(|it| it.node != subject) {
+            if found.is_none() && host.connected {
+                let query = InventoryQuery::Losses(subject, Some(name.clone()));
+                found = ask(node, host.node, query).await;
+            }
+        }
+        let Some(found) = found else {
+            report.add(|| format!("volume {name}: all of it"));
+            continue;
+        };
+        found.lost.into_iter().for_each(|line| report.add(|| line));
+        report.more = report.more.saturating_add(found.more);
+    }
+}
+
+/// Lists what only `subject` can have, in one or all of this node's volumes.
+pub(super) async fn list_in_own_volumes(
+    node: &NodeInner,
+    subject: NodeId,
+    only: Option<VolumeName>,
+) -> CommandResult<LossReport> {
+    let (mut report, is_own) = (LossReport::default(), subject == node.id());
+    let mut others = node.connected_members();
+    others.retain(|it| *it != subject);
+    let volumes = match only {
+        Some(name) => vec![node.require_volume(Some(name))?],
+        None => node.all_volumes(),
+    };
+    report.doubts.extend(node.open_failures().values().cloned());
+    for volume in volumes {
+        let own = volume.clone();
+        let listed = node.blocking(move |n| {
+            own.flush_all().map_err(CommandError::failed)?;
+            let mut items = list_survivors(n, &own)?;
+            items.retain(|it| (it.own_holding(&own) != CopyHolding::Incomplete) == is_own);
+            items.sort_by_key(|it| it.kind);
+            Ok(items)
+        });
+        // A broken volume must not keep anybody from removing a node.
+        let items = listed.await.unwrap_or_else(|error| {
+            report
+                .doubts
+                .push(format!("volume {}: {}", volume.name(), error.what));
+            Vec::new()
+        });
+        if is_own && !are_commits_safe(node, &volume, &others).await {
+            report.add(|| format!("volume {}: commits and small files", volume.name()));
+        }
+        let names: Vec<_> = items.iter().map(ContentName::of).collect();
+        let answers = holdings::ask_members(node, &volume, (&names, false), &others).await;
+        let lost = items
+            .into_iter()
+            .zip(answers)
+            .filter(|it| !holdings::is_held(&it.1));
+        let lost: Vec<InventoryItem> = lost.map(|it| it.0).collect();
+        let describe = move |_: &_| {
+            lost.iter()
+                .for_each(|item| report.add(|| item.describe(&volume)));
+            report
+                .doubts
+                .extend(describe_local_paths(&volume).filter(|_| is_own));
+            Ok(report)
+        };
+        report = node.blocking(describe).await?;
+    }
+    Ok(report)
+}
+
+/// Returns whether a member that may write has the commits of the view on its disk.
+async fn are_commits_safe(node: &NodeInner, volume: &Arc<Volume>, members: &[NodeId]) -> bool {
+    let heads = volume.view().head_dots();
+    if heads.is_empty() {
+        return true;
+    }
+    let query = &ReplicaQuery::Confirm(ReplicaClaim {
+        volume: volume.name().clone(),
+        heads,
+        items: vec![ReplicaItem::Commits],
+    });
+    let writers = members.iter().filter(|it| node.member_may_write(**it));
+    let asks = writers.map(|peer| async move {
+        let answer = node.query_member::<Vec<ReplicaState>>(*peer, query);
+        tokio::time::timeout(CONFIRM_TIMEOUT, answer).await == Ok(Ok(vec![ReplicaState::Durable]))
+    });
+    join_all(asks.collect::<Vec<_>>()).await.contains(&true)
+}
+
+/// Names what never leaves a node. Blocking.
+fn describe_local_paths(volume: &Volume) -> Option<String> {
+    let local = volume.local_entries().map_or(0, |it| it.len());
+    let count = local + volume.kept_aside().map_or(0, |it| it.1);
+    (count > 0).then(|| {
+        let (name, paths) = (
+            volume.name(),
+            format_count(count as u64, "local path", "local paths"),
+        );
+        format!("volume {name}: no other member gets its {paths}; `cellfs export` copies them out")
+    })
+}

@@ -1,0 +1,240 @@
+//! Serves `cellfs restore`, which commits no file whose content is gone or about to go.
+//!
+//! A first plan finds the large content that would come back. That content is held against expiry,
+//! and read here or on a member. The second plan leaves out what cannot be read, and is committed.
+//! Threads: a blocking thread of the runtime.
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::sync::Arc;
+
+use super::wire::ContentName;
+use super::{InventoryItem, holdings, own_holding};
+use crate::base::id::{FileId, Oid};
+use crate::base::path::VolumePath;
+use crate::control::failure::{CommandError, CommandResult};
+use crate::control::wire::{ChangeReport, RestoreRequest, SkipReason, SkippedPath};
+use crate::fs::history_tip;
+use crate::history::HistoryResult;
+use crate::history::restore::RestoreSource;
+use crate::history::snapshot::{SnapshotEntry, VolumeSnapshot};
+use crate::inventory::{ContentKind, CopyHolding};
+use crate::node::NodeInner;
+use crate::record::model::FileKind;
+use crate::store::objects::{ObjectKind, ObjectStore};
+use crate::volume::error::VolumeError;
+use crate::volume::{ChangeRequest, Volume};
+
+/// The most bytes of paths in a report, which must fit one response.
+const REPORTED_BYTES_MAX: usize = 128 << 10;
+
+/// Tells which content of a past state can come back.
+struct RestorableContent {
+    volume: Arc<Volume>,
+    past: VolumeSnapshot,
+    /// The verdicts on large content. `None` during the first plan.
+    large: Option<HashMap<Oid, Option<SkipReason>>>,
+}
+
+impl RestorableContent {
+    fn find_obstacle(&self, entry: &SnapshotEntry) -> Option<SkipReason> {
+        let (volume, blob) = (&self.volume, entry.blob);
+        if !entry.kind.has_bytes() {
+            return None;
+        }
+        if let Err(VolumeError::Purged) = volume.check_not_purged(entry.kind, blob) {
+            return Some(SkipReason::Purged);
+        }
+        if matches!(volume.repo().has(&blob), Ok(false)) && self.past.bytes(&blob).is_err() {
+            return Some(SkipReason::Expired);
+        }
+        let large = self
+            .large
+            .as_ref()
+            .filter(|_| entry.kind == FileKind::Large)?;
+        // Content without a verdict was in the folder during the first plan.
+        large.get(&blob).copied().unwrap_or_else(|| {
+            let is_complete = own_holding(volume, &blob) != CopyHolding::Incomplete;
+            (!is_complete).then_some(SkipReason::Unavailable)
+        })
+    }
+
+    /// Plans the restore without committing, and returns the manifest heads in its changes.
+    fn list_large(
+        &self,
+        node: &NodeInner,
+        request: &RestoreRequest,
+    ) -> CommandResult<BTreeSet<Oid>> {
+        let mut n = 0;
+        let mut unused_id = || {
+            n += 1;
+            FileId {
+                branch: u64::MAX,
+                n,
+            }
+        };
+        let plan = node.history(&self.volume).restore(
+            &history_tip(&self.volume.view()),
+            &request.of.path,
+            &self.source(&request.at, &|entry| self.find_obstacle(entry).is_none()),
+            &mut unused_id,
+            &mut |_, _| Ok(()),
+        )?;
+        let large = (plan.changes.iter()).filter(|it| it.kind() == Some(FileKind::Large));
+        Ok(large.filter_map(|it| it.blob()).collect())
+    }
+
+    fn source<'a>(
+        &'a self,
+        spec: &'a str,
+        is_readable: &'a dyn Fn(&SnapshotEntry) -> bool,
+    ) -> RestoreSource<'a> {
+        RestoreSource {
+            snapshot: &self.past,
+            spec,
+            is_readable,
+        }
+    }
+
+    /// Finds the paths of the entries that a plan has left out.
+    fn list_skipped(
+        &self,
+        top: &VolumePath,
+        entries: &[SnapshotEntry],
+    ) -> HistoryResult<Vec<SkippedPath>> {
+        let key = |it: &SnapshotEntry| (it.id, it.name.clone(), it.blob);
+        let keys: HashSet<_> = entries.iter().map(key).collect();
+        // A file may have had another name then.
+        let start = self.past.find(top)?.or_else(|| entries.first().cloned());
+        let mut stack = Vec::from_iter(
+            start
+                .filter(|_| !keys.is_empty())
+                .map(|it| (top.clone(), it)),
+        );
+        let mut skipped = Vec::new();
+        while let Some((path, entry)) = stack.pop() {
+            if let Some(dir) = &entry.dir {
+                let below = self.past.list(dir)?.into_iter().rev();
+                stack.extend(below.map(|it| (path.join(&it.name), it)));
+            } else if keys.contains(&key(&entry)) {
+                let reason = self
+                    .find_obstacle(&entry)
+                    .unwrap_or(SkipReason::Unavailable);
+                skipped.push(SkippedPath { path, reason });
+            }
+        }
+        Ok(skipped)
+    }
+}
+
+/// Returns for each manifest head why its content cannot be read, if it cannot.
+fn verify_large(
+    node: &NodeInner,
+    volume: &Arc<Volume>,
+    heads: BTreeSet<Oid>,
+) -> CommandResult<HashMap<Oid, Option<SkipReason>>> {
+    let (mut verdicts, mut lacking) = (HashMap::new(), Vec::new());
+    if !heads.is_empty() {
+        node.refresh_expired(volume)?;
+    }
+    for head in heads {
+        let verdict = match volume.manifest_head(&head) {
+            Ok(_) if holdings::retain_if_intact(volume, &head) => None,
+            // Other members may be deleting their copies at this moment.
+            Ok(_) if volume.has_expired(&head) => Some(SkipReason::Expired),
+            Ok(manifest) => {
+                let item = InventoryItem::new(
+                    volume,
+                    ContentKind::OldVersion,
+                    manifest.sha256,
+                    Some(head),
+                );
+                lacking.push(ContentName::of(&item));
+                Some(SkipReason::Unavailable)
+            }
+            Err(_) => Some(SkipReason::Unavailable),
+        };
+        verdicts.insert(head, verdict);
+    }
+    // One intact copy is enough, so the members are asked in turn.
+    for peer in node.connected_members() {
+        let members = [peer];
+        let asking = holdings::ask_members(node, volume, (&lacking, true), &members);
+        let mut answers = node.runtime.block_on(asking).into_iter();
+        lacking.retain(|name| {
+            let is_held = answers.next().is_some_and(|it| holdings::is_held(&it));
+            verdicts.extend(name.head().filter(|_| is_held).map(|head| (head, None)));
+            !is_held
+        });
+    }
+    Ok(verdicts)
+}
+
+/// Restores what can be read of a path, and reports the rest.
+pub(in crate::node) fn restore(
+    node: &NodeInner,
+    request: &RestoreRequest,
+) -> CommandResult<ChangeReport> {
+    let volume = node.require_volume(request.of.volume.clone())?;
+    let (history, path, spec) = (
+        node.history(&volume),
+        request.of.path.clone(),
+        request.at.clone(),
+    );
+    // Resolve the time before committing pending writes, so `1s` means a second before the command.
+    let past = history.snapshot_at(&history_tip(&volume.view()), &spec)?;
+    volume.commit_now().map_err(CommandError::failed)?;
+    let mut content = RestorableContent {
+        volume: volume.clone(),
+        past,
+        large: None,
+    };
+    let heads = content.list_large(node, request)?;
+    let _holds: Vec<_> = heads.iter().map(|it| volume.hold_content(*it)).collect();
+    content.large = Some(verify_large(node, &volume, heads)?);
+    let made = volume.apply_changes(move |view, stage, mint| {
+        let mut keep = |_: &Oid, bytes: Arc<Vec<u8>>| {
+            stage.put(ObjectKind::Blob, bytes.as_ref().clone())?;
+            Ok(())
+        };
+        let is_readable = |entry: &_| content.find_obstacle(entry).is_none();
+        let source = content.source(&spec, &is_readable);
+        let plan = history.restore(&history_tip(view), &path, &source, mint, &mut keep)?;
+        let mut skipped = content.list_skipped(&path, &plan.skipped)?;
+        if let [only] = skipped.as_slice()
+            && only.path == path
+        {
+            let what = format!(
+                "cannot restore {path} as of {spec}: {}",
+                only.reason.describe()
+            );
+            return Err(CommandError::failed(what).hint(only.reason.hint()));
+        }
+        let (count, mut bytes) = (skipped.len(), 0);
+        skipped.retain(|it| {
+            bytes += it.path.as_bytes().len() + 32;
+            bytes <= REPORTED_BYTES_MAX
+        });
+        let shown = match path.is_root() {
+            true => "all".to_owned(),
+            false => path.to_string(),
+        };
+        Ok(ChangeRequest {
+            message: format!("restore {shown} as of {spec}"),
+            output: ChangeReport {
+                path,
+                commit: None,
+                made: plan.made,
+                changed: plan.changed,
+                removed: plan.removed,
+                more_skipped: (count - skipped.len()) as u64,
+                skipped,
+            },
+            changes: plan.changes,
+        })
+    });
+    let (report, commit) = made.map_err(CommandError::failed)??;
+    Ok(ChangeReport {
+        commit: commit.map(|it| it.to_string()),
+        ..report
+    })
+}

@@ -1,0 +1,195 @@
+//! The side of a handover that stays: takes the commits and the content of a member that goes.
+//!
+//! Invariant: a node that is going itself takes and confirms nothing. Threads: the runtime, with
+//! disk access on blocking threads.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use super::holdings::find_head;
+use super::wire::ContentName;
+use super::{handover, own_holding};
+use crate::base::id::{NodeId, Oid, VolumeName};
+use crate::base::stamp::Dot;
+use crate::chunk::Sha256;
+use crate::control::failure::{CommandError, CommandResult};
+use crate::inventory::CopyHolding;
+use crate::node::NodeInner;
+use crate::node::objects::catalog::ObjectFate;
+use crate::transfer::DownloadPurpose;
+use crate::volume::{Volume, VolumeResult};
+
+/// How long an answer waits for commits or content. The member then asks again.
+const LONG_POLL: Duration = Duration::from_secs(1);
+
+/// A request to fetch and keep content.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct TakeOffer {
+    pub(super) volume: VolumeName,
+    pub(super) content: ContentName,
+    /// A later version of the same file, which shares chunks with the content.
+    pub(super) base: Option<[u8; 20]>,
+    pub(super) is_current: bool,
+    /// Whether the content waits for a commit that names it.
+    pub(super) is_upload: bool,
+}
+
+/// The answer to a [`TakeOffer`].
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum TakeAnswer {
+    /// The content is complete and retained.
+    Kept,
+    /// The download runs. The number changes whenever the node receives content.
+    Fetching(u64),
+    /// The node does not take the content, for this reason.
+    Refused(String),
+}
+
+/// What a member has of the commits of a node that goes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum CommitHolding {
+    /// The commits and the catalog of objects are on the member's disk.
+    Durable,
+    /// The number changes whenever the member receives commits.
+    Fetching(u64),
+    /// The member does not store the volume.
+    NotStored,
+    /// The member is going itself.
+    Going,
+}
+
+/// Answers [`super::wire::InventoryQuery::Commits`].
+pub(super) async fn confirm_commits(
+    node: &NodeInner,
+    peer: NodeId,
+    name: VolumeName,
+    heads: Vec<Dot>,
+) -> CommandResult<CommitHolding> {
+    if handover::is_going(node) {
+        return Ok(CommitHolding::Going);
+    }
+    // The member is about to give up its copies, so each promise to it needs a fresh reading.
+    node.copies.forget_verifications();
+    if node.volume(&name).is_none() && !node.hosts_volume(node.id(), &name) {
+        return Ok(CommitHolding::NotStored);
+    }
+    let has_catalog = node.copy_catalog(peer).await.is_ok();
+    let end = Instant::now() + LONG_POLL;
+    let find = || async { node.volume(&name).filter(|it| it.view().contains(&heads)) };
+    while has_catalog && Instant::now() < end {
+        let Some(volume) = node.check_or_wait(find()).await else {
+            continue;
+        };
+        return node
+            .blocking(move |n| {
+                let journal = volume.journal();
+                journal.sync(journal.last()).map_err(CommandError::failed)?;
+                // A handover that begins after this check passes the commits on.
+                Ok(match handover::is_going(n) {
+                    true => CommitHolding::Going,
+                    false => CommitHolding::Durable,
+                })
+            })
+            .await;
+    }
+    let received = node.fetches().get(&name).map(|it| it.progress().bytes_done);
+    Ok(CommitHolding::Fetching(received.unwrap_or(0)))
+}
+
+/// Answers a [`TakeOffer`].
+pub(super) async fn take_content(
+    node: &NodeInner,
+    peer: NodeId,
+    offer: TakeOffer,
+) -> CommandResult<TakeAnswer> {
+    if handover::is_going(node) {
+        return Err(CommandError::failed("it is draining or leaving too"));
+    }
+    let volume = node.require_volume(Some(offer.volume.clone()))?;
+    let (name, own) = (offer.content, volume.clone());
+    let known = node.blocking(move |n| Ok(find_head(n, &own, &name)));
+    let object = node.objects.entry(volume.name(), &name.sha256);
+    let is_object = object.is_some_and(|it| it.fate != ObjectFate::Deleted);
+    if known.await?.is_none() {
+        if !is_object && !node.member_may_write(peer) {
+            return Err(CommandError::failed(
+                "it takes no new content from a read-only member",
+            ));
+        }
+        node.learn_manifest(&volume, Sha256(name.sha256)).await?;
+    }
+    let own = volume.clone();
+    let head = node.blocking(move |n| start_download(n, &own, &offer, is_object));
+    let head = head.await?;
+    let end = Instant::now() + LONG_POLL;
+    let check = || async {
+        let own = volume.clone();
+        let kept = move |n: &NodeInner| {
+            n.retain_if_complete(&own, head)
+                .map_err(CommandError::failed)
+        };
+        let kept = node.blocking(kept).await;
+        (kept != Ok(false) || Instant::now() >= end).then_some(kept)
+    };
+    loop {
+        match node.check_or_wait(check()).await.transpose()? {
+            Some(true) if volume.is_retained(&head) => return Ok(TakeAnswer::Kept),
+            Some(_) => return Ok(TakeAnswer::Fetching(node.transfers.status().bytes_done)),
+            None => {}
+        }
+    }
+}
+
+/// Returns the manifest head of the content. Blocking.
+fn start_download(
+    node: &NodeInner,
+    volume: &Arc<Volume>,
+    offer: &TakeOffer,
+    is_object: bool,
+) -> CommandResult<Oid> {
+    let head = find_head(node, volume, &offer.content)
+        .ok_or_else(|| CommandError::failed("it has another manifest for that content"))?;
+    let start = || -> VolumeResult<bool> {
+        let manifest = volume.manifest_head(&head)?;
+        if !is_object {
+            volume.check_large_not_purged(&manifest.sha256)?;
+        }
+        let is_complete = own_holding(volume, &head) != CopyHolding::Incomplete;
+        let mut running = node.transfers.status().downloads.into_iter();
+        if !is_complete && !running.any(|it| it.head == head) {
+            let missing = volume.missing_chunks(&head, usize::MAX)?;
+            let bytes: u64 = missing.iter().map(|it| u64::from(it.chunk.len)).sum();
+            let (free, reserve) = node.measure_room()?;
+            if bytes > free.saturating_sub(reserve) {
+                return Ok(false);
+            }
+        }
+        let index = node.large_file_index(volume);
+        (index.and_then(|it| it.insert_heads([head].into_iter())))
+            .map_err(std::io::Error::other)?;
+        if offer.is_upload {
+            let _eviction_guard = volume.block_eviction();
+            volume.note_upload(manifest.sha256);
+        }
+        volume.unmark_cached(&[head])?;
+        if !is_complete {
+            let purpose = match offer.is_current {
+                true => DownloadPurpose::Rebalance,
+                false => DownloadPurpose::OldVersion,
+            };
+            let base = offer
+                .base
+                .map(Oid::from)
+                .filter(|it| volume.is_retained(it));
+            (node.transfers).keep_for(purpose, volume.name(), vec![(head, base)]);
+        }
+        Ok(true)
+    };
+    match start().map_err(CommandError::failed)? {
+        true => Ok(head),
+        false => Err(CommandError::failed("its disk has no room")),
+    }
+}

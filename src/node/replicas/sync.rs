@@ -1,0 +1,77 @@
+//! Serves `cellfs sync`: finds what a path stands for, and waits until that has reached its level.
+//!
+//! Threads: the runtime, with disk access on blocking threads.
+
+use std::sync::Arc;
+
+use tokio::time::Instant;
+
+use super::wire::{ReplicaClaim, ReplicaItem};
+use crate::base::path::VolumePath;
+use crate::control::failure::{CommandError, CommandResult};
+use crate::control::node::SyncObserver;
+use crate::control::wire::{ReplicaReport, SyncRequest};
+use crate::fs::history_tip;
+use crate::history::HistoryError;
+use crate::node::objects::catalog::ObjectFate;
+use crate::node::{NodeInner, inventory, local_paths};
+use crate::volume::Volume;
+
+/// Commits everything that programs have written, and waits for the level.
+pub(in crate::node) async fn run(
+    node: &NodeInner,
+    what: SyncRequest,
+    observer: &SyncObserver,
+) -> CommandResult<ReplicaReport> {
+    let deadline = Instant::now() + what.demand.timeout;
+    let volume = node.require_volume(what.of.volume)?;
+    node.check_level(what.demand.level)?;
+    let claim = node.blocking(move |n| list_writes(n, &volume, &what.of.path));
+    let (claim, level) = (claim.await?, what.demand.level);
+    Ok(node.confirm(&claim, level, deadline, Some(observer)).await)
+}
+
+/// Blocking.
+fn list_writes(
+    node: &NodeInner,
+    volume: &Arc<Volume>,
+    path: &VolumePath,
+) -> CommandResult<ReplicaClaim> {
+    volume.flush_all().map_err(|error| {
+        CommandError::failed(format!("cannot commit the writes: {error}")).hint("cellfs status")
+    })?;
+    // The refs come first, so that the heads of the claim include the pushes that name the content.
+    let pathless = match path.is_root() {
+        true => inventory::list_pathless_writes(node, volume).map_err(CommandError::failed)?,
+        false => require_replicated(node, volume, path).map(|()| Vec::new())?,
+    };
+    let claim = node.claim_for((volume, &volume.view()), Some(path));
+    let mut claim = claim.map_err(CommandError::failed)?;
+    for item in pathless {
+        match item.object {
+            Some(_) if node.is_read_only => {}
+            Some(mut entry) => {
+                // This makes a node of release 0.1.0 fetch the content too.
+                entry.fate = ObjectFate::Replicated;
+                claim.items.push(ReplicaItem::Object(entry));
+            }
+            None => claim.items.push(ReplicaItem::LfsFile(item.sha256.0)),
+        }
+    }
+    Ok(claim)
+}
+
+/// Fails unless other nodes are to get the path, or its deletion. Blocking.
+fn require_replicated(node: &NodeInner, volume: &Volume, path: &VolumePath) -> CommandResult<()> {
+    if let Some(local) = local_paths::local_ancestor(volume, path)? {
+        let what = format!("{path} is local: it stays on this node, and has no second copy");
+        return Err(CommandError::failed(what).hint(format!(
+            "to share it, move it to a name that .cellfsignore does not list; see: cellfs why {}",
+            local.for_shell()
+        )));
+    }
+    match (node.history(volume)).file_log(&history_tip(&volume.view()), path, 0) {
+        Ok(_) | Err(HistoryError::NotFile(_)) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
+}

@@ -1,0 +1,46 @@
+//! The large files of a volume's view, kept up to date at the cost of the changes. Threads: any
+//! that may block.
+
+use std::collections::BTreeMap;
+
+use super::large::manifest_heads;
+use super::view::View;
+use super::{Volume, VolumeResult};
+use crate::base::id::{FileId, Oid};
+
+/// See the module documentation.
+#[derive(Debug, Default)]
+pub struct LargeFileList {
+    /// The view of the last update, and the repository's count of removals then.
+    basis: Option<(View, u64)>,
+    files: BTreeMap<FileId, Vec<Oid>>,
+}
+
+impl LargeFileList {
+    /// Brings the list up to the volume's view.
+    ///
+    /// # Errors
+    /// Fails if the repository cannot be read. The list must then be discarded.
+    pub fn update(&mut self, volume: &Volume) -> VolumeResult<()> {
+        let (removals, view) = (volume.repo.removals(), volume.view());
+        // A prune may have removed the earlier view.
+        let before = self.basis.take().filter(|it| it.1 == removals);
+        if before.is_none() {
+            self.files.clear();
+        }
+        let before = before.as_ref().map(|it| &it.0);
+        volume.visit_changed_records(before, &view, &mut |id, row| {
+            match manifest_heads(row.last().copied().flatten()) {
+                heads if heads.is_empty() => self.files.remove(&id),
+                heads => self.files.insert(id, heads),
+            };
+        })?;
+        self.basis = Some((view, removals));
+        Ok(())
+    }
+
+    /// Lists the manifest head of every version that the view has, with its file.
+    pub fn heads(&self) -> impl Iterator<Item = (FileId, Oid)> {
+        (self.files.iter()).flat_map(|(id, heads)| heads.iter().map(|head| (*id, *head)))
+    }
+}
