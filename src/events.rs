@@ -5,11 +5,13 @@
 //! state and the [`entry::LogSummary`], so a crash delays entries and never drops a version.
 //!
 //! Invariant: a reader sees only durable entries, so a cursor keeps its meaning after a crash.
+//! After a restore from a backup, a cursor keeps its meaning or is refused.
 //! Starts no threads.
 
 pub mod entry;
 pub mod log;
 pub mod members;
+mod runs;
 mod segment;
 #[cfg(test)]
 mod tests;

@@ -128,15 +128,15 @@ impl LogSummary {
 /// A place between two entries of one log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EventCursor {
-    /// The random id of the log.
-    pub log: u32,
+    /// The random id of the run that logged the entry before the cursor.
+    pub run: u32,
     /// The number of entries before the cursor.
     pub position: u64,
 }
 
 impl fmt::Display for EventCursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:08x}-{}", self.log, self.position)
+        write!(f, "{:08x}-{}", self.run, self.position)
     }
 }
 
@@ -145,9 +145,9 @@ impl FromStr for EventCursor {
 
     fn from_str(text: &str) -> Result<Self, CursorError> {
         let parse = || {
-            let (log, position) = text.split_once('-')?;
+            let (run, position) = text.split_once('-')?;
             Some(Self {
-                log: u32::from_str_radix(log, 16).ok()?,
+                run: u32::from_str_radix(run, 16).ok()?,
                 position: position.parse().ok()?,
             })
         };
@@ -163,8 +163,17 @@ pub enum CursorError {
     #[error("the cursor is malformed; a cursor looks like 5f0c19ab-42")]
     Malformed,
     /// The log never issued the cursor.
-    #[error("the cursor is from another node, or from an event log that was removed")]
+    #[error(
+        "the cursor is from another node, from a removed event log, or from after the backup that \
+         this node was restored from"
+    )]
     Foreign,
+    /// The log issued the cursor, and has lost the entries before the cursor since.
+    #[error(
+        "the node went back in time, as after a restore from a backup: it no longer has the \
+         events before the cursor"
+    )]
+    Rewound,
     /// The entries after the cursor were trimmed.
     #[error("the cursor is too old: the node no longer has the events that follow it")]
     Expired,

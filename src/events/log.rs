@@ -10,6 +10,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use super::entry::{CursorError, EventCursor, EventLogEntry, LogSummary};
+use super::runs::EventRuns;
 use super::segment::EventSegment;
 pub use super::segment::NumberedEntry;
 use crate::base::durable;
@@ -18,6 +19,8 @@ use crate::base::durable;
 pub const EVENT_LOG_BYTES_MAX: usize = 16 << 20;
 /// A segment is closed when it has this fraction of the whole size.
 const SEGMENTS: usize = 64;
+/// The file of the [`EventRuns`]. Earlier releases ignore the name, because it is no number.
+const RUNS_FILE: &str = ".runs";
 
 /// The log of one node.
 #[derive(Debug)]
@@ -27,6 +30,7 @@ pub struct EventLog {
     /// The first position and the size of each closed segment, oldest first.
     closed: VecDeque<(u64, usize)>,
     active: EventSegment,
+    runs: EventRuns,
     /// How many bytes of the active segment the file has. `None` if the file is in doubt.
     written: Option<usize>,
     /// The position up to which the log is known to be durable.
@@ -48,11 +52,28 @@ fn segment_path(dir: &Path, first: u64) -> PathBuf {
     dir.join(format!("{first:020}"))
 }
 
+fn random_id() -> io::Result<u32> {
+    getrandom::u32().map_err(|error| io::Error::other(error.to_string()))
+}
+
+/// Durably begins a new run at the end of `active`. `oldest` is the first retained position.
+fn begin_run(dir: &Path, active: &EventSegment, oldest: u64) -> io::Result<EventRuns> {
+    let path = dir.join(RUNS_FILE);
+    let mut runs = match fs::read(&path) {
+        Ok(bytes) => EventRuns::decode(&bytes, active.log, random_id()?),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => EventRuns::new(active.log),
+        Err(error) => return Err(error),
+    };
+    runs.begin(random_id()?, oldest..active.end);
+    durable::replace(&path, &runs.encode()?, 0o600)?;
+    Ok(runs)
+}
+
 impl EventLog {
     /// Opens the log in `dir`. Starts a log with a new id if there is none or it is damaged.
     ///
     /// # Errors
-    /// Fails if the directory cannot be created or read.
+    /// Fails if the directory cannot be read or written.
     pub fn open(dir: PathBuf, bytes_max: usize) -> io::Result<Self> {
         durable::create_dirs(&dir)?;
         let mut closed = Vec::new();
@@ -79,11 +100,12 @@ impl EventLog {
                     tracing::warn!(first, "removing a segment of the damaged event log");
                     fs::remove_file(segment_path(&dir, first))?;
                 }
-                let id = getrandom::u32().map_err(|e| io::Error::other(e.to_string()))?;
-                EventSegment::new(id, 0, LogSummary::default())?
+                EventSegment::new(random_id()?, 0, LogSummary::default())?
             }
         };
+        let oldest = closed.first().map_or(active.first, |(first, _)| *first);
         Ok(Self {
+            runs: begin_run(&dir, &active, oldest)?,
             dir,
             bytes_max,
             closed: closed.into(),
@@ -156,10 +178,7 @@ impl EventLog {
     #[must_use]
     pub fn start(&self) -> EventCursor {
         let oldest = self.closed.front();
-        EventCursor {
-            log: self.active.log,
-            position: oldest.map_or(self.active.first, |(first, _)| *first),
-        }
+        (self.runs).cursor_at(oldest.map_or(self.active.first, |(first, _)| *first))
     }
 
     /// Makes the log durable and returns the cursor after the last entry.
@@ -168,10 +187,7 @@ impl EventLog {
     /// Fails if the disk does.
     pub fn sync(&mut self) -> io::Result<EventCursor> {
         self.write(true)?;
-        Ok(EventCursor {
-            log: self.active.log,
-            position: self.active.end,
-        })
+        Ok(self.runs.cursor_at(self.active.end))
     }
 
     /// Makes the log durable and returns up to `count` entries after a cursor.
@@ -184,17 +200,21 @@ impl EventLog {
         count: usize,
     ) -> Result<Vec<NumberedEntry>, EventLogError> {
         let (end, from) = (self.sync()?, after.position);
-        if after.log != end.log || from > end.position {
-            return Err(CursorError::Foreign.into());
-        }
+        self.runs
+            .check(after, self.start().position..end.position)?;
         if from >= self.active.first {
-            return Ok(self.active.entries_from(from).take(count).collect());
+            return Ok(self
+                .active
+                .entries_from(from, &self.runs)
+                .take(count)
+                .collect());
         }
         let holder = self.closed.iter().rfind(|(first, _)| *first <= from);
         let (first, _) = holder.ok_or(CursorError::Expired)?;
         let segment = EventSegment::decode(fs::read(segment_path(&self.dir, *first))?);
-        let segment = segment.filter(|segment| segment.log == end.log && from < segment.end);
+        let segment =
+            segment.filter(|segment| segment.log == self.active.log && from < segment.end);
         let segment = segment.ok_or(CursorError::Expired)?;
-        Ok(segment.entries_from(from).take(count).collect())
+        Ok(segment.entries_from(from, &self.runs).take(count).collect())
     }
 }

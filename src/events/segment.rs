@@ -8,7 +8,8 @@ use std::io;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::entry::{EventLogEntry, LogSummary};
+use super::entry::{EventCursor, EventLogEntry, LogSummary};
+use super::runs::EventRuns;
 
 const MAGIC: &[u8; 8] = b"cellfsE1";
 
@@ -25,12 +26,25 @@ type EventBatch = (u64, Vec<EventLogEntry>);
 /// An entry with its place in the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NumberedEntry {
+    /// The id in the cursor after this entry.
+    pub run: u32,
     /// The number of entries before this one.
     pub position: u64,
     /// When the entry was appended, in seconds since 1970.
     pub time: u64,
     /// The entry.
     pub entry: EventLogEntry,
+}
+
+impl NumberedEntry {
+    /// Returns the cursor after the entry.
+    #[must_use]
+    pub fn cursor(&self) -> EventCursor {
+        EventCursor {
+            run: self.run,
+            position: self.position + 1,
+        }
+    }
 }
 
 /// The valid bytes of a file, with an index.
@@ -105,14 +119,19 @@ impl EventSegment {
     }
 
     /// Iterates over the entries from position `from` on.
-    pub(super) fn entries_from(&self, from: u64) -> impl Iterator<Item = NumberedEntry> {
+    pub(super) fn entries_from(
+        &self,
+        from: u64,
+        runs: &EventRuns,
+    ) -> impl Iterator<Item = NumberedEntry> {
         let later = self.batches.partition_point(|(first, _)| *first <= from);
         let batches = self.batches.iter().skip(later.saturating_sub(1));
-        let all = batches.flat_map(|(first, offset)| {
+        let all = batches.flat_map(move |(first, offset)| {
             let batch = read_frame::<EventBatch>(&self.bytes, *offset);
             let ((time, entries), _) = batch.unwrap_or_default();
             let numbered = (*first..).zip(entries);
             numbered.map(move |(position, entry)| NumberedEntry {
+                run: runs.cursor_at(position + 1).run,
                 position,
                 time,
                 entry,
@@ -122,7 +141,7 @@ impl EventSegment {
     }
 }
 
-fn push_frame(bytes: &mut Vec<u8>, value: &impl Serialize) -> io::Result<()> {
+pub(super) fn push_frame(bytes: &mut Vec<u8>, value: &impl Serialize) -> io::Result<()> {
     let body = postcard::to_stdvec(value).map_err(io::Error::other)?;
     let length = u32::try_from(body.len()).map_err(io::Error::other)?;
     bytes.extend(length.to_le_bytes());
@@ -132,7 +151,7 @@ fn push_frame(bytes: &mut Vec<u8>, value: &impl Serialize) -> io::Result<()> {
 }
 
 /// Returns the value of the frame at `offset`, and the offset of the next frame.
-fn read_frame<T: DeserializeOwned>(bytes: &[u8], offset: usize) -> Option<(T, usize)> {
+pub(super) fn read_frame<T: DeserializeOwned>(bytes: &[u8], offset: usize) -> Option<(T, usize)> {
     let (length, rest) = bytes.get(offset..)?.split_first_chunk()?;
     let (checksum, rest) = rest.split_first_chunk()?;
     let body = rest.get(..u32::from_le_bytes(*length) as usize)?;

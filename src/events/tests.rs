@@ -46,7 +46,7 @@ fn log_is_bounded_and_refuses_cursors_that_it_cannot_serve() {
         ..end
     };
     assert_eq!(refusal(&mut log, first), Some(CursorError::Expired));
-    assert_eq!(refusal(&mut log, beyond), Some(CursorError::Foreign));
+    assert_eq!(refusal(&mut log, beyond), Some(CursorError::Rewound));
     let oldest = log.read(start, 1).unwrap().remove(0);
     assert_eq!(oldest.entry, numbered_entry(start.position));
 
@@ -56,6 +56,47 @@ fn log_is_bounded_and_refuses_cursors_that_it_cannot_serve() {
     assert_eq!(end.to_string().parse(), Ok(end));
     for text in ["", "-", "1-1", "0000000a-+1", "0000000a-1 ", "é"] {
         assert_eq!(text.parse::<EventCursor>(), Err(CursorError::Malformed));
+    }
+}
+
+#[test]
+fn restored_log_refuses_later_cursors_and_continues_earlier_ones() {
+    let home = tempfile::tempdir().unwrap();
+    let open = |name| EventLog::open(home.path().join(name), 1 << 20).unwrap();
+    let append = |log: &mut EventLog, numbers: std::ops::Range<u64>| {
+        let entries: Vec<_> = numbers.map(numbered_entry).collect();
+        log.append(0, &entries).unwrap();
+        log.sync().unwrap()
+    };
+    let mut log = open("live");
+    let (early, at_backup) = (append(&mut log, 0..2), append(&mut log, 2..4));
+    std::fs::create_dir(home.path().join("backup")).unwrap();
+    for path in files_of(&home.path().join("live")).keys() {
+        let name = path.file_name().unwrap();
+        std::fs::copy(path, home.path().join("backup").join(name)).unwrap();
+    }
+    let of_same_run = append(&mut log, 4..5);
+    let mut log = open("live");
+    assert_eq!(
+        log.sync().unwrap(),
+        of_same_run,
+        "a restart renames nothing"
+    );
+    let of_next_run = append(&mut log, 5..6);
+
+    // The restored log first ends before the lost cursors, and then grows beyond them.
+    for added in [0, 10, 0] {
+        let mut restored = open("backup");
+        let end = append(&mut restored, 100..100 + added).position;
+        let mut read = |cursor| match restored.read(cursor, 100) {
+            Ok(entries) => Ok(entries.len() as u64),
+            Err(EventLogError::Cursor(why)) => Err(why),
+            Err(error) => panic!("{error}"),
+        };
+        assert_eq!(read(early), Ok(end - 2));
+        assert_eq!(read(at_backup), Ok(end - 4));
+        assert_eq!(read(of_same_run), Err(CursorError::Rewound));
+        assert_eq!(read(of_next_run), Err(CursorError::Foreign));
     }
 }
 
@@ -79,8 +120,8 @@ proptest! {
             prop_assert!(next >= cursor.position);
             if action == 0 {
                 for read in log.read(cursor, 5).unwrap() {
-                    prop_assert_eq!(read.entry, numbered_entry(cursor.position));
-                    cursor.position += 1;
+                    prop_assert_eq!(&read.entry, &numbered_entry(cursor.position));
+                    cursor = read.cursor();
                 }
                 synced = files_of(dir.path());
             } else if action == 1 {

@@ -21,6 +21,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use self::inbox::{MessageInbox, PeerBroadcast};
 use super::key_values::current_members;
 use super::{NodeInner, request_wire};
+use crate::base::clock;
 use crate::base::id::NodeId;
 use crate::base::sync::lock;
 use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
@@ -55,6 +56,9 @@ type ConfirmedMembers = watch::Sender<BTreeSet<NodeId>>;
 pub(super) struct MessageService {
     inbox: watch::Sender<MessageInbox>,
     sending: Mutex<BTreeMap<(u64, u64), ConfirmedMembers>>,
+    /// Identifies this run in cursors and in the numbers of messages. The node's generation would
+    /// not do, because a restore from a backup can repeat it.
+    run: u64,
     sent: AtomicU64,
     receivers: Semaphore,
     started: Instant,
@@ -65,6 +69,7 @@ impl Default for MessageService {
         Self {
             inbox: watch::Sender::default(),
             sending: Mutex::default(),
+            run: clock::now_ns().unsigned_abs(),
             sent: AtomicU64::new(0),
             receivers: Semaphore::new(RECEIVERS_MAX),
             started: Instant::now(),
@@ -172,10 +177,7 @@ impl NodeInner {
                 format!("--acks {acks} exceeds the number of other members, which is {count}");
             return Err(CommandError::usage(what).hint(hint));
         }
-        let number = (
-            peers.generation(),
-            service.sent.fetch_add(1, Ordering::Relaxed),
-        );
+        let number = (service.run, service.sent.fetch_add(1, Ordering::Relaxed));
         let body = body.into();
         let message = PeerBroadcast { number, tag, body };
         service.deliver(peers.node(), message.clone());
@@ -243,7 +245,7 @@ impl NodeInner {
         // With this code, `cellfs receive` waits for the next start.
         let absent = || CommandError::new(CommandExitCode::Unreachable, "the node is not running");
         let peers = self.peers().filter(|_| !self.stop.is_cancelled());
-        let generation = peers.ok_or_else(absent)?.generation();
+        let generation = peers.map(|_| self.messages.run).ok_or_else(absent)?;
         limits::check_message(tag.unwrap_or("any"), 0).map_err(CommandError::usage)?;
         let place = self.messages.receivers.try_acquire();
         let mut inbox = self.messages.inbox.subscribe();

@@ -71,7 +71,7 @@ pub struct SendReport {
 /// A place between two messages of one run of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MessageCursor {
-    /// The generation of the node's start.
+    /// The id of the node's run.
     pub generation: u64,
     /// The number of messages before the cursor.
     pub position: u64,

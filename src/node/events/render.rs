@@ -50,7 +50,7 @@ pub(super) fn render_page(
     };
     let (mut events, mut bytes, began) = (Vec::new(), 0, Instant::now());
     for entry in entries {
-        cursor.position = entry.position + 1;
+        cursor = entry.cursor();
         let mut time = entry.time;
         if let Some(detail) = renderer.render(&entry.entry, &mut time) {
             bytes += json_size(&detail);

@@ -22,7 +22,7 @@ const MESSAGE_WEIGHT: usize = 3 << 10;
 /// A broadcast as it travels between members.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PeerBroadcast {
-    /// The generation of the author's start, and the count of broadcasts since.
+    /// The id of the author's run, and the count of broadcasts in that run.
     pub(super) number: (u64, u64),
     pub(super) tag: String,
     pub(super) body: bytes::Bytes,
