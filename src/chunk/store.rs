@@ -28,6 +28,7 @@ mod flush;
 mod maintenance;
 mod pack;
 mod read;
+mod salvage;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::File;
@@ -41,6 +42,7 @@ pub use flush::AdoptOutcome;
 pub use maintenance::{ChunkScrubResult, ContainerEviction, DamagedChunk};
 use pack::{ChunkIndexRecord, ChunkPack, ChunkPackMap};
 pub use read::ContainerInfo;
+pub use salvage::ChunkSalvager;
 
 use super::{CHUNK_BYTES_MAX, ChunkId, Sha256};
 use crate::base::descriptors::cache_capacity;

@@ -149,10 +149,19 @@ struct SegmentScan {
     /// Length of the valid part of the last segment.
     valid_len: u64,
     damaged: Vec<u64>,
+    /// Empty segments that a failed rotation has left behind.
+    unused: Vec<PathBuf>,
 }
 
-/// Reads the segments with the given first numbers, in ascending order.
-fn scan_segments(dir: &Path, segments: Vec<u64>) -> io::Result<SegmentScan> {
+/// Reads all segments, and changes nothing.
+fn scan_segments(dir: &Path) -> io::Result<SegmentScan> {
+    let mut segments: Vec<u64> = fs::read_dir(dir)?
+        .filter_map(|e| {
+            let n = e.ok()?.file_name().into_string().ok()?;
+            u64::from_str_radix(n.strip_suffix(".log")?, 16).ok()
+        })
+        .collect();
+    segments.sort_unstable();
     let mut r = SegmentScan {
         next: 1,
         ..SegmentScan::default()
@@ -174,8 +183,7 @@ fn scan_segments(dir: &Path, segments: Vec<u64>) -> io::Result<SegmentScan> {
             && !(is_next && Some(first) == last)
         {
             // Left over from a failed rotation, after which the previous segment stayed active.
-            fs::remove_file(&path)?;
-            durable::sync_dir(dir)?;
+            r.unused.push(path);
             continue;
         }
         let (valid_len, is_last) = (s.valid_len, Some(first) == last);
@@ -228,6 +236,14 @@ fn scan_segments(dir: &Path, segments: Vec<u64>) -> io::Result<SegmentScan> {
 }
 
 impl Journal {
+    /// Reads the entries of the journal in `dir` without changing the journal.
+    ///
+    /// # Errors
+    /// See [`Journal::open`].
+    pub fn read(dir: &Path) -> io::Result<RecoveredJournal> {
+        Ok(scan_segments(dir)?.found)
+    }
+
     /// Opens the journal in `dir` and reads the entries.
     ///
     /// # Errors
@@ -235,20 +251,18 @@ impl Journal {
     /// the entry was never acknowledged. Damage is reported in [`RecoveredJournal`].
     pub fn open(dir: &Path) -> io::Result<(Self, RecoveredJournal)> {
         durable::create_dirs(dir)?;
-        let mut segments: Vec<u64> = fs::read_dir(dir)?
-            .filter_map(|e| {
-                let n = e.ok()?.file_name().into_string().ok()?;
-                u64::from_str_radix(n.strip_suffix(".log")?, 16).ok()
-            })
-            .collect();
-        segments.sort_unstable();
         let SegmentScan {
             found,
             next,
             kept: mut segments,
             mut valid_len,
             damaged,
-        } = scan_segments(dir, segments)?;
+            unused,
+        } = scan_segments(dir)?;
+        for path in unused {
+            fs::remove_file(path)?;
+            durable::sync_dir(dir)?;
+        }
         let file = match segments.last() {
             Some(first) if valid_len > 0 && found.damage.is_none() => {
                 let mut f = OpenOptions::new()

@@ -279,9 +279,9 @@ impl SyncedPack {
 }
 
 /// Reads a file from an offset without moving the shared file position.
-struct PackOffsetReader<'a> {
-    file: &'a File,
-    at: u64,
+pub(super) struct PackOffsetReader<'a> {
+    pub(super) file: &'a File,
+    pub(super) at: u64,
 }
 
 impl Read for PackOffsetReader<'_> {

@@ -198,7 +198,7 @@ impl ChunkContainer {
         out
     }
 
-    fn decode(bytes: &[u8]) -> Option<Self> {
+    pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         let (head, _) = bytes.split_first_chunk::<HEAD_BYTES>()?;
         let rest = head.strip_prefix(MAGIC.as_slice())?;
         let (len, rest) = rest.split_first_chunk::<8>()?;

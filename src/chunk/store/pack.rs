@@ -19,7 +19,7 @@ pub(super) const INDEX_MAGIC: &[u8; 8] = b"cellfsI1";
 const _: () = assert!(PACK_MAGIC[7] == b'0' + format::CHUNKS && INDEX_MAGIC[7] == PACK_MAGIC[7]);
 /// Size of a frame header: chunk id, length and checksum.
 pub(super) const FRAME_HEADER_BYTES: u64 = HEAD_BYTES as u64;
-const HEAD_BYTES: usize = 40;
+pub(super) const HEAD_BYTES: usize = 40;
 /// Size of an index record.
 pub(super) const RECORD_BYTES: usize = 44;
 
@@ -52,7 +52,7 @@ impl ChunkIndexRecord {
         out.extend_from_slice(&crc.to_le_bytes());
     }
 
-    fn decode(bytes: &[u8]) -> Option<Self> {
+    pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         let (body, crc) = bytes.split_last_chunk::<4>()?;
         if crc32fast::hash(body) != u32::from_le_bytes(*crc) {
             return None;
@@ -85,7 +85,7 @@ pub(super) fn encode_frame_header(id: &ChunkId, len: u32) -> [u8; HEAD_BYTES] {
     out
 }
 
-fn decode_frame_header(head: &[u8; HEAD_BYTES]) -> Option<(ChunkId, u32)> {
+pub(super) fn decode_frame_header(head: &[u8; HEAD_BYTES]) -> Option<(ChunkId, u32)> {
     let (body, crc) = head.split_last_chunk::<4>()?;
     let (id, len) = body.split_first_chunk::<32>()?;
     let len = u32::from_le_bytes(*len.first_chunk()?);

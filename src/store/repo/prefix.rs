@@ -31,6 +31,10 @@ impl BareRepo {
             let unscanned = read_lock(&self.unscanned);
             out.extend(unscanned.at.keys().filter(fits));
         }
+        if self.salvager.is_some() {
+            out.extend(self.salvaged_ids().filter(|id| fits(&id)));
+            return Ok(out.into_iter().collect());
+        }
         let found = self.search_packs(|h| {
             let mut all = HashSet::new();
             h.lookup_prefix(prefix, Some(&mut all))

@@ -1,0 +1,102 @@
+//! `cellfs export` on a state directory in which one file after the other is damaged.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use super::{assert_whole, commit, export, shell};
+use crate::harness::{TestCluster, fuse};
+
+/// Returns the content of the regular files that an export has under their own names.
+fn contents(dir: &Path) -> BTreeMap<String, Vec<u8>> {
+    let paths = shell(dir, "find * -type f ! -path 'cellfs-rescued/*'");
+    let read = |path: &str| (path.to_owned(), fs::read(dir.join(path)).expect("a file"));
+    paths.lines().map(read).collect()
+}
+
+fn stored_files(volume: &Path, pattern: &str) -> Vec<PathBuf> {
+    let paths = shell(volume, &format!("ls {pattern}"));
+    paths.lines().map(|path| volume.join(path)).collect()
+}
+
+#[test]
+fn damage_is_reported_and_spares_the_other_files() {
+    if !fuse() {
+        return;
+    }
+    let lab = TestCluster::new();
+    let node = lab.first("a");
+    let script =
+        "for d in a b c; do mkdir $d; for n in $(seq 30); do seq $n 400 > $d/$n; done; done";
+    shell(node.dir(), &format!("{script}; seq 700000 > large"));
+    commit(&node);
+    node.cli(&["gc"]);
+    let (state, volume) = (node.state().to_owned(), node.state().join("volumes/cell"));
+    // After a restart, the journal has no second copy of any object.
+    node.stop().start().stop();
+    assert_whole(&export(&state, &lab.path("whole"), &[]));
+    let whole = contents(&lab.path("whole"));
+    assert_eq!(whole.len(), 91);
+
+    // Flips a byte at `percent` of the used part of a file for one export.
+    let export_damaged = |path: &Path, percent: usize| {
+        let original = fs::read(path).expect("a file");
+        let used = original
+            .iter()
+            .rposition(|byte| *byte != 0)
+            .expect("content");
+        let mut damaged = original.clone();
+        damaged[used * percent / 100] ^= 0x55;
+        fs::write(path, damaged).expect("written");
+        let report = export(&state, &lab.path("out"), &[]);
+        let found = fs::read_dir(lab.path("out")).expect("an export").next();
+        let found = found.map_or_else(BTreeMap::new, |_| contents(&lab.path("out")));
+        let case = format!("{} at {percent} %: {report}", path.display());
+        assert!(
+            found.iter().all(|it| whole.get(it.0) == Some(it.1)),
+            "{case}"
+        );
+        let problems = report["problems"].as_array().expect("a list");
+        for missing in whole.keys().filter(|name| !found.contains_key(*name)) {
+            let covers = |path: &str| Path::new(missing).starts_with(path);
+            let mut named = problems.iter().map(|it| it["path"].as_str());
+            assert!(named.any(|it| it.is_none_or(covers)), "{missing}, {case}");
+        }
+        let rescued = fs::read(lab.path("out/cellfs-rescued/1-large")).ok();
+        fs::write(path, original).expect("written");
+        fs::remove_dir_all(lab.path("out")).expect("removed");
+        (found.len(), problems.len(), rescued)
+    };
+
+    for index in stored_files(&volume, "git/objects/pack/*.idx") {
+        assert_eq!(export_damaged(&index, 50), (91, 0, None));
+    }
+    let chunks = stored_files(&volume, "-S chunks/*/*").remove(0);
+    let (files, problems, rescued) = export_damaged(&chunks, 50);
+    let rescued = rescued.expect("the readable part");
+    assert_eq!(
+        (files, problems, rescued.len()),
+        (90, 1, whole["large"].len())
+    );
+    assert!(rescued.ends_with(b"699999\n700000\n"));
+    let journal = stored_files(&volume, "journal/*.log").remove(0);
+    let (files, problems, _) = export_damaged(&journal, 10);
+    assert!(files == 91 && problems > 0);
+
+    let pack = stored_files(&volume, "-S git/objects/pack/*.pack").remove(0);
+    let results: Vec<_> = (1..100)
+        .step_by(7)
+        .map(|at| export_damaged(&pack, at))
+        .collect();
+    assert!(
+        results
+            .iter()
+            .any(|(files, problems, _)| *files > 0 && *problems > 0)
+    );
+
+    // Without a journal and refs, the packs still have the commits.
+    shell(&volume, "rm -r journal git/refs");
+    let report = export(&state, &lab.path("packs-only"), &[]);
+    assert!(report["problems"].to_string().contains("journal"));
+    assert!(contents(&lab.path("packs-only")) == whole);
+}

@@ -1,0 +1,328 @@
+//! Reads the objects of a repository that may be damaged, without changing the repository.
+//!
+//! gix trusts its files: it does not hash what it reads, and it maps packs into memory, where a bad
+//! sector kills the process. This reader uses plain reads, tries every copy of an object, and finds
+//! the objects of a pack whose index is lost.
+//!
+//! Invariants: a returned object hashes to its id. The packs stay open, so a repack by a running
+//! node takes no object away. Threads: any.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{self, BufReader, Read};
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+
+use flate2::bufread::ZlibDecoder;
+
+use super::objects::{GitObject, ObjectError, ObjectKind, id_of};
+use super::pack::PackOffsetReader;
+use crate::base::bytes_lru::BytesLru;
+use crate::base::id::Oid;
+use crate::base::limit::OBJECT_BYTES_MAX;
+use crate::base::sync::lock;
+
+const PACK_HEADER_BYTES: u64 = 12;
+/// git writes no longer chain of deltas.
+const DELTA_DEPTH_MAX: usize = 4096;
+/// Memory for delta bases.
+const CACHE_BYTES: usize = 64 << 20;
+
+/// The objects of a repository. See the module documentation.
+#[derive(Debug)]
+pub struct ObjectSalvager {
+    objects_dir: PathBuf,
+    packs: Vec<SalvagedPack>,
+    /// Objects by the number of their pack and their offset.
+    cache: Mutex<BytesLru<(usize, u64), GitObject>>,
+}
+
+#[derive(Debug)]
+struct SalvagedPack {
+    number: usize,
+    file: File,
+    /// The offset of each object, sorted by id.
+    offsets: Vec<(Oid, u64)>,
+}
+
+/// How the data of a pack entry becomes an object.
+enum PackEntryForm {
+    Whole(ObjectKind),
+    DeltaToOffset(u64),
+    DeltaToId(Oid),
+}
+
+fn read_byte(from: &mut impl Read) -> Option<u8> {
+    let mut byte = [0];
+    from.read_exact(&mut byte).ok().map(|()| byte[0])
+}
+
+/// Reads a number of seven bits a byte, lowest bits first.
+fn read_size(from: &mut impl Read) -> Option<u64> {
+    let mut size = 0;
+    for shift in (0..56).step_by(7) {
+        let byte = read_byte(from)?;
+        size |= u64::from(byte & 0x7f) << shift;
+        if byte & 0x80 == 0 {
+            return Some(size);
+        }
+    }
+    None
+}
+
+/// Reads the distance from a delta back to its base.
+fn read_distance(from: &mut impl Read) -> Option<u64> {
+    let mut byte = read_byte(from)?;
+    let mut distance = u64::from(byte & 0x7f);
+    while byte & 0x80 != 0 {
+        byte = read_byte(from)?;
+        distance = distance.checked_add(1)?.checked_mul(128)? | u64::from(byte & 0x7f);
+    }
+    Some(distance)
+}
+
+/// Returns the form and the inflated data of a pack entry, and the offset of the next entry.
+fn read_pack_entry(file: &File, at: u64) -> Option<(PackEntryForm, Vec<u8>, u64)> {
+    let mut from = BufReader::new(PackOffsetReader { file, at });
+    let first = read_byte(&mut from)?;
+    let mut size = u64::from(first & 15);
+    if first & 0x80 != 0 {
+        size |= read_size(&mut from)? << 4;
+    }
+    let form = match (first >> 4) & 7 {
+        1 => PackEntryForm::Whole(ObjectKind::Commit),
+        2 => PackEntryForm::Whole(ObjectKind::Tree),
+        3 => PackEntryForm::Whole(ObjectKind::Blob),
+        4 => PackEntryForm::Whole(ObjectKind::Tag),
+        6 => PackEntryForm::DeltaToOffset(at.checked_sub(read_distance(&mut from)?)?),
+        7 => {
+            let mut id = [0; 20];
+            from.read_exact(&mut id).ok()?;
+            PackEntryForm::DeltaToId(id.into())
+        }
+        _ => return None,
+    };
+    // A damaged size must not decide how much memory is reserved.
+    let mut data = Vec::new();
+    let mut inflated = ZlibDecoder::new(&mut from).take(size + 1);
+    inflated.read_to_end(&mut data).ok()?;
+    let next = from.get_ref().at - from.buffer().len() as u64;
+    (data.len() as u64 == size).then_some((form, data, next))
+}
+
+fn apply_delta(base: &[u8], mut delta: &[u8]) -> Option<Vec<u8>> {
+    let (base_len, len) = (read_size(&mut delta)?, read_size(&mut delta)?);
+    if base_len != base.len() as u64 || len > OBJECT_BYTES_MAX {
+        return None;
+    }
+    let mut result = Vec::new();
+    while let Some(command) = read_byte(&mut delta).filter(|_| result.len() as u64 <= len) {
+        if command & 0x80 == 0 {
+            result.extend_from_slice(delta.split_off(..usize::from(command))?);
+            continue;
+        }
+        // Each low bit of a copy command announces one byte of the offset or of the length.
+        let mut fields = [0; 8];
+        for (bit, field) in fields.iter_mut().enumerate().take(7) {
+            if command & (1 << bit) != 0 {
+                *field = read_byte(&mut delta)?;
+            }
+        }
+        let offset = u32::from_le_bytes(*fields.first_chunk()?) as usize;
+        let count = match u32::from_le_bytes(*fields.last_chunk()?) {
+            0 => 1 << 16,
+            count => count as usize,
+        };
+        result.extend_from_slice(base.get(offset..)?.get(..count)?);
+    }
+    (result.len() as u64 == len).then_some(result)
+}
+
+/// Parses an index of version 2, without checking the checksum.
+fn parse_index(index: &[u8]) -> Option<Vec<(Oid, u64)>> {
+    let (header, rest) = index.split_at_checked(8 + 256 * 4)?;
+    let count = u32::from_be_bytes(*header.last_chunk()?) as usize;
+    let (ids, rest) = rest.split_at_checked(count * 20)?;
+    let (offsets, wide) = rest.get(count * 4..)?.split_at_checked(count * 4)?;
+    let wide = wide.as_chunks::<8>().0;
+    let rows = ids.as_chunks::<20>().0.iter();
+    let rows = rows
+        .zip(offsets.as_chunks::<4>().0)
+        .filter_map(|(id, offset)| {
+            let offset = u32::from_be_bytes(*offset);
+            let offset = match offset.checked_sub(1 << 31) {
+                Some(row) => u64::from_be_bytes(*wide.get(row as usize)?),
+                None => offset.into(),
+            };
+            Some((Oid::from(*id), offset))
+        });
+    Some(rows.collect())
+}
+
+fn is_intact_index(index: &[u8]) -> bool {
+    index.split_last_chunk::<20>().is_some_and(|(body, sum)| {
+        let mut hasher = gix::hash::hasher(gix::hash::Kind::Sha1);
+        hasher.update(body);
+        hasher.try_finalize().is_ok_and(|it| it == Oid::from(*sum))
+    })
+}
+
+fn read_loose(path: &Path) -> Option<GitObject> {
+    let mut bytes = Vec::new();
+    let mut inflated = ZlibDecoder::new(BufReader::new(File::open(path).ok()?));
+    inflated.read_to_end(&mut bytes).ok()?;
+    let kind = ObjectKind::from_bytes(bytes.split(|byte| *byte == b' ').next()?).ok()?;
+    bytes.drain(..=bytes.iter().position(|byte| *byte == 0)?);
+    let data = bytes.into();
+    Some(GitObject { kind, data })
+}
+
+impl SalvagedPack {
+    fn offsets_of(&self, id: Oid) -> impl Iterator<Item = u64> {
+        let first = self.offsets.partition_point(|row| row.0 < id);
+        let rows = self.offsets.iter().skip(first);
+        rows.take_while(move |row| row.0 == id).map(|row| row.1)
+    }
+}
+
+impl ObjectSalvager {
+    /// Opens the packs of a repository.
+    ///
+    /// # Errors
+    /// Fails if the packs cannot be listed, or the process may not open them.
+    pub fn open(repo: &Path) -> io::Result<Self> {
+        let mut salvager = Self {
+            objects_dir: repo.join("objects"),
+            packs: Vec::new(),
+            cache: Mutex::new(BytesLru::new(CACHE_BYTES)),
+        };
+        // A listing during a repack can miss both the old and the new pack, so list until nothing
+        // new appears. Opening comes before indexing, to keep each round short.
+        let (mut known, mut opened, mut quiet_rounds) = (BTreeSet::new(), Vec::new(), 0);
+        while quiet_rounds < 2 {
+            quiet_rounds += 1;
+            for entry in fs::read_dir(salvager.objects_dir.join("pack"))? {
+                let path = entry?.path();
+                if path.extension().is_none_or(|it| it != "pack") || !known.insert(path.clone()) {
+                    continue;
+                }
+                match File::open(&path) {
+                    Ok(file) => opened.push((file, path.with_extension("idx"))),
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => quiet_rounds = 0,
+                    Err(error) if error.raw_os_error() == Some(libc::EIO) => {}
+                    Err(error) => return Err(error),
+                }
+            }
+        }
+        for (number, (file, index)) in opened.into_iter().enumerate() {
+            let index = fs::read(index).unwrap_or_default();
+            let mut pack = SalvagedPack {
+                number,
+                file,
+                offsets: parse_index(&index).unwrap_or_default(),
+            };
+            if !is_intact_index(&index) {
+                salvager.rebuild_index(&mut pack);
+            }
+            salvager.packs.push(pack);
+        }
+        Ok(salvager)
+    }
+
+    /// Adds the objects up to the first damaged entry of a pack to its offsets.
+    fn rebuild_index(&self, pack: &mut SalvagedPack) {
+        let (mut unnamed, mut at) = (Vec::new(), PACK_HEADER_BYTES);
+        while let Some((_, _, next)) = read_pack_entry(&pack.file, at) {
+            unnamed.push(std::mem::replace(&mut at, next));
+        }
+        // A delta that names its base by id becomes readable in the round after the base.
+        loop {
+            pack.offsets.sort_unstable();
+            pack.offsets.dedup();
+            let mut named = Vec::new();
+            unnamed.retain(|at| {
+                let object = self.read_packed(pack, *at);
+                named.extend(object.iter().map(|it| (id_of(it.kind, &it.data), *at)));
+                object.is_none()
+            });
+            if named.is_empty() {
+                return;
+            }
+            pack.offsets.extend(named);
+        }
+    }
+
+    /// Reads the object at an offset, without checking its hash.
+    fn read_packed(&self, pack: &SalvagedPack, mut at: u64) -> Option<GitObject> {
+        let remember = |at, kind, data: Vec<u8>| {
+            let (weight, data) = (data.len() + 128, data.into());
+            let object = GitObject { kind, data };
+            lock(&self.cache).put((pack.number, at), object.clone(), weight);
+            object
+        };
+        let mut deltas = Vec::new();
+        let mut object = loop {
+            if let Some(cached) = lock(&self.cache).get(&(pack.number, at)) {
+                break cached.clone();
+            }
+            let (form, data, _) = read_pack_entry(&pack.file, at)?;
+            let base = match form {
+                PackEntryForm::Whole(kind) => break remember(at, kind, data),
+                _ if deltas.len() == DELTA_DEPTH_MAX => return None,
+                PackEntryForm::DeltaToOffset(base) => base,
+                PackEntryForm::DeltaToId(base) => pack.offsets_of(base).next()?,
+            };
+            deltas.push((std::mem::replace(&mut at, base), data));
+        };
+        for (at, delta) in deltas.into_iter().rev() {
+            object = remember(at, object.kind, apply_delta(&object.data, &delta)?);
+        }
+        Some(object)
+    }
+
+    /// Returns an object, or `None` if the repository has no trace of the object.
+    ///
+    /// # Errors
+    /// Fails if every copy is damaged.
+    pub fn find(&self, id: &Oid) -> Result<Option<GitObject>, ObjectError> {
+        let packed = self.packs.iter().flat_map(|pack| {
+            let offsets = pack.offsets_of(*id);
+            offsets.map(move |at| self.read_packed(pack, at))
+        });
+        let loose = std::iter::once_with(|| {
+            let hex = id.to_string();
+            let (dir, name) = hex.split_at(2);
+            let path = self.objects_dir.join(dir).join(name);
+            path.exists().then(|| read_loose(&path))
+        });
+        let mut is_damaged = false;
+        for copy in packed.chain(loose.flatten()) {
+            match copy.filter(|it| id_of(it.kind, &it.data) == *id) {
+                Some(object) => return Ok(Some(object)),
+                None => is_damaged = true,
+            }
+        }
+        match is_damaged {
+            true => Err(ObjectError::Malformed {
+                id: *id,
+                expected: "readable",
+                why: "it is damaged on the disk".to_owned(),
+            }),
+            false => Ok(None),
+        }
+    }
+
+    /// Lists the ids of all objects, readable or not. An id can repeat.
+    pub fn ids(&self) -> impl Iterator<Item = Oid> {
+        let list = |dir: PathBuf| fs::read_dir(dir).into_iter().flatten().flatten();
+        let loose = (0..=u8::MAX).flat_map(move |first| {
+            let files = list(self.objects_dir.join(format!("{first:02x}")));
+            files.filter_map(move |file| {
+                let hex = format!("{first:02x}{}", file.file_name().to_str()?);
+                Oid::from_hex(hex.as_bytes()).ok()
+            })
+        });
+        let packed = self.packs.iter().flat_map(|pack| &pack.offsets);
+        packed.map(|row| row.0).chain(loose)
+    }
+}
