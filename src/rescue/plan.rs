@@ -21,8 +21,9 @@ use crate::base::limit::NAME_BYTES_MAX;
 use crate::base::name::EntryName;
 use crate::base::path::VolumePath;
 use crate::history::snapshot::{SnapshotDirId, SnapshotEntry, VolumeSnapshot};
-use crate::record::git_commit;
+use crate::record::cache::TrieCache;
 use crate::record::model::{FileKind, XattrName};
+use crate::record::{RecordStore, git_commit};
 use crate::volume::inode::InodeContent;
 use crate::volume::offline::OfflineVolume;
 
@@ -369,7 +370,7 @@ impl<'a> ExportPlanner<'a> {
         let replicated = self.snapshot.list(dir).unwrap_or_else(|error| {
             let reason = format!("entries of this directory may be missing: {error}");
             report.problems.push(ExportRemark::new(Some(path), reason));
-            self.list_from_git(path, dir, report)
+            self.list_damaged(path, dir, report)
         });
         let replicated = replicated.into_iter().map(Box::new);
         children.extend(replicated.map(|it| (it.name.clone(), UnvisitedEntry::Replicated(it))));
@@ -388,8 +389,8 @@ impl<'a> ExportPlanner<'a> {
         self.unvisited.extend(queued.into_iter().rev());
     }
 
-    /// Lists a directory by the names in its git tree, with the records that are still readable.
-    fn list_from_git(
+    /// Lists a directory name by name: from the records that are still readable, or else from git.
+    fn list_damaged(
         &self,
         path: &VolumePath,
         dir: &SnapshotDirId,
@@ -402,17 +403,32 @@ impl<'a> ExportPlanner<'a> {
             }
             self.snapshot.list(&tree).ok()
         };
-        let entries = in_git().into_iter().flatten();
-        let with_records = entries.map(|plain| match self.snapshot.lookup(dir, &plain.name) {
-            Ok(Some(entry)) => entry,
-            _ => {
-                let reason = "exported without its owner, time, hard links and attributes";
-                let problem = ExportRemark::new(Some(&path.join(&plain.name)), reason);
-                report.problems.push(problem);
-                plain
-            }
+        let mut names: BTreeMap<_, _> = self.indexed_names(dir).map(|it| (it, None)).collect();
+        names.extend((in_git().into_iter().flatten()).map(|it| (it.name.clone(), Some(it))));
+        let entries = names.into_iter().filter_map(|(name, plain)| {
+            let reason = match (self.snapshot.lookup(dir, &name), &plain) {
+                (Ok(Some(entry)), _) => return Some(entry),
+                (Ok(None), None) => return None,
+                (Err(_), None) => "cannot read it: its record is damaged",
+                (_, Some(_)) => "its owner, time, hard links and attributes are lost",
+            };
+            let problem = ExportRemark::new(Some(&path.join(&name)), reason);
+            report.problems.push(problem);
+            plain
         });
-        with_records.collect()
+        entries.collect()
+    }
+
+    /// Lists the names that the current state has for a directory, without reading their records.
+    fn indexed_names(&self, dir: &SnapshotDirId) -> impl Iterator<Item = EntryName> {
+        let (view, cache) = (&self.volume.view, TrieCache::default());
+        let mut children = Vec::new();
+        if let (SnapshotDirId::Ids(ids), true) = (dir, self.is_current) {
+            let records = RecordStore::new(&*view.stage, &cache);
+            let lists = ids.iter().map(|id| view.state.children(records, *id));
+            children.extend(lists.flatten().flatten());
+        }
+        children.into_iter().map(|(name, _)| name)
     }
 
     /// Returns the git tree with the snapshot's content, if there is one.

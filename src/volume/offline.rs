@@ -405,37 +405,78 @@ fn detach_lost_content(
     overlay: &Path,
     entries: &mut NumberedEntries,
 ) -> HashSet<FileId> {
-    let last_commit = entries.iter().rev().find_map(|(_, entry)| match entry {
-        JournalEntry::Committed(record) => Some((record.upto, record.held.clone())),
-        _ => None,
-    });
-    let (upto, held) = last_commit.unwrap_or_default();
-    let mut incomplete = HashSet::new();
+    // The same selection as in the replay: a patch waits until a commit covers it.
+    let mut waiting: Vec<(u64, FileId, &mut JournalPatch)> = Vec::new();
     for (number, entry) in entries {
-        let JournalEntry::Op(patches) = entry else {
-            continue;
-        };
-        for patch in patches {
-            let Some(id) = patch.id().filter(|id| *number > upto || held.contains(id)) else {
-                continue;
-            };
-            let is_lost = match patch {
-                JournalPatch::Open { blob, .. } if !blob.is_null() => {
-                    let is_lost = !repo.has(blob).unwrap_or(false);
-                    if is_lost {
-                        *blob = super::inode_table::null_oid();
-                    }
-                    is_lost
-                }
-                JournalPatch::Overlay { file, .. } => !overlay.join(file.to_string()).exists(),
-                JournalPatch::Open { .. } => false,
-                _ => continue,
-            };
-            match is_lost {
-                true => incomplete.insert(id),
-                false => incomplete.remove(&id),
-            };
+        match entry {
+            JournalEntry::Op(patches) => {
+                let number = *number;
+                waiting.extend(
+                    patches
+                        .iter_mut()
+                        .filter_map(|it| Some((number, it.id()?, it))),
+                );
+            }
+            JournalEntry::Committed(commit) => {
+                let held: HashSet<_> = commit.held.iter().collect();
+                waiting.retain(|(number, id, _)| *number > commit.upto || held.contains(id));
+            }
+            _ => {}
         }
     }
+    let mut incomplete = HashSet::new();
+    for (_, id, patch) in waiting {
+        let is_lost = match patch {
+            JournalPatch::Open { blob, .. } => {
+                let is_lost = !blob.is_null() && !repo.has(blob).unwrap_or(false);
+                if is_lost {
+                    *blob = super::inode_table::null_oid();
+                }
+                is_lost
+            }
+            JournalPatch::Overlay { file, .. } => !overlay.join(file.to_string()).exists(),
+            _ => continue,
+        };
+        match is_lost {
+            true => incomplete.insert(id),
+            false => incomplete.remove(&id),
+        };
+    }
     incomplete
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::stamp::Stamp;
+    use crate::journal::HeadRecord;
+    use crate::volume::inode_table::null_oid;
+
+    #[test]
+    fn only_an_uncommitted_patch_needs_its_overlay_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let repo = BareRepo::create(dir.path()).unwrap();
+        let id = FileId { branch: 1, n: 1 };
+        let commit = |held| {
+            JournalEntry::Committed(HeadRecord {
+                stamp: Stamp::default(),
+                head: null_oid(),
+                births: 1,
+                upto: 1,
+                held,
+            })
+        };
+        for (commits, is_incomplete) in [
+            (vec![], true),
+            (vec![commit(vec![id])], true),
+            (vec![commit(vec![])], false),
+            // A later commit holds the file back for another reason, such as a rename.
+            (vec![commit(vec![]), commit(vec![id])], false),
+        ] {
+            let write = JournalEntry::Op(vec![JournalPatch::Overlay { id, file: 7 }]);
+            let mut entries: Vec<_> = (1..).zip([write].into_iter().chain(commits)).collect();
+            let incomplete = detach_lost_content(&repo, dir.path(), &mut entries);
+            assert_eq!(incomplete.contains(&id), is_incomplete, "{entries:?}");
+        }
+    }
 }
