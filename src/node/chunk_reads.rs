@@ -11,7 +11,7 @@ use crate::base::id::Oid;
 use crate::chunk::manifest::{self, PositionedChunk};
 use crate::chunk::store::ChunkError;
 use crate::control::failure::{CommandError, CommandResult};
-use crate::control::wire::ChunkRequest;
+use crate::control::wire::ChunkReadRequest;
 use crate::record::model::FileKind;
 use crate::store::objects::{ObjectError, ObjectStore};
 use crate::volume::error::VolumeError;
@@ -26,8 +26,8 @@ const CONNECT_WAIT: Duration = Duration::from_secs(10);
 /// Eviction can remove a fetched chunk before the read.
 const FETCHES_MAX: usize = 3;
 
-/// Answers a [`ChunkRequest`].
-pub(super) fn read(node: &NodeInner, request: ChunkRequest) -> CommandResult<String> {
+/// Answers a [`ChunkReadRequest`].
+pub(super) fn read(node: &NodeInner, request: ChunkReadRequest) -> CommandResult<String> {
     let volume = node.require_volume(Some(request.volume))?;
     let head = Oid::from_hex(request.manifest.as_bytes()).map_err(CommandError::usage)?;
     let _hold = volume.hold_content(head);

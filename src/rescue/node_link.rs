@@ -20,7 +20,7 @@ use crate::chunk::manifest::PositionedChunk;
 use crate::control::client::ControlClient;
 use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
 use crate::control::wire::{
-    ChunkRequest, ControlRequest, DefaultBranchRequest, ObjectQuery, PathRequest, SyncRequest,
+    ChunkReadRequest, ControlRequest, DefaultBranchRequest, ObjectQuery, PathRequest, SyncRequest,
 };
 
 /// A node that is silent for this long counts as hung, and the export goes on without it.
@@ -99,7 +99,7 @@ impl RunningNodeLink {
     pub(super) fn read_chunk(&self, head: Oid, place: &PositionedChunk) -> CommandResult<Vec<u8>> {
         let mut bytes = Vec::new();
         while bytes.len() < place.chunk.len as usize {
-            let request = ControlRequest::Chunk(ChunkRequest {
+            let request = ControlRequest::Chunk(ChunkReadRequest {
                 volume: self.volume.clone(),
                 manifest: head.to_string(),
                 offset: place.at + bytes.len() as u64,

@@ -7,7 +7,7 @@ use crate::base::id::VolumeName;
 /// Asks for the bytes of a large file from an offset on. The answer is base64, and ends at the end
 /// of the chunk or earlier.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ChunkRequest {
+pub struct ChunkReadRequest {
     /// The volume.
     pub volume: VolumeName,
     /// The id of the file's manifest head.
