@@ -5,6 +5,7 @@
 
 mod access;
 mod acl;
+mod backup;
 mod clones;
 mod conflicts;
 mod crash;

@@ -9,6 +9,7 @@ mod args;
 mod atomic_file;
 mod departure;
 mod eval;
+mod export;
 mod folder;
 mod follow;
 mod history;
@@ -195,6 +196,7 @@ fn run(args: CliArgs, process: ProcessContext<'_>) -> CommandResult<()> {
         CliCommand::Log(a) => history::log(&a),
         CliCommand::Diff(a) => history::diff(&a),
         CliCommand::Restore(a) => history::restore(&a),
+        CliCommand::Export(a) => export::run(&a),
         CliCommand::Conflicts(a) => history::conflicts(&a),
         CliCommand::Resolve(a) => history::resolve(&a),
         CliCommand::Merges(a) => history::merges(&a),

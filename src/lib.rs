@@ -50,6 +50,8 @@ pub mod record;
 #[cfg(feature = "program")]
 pub mod replicator;
 #[cfg(feature = "program")]
+pub mod rescue;
+#[cfg(feature = "program")]
 pub mod retention;
 #[cfg(feature = "program")]
 pub mod settings;

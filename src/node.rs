@@ -15,6 +15,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::base::id::{NodeId, VolumeName};
+use crate::base::limit::LARGE_FILE_THRESHOLD;
 use crate::base::sync::{lock, read_lock, write_lock};
 use crate::config::NodeOptions;
 use crate::control::failure::{CommandError, CommandResult};
@@ -33,6 +34,7 @@ mod address;
 mod api_host;
 mod attribute_warnings;
 mod before_accept;
+mod chunk_reads;
 mod copies;
 mod events;
 mod fetch;
@@ -82,9 +84,6 @@ pub use start::run;
 
 /// Maximum number of volumes per node, so a peer cannot fill the disk with empty volumes.
 const VOLUMES_MAX: usize = 1024;
-
-/// Files above this size in bytes are split into chunks, and the chunks are transferred separately.
-const LARGE_FILE_THRESHOLD: u64 = 4 << 20;
 
 /// The running node.
 pub(crate) struct NodeInner {

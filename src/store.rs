@@ -16,4 +16,5 @@ pub mod prune;
 pub mod repack;
 pub mod repair;
 pub mod repo;
+pub mod salvage;
 pub mod tail;

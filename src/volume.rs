@@ -60,6 +60,7 @@ pub mod local;
 pub mod name_change;
 mod names;
 pub mod numbers;
+pub mod offline;
 pub mod overlay_file;
 mod passthrough;
 pub mod paths;

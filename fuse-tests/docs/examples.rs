@@ -293,6 +293,18 @@ fn purge_examples_run() {
 }
 
 #[test]
+fn backup_examples_run() {
+    if !fuse() {
+        return;
+    }
+    let script = runnable_blocks(&read_page("backup.md")).concat();
+    assert_contains_all(
+        &ExampleMachine::new("desktop").run(&script),
+        &["the cursor is refused", "exported volume cell to rescued"],
+    );
+}
+
+#[test]
 fn copies_examples_run() {
     if !fuse() {
         return;

@@ -323,6 +323,10 @@ impl ControlApi for FakeNode {
         Ok((3, Box::new(FakeContent(what.id, 0))))
     }
 
+    async fn chunk(&self, _: cellfs::control::wire::ChunkReadRequest) -> CommandResult<String> {
+        Err(CommandError::failed("this node has no large files"))
+    }
+
     async fn object(&self, what: ObjectQuery) -> CommandResult<ObjectStat> {
         Ok(ObjectStat {
             id: what.id,

@@ -74,6 +74,13 @@ const LAYERS: &[ModuleLayer] = &[
     ),
     layer("fuse", 6, &["base", "record::model", "volume", "fs"]),
     layer(
+        "rescue",
+        6,
+        &[
+            "base", "store", "chunk", "control", "config", "record", "history", "volume", "fs",
+        ],
+    ),
+    layer(
         "node",
         7,
         &[
@@ -105,7 +112,14 @@ const LAYERS: &[ModuleLayer] = &[
     layer(
         "cli",
         8,
-        &["base", "control", "config", "gateways::git", "gossip"],
+        &[
+            "base",
+            "control",
+            "config",
+            "gateways::git",
+            "gossip",
+            "rescue",
+        ],
     ),
 ];
 

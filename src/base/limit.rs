@@ -14,6 +14,8 @@ pub const TRIE_LEAF_ENTRIES_MAX: usize = 64;
 pub const OBJECT_BYTES_MAX: u64 = 4 << 30;
 /// Largest file stored as a single git blob. Blobs are built in memory.
 pub const FILE_BYTES_MAX: u64 = 2 << 30;
+/// Files above this size in bytes are split into chunks, and the chunks are transferred separately.
+pub const LARGE_FILE_THRESHOLD: u64 = 4 << 20;
 /// Largest dirty file held in memory and in the journal.
 pub const SMALL_FILE_BYTES_MAX: u64 = 128 << 10;
 /// Largest commit (uncompressed object size) written to the journal instead of a separate pack.

@@ -62,6 +62,8 @@ pub(super) enum CliCommand {
     Diff(history::DiffArgs),
     /// Restore an earlier state of a file or directory
     Restore(history::RestoreArgs),
+    /// Write a volume as plain files, with or without a running node
+    Export(super::export::ExportArgs),
     /// List conflict copies
     Conflicts(history::ConflictsArgs),
     /// Resolve a conflict

@@ -68,6 +68,8 @@ pub trait ControlApi: Send + Sync + 'static {
     -> CommandResult<AddResponse>;
     /// Looks up content by id. Returns the length and a stream.
     async fn get(&self, what: ObjectQuery) -> CommandResult<(u64, Box<dyn ByteStream>)>;
+    /// Returns a part of a chunk in base64, and fetches the chunk if necessary.
+    async fn chunk(&self, what: super::wire::ChunkReadRequest) -> CommandResult<String>;
     /// Returns the metadata of stored content.
     async fn object(&self, what: ObjectQuery) -> CommandResult<ObjectStat>;
     /// Lists the large files at a path and the nodes holding the files.

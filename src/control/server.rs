@@ -228,6 +228,7 @@ async fn dispatch(
         ControlRequest::Merges(params) => to_json(node.merges(params).await?),
         ControlRequest::Diff(params) => to_json(node.diff(params).await?),
         ControlRequest::Restore(params) => to_json(node.restore(params).await?),
+        ControlRequest::Chunk(params) => to_json(node.chunk(params).await?),
         ControlRequest::Object(params) => to_json(node.object(params).await?),
         ControlRequest::Add(_) | ControlRequest::Get(_) | ControlRequest::Sync(_) => Err(
             CommandError::bug("a streaming request reached the plain dispatcher"),

@@ -10,6 +10,7 @@ use crate::base::id::VolumeName;
 use crate::base::mount_options::MountOptions;
 use crate::base::path::VolumePath;
 
+mod chunks;
 mod copies;
 mod events;
 mod gc;
@@ -27,6 +28,7 @@ mod retention;
 mod tokens;
 mod volumes;
 
+pub use chunks::ChunkReadRequest;
 pub use copies::{
     DeferredDrop, FileHolder, FilePlacement, MemberTags, PinReport, PinRequest, PlacementReport,
     TagsRequest,
@@ -155,6 +157,8 @@ pub enum ControlRequest {
     Add(AddRequest),
     /// Returns the length, then the content, then the outcome.
     Get(ObjectQuery),
+    /// Returns a part of a chunk, in base64.
+    Chunk(ChunkReadRequest),
     /// Returns an [`ObjectStat`].
     Object(ObjectQuery),
     /// Returns a [`PlacementReport`].

@@ -488,6 +488,10 @@ impl ControlApi for NodeHandlers {
         self.0.get(what).await
     }
 
+    async fn chunk(&self, what: crate::control::wire::ChunkReadRequest) -> CommandResult<String> {
+        self.0.blocking(|n| super::chunk_reads::read(n, what)).await
+    }
+
     async fn object(&self, what: ObjectQuery) -> CommandResult<ObjectStat> {
         self.0.object(what).await
     }

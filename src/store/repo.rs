@@ -15,6 +15,7 @@ use gix_pack::Find;
 
 use super::objects::{GitObject, ObjectError, ObjectKind, ObjectStore};
 use super::pack::{PackWriter, SyncedPack, read_entry, read_entry_header, sweep};
+use super::salvage::ObjectSalvager;
 use super::tail::{HeldBacklog, HeldObjects};
 use crate::base::bytes_lru::BytesLru;
 use crate::base::durable;
@@ -62,6 +63,8 @@ pub struct BareRepo {
     leases: Arc<leases::LeaseTable>,
     removals: AtomicU64,
     pub(super) damage: super::repair::DamageAlarm,
+    /// Reads the packs in place of gix; see [`Self::open_for_salvage`].
+    salvager: Option<ObjectSalvager>,
 }
 
 /// Idle gix handles created since the last scan of the pack directory.
@@ -126,6 +129,28 @@ impl BareRepo {
     pub fn open(path: &Path) -> io::Result<Self> {
         super::prune::finish(path)?;
         sweep(&path.join("incoming"), &path.join("objects/pack"))?;
+        let repo = Self::load(path, None)?;
+        // Load every pack before the first lookup. With concurrent lazy loading, a thread can miss
+        // a pack being loaded by a second thread.
+        repo.refresh();
+        Ok(repo)
+    }
+
+    /// Opens a repository for reading only, and changes nothing on disk. Every read is verified,
+    /// and [`ObjectStore::has`] denies a damaged object.
+    ///
+    /// # Errors
+    /// Fails on I/O errors.
+    pub fn open_for_salvage(path: &Path) -> io::Result<Self> {
+        Self::load(path, Some(ObjectSalvager::open(path)?))
+    }
+
+    /// Lists the stored objects of a repository from [`Self::open_for_salvage`].
+    pub fn salvaged_ids(&self) -> impl Iterator<Item = Oid> {
+        self.salvager.iter().flat_map(ObjectSalvager::ids)
+    }
+
+    fn load(path: &Path, salvager: Option<ObjectSalvager>) -> io::Result<Self> {
         let options = Options {
             slots: Slots::Given(PACKS_MAX),
             ..Options::default()
@@ -136,7 +161,7 @@ impl BareRepo {
             &mut std::iter::empty(),
             options,
         )?;
-        let repo = Self {
+        Ok(Self {
             path: path.to_owned(),
             store: Arc::new(store),
             idle: Mutex::default(),
@@ -150,11 +175,8 @@ impl BareRepo {
             leases: Arc::default(),
             removals: AtomicU64::new(0),
             damage: Default::default(),
-        };
-        // Load every pack before the first lookup. With concurrent lazy loading, a thread can miss
-        // a pack being loaded by a second thread.
-        repo.refresh();
-        Ok(repo)
+            salvager,
+        })
     }
 
     /// Returns the repository path.
@@ -450,6 +472,12 @@ impl BareRepo {
         if let Some(o) = self.find_held(id) {
             return Ok(Some(o));
         }
+        if let Some(salvager) = &self.salvager {
+            return match salvager.find(id)? {
+                None => self.check_missing(id).map(|()| None),
+                found => Ok(found),
+            };
+        }
         let removals = self.removals();
         if let Some((file, at)) = self.find_unscanned(id) {
             let (kind, data) =
@@ -502,6 +530,9 @@ impl ObjectStore for BareRepo {
         }
         if self.find_held(id).is_some() || self.find_unscanned(id).is_some() {
             return Ok(true);
+        }
+        if let Some(salvager) = &self.salvager {
+            return Ok(matches!(salvager.find(id), Ok(Some(_))));
         }
         let known = self.search_packs(|h| Ok(h.contains(id).then_some(())))?;
         Ok(known.is_some())

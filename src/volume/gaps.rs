@@ -39,7 +39,7 @@ use crate::record::model::FileKind;
 use crate::store::objects::{ObjectKind, ObjectStore, id_of};
 
 /// The notes that this node has pruned for.
-const PRUNED_FILE: &str = "pruned";
+pub(super) const PRUNED_FILE: &str = "pruned";
 /// The purges whose large files this node has deleted.
 const ERASED_FILE: &str = "erased";
 /// Earlier heads of this node that a cut has disconnected from the view.
@@ -91,7 +91,7 @@ impl GapState {
 }
 
 /// Reads a file of ids. Losing such a file only repeats work or keeps content.
-fn read_ids(path: &Path) -> BTreeSet<Oid> {
+pub(super) fn read_ids(path: &Path) -> BTreeSet<Oid> {
     let text = std::fs::read(path).unwrap_or_default();
     let lines = text.split(|byte| *byte == b'\n');
     lines.filter_map(|hex| Oid::from_hex(hex).ok()).collect()
@@ -103,7 +103,7 @@ fn write_ids(path: &Path, ids: &BTreeSet<Oid>) -> io::Result<()> {
 }
 
 /// Returns the blob that git trees have for a version: the content, or a large file's pointer.
-fn git_blob(objs: &dyn ObjectStore, kind: FileKind, blob: Oid) -> RecordResult<Oid> {
+pub(super) fn git_blob(objs: &dyn ObjectStore, kind: FileKind, blob: Oid) -> RecordResult<Oid> {
     if kind == FileKind::Large
         && let Some(object) = objs.find(&blob)?
         && let Ok(head) = manifest::parse_head(&object.data)

@@ -178,7 +178,10 @@ impl LargeFileState {
 }
 
 /// Writes a manifest's nodes to a stage and returns the id of the manifest head.
-fn put_manifest(stage: &dyn ObjectStore, chunked_file: &ChunkedFile) -> Result<Oid, ObjectError> {
+pub(super) fn put_manifest(
+    stage: &dyn ObjectStore,
+    chunked_file: &ChunkedFile,
+) -> Result<Oid, ObjectError> {
     let mut put = |kind, bytes| match kind {
         ManifestNodeKind::Blob => stage.put(ObjectKind::Blob, bytes),
         ManifestNodeKind::Tree => stage.put(ObjectKind::Tree, bytes),

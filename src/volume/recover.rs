@@ -24,12 +24,14 @@ use crate::base::clock;
 use crate::base::durable;
 use crate::base::id::{BranchId, FileId, Oid};
 use crate::base::limit::FILE_BYTES_MAX;
+use crate::base::name::EntryName;
 use crate::base::stamp::Dot;
 use crate::chunk::{ChunkedFile, manifest};
 use crate::journal::{HeadRecord, JournalEntry, JournalPatch, RecoveredJournal};
-use crate::record::change::RecordChange;
+use crate::record::change::{MetadataUpdate, RecordChange};
 use crate::record::model::FileKind;
 use crate::store::objects::{GitObject, MemoryStore, ObjectError, ObjectKind, ObjectStore};
+use crate::store::repo::BareRepo;
 use crate::store::{closure, incoming};
 
 /// The on-disk state of the previous run, as input to [`replay`].
@@ -257,7 +259,15 @@ fn bound_overlays(entries: &[(u64, JournalEntry)]) -> Vec<u64> {
 
 /// Loads the objects stored only in the journal and writes a pack.
 pub(super) fn restore_objects(volume: &Volume, found: &RecoveredJournal) -> VolumeResult<()> {
-    let repo = volume.repo();
+    hold_journaled_objects(volume.repo(), found)?;
+    flush_held_unless_full(volume)
+}
+
+/// Makes the objects stored only in the journal readable, from memory.
+pub(super) fn hold_journaled_objects(
+    repo: &Arc<BareRepo>,
+    found: &RecoveredJournal,
+) -> VolumeResult<()> {
     for (n, e) in &found.entries {
         let JournalEntry::Objects(pack) = e else {
             continue;
@@ -269,27 +279,27 @@ pub(super) fn restore_objects(volume: &Volume, found: &RecoveredJournal) -> Volu
         let came = incoming::parse(pack).map_err(|e| VolumeError::Record(e.to_string()))?;
         let mut objects = came.into_objects();
         objects.retain(|(id, _)| !repo.has(id).unwrap_or(false));
-        if found.damage.is_some() && !has_complete_closure(volume, &objects)? {
-            tracing::error!(volume = %volume.name(), entry = n, "skipping journaled objects that reference missing objects");
+        if found.damage.is_some() && !has_complete_closure(repo, &objects)? {
+            tracing::error!(repo = %repo.path().display(), entry = n, "skipping journaled objects that reference missing objects");
             continue;
         }
         if !objects.is_empty() {
             repo.hold(objects, || Ok::<_, VolumeError>(*n))?;
         }
     }
-    flush_held_unless_full(volume)
+    Ok(())
 }
 
 /// Returns whether every object referenced by `objects` is present. Stored objects are assumed to
 /// have a complete closure.
-fn has_complete_closure(volume: &Volume, objects: &[(Oid, GitObject)]) -> VolumeResult<bool> {
-    let held: Arc<dyn ObjectStore> = volume.repo().clone();
+fn has_complete_closure(repo: &Arc<BareRepo>, objects: &[(Oid, GitObject)]) -> VolumeResult<bool> {
+    let held: Arc<dyn ObjectStore> = repo.clone();
     let new = MemoryStore::over(held);
     for (id, o) in objects {
         new.insert(*id, o.clone());
     }
     let ids = objects.iter().map(|(id, _)| *id).collect();
-    match closure::verify(&new, &**volume.repo(), &[], &ids) {
+    match closure::verify(&new, &**repo, &[], &ids) {
         Ok(()) => Ok(true),
         Err(ObjectError::Missing(_)) => Ok(false),
         Err(e) => Err(e.into()),
@@ -308,8 +318,13 @@ fn clear_overlay(volume: &Volume) -> VolumeResult<()> {
 
 /// Returns the commit ids in the head refs.
 pub(super) fn head_refs(volume: &Volume) -> Vec<Oid> {
+    read_head_refs(volume.repo().path())
+}
+
+/// Like [`head_refs`], for a repository that is not open.
+pub(super) fn read_head_refs(repo: &Path) -> Vec<Oid> {
     // The journal names all heads too, so an unreadable ref does not stop the start.
-    let dirs = HEAD_REF_DIRS.map(|dir| fs::read_dir(volume.repo().path().join(dir)));
+    let dirs = HEAD_REF_DIRS.map(|dir| fs::read_dir(repo.join(dir)));
     let texts = dirs
         .into_iter()
         .flatten()
@@ -361,6 +376,25 @@ pub(super) fn known_heads(
         }
     }
     Ok(derive::frontier_of(heads))
+}
+
+/// Returns the files with uncommitted content, each with its name if the journal has the name.
+pub(super) fn uncommitted_files(
+    objs: &dyn ObjectStore,
+    found: &ReplayInput<'_>,
+) -> VolumeResult<Vec<(FileId, Option<EntryName>, InodeContent)>> {
+    let tail = JournalTail::read(objs, found, 0)?;
+    let mut names = HashMap::new();
+    for change in tail.changes {
+        if let RecordChange::Create { id, name, .. } | RecordChange::Move { id, name, .. } = change
+        {
+            names.insert(id, name);
+        }
+    }
+    let files = tail.files.into_iter().chain(tail.later);
+    Ok(Vec::from_iter(
+        files.map(|(id, file)| (id, names.remove(&id), file.data)),
+    ))
 }
 
 #[derive(Debug)]
@@ -551,6 +585,17 @@ impl JournalTail {
                     }
                     RecordChange::Drop { id, content, .. } if !content.is_empty() => {
                         self.files.remove(id);
+                    }
+                    // A time that was set after the writes wins. Writes to an overlay file are not
+                    // in the journal and may have come later, so that file keeps its own time.
+                    RecordChange::Field {
+                        id,
+                        field: MetadataUpdate::SetMtime(mtime),
+                    } => {
+                        let file = self.files.get_mut(id);
+                        if let Some(file) = file.filter(|it| !it.data.is_in_overlay()) {
+                            file.mtime = *mtime;
+                        }
                     }
                     _ => {}
                 }
