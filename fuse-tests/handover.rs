@@ -240,6 +240,27 @@ fn a_volume_that_the_asked_node_lacks_counts() {
 }
 
 #[test]
+fn an_added_object_spreads_even_in_a_volume_without_commits() {
+    if !harness::fuse() {
+        return;
+    }
+    let lab = TestCluster::new();
+    let [a, b] = lab.cell(2).try_into().expect("two nodes");
+    a.cli(&["volume", "create", "store"]);
+    fs::write(lab.path("object"), noise(LEN)).expect("written");
+    let id = a.cli(&[
+        "add",
+        "--volume",
+        "store",
+        lab.path("object").to_str().expect("UTF-8"),
+    ]);
+    let stat = || b.try_cli(&["object", "stat", "--volume", "store", "--json", id.trim()]);
+    let has_arrived =
+        || String::from_utf8_lossy(&stat().stdout).contains(&format!("\"length_here\": {LEN}"));
+    wait_until(LONG, has_arrived, || format!("{:?}", stat()));
+}
+
+#[test]
 fn sync_covers_objects_and_branches_and_refuses_what_stays_here() {
     if !harness::fuse() {
         return;
@@ -257,6 +278,9 @@ fn sync_covers_objects_and_branches_and_refuses_what_stays_here() {
     a.cli(&["sync"]);
     drop(a.stop());
     content.assert_ids_on(&b);
+    // The branch has only a pointer, which must not take the place of the content.
+    b.cli(&["restore", "--volume", "cell", "side.raw", "--at", "side"]);
+    assert!(fs::read(b.at("side.raw")).expect("read") == content.ids[1].1);
 }
 
 #[test]

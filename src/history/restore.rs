@@ -5,11 +5,11 @@
 //! directory is restored completely: newer entries are deleted, and entries moved within the
 //! directory are moved back. A file whose old content cannot be read stays as it is.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use super::snapshot::{SnapshotDirId, SnapshotEntry, VolumeSnapshot};
 use super::{HistoryError, HistoryResult, HistoryTip, StageBlobFn, VolumeHistory};
-use crate::base::id::FileId;
+use crate::base::id::{FileId, Oid};
 use crate::base::name::EntryName;
 use crate::base::path::VolumePath;
 use crate::merge::intent::{self, EntryTarget, IntentContext};
@@ -38,8 +38,21 @@ pub struct RestoreSource<'a> {
     pub snapshot: &'a VolumeSnapshot,
     /// The user's name for the state.
     pub spec: &'a str,
+    /// The manifest heads of the large files for which the snapshot has git-lfs pointers, by pointer.
+    pub pointers: &'a HashMap<Oid, Oid>,
     /// Tells whether the content of an entry can be read.
     pub is_readable: &'a dyn Fn(&SnapshotEntry) -> bool,
+}
+
+impl RestoreSource<'_> {
+    /// Turns a git-lfs pointer into the large file that it stands for.
+    #[must_use]
+    pub fn follow_pointer(&self, mut entry: SnapshotEntry) -> SnapshotEntry {
+        if let (FileKind::File, Some(head)) = (entry.kind, self.pointers.get(&entry.blob)) {
+            (entry.kind, entry.blob) = (FileKind::Large, *head);
+        }
+        entry
+    }
 }
 
 impl std::fmt::Debug for RestoreSource<'_> {
@@ -70,7 +83,7 @@ impl VolumeHistory {
         let mut planner = RestorePlanner {
             sight,
             snapshot,
-            is_readable: source.is_readable,
+            source,
             mint,
             keep,
             extra: Vec::new(),
@@ -124,7 +137,7 @@ type EntryToRestore = (Vec<FileId>, EntryName, SnapshotEntry);
 struct RestorePlanner<'a, 'b> {
     sight: IntentContext<'a>,
     snapshot: &'a VolumeSnapshot,
-    is_readable: &'a dyn Fn(&SnapshotEntry) -> bool,
+    source: &'a RestoreSource<'a>,
     mint: &'b mut dyn FnMut() -> FileId,
     keep: &'b mut StageBlobFn<'b>,
     /// Current entries absent from the snapshot.
@@ -254,6 +267,7 @@ impl RestorePlanner<'_, '_> {
         e: &SnapshotEntry,
         s: Option<VisibleEntry>,
     ) -> HistoryResult<Option<(SnapshotDirId, Vec<FileId>)>> {
+        let e = &self.source.follow_pointer(e.clone());
         match (s.filter(|s| !self.moved.contains(&s.id())), &e.dir) {
             (Some(s), Some(dir)) if s.kind == FileKind::Dir => {
                 self.restore_fields(&s.dirs, e, Some(current_attrs(&s)), &s.xattrs);
@@ -271,7 +285,7 @@ impl RestorePlanner<'_, '_> {
 
     /// Returns whether an entry is left out.
     fn skip_if_unreadable(&mut self, e: &SnapshotEntry) -> bool {
-        let is_skipped = !(self.is_readable)(e);
+        let is_skipped = !(self.source.is_readable)(e);
         self.out.skipped.extend(is_skipped.then(|| e.clone()));
         is_skipped
     }
@@ -402,6 +416,7 @@ impl RestorePlanner<'_, '_> {
                 let id = self.recreate(&dirs, &name, &e)?;
                 if let Some(dir) = &e.dir {
                     for below in self.snapshot.list(dir)? {
+                        let below = self.source.follow_pointer(below);
                         self.missing.push((vec![id], below.name.clone(), below));
                     }
                 }

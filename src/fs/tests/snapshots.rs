@@ -52,6 +52,7 @@ pub(super) fn restore(v: &Volume, p: &str, at: &str) -> crate::history::HistoryR
         let source = crate::history::restore::RestoreSource {
             snapshot: &past,
             spec: &at,
+            pointers: &Default::default(),
             is_readable: &|_| true,
         };
         Ok(h.restore(now, &p, &source, mint, keep)?.changes)

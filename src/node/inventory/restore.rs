@@ -11,6 +11,8 @@ use super::wire::ContentName;
 use super::{InventoryItem, holdings, own_holding};
 use crate::base::id::{FileId, Oid};
 use crate::base::path::VolumePath;
+use crate::chunk::Sha256;
+use crate::chunk::pointer::{POINTER_BYTES_MAX, parse_pointer};
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::wire::{ChangeReport, RestoreRequest, SkipReason, SkippedPath};
 use crate::fs::history_tip;
@@ -31,6 +33,8 @@ const REPORTED_BYTES_MAX: usize = 128 << 10;
 struct RestorableContent {
     volume: Arc<Volume>,
     past: VolumeSnapshot,
+    /// See [`RestoreSource::pointers`].
+    pointers: HashMap<Oid, Oid>,
     /// The verdicts on large content. `None` during the first plan.
     large: Option<HashMap<Oid, Option<SkipReason>>>,
 }
@@ -47,6 +51,9 @@ impl RestorableContent {
         if matches!(volume.repo().has(&blob), Ok(false)) && self.past.bytes(&blob).is_err() {
             return Some(SkipReason::Expired);
         }
+        if self.read_pointer(entry).is_some() {
+            return Some(SkipReason::Unavailable);
+        }
         let large = self
             .large
             .as_ref()
@@ -56,6 +63,37 @@ impl RestorableContent {
             let is_complete = own_holding(volume, &blob) != CopyHolding::Incomplete;
             (!is_complete).then_some(SkipReason::Unavailable)
         })
+    }
+
+    /// Returns the content that an entry stands for. Only the tree of a pushed commit has pointers
+    /// instead of large files.
+    fn read_pointer(&self, entry: &SnapshotEntry) -> Option<Sha256> {
+        let may_be_pointer = entry.id.is_none()
+            && entry.kind == FileKind::File
+            && self
+                .past
+                .size(entry)
+                .is_ok_and(|size| size < POINTER_BYTES_MAX as u64);
+        let bytes = may_be_pointer.then(|| self.past.bytes(&entry.blob).ok())??;
+        parse_pointer(&bytes).map(|it| it.0)
+    }
+
+    /// Gets the manifests for the pointers at or below a path, as far as any node has them.
+    fn follow_pointers(&mut self, node: &NodeInner, path: &VolumePath) -> CommandResult<()> {
+        let mut stack = Vec::from_iter(self.past.plain_commit().and(self.past.find(path)?));
+        while let Some(entry) = stack.pop() {
+            if let Some(dir) = &entry.dir {
+                stack.extend(self.past.list(dir)?);
+            } else if let Some(sha256) = self.read_pointer(&entry) {
+                let _skipped_later =
+                    (node.runtime).block_on(node.learn_manifest(&self.volume, sha256));
+                let head = node
+                    .object_head(&self.volume, sha256.0)
+                    .map_err(CommandError::failed)?;
+                self.pointers.extend(head.map(|head| (entry.blob, head)));
+            }
+        }
+        Ok(())
     }
 
     /// Plans the restore without committing, and returns the manifest heads in its changes.
@@ -91,6 +129,7 @@ impl RestorableContent {
         RestoreSource {
             snapshot: &self.past,
             spec,
+            pointers: &self.pointers,
             is_readable,
         }
     }
@@ -98,7 +137,7 @@ impl RestorableContent {
     /// Finds the paths of the entries that a plan has left out.
     fn list_skipped(
         &self,
-        top: &VolumePath,
+        (source, top): (&RestoreSource<'_>, &VolumePath),
         entries: &[SnapshotEntry],
     ) -> HistoryResult<Vec<SkippedPath>> {
         let key = |it: &SnapshotEntry| (it.id, it.name.clone(), it.blob);
@@ -112,6 +151,7 @@ impl RestorableContent {
         );
         let mut skipped = Vec::new();
         while let Some((path, entry)) = stack.pop() {
+            let entry = source.follow_pointer(entry);
             if let Some(dir) = &entry.dir {
                 let below = self.past.list(dir)?.into_iter().rev();
                 stack.extend(below.map(|it| (path.join(&it.name), it)));
@@ -186,8 +226,10 @@ pub(in crate::node) fn restore(
     let mut content = RestorableContent {
         volume: volume.clone(),
         past,
+        pointers: HashMap::new(),
         large: None,
     };
+    content.follow_pointers(node, &path)?;
     let heads = content.list_large(node, request)?;
     let _holds: Vec<_> = heads.iter().map(|it| volume.hold_content(*it)).collect();
     content.large = Some(verify_large(node, &volume, heads)?);
@@ -199,7 +241,7 @@ pub(in crate::node) fn restore(
         let is_readable = |entry: &_| content.find_obstacle(entry).is_none();
         let source = content.source(&spec, &is_readable);
         let plan = history.restore(&history_tip(view), &path, &source, mint, &mut keep)?;
-        let mut skipped = content.list_skipped(&path, &plan.skipped)?;
+        let mut skipped = content.list_skipped((&source, &path), &plan.skipped)?;
         if let [only] = skipped.as_slice()
             && only.path == path
         {

@@ -76,6 +76,11 @@ pub(super) async fn confirm_commits(
     if node.volume(&name).is_none() && !node.hosts_volume(node.id(), &name) {
         return Ok(CommitHolding::NotStored);
     }
+    if node.volume(&name).is_none() && heads.is_empty() && node.member_may_write(peer) {
+        // No commit will ever open a volume that has only objects.
+        let name = name.clone();
+        node.blocking(move |n| n.open_volume(&name)).await?;
+    }
     let has_catalog = node.copy_catalog(peer).await.is_ok();
     let end = Instant::now() + LONG_POLL;
     let find = || async { node.volume(&name).filter(|it| it.view().contains(&heads)) };

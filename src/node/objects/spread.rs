@@ -28,6 +28,9 @@ use crate::volume::{Volume, VolumeResult};
 
 /// The gossip key with the end of a node's catalog.
 const GOSSIP_KEY: &str = "objects";
+/// Prefix of a gossip key for each volume with objects. A volume without commits is not announced
+/// in any other way.
+const VOLUME_KEY_PREFIX: &str = "objects/";
 /// Timeout for one page of a member's catalog.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause before failed work is repeated.
@@ -47,7 +50,9 @@ impl CatalogSync {
     /// Wakes the task if an event may mean that a member has new entries.
     pub(in crate::node) fn observe(&self, event: &PeerEvent) {
         match event {
-            PeerEvent::State { key, .. } if key == GOSSIP_KEY => self.changed.notify_one(),
+            PeerEvent::State { key, .. } if key.starts_with(GOSSIP_KEY) => {
+                self.changed.notify_one()
+            }
             PeerEvent::Up { .. } | PeerEvent::Lagged { .. } => self.changed.notify_one(),
             _ => {}
         }
@@ -61,7 +66,7 @@ pub(in crate::node) async fn run(node: Arc<NodeInner>) {
         let fetches_objects = || node.cell_copies() == CopyNumber::All && !is_going(&node);
         let mut is_fetching = fetches_objects();
         loop {
-            let is_complete = node.copy_changed_catalogs().await;
+            let is_complete = node.copy_changed_catalogs().await & share_volume_names(&node).await;
             // Without a number of copies, this task fetches the objects. With one, the placement does.
             if !std::mem::replace(&mut is_fetching, fetches_objects()) && is_fetching {
                 examined = CatalogCursor::default();
@@ -90,6 +95,44 @@ pub(in crate::node) async fn run(node: Arc<NodeInner>) {
         }
     };
     node.stop.run_until_cancelled(work).await;
+}
+
+/// Gossips the names of the volumes that have only objects, and opens those of other members.
+/// Returns false if a volume has to be tried again.
+async fn share_volume_names(node: &NodeInner) -> bool {
+    let Some(peers) = node.peers() else {
+        return false;
+    };
+    let mut is_complete = true;
+    for volume in node
+        .all_volumes()
+        .iter()
+        .filter(|it| it.view().heads.is_empty())
+    {
+        let key = format!("{VOLUME_KEY_PREFIX}{}", volume.name());
+        if peers.own_state(&key).is_none()
+            && !node.objects.batch_after(volume.name(), None).is_empty()
+        {
+            is_complete &= peers.set_state(&key, "").is_ok();
+        }
+    }
+    for (peer, state) in peers.states() {
+        let names = state
+            .keys()
+            .filter_map(|key| key.strip_prefix(VOLUME_KEY_PREFIX));
+        let names: Vec<VolumeName> = names.filter_map(|name| name.parse().ok()).collect();
+        for name in names {
+            if node.volume(&name).is_none()
+                && node.member_may_write(peer)
+                && node.hosts_volume(node.id(), &name)
+            {
+                is_complete &= node.follows_volume(&name, peer)
+                    && node.blocking(move |n| n.open_volume(&name)).await.is_ok();
+                node.placement.request_pass();
+            }
+        }
+    }
+    is_complete
 }
 
 impl NodeInner {
