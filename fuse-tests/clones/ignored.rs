@@ -275,3 +275,49 @@ fn a_commit_that_an_earlier_release_served_stays_an_ancestor() {
     assert_eq!(pull(&node, &work), format!("{VISIBLE} pushed"));
     assert_eq!(node.read(".env"), "SECRET\n");
 }
+
+#[test]
+fn rules_that_are_large_or_misread_reveal_nothing() {
+    if !harness::fuse() {
+        return;
+    }
+    let lab = TestCluster::new();
+    let node = lab.first("a");
+    let large = format!("*.env\n#{}\n", "x".repeat(4 << 20));
+    write(node.dir(), "large/.gitignore", &large);
+    write(node.dir(), "cr/.gitignore", "x\r*.env\r");
+    write(node.dir(), "pointer/old", "1\n");
+    write(node.dir(), "pointer/rules", &large);
+    node.wait_committed();
+    // A file that is stored in chunks already stays so under a new name.
+    fs::rename(node.at("pointer/rules"), node.at("pointer/.gitignore")).expect("renamed");
+    node.wait_committed();
+    for dir in ["large", "cr", "pointer"] {
+        write(node.dir(), &format!("{dir}/a.env"), "SECRET\n");
+        write(node.dir(), &format!("{dir}/new"), "1\n");
+    }
+    node.wait_committed();
+    let work = lab.dir("work");
+    git(&work, &["clone", "-q", "--bare", &node.url("cell"), "."]);
+    let visible = || {
+        node.wait_committed();
+        git(&work, &["fetch", "-q", "origin", "main:main"]);
+        let listing = git(&work, &["ls-tree", "-r", "--name-only", "main"]);
+        let files = listing.lines().filter(|path| !path.contains("/.git"));
+        files.collect::<Vec<_>>().join(" ")
+    };
+    assert_eq!(visible(), "cr/new large/new pointer/old");
+    let warnings = node.status().warnings.join("\n");
+    assert!(
+        warnings.contains("cr/.gitignore: git misreads"),
+        "{warnings}"
+    );
+    assert!(
+        warnings.contains("pointer/.gitignore: clones lack"),
+        "{warnings}"
+    );
+
+    node.write("pointer/.gitignore", &large);
+    assert_eq!(visible(), "cr/new large/new pointer/new pointer/old");
+    assert_no_secret(&work);
+}

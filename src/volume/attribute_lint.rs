@@ -9,6 +9,7 @@ use gix::bstr::ByteSlice;
 use crate::base::consistency::ConsistencyLevel;
 use crate::base::copy_number::CopyNumber;
 use crate::base::{size, text_file};
+use crate::chunk::pointer::parse_pointer;
 use crate::driver::{BYTES_MAX, NAMES};
 
 /// The attributes that cellfs reads.
@@ -33,8 +34,11 @@ pub(super) fn find_mistakes(bytes: &[u8], limit: usize) -> Vec<String> {
 }
 
 fn check_file(bytes: &[u8]) -> Option<&'static str> {
-    if bytes.len() > BYTES_MAX {
+    let large_len = parse_pointer(bytes).map(|(_, len)| len);
+    if large_len.unwrap_or(bytes.len() as u64) > BYTES_MAX as u64 {
         Some("the file is ignored because it is larger than 1 MiB")
+    } else if large_len.is_some() {
+        Some("a large file or git-lfs pointer is ignored; write the file again in the folder")
     } else if text_file::is_utf16(bytes) || bytes.contains(&0) {
         Some("text encoded as UTF-16 or UTF-32 is ignored; save the file as UTF-8")
     } else if bytes.lines().any(|line| line.trim_ascii().contains(&b'\r')) {

@@ -1,4 +1,5 @@
-//! Collects warnings about all `.gitattributes` files of a view, for `status` and `conflicts`.
+//! Collects warnings about the `.gitattributes`, `.gitignore` and `.cellfsignore` files of a view,
+//! for `status` and `conflicts`.
 //!
 //! Results are cached by git tree id, so a scan reads only the directories that changed since the
 //! last scan. Any thread that may block can call the scanner.
@@ -6,6 +7,8 @@
 use std::collections::HashMap;
 
 use super::attribute_lint::find_mistakes;
+use super::ignore::text::{check_cellfsignore, check_gitignore};
+use super::ignore::{LOCAL_RULES_FILE, linked_name};
 use super::paths::ViewPathResolver;
 use super::view::View;
 use super::{Volume, VolumeResult};
@@ -15,6 +18,7 @@ use crate::driver::attributes::FILE_NAME;
 use crate::record::git_tree::{self, TreeEntry};
 use crate::store::objects::{ObjectKind, ObjectStore};
 
+const CLONE_RULES_FILE: &str = ".gitignore";
 /// The most warnings that are reported for one volume.
 pub const WARNINGS_MAX: usize = 20;
 /// The cache may hold this many outdated trees, plus one for each directory of the volume.
@@ -45,11 +49,11 @@ impl AttributeScanner {
         let mut stack: Vec<(Oid, Option<Vec<TreeEntry>>)> = vec![(view.tree, None)];
         while let Some((id, listed)) = stack.pop() {
             if let Some(entries) = listed {
-                let warnings = self.summarize(&*view.stage, &entries)?;
+                let warnings = self.summarize(&*view.stage, id, &entries)?;
                 self.by_tree.insert(id, warnings);
             } else if !self.by_tree.contains_key(&id) {
                 let mut entries = git_tree::read(&*view.stage, &id)?;
-                entries.retain(|e| e.is_tree() || resembles_attributes_file(&e.name));
+                entries.retain(|e| e.is_tree() || resembled_rule_file(&e.name).is_some());
                 let subtrees: Vec<_> = entries
                     .iter()
                     .filter(|e| e.is_tree())
@@ -68,6 +72,7 @@ impl AttributeScanner {
     fn summarize(
         &self,
         objects: &dyn ObjectStore,
+        tree: Oid,
         entries: &[TreeEntry],
     ) -> VolumeResult<Vec<String>> {
         let mut warnings = Vec::new();
@@ -79,13 +84,8 @@ impl AttributeScanner {
                     ..WARNING_BYTES_MAX => format!("{name}/{warning}"),
                     _ => format!(".../{}", warning.trim_start_matches(".../")),
                 }));
-            } else if name != FILE_NAME {
-                warnings.push(format!(
-                    "{name}: the file is ignored; rename it to {FILE_NAME}"
-                ));
-            } else if matches!(entry.mode, git_tree::FILE | git_tree::EXECUTABLE) {
-                let bytes = objects.get(&entry.id, ObjectKind::Blob)?;
-                let mistakes = find_mistakes(&bytes, WARNINGS_MAX);
+            } else {
+                let mistakes = check_rule_file(objects, tree, entry)?;
                 warnings.extend(mistakes.iter().map(|mistake| format!("{name}: {mistake}")));
             }
             warnings.truncate(WARNINGS_MAX);
@@ -94,11 +94,46 @@ impl AttributeScanner {
     }
 }
 
-/// Also matches the names that Windows editors give to the file.
-fn resembles_attributes_file(name: &[u8]) -> bool {
-    name.strip_suffix(b".txt")
-        .unwrap_or(name)
-        .eq_ignore_ascii_case(FILE_NAME.as_bytes())
+/// Returns the rule file that a name means. Also matches the names that Windows editors give.
+fn resembled_rule_file(name: &[u8]) -> Option<&'static str> {
+    let name = name.strip_suffix(b".txt").unwrap_or(name);
+    let mut known = [FILE_NAME, CLONE_RULES_FILE, LOCAL_RULES_FILE].into_iter();
+    known.find(|known| name.eq_ignore_ascii_case(known.as_bytes()))
+}
+
+/// Describes the mistakes in a rule file of the directory `tree`.
+fn check_rule_file(
+    objects: &dyn ObjectStore,
+    tree: Oid,
+    entry: &TreeEntry,
+) -> VolumeResult<Vec<String>> {
+    let meant = resembled_rule_file(&entry.name).unwrap_or_default();
+    if entry.name != meant.as_bytes() {
+        return Ok(vec![format!("the file is ignored; rename it to {meant}")]);
+    }
+    let is_file = |entry: &TreeEntry| matches!(entry.mode, git_tree::FILE | git_tree::EXECUTABLE);
+    let mut id = entry.id;
+    if entry.mode == git_tree::LINK && meant == LOCAL_RULES_FILE {
+        let name = linked_name(&objects.get(&id, ObjectKind::Blob)?);
+        let target = name.map(|name| git_tree::find(objects, &tree, name.as_bytes()));
+        let Some(target) = target.transpose()?.flatten().filter(is_file) else {
+            let mistake = "nothing can be created in or below its directory, because the link does \
+                           not name a replicated file of that directory; replace it with a file";
+            return Ok(vec![mistake.to_owned()]);
+        };
+        id = target.id;
+    } else if entry.mode == git_tree::LINK && meant == CLONE_RULES_FILE {
+        let mistake = "a symbolic link is ignored, as in git; replace it with a file";
+        return Ok(vec![mistake.to_owned()]);
+    } else if !is_file(entry) {
+        return Ok(Vec::new());
+    }
+    let bytes = objects.get(&id, ObjectKind::Blob)?;
+    Ok(match meant {
+        LOCAL_RULES_FILE => Vec::from_iter(check_cellfsignore(&bytes)),
+        CLONE_RULES_FILE => Vec::from_iter(check_gitignore(&bytes)),
+        _ => find_mistakes(&bytes, WARNINGS_MAX),
+    })
 }
 
 /// Explains why the encoding of the file at `path` prevents a merge, if it does.

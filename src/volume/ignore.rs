@@ -6,6 +6,8 @@
 //! Invariant: an unreadable file fails the decision, so that no entry is replicated by mistake.
 //! Threads: any that may block. Lock order: the inode table, then the cache.
 
+pub(super) mod text;
+
 use std::collections::HashSet;
 use std::num::NonZeroUsize;
 use std::sync::{Arc, LazyLock, Mutex};
@@ -15,6 +17,7 @@ use gix::glob::pattern::Case;
 use gix::glob::{Pattern, wildmatch};
 use lru::LruCache;
 
+use self::text::decode_rules;
 use super::error::VolumeError;
 use super::inode::{InodeContent, InodeNumber};
 use super::inode_table::InodeTable;
@@ -22,11 +25,14 @@ use super::{Volume, VolumeResult};
 use crate::base::id::Oid;
 use crate::base::name::EntryName;
 use crate::base::sync::lock;
+use crate::merge::visible::{self, EntryRole};
 use crate::record::model::FileKind;
 
+pub(super) const LOCAL_RULES_FILE: &str = ".cellfsignore";
 static FILE_NAME: LazyLock<EntryName> =
-    LazyLock::new(|| EntryName::new(".cellfsignore").expect("a valid name"));
+    LazyLock::new(|| EntryName::new(LOCAL_RULES_FILE).expect("a valid name"));
 const FILE_BYTES_MAX: u32 = 1 << 20;
+const UNREADABLE: &str = "a .cellfsignore cannot be read; `cellfs status` names the file";
 const PARSED_FILES_MAX: NonZeroUsize = NonZeroUsize::new(64).expect("not zero");
 
 /// What earlier decisions have found out.
@@ -74,6 +80,11 @@ fn is_ignored(files: &[IgnoreFile], names: &[EntryName], is_dir: bool) -> bool {
     })
 }
 
+/// Returns the name in the link's own directory that the target of a symbolic link means.
+pub(super) fn linked_name(target: &[u8]) -> Option<EntryName> {
+    EntryName::new(target.strip_prefix(b"./").unwrap_or(target)).ok()
+}
+
 impl Volume {
     /// Returns whether a new entry in the replicated directory `dir` is to stay on this node.
     ///
@@ -83,10 +94,19 @@ impl Volume {
         if *name == *FILE_NAME {
             return Ok(false);
         }
+        match self.match_rules(dir, name, is_dir) {
+            // An editor needs its temporary files to repair the rules.
+            Err(_) if !is_dir && name.as_bytes().contains_str(LOCAL_RULES_FILE) => Ok(false),
+            decision => decision,
+        }
+    }
+
+    fn match_rules(&self, dir: InodeNumber, name: &EntryName, is_dir: bool) -> VolumeResult<bool> {
         let mut table = self.lock();
         let (mut contents, mut at, mut height) = (Vec::new(), Some(dir), 0);
         while let Some(dir) = at {
-            contents.extend(self.ignore_file_in(&mut table, dir)?.map(|it| (height, it)));
+            let found = self.ignore_files_in(&mut table, dir)?;
+            contents.extend(found.into_iter().map(|it| (height, it)));
             at = table.inode(dir)?.place.as_ref().map(|(parent, _)| *parent);
             at = at.filter(|parent| table.inodes.contains_key(parent) && height < 4096);
             height += 1;
@@ -107,11 +127,13 @@ impl Volume {
         Ok(is_ignored(&files, &names, is_dir))
     }
 
-    fn ignore_file_in(
+    /// Returns a directory's rule file, followed by its conflict copies: a conflict between two
+    /// nodes must not switch off the rules of either.
+    fn ignore_files_in(
         &self,
         table: &mut InodeTable,
         dir: InodeNumber,
-    ) -> VolumeResult<Option<InodeContent>> {
+    ) -> VolumeResult<Vec<InodeContent>> {
         let mut cache = lock(&self.ignore_cache.without_file);
         let (names, dirs) = &mut *cache;
         if names.replace(table.view.state.names) != Some(table.view.state.names) {
@@ -119,16 +141,45 @@ impl Volume {
         }
         let follows_view = !table.inode(dir)?.children.contains_key(&FILE_NAME);
         if follows_view && dirs.contains(&dir) {
-            return Ok(None);
+            return Ok(Vec::new());
         }
         let Some(ino) = table.child(self.cx(), dir, &FILE_NAME)? else {
             dirs.extend(follows_view.then_some(dir));
-            return Ok(None);
+            return Ok(Vec::new());
         };
-        table.detect_writes(ino);
-        let inode = table.inode(ino)?;
-        let content = (inode.kind == FileKind::File).then(|| inode.data.clone());
+        let mut contents = Vec::from_iter(self.rules_content(table, dir, ino)?);
+        let (view, dirs) = (&table.view, &table.inode(dir)?.shown.dirs);
+        for entry in visible::entries_for_name(self.source(view), &view.state, dirs, &FILE_NAME)? {
+            if entry.role != EntryRole::Main && entry.kind.posix_kind() == FileKind::File {
+                contents.push(table.data_of(self.cx(), &entry)?);
+            }
+        }
         table.drop_if_idle(ino);
+        Ok(contents)
+    }
+
+    /// Returns the content of a rule file, or of the file beside it that a symbolic link names.
+    fn rules_content(
+        &self,
+        table: &mut InodeTable,
+        dir: InodeNumber,
+        ino: InodeNumber,
+    ) -> VolumeResult<Option<InodeContent>> {
+        let is_link = table.inode(ino)?.kind == FileKind::Symlink;
+        let mut file = ino;
+        if is_link {
+            let target = self.read(&table.inode(ino)?.data, 0, FILE_BYTES_MAX)?;
+            let name = linked_name(&target).ok_or(VolumeError::Invalid(UNREADABLE))?;
+            let found = table.child(self.cx(), dir, &name)?;
+            file = found.ok_or(VolumeError::Invalid(UNREADABLE))?;
+        }
+        table.detect_writes(file);
+        let inode = table.inode(file)?;
+        let content = (inode.kind == FileKind::File).then(|| inode.data.clone());
+        if is_link {
+            table.drop_if_idle(file);
+            return content.map(Some).ok_or(VolumeError::Invalid(UNREADABLE));
+        }
         Ok(content)
     }
 
@@ -139,14 +190,17 @@ impl Volume {
         }
         let text = self.retry_with_fetch(|| self.read(content, 0, FILE_BYTES_MAX))?;
         let parse = || {
-            Arc::new(
-                gix::ignore::parse(&text, false)
-                    .map(|line| line.0)
-                    .collect(),
-            )
+            let text = decode_rules(&text).map_err(|why| {
+                tracing::warn!("cannot create entries below a .cellfsignore: {why}");
+                VolumeError::Invalid(UNREADABLE)
+            })?;
+            let lines = gix::ignore::parse(&text, false);
+            VolumeResult::Ok(Arc::new(lines.map(|line| line.0).collect()))
         };
         let mut parsed = lock(&self.ignore_cache.parsed);
-        Ok(parsed.get_or_insert(blake3::hash(&text), parse).clone())
+        Ok(parsed
+            .try_get_or_insert(blake3::hash(&text), parse)?
+            .clone())
     }
 }
 

@@ -21,6 +21,8 @@ use crate::record::change::RecordChange;
 
 /// Files nested deeper than this limit use the volume's threshold.
 const DEPTH_MAX: usize = 4096;
+/// git reads no rule file above this size.
+const RULE_FILE_BYTES_MAX: u64 = 100 << 20;
 
 type ParentAndName = (FileId, EntryName);
 
@@ -66,11 +68,11 @@ impl<'a> ThresholdResolver<'a> {
 
     /// Like [`Self::threshold_for`], for the components of a path.
     pub(super) fn threshold_at(&mut self, names: &[EntryName]) -> VolumeResult<Option<u64>> {
-        // git and the export must be able to read these files without git-lfs.
-        if let Some(b".gitignore" | b".gitattributes" | b".gitmodules") =
+        // git and every node must be able to read these files without fetching chunks.
+        if let Some(b".gitignore" | b".gitattributes" | b".gitmodules" | b".cellfsignore") =
             names.last().map(EntryName::as_bytes)
         {
-            return Ok(None);
+            return Ok(Some(RULE_FILE_BYTES_MAX));
         }
         let mut files: Vec<GitAttributesFile> = Vec::new();
         let mut path = Vec::new();

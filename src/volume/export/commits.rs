@@ -26,6 +26,8 @@ use crate::volume::view::HeadInfo;
 
 /// The value of [`EXPORT_HEADER`] in a rewritten commit, which is never rewritten again.
 const REWRITTEN: &[u8] = b"done";
+/// The value of [`EXPORT_HEADER`] in commits whose export reads `.gitignore` only as git does.
+const FIRST_RULES: &[u8] = b"1";
 
 /// Where the export reads and writes.
 #[derive(Clone, Copy)]
@@ -215,6 +217,8 @@ impl CommitExporter {
                 && parents.iter().any(|p| p.is_pushed),
             parents: &parents,
             is_refresh,
+            guards_misread_rules: (input.commit.header(EXPORT_HEADER))
+                .is_some_and(|it| it != FIRST_RULES),
             is_pointer: &|blob| Ok(read_pointer(from.repo, blob)?.is_some()),
             is_large: &|path| {
                 input

@@ -51,15 +51,16 @@ impl FilteredDirectory {
             let entry = entries.get(name);
             entry.is_some_and(|entry| entry.is_tree() == is_directory)
         };
+        let is_named =
+            || self.rules.ignores(name, is_directory) || self.rules.withholds(name, is_directory);
         let Some(exported) = &self.exported else {
-            return self.rules.ignores(name, is_directory);
+            return is_named();
         };
         // A conflict copy may be newer than the commit, and is as secret as its original.
         let is_withheld = |name: &[u8]| has(&self.content, name) && !has(exported, name);
         let original = listing::original_name(name);
         let is_withheld = is_withheld(name) || original.is_some_and(|name| is_withheld(&name));
-        !has(exported, name)
-            && (is_withheld && !is_directory || self.rules.ignores(name, is_directory))
+        !has(exported, name) && (is_withheld && !is_directory || is_named())
     }
 }
 

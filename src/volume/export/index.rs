@@ -12,7 +12,8 @@ use crate::base::id::Oid;
 use crate::record::gaps::ExportSeed;
 use crate::store::objects::ObjectStore;
 
-const MAGIC: &[u8] = b"cellfsX1";
+/// Changes with the rules: an earlier release may have exported later commits by its own rules.
+const MAGIC: &[u8] = b"cellfsX2";
 const RECORD_BYTES: usize = 45;
 
 /// How the export treats a content commit.

@@ -3,6 +3,7 @@
 //! Rules come from the tree alone, never from the node's git configuration, so all nodes agree.
 //! A rule file is parsed on first use: most directories only need the fingerprint.
 
+use std::borrow::Cow;
 use std::cell::{OnceCell, RefCell};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -18,8 +19,10 @@ use gix::glob::{Pattern, wildmatch};
 use super::listing::{ATTRIBUTES_FILE, IGNORE_FILE, TreeListing, is_displaced, original_name};
 use super::text::{TextConversion, TextMode};
 use super::{generated, listing};
+use crate::base::text_file::UTF8_BOM;
 use crate::record::RecordResult;
 use crate::store::objects::ObjectStore;
+use crate::volume::ignore::text::decode_rules;
 
 /// Paths with this attribute are exported even if `.gitignore` names them.
 const CLONE_IGNORED: &str = "clone-ignored";
@@ -44,9 +47,43 @@ pub(super) struct ExportAttributes {
 struct RuleFiles {
     /// The directory's path with a trailing slash; empty for the root.
     prefix: Vec<u8>,
-    ignore: Vec<u8>,
+    ignore: IgnoreText,
+    /// What the author of `.gitignore` means, if git reads something else.
+    intended: Option<IgnoreText>,
     attributes: Vec<u8>,
+}
+
+/// The joined text of a `.gitignore` and its conflict copies.
+struct IgnoreText {
+    text: Vec<u8>,
     patterns: OnceCell<Vec<Pattern>>,
+}
+
+impl IgnoreText {
+    fn join<'a>(files: impl Iterator<Item = &'a [u8]>) -> Self {
+        let mut text = Vec::new();
+        for bytes in files {
+            if !text.is_empty() {
+                text.push(b'\n');
+            }
+            text.extend_from_slice(bytes.strip_prefix(UTF8_BOM).unwrap_or(bytes));
+        }
+        let patterns = OnceCell::new();
+        Self { text, patterns }
+    }
+
+    /// Returns `None` if git reads all files correctly. Unreadable rules may name any file.
+    fn intended_by(files: &[Vec<u8>]) -> Option<Self> {
+        let decode = |bytes| decode_rules(bytes).unwrap_or_else(|_| Cow::Owned(b"*".to_vec()));
+        let texts: Vec<_> = files.iter().map(Vec::as_slice).map(decode).collect();
+        let is_misread = texts.iter().any(|text| matches!(text, Cow::Owned(_)));
+        is_misread.then(|| Self::join(texts.iter().map(|text| &**text)))
+    }
+
+    fn patterns(&self) -> &[Pattern] {
+        let lines = || gix::ignore::parse(&self.text, false);
+        (self.patterns).get_or_init(|| lines().map(|line| line.0).collect())
+    }
 }
 
 /// The rule files from the root down to a directory.
@@ -64,6 +101,7 @@ pub(super) struct DirectoryRules {
     prefix: Vec<u8>,
     /// As in git, no pattern can include a file below an ignored directory.
     inside_ignored: bool,
+    inside_withheld: bool,
 }
 
 impl DirectoryRules {
@@ -73,22 +111,23 @@ impl DirectoryRules {
         objects: &dyn ObjectStore,
         entries: &TreeListing,
     ) -> RecordResult<()> {
-        let ignore = read_ignore_files(objects, entries)?;
+        let ignore_files = read_ignore_files(objects, entries)?;
+        let ignore = IgnoreText::join(ignore_files.iter().map(Vec::as_slice));
         let attributes = listing::read_file(objects, entries.get(ATTRIBUTES_FILE))?;
         let attributes = generated::split(&attributes).0;
-        if ignore.is_empty() && attributes.is_empty() {
+        if ignore.text.is_empty() && attributes.is_empty() {
             return Ok(());
         }
         let mut hasher = blake3::Hasher::new_keyed(&self.chain.fingerprint);
-        for part in [&self.prefix, &ignore, &attributes] {
+        for part in [&self.prefix, &ignore.text, &attributes] {
             hasher.update(&part.len().to_le_bytes()).update(part);
         }
         let mut files = self.chain.files.clone();
         files.push(Rc::new(RuleFiles {
             prefix: self.prefix.clone(),
             ignore,
+            intended: IgnoreText::intended_by(&ignore_files),
             attributes,
-            patterns: OnceCell::new(),
         }));
         self.chain = Rc::new(RuleChain {
             files,
@@ -104,6 +143,7 @@ impl DirectoryRules {
             chain: self.chain.clone(),
             prefix: [&self.prefix, name, b"/"].concat(),
             inside_ignored: self.ignores(name, true),
+            inside_withheld: self.withholds(name, true),
         }
     }
 
@@ -119,34 +159,49 @@ impl DirectoryRules {
 
     /// Whether an entry is ignored. A conflict copy is as secret as its original.
     pub(super) fn ignores(&self, name: &[u8], is_directory: bool) -> bool {
+        let matches = |name: &[u8]| self.matches_ignore(name, is_directory, false);
         let named = self.inside_ignored
             || is_displaced(name)
-            || self.matches_ignore(name, is_directory)
-            || original_name(name).is_some_and(|name| self.matches_ignore(&name, is_directory));
+            || matches(name)
+            || original_name(name).is_some_and(|name| matches(&name));
         named && !self.attributes(name).clone_ignored
     }
 
-    fn matches_ignore(&self, name: &[u8], is_directory: bool) -> bool {
+    /// Whether a `.gitignore` that git misreads, or that nobody can read, may name an entry.
+    pub(super) fn withholds(&self, name: &[u8], is_directory: bool) -> bool {
+        if self.chain.files.iter().all(|it| it.intended.is_none())
+            || !self.inside_withheld && (name == IGNORE_FILE || name == ATTRIBUTES_FILE)
+        {
+            return false;
+        }
+        let matches = |name: &[u8]| self.matches_ignore(name, is_directory, true);
+        let named = self.inside_withheld
+            || matches(name)
+            || original_name(name).is_some_and(|name| matches(&name));
+        named && !self.attributes(name).clone_ignored
+    }
+
+    fn matches_ignore(&self, name: &[u8], is_directory: bool, as_intended: bool) -> bool {
         let path = self.path(name);
         // The last matching pattern of the deepest file decides.
         let verdict = self.chain.files.iter().rev().find_map(|files| {
             let relative = path.strip_prefix(files.prefix.as_slice())?.as_bstr();
             let basename = relative.rfind_byte(b'/').map(|slash| slash + 1);
-            let parse = || {
-                gix::ignore::parse(&files.ignore, false)
-                    .map(|line| line.0)
-                    .collect()
-            };
+            let intended = files.intended.as_ref().filter(|_| as_intended);
             let mode = wildmatch::Mode::NO_MATCH_SLASH_LITERAL;
-            files.patterns.get_or_init(parse).iter().rfind(|pattern| {
-                pattern.matches_repo_relative_path(
-                    relative,
-                    basename,
-                    Some(is_directory),
-                    Case::Sensitive,
-                    mode,
-                )
-            })
+            intended
+                .unwrap_or(&files.ignore)
+                .patterns()
+                .iter()
+                .rfind(|pattern| {
+                    pattern.matches_repo_relative_path(
+                        relative,
+                        basename,
+                        Some(is_directory),
+                        Case::Sensitive,
+                        mode,
+                    )
+                })
         });
         verdict.is_some_and(|pattern| !pattern.is_negative())
     }
@@ -188,24 +243,21 @@ impl DirectoryRules {
     }
 }
 
-/// Joins `.gitignore` and its conflict copies, so that a conflict reveals no file. `.gitignore`
+/// Reads `.gitignore` and its conflict copies, so that a conflict reveals no file. `.gitignore`
 /// comes last and so takes precedence.
-fn read_ignore_files(objects: &dyn ObjectStore, entries: &TreeListing) -> RecordResult<Vec<u8>> {
+fn read_ignore_files(
+    objects: &dyn ObjectStore,
+    entries: &TreeListing,
+) -> RecordResult<Vec<Vec<u8>>> {
     let copies = entries
         .iter()
         .filter(|(name, _)| name.starts_with(IGNORE_FILE))
         .filter(|(name, _)| original_name(name).as_deref() == Some(IGNORE_FILE))
         .map(|(_, entry)| entry);
-    let mut text: Vec<u8> = Vec::new();
-    for entry in copies.chain(entries.get(IGNORE_FILE)) {
-        if !text.is_empty() {
-            text.push(b'\n');
-        }
-        let bytes = listing::read_file(objects, Some(entry))?;
-        let without_bom = bytes.strip_prefix("\u{feff}".as_bytes());
-        text.extend_from_slice(without_bom.unwrap_or(bytes.as_slice()));
-    }
-    Ok(text)
+    let files = copies.chain(entries.get(IGNORE_FILE));
+    files
+        .map(|entry| listing::read_file(objects, Some(entry)))
+        .collect()
 }
 
 fn value(state: StateRef<'_>) -> Option<String> {

@@ -29,6 +29,8 @@ pub(super) struct TreeExport<'a> {
     pub(super) applies_push: bool,
     /// Whether to decide every entry afresh, which releases files that are no longer ignored.
     pub(super) is_refresh: bool,
+    /// Whether [`DirectoryRules::withholds`] applies. Earlier commits keep their exported ids.
+    pub(super) guards_misread_rules: bool,
     pub(super) is_pointer: &'a dyn Fn(&Oid) -> RecordResult<bool>,
     /// Whether the record at a path is a large file; `None` if the commit has no records.
     pub(super) is_large: &'a dyn Fn(&[u8]) -> RecordResult<Option<bool>>,
@@ -246,13 +248,17 @@ impl TreeExport<'_> {
     ) -> RecordResult<bool> {
         let parents = || frame.parents.iter();
         let is_ignored = frame.rules.ignores(name, entry.is_tree());
+        let is_withheld = self.guards_misread_rules && frame.rules.withholds(name, entry.is_tree());
         if entry.is_tree() {
-            return Ok(
-                is_ignored && parents().all(|p| listing::subtree(&p.exported, name).is_none())
-            );
+            let is_new = || parents().all(|p| listing::subtree(&p.exported, name).is_none());
+            return Ok((is_ignored || is_withheld) && is_new());
         }
         if is_ignored {
             return Ok(!self.is_tracked(frame, name, entry)?);
+        }
+        // Files that clones have already stay, or unreadable rules would empty every clone.
+        if is_withheld {
+            return Ok(!parents().any(|p| p.exports_file(name)));
         }
         if self.is_refresh || name == ATTRIBUTES_FILE || parents().any(|p| p.exports_file(name)) {
             return Ok(false);
@@ -264,7 +270,9 @@ impl TreeExport<'_> {
             stays_hidden = true;
             // A client that removes `.gitignore` cannot know which files it would reveal.
             let is_blind = self.applies_push && frame.lost_ignore_file;
-            findings.needs_refresh |= !is_blind && parent.rules.ignores(name, false);
+            let was_named =
+                parent.rules.ignores(name, false) || parent.rules.withholds(name, false);
+            findings.needs_refresh |= !is_blind && was_named;
         }
         // A hidden file that loses its name in a conflict stays hidden as the copy.
         let was_hidden =
