@@ -1,5 +1,8 @@
 //! Paths that a `.cellfsignore` keeps on one node.
 
+mod rules;
+mod saves;
+
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
 use std::os::unix::fs::{FileExt, MetadataExt, chown};
@@ -100,7 +103,7 @@ fn ignored_paths_stay_on_their_node_and_survive_a_kill() {
 }
 
 #[test]
-fn entries_never_change_sides() {
+fn only_a_save_moves_an_entry_to_the_other_side() {
     if !harness::fuse() {
         return;
     }
@@ -114,18 +117,13 @@ fn entries_never_change_sides() {
          echo 2 >out/old; echo new >out/new; mkdir cache; echo local >cache/file; echo t >x.tmp",
     );
     b.wait_for("out/old", "2\n");
-    for (from, to) in [
-        ("plain", "cache/plain"),
-        ("cache/file", "file"),
-        ("plain", "x.tmp"),
-    ] {
+    for (from, to) in [("plain", "cache/plain"), ("cache/file", "file")] {
         let errors = [
             fs::rename(a.at(from), a.at(to)),
             fs::hard_link(a.at(from), a.at(to)),
         ];
-        let [rename, link] = errors.map(|it| it.expect_err("refused").kind());
-        assert_eq!(rename, ErrorKind::CrossesDevices, "{from} {to}");
-        assert!(link == rename || to == "x.tmp", "{from} {to}: {link}");
+        let kinds = errors.map(|it| it.expect_err("refused").kind());
+        assert_eq!(kinds, [ErrorKind::CrossesDevices; 2], "{from} {to}");
     }
     // `mv` copies across the border. cargo makes `target` by renaming a temporary directory.
     shell(

@@ -16,7 +16,6 @@ use crate::record::model::FileKind;
 use crate::volume::error::VolumeError;
 use crate::volume::inode::{InodeAttr, InodeNumber, SubdirCount, VolumeInode};
 use crate::volume::inode_table::{CacheInvalidation, InodeTable};
-use crate::volume::local::is_local_inode;
 use crate::volume::{MountId, Volume};
 
 mod access_time;
@@ -33,6 +32,7 @@ mod holes;
 mod link;
 mod local_files;
 mod local_names;
+mod local_save;
 mod names;
 mod open;
 mod rename;
@@ -215,9 +215,13 @@ impl VolumeFs {
     /// error.
     pub fn setattr(&self, ino: InodeNumber, set: SetAttr) -> FsResult<InodeStat> {
         self.check_inode_writable(ino)?;
-        if is_local_inode(ino) {
-            return self.local_setattr(ino, set);
-        }
+        self.with_rerouting(ino, || match self.is_local(ino) {
+            true => self.local_setattr(ino, set),
+            false => self.table_setattr(ino, set),
+        })
+    }
+
+    fn table_setattr(&self, ino: InodeNumber, set: SetAttr) -> FsResult<InodeStat> {
         let (mut table, prepared) = match set.size {
             Some(len) if len > 0 => self.lock_for_write(ino, len)?,
             Some(_) => self.lock_for_truncate(ino)?,

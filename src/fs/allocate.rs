@@ -13,7 +13,6 @@ use crate::journal::JournalPatch;
 use crate::volume::error::VolumeError;
 use crate::volume::inode::{InodeContent, InodeNumber};
 use crate::volume::inode_table::CacheInvalidation;
-use crate::volume::local::is_local_inode;
 
 /// Zeros written under the table's lock at a time, where the disk cannot punch holes.
 const ZERO_STEP_BYTES: u64 = 1 << 20;
@@ -47,9 +46,19 @@ impl VolumeFs {
         len: u64,
     ) -> FsResult<()> {
         self.check_inode_writable(ino)?;
-        if is_local_inode(ino) {
-            return self.local_allocate(ino, mode, at, len);
-        }
+        self.with_rerouting(ino, || match self.is_local(ino) {
+            true => self.local_allocate(ino, mode, at, len),
+            false => self.table_allocate(ino, mode, at, len),
+        })
+    }
+
+    fn table_allocate(
+        &self,
+        ino: InodeNumber,
+        mode: AllocateMode,
+        at: u64,
+        len: u64,
+    ) -> FsResult<()> {
         if len == 0 {
             return Err(VolumeError::Invalid("an empty range"));
         }

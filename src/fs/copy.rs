@@ -7,7 +7,6 @@ use crate::record::model::FileKind;
 use crate::volume::error::VolumeError;
 use crate::volume::inode::{InodeContent, InodeNumber, VolumeInode};
 use crate::volume::inode_table::CacheInvalidation;
-use crate::volume::local::is_local_inode;
 
 /// Bytes copied per step. The table lock is released between steps.
 const STEP_BYTES: u32 = 1 << 20;
@@ -29,7 +28,7 @@ impl VolumeFs {
         len: u64,
     ) -> FsResult<u32> {
         // After this error the kernel copies by itself.
-        if is_local_inode(from) || is_local_inode(to) {
+        if self.is_local(from) || self.is_local(to) {
             return Err(VolumeError::CrossesLocalBorder);
         }
         if let Some(n) = self.copy_by_reference((from, at), (to, to_at), len)? {

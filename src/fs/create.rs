@@ -1,7 +1,9 @@
 //! Creating files, directories, symbolic links and special files.
 
 use std::collections::{BTreeMap, HashMap};
+use std::time::Instant;
 
+use super::local_save::WaitReason;
 use super::{CallerCredentials, FsResult, InodeStat, VolumeFs, acl, save};
 use crate::base::clock;
 use crate::base::id::FileId;
@@ -120,6 +122,10 @@ impl VolumeFs {
         if let Some(stat) = self.local_create((dir, &name), (kind, mode, &bytes), caller, open)? {
             return Ok(stat);
         }
+        let wait = match kind {
+            FileKind::File => self.wait_reason((dir, &name))?,
+            _ => None,
+        };
         let mut table = self.volume.lock();
         if table.inode(dir)?.removed {
             return Err(VolumeError::NotFound);
@@ -198,6 +204,14 @@ impl VolumeFs {
             open,
             parents,
         );
+        // After a backup, the file is the next version of a replicated document.
+        let continues_document = resumed.as_ref().is_some_and(save::ResumedFile::has_backup);
+        if let Some(reason) = wait.filter(|_| !continues_document) {
+            (table.waiting).begin(ino, reason == WaitReason::ForLocalName, Instant::now());
+            if !open {
+                table.waiting.note_close(ino, Instant::now());
+            }
+        }
         if let Some(r) = resumed {
             save::resume(&mut table, ino, r)?;
         }

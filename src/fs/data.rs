@@ -1,6 +1,7 @@
 //! Reading, writing, truncating and syncing regular files.
 
 use std::sync::{Arc, MutexGuard};
+use std::time::Instant;
 
 use super::{FsResult, VolumeFs};
 use crate::base::clock;
@@ -10,7 +11,6 @@ use crate::record::model::FileKind;
 use crate::volume::error::VolumeError;
 use crate::volume::inode::{DirtyState, InodeContent, InodeNumber, VolumeInode};
 use crate::volume::inode_table::{CacheInvalidation, InodeTable, null_oid};
-use crate::volume::local::is_local_inode;
 use crate::volume::overlay_file::OverlayFile;
 
 impl VolumeFs {
@@ -52,7 +52,7 @@ impl VolumeFs {
     /// # Errors
     /// Fails with `ReadOnly`, `IsDir`, or a journal or I/O error, leaving the file unchanged.
     pub fn write(&self, ino: InodeNumber, at: u64, bytes: &[u8]) -> FsResult<u32> {
-        self.write_or_append(ino, at, false, bytes)
+        self.with_rerouting(ino, || self.write_or_append(ino, at, false, bytes))
     }
 
     /// Writes bytes at the end of the file, which this mount's kernel expects at `expected`.
@@ -60,7 +60,7 @@ impl VolumeFs {
     /// # Errors
     /// The same as [`VolumeFs::write`].
     pub fn append(&self, ino: InodeNumber, expected: u64, bytes: &[u8]) -> FsResult<u32> {
-        self.write_or_append(ino, expected, true, bytes)
+        self.with_rerouting(ino, || self.write_or_append(ino, expected, true, bytes))
     }
 
     fn write_or_append(
@@ -71,7 +71,7 @@ impl VolumeFs {
         bytes: &[u8],
     ) -> FsResult<u32> {
         self.check_writable()?;
-        if is_local_inode(ino) {
+        if self.is_local(ino) {
             return self.local_write(ino, (!appends).then_some(offset), bytes);
         }
         let mut n = u32::try_from(bytes.len()).map_err(|_| VolumeError::Invalid("write size"))?;
@@ -218,6 +218,9 @@ impl VolumeFs {
             let other = inos.iter().find_map(|i| table.other_writer(*i));
             if other.is_none() && !rewritten {
                 return Ok(table);
+            }
+            if let Some(other) = other {
+                table.waiting.end(other);
             }
             // Flush every dirty inode: a file being written holds back the changes journaled
             // together with the file, including changes to different files.
@@ -408,6 +411,17 @@ impl VolumeFs {
 
     /// Implements [`VolumeFs::fsync`] for the inode table.
     pub(super) fn table_fsync(&self, ino: InodeNumber) -> FsResult<()> {
+        // The writer cannot rename the file before this call returns.
+        let is_paused = self.volume.lock().waiting.pause_if_writing(ino);
+        let synced = self.sync_content(ino);
+        if is_paused {
+            self.volume.lock().waiting.resume(ino, Instant::now());
+        }
+        self.volume.wake();
+        synced
+    }
+
+    fn sync_content(&self, ino: InodeNumber) -> FsResult<()> {
         let (data, last) = {
             let mut table = self.volume.lock();
             table.detect_writes(ino);
@@ -420,9 +434,7 @@ impl VolumeFs {
         if let InodeContent::Overlay(s) = data {
             self.volume.sync_overlay(&s)?;
         }
-        self.volume.journal().sync(last)?;
-        self.volume.wake();
-        Ok(())
+        Ok(self.volume.journal().sync(last)?)
     }
 }
 

@@ -67,6 +67,7 @@ impl VolumeFs {
         table.mark_moved(one, to, new.clone(), now);
         table.mark_moved(other, from, old.clone(), now);
         for (ino, to, from) in [(one, to, from), (other, from, to)] {
+            table.waiting.end(ino);
             if table.inode(ino)?.kind == FileKind::Dir {
                 table.inode_mut(from)?.subdirs.adjust(-1);
                 table.inode_mut(to)?.subdirs.adjust(1);

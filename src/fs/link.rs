@@ -84,6 +84,8 @@ impl VolumeFs {
         }
         table.set_child(dir, name.clone(), ChildEntry::Bound { ino, since });
         table.touched.insert(ino);
+        // A file with several names cannot become local.
+        table.waiting.end(ino);
         table.touch_dir(dir, now);
         let i = table.inode_mut(ino)?;
         i.shown.versions.retain(|v| Some(v.id) == file);

@@ -1,8 +1,9 @@
 //! Decides whether a name is local or replicated, and changes local names.
 //!
 //! A name is local if its directory is local, if a local entry has the name already, or if the name
-//! is new and a `.cellfsignore` matches. An entry never changes sides: an operation that would need
-//! that fails with `EXDEV`, as between two disks.
+//! is new and a `.cellfsignore` matches. An editor's swap file and backup follow their document.
+//! Only the save of a local file ([`super::local_save`]) moves an entry to the other side. Any other
+//! operation that would need that fails with `EXDEV`, as between two disks.
 //!
 //! Invariant: a local entry hides a replicated entry of the same name. Threads: any.
 
@@ -13,12 +14,13 @@ use rustix::fs::RenameFlags;
 
 use super::dir::cookie;
 use super::local_files::{kind_of, to_inode_stat};
-use super::{CallerCredentials, FsResult, InodeStat, ReaddirEntry, VolumeFs};
+use super::{CallerCredentials, FsResult, InodeStat, ReaddirEntry, VolumeFs, save};
 use crate::base::name::EntryName;
 use crate::record::model::FileKind;
 use crate::volume::error::VolumeError;
 use crate::volume::inode::InodeNumber;
 use crate::volume::inode_table::CacheInvalidation;
+use crate::volume::local::save_names::companion_originals;
 use crate::volume::local::{
     LocalName, LocalParent, NewLocalEntry, is_local_inode, local_error, local_inode_number,
 };
@@ -26,7 +28,7 @@ use crate::volume::local::{
 const SET_GROUP: u32 = 0o2000;
 
 /// A directory as the kernel knows it, and a name.
-type FolderName<'a> = (InodeNumber, &'a EntryName);
+pub(super) type FolderName<'a> = (InodeNumber, &'a EntryName);
 
 impl VolumeFs {
     /// Returns the stored directories that hold the local entries of a directory.
@@ -56,7 +58,11 @@ impl VolumeFs {
     }
 
     /// Like [`Self::local_name`], and also returns a name that a `.cellfsignore` matches.
-    fn ignored_name(&self, at: FolderName<'_>, is_dir: bool) -> FsResult<Option<LocalName>> {
+    pub(super) fn ignored_name(
+        &self,
+        at: FolderName<'_>,
+        is_dir: bool,
+    ) -> FsResult<Option<LocalName>> {
         let (dir, name) = at;
         if let Some(name) = self.local_name(at)? {
             return Ok(Some(name));
@@ -64,15 +70,23 @@ impl VolumeFs {
         if !self.volume.ignores(dir, name, is_dir)? {
             return Ok(None);
         }
+        self.new_local_name(at).map(Some)
+    }
+
+    /// Returns the local form of a name in a replicated directory.
+    fn new_local_name(&self, (dir, name): FolderName<'_>) -> FsResult<LocalName> {
         let table = self.volume.lock();
         let inode = table.inode(dir).ok().filter(|it| !it.removed);
         let parent = LocalParent::Replicated(inode.ok_or(VolumeError::NotFound)?.id());
         let name = name.clone();
-        Ok(Some(LocalName { parent, name }))
+        Ok(LocalName { parent, name })
     }
 
     /// Returns the kind of the replicated entry at a name, even if a local entry hides that entry.
-    fn replicated_kind(&self, (dir, name): FolderName<'_>) -> FsResult<Option<FileKind>> {
+    pub(super) fn replicated_kind(
+        &self,
+        (dir, name): FolderName<'_>,
+    ) -> FsResult<Option<FileKind>> {
         if is_local_inode(dir) {
             return Ok(None);
         }
@@ -86,7 +100,7 @@ impl VolumeFs {
     }
 
     /// Tells the mounts that a local name has changed.
-    fn announce_local_change(&self, at: FolderName<'_>, inodes: &[Option<InodeNumber>]) {
+    pub(super) fn announce_local_change(&self, at: FolderName<'_>, inodes: &[Option<InodeNumber>]) {
         let (dir, name) = (at.0, at.1.clone());
         let mut stale = vec![CacheInvalidation::Content { ino: dir }];
         stale.extend((inodes.iter().flatten()).map(|&ino| CacheInvalidation::Attr { ino }));
@@ -156,8 +170,12 @@ impl VolumeFs {
         caller: CallerCredentials,
         open: bool,
     ) -> FsResult<Option<InodeStat>> {
-        let Some(name) = self.ignored_name(at, kind == FileKind::Dir)? else {
-            return Ok(None);
+        let is_dir = kind == FileKind::Dir;
+        let originals = companion_originals(at.1.as_bytes());
+        let name = match self.ignored_name(at, is_dir)? {
+            Some(name) => name,
+            None if !is_dir && self.is_any_local(at.0, originals)? => self.new_local_name(at)?,
+            None => return Ok(None),
         };
         if self.replicated_kind(at)?.is_some() {
             return Err(VolumeError::Exists);
@@ -185,7 +203,7 @@ impl VolumeFs {
         ino: InodeNumber,
         at: FolderName<'_>,
     ) -> FsResult<Option<InodeStat>> {
-        if !is_local_inode(ino) {
+        if !self.is_local(ino) {
             return match self.local_name(at)? {
                 Some(_) => Err(VolumeError::CrossesLocalBorder),
                 None => Ok(None),
@@ -236,7 +254,10 @@ impl VolumeFs {
         flags: RenameFlags,
     ) -> FsResult<bool> {
         let Some(source) = self.local_name(from)? else {
-            // A replicated entry stays replicated under an ignored name. cargo, for example, makes
+            if flags != RenameFlags::EXCHANGE && self.save_as_local(from, to, flags)? {
+                return Ok(true);
+            }
+            // Any other entry stays replicated under an ignored name. cargo, for example, makes
             // `target` by renaming a temporary directory, and cannot handle `EXDEV`.
             if self.local_name(to)?.is_some() {
                 return Err(VolumeError::CrossesLocalBorder);
@@ -248,8 +269,13 @@ impl VolumeFs {
         };
         let local = self.volume.local();
         let is_dir = local.peek(&source)?.ok_or(VolumeError::NotFound)?.is_dir();
-        let target = self.ignored_name(to, is_dir)?;
-        let target = target.ok_or(VolumeError::CrossesLocalBorder)?;
+        let is_backup =
+            !is_dir && from.0 == to.0 && save::is_backup_name(from.1.as_bytes(), to.1.as_bytes());
+        let target = match self.ignored_name(to, is_dir)? {
+            Some(target) => target,
+            None if is_backup => self.new_local_name(to)?,
+            None => return Err(VolumeError::CrossesLocalBorder),
+        };
         let replaced = match self.replicated_kind(to)? {
             Some(_) if local.peek(&target)?.is_some() => None,
             Some(_) if flags == RenameFlags::NOREPLACE => return Err(VolumeError::Exists),

@@ -90,30 +90,7 @@ impl VolumeFs {
             }
             _ => {}
         }
-        let successor = link::successor_link(&table, ino)?;
-        let mut changes = match &successor {
-            Some(successor) => self.move_to_link_changes(&table, ino, successor)?,
-            None => self.drop_changes(&table, ino)?,
-        };
-        let now = clock::now_ns();
-        let parent = table.inode(dir)?.id();
-        changes.push(RecordChange::Field {
-            id: parent,
-            field: Field::SetMtime(now),
-        });
-        let patches = changes.into_iter().map(JournalPatch::Meta).collect();
-        let entry = self.volume.log(&mut table, patches)?;
-        let notice = self.name_notice(&table, (dir, &name), Some(ino), None);
-        save::note_vacated_name(&self.volume, &mut table, ino, (dir, &name), None);
-        table.set_child(dir, name.clone(), ChildEntry::Absent { since: entry });
-        table.mark_removed(ino, now);
-        if let Some(successor) = successor {
-            link::move_to_link(&mut table, ino, successor, entry);
-        }
-        table.touch_dir(dir, now);
-        if is_dir {
-            table.inode_mut(dir)?.subdirs.adjust(-1);
-        }
+        let notice = self.remove_name(&mut table, ino, (dir, &name))?;
         drop(table);
         self.volume.wake();
         let stale = [
@@ -122,6 +99,42 @@ impl VolumeFs {
         ];
         self.invalidate_other_mounts(stale.into_iter().chain(notice).collect());
         Ok(())
+    }
+
+    /// Journals and applies the removal of an inode's primary name. Returns the notice for watchers
+    /// of other mounts.
+    pub(super) fn remove_name(
+        &self,
+        table: &mut InodeTable,
+        ino: InodeNumber,
+        (dir, name): (InodeNumber, &EntryName),
+    ) -> FsResult<Option<CacheInvalidation>> {
+        let is_dir = table.inode(ino)?.kind == FileKind::Dir;
+        let successor = link::successor_link(table, ino)?;
+        let mut changes = match &successor {
+            Some(successor) => self.move_to_link_changes(table, ino, successor)?,
+            None => self.drop_changes(table, ino)?,
+        };
+        let now = clock::now_ns();
+        let parent = table.inode(dir)?.id();
+        changes.push(RecordChange::Field {
+            id: parent,
+            field: Field::SetMtime(now),
+        });
+        let patches = changes.into_iter().map(JournalPatch::Meta).collect();
+        let entry = self.volume.log(table, patches)?;
+        let notice = self.name_notice(table, (dir, name), Some(ino), None);
+        save::note_vacated_name(&self.volume, table, ino, (dir, name), None);
+        table.set_child(dir, name.clone(), ChildEntry::Absent { since: entry });
+        table.mark_removed(ino, now);
+        if let Some(successor) = successor {
+            link::move_to_link(table, ino, successor, entry);
+        }
+        table.touch_dir(dir, now);
+        if is_dir {
+            table.inode_mut(dir)?.subdirs.adjust(-1);
+        }
+        Ok(notice)
     }
 
     /// Looks up a name and makes the name the inode's primary name.

@@ -1,6 +1,7 @@
 //! Opening and closing regular files, and choosing between cached and passthrough I/O.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use super::data::mark_flushed;
 use super::{FsResult, VolumeFs, xattr};
@@ -12,7 +13,6 @@ use crate::volume::Volume;
 use crate::volume::error::VolumeError;
 use crate::volume::inode::{InodeContent, InodeNumber, PageCacheState, VolumeInode};
 use crate::volume::inode_table::InodeTable;
-use crate::volume::local::is_local_inode;
 use crate::volume::overlay_file::OverlayFile;
 
 /// Readers use passthrough above this file size. For smaller files the page cache is just as fast.
@@ -309,7 +309,7 @@ impl VolumeFs {
     #[must_use]
     pub fn has_passthrough_writer(&self, ino: InodeNumber) -> bool {
         let table = self.volume.lock();
-        is_local_inode(ino)
+        self.is_local(ino)
             || (table.inodes.get(&ino)).is_some_and(|i| i.is_write_passthrough() && i.writers > 0)
     }
 
@@ -325,6 +325,11 @@ impl VolumeFs {
     /// Closes a handle after the last descriptor referring to the handle is gone.
     pub fn release(&self, ino: InodeNumber, write: bool) {
         let mut table = self.volume.lock();
+        // The kernel reports a close late, often during the rename that makes the file local.
+        if self.is_local(ino) {
+            drop(table);
+            return self.local_release(ino, write);
+        }
         let mut ready = false;
         table.detect_writes(ino);
         if let Some(i) = table.inodes.get_mut(&ino) {
@@ -334,6 +339,9 @@ impl VolumeFs {
             // A shell closes a duplicate descriptor before writing, so only the last close means
             // that the writer is done.
             ready = i.writers == 0 && mark_flushed(&mut table, ino).unwrap_or(false);
+            if ready {
+                table.waiting.note_close(ino, Instant::now());
+            }
             if last {
                 self.volume.end_read_passthrough(&mut table, ino);
                 // Keep the buffer of an earlier view's merge result, which is not on disk.

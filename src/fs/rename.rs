@@ -5,6 +5,7 @@
 
 use rustix::fs::RenameFlags;
 
+use super::local_save::RULE_FILES;
 use super::names::{RenameMode, created_file_id, is_inside, is_same_file, is_unseen_version};
 use super::{FsResult, VolumeFs, save};
 use crate::base::clock;
@@ -212,6 +213,12 @@ impl VolumeFs {
         if let Some(latecomer) = op.latecomer {
             table.inode_mut(latecomer)?.unbind(to, new);
             table.stale.insert((to, new.clone()));
+        }
+        // The change of a replaced file must not wait together with the moved file.
+        let replaces_shared = op.target.is_some_and(|it| !table.waiting.contains(it));
+        let is_save = matches!(effect, RenameEffect::Save { .. });
+        if replaces_shared || is_save || RULE_FILES.contains(&new.as_bytes()) {
+            table.waiting.end(ino);
         }
         match effect {
             RenameEffect::Save { file, over } => save::take_over(table, ino, (file, *over), now)?,

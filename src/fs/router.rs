@@ -33,8 +33,27 @@ impl VolumeFs {
     fn route(&self, ino: InodeNumber) -> InodeRoute<'_> {
         match snapshot_dir::is_snapshot_inode(ino) {
             true => Virtual(&self.snapshot_dir),
-            false if is_local_inode(ino) => Local,
+            false if self.is_local(ino) => Local,
             false => Table,
+        }
+    }
+
+    /// Returns whether an inode is a local file or directory.
+    #[must_use]
+    pub fn is_local(&self, ino: InodeNumber) -> bool {
+        self.volume.local().contains(ino)
+    }
+
+    /// Runs an operation, and runs it again if a rename has moved the inode from the table to the
+    /// local tree meanwhile; see [`super::local_save`].
+    pub(super) fn with_rerouting<T>(
+        &self,
+        ino: InodeNumber,
+        operation: impl Fn() -> FsResult<T>,
+    ) -> FsResult<T> {
+        match operation() {
+            Err(VolumeError::Stale) if !is_local_inode(ino) && self.is_local(ino) => operation(),
+            done => done,
         }
     }
 
@@ -56,11 +75,11 @@ impl VolumeFs {
 
     /// Returns an inode's extended attributes as programs see them.
     pub(super) fn all_xattrs(&self, ino: InodeNumber) -> FsResult<BTreeMap<XattrName, Vec<u8>>> {
-        match self.route(ino) {
+        self.with_rerouting(ino, || match self.route(ino) {
             Virtual(tree) => tree.xattrs(ino),
             Local => Ok(BTreeMap::new()),
             Table => self.table_xattrs(ino),
-        }
+        })
     }
 
     /// Returns an inode's attributes.
@@ -68,11 +87,11 @@ impl VolumeFs {
     /// # Errors
     /// Fails with `ESTALE` if the inode does not exist.
     pub fn getattr(&self, ino: InodeNumber) -> FsResult<InodeStat> {
-        match self.route(ino) {
+        self.with_rerouting(ino, || match self.route(ino) {
             Virtual(tree) => tree.getattr(ino),
             Local => self.local_getattr(ino),
             Table => self.table_getattr(ino),
-        }
+        })
     }
 
     /// Looks up a name and increments the inode's lookup count. Returns `None` if the name does not
@@ -103,7 +122,14 @@ impl VolumeFs {
         match self.route(ino) {
             Virtual(tree) => tree.forget(ino),
             Local => self.volume.local().forget(ino, n),
-            Table => self.volume.lock().forget(ino, n),
+            Table => {
+                let mut table = self.volume.lock();
+                // A rename may have made the file local before the lock was free.
+                match self.is_local(ino) {
+                    true => self.volume.local().forget(ino, n),
+                    false => table.forget(ino, n),
+                }
+            }
         }
     }
 
@@ -166,13 +192,16 @@ impl VolumeFs {
         if access.write {
             self.check_inode_writable(ino)?;
         }
-        match self.route(ino) {
+        self.with_rerouting(ino, || match self.route(ino) {
             Virtual(tree) => Ok(tree
                 .open(ino)?
                 .map_or(OpenMode::Cached, OpenMode::Generated)),
-            Local => self.open_local(ino, access.write).map(|_| OpenMode::Cached),
+            // An earlier handle may have written past the page cache.
+            Local => self
+                .open_local(ino, access.write)
+                .map(|_| OpenMode::DropCache),
             Table => self.table_open(ino, access),
-        }
+        })
     }
 
     /// Like [`VolumeFs::release`], using a handle from [`VolumeFs::open`].
@@ -195,11 +224,11 @@ impl VolumeFs {
         at: u64,
         len: u32,
     ) -> FsResult<Vec<u8>> {
-        match self.route(ino) {
+        self.with_rerouting(ino, || match self.route(ino) {
             Virtual(tree) => tree.read(ino, handle, at, len),
             Local => self.local_read(ino, at, len),
             Table => self.read(ino, at, len),
-        }
+        })
     }
 
     /// Returns whether reading or changing a file may block on fetching content from peers.
@@ -218,7 +247,7 @@ impl VolumeFs {
     /// # Errors
     /// Fails on a journal or I/O error.
     pub fn fsync(&self, ino: InodeNumber) -> FsResult<()> {
-        match self.route(ino) {
+        self.with_rerouting(ino, || match self.route(ino) {
             Virtual(_) => Ok(()),
             // The journal may hold the creation of the directory above the file.
             Local => self
@@ -227,7 +256,7 @@ impl VolumeFs {
                 .sync_file(ino)
                 .and_then(|()| self.fsync_dir()),
             Table => self.table_fsync(ino),
-        }
+        })
     }
 
     /// Returns the offset of the next data region or hole at or after `at`.
@@ -236,10 +265,10 @@ impl VolumeFs {
     /// Fails with `PastEnd` if `at` is not inside the file or no data follows, with `IsDir`, or for
     /// a stale inode.
     pub fn seek(&self, ino: InodeNumber, handle: u64, what: SeekTarget, at: u64) -> FsResult<u64> {
-        match self.route(ino) {
+        self.with_rerouting(ino, || match self.route(ino) {
             Virtual(tree) => seek_without_holes(what, at, tree.len(ino, handle)?),
             Local => self.local_seek(ino, what, at),
             Table => self.table_seek(ino, what, at),
-        }
+        })
     }
 }

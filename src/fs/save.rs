@@ -26,7 +26,7 @@ use crate::volume::inode_table::{InodeTable, VacatedName, null_oid};
 use crate::volume::overlay_file::OverlayFile;
 
 /// Maximum age of a file that counts as an editor's temporary file.
-const TEMP_FILE_AGE_MS_MAX: u64 = 60_000;
+pub(super) const TEMP_FILE_AGE_MS_MAX: u64 = 60_000;
 /// How long a vacated name waits for an editor's new file. The time alone decides nothing: see
 /// [`is_backup_name`], [`VolumeFs::is_mergeable`] and [`crate::merge::separate`].
 const RESUME_MS: u64 = 10_000;
@@ -38,7 +38,7 @@ const BACKUP_WORDS: [&str; 8] = ["bak", "backup", "old", "orig", "save", "swp", 
 
 /// Returns whether `to` is `name` with the mark of a backup. The same name in another directory, a
 /// rotated log and a name with a date are all the document's new name.
-fn is_backup_name(name: &[u8], to: &[u8]) -> bool {
+pub(super) fn is_backup_name(name: &[u8], to: &[u8]) -> bool {
     let Some(start) = to.windows(name.len()).position(|part| part == name) else {
         return false;
     };
@@ -56,7 +56,7 @@ fn is_backup_name(name: &[u8], to: &[u8]) -> bool {
             .any(is_backup_word)
 }
 
-fn is_plain(i: &VolumeInode) -> bool {
+pub(super) fn is_plain(i: &VolumeInode) -> bool {
     i.kind == FileKind::File
         && i.shown.role == EntryRole::Main
         && i.shown.link_records.is_empty()
@@ -216,6 +216,13 @@ pub(super) struct ResumedFile {
     backup: Option<(InodeNumber, FileId)>,
     /// The patches to journal.
     pub(super) patches: Vec<JournalPatch>,
+}
+
+impl ResumedFile {
+    /// Returns whether the previous version was renamed to a backup, rather than removed.
+    pub(super) fn has_backup(&self) -> bool {
+        self.backup.is_some()
+    }
 }
 
 /// Remembers that a file is vacating a name, by an unlink or a rename to `to`.

@@ -42,6 +42,10 @@ impl VolumeFs {
         let Some(inode) = table.inodes.get(&ino).filter(|it| !it.removed) else {
             return Ok(None);
         };
+        // Like the local file that it replaces, such a file is synced to this disk only.
+        if table.waiting.is_for_local_name(ino) {
+            return Ok(None);
+        }
         let is_dir = inode.kind == FileKind::Dir;
         let mut names = Volume::path_of(&table, ino);
         let path = VolumePath::from_names(&names);

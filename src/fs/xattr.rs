@@ -15,7 +15,6 @@ use crate::record::model::{FileKind, XattrName};
 use crate::volume::error::VolumeError;
 use crate::volume::inode::{InodeNumber, VolumeInode};
 use crate::volume::inode_table::{CacheInvalidation, InodeTable};
-use crate::volume::local::is_local_inode;
 
 /// Limit on the total size of a file's attribute names and values. For comparison, ext4 allows 4
 /// KiB.
@@ -71,7 +70,7 @@ impl VolumeFs {
     }
 
     fn check_xattrs_writable(&self, ino: InodeNumber) -> FsResult<()> {
-        match is_local_inode(ino) {
+        match self.is_local(ino) {
             true => Err(VolumeError::Unsupported(
                 "extended attributes of local paths",
             )),
@@ -182,7 +181,7 @@ impl VolumeFs {
     /// # Errors
     /// Fails on a journal error.
     pub fn clear_privileges(&self, ino: InodeNumber, ids: bool) -> FsResult<bool> {
-        if is_local_inode(ino) {
+        if self.is_local(ino) {
             return Ok(ids && self.local_clear_setid(ino)?);
         }
         let mut table = self.volume.lock();

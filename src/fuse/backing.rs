@@ -49,7 +49,12 @@ impl BackingRegistry {
 
     /// Whether to try passthrough for an inode. An inode that uses it already has no other choice.
     pub(super) fn is_supported(&self, ino: InodeNumber) -> bool {
-        self.supported.load(Ordering::Acquire) || self.lock().contains_key(&ino)
+        self.supported.load(Ordering::Acquire) || self.is_used_by(ino)
+    }
+
+    /// Whether an inode has passthrough handles.
+    pub(super) fn is_used_by(&self, ino: InodeNumber) -> bool {
+        self.lock().contains_key(&ino)
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<InodeNumber, (BackingFile, u32)>> {

@@ -58,7 +58,8 @@ pub(super) fn appends_uncached(fs: &VolumeFs, flags: i32) -> bool {
 
 impl FuseAdapter {
     pub(super) fn serve_open(&self, thread: u32, ino: u64, flags: OpenFlags, reply: ReplyOpen) {
-        if is_local_inode(ino) {
+        // A file that became local by a rename may have handles of either mode, and keeps that mode.
+        if is_local_inode(ino) || self.fs.is_local(ino) && self.shared.backings.is_used_by(ino) {
             return self.open_local(ino, writes(flags), reply);
         }
         let (opener, thread) = (self.opener(), RequestingThread::interruptible(thread));

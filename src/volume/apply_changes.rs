@@ -5,6 +5,7 @@ use super::view::View;
 use super::worker::VolumeWorker;
 use super::{Volume, VolumeResult, WorkerRequest};
 use crate::base::id::{FileId, Oid};
+use crate::base::path::VolumePath;
 use crate::merge::view::TOKEN_TRAILER;
 use crate::record::change::RecordChange;
 use crate::store::gc::{self, RepoSize};
@@ -46,6 +47,7 @@ impl Volume {
         + Send
         + 'static,
     ) -> VolumeResult<Result<(T, Option<Oid>), E>> {
+        self.lock().end_waits_for_client(&VolumePath::default());
         let done = self.run_on_worker(move |w| w.apply_changes(make))?;
         // The caller is likely to read the mount next, and must see the changes.
         self.wait_for_invalidations();

@@ -38,10 +38,11 @@ impl Volume {
     /// the file is at `path`.
     #[must_use]
     pub fn settled_view(&self, path: &VolumePath) -> View {
-        let table = self.lock();
+        let mut table = self.lock();
         if is_settled(&table) {
             return table.view.clone();
         }
+        table.end_waits_for_client(path);
         let bound =
             (path.names().iter()).try_fold(ROOT_INO, |at, name| table.bound_inode(at, name));
         let is_written = bound.is_some_and(|ino| table.dirty.contains(&ino));

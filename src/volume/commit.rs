@@ -88,7 +88,8 @@ impl CommitBatch {
     }
 }
 
-/// Selects the dirty files included in a commit.
+/// Selects the dirty files included in a commit. No scope includes a [waiting](super::local::waiting)
+/// file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum CommitScope {
     /// Closed files, except for large files still waiting to be prehashed.

@@ -19,6 +19,7 @@ use super::inode::{
     ChildEntry, InodeContent, InodeMap, InodeNumber, PageCacheState, ROOT_INO, SubdirCount,
     VolumeInode, attr_of,
 };
+use super::local::waiting::WaitingFiles;
 use super::name_change::NameChange;
 use super::numbers::BranchCounters;
 use super::preview_table::PreviewTable;
@@ -118,6 +119,8 @@ pub struct InodeTable {
     pub pending: Vec<PendingChange>,
     /// Inodes with uncommitted writes.
     pub dirty: BTreeSet<InodeNumber>,
+    /// The dirty inodes whose commit waits for a rename to a local name.
+    pub(crate) waiting: WaitingFiles,
     /// Number of the last journal entry when the latest commit started.
     pub last_taken_entry: u64,
     /// A batch was taken and is not in the view yet.
@@ -189,7 +192,7 @@ pub(super) struct ForgottenInode {
 const FORGOTTEN_MAX: NonZeroUsize = NonZeroUsize::new(1 << 18).expect("not 0");
 
 /// Start of the sequentially allocated inode numbers. Lower numbers are hashes.
-pub(super) const FIRST_FRESH: InodeNumber = 1 << 63;
+pub(crate) const FIRST_FRESH: InodeNumber = 1 << 63;
 
 /// Maximum number of remembered vacated names.
 const VACATED_MAX: NonZeroUsize = NonZeroUsize::new(256).expect("256");
@@ -204,6 +207,7 @@ impl InodeTable {
             by_id: HashMap::new(),
             pending: Vec::new(),
             dirty: BTreeSet::new(),
+            waiting: WaitingFiles::default(),
             last_taken_entry: 0,
             has_batch_in_flight: false,
             committing: BTreeSet::new(),

@@ -12,6 +12,9 @@
 mod files;
 mod names;
 mod report;
+pub(crate) mod save_names;
+mod staging;
+pub(crate) mod waiting;
 
 use std::collections::{HashMap, HashSet};
 use std::ffi::OsStr;
@@ -24,14 +27,16 @@ use std::sync::{Arc, Mutex, RwLock};
 
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::names::AdoptedInode;
 pub use self::names::NewLocalEntry;
 pub use self::report::LocalEntry;
+pub(crate) use self::staging::StagedFile;
 use super::error::VolumeError;
 use super::inode::InodeNumber;
 use super::{Volume, VolumeResult};
 use crate::base::id::FileId;
 use crate::base::name::EntryName;
-use crate::base::sync::{lock, read_lock};
+use crate::base::sync::{lock, read_lock, write_lock};
 
 /// The three top bits, set together only in the numbers of local inodes.
 const RANGE: InodeNumber = 7 << 61;
@@ -41,7 +46,8 @@ const UNLINKED_DIR: &str = "unlinked";
 /// The table for the next process, during a restart.
 const HANDOVER_FILE: &str = "handed";
 
-/// Returns whether an inode number belongs to a local path.
+/// Returns whether an inode was local from the start. [`LocalTree::contains`] also knows the files
+/// that became local by a rename. Directories never do.
 #[must_use]
 pub fn is_local_inode(ino: InodeNumber) -> bool {
     ino & RANGE == RANGE
@@ -108,6 +114,9 @@ struct LocalInodeTable {
     /// The inodes of the stored files that still exist.
     by_stored_ino: HashMap<u64, InodeNumber>,
     aliases: u64,
+    /// Shared with [`LocalTree::adopted`].
+    #[serde(skip)]
+    adopted: Arc<RwLock<HashSet<InodeNumber>>>,
 }
 
 /// The local paths of a volume. See the module documentation.
@@ -117,6 +126,9 @@ pub struct LocalTree {
     table: Mutex<LocalInodeTable>,
     /// The replicated directories that have local entries. Taken after any other lock.
     parents: RwLock<HashSet<FileId>>,
+    /// The inodes that kept their number from the inode table. Every request asks, so the set has a
+    /// lock of its own, which is taken after any other lock.
+    adopted: Arc<RwLock<HashSet<InodeNumber>>>,
 }
 
 /// Passes an error of the stored tree on to the calling program.
@@ -177,6 +189,9 @@ impl LocalInodeTable {
         let unused = (self.inodes.get(&ino)).filter(|it| it.lookups == 0 && it.opens == 0);
         if let Some(stored_ino) = unused.map(|it| it.stored_ino) {
             self.inodes.remove(&ino);
+            if !is_local_inode(ino) {
+                write_lock(&self.adopted).remove(&ino);
+            }
             if self.by_stored_ino.get(&stored_ino) == Some(&ino) {
                 self.by_stored_ino.remove(&stored_ino);
             }
@@ -200,9 +215,13 @@ impl LocalTree {
                 if_present(fs::remove_dir_all(root.join(UNLINKED_DIR)))?;
             }
         }
+        let table: LocalInodeTable = table.unwrap_or_default();
+        let adopted = table.inodes.keys().filter(|ino| !is_local_inode(**ino));
+        write_lock(&table.adopted).extend(adopted);
         Ok(Self {
             root,
-            table: Mutex::new(table.unwrap_or_default()),
+            adopted: table.adopted.clone(),
+            table: Mutex::new(table),
             parents: RwLock::new(parents),
         })
     }
@@ -223,6 +242,21 @@ impl LocalTree {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         read_lock(&self.parents).is_empty()
+    }
+
+    /// Returns whether an inode is a local file or directory.
+    #[must_use]
+    pub fn contains(&self, ino: InodeNumber) -> bool {
+        is_local_inode(ino) || read_lock(&self.adopted).contains(&ino)
+    }
+
+    /// Returns whether a directory has a local entry that is not a directory.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn has_file_in(&self, dir: LocalParent) -> VolumeResult<bool> {
+        let mut entries = self.read_dir(dir)?.into_iter().flatten().flatten();
+        Ok(entries.any(|entry| entry.file_type().is_ok_and(|kind| !kind.is_dir())))
     }
 
     /// Returns those of a replicated directory's ids under which local entries are stored.

@@ -20,6 +20,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
+use std::time::Instant;
 
 use super::commit::is_due;
 use super::inode::{DirtyState, InodeContent, InodeNumber, VolumeInode};
@@ -173,6 +174,8 @@ impl Volume {
         let due: Vec<InodeNumber> = {
             let waits = table.dirty.iter().filter_map(|ino| table.inodes.get(ino));
             let due = waits.filter(|i| is_due(i, now) && self.needs_prehash(i).is_some());
+            // Hashing would put the chunks of a waiting file into the store.
+            let due = due.filter(|i| !table.waiting.holds(i.ino, Instant::now()));
             due.map(|i| i.ino).collect()
         };
         due.into_iter().find_map(|ino| {

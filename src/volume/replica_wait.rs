@@ -31,6 +31,7 @@ impl Volume {
 
     /// Commits the writes that an `fsync` of the inode has covered.
     pub(crate) fn commit_synced(&self, ino: InodeNumber) -> VolumeResult<()> {
+        self.lock().end_waits_for_fsync(ino);
         self.run_on_worker(move |w| {
             let is_waiting = |volume: &Self| {
                 let table = volume.lock();
@@ -46,7 +47,7 @@ impl Volume {
             };
             w.commit(false)?;
             match is_waiting(w.volume) {
-                true => w.commit(true),
+                true => w.commit_open_files(),
                 false => Ok(()),
             }
         })?

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use super::recover::temporary::keep_temporary_files_local;
 use super::recover::{
     PreviousRunState, finish, head_refs, recovery_store_fn, replay_previous_run, restore_objects,
 };
@@ -22,7 +23,7 @@ pub(super) fn recover(volume: &Volume, found: RecoveredJournal) -> VolumeResult<
         tracing::error!(volume = %volume.name(), "{d}");
         volume.set_journal_damage(d.to_string());
     }
-    let left = PreviousRunState {
+    let mut left = PreviousRunState {
         refs: head_refs(volume),
         overlay: volume.overlay_dir(),
         len_max: volume.file_bytes_max(),
@@ -30,6 +31,10 @@ pub(super) fn recover(volume: &Volume, found: RecoveredJournal) -> VolumeResult<
         recovered: found,
     };
     restore_objects(volume, &left.recovered)?;
+    // A node must start on a full disk too.
+    if let Err(error) = keep_temporary_files_local(volume, &mut left) {
+        tracing::warn!(volume = %volume.name(), %error, "cannot keep the temporary files of an interrupted save on this node");
+    }
     let (done, numbers) = match replay_previous_run(
         volume,
         &volume.commit_context(),

@@ -15,6 +15,7 @@ use super::prehash::PrehashThread;
 use super::reconcile::ChangeOrigin;
 use super::view::View;
 use super::{Volume, VolumeResult, WorkerRequest};
+use crate::base::clock;
 use crate::base::id::{FileId, Oid};
 use crate::base::metrics::{OperationLabel, OperationTimer};
 use crate::base::stamp::Dot;
@@ -30,6 +31,8 @@ const IDLE_CHECK_EVERY: Duration = Duration::from_secs(1);
 /// Idle time after which the worker packs journal-only objects, syncs admitted heads and writes
 /// refs.
 const FLUSH_WHEN_IDLE: Duration = Duration::from_millis(50);
+/// Waiting files whose deadlines are closer than this share a commit.
+const WAITING_FILES_EVERY: Duration = Duration::from_millis(25);
 /// Under load, the flush happens at the latest at this age or size of unflushed data.
 const FLUSH_AFTER: Duration = Duration::from_secs(1);
 const FLUSH_BYTES: usize = 4 << 20;
@@ -102,7 +105,7 @@ pub(super) fn run(volume: &Arc<Volume>, inbox: &Receiver<WorkerRequest>) {
             // A steady stream of requests never lets the timeout fire, but open files still need
             // commits, and old overlay files need releasing.
             None if checked_at.elapsed() >= IDLE_CHECK_EVERY => Ok(WorkerRequest::Wake),
-            None => inbox.recv_timeout(w.idle_timeout()),
+            None => inbox.recv_timeout(w.idle_timeout().min(w.time_to_waiting_file())),
         };
         let began = Instant::now();
         if matches!(work, Err(RecvTimeoutError::Timeout)) || w.is_flush_due() {
@@ -190,16 +193,21 @@ fn reply_to<T>(to: &std::sync::mpsc::SyncSender<VolumeResult<T>>, answer: Volume
 }
 
 impl VolumeWorker<'_> {
-    /// Commits the changes that are due. With `all`, also commits open files.
+    /// Commits the changes that are due. With `all`, also commits open and waiting files.
     ///
     /// # Errors
     /// Fails on an object store or journal error.
     pub(super) fn commit(&mut self, all: bool) -> VolumeResult<()> {
-        self.commit_scope(if all {
-            CommitScope::All
-        } else {
-            CommitScope::Closed
-        })
+        if !all {
+            return self.commit_scope(CommitScope::Closed);
+        }
+        self.volume.lock().waiting.end_all(clock::now_ms());
+        self.commit_open_files()
+    }
+
+    /// Commits all changes, except for files that wait for a rename to a local name.
+    pub(super) fn commit_open_files(&mut self) -> VolumeResult<()> {
+        self.commit_scope(CommitScope::All)
     }
 
     /// Commits the changes that are due, except for large files that still need prehashing.
@@ -439,6 +447,12 @@ impl VolumeWorker<'_> {
             };
         }
         FLUSH_WHEN_IDLE
+    }
+
+    fn time_to_waiting_file(&self) -> Duration {
+        let deadline = self.volume.lock().waiting.next_deadline();
+        let left = deadline.map(|it| it.saturating_duration_since(Instant::now()));
+        left.map_or(Duration::MAX, |left| left.max(WAITING_FILES_EVERY))
     }
 
     fn is_flush_due(&self) -> bool {

@@ -89,6 +89,9 @@ pub struct EditOutcome {
 pub fn edit(volume: &std::sync::Arc<Volume>, mut request: EditRequest) -> PathResult<EditOutcome> {
     // A large file that was just closed at the path must be committed first.
     drop(volume.settled_view(&request.path));
+    if let PathEdit::Transfer { to, .. } = &request.edit {
+        drop(volume.settled_view(to));
+    }
     let bytes = match &mut request.edit {
         PathEdit::Write(NewContent::Bytes(bytes)) => Some(std::mem::take(bytes)),
         _ => None,

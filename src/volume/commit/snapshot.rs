@@ -4,6 +4,7 @@
 //! table's lock.
 
 use std::collections::{BTreeSet, HashSet};
+use std::time::Instant;
 
 use super::{CommitBatch, CommitScope, WriteBase, WrittenFile, is_due};
 use crate::base::clock;
@@ -19,9 +20,12 @@ use crate::volume::inode_table::{InodeTable, PendingChange};
 /// Returns the dirty inodes that can be committed now.
 fn ready_inodes(volume: &Volume, table: &InodeTable, what: CommitScope) -> BTreeSet<InodeNumber> {
     let (all, len_max) = (what == CommitScope::All, volume.file_bytes_max());
-    let now = clock::now_ms();
+    let (now, instant) = (clock::now_ms(), Instant::now());
     let mut ids = HashSet::new();
     let fit = |ino: &InodeNumber| {
+        if table.waiting.holds(*ino, instant) {
+            return None;
+        }
         let i = table.inodes.get(ino)?;
         // A pending change already sets the file's content. Passthrough writes made since go into
         // the following commit.
@@ -104,6 +108,8 @@ pub(in crate::volume) fn take_batch(
     table: &mut InodeTable,
     what: CommitScope,
 ) -> CommitBatch {
+    let dirty = &table.dirty;
+    (table.waiting).expire(Instant::now(), |ino| dirty.contains(ino));
     let ready = ready_inodes(volume, table, what);
     let mut held = files_held_back(table, &ready);
     let (changes, held_entries) = split_pending(table, &mut held);
@@ -180,6 +186,7 @@ fn take_content(
     let wrote = i.dirty;
     i.dirty = None;
     table.dirty.remove(&ino);
+    table.waiting.end(ino);
     table.committing.insert(ino);
     table.committing_blobs.insert(ino, None);
     batch.detached |= i.place.is_none();

@@ -11,8 +11,8 @@ use std::sync::Arc;
 use rustix::fs::{CWD, FileType, Mode, OFlags, RenameFlags};
 
 use super::{
-    LocalInodeTable, LocalName, LocalParent, LocalStat, LocalTree, UNLINKED_DIR, if_present,
-    local_error,
+    LocalInode, LocalInodeTable, LocalName, LocalParent, LocalStat, LocalTree, StagedFile,
+    UNLINKED_DIR, if_present, local_error,
 };
 use crate::base::durable;
 use crate::base::sync::{lock, write_lock};
@@ -33,6 +33,14 @@ pub struct NewLocalEntry<'a> {
     pub target: &'a [u8],
     /// Whether a regular file counts as open afterwards.
     pub open: bool,
+}
+
+/// The kernel's references to an inode that moves from the inode table to the local tree.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct AdoptedInode {
+    pub(crate) ino: InodeNumber,
+    pub(crate) lookups: u64,
+    pub(crate) opens: u32,
 }
 
 impl NewLocalEntry<'_> {
@@ -190,6 +198,50 @@ impl LocalTree {
             false => table.remove_name(to, target),
         });
         Ok([table.move_name(&moved, from, to), target])
+    }
+
+    /// Gives a staged file a name. `adopt` runs after the rename and before any lookup of the name,
+    /// and returns the inode that the file continues. Returns the replaced inode, if the kernel
+    /// knows one.
+    ///
+    /// # Errors
+    /// Fails like `renameat2`, or if `adopt` fails.
+    pub(crate) fn install(
+        &self,
+        staged: &StagedFile,
+        name: &LocalName,
+        flags: RenameFlags,
+        adopt: impl FnOnce() -> VolumeResult<Option<AdoptedInode>>,
+    ) -> VolumeResult<Option<InodeNumber>> {
+        let mut table = lock(&self.table);
+        let path = self.name_path(&table, name)?;
+        let stored_ino = staged.file.metadata().map_err(local_error)?.ino();
+        let target = if_present(fs::symlink_metadata(&path)).map_err(local_error)?;
+        if let Some(target) = target.as_ref().filter(|_| flags.is_empty()) {
+            self.park_if_open(&mut table, &path, target);
+        }
+        let rename = || rustix::fs::renameat_with(CWD, &staged.path, CWD, &path, flags);
+        self.add_entry(name.parent, || rename().map_err(local_error))?;
+        let replaced = target.and_then(|target| table.remove_name(name, target));
+        table.by_stored_ino.remove(&stored_ino);
+        if let Some(adopted) = adopt()? {
+            // The mode may forbid opening the file again for a handle that exists already.
+            let descriptor = (adopted.opens > 0).then(|| staged.file.clone());
+            let inode = LocalInode {
+                stored_ino,
+                names: vec![name.clone()],
+                lookups: adopted.lookups,
+                opens: adopted.opens,
+                reader: descriptor.clone(),
+                writer: descriptor,
+                ..LocalInode::default()
+            };
+            table.inodes.insert(adopted.ino, inode);
+            table.by_stored_ino.insert(stored_ino, adopted.ino);
+            write_lock(&self.adopted).insert(adopted.ino);
+            table.remove_if_unused(adopted.ino);
+        }
+        Ok(replaced)
     }
 
     /// Gives an open file a path that outlasts the removal of its name.

@@ -1,0 +1,147 @@
+//! Programs save a local file through temporary files, which must not reach another node.
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::os::unix::fs::MetadataExt;
+
+use super::{paths, settle, shell, wait_for_paths, wait_for_warning};
+use crate::harness::git::{self, git, try_git};
+use crate::harness::{self, RunningNode, TestCluster};
+
+fn prepare(node: &RunningNode) {
+    node.write(".cellfsignore", ".env\n");
+    node.write(".env", "SECRET 0\n");
+    node.cli(&["sync"]);
+}
+
+/// Checks that no git object of a node has the secret, and that the node stores no large file.
+fn assert_no_secret(node: &RunningNode) {
+    node.cli(&["sync"]);
+    node.cli(&["gc"]);
+    let repo = node.repo("cell");
+    let objects = try_git(&repo, &["cat-file", "--batch-all-objects", "--batch"]);
+    assert!(objects.status.success() && !objects.stdout.is_empty());
+    let objects = String::from_utf8_lossy(&objects.stdout);
+    assert!(!objects.contains("SECRET") && !objects.contains("git-lfs"));
+    git::fsck(&repo);
+}
+
+/// Each line saves `.env` in another way.
+const SAVES: &str = r#"
+chmod 640 .env; chown 1:2 .env
+sed -i s/0/1/ .env
+sed -i.bak s/1/2/ .env
+perl -pi -e s/2/3/ .env
+vim -u NONE -N -es --cmd 'set backup backupskip= backupcopy=no swapfile undofile' -c s/3/4/ -c w -c preserve -c q .env
+sed s/4/5/ .env >"$OLDPWD/source"; chmod 640 "$OLDPWD/source"; chown 1:2 "$OLDPWD/source"; rsync -aI "$OLDPWD/source" .env
+stat -c '%a %u %g %h' .env; cat .env .env.bak .env~
+mkdir first; echo SECRET >first/.env.tmp; sleep 0.2; mv first/.env.tmp first/.env
+"#;
+
+#[test]
+fn editors_save_a_local_file_and_send_nothing() {
+    if !harness::fuse() {
+        return;
+    }
+    let lab = TestCluster::new();
+    let nodes = lab.cell(2);
+    prepare(&nodes[0]);
+    let script = format!("cd {}; {SAVES}", nodes[0].dir().display());
+    let output = shell(&lab.dir("outside"), &script);
+    assert_eq!(output.trim(), "640 1 2 1\nSECRET 5\nSECRET 1\nSECRET 3");
+    assert_eq!(nodes[0].read("first/.env"), "SECRET\n");
+    settle(&nodes);
+    wait_for_paths(nodes[1].dir(), ".cellfsignore first");
+    nodes.iter().for_each(assert_no_secret);
+}
+
+#[test]
+fn a_temporary_file_stays_open_across_the_rename_and_a_restart() {
+    if !harness::fuse() {
+        return;
+    }
+    let lab = TestCluster::new();
+    let mut node = lab.first("a");
+    prepare(&node);
+    // In memory, in an overlay file, and reopened for passthrough.
+    for (lines, reopens) in [(1, false), (800_000, false), (100_000, true)] {
+        let text = "SECRET\n".repeat(lines);
+        let mut file = File::create_new(node.at("next")).expect("created");
+        file.write_all(text.as_bytes()).expect("written");
+        if reopens {
+            drop(file);
+            let opened = File::options().append(true).open(node.at("next"));
+            file = opened.expect("opened");
+        }
+        file.sync_all().expect("synced");
+        // Another file's commit runs meanwhile.
+        node.write(".cellfsignore", format!(".env\n# {lines}\n"));
+        let ino = file.metadata().expect("known").ino();
+        fs::rename(node.at("next"), node.at(".env")).expect("renamed");
+        file.write_all(b"after\n").expect("written");
+        assert!(node.read(".env") == format!("{text}after\n"));
+        let stat = fs::metadata(node.at(".env")).expect("present");
+        assert_eq!((stat.ino(), stat.nlink()), (ino, 1));
+        node.cli(&["restart"]);
+        file.write_all(b"restarted\n").expect("written");
+        drop(file);
+        assert!(node.read(".env") == format!("{text}after\nrestarted\n"));
+    }
+    shell(
+        node.dir(),
+        "echo SECRET last >next; sync next; mv next .env",
+    );
+    node = node.kill().start();
+    assert_eq!(node.read(".env"), "SECRET last\n");
+    assert_eq!(paths(node.dir()), ".cellfsignore .env");
+    assert_no_secret(&node);
+}
+
+#[test]
+fn a_kill_before_the_rename_sends_documents_but_no_temporary_file() {
+    if !harness::fuse() {
+        return;
+    }
+    let lab = TestCluster::new();
+    let node = lab.first("a");
+    prepare(&node);
+    node.write("notes.tmp", "shared\n");
+    node.write("sedAb3xYz", "SECRET 1\n");
+    let node = node.kill().start();
+    assert_eq!(
+        node.read("notes.tmp") + &node.read("sedAb3xYz"),
+        "shared\nSECRET 1\n"
+    );
+    assert_eq!(node.cli(&["ignore"]), ".env\nsedAb3xYz");
+    wait_for_warning(&node, "sedAb3xYz");
+    assert_no_secret(&node);
+}
+
+#[test]
+fn other_new_files_are_shared_and_a_slow_save_works() {
+    if !harness::fuse() {
+        return;
+    }
+    let lab = TestCluster::new();
+    let nodes = lab.cell(2);
+    let [a, b] = [&nodes[0], &nodes[1]];
+    prepare(a);
+    a.write("slow", "replicated\n");
+    b.wait_for("slow", "replicated\n");
+    fs::rename(a.at("slow"), a.at(".env")).expect("renamed");
+    b.wait_gone("slow");
+    assert_eq!(a.read(".env"), "replicated\n");
+    assert!(!b.at(".env").exists());
+
+    // The next file of that name waits like the first, and `sync` ends the wait of its path only.
+    a.write("slow", "SECRET 1\n");
+    a.write("synced", "at once\n");
+    a.cli(&["sync", "--on", "1", "--volume", "cell", "synced"]);
+    let view = a.cell().view.expect("a commit");
+    fs::rename(a.at("slow"), a.at(".env")).expect("renamed");
+    assert_eq!(
+        git(&a.repo("cell"), &["show", &format!("{view}:synced")]),
+        "at once"
+    );
+    assert_no_secret(a);
+}
