@@ -29,7 +29,7 @@ pub const DOT_HEADER: &str = "cellfs-dot";
 pub const IDS_HEADER: &str = "cellfs-ids";
 
 /// Header of commits that git clients see only in their exported form. Commits of earlier releases
-/// lack it, and clones may have those as they are.
+/// lack it, and clones may have those as they are. The value is the version of the export's rules.
 pub const EXPORT_HEADER: &str = "cellfs-export";
 
 const MERGE_MESSAGE: &[u8] = b"Merge\n";
@@ -103,7 +103,7 @@ pub fn write_content_commit(
     let dot = format!("{} {}", new.dot.branch, new.dot.seq);
     let mut extra = vec![
         (DOT_HEADER.into(), dot.into_bytes()),
-        (EXPORT_HEADER.into(), b"1".to_vec()),
+        (EXPORT_HEADER.into(), b"2".to_vec()),
     ];
     if (1..=limit::NAMED_IDS_MAX).contains(&new.placed.len()) {
         let ids = encode_ids(new.dot.branch, &new.placed)?;

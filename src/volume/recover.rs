@@ -4,6 +4,8 @@
 //! restarted node shows the writes up to the crash. [`replay`] holds the logic and is shared with
 //! the simulator; the rest of the module handles the disk.
 
+pub(super) mod temporary;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -37,7 +37,7 @@ fn list_writes(
     volume: &Arc<Volume>,
     path: &VolumePath,
 ) -> CommandResult<ReplicaClaim> {
-    volume.flush_all().map_err(|error| {
+    volume.flush_path(path).map_err(|error| {
         CommandError::failed(format!("cannot commit the writes: {error}")).hint("cellfs status")
     })?;
     // The refs come first, so that the heads of the claim include the pushes that name the content.
