@@ -32,6 +32,8 @@ use crate::node::NodeInner;
 const PASS_PAUSES: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(10)];
 /// The pause between two questions of a waiting command.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// A command counts as waiting for this long after its last question.
+const AWAITED_TIME: Duration = Duration::from_secs(60);
 
 /// The state of a node's handover.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -49,10 +51,16 @@ pub(in crate::node) struct HandoverState {
     /// Set while `cellfs leave` runs. A drain is a setting of the cell instead.
     is_leaving: AtomicBool,
     wake: Notify,
+    /// When a command last asked for the state.
+    asked: Mutex<Option<Instant>>,
     status: Mutex<HandoverStatus>,
 }
 
 impl HandoverState {
+    fn is_awaited(&self) -> bool {
+        lock(&self.asked).is_some_and(|at| at.elapsed() < AWAITED_TIME)
+    }
+
     /// Starts or ends the handover of a node that leaves. Returns the previous value.
     pub(in crate::node) fn set_leaving(&self, is_leaving: bool) -> bool {
         let before = self.is_leaving.swap(is_leaving, Ordering::SeqCst);
@@ -76,6 +84,7 @@ pub(in crate::node) fn is_going(node: &NodeInner) -> bool {
 
 /// Returns the state of this node's handover, and hastens the next pass.
 pub(super) fn own_status(node: &NodeInner) -> HandoverStatus {
+    *lock(&node.inventory.handover.asked) = Some(Instant::now());
     node.inventory.handover.wake.notify_one();
     lock(&node.inventory.handover.status).clone()
 }

@@ -9,6 +9,7 @@ use futures::future::join_all;
 use super::wire::{self, ContentName, InventoryQuery};
 use super::{InventoryItem, holdings, list_survivors};
 use crate::base::id::{NodeId, VolumeName};
+use crate::base::path::VolumePath;
 use crate::base::readable::format_count;
 use crate::consistency::ReplicaState;
 use crate::control::failure::{CommandError, CommandResult};
@@ -95,7 +96,10 @@ pub(super) async fn list_in_own_volumes(
     for volume in volumes {
         let own = volume.clone();
         let listed = node.blocking(move |n| {
-            own.flush_all().map_err(CommandError::failed)?;
+            if is_own {
+                own.flush_path(&VolumePath::default())
+                    .map_err(CommandError::failed)?;
+            }
             let mut items = list_survivors(n, &own)?;
             items.retain(|it| (it.own_holding(&own) != CopyHolding::Incomplete) == is_own);
             items.sort_by_key(|it| it.kind);

@@ -15,6 +15,7 @@ use tokio::time::sleep;
 
 use super::{HandedCopies, HandoverStatus, is_going};
 use crate::base::id::{NodeId, Oid};
+use crate::base::path::VolumePath;
 use crate::base::readable::format_count;
 use crate::base::stamp::Dot;
 use crate::base::sync::lock;
@@ -109,7 +110,10 @@ pub(super) async fn run_pass(node: &NodeInner, handed: &Mutex<HandedCopies>) -> 
 
 /// Lists the copies that may be the last ones, or count for a number of copies. Blocking.
 fn list_held_copies(node: &NodeInner, volume: &Arc<Volume>) -> CommandResult<Vec<HeldCopy>> {
-    volume.flush_all().map_err(CommandError::failed)?;
+    // A flush also commits files that may be about to become local, so it needs a command.
+    if node.inventory.handover.is_awaited() {
+        (volume.flush_path(&VolumePath::default())).map_err(CommandError::failed)?;
+    }
     let (items, cell) = (list_survivors(node, volume)?, node.cell_snapshot()?);
     let placement = node.volume_placement(&cell, volume.name());
     let describe = |item: InventoryItem| -> VolumeResult<Option<HeldCopy>> {
