@@ -22,10 +22,10 @@ use crate::volume::local::save_names::{is_generated_name, is_temporary_name, tem
 use crate::volume::local::{LocalName, LocalParent, LocalTree};
 use crate::volume::{Volume, VolumeResult};
 
-type NumberedEntry = (u64, JournalEntry);
+type NumberedJournalEntry = (u64, JournalEntry);
 
 /// Returns the files that the journal creates under a temporary name, and never moves or links.
-fn find_temporary_files(entries: &[NumberedEntry]) -> BTreeMap<FileId, LocalName> {
+fn find_temporary_files(entries: &[NumberedJournalEntry]) -> BTreeMap<FileId, LocalName> {
     let patches = entries.iter().flat_map(|(_, entry)| match entry {
         JournalEntry::Op(patches) => patches.as_slice(),
         _ => &[],
@@ -69,9 +69,12 @@ fn may_replace_local_file(local: &LocalTree, temporary: &LocalName) -> bool {
 }
 
 /// Returns the entries that recovery needs to rebuild the given files.
-fn entries_about(entries: &[NumberedEntry], ids: &BTreeSet<FileId>) -> Vec<NumberedEntry> {
+fn entries_about(
+    entries: &[NumberedJournalEntry],
+    ids: &BTreeSet<FileId>,
+) -> Vec<NumberedJournalEntry> {
     let is_wanted = |patch: &&JournalPatch| patch.id().is_some_and(|id| ids.contains(&id));
-    let select = |(number, entry): &NumberedEntry| match entry {
+    let select = |(number, entry): &NumberedJournalEntry| match entry {
         JournalEntry::Op(patches) => {
             let wanted = patches.iter().filter(is_wanted).cloned();
             Some((*number, JournalEntry::Op(wanted.collect())))
