@@ -4,6 +4,8 @@
 //! and no others. `CELLFS_TEST_REMOVALS` sets the number of runs, `CELLFS_TEST_REMOVALS_SEED` the
 //! first seed.
 
+mod unlisted;
+
 use std::collections::{BTreeSet, HashSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;

@@ -1,5 +1,7 @@
 //! `cellfs purge` on real nodes: purged text is in no file of any state directory.
 
+mod holds;
+
 use std::fs::{self, File};
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};

@@ -12,7 +12,7 @@ use super::screen::size;
 use super::show::short_id;
 use crate::control::client::ControlClient;
 use crate::control::failure::{CommandError, CommandResult};
-use crate::control::wire::{PurgeReport, PurgeRequest, PurgeVersionReport};
+use crate::control::wire::{ListedPurge, PurgeReport, PurgeRequest, PurgeVersionReport};
 
 #[derive(Debug, Group)]
 pub(super) struct PurgeArgs {
@@ -36,6 +36,10 @@ pub(super) struct PurgeArgs {
     /// List what would be removed, and remove nothing
     #[arg(long, requires = "path", conflicts_with = "yes")]
     dry_run: bool,
+    /// Keep the versions and objects that hold the earlier purges of this path, so that those are
+    /// done. Removes nothing
+    #[arg(long, requires = "path", conflicts_with_all = ["before", "at", "dry_run"])]
+    accept: bool,
     #[command(flatten)]
     volume: VolumeArgs,
     #[command(flatten)]
@@ -43,7 +47,8 @@ pub(super) struct PurgeArgs {
 }
 
 pub(super) fn run(args: &PurgeArgs) -> CommandResult<()> {
-    let asks = args.path.is_some() && !args.yes && !args.dry_run;
+    let removes = args.path.is_some() && !args.dry_run && !args.accept;
+    let asks = removes && !args.yes;
     if asks && args.show.json {
         return Err(CommandError::usage("--json cannot ask for a confirmation")
             .hint("add --dry-run or --yes"));
@@ -53,7 +58,9 @@ pub(super) fn run(args: &PurgeArgs) -> CommandResult<()> {
         volume: args.volume.name()?,
         before: args.before.clone(),
         at: args.at.clone(),
-        dry_run: args.dry_run || asks,
+        // The list comes before the removal, also with `--yes`.
+        dry_run: args.dry_run || removes && !args.show.json,
+        accept: args.accept,
         ..PurgeRequest::default()
     };
     if let Some(path) = &args.path {
@@ -67,8 +74,10 @@ pub(super) fn run(args: &PurgeArgs) -> CommandResult<()> {
     if args.path.is_some() {
         print_selection(&mut out, &report)?;
     }
-    if asks {
-        confirm()?;
+    if removes {
+        if asks {
+            confirm()?;
+        }
         (request.dry_run, request.fingerprint) = (false, Some(report.fingerprint));
         report = ControlClient::connect(&args.show.state.dir())?.purge(request)?;
     }
@@ -104,6 +113,17 @@ fn print_selection(out: &mut CommandOutput, report: &PurgeReport) -> CommandResu
             "and {} earlier versions",
             report.total - rows.len() as u64
         ))?;
+    }
+    for other in &report.other_paths {
+        let mut place = match &other.ref_name {
+            Some(name) => format!("in {name} and in the history"),
+            None => "in the history".to_owned(),
+        };
+        if other.files > 1 {
+            place = format!("{} files {place}", other.files);
+        }
+        let line = format!("loses this content too: {} ({place})", other.path);
+        out.line(sanitize(&line))?;
     }
     for path in &report.kept_paths {
         out.line(format_args!(
@@ -149,6 +169,7 @@ fn print_progress(out: &mut CommandOutput, report: &PurgeReport) -> CommandResul
         let state = match node.state.as_str() {
             "away" => "away: does it when it returns, unless it has already",
             "in-use" => "waits until programs close the file",
+            "held" => "held: content stays, see below",
             other => other,
         };
         rows.push(vec![
@@ -158,5 +179,61 @@ fn print_progress(out: &mut CommandOutput, report: &PurgeReport) -> CommandResul
             state.to_owned(),
         ]);
     }
-    out.table(&["PURGED", "TIME", "NODE", "STATE"], &rows)
+    out.table(&["PURGED", "TIME", "NODE", "STATE"], &rows)?;
+    let mut purges = report.purges.iter();
+    purges.try_for_each(|purge| print_unlisted(out, &report.volume, purge))
+}
+
+/// Prints what a purge met without having listed it, and the commands that end a hold.
+fn print_unlisted(out: &mut CommandOutput, volume: &str, purge: &ListedPurge) -> CommandResult<()> {
+    if purge.unlisted.is_empty() {
+        return Ok(());
+    }
+    let path = sanitize(&purge.path.for_shell());
+    out.line(format_args!("\nThe purge of {path} did not list:"))?;
+    let mut rows = Vec::new();
+    for it in &purge.unlisted {
+        let name = match (&it.path, &it.object) {
+            (Some(path), _) => path.to_string(),
+            (None, id) => format!("object {}", id.as_deref().unwrap_or_default()),
+        };
+        let state = match it.state.as_str() {
+            "held" => "stays",
+            "accepted" => "stays, accepted",
+            other => other,
+        };
+        let node = it.node.clone().unwrap_or_default();
+        rows.push(vec![
+            name,
+            size(it.bytes),
+            short_id(&it.blob),
+            node,
+            state.to_owned(),
+        ]);
+    }
+    out.table(&["PATH", "SIZE", "BLOB", "FOUND ON", ""], &rows)?;
+    if purge.unlisted_total > rows.len() as u64 {
+        out.line(format_args!(
+            "and {} more",
+            purge.unlisted_total - rows.len() as u64
+        ))?;
+    }
+    let held = || purge.unlisted.iter().filter(|it| it.state == "held");
+    if held().any(|it| it.path.is_some()) {
+        out.line(format_args!(
+            "To remove what stays, edit or delete those files and run: \
+             cellfs purge {path} --before 0s --volume {volume}"
+        ))?;
+    }
+    if held().any(|it| it.object.is_some()) {
+        out.line(format_args!(
+            "To remove an object: cellfs object rm ID --volume {volume}"
+        ))?;
+    }
+    if held().next().is_some() {
+        out.line(format_args!(
+            "To keep what stays: cellfs purge {path} --accept --volume {volume}"
+        ))?;
+    }
+    Ok(())
 }

@@ -4,12 +4,15 @@
 //! a function of the heads, and a merge gives the same result on every node, whether or not the
 //! node has removed the objects yet. `docs/dev/removal.md` has the design.
 
+pub mod findings;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use self::findings::PurgeFindings;
 use crate::base::format;
 use crate::base::id::{BranchId, Oid};
 use crate::base::stamp::{Dot, Stamp};
@@ -17,7 +20,7 @@ use crate::record::commit::{has_seen, join_seen};
 use crate::record::git_commit::{self, EMAIL, GitCommit, NAME, identity};
 use crate::record::git_tree::{self, FILE, TREE, TreeEntry};
 use crate::record::model::oid_bytes;
-use crate::record::ref_markers::{CUT, PURGES};
+use crate::record::ref_markers::{CUT, PURGE_FINDINGS, PURGES};
 use crate::record::refs::{self, RefValue};
 use crate::record::{RecordError, RecordResult};
 use crate::store::objects::{ObjectGaps, ObjectKind, ObjectStore};
@@ -116,8 +119,18 @@ pub struct PurgeOrder {
     /// The blobs to erase. A large file is listed by its git-lfs pointer.
     #[serde(with = "oid_list")]
     pub blobs: Vec<Oid>,
-    /// The SHA-256 and the pointer of each large file.
+    /// The SHA-256 of each content with its blob. A chunk store can have any content, because small
+    /// content can be stored by id. Release 0.1.0 lists only large files.
     pub large: Vec<([u8; 32], [u8; 20])>,
+}
+
+impl PurgeOrder {
+    /// Adds a blob, with the SHA-256 of the content that the blob is or points to.
+    pub fn add(&mut self, blob: Oid, sha256: [u8; 32]) {
+        self.blobs.push(blob);
+        let bytes = blob.as_slice().try_into().ok();
+        self.large.extend(bytes.map(|bytes| (sha256, bytes)));
+    }
 }
 
 /// The cuts and purges of one or more states.
@@ -129,6 +142,8 @@ pub struct HistoryGaps {
     pub points: Vec<CutPoint>,
     /// The purge notes, latest first.
     pub purges: Vec<(RefValue, PurgeOrder)>,
+    /// The notes of the versions that purges did not list, latest first.
+    pub findings: Vec<(RefValue, PurgeFindings)>,
     /// The objects that the notes excuse.
     pub objects: Arc<ObjectGaps>,
 }
@@ -143,15 +158,17 @@ impl HistoryGaps {
         blobs: impl IntoIterator<Item = Oid>,
     ) -> RecordResult<Self> {
         let (mut cuts, mut purges) = (BTreeSet::new(), BTreeSet::new());
+        let mut findings = BTreeSet::new();
         for blob in BTreeSet::from_iter(blobs) {
             let refs = refs::get(objs, &blob)?;
             cuts.extend(refs.values(CUT));
             purges.extend(refs.values(PURGES));
+            findings.extend(refs.values(PURGE_FINDINGS));
         }
-        Ok(Self::new(
-            read_notes(objs, cuts)?,
-            read_notes(objs, purges)?,
-        ))
+        Ok(Self {
+            findings: read_notes(objs, findings)?,
+            ..Self::new(read_notes(objs, cuts)?, read_notes(objs, purges)?)
+        })
     }
 
     /// Combines notes, which must be sorted latest first.
@@ -166,6 +183,7 @@ impl HistoryGaps {
             objects: Arc::new(objects),
             cuts,
             purges,
+            findings: Vec::new(),
         }
     }
 

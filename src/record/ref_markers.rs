@@ -25,6 +25,8 @@ pub const REPLACED: &str = "refs/cellfs/replaced";
 pub const CUT: &str = "refs/cellfs/cut";
 /// One note for each purge; see [`crate::record::gaps`].
 pub const PURGES: &str = "refs/cellfs/purges";
+/// Notes of the versions that purges did not list; see [`crate::record::gaps::findings`].
+pub const PURGE_FINDINGS: &str = "refs/cellfs/purge-findings";
 
 /// One node's choice of the default branch.
 #[derive(Debug)]

@@ -20,6 +20,9 @@ pub struct PurgeRequest {
     pub dry_run: bool,
     /// The fingerprint of the dry run that the user has confirmed.
     pub fingerprint: Option<String>,
+    /// Accepts the versions that hold the purges of `path`, and removes nothing.
+    #[serde(default)]
+    pub accept: bool,
 }
 
 /// What a purge removes, and how far the nodes are.
@@ -35,6 +38,9 @@ pub struct PurgeReport {
     pub total: u64,
     /// Files whose current content is old enough for `before`, and stays.
     pub kept_paths: Vec<VolumePath>,
+    /// The other paths that lose the content too.
+    #[serde(default)]
+    pub other_paths: Vec<PurgeOtherPath>,
     /// The number of commits that get new ids.
     pub rewritten_commits: u64,
     /// The branches and tags that get new values.
@@ -60,6 +66,35 @@ pub struct PurgeVersionReport {
     pub current: bool,
 }
 
+/// A path outside the selection that has had selected content.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PurgeOtherPath {
+    /// A file, or in a long list the directory of several files.
+    pub path: VolumePath,
+    /// The number of files.
+    pub files: u64,
+    /// A branch or tag that has the content there now.
+    #[serde(rename = "ref")]
+    pub ref_name: Option<String>,
+}
+
+/// A version or an object that a purge met without having listed it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnlistedVersionReport {
+    /// `held`, `accepted` or `removed`.
+    pub state: String,
+    /// The path of a version.
+    pub path: Option<VolumePath>,
+    /// The id of an object.
+    pub object: Option<String>,
+    /// The id of the git blob, or of a large file's pointer.
+    pub blob: String,
+    /// The size of the content.
+    pub bytes: u64,
+    /// The name of the node that found a version.
+    pub node: Option<String>,
+}
+
 /// A purge with the progress of each member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListedPurge {
@@ -69,6 +104,12 @@ pub struct ListedPurge {
     pub time: u64,
     /// The members.
     pub nodes: Vec<PurgeNodeState>,
+    /// The first of the versions and objects that the purge did not list, held ones first.
+    #[serde(default)]
+    pub unlisted: Vec<UnlistedVersionReport>,
+    /// The number of such versions and objects.
+    #[serde(default)]
+    pub unlisted_total: u64,
 }
 
 /// One member's progress with a purge.
@@ -78,6 +119,6 @@ pub struct PurgeNodeState {
     pub node: String,
     /// The node's name.
     pub name: String,
-    /// `done`, `working`, `in-use` or `away`.
+    /// `done`, `working`, `in-use`, `held` or `away`.
     pub state: String,
 }

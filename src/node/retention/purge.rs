@@ -1,57 +1,80 @@
-//! The handler of `cellfs purge`, the deletion of purged large files, and the wait of a returning
-//! node for the purges that it has missed.
+//! The handler of `cellfs purge`, and the wait of a returning node for the purges that it has missed.
 //!
 //! Threads: the runtime, with disk access on blocking threads.
 
+mod erase;
+pub(super) mod progress;
+pub(super) mod releases;
+
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
+use self::progress::progress_in;
 use super::inquiry::PurgeList;
-use crate::base::id::{NodeId, Oid, VolumeName};
+use crate::base::cid::Cid;
+use crate::base::id::{Oid, VolumeName};
 use crate::base::path::VolumePath;
 use crate::base::{calendar, clock};
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::readiness::ReadinessReporter;
-use crate::control::wire::{
-    ListedPurge, PurgeNodeState, PurgeReport, PurgeRequest, PurgeVersionReport,
-};
+use crate::control::wire::{PurgeOtherPath, PurgeReport, PurgeRequest, PurgeVersionReport};
 use crate::fs::history_tip;
 use crate::history::HistoryError;
 use crate::node::NodeInner;
-use crate::node::objects::catalog::ObjectFate;
-use crate::replicator::exchange::oid_to_bytes;
-use crate::retention::judge::KeepReason;
-use crate::volume::expire::ExpiryOrder;
+use crate::volume::Volume;
 use crate::volume::gaps::{PurgePlan, PurgeProgress, PurgeSelection};
-use crate::volume::{Volume, VolumeResult};
 
 /// The most versions, paths and refs in one report.
 const LISTED_MAX: usize = 200;
+/// The most other paths in one report, and the most unlisted versions of all its purges.
+const NAMED_MAX: usize = 2000;
 /// How long the command waits for the connected members, and a starting node for its own prune.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long the command waits for members on which only open or large files remain.
-const LEFTOVER_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a starting node waits for a first connection before it serves clients.
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL: Duration = Duration::from_millis(20);
-const MEMBER_POLL: Duration = Duration::from_millis(200);
-
-fn progress_in(list: &PurgeList, volume: &VolumeName, note: Oid) -> PurgeProgress {
-    let found = list
-        .iter()
-        .find(|it| it.0 == *volume && it.1 == oid_to_bytes(&note));
-    found.map_or(PurgeProgress::Pending, |it| it.2)
-}
 
 /// Identifies the content of a plan, so that a confirmation applies to what the user has seen.
 fn fingerprint(plan: &PurgePlan) -> String {
-    let blobs: Vec<&[u8]> = plan.versions.iter().map(|it| it.blob.as_slice()).collect();
-    blake3::hash(&blobs.concat()).to_hex()[..16].to_owned()
+    let mut parts: Vec<&[u8]> = plan.versions.iter().map(|it| it.blob.as_slice()).collect();
+    parts.extend(plan.other_paths.keys().flat_map(|it| [it.as_bytes(), &[0]]));
+    blake3::hash(&parts.concat()).to_hex()[..16].to_owned()
 }
 
-fn describe_plan(plan: &PurgePlan, report: &mut PurgeReport) {
+/// Lists all paths in at most `most` entries, with directories for their files if necessary.
+fn summarize_paths(
+    paths: &BTreeMap<VolumePath, Option<String>>,
+    most: usize,
+) -> Option<Vec<PurgeOtherPath>> {
+    let deepest = paths.keys().map(|it| it.names().len()).max();
+    (1..=deepest.unwrap_or(0).max(1)).rev().find_map(|depth| {
+        let mut groups = BTreeMap::new();
+        for (path, ref_name) in paths {
+            let mut names = path.names();
+            names.truncate(depth);
+            let path = VolumePath::from_names(&names);
+            let group = groups.entry(path.clone()).or_insert(PurgeOtherPath {
+                path,
+                files: 0,
+                ref_name: None,
+            });
+            group.files += 1;
+            group.ref_name = group.ref_name.take().or_else(|| ref_name.clone());
+        }
+        (groups.len() <= most).then(|| groups.into_values().collect())
+    })
+}
+
+fn describe_plan(plan: &PurgePlan, report: &mut PurgeReport) -> CommandResult<()> {
+    report.other_paths = summarize_paths(&plan.other_paths, NAMED_MAX).ok_or_else(|| {
+        CommandError::failed(
+            "nothing was purged: too many other paths have had the content to list them",
+        )
+        .hint("purge fewer files at a time")
+    })?;
     let listed = plan.versions.iter().rev().take(LISTED_MAX).rev();
     let describe = |it: &crate::volume::gaps::PurgedVersion| PurgeVersionReport {
         path: it.path.clone(),
@@ -71,6 +94,7 @@ fn describe_plan(plan: &PurgePlan, report: &mut PurgeReport) {
         .cloned()
         .collect();
     report.fingerprint = fingerprint(plan);
+    Ok(())
 }
 
 impl NodeInner {
@@ -83,11 +107,20 @@ impl NodeInner {
             ..PurgeReport::default()
         };
         let Some(path) = request.path.clone() else {
-            report.purges = self.list_purges(&volume, None).await?;
+            report.purges = progress::list(self, &volume, &[]).await?;
             return Ok(report);
         };
         self.refuse_if_read_only()?;
+        if request.accept {
+            let accepted = self.blocking({
+                let volume = volume.clone();
+                move |node| progress::accept(node, &volume, &path)
+            });
+            report.purges = progress::list(self, &volume, &accepted.await?).await?;
+            return Ok(report);
+        }
         self.require_support("purge").await?;
+        releases::check_members(self, &volume).await?;
         if self.has_mirror(volume.name()) {
             let what = format!(
                 "volume {} has a mirror, which would keep the content or bring it back",
@@ -96,12 +129,14 @@ impl NodeInner {
             return Err(CommandError::failed(what)
                 .hint("first remove the mirror: cellfs mirror remove URL"));
         }
+        // An object that was just added on another node counts too.
+        self.catch_up_with_catalogs().await;
         let v = volume.clone();
         let planned = self.blocking(move |node| {
             let selection = node.parse_selection(&v, path.clone(), &request)?;
             let plan = v.plan_purge(&selection).map_err(CommandError::failed)?;
             node.check_plan(&v, &path, &plan, request.before.is_some())?;
-            describe_plan(&plan, &mut report);
+            describe_plan(&plan, &mut report)?;
             let is_confirmed = request
                 .fingerprint
                 .is_none_or(|it| it == report.fingerprint);
@@ -119,11 +154,14 @@ impl NodeInner {
         let mut report = planned.await?;
         if !report.dry_run {
             let gaps = volume.gaps().map_err(CommandError::failed)?;
-            let latest = gaps.purges.first().map(|it| it.0.to);
+            let mut notes = gaps.purges.iter().map(|it| &it.0);
+            let latest = notes
+                .find(|it| gaps.extended_by(it).is_none())
+                .map(|it| it.to);
             self.remove_objects(&volume).await.map_err(|error| {
                 error.hint("the purge is recorded, and the node tries again; `cellfs purge` shows its progress")
             })?;
-            report.purges = self.list_purges(&volume, latest).await?;
+            report.purges = progress::list(self, &volume, latest.as_slice()).await?;
         }
         Ok(report)
     }
@@ -201,129 +239,20 @@ impl NodeInner {
             return Err(CommandError::failed(what)
                 .hint("delete those files first, or spare all current content with --before 0s"));
         }
-        let is_object = |sha256: &crate::chunk::Sha256| {
-            self.objects
-                .entry(volume.name(), &sha256.0)
-                .is_some_and(|it| it.fate != ObjectFate::Deleted)
-        };
-        if let Some(version) = plan
-            .versions
-            .iter()
-            .find(|it| it.sha256.as_ref().is_some_and(is_object))
-        {
-            let what = format!(
-                "nothing was purged: content of {} is also stored by id",
-                version.path
-            );
-            return Err(
-                CommandError::failed(what).hint("delete that object first: cellfs object rm ID")
-            );
+        let mut hashes = plan.hashes();
+        if let Some(sha256) = hashes.find(|it| erase::object_len(self, volume, it).is_some()) {
+            let id = Cid::File(sha256.0);
+            let what =
+                format!("nothing was purged: content of {path} is also stored by id, as {id}");
+            let hint = format!("delete that object first: cellfs object rm {id}");
+            return Err(CommandError::failed(what).hint(hint));
         }
         Ok(())
     }
 
-    /// Lists the purges of a volume with each member's progress. With `awaited`, lists only that
-    /// purge, and gives the connected members time to finish.
-    async fn list_purges(
-        &self,
-        volume: &Volume,
-        awaited: Option<Oid>,
-    ) -> CommandResult<Vec<ListedPurge>> {
-        let (name, began) = (volume.name(), Instant::now());
-        let unaffected = self.members_without(name).await;
-        let mut answers = loop {
-            let mut answers = self.ask_for_purges().await;
-            answers.retain(|it| !unaffected.contains(&it.0));
-            let lists = answers.iter().filter_map(|it| it.1.as_ref());
-            let timeout =
-                match awaited.and_then(|note| lists.map(|it| progress_in(it, name, note)).min()) {
-                    Some(PurgeProgress::Pending) => COMPLETION_TIMEOUT,
-                    Some(PurgeProgress::Pruned) => LEFTOVER_TIMEOUT,
-                    _ => Duration::ZERO,
-                };
-            if began.elapsed() >= timeout {
-                break answers;
-            }
-            sleep(MEMBER_POLL).await;
-        };
-        answers.push((self.id(), Some(self.own_purges().await?)));
-        let state_of = |node: NodeId, note| {
-            let list = answers
-                .iter()
-                .find(|it| it.0 == node)
-                .and_then(|it| it.1.as_ref());
-            match list.map(|it| progress_in(it, name, note)) {
-                None => "away",
-                Some(PurgeProgress::Pending) => "working",
-                Some(PurgeProgress::Pruned) => "in-use",
-                Some(PurgeProgress::Done) => "done",
-            }
-        };
-        let (gaps, members) = (
-            volume.gaps().map_err(CommandError::failed)?,
-            self.current_members(),
-        );
-        let purges = gaps
-            .purges
-            .iter()
-            .filter(|it| awaited.is_none_or(|note| note == it.0.to));
-        let describe = |(note, order): &(
-            crate::record::refs::RefValue,
-            crate::record::gaps::PurgeOrder,
-        )| {
-            let affected = members.iter().filter(|it| !unaffected.contains(&it.node));
-            let nodes = affected.map(|member| PurgeNodeState {
-                node: member.node.to_string(),
-                name: member.name.clone(),
-                state: state_of(member.node, note.to).to_owned(),
-            });
-            ListedPurge {
-                path: VolumePath::new(&order.label).unwrap_or_default(),
-                time: note.stamp.hlc.wall_ms() / 1000,
-                nodes: nodes.collect(),
-            }
-        };
-        Ok(purges.take(LISTED_MAX).map(describe).collect())
-    }
-
-    /// Deletes the chunks of purged large files, unless a program has them open. Blocking.
+    /// Deletes the chunks of purged content, unless a program has them open. Blocking.
     pub(super) fn erase_purged_files(&self, volume: &Arc<Volume>) -> CommandResult<()> {
-        for (note, files) in volume
-            .large_files_to_erase()
-            .map_err(CommandError::failed)?
-        {
-            let survey = self.survey(volume, self.stored_policy(volume.name()), &[])?;
-            let contents = files.iter().filter_map(|it| survey.contents.get(it));
-            let contents = contents
-                .filter(|it| !matches!(it.reason, Some(KeepReason::Current | KeepReason::Object)));
-            let order = ExpiryOrder {
-                heads: contents.flat_map(|it| &it.heads).copied().collect(),
-                all_heads: Arc::new(
-                    survey
-                        .contents
-                        .values()
-                        .flat_map(|it| &it.heads)
-                        .copied()
-                        .collect(),
-                ),
-                view: survey.view,
-                decided_ms: survey.decided_ms,
-            };
-            let erase = || -> VolumeResult<()> {
-                self.transfers.unkeep(volume.name(), order.heads.clone());
-                if volume
-                    .delete_expired(&order, &self.known_files(volume)?)?
-                    .len()
-                    == order.heads.len()
-                {
-                    volume.chunks()?.compact(0)?;
-                    volume.mark_erased(note)?;
-                }
-                Ok(())
-            };
-            erase().map_err(CommandError::failed)?;
-        }
-        Ok(())
+        erase::run(self, volume)
     }
 
     /// Waits until the volume has applied its purges. Returns why it cannot serve clients yet.
@@ -358,7 +287,9 @@ impl NodeInner {
         let mut wanted: PurgeList = answers.filter_map(|it| it.1).flatten().collect();
         wanted.retain(|it| self.volume(&it.0).is_some());
         loop {
-            let own = self.own_purges().await.unwrap_or_default();
+            // A purge that waits for a user's decision must not hold up the start.
+            let own = self.blocking(progress::on_all_disks);
+            let own = own.await.unwrap_or_default();
             let is_done = |it: &(VolumeName, [u8; 20], _)| {
                 progress_in(&own, &it.0, Oid::from(it.1)) == PurgeProgress::Done
             };
@@ -379,5 +310,25 @@ impl NodeInner {
             }
             sleep(POLL).await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_list_of_paths_names_directories_and_omits_nothing() {
+        let path = |text: &str| (VolumePath::new(text.as_bytes()).unwrap(), None);
+        let paths = ["a", "d/e/1", "d/e/2", "d/f"].map(path).into();
+        let summary = |most| {
+            let entries = summarize_paths(&paths, most)?.into_iter();
+            let words = entries.map(|it| format!("{}:{}", it.path, it.files));
+            Some(words.collect::<Vec<_>>().join(" "))
+        };
+        assert_eq!(summary(4).unwrap(), "a:1 d/e/1:1 d/e/2:1 d/f:1");
+        assert_eq!(summary(3).unwrap(), "a:1 d/e:2 d/f:1");
+        assert_eq!(summary(2).unwrap(), "a:1 d:3");
+        assert_eq!(summary(1), None);
     }
 }

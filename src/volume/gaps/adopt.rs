@@ -15,8 +15,9 @@ use crate::base::stamp::Dot;
 use crate::record::RecordResult;
 use crate::record::change::{self, RecordChange};
 use crate::record::commit::{self, has_seen, keep_tree};
+use crate::record::gaps::findings::UnlistedVersion;
 use crate::record::gaps::{CutPoint, HistoryCut, HistoryGaps, PurgeOrder, put_note, stand_in};
-use crate::record::ref_markers::{CUT, PURGES, PUSHED};
+use crate::record::ref_markers::{CUT, PURGE_FINDINGS, PURGES, PUSHED};
 use crate::record::refs;
 use crate::store::objects::{GappedStore, MemoryStore, ObjectStore, RedactedStore};
 use crate::volume::chain::PreparedCommit;
@@ -31,8 +32,10 @@ use crate::volume::{VolumeResult, derive};
 pub(super) struct GapCommit {
     /// A note that replaces all notes of cuts.
     pub(super) cut: Option<KeptHistory>,
-    /// A further purge.
+    /// A purge that a user makes.
     pub(super) order: Option<PurgeOrder>,
+    /// Findings besides those about the heads that have not seen a purge.
+    pub(super) versions: BTreeSet<UnlistedVersion>,
     /// The heads that build on commits before the cut.
     pub(super) late: Vec<Oid>,
 }
@@ -149,11 +152,15 @@ impl VolumeWorker<'_> {
             |head: &HeadInfo| gaps.purges.iter().all(|it| knows(head, it.0.stamp.dot()));
         // Files that are still open count as commits without the purge.
         let brings_purge = !base.heads.iter().all(is_informed) && volume.dirty() > 0;
-        if volume.require_commits().is_err()
-            || !brings_purge
-                && heads.iter().all(is_informed)
-                && find_late(&heads)?.is_empty()
-                && !push_crosses_cut(&*base.stage, &heads, &gaps)?
+        if volume.require_commits().is_err() {
+            return Ok(false);
+        }
+        let endangered = volume.find_endangered_versions(&base, &gaps)?;
+        if !brings_purge
+            && endangered.is_empty()
+            && heads.iter().all(is_informed)
+            && find_late(&heads)?.is_empty()
+            && !push_crosses_cut(&*base.stage, &heads, &gaps)?
         {
             return Ok(false);
         }
@@ -169,7 +176,8 @@ impl VolumeWorker<'_> {
         )?;
         let gaps = HistoryGaps::read(&*view.stage, [view.state.refs])?;
         let mut work = GapCommit {
-            order: volume.extend_purges(&view, &gaps)?,
+            order: None,
+            versions: endangered,
             cut: None,
             late,
         };
@@ -212,13 +220,36 @@ impl VolumeWorker<'_> {
             markers.push(table.stored.replace_all(CUT, Some(note)));
             object_gaps = Arc::new(kept.object_gaps(gaps));
         }
-        if let Some(order) = &work.order {
-            let to = Some(put_note(&stage, order, BTreeSet::new(), None, time_ms)?);
+        let mut effects = volume.examine_late_heads(view, gaps)?;
+        let (mut order, mut findings) = (effects.extension, effects.findings);
+        if let Some(mut own) = work.order {
+            effects.purges.push(ActivePurge::of(&own));
+            // A commit gives a ref one value, so the user's purge takes the extension in.
+            own.blobs.append(&mut order.blobs);
+            own.large.append(&mut order.large);
+            findings.extends.clear();
+            order = own;
+        }
+        findings.versions.extend(work.versions);
+        findings.node.clone_from(&volume.author().name);
+        let mut add_note = |name: &str, note| {
             markers.push(RecordChange::Ref {
-                name: PURGES.to_owned(),
+                name: name.to_owned(),
                 base: Vec::new(),
-                to,
+                to: Some(note),
             });
+        };
+        if !order.blobs.is_empty() {
+            add_note(
+                PURGES,
+                put_note(&stage, &order, BTreeSet::new(), None, time_ms)?,
+            );
+        }
+        if !order.blobs.is_empty() || !findings.versions.is_empty() {
+            add_note(
+                PURGE_FINDINGS,
+                put_note(&stage, &findings, BTreeSet::new(), None, time_ms)?,
+            );
         }
 
         // git refuses to pull a commit whose parent is cut off, so the folder commits of late heads
@@ -239,7 +270,7 @@ impl VolumeWorker<'_> {
             lineage = view.heads.iter().collect();
         }
         let mut parents: Vec<Oid> = lineage.iter().filter_map(|head| head.content).collect();
-        let purges = ActivePurge::list(view, gaps, work.order.as_ref());
+        let purges = effects.purges;
         if !purges.is_empty() {
             volume.remove_purged_versions(view, &stage, &purges, &mut next)?;
             let objs = GappedStore {

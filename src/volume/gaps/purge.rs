@@ -4,9 +4,14 @@
 //! history that clones see, written anew without that content. Record commits are signed and stay
 //! as they are: the prune leaves them with missing blobs.
 
+mod chunks;
+mod late;
+pub(super) mod places;
+
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
+use self::places::{PlacedBlob, added_by};
 use super::adopt::{GapCommit, knows};
 use super::git_blob;
 use super::kept::contents_of;
@@ -14,11 +19,14 @@ use super::rewrite::HistoryFilter;
 use super::select::{FoundContent, FoundContents, PurgeSearch, add_blobs_at, path_of};
 use crate::base::id::{FileId, Oid};
 use crate::base::path::VolumePath;
+use crate::base::sha256::Sha256Hasher;
 use crate::base::stamp::Dot;
-use crate::chunk::Sha256;
+use crate::chunk::manifest::ManifestHead;
+use crate::chunk::{Sha256, pointer};
 use crate::merge::visible;
 use crate::record::change::RecordChange;
 use crate::record::commit_graph::{CommitGraph, GraphCache};
+use crate::record::gaps::findings::UnlistedVersion;
 use crate::record::gaps::{HistoryGaps, PurgeOrder, PurgeScope};
 use crate::record::git_commit::{self, EMAIL, GitCommit, NAME, identity};
 use crate::record::model::{FileKind, Record};
@@ -27,7 +35,6 @@ use crate::record::state::{RecordState, link_list, read_list};
 use crate::record::{RecordResult, RecordStore};
 use crate::store::objects::{GappedStore, MemoryStore, ObjectKind, ObjectStore, id_of};
 use crate::volume::chain::PreparedCommit;
-use crate::volume::export::read_pointer;
 use crate::volume::push::import::apply_changes;
 use crate::volume::push::lineage::note_replaced;
 use crate::volume::view::{HeadInfo, View};
@@ -53,8 +60,6 @@ pub struct PurgedVersion {
     pub blob: Oid,
     /// The size of the content.
     pub bytes: u64,
-    /// The SHA-256 of a large file.
-    pub sha256: Option<Sha256>,
     /// Whether the folder has the content now.
     pub is_current: bool,
 }
@@ -67,6 +72,9 @@ pub struct PurgePlan {
     /// Files of the folder outside the selection that have selected content. With a time, their
     /// content is left out of the plan. Otherwise the purge would remove the files.
     pub shared_with: BTreeSet<VolumePath>,
+    /// The paths outside the selection whose history loses content, each with a branch or tag that
+    /// has the content there now.
+    pub other_paths: BTreeMap<VolumePath, Option<String>>,
     /// The number of commits that get new ids.
     pub rewritten_commits: u64,
     /// The branches and tags that get new values.
@@ -74,38 +82,71 @@ pub struct PurgePlan {
     order: PurgeOrder,
 }
 
+impl PurgePlan {
+    /// Lists the SHA-256 of all content to remove, in every form.
+    pub fn hashes(&self) -> impl Iterator<Item = Sha256> {
+        self.order.large.iter().map(|it| Sha256(it.0))
+    }
+}
+
 /// A purge that has yet to be applied to some heads of a view.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct ActivePurge {
     blobs: HashSet<Oid>,
     /// The heads that have seen the purge. Purged content in them was written again on purpose.
     informed: Vec<HeadInfo>,
+    /// The places in commits, and the files of the view, that keep one of `blobs`.
+    spared: HashSet<PlacedBlob>,
+    spared_files: HashSet<(FileId, Oid)>,
 }
 
 impl ActivePurge {
-    /// Lists the purges that some head has not seen, followed by the `new` one.
-    pub(super) fn list(view: &View, gaps: &HistoryGaps, new: Option<&PurgeOrder>) -> Vec<Self> {
-        let earlier = gaps
-            .purges
-            .iter()
-            .map(|(note, order)| (order, informed_heads(view, note.stamp.dot())));
-        let all = earlier
-            .filter(|it| it.1.len() < view.heads.len())
-            .chain(new.map(|order| (order, Vec::new())));
-        all.map(|(order, informed)| Self {
+    /// Returns a purge that no head has seen, and that spares nothing.
+    pub(super) fn of(order: &PurgeOrder) -> Self {
+        Self {
             blobs: order.blobs.iter().copied().collect(),
-            informed,
-        })
-        .collect()
+            ..Self::default()
+        }
     }
 }
 
-fn informed_heads(view: &View, purge: Dot) -> Vec<HeadInfo> {
-    view.heads
-        .iter()
-        .filter(|head| knows(head, purge))
-        .cloned()
-        .collect()
+/// Returns the SHA-256 and the length of the content that a blob is, or points to.
+pub(super) fn content_hash(objs: &dyn ObjectStore, blob: &Oid) -> RecordResult<(Sha256, u64)> {
+    let data = objs.get(blob, ObjectKind::Blob)?;
+    Ok(pointer::parse_pointer(&data).unwrap_or_else(|| {
+        let mut hasher = Sha256Hasher::default();
+        hasher.update(data.as_slice());
+        (Sha256(hasher.finish()), data.len() as u64)
+    }))
+}
+
+/// Returns the id of the git-lfs pointer to content.
+pub(super) fn pointer_id((sha256, len): (Sha256, u64)) -> Oid {
+    // A pointer names no manifest.
+    let head = ManifestHead {
+        len,
+        sha256,
+        top: Oid::from([0; 20]),
+        level: 1,
+    };
+    id_of(ObjectKind::Blob, &pointer::pointer(&head))
+}
+
+/// Returns whether one of `heads` has `blob` in a file.
+fn has_content(
+    src: RecordStore<'_>,
+    heads: &[HeadInfo],
+    file: FileId,
+    blob: Oid,
+) -> RecordResult<bool> {
+    for head in heads {
+        for (kind, id) in head.state.record(src, file)?.iter().flat_map(contents_of) {
+            if git_blob(src.objs, kind, id)? == blob {
+                return Ok(true);
+            }
+        }
+    }
+    Ok(false)
 }
 
 /// The outcome of rewriting the history that clones see.
@@ -181,7 +222,7 @@ impl Volume {
             objs: &scratch,
             gaps: &gaps.objects,
         };
-        let purges = ActivePurge::list(&view, &gaps, Some(&plan.order));
+        let purges = [ActivePurge::of(&plan.order)];
         let rewritten =
             self.rewrite_history(&view, &objs, &purges, &Vec::from_iter(view.heads.iter()))?;
         (plan.rewritten_commits, plan.rewritten_refs) = (rewritten.commits, rewritten.ref_names);
@@ -198,7 +239,10 @@ impl Volume {
             let volume = worker.volume;
             let (view, gaps) = (volume.view(), volume.gaps()?);
             let now = volume.select_content(&view, &gaps, &selection)?;
-            if now.order != plan.order || now.shared_with != plan.shared_with {
+            if now.order != plan.order
+                || now.shared_with != plan.shared_with
+                || now.other_paths != plan.other_paths
+            {
                 return Ok(false);
             }
             let work = GapCommit {
@@ -209,6 +253,22 @@ impl Volume {
         })?;
         self.wait_for_invalidations();
         done
+    }
+
+    /// Commits that a user has accepted versions which stay after a purge.
+    ///
+    /// # Errors
+    /// Fails on an object store or journal error, without any effect.
+    pub fn commit_acceptance(&self, versions: BTreeSet<UnlistedVersion>) -> VolumeResult<()> {
+        self.run_on_worker(move |worker| {
+            worker.commit(true)?;
+            let (view, gaps) = (worker.volume.view(), worker.volume.gaps()?);
+            let work = GapCommit {
+                versions,
+                ..GapCommit::default()
+            };
+            worker.commit_gaps(&view, &gaps, work)
+        })?
     }
 
     fn select_content(
@@ -229,42 +289,80 @@ impl Volume {
                 (path, *before_ms)
             }
             PurgeSelection::Version(path, time_ms, kind, blob) => {
-                let manifest = (*kind == FileKind::Large).then_some(*blob);
-                found.add(
-                    git_blob(objs, *kind, *blob)?,
-                    FoundContent {
-                        path: path.clone(),
-                        time_ms: *time_ms,
-                        manifest,
-                    },
-                );
+                let content = FoundContent {
+                    path: path.clone(),
+                    time_ms: *time_ms,
+                };
+                found.add(git_blob(objs, *kind, *blob)?, content);
                 (path, None)
             }
         };
         plan.order.label = target.as_bytes().to_vec();
         self.narrow(view, &mut found, target, before_ms)?;
-        let mut current = HashSet::new();
-        for (record, blobs) in records_with(self.source(view), &view.state, &|id| {
-            found.0.contains_key(id)
-        })? {
+        let mut wanted: HashSet<Oid> = found.0.keys().copied().collect();
+        let mut forms = search.other_forms(&wanted)?;
+        wanted.extend(forms.keys());
+        let is_whole = matches!(selection, PurgeSelection::Versions(_, None));
+        let (src, mut current) = (self.source(view), HashSet::new());
+        for (record, mut blobs) in records_with(src, &view.state, &|id| wanted.contains(id))? {
+            current.extend(blobs.iter().copied());
+            blobs.retain(|id| is_whole || found.0.contains_key(id));
+            if blobs.is_empty() {
+                continue;
+            }
             for [shown, stored] in self.paths_of(view, &record, &blobs)? {
                 if before_ms.is_some() || !shown.starts_with(target) && !stored.starts_with(target)
                 {
                     plan.shared_with.insert(shown);
                 }
             }
-            current.extend(blobs);
         }
-        found
-            .0
-            .retain(|id, _| before_ms.is_none() || !current.contains(id));
-        let forms = search.exported_forms(&found)?;
-        plan.versions = self.describe_contents(&found, &current, &mut plan.order)?;
-        plan.versions.retain(|it| !forms.contains_key(&it.blob));
-        plan.order
-            .blobs
-            .extend(forms.into_keys().filter(|id| !found.0.contains_key(id)));
+        if before_ms.is_some() && !current.is_empty() {
+            found.0.retain(|id, _| !current.contains(id));
+            forms = search.other_forms(&found.0.keys().copied().collect())?;
+        }
+        forms.retain(|id, _| is_whole || !current.contains(id));
+        for (id, content) in &found.0 {
+            let (sha256, bytes) = content_hash(objs, id)?;
+            plan.order.add(*id, sha256.0);
+            plan.versions.push(PurgedVersion {
+                path: content.path.clone(),
+                time_ms: content.time_ms,
+                blob: *id,
+                bytes,
+                is_current: current.contains(id),
+            });
+        }
+        plan.versions
+            .retain(|it| it.is_current || !forms.contains_key(&it.blob));
+        plan.versions.sort_by_key(|it| it.time_ms);
+        for id in forms.keys().filter(|id| !found.0.contains_key(*id)) {
+            plan.order.add(*id, content_hash(objs, id)?.0.0);
+        }
+        plan.other_paths = self.find_other_paths(&search, &plan.order, target)?;
         Ok(plan)
+    }
+
+    /// Returns [`PurgePlan::other_paths`].
+    fn find_other_paths(
+        &self,
+        search: &PurgeSearch<'_>,
+        order: &PurgeOrder,
+        target: &VolumePath,
+    ) -> VolumeResult<BTreeMap<VolumePath, Option<String>>> {
+        let (view, wanted) = (search.view, order.blobs.iter().copied().collect());
+        let mut places = added_by(&self.trace_blobs(view, search.commit_ids(), &wanted)?);
+        places.retain(|(path, _)| !path.starts_with(target));
+        let mut paths = BTreeMap::new();
+        if !places.is_empty() {
+            let mut in_refs = self.places_in_refs(view, &wanted)?;
+            for place in places {
+                let name = in_refs.remove(&place);
+                let slot: &mut Option<String> = paths.entry(place.0).or_default();
+                *slot = slot.take().or(name);
+            }
+        }
+        Ok(paths)
     }
 
     /// Leaves out the content that is empty, already erased, or too new for `before_ms`.
@@ -330,101 +428,8 @@ impl Volume {
         Ok(paths)
     }
 
-    /// Adds found content to an order, and describes the content.
-    fn describe_contents(
-        &self,
-        found: &FoundContents,
-        current: &HashSet<Oid>,
-        order: &mut PurgeOrder,
-    ) -> VolumeResult<Vec<PurgedVersion>> {
-        let mut versions = Vec::new();
-        for (id, content) in &found.0 {
-            let large = content
-                .manifest
-                .and_then(|head| self.manifest_head(&head).ok());
-            let sha256 = large
-                .map(|head| head.sha256)
-                .or(read_pointer(&self.repo, id)?);
-            order.blobs.push(*id);
-            order.large.extend(
-                sha256
-                    .zip(id.as_slice().try_into().ok())
-                    .map(|(sha256, id)| (sha256.0, id)),
-            );
-            versions.push(PurgedVersion {
-                path: content.path.clone(),
-                time_ms: content.time_ms,
-                blob: *id,
-                bytes: large.map_or_else(|| self.repo.size(id).unwrap_or(0), |head| head.len),
-                sha256,
-                is_current: current.contains(id),
-            });
-        }
-        versions.sort_by_key(|it| it.time_ms);
-        Ok(versions)
-    }
-
-    /// Returns the purge of the versions that heads wrote at a purged path without knowing it.
-    pub(super) fn extend_purges(
-        &self,
-        view: &View,
-        gaps: &HistoryGaps,
-    ) -> VolumeResult<Option<PurgeOrder>> {
-        let mut extra = PurgeOrder::default();
-        for (note, order) in &gaps.purges {
-            let informed = informed_heads(view, note.stamp.dot());
-            if informed.len() == view.heads.len() {
-                continue;
-            }
-            let (search, mut found) = (
-                PurgeSearch::new(self, view, &informed)?,
-                FoundContents::default(),
-            );
-            if let Some(scope) = &order.scope {
-                let target = VolumePath::new(&scope.path)?;
-                found = search.versions_of(gaps, &target)?;
-                self.narrow(view, &mut found, &target, scope.before_ms)?;
-                let spared = informed
-                    .iter()
-                    .map(|head| head.state)
-                    .chain(scope.before_ms.map(|_| view.state));
-                for state in spared {
-                    let current =
-                        records_with(self.source(view), &state, &|id| found.0.contains_key(id))?;
-                    current
-                        .iter()
-                        .flat_map(|it| &it.1)
-                        .for_each(|id| drop(found.0.remove(id)));
-                }
-            }
-            let count = extra.blobs.len();
-            found.0.retain(|id, _| !gaps.objects.blobs.contains(id));
-            self.describe_contents(&found, &HashSet::new(), &mut extra)?;
-            // Other attributes can give purged content an exported form that the purge lacks.
-            let anywhere = FoundContent {
-                path: VolumePath::default(),
-                time_ms: 0,
-                manifest: None,
-            };
-            order
-                .blobs
-                .iter()
-                .for_each(|id| found.add(*id, anywhere.clone()));
-            let empty = id_of(ObjectKind::Blob, b"");
-            extra.blobs.extend(
-                search
-                    .exported_forms(&found)?
-                    .into_keys()
-                    .filter(|id| *id != empty && !found.0.contains_key(id)),
-            );
-            if extra.blobs.len() > count {
-                extra.label.clone_from(&order.label);
-            }
-        }
-        Ok(Some(extra).filter(|it| !it.blobs.is_empty()))
-    }
-
-    /// Removes from `next` the versions with purged content that no informed head has.
+    /// Removes from `next` the versions with purged content that is neither spared nor in an
+    /// informed head.
     pub(super) fn remove_purged_versions(
         &self,
         view: &View,
@@ -434,14 +439,6 @@ impl Volume {
     ) -> VolumeResult<()> {
         let src = self.source_of(stage);
         let is_purged = |id: &Oid| purges.iter().any(|it| it.blobs.contains(id));
-        let has = |head: &HeadInfo, file: FileId, id: Oid| -> RecordResult<bool> {
-            let record = head.state.record(src, file)?;
-            let ids = record
-                .iter()
-                .flat_map(contents_of)
-                .map(|(kind, blob)| git_blob(stage, kind, blob));
-            Ok(ids.collect::<RecordResult<Vec<_>>>()?.contains(&id))
-        };
         let mut changes = Vec::new();
         for (record, blobs) in records_with(src, &view.state, &is_purged)? {
             let mut doomed = HashSet::new();
@@ -449,10 +446,9 @@ impl Volume {
                 .iter()
                 .flat_map(|it| it.blobs.intersection(&blobs).map(move |id| (it, *id)))
             {
-                let shown = purge.informed.iter().map(|head| has(head, record.id, id));
-                doomed.extend(
-                    (!shown.collect::<RecordResult<Vec<_>>>()?.contains(&true)).then_some(id),
-                );
+                let stays = purge.spared_files.contains(&(record.id, id))
+                    || has_content(src, &purge.informed, record.id, id)?;
+                doomed.extend((!stays).then_some(id));
             }
             if !doomed.is_empty() {
                 changes.extend(drop_versions(src, &view.state, &record, &doomed)?);
@@ -476,13 +472,15 @@ impl Volume {
             match filters.entry((0..purges.len()).filter(applies).collect()) {
                 Entry::Vacant(slot) if slot.key().is_empty() => Ok(Some(id)),
                 Entry::Vacant(slot) => {
-                    let blobs = slot
-                        .key()
-                        .iter()
-                        .flat_map(|at| &purges[*at].blobs)
-                        .copied()
-                        .collect();
-                    slot.insert(HistoryFilter::new(objs, blobs)).rewrite(id)
+                    let all: Vec<_> = slot.key().iter().map(|at| &purges[*at]).collect();
+                    let blobs = all.iter().flat_map(|it| &it.blobs).copied().collect();
+                    let is_spared = |place: &&PlacedBlob| {
+                        let mut listing = all.iter().filter(|it| it.blobs.contains(&place.1));
+                        listing.all(|it| it.spared.contains(*place))
+                    };
+                    let spared = all.iter().flat_map(|it| &it.spared).filter(is_spared);
+                    let filter = HistoryFilter::new(objs, blobs).sparing(spared.cloned());
+                    slot.insert(filter).rewrite(id)
                 }
                 Entry::Occupied(slot) => slot.into_mut().rewrite(id),
             }

@@ -2,13 +2,16 @@
 //!
 //! Invariant: purged content does not come back through a node or a clone that predates the purge.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 use std::path::Path;
 use std::sync::Arc;
 
 use super::adopt::{heads_to_adopt, knows};
 use super::git_blob;
+use super::purge::places::{compare_trees, is_within};
 use crate::base::id::Oid;
+use crate::base::path::VolumePath;
+use crate::merge::ref_table::RefTable;
 use crate::record::change::RecordChange;
 use crate::record::commit::has_seen;
 use crate::record::commit_graph::{CommitGraph, GraphCache};
@@ -80,7 +83,14 @@ impl Volume {
                 all.blobs.extend(&theirs.objects.blobs);
             }
             if !theirs.purges.is_empty() {
-                self.check_new_versions(objs, &view, head, &theirs.objects)?;
+                // The sender assumes that this node has the content of purges that the head lacks.
+                let unseen = own
+                    .purges
+                    .iter()
+                    .filter(|it| !knows(head, it.0.stamp.dot()));
+                let mut purged = theirs.objects.blobs.clone();
+                purged.extend(unseen.flat_map(|it| &it.1.blobs));
+                self.check_new_versions(objs, &view, head, &purged)?;
             }
         }
         Ok(received)
@@ -92,7 +102,7 @@ impl Volume {
         objs: &dyn ObjectStore,
         view: &View,
         head: &HeadInfo,
-        gaps: &ObjectGaps,
+        purged: &HashSet<Oid>,
     ) -> VolumeResult<()> {
         let (src, seen) = (RecordStore::new(objs, &self.cache), view.seen());
         let mut check = |record: &Record| {
@@ -102,7 +112,7 @@ impl Volume {
                 .filter(|it| !has_seen(&seen, it.stamp.dot()))
             {
                 let id = git_blob(objs, version.kind, version.blob)?;
-                if gaps.blobs.contains(&id) && !objs.has(&id)? {
+                if purged.contains(&id) && !objs.has(&id)? {
                     return Err(ObjectError::Missing(id).into());
                 }
             }
@@ -147,6 +157,59 @@ impl Volume {
         Ok(found
             .into_iter()
             .find(|id| self.check_not_purged(FileKind::File, *id).is_err()))
+    }
+
+    /// Returns a purged blob that the commits up to `tip` would bring back into a branch or tag.
+    /// Unlike [`Self::find_purged_in`], this also finds commits that the repository has already.
+    pub(in crate::volume) fn find_purged_below(
+        &self,
+        view: &View,
+        table: &RefTable,
+        tip: Oid,
+    ) -> VolumeResult<Option<Oid>> {
+        let (objs, gaps) = (&*view.stage, self.gaps()?);
+        if gaps.purges.is_empty() {
+            return Ok(None);
+        }
+        let Some(tip) = peeled_commit(objs, tip)? else {
+            return Ok(None);
+        };
+        let mut shown = Vec::new();
+        for content in view.heads.iter().filter_map(|head| head.content) {
+            shown.push(self.exported_in(&view.heads, content)?);
+        }
+        for entry in table.visible.values() {
+            shown.extend(peeled_commit(objs, entry.to)?);
+        }
+        // Content that stays for the sake of another path must not return to the purged path.
+        let mut closed = Vec::new();
+        for (_, _, kept) in gaps.kept_versions() {
+            for (_, order) in gaps.purges.iter().filter(|it| it.0.to == kept.purge) {
+                closed.push((VolumePath::new(&order.label)?, kept.blob));
+            }
+        }
+        for id in self.graph(objs).range(&[tip], &shown)? {
+            let commit = git_commit::read(objs, &id)?;
+            let added_to = |base| compare_trees(objs, base, commit.tree, &gaps.objects.blobs);
+            let mut bases = Vec::new();
+            for parent in &commit.parents {
+                bases.push(git_commit::read(objs, parent)?.tree);
+            }
+            let mut added = added_to(bases.pop())?.added;
+            while let Some(base) = bases.pop().filter(|_| !added.is_empty()) {
+                let also: HashSet<_> = added_to(Some(base))?.added.into_iter().collect();
+                added.retain(|place| also.contains(place));
+            }
+            for (path, blob) in added {
+                let is_closed = closed
+                    .iter()
+                    .any(|it| it.1 == blob && is_within(&path, &it.0));
+                if is_closed || self.check_not_purged(FileKind::File, blob).is_err() {
+                    return Ok(Some(blob));
+                }
+            }
+        }
+        Ok(None)
     }
 
     /// Lets a push bring the oldest commits of a shallow clone, although their parents are missing.

@@ -1,13 +1,16 @@
 //! Writes a git history anew without certain blobs.
 //!
 //! Invariants: an object that reaches none of the blobs keeps its id. The result depends only on
-//! the objects and the blobs, so nodes that rewrite a shared history get the same commits.
+//! the objects, the blobs and the spared places, so nodes that rewrite a shared history get the same commits.
 
 use std::collections::{HashMap, HashSet};
 
 use gix::bstr::ByteSlice;
 
+use super::purge::places::PlacedBlob;
 use crate::base::id::Oid;
+use crate::base::name::EntryName;
+use crate::base::path::VolumePath;
 use crate::record::git_tree::{self, TreeEntry};
 use crate::record::{RecordResult, git_commit};
 use crate::store::closure;
@@ -22,6 +25,11 @@ pub(super) struct HistoryFilter<'a> {
     blobs: HashSet<Oid>,
     /// `None` for an object of which nothing remains.
     results: HashMap<Oid, Option<Oid>>,
+    /// The paths at which a commit keeps one of the blobs, and the directories above those paths.
+    spared: HashSet<PlacedBlob>,
+    spared_dirs: HashSet<VolumePath>,
+    /// Like `results`, for the trees at `spared_dirs`.
+    placed_results: HashMap<(VolumePath, Oid), Option<Oid>>,
     /// The number of commits that got a new id.
     pub(super) rewritten_commits: u64,
 }
@@ -33,8 +41,57 @@ impl<'a> HistoryFilter<'a> {
             objs,
             blobs,
             results,
+            spared: HashSet::new(),
+            spared_dirs: HashSet::new(),
+            placed_results: HashMap::new(),
             rewritten_commits: 0,
         }
+    }
+
+    /// Lets commits keep blobs at certain paths.
+    pub(super) fn sparing(mut self, places: impl Iterator<Item = PlacedBlob>) -> Self {
+        for place in places {
+            let names = place.0.names();
+            let dirs = (0..names.len()).map(|len| VolumePath::from_names(&names[..len]));
+            self.spared_dirs.extend(dirs);
+            self.spared.insert(place);
+        }
+        self
+    }
+
+    /// Returns the new form of the tree at `dir`. `results` must have the tree.
+    fn rewrite_dir(&mut self, dir: VolumePath, tree: Oid) -> RecordResult<Option<Oid>> {
+        let (plain, key) = (self.results[&tree], (dir, tree));
+        if plain == Some(tree) || !self.spared_dirs.contains(&key.0) {
+            return Ok(plain);
+        }
+        if let Some(result) = self.placed_results.get(&key) {
+            return Ok(*result);
+        }
+        let (entries, mut left) = (git_tree::read(self.objs, &tree)?, Vec::new());
+        for entry in &entries {
+            let new = match EntryName::new(entry.name.clone()).map(|name| key.0.join(&name)) {
+                Ok(path) if entry.is_tree() => self.rewrite_dir(path, entry.id)?,
+                Ok(path) if self.spared.contains(&(path.clone(), entry.id)) => Some(entry.id),
+                _ => self
+                    .results
+                    .get(&entry.id)
+                    .copied()
+                    .unwrap_or(Some(entry.id)),
+            };
+            left.extend(new.map(|id| TreeEntry {
+                id,
+                ..entry.clone()
+            }));
+        }
+        let result = match left == entries {
+            true => Some(tree),
+            false => (!left.is_empty())
+                .then(|| git_tree::put(self.objs, left))
+                .transpose()?,
+        };
+        self.placed_results.insert(key, result);
+        Ok(result)
     }
 
     /// Returns the new form of an object, or `None` if nothing of it remains.
@@ -50,11 +107,18 @@ impl<'a> HistoryFilter<'a> {
             let open = stack.len();
             stack.extend(children.iter().filter(|it| !self.results.contains_key(*it)));
             if stack.len() == open {
-                let is_same = children.iter().all(|it| self.results[it] == Some(*it));
-                let result = if is_same {
+                let mut new: Vec<_> = children.iter().map(|it| self.results[it]).collect();
+                if object.kind == ObjectKind::Commit {
+                    new[0] = self.rewrite_dir(VolumePath::default(), children[0])?;
+                }
+                let result = if children
+                    .iter()
+                    .zip(&new)
+                    .all(|(old, new)| Some(*old) == *new)
+                {
                     Some(id)
                 } else {
-                    self.build(id, &object, &children)?
+                    self.build(id, &object, &new)?
                 };
                 self.results.insert(id, result);
             }
@@ -84,22 +148,19 @@ impl<'a> HistoryFilter<'a> {
         Ok(children)
     }
 
+    /// Writes an object whose `children` have these new forms.
     fn build(
         &mut self,
         id: Oid,
         object: &GitObject,
-        children: &[Oid],
+        children: &[Option<Oid>],
     ) -> RecordResult<Option<Oid>> {
         let new = |id: &Oid| self.results.get(id).copied().unwrap_or(Some(*id));
         let data = match (object.kind, children) {
             (ObjectKind::Commit, [tree, parents @ ..]) => {
-                let tree = new(tree).map_or_else(|| git_tree::put(self.objs, Vec::new()), Ok)?;
+                let tree = tree.map_or_else(|| git_tree::put(self.objs, Vec::new()), Ok)?;
                 let mut lines = vec![format!("tree {tree}\n")];
-                for line in parents
-                    .iter()
-                    .filter_map(new)
-                    .map(|id| format!("parent {id}\n"))
-                {
+                for line in parents.iter().flatten().map(|id| format!("parent {id}\n")) {
                     if !lines.contains(&line) {
                         lines.push(line);
                     }
@@ -112,7 +173,7 @@ impl<'a> HistoryFilter<'a> {
                 .concat()
             }
             (ObjectKind::Tag, [target]) => {
-                let Some(target) = new(target) else {
+                let Some(target) = target else {
                     return Ok(None);
                 };
                 let rest = object.data.split_once_str("\n").unwrap_or_default().1;

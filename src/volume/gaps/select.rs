@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use super::git_blob;
 use super::kept::{NODES_BYTES_MAX, contents_of, walk_records};
+use super::purge::{content_hash, pointer_id};
 use crate::base::id::{FileId, Oid};
 use crate::base::path::VolumePath;
 use crate::record::cache::TrieCache;
@@ -18,7 +19,7 @@ use crate::record::model::{FileKind, Record};
 use crate::record::state::RecordState;
 use crate::record::{RecordResult, RecordStore, commit, git_commit, trie};
 use crate::store::closure::peeled_commit;
-use crate::store::objects::ObjectStore;
+use crate::store::objects::{ObjectKind, ObjectStore, id_of};
 use crate::volume::view::{HeadInfo, View};
 use crate::volume::{Volume, VolumeResult};
 
@@ -27,8 +28,6 @@ use crate::volume::{Volume, VolumeResult};
 pub(super) struct FoundContent {
     pub(super) path: VolumePath,
     pub(super) time_ms: u64,
-    /// For a large file, the manifest head.
-    pub(super) manifest: Option<Oid>,
 }
 
 /// Content by the blob that git trees have for it.
@@ -37,13 +36,12 @@ pub(super) struct FoundContents(pub(super) BTreeMap<Oid, FoundContent>);
 
 impl FoundContents {
     pub(super) fn add(&mut self, id: Oid, found: FoundContent) {
-        let (time_ms, manifest) = (found.time_ms, found.manifest);
+        let time_ms = found.time_ms;
         let known = self.0.entry(id).or_insert(found);
         // git has only whole seconds, which must not make a version older than its record says.
         if time_ms / 1000 < known.time_ms / 1000 {
             known.time_ms = time_ms;
         }
-        known.manifest = known.manifest.or(manifest);
     }
 }
 
@@ -72,6 +70,8 @@ struct RecordSearch<'a> {
     known: Vec<(crate::base::id::BranchId, u64)>,
     /// The versions of each file that the file has not yet had at the target.
     elsewhere: HashMap<FileId, Vec<(u64, FileKind, Oid)>>,
+    /// The files that have been at the target.
+    files: HashSet<FileId>,
     found: FoundContents,
 }
 
@@ -138,12 +138,11 @@ impl RecordSearch<'_> {
     }
 
     fn select(&mut self, file: FileId, path: &VolumePath) -> RecordResult<()> {
+        self.files.insert(file);
         for (time_ms, kind, blob) in self.elsewhere.remove(&file).unwrap_or_default() {
-            let manifest = (kind == FileKind::Large).then_some(blob);
             let found = FoundContent {
                 path: path.clone(),
                 time_ms,
-                manifest,
             };
             self.found.add(git_blob(self.src.objs, kind, blob)?, found);
         }
@@ -170,14 +169,7 @@ pub(super) fn add_blobs_at(
     let mut stack = vec![(mode, id, target.clone())];
     while let Some((mode, id, path)) = stack.pop() {
         if mode != git_tree::TREE && mode != GITLINK {
-            found.add(
-                id,
-                FoundContent {
-                    path,
-                    time_ms,
-                    manifest: None,
-                },
-            );
+            found.add(id, FoundContent { path, time_ms });
         } else if mode != GITLINK && visited.insert(id) {
             for entry in git_tree::read(objs, &id)? {
                 let name = crate::base::name::EntryName::new(entry.name);
@@ -246,18 +238,51 @@ impl<'a> PurgeSearch<'a> {
         })
     }
 
+    /// Lists the examined commits with files.
+    pub(super) fn commit_ids(&self) -> impl Iterator<Item = Oid> {
+        self.commits.iter().map(|it| it.0)
+    }
+
     /// Finds the content that `target` has had.
     pub(super) fn versions_of(
         &self,
         gaps: &HistoryGaps,
         target: &VolumePath,
     ) -> VolumeResult<FoundContents> {
+        let (mut found, mut visited) = (self.search_records(gaps, target)?.0, HashSet::new());
+        for (_, tree, time_ms) in &self.commits {
+            add_blobs_at(
+                &*self.view.stage,
+                (*tree, *time_ms),
+                target,
+                &mut visited,
+                &mut found,
+            )?;
+        }
+        Ok(found)
+    }
+
+    /// Finds the files that have been at or below `target`.
+    pub(super) fn files_at(
+        &self,
+        gaps: &HistoryGaps,
+        target: &VolumePath,
+    ) -> VolumeResult<HashSet<FileId>> {
+        Ok(self.search_records(gaps, target)?.1)
+    }
+
+    fn search_records(
+        &self,
+        gaps: &HistoryGaps,
+        target: &VolumePath,
+    ) -> VolumeResult<(FoundContents, HashSet<FileId>)> {
         let (objs, cache) = (&*self.view.stage, TrieCache::new(NODES_BYTES_MAX));
         let mut search = RecordSearch {
             src: RecordStore::new(objs, &cache),
             target,
             known: join_seen(self.informed.iter().map(|head| head.seen.as_slice())),
             elsewhere: HashMap::new(),
+            files: HashSet::new(),
             found: FoundContents::default(),
         };
         let mut tips: Vec<Oid> = self.view.heads.iter().map(|head| head.id).collect();
@@ -274,17 +299,21 @@ impl<'a> PurgeSearch<'a> {
         if let Some(head) = self.view.heads.first() {
             search.compare(head.state.ids, &self.view.state)?;
         }
-        let (mut found, mut visited) = (search.found, HashSet::new());
-        for (_, tree, time_ms) in &self.commits {
-            add_blobs_at(objs, (*tree, *time_ms), target, &mut visited, &mut found)?;
-        }
-        Ok(found)
+        Ok((search.found, search.files))
     }
 
-    /// Returns the blobs that clones have in place of found content, such as text with other line
-    /// endings, each with the original blob.
-    pub(super) fn exported_forms(&self, found: &FoundContents) -> VolumeResult<BTreeMap<Oid, Oid>> {
+    /// Returns the blobs that stand for the same content as `originals`, each with its original:
+    /// what clones have in its place, such as text with other line endings, and git-lfs pointers.
+    pub(super) fn other_forms(&self, originals: &HashSet<Oid>) -> VolumeResult<BTreeMap<Oid, Oid>> {
         let (objs, mut forms, mut visited) = (&*self.view.stage, BTreeMap::new(), HashSet::new());
+        for id in originals {
+            if objs.has(id)? {
+                let pointer = pointer_id(content_hash(objs, id)?);
+                if pointer != *id && objs.has(&pointer)? {
+                    forms.insert(pointer, *id);
+                }
+            }
+        }
         for (id, tree, _) in &self.commits {
             let Some((exported, _)) = self.volume.known_export(*id)?.filter(|it| it.0 != *id)
             else {
@@ -303,7 +332,7 @@ impl<'a> PurgeSearch<'a> {
                         .filter(|it| it.id != entry.id && it.is_tree() == entry.is_tree())
                     {
                         Some(other) if other.is_tree() => stack.push((entry.id, other.id)),
-                        Some(other) if found.0.contains_key(&entry.id) => {
+                        Some(other) if originals.contains(&entry.id) => {
                             _ = forms.insert(other.id, entry.id);
                         }
                         _ => {}
@@ -311,6 +340,8 @@ impl<'a> PurgeSearch<'a> {
                 }
             }
         }
+        forms.remove(&id_of(ObjectKind::Blob, b""));
+        forms.retain(|id, _| objs.has(id).unwrap_or(false));
         Ok(forms)
     }
 }

@@ -37,6 +37,18 @@ impl Volume {
         self.run_on_worker(move |worker| worker.relation_to(commit))?
     }
 
+    /// Returns whether the default branch has the commit `seen`, which a server's branch had before
+    /// it moved to `tip`, although `tip` lacks that commit.
+    ///
+    /// # Errors
+    /// Fails if the store does.
+    pub fn would_push_back(&self, seen: Oid, tip: Oid) -> VolumeResult<bool> {
+        Ok(seen != tip
+            && self.relation_to(seen)? == UpstreamRelation::Included
+            && self.repo.has(&tip)?
+            && !self.graph(&*self.repo).contains(tip, &[seen])?)
+    }
+
     /// Returns the full name of the default branch, or `None` while the next push decides it.
     ///
     /// # Errors

@@ -45,6 +45,13 @@ impl VolumeWorker<'_> {
                 Err(format!(
                     "cannot update ref '{name}': trying to write non-commit object {new} to branch '{name}'"
                 ))
+            } else if let Some(new) = update.new
+                && let Some(blob) = self.volume.find_purged_below(view, table, new)?
+            {
+                Err(format!(
+                    "these commits would bring back content that was purged (blob {blob}). \
+                     Clone again, and cherry-pick your own commits into the new clone"
+                ))
             } else if Some(name) == decided {
                 self.check_default_update(view, update)?
             } else {

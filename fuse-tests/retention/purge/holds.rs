@@ -1,0 +1,145 @@
+//! A purge is done only when nothing has its content: no later version, object, snapshot or mirror.
+
+use std::fs;
+
+use super::super::{ATTRIBUTES, commit, days_later, failure, file_log, gc, retention};
+use super::{SECRET, assert_purged, files_with_secret, purge, states};
+use crate::harness::copies::noise;
+use crate::harness::{self, RunningNode, SOON, TestCluster, wait_converged, wait_until};
+
+#[track_caller]
+fn wait_for_state(node: &RunningNode, state: &str) {
+    let is_reached = || {
+        let purges = purge(node, &[]).purges;
+        let mut nodes = purges.iter().flat_map(|it| &it.nodes);
+        nodes.all(|it| it.state == state)
+    };
+    wait_until(SOON, is_reached, || node.cli(&["purge"]));
+}
+
+fn add(lab: &TestCluster, node: &RunningNode, bytes: &[u8]) -> String {
+    let path = lab.path("object");
+    fs::write(&path, bytes).expect("written");
+    let id = node.cli(&["add", &path.to_string_lossy()]);
+    id.trim().to_owned()
+}
+
+fn large_secret() -> Vec<u8> {
+    [noise(100_000), SECRET.into(), noise(100_000)].concat()
+}
+
+#[test]
+fn later_version_holds_a_purge_until_it_is_accepted_or_removed() {
+    if !harness::fuse() {
+        return;
+    }
+    let lab = TestCluster::new();
+    let [a, b] = lab.cell(2).try_into().expect("two nodes");
+    for name in ["accepted", "removed"] {
+        commit(&a, name, format!("{name} {SECRET}"));
+    }
+    wait_converged(&[&a, &b], "cell", SOON);
+    let a = a.stop();
+    commit(&b, "accepted", "harmless");
+    commit(&b, "removed", format!("{SECRET} edited"));
+    let (b, a) = (b.stop(), a.start());
+    let version = file_log(&a, "removed").remove(0).id;
+    commit(&a, "accepted", "clean");
+    purge(&a, &["accepted", "--before", "0s", "--yes"]);
+    purge(&a, &["removed", "--at", &version, "--yes"]);
+    let b = b.start();
+    wait_for_state(&a, "held");
+    assert_eq!(a.read("removed"), format!("{SECRET} edited"));
+    assert!(a.cli(&["purge"]).contains("cellfs purge accepted --accept"));
+
+    let accepted = purge(&b, &["accepted", "--accept"]);
+    assert_eq!(states(&accepted), ["done"; 2]);
+    assert_eq!(accepted.purges[0].unlisted[0].state, "accepted");
+    assert_eq!(states(&purge(&a, &[])), ["held"; 2]);
+    commit(&a, "removed", "clean too");
+    purge(&a, &["removed", "--before", "0s", "--yes"]);
+    wait_for_state(&b, "done");
+    assert_purged(&a);
+    assert_purged(&b);
+}
+
+#[test]
+fn object_refuses_or_holds_a_purge_and_leaves_no_copy_after_its_deletion() {
+    if !harness::fuse() {
+        return;
+    }
+    let lab = TestCluster::new();
+    let [a, b] = lab.cell(2).try_into().expect("two nodes");
+    commit(&a, ".gitattributes", ATTRIBUTES);
+    fs::create_dir(a.at("keys")).expect("made");
+    let (small, large) = (SECRET.as_bytes(), large_secret());
+    commit(&a, "keys/small", small);
+    commit(&a, "keys/large.bin", &large);
+    let id = add(&lab, &b, small);
+    let (code, message) = failure(&a, &["purge", "--volume", "cell", "keys", "--yes"]);
+    assert!(code == Some(1) && message.contains(&id), "{message}");
+    a.cli(&["object", "rm", &id]);
+
+    let a = a.stop();
+    let id = add(&lab, &b, &large);
+    let (b, a) = (b.stop(), a.start());
+    purge(&a, &["keys", "--yes"]);
+    assert_purged(&a);
+    let b = b.start();
+    wait_for_state(&a, "held");
+    assert!(a.cli(&["purge"]).contains(&id));
+    assert!(a.try_cli(&["get", &id, "-"]).stdout == large);
+    a.cli(&["object", "rm", &id]);
+    wait_for_state(&a, "done");
+    assert_purged(&a);
+    assert_purged(&b);
+
+    let id = add(&lab, &a, small);
+    wait_for_state(&b, "held");
+    b.cli(&["object", "rm", &id]);
+    wait_for_state(&b, "done");
+    assert_purged(&a);
+}
+
+#[test]
+fn node_that_joined_after_a_cut_deletes_the_chunks_of_a_snapshot() {
+    if !harness::fuse() {
+        return;
+    }
+    let lab = TestCluster::new();
+    let a = lab.first("a");
+    a.cli(&[
+        "retention",
+        "--keep-within",
+        "1d",
+        "--keep-daily",
+        "30",
+        "--history",
+    ]);
+    commit(&a, ".gitattributes", ATTRIBUTES);
+    commit(&a, "store.bin", "cut off");
+    let large = large_secret();
+    commit(&a, "store.bin", &large);
+    let version = file_log(&a, "store.bin").remove(0).id;
+    let a = days_later(a.stop(), 2);
+    commit(&a, "store.bin", noise(5000));
+    commit(&a, "other", "other");
+    let a = days_later(a.stop(), 5);
+    commit(&a, "other", "later");
+    gc(&a);
+    assert!(
+        retention(&a, &[])
+            .history
+            .is_some_and(|it| it.complete_from.is_some())
+    );
+    let b = days_later(lab.node("b").join(&a.invite(1)), 5);
+    b.wait_for("other", "later");
+    assert!(fs::read(b.at(format!(".cellfs/at/{version}/store.bin"))).expect("read") == large);
+    let is_stored = || !files_with_secret(b.state()).is_empty();
+    wait_until(SOON, is_stored, || b.log());
+
+    purge(&b, &["store.bin", "--before", "0s", "--yes"]);
+    wait_for_state(&a, "done");
+    assert_purged(&a);
+    assert_purged(&b);
+}

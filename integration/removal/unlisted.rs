@@ -1,0 +1,232 @@
+//! What a purge does to other paths, and to the work of a node that was away.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use cellfs::base::clock::now_ms;
+use cellfs::base::path::VolumePath;
+use cellfs::fs::RenameMode;
+use cellfs::record::gaps::findings::UnlistedFate;
+use cellfs::store::objects::{ObjectKind, ObjectStore, id_of};
+use cellfs::volume::gaps::{PurgePlan, PurgeSelection};
+use cellfs::volume::inode::ROOT_INO;
+
+use crate::harness::git;
+use crate::local_cell::{FileTexts, LocalCell, missing_objects, visible_refs};
+
+const SECRET: &str = "hunter2\n";
+
+fn texts(files: &[(&str, &str)]) -> FileTexts {
+    let own = |(path, text): &(&str, &str)| ((*path).to_owned(), (*text).to_owned());
+    files.iter().map(own).collect()
+}
+
+/// Two nodes that both have the files `key` and `readme`.
+fn cell_with_key() -> LocalCell {
+    let cell = LocalCell::new(2);
+    cell.write(0, "readme", Some("readme\n"));
+    cell.write(0, "key", Some(SECRET));
+    cell.spread(0);
+    cell
+}
+
+fn purge(cell: &LocalCell, node: usize, path: &str, before_ms: Option<u64>) -> PurgePlan {
+    let path = VolumePath::new(path.as_bytes()).expect("a path");
+    let (volume, selection) = (&cell.nodes[node], PurgeSelection::Versions(path, before_ms));
+    let plan = volume.plan_purge(&selection).expect("planned");
+    assert!(
+        volume
+            .commit_purge(selection, plan.clone())
+            .expect("purged")
+    );
+    prune(cell);
+    plan
+}
+
+fn prune(cell: &LocalCell) {
+    for volume in &cell.nodes {
+        if volume.needs_prune().expect("checked") {
+            let gaps = volume.gaps().expect("gaps");
+            assert!(volume.prune(gaps, Arc::new(Vec::new)).expect("pruned"));
+        }
+    }
+}
+
+/// Lets node 1 return. Node 0 fetches before node 1 has pruned.
+fn reunite(cell: &LocalCell) {
+    for (from, to) in [(0, 1), (1, 0), (0, 1)] {
+        cell.fetch(from, to).expect("fetched");
+    }
+    prune(cell);
+    assert_eq!(cell.folder_files(0), cell.folder_files(1));
+    (cell.nodes.iter()).for_each(|volume| git::fsck(volume.repo().path()));
+}
+
+fn rename(cell: &LocalCell, node: usize, from: &str, to: &str) {
+    let (from, to) = ((ROOT_INO, from.as_bytes()), (ROOT_INO, to.as_bytes()));
+    let renamed = cell.folder(node).rename(from, to, RenameMode::Replace);
+    renamed.expect("renamed");
+    cell.nodes[node].flush_all().expect("committed");
+}
+
+fn push_branch(cell: &LocalCell, node: usize, files: &[(&str, &str)]) {
+    let base = cell.pull(node, None);
+    let new = cell.commit(base, cell.tree(&texts(files)));
+    let update = cell.update(node, "refs/heads/side", Some(new));
+    assert_eq!(cell.send(node, vec![update], false), [Ok(())]);
+}
+
+fn branch_files(cell: &LocalCell, node: usize) -> FileTexts {
+    cell.read_default(node);
+    let repo = cell.nodes[node].repo();
+    let tip = visible_refs(repo)["refs/heads/side"];
+    for (id, object) in missing_objects(&**repo, vec![tip], |_| false) {
+        cell.objects.insert(id, object);
+    }
+    cell.commit_files(Some(tip))
+}
+
+/// Counts the nodes that have a text.
+fn copies(cell: &LocalCell, text: &str) -> usize {
+    let id = id_of(ObjectKind::Blob, text.as_bytes());
+    let nodes = cell.nodes.iter();
+    nodes
+        .filter(|it| it.repo().has(&id).expect("readable"))
+        .count()
+}
+
+/// Returns the paths that node 0 names as kept, and those that it names as removed.
+fn named(cell: &LocalCell) -> [String; 2] {
+    let gaps = cell.nodes[0].gaps().expect("gaps");
+    let kept: Vec<_> = gaps.kept_versions().collect();
+    [kept, gaps.unlisted(UnlistedFate::Removed).collect()].map(|all| {
+        let paths = all.iter().map(|it| String::from_utf8_lossy(&it.2.path));
+        Vec::from_iter(BTreeSet::from_iter(paths)).join(" ")
+    })
+}
+
+#[test]
+fn plan_lists_other_paths_in_branches_and_in_the_history() {
+    let cell = cell_with_key();
+    cell.write(0, "d/deleted", Some(SECRET));
+    cell.write(0, "d/deleted", None);
+    push_branch(&cell, 0, &[("vendor/key", SECRET), ("readme", "readme\n")]);
+    let listed = purge(&cell, 0, "key", None).other_paths;
+    let listed = listed.iter().map(|(path, name)| format!("{path} {name:?}"));
+    assert_eq!(
+        Vec::from_iter(listed),
+        ["d/deleted None", "vendor/key Some(\"refs/heads/side\")"]
+    );
+}
+
+#[test]
+fn whole_path_loses_the_versions_of_a_returning_node_and_lists_them() {
+    let cell = cell_with_key();
+    cell.write(1, "key", Some("edited\n"));
+    cell.write(1, "temporary", Some("saved\n"));
+    rename(&cell, 1, "temporary", "key");
+    purge(&cell, 0, "key", None);
+    cell.write(0, "key", Some("replacement\n"));
+    reunite(&cell);
+    let expected = [("key", "replacement\n"), ("readme", "readme\n")];
+    assert_eq!(cell.folder_files(0), texts(&expected));
+    assert_eq!(
+        [SECRET, "edited\n", "saved\n"].map(|it| copies(&cell, it)),
+        [0; 3]
+    );
+    assert_eq!(named(&cell), ["", "key temporary"]);
+}
+
+#[test]
+fn other_paths_keep_content_that_a_returning_node_also_put_at_the_purged_path() {
+    let cell = cell_with_key();
+    cell.write(0, "notes", Some("known\n"));
+    cell.write(0, "notes", None);
+    cell.write(1, "draft", Some("earlier\n"));
+    cell.write(1, "key", Some("earlier\n"));
+    cell.write(1, "draft", Some("current\n"));
+    for text in ["known\n", "current\n"] {
+        cell.write(1, "key", Some(text));
+    }
+    purge(&cell, 0, "key", None);
+    reunite(&cell);
+    let expected = [("draft", "current\n"), ("readme", "readme\n")];
+    assert_eq!(cell.folder_files(0), texts(&expected));
+    assert_eq!(
+        ["known\n", "earlier\n", SECRET].map(|it| copies(&cell, it)),
+        [2, 2, 0]
+    );
+    assert_eq!(named(&cell), ["draft notes", "key"]);
+}
+
+#[test]
+fn copies_of_purged_content_on_a_returning_node_stay_until_the_next_purge() {
+    for way in ["copy", "move", "branch"] {
+        let mut cell = cell_with_key();
+        let old = cell.pull(0, None);
+        match way {
+            "copy" => cell.write(1, "mine", Some(SECRET)),
+            "move" => rename(&cell, 1, "key", "mine"),
+            _ => push_branch(&cell, 1, &[("key", SECRET), ("mine", SECRET)]),
+        }
+        purge(&cell, 0, "key", None);
+        reunite(&cell);
+        cell.restart();
+        prune(&cell);
+        let mut files = cell.folder_files(0);
+        assert_eq!(cell.commit_files(cell.read_default(0)), files);
+        files.remove("readme");
+        if way == "branch" {
+            files.extend(branch_files(&cell, 0));
+        }
+        assert_eq!(files, texts(&[("mine", SECRET)]), "{way}");
+        assert_eq!(named(&cell), ["mine", ""], "{way}");
+
+        let update = cell.update(0, "refs/tags/old", old);
+        let refusal = cell.send(0, vec![update], false).remove(0);
+        assert!(refusal.is_err_and(|why| why.contains("purged")), "{way}");
+
+        purge(&cell, 0, "mine", None);
+        reunite(&cell);
+        assert_eq!(
+            (copies(&cell, SECRET), named(&cell)),
+            (0, ["", ""].map(String::from)),
+            "{way}"
+        );
+    }
+}
+
+#[test]
+fn copy_survives_when_each_node_has_a_purge_that_the_other_lacks() {
+    let cell = cell_with_key();
+    cell.write(0, "mine", Some(SECRET));
+    purge(&cell, 0, "readme", None);
+    purge(&cell, 1, "key", None);
+    reunite(&cell);
+    assert_eq!(cell.folder_files(1), texts(&[("mine", SECRET)]));
+    assert_eq!(named(&cell), ["mine", ""]);
+}
+
+#[test]
+fn later_versions_of_a_returning_node_outlast_a_purge_of_earlier_versions() {
+    let cell = cell_with_key();
+    let edits = ["hunter2\nfirst edit\n", "hunter2\nsecond edit\n"];
+    edits
+        .iter()
+        .for_each(|text| cell.write(1, "key", Some(text)));
+    cell.write(0, "key", Some("clean\n"));
+    purge(&cell, 0, "key", Some(now_ms() + 60_000));
+    reunite(&cell);
+    assert!(cell.folder_files(0).values().any(|it| it == edits[1]));
+    assert_eq!(
+        [SECRET, edits[0], edits[1]].map(|it| copies(&cell, it)),
+        [0, 2, 2]
+    );
+    let gaps = cell.nodes[0].gaps().expect("gaps");
+    assert_eq!(
+        BTreeSet::from_iter(gaps.kept_versions().map(|it| it.2.blob)),
+        edits
+            .map(|text| id_of(ObjectKind::Blob, text.as_bytes()))
+            .into()
+    );
+}

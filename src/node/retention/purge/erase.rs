@@ -1,0 +1,145 @@
+//! Deletes the chunks of purged content: large files, their copies in snapshots, and deleted objects.
+//!
+//! Invariant: an object stays until a user deletes it. Each change of an object with purged content
+//! makes the deletion due again. Threads: any that may block.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+
+use crate::base::id::Oid;
+use crate::chunk::Sha256;
+use crate::control::failure::{CommandError, CommandResult};
+use crate::node::NodeInner;
+use crate::node::objects::catalog::ObjectFate;
+use crate::record::gaps::PurgeOrder;
+use crate::record::refs::RefValue;
+use crate::retention::judge::KeepReason;
+use crate::store::objects::{ObjectKind, id_of};
+use crate::volume::expire::ExpiryOrder;
+use crate::volume::{Volume, VolumeResult};
+
+/// How long content that a client is adding may wait for its entry in the catalog.
+const ADDITION_MS_MAX: u64 = 60_000;
+
+/// Returns the length of the object with this content, if there is one.
+pub(super) fn object_len(node: &NodeInner, volume: &Volume, sha256: &Sha256) -> Option<u64> {
+    let entry = node.objects.entry(volume.name(), &sha256.0)?;
+    (entry.fate != ObjectFate::Deleted).then_some(entry.len)
+}
+
+/// Returns whether something that a purge leaves has the content.
+fn is_needed(
+    volume: &Volume,
+    reason: Option<KeepReason>,
+    heads: &BTreeSet<Oid>,
+) -> VolumeResult<bool> {
+    let mut is_needed = matches!(reason, Some(KeepReason::Current | KeepReason::Object));
+    for head in heads {
+        is_needed |= volume.has_pointer_to(*head)?;
+    }
+    Ok(is_needed)
+}
+
+/// Identifies the deletion for a purge under the present state of the objects with its content.
+fn receipt(node: &NodeInner, volume: &Volume, note: Oid, order: &PurgeOrder) -> Oid {
+    let hashes = order.large.iter();
+    let entries = hashes.filter_map(|it| node.objects.entry(volume.name(), &it.0));
+    let text: String = entries
+        .filter(|entry| entry.fate == ObjectFate::Deleted)
+        .map(|entry| format!("{} {}\n", Sha256(entry.sha256), entry.time_ms))
+        .collect();
+    match text.is_empty() {
+        true => note,
+        false => id_of(ObjectKind::Blob, format!("{note}\n{text}").as_bytes()),
+    }
+}
+
+/// Makes the deletion due again for each purge whose content was in an object that is deleted by
+/// now. Returns whether there is such a purge.
+pub(super) fn note_deleted_objects(node: &NodeInner, volume: &Volume) -> VolumeResult<bool> {
+    let mut is_due = false;
+    for (note, order) in &volume.gaps()?.purges {
+        is_due |= volume.expect_erasure(note.to, receipt(node, volume, note.to, order));
+    }
+    Ok(is_due)
+}
+
+/// Runs the deletions that are due.
+pub(super) fn run(node: &NodeInner, volume: &Arc<Volume>) -> CommandResult<()> {
+    note_deleted_objects(node, volume).map_err(CommandError::failed)?;
+    let due = volume
+        .large_files_to_erase()
+        .map_err(CommandError::failed)?;
+    let gaps = volume.gaps().map_err(CommandError::failed)?;
+    for (note, files) in due {
+        if let Some((note, order)) = gaps.purges.iter().find(|it| it.0.to == note) {
+            erase_for(node, volume, (note, order), files)?;
+        }
+    }
+    Ok(())
+}
+
+fn erase_for(
+    node: &NodeInner,
+    volume: &Arc<Volume>,
+    (note, purge): (&RefValue, &PurgeOrder),
+    mut files: Vec<Sha256>,
+) -> CommandResult<()> {
+    let receipt = receipt(node, volume, note.to, purge);
+    let uploads = volume.recent_uploads();
+    let began_ms = crate::base::clock::now_ms();
+    // `cellfs add` stores the content before the catalog protects it.
+    let is_being_added = |sha256: &Sha256| {
+        let entry = node.objects.entry(volume.name(), &sha256.0);
+        let known_ms = entry
+            .map_or(0, |it| it.time_ms)
+            .max(note.stamp.hlc.wall_ms());
+        let is_open = |ms: &u64| *ms > known_ms && began_ms.abs_diff(*ms) < ADDITION_MS_MAX;
+        uploads.get(sha256).is_some_and(is_open)
+    };
+    if files.iter().any(is_being_added) {
+        return Ok(());
+    }
+    let survey = node.survey(volume, node.stored_policy(volume.name()), &[])?;
+    let erase = move || -> VolumeResult<()> {
+        if let Some(scope) = &purge.scope {
+            files.extend(node.with_version_index(volume, |it| volume.cut_off_versions(it, scope))?);
+        }
+        let mut all: HashMap<Sha256, BTreeSet<Oid>> = HashMap::new();
+        all.extend(
+            survey
+                .contents
+                .iter()
+                .map(|(sha256, it)| (*sha256, it.heads.clone())),
+        );
+        for (sha256, head) in volume.large_files_of_snapshots()? {
+            all.entry(sha256).or_default().insert(head);
+        }
+        let mut doomed = BTreeSet::new();
+        for (sha256, heads) in files.iter().filter_map(|it| all.get_key_value(it)) {
+            let reason = survey.contents.get(sha256).and_then(|it| it.reason);
+            if !is_needed(volume, reason, heads)? {
+                doomed.extend(heads.iter().copied());
+            }
+        }
+        if !doomed.is_empty() {
+            let order = ExpiryOrder {
+                heads: doomed.into_iter().collect(),
+                all_heads: Arc::new(all.into_values().flatten().collect()),
+                view: survey.view,
+                decided_ms: began_ms,
+            };
+            node.transfers.unkeep(volume.name(), order.heads.clone());
+            let deleted = volume.delete_expired(&order, &node.known_files(volume)?)?;
+            if deleted.len() < order.heads.len() {
+                return Ok(());
+            }
+            volume.chunks()?.compact(0)?;
+        }
+        if receipt != note.to {
+            volume.mark_erased(receipt)?;
+        }
+        volume.mark_erased(note.to)
+    };
+    erase().map_err(CommandError::failed)
+}

@@ -1,0 +1,448 @@
+//! Decides what a purge does to the commits that its author did not have.
+//!
+//! Invariant: no path that the user has not seen loses content, except a path that a purge of the
+//! whole path names. The findings list every other version that is removed or stays.
+//! Runs on the volume's thread.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+
+use super::places::{PlacedBlob, added_by, find_other_names, is_within};
+use super::{ActivePurge, content_hash, has_content, records_with};
+use crate::base::id::{FileId, Oid};
+use crate::base::path::VolumePath;
+use crate::record::commit::{has_seen, join_seen};
+use crate::record::commit_graph::{CommitGraph, GraphCache};
+use crate::record::gaps::findings::{PurgeFindings, UnlistedFate, UnlistedVersion};
+use crate::record::gaps::{HistoryGaps, PurgeOrder};
+use crate::record::refs::RefValue;
+use crate::store::objects::ObjectStore;
+use crate::volume::gaps::adopt::knows;
+use crate::volume::gaps::git_blob;
+use crate::volume::gaps::kept::walk_records;
+use crate::volume::gaps::select::{FoundContent, FoundContents, PurgeSearch};
+use crate::volume::view::{HeadInfo, View};
+use crate::volume::{Volume, VolumeResult};
+
+/// The most paths that are named for content which stays anyway.
+const NAMED_PATHS_MAX: usize = 10;
+
+/// What the purges of a view do to the heads that have not seen them.
+#[derive(Debug, Default)]
+pub(in crate::volume::gaps) struct LateEffects {
+    pub(in crate::volume::gaps) purges: Vec<ActivePurge>,
+    /// The further content to erase.
+    pub(in crate::volume::gaps) extension: PurgeOrder,
+    pub(in crate::volume::gaps) findings: PurgeFindings,
+}
+
+/// Which versions of its path a purge may remove without having listed them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum PurgeReach {
+    /// All.
+    WholePath,
+    /// Those before this time that the author once had, and that a cut hid from the list.
+    Before(u64),
+    /// None.
+    OneVersion,
+    /// None. The purge extends another purge, which examines the path.
+    Extension,
+}
+
+/// A file of the view that has a blob.
+#[derive(Debug)]
+struct CurrentFile {
+    id: FileId,
+    /// The shown and the stored path of each name.
+    paths: Vec<[VolumePath; 2]>,
+    /// A head that has seen the purge has this version.
+    is_settled: bool,
+    /// No head that has seen the purge has seen the write.
+    is_late: bool,
+}
+
+/// Where a view has one blob.
+#[derive(Debug, Default)]
+struct BlobPlaces {
+    /// In the history of the heads that have seen the purge.
+    known: BTreeSet<VolumePath>,
+    /// In commits that those heads have seen and cut off.
+    cut: BTreeSet<VolumePath>,
+    /// In all other commits.
+    late: BTreeSet<VolumePath>,
+    /// The paths among `cut` and `late` that are only other names of purged files.
+    other_names: BTreeSet<VolumePath>,
+    current: Vec<CurrentFile>,
+}
+
+/// One purge, applied to one view.
+struct LateExamination<'a> {
+    volume: &'a Volume,
+    view: &'a View,
+    /// The purges that users made, and that the findings count for.
+    roots: BTreeSet<Oid>,
+    reach: PurgeReach,
+    /// The path of this purge, and the paths that other purges remove whole at the same time.
+    targets: Vec<VolumePath>,
+    active: ActivePurge,
+    effects: &'a mut LateEffects,
+}
+
+fn reach_of(gaps: &HistoryGaps, note: &RefValue, order: &PurgeOrder) -> PurgeReach {
+    match order.scope.as_ref().map(|scope| scope.before_ms) {
+        Some(None) => PurgeReach::WholePath,
+        Some(Some(ms)) => PurgeReach::Before(ms),
+        None if gaps.extended_by(note).is_some() => PurgeReach::Extension,
+        None => PurgeReach::OneVersion,
+    }
+}
+
+impl Volume {
+    /// Examines the heads that have not seen some purge of the view.
+    pub(in crate::volume::gaps) fn examine_late_heads(
+        &self,
+        view: &View,
+        gaps: &HistoryGaps,
+    ) -> VolumeResult<LateEffects> {
+        let is_informed = |head: &HeadInfo, note: &RefValue| knows(head, note.stamp.dot());
+        let mut open: Vec<_> = gaps.purges.iter().collect();
+        open.retain(|it| !view.heads.iter().all(|head| is_informed(head, &it.0)));
+        let mut whole_paths = Vec::new();
+        for (note, order) in &open {
+            if reach_of(gaps, note, order) == PurgeReach::WholePath {
+                whole_paths.push(VolumePath::new(&order.label)?);
+            }
+        }
+        let mut effects = LateEffects::default();
+        for (note, order) in open {
+            let roots = gaps.extended_by(note).cloned();
+            let roots = roots.unwrap_or_else(|| [note.to].into());
+            let mut targets = whole_paths.clone();
+            for (_, root) in gaps.purges.iter().filter(|it| roots.contains(&it.0.to)) {
+                targets.push(VolumePath::new(&root.label)?);
+            }
+            let informed = view.heads.iter().filter(|head| is_informed(head, note));
+            let examination = LateExamination {
+                volume: self,
+                view,
+                roots,
+                reach: reach_of(gaps, note, order),
+                targets,
+                active: ActivePurge {
+                    informed: informed.cloned().collect(),
+                    ..ActivePurge::of(order)
+                },
+                effects: &mut effects,
+            };
+            examination.run(gaps, order, &whole_paths)?;
+        }
+        Ok(effects)
+    }
+
+    /// Returns the versions that new purges of release 0.1.0 would take from other paths of `view`.
+    /// That release lists no such path.
+    pub(in crate::volume::gaps) fn find_endangered_versions(
+        &self,
+        view: &View,
+        arrived: &HistoryGaps,
+    ) -> VolumeResult<BTreeSet<UnlistedVersion>> {
+        let (objs, mut versions) = (&*view.stage, BTreeSet::new());
+        for (note, order) in &arrived.purges {
+            if view.contains(&[note.stamp.dot()]) || arrived.findings_beside(note).is_some() {
+                continue;
+            }
+            let mut wanted: HashSet<Oid> = order.blobs.iter().copied().collect();
+            wanted.retain(|id| objs.has(id).unwrap_or(false));
+            if wanted.is_empty() {
+                continue;
+            }
+            let target = VolumePath::new(&order.label)?;
+            let is_target = |path: &VolumePath| is_within(path, &target);
+            let search = PurgeSearch::new(self, view, &[])?;
+            let commits = self.trace_blobs(view, search.commit_ids(), &wanted)?;
+            // That release does list what a file contained under earlier names.
+            let names = find_other_names(&commits, is_target);
+            let names: BTreeSet<_> = names.into_iter().map(|it| it.0).collect();
+            for (path, blob) in added_by(&commits) {
+                if !is_target(&path) && !names.contains(&path) {
+                    versions.insert(UnlistedVersion {
+                        purge: note.to,
+                        path: path.as_bytes().to_vec(),
+                        blob,
+                        bytes: content_hash(objs, &blob)?.1,
+                        fate: UnlistedFate::Kept,
+                    });
+                }
+            }
+        }
+        Ok(versions)
+    }
+}
+
+impl LateExamination<'_> {
+    fn is_target(&self, path: &VolumePath) -> bool {
+        self.targets.iter().any(|target| is_within(path, target))
+    }
+
+    fn run(
+        mut self,
+        gaps: &HistoryGaps,
+        order: &PurgeOrder,
+        whole_paths: &[VolumePath],
+    ) -> VolumeResult<()> {
+        let (volume, view, informed) = (self.volume, self.view, self.active.informed.clone());
+        let search = PurgeSearch::new(volume, view, &informed)?;
+        let (target, mut found) = (VolumePath::new(&order.label)?, FoundContents::default());
+        if self.reach != PurgeReach::Extension {
+            found = search.versions_of(gaps, &target)?;
+            volume.narrow(view, &mut found, &target, None)?;
+            found.0.retain(|id, _| !self.active.blobs.contains(id));
+        }
+        // Other attributes can give purged content an exported form that the purge lacks.
+        let mut wanted = self.active.blobs.clone();
+        wanted.extend(found.0.keys());
+        let mut forms = search.other_forms(&wanted)?;
+        forms.retain(|id, _| !wanted.contains(id));
+        wanted.extend(forms.keys());
+
+        let places = self.locate(&search, &wanted, wanted.len() > self.active.blobs.len())?;
+        for (_, _, kept) in gaps.kept_versions() {
+            let place = (VolumePath::new(&kept.path)?, kept.blob);
+            if self.roots.contains(&kept.purge) && !self.is_target(&place.0) {
+                self.active.spared.insert(place);
+            }
+        }
+        let (nowhere, count) = (BlobPlaces::default(), self.effects.extension.blobs.len());
+        let places_of = |id: &Oid| places.get(id).unwrap_or(&nowhere);
+        for id in &order.blobs {
+            self.judge_listed(*id, places_of(id))?;
+        }
+        for (id, content) in &found.0 {
+            let is_covered = whole_paths.iter().any(|it| is_within(&content.path, it));
+            if self.reach == PurgeReach::WholePath || !is_covered {
+                self.judge_unlisted(*id, content, places_of(id))?;
+            }
+        }
+        for (id, original) in &forms {
+            if self.active.blobs.contains(original) && !self.is_written_again(places_of(id)) {
+                self.remove(*id, None, places_of(id))?;
+            }
+        }
+        if self.effects.extension.blobs.len() > count {
+            self.effects.extension.label.clone_from(&order.label);
+            self.effects.findings.extends.extend(&self.roots);
+        }
+        self.effects.purges.push(self.active);
+        Ok(())
+    }
+
+    /// Finds the places of the wanted blobs. `has_unlisted` says that the purge does not list all of
+    /// them.
+    fn locate(
+        &self,
+        search: &PurgeSearch<'_>,
+        wanted: &HashSet<Oid>,
+        has_unlisted: bool,
+    ) -> VolumeResult<BTreeMap<Oid, BlobPlaces>> {
+        let (volume, view, informed) = (self.volume, self.view, &self.active.informed);
+        let (objs, src) = (&*view.stage, volume.source(view));
+        let seen = join_seen(informed.iter().map(|head| head.seen.as_slice()));
+        let mut places: BTreeMap<Oid, BlobPlaces> = BTreeMap::new();
+        for (record, blobs) in records_with(src, &view.state, &|id| wanted.contains(id))? {
+            let mut unseen = Vec::new();
+            for version in record.all_versions() {
+                if !has_seen(&seen, version.stamp.dot()) {
+                    unseen.push(git_blob(objs, version.kind, version.blob)?);
+                }
+            }
+            for blob in blobs {
+                let is_merged = record.derived.text.iter().any(|it| it.blob == blob);
+                let is_late = unseen.contains(&blob) || is_merged && !unseen.is_empty();
+                let file = CurrentFile {
+                    id: record.id,
+                    paths: volume.paths_of(view, &record, &[blob].into())?,
+                    is_settled: is_merged && !is_late
+                        || has_content(src, informed, record.id, blob)?,
+                    is_late,
+                };
+                places.entry(blob).or_default().current.push(file);
+            }
+        }
+
+        let graph = CommitGraph {
+            objs,
+            cache: &GraphCache::default(),
+        };
+        let heads = view.heads.iter().map(|head| head.id).collect();
+        let (_, shared) = walk_records(objs, heads, |stamp| has_seen(&seen, stamp.dot()))?;
+        let shared: Vec<Oid> = shared.iter().map(|record| record.id).collect();
+        let informed: Vec<Oid> = informed.iter().map(|head| head.id).collect();
+        let cut: HashSet<Oid> = graph.range(&shared, &informed)?.into_iter().collect();
+        // The records tell more about the merged files than the merge commit of the view.
+        let is_of_head = |id: &Oid| view.heads.iter().any(|head| head.content == Some(*id));
+        let merge = view.commit.filter(|id| !is_of_head(id));
+        let late = search.commit_ids();
+        let late = late.filter(|id| !cut.contains(id) && Some(*id) != merge);
+        let mut commits = volume.trace_blobs(view, late, wanted)?;
+        let late = added_by(&commits);
+        if late.is_empty() && !has_unlisted {
+            return Ok(places);
+        }
+        let known = volume.trace_blobs(view, graph.range(&informed, &[])?, wanted)?;
+        let cut = volume.trace_blobs(view, cut, wanted)?;
+        let mut add =
+            |all: BTreeSet<PlacedBlob>, field: fn(&mut BlobPlaces) -> &mut BTreeSet<VolumePath>| {
+                for (path, blob) in all {
+                    field(places.entry(blob).or_default()).insert(path);
+                }
+            };
+        add(added_by(&known), |it| &mut it.known);
+        add(added_by(&cut), |it| &mut it.cut);
+        add(late, |it| &mut it.late);
+        commits.extend(cut);
+        let in_refs = volume.places_in_refs(view, wanted)?;
+        let mut names = find_other_names(&commits, |path| self.is_target(path));
+        names.retain(|place| !in_refs.contains_key(place));
+        add(names, |it| &mut it.other_names);
+        Ok(places)
+    }
+
+    /// Returns the shown paths of a file's names outside the purged paths.
+    fn paths_outside<'f>(&self, file: &'f CurrentFile) -> Vec<&'f VolumePath> {
+        let outside = file.paths.iter();
+        let outside = outside.filter(|paths| !paths.iter().any(|path| self.is_target(path)));
+        outside.map(|[shown, _]| shown).collect()
+    }
+
+    fn is_other_file(&self, path: &VolumePath, places: &BlobPlaces) -> bool {
+        !self.is_target(path) && !places.other_names.contains(path)
+    }
+
+    /// Returns whether a node that knew the purge has the content at the purged path.
+    fn is_written_again(&self, places: &BlobPlaces) -> bool {
+        let is_inside = |file: &CurrentFile| self.paths_outside(file).is_empty();
+        places.known.iter().any(|path| self.is_target(path))
+            || places.known.is_empty()
+                && places
+                    .current
+                    .iter()
+                    .any(|it| it.is_settled && is_inside(it))
+    }
+
+    /// Spares purged content at the paths that the purge did not list.
+    fn judge_listed(&mut self, blob: Oid, places: &BlobPlaces) -> VolumeResult<()> {
+        let is_stored = self.view.stage.has(&blob)?;
+        let new = places.late.iter();
+        let new = new.filter(|path| !places.known.contains(*path) && !places.cut.contains(*path));
+        let mut fates = BTreeMap::new();
+        for path in new {
+            let stays = is_stored && self.is_other_file(path, places);
+            fates.insert(path, stays);
+        }
+        for file in places.current.iter().filter(|it| !it.is_settled) {
+            let mut paths = self.paths_outside(file);
+            if paths.is_empty() && file.is_late && self.reach != PurgeReach::WholePath {
+                paths.extend(file.paths.iter().map(|[shown, _]| shown));
+            }
+            if is_stored && !paths.is_empty() {
+                self.active.spared_files.insert((file.id, blob));
+            }
+            fates.extend(paths.into_iter().map(|path| (path, is_stored)));
+        }
+        for (path, stays) in fates {
+            // The history of the purged path loses listed content in every commit.
+            if stays && !self.is_target(path) {
+                self.active.spared.insert((path.clone(), blob));
+            }
+            self.report(path, blob, stays)?;
+        }
+        Ok(())
+    }
+
+    /// Removes or names a version of the purged path that the purge did not list.
+    fn judge_unlisted(
+        &mut self,
+        blob: Oid,
+        content: &FoundContent,
+        places: &BlobPlaces,
+    ) -> VolumeResult<()> {
+        if self.is_written_again(places) {
+            return Ok(());
+        }
+        let has_target = |paths: &BTreeSet<VolumePath>| paths.iter().any(|it| self.is_target(it));
+        let is_inherited = has_target(&places.cut) && places.current.is_empty();
+        match self.reach {
+            PurgeReach::WholePath => self.remove(blob, Some(&content.path), places),
+            PurgeReach::Before(ms) if is_inherited && content.time_ms < ms => {
+                self.remove(blob, Some(&content.path), places)
+            }
+            _ if is_inherited && !has_target(&places.late) => Ok(()),
+            _ => {
+                let shown = places.current.iter().flat_map(|it| &it.paths);
+                let shown = shown.map(|[shown, _]| shown).find(|it| self.is_target(it));
+                self.report(shown.unwrap_or(&content.path), blob, true)
+            }
+        }
+    }
+
+    /// Takes content from the purged path, and erases the content unless another file has it.
+    /// `path` is `None` for another form of a version.
+    fn remove(
+        &mut self,
+        blob: Oid,
+        path: Option<&VolumePath>,
+        places: &BlobPlaces,
+    ) -> VolumeResult<()> {
+        let mut others = Vec::new();
+        for file in &places.current {
+            let outside = self.paths_outside(file);
+            if !outside.is_empty() {
+                self.active.spared_files.insert((file.id, blob));
+            }
+            others.extend(outside);
+        }
+        let unknown = places.late.iter().chain(&places.cut);
+        others.extend(unknown.filter(|path| self.is_other_file(path, places)));
+        others.extend(&places.known);
+        self.active.blobs.insert(blob);
+        let spared = others.iter().map(|path| ((*path).clone(), blob));
+        self.active.spared.extend(spared);
+        for path in others.iter().take(NAMED_PATHS_MAX) {
+            self.report(path, blob, true)?;
+        }
+        if others.is_empty() {
+            let sha256 = content_hash(&*self.view.stage, &blob)?.0;
+            self.effects.extension.add(blob, sha256.0);
+        }
+        let Some(path) = path else { return Ok(()) };
+        // A file stays at the purged path if it was moved there, or has a hard link elsewhere.
+        let stays = places.current.iter().any(|file| {
+            let outside = self.paths_outside(file).len();
+            outside < file.paths.len() && (file.is_settled || outside > 0)
+        });
+        let own = places.late.iter().filter(|it| !others.contains(it));
+        for path in own.chain([path]) {
+            self.report(path, blob, stays)?;
+        }
+        Ok(())
+    }
+
+    fn report(&mut self, path: &VolumePath, blob: Oid, stays: bool) -> VolumeResult<()> {
+        let objs = &*self.view.stage;
+        let bytes = match objs.has(&blob)? {
+            true => content_hash(objs, &blob)?.1,
+            false => 0,
+        };
+        let versions = self.roots.iter().map(|purge| UnlistedVersion {
+            purge: *purge,
+            path: path.as_bytes().to_vec(),
+            blob,
+            bytes,
+            fate: match stays {
+                true => UnlistedFate::Kept,
+                false => UnlistedFate::Removed,
+            },
+        });
+        self.effects.findings.versions.extend(versions);
+        Ok(())
+    }
+}

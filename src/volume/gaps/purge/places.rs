@@ -1,0 +1,222 @@
+//! Finds the paths at which commits have certain blobs, and tells a purged file's other names from
+//! other files.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+
+use crate::base::id::Oid;
+use crate::base::name::EntryName;
+use crate::base::path::VolumePath;
+use crate::record::git_tree::{self, GITLINK};
+use crate::record::{RecordResult, conflict, git_commit};
+use crate::store::objects::ObjectStore;
+use crate::volume::view::View;
+use crate::volume::{Volume, VolumeResult};
+
+/// A pushed commit can repeat a directory so often that it has more paths than memory holds.
+const DIRECTORY_REPEATS_MAX: u32 = 10_000;
+
+/// A blob at a path.
+pub(in crate::volume::gaps) type PlacedBlob = (VolumePath, Oid);
+
+/// What one commit does to the wanted blobs.
+#[derive(Debug, Default)]
+pub(in crate::volume::gaps) struct BlobChanges {
+    pub(in crate::volume::gaps) added: Vec<PlacedBlob>,
+    /// The path has other content afterwards.
+    replaced: Vec<PlacedBlob>,
+    /// The path has no file afterwards.
+    deleted: Vec<PlacedBlob>,
+}
+
+/// Returns whether a path is at or below `target`, or is a conflict copy of `target`.
+pub(in crate::volume::gaps) fn is_within(path: &VolumePath, target: &VolumePath) -> bool {
+    let original = |name: EntryName| {
+        let plain = conflict::parse(&name).and_then(|it| EntryName::new(it.0).ok());
+        plain.unwrap_or(name)
+    };
+    path.starts_with(target) || {
+        let names: Vec<_> = path.names().into_iter().map(original).collect();
+        VolumePath::from_names(&names).starts_with(target)
+    }
+}
+
+/// Compares two trees. Without `old`, every wanted blob of `new` counts as added.
+pub(in crate::volume::gaps) fn compare_trees(
+    objs: &dyn ObjectStore,
+    old: Option<Oid>,
+    new: Oid,
+    wanted: &HashSet<Oid>,
+) -> RecordResult<BlobChanges> {
+    let (mut changes, mut repeats) = (BlobChanges::default(), HashMap::new());
+    let mut stack = vec![(VolumePath::default(), [old, Some(new)])];
+    while let Some((dir, trees)) = stack.pop() {
+        let count = repeats.entry(trees).or_insert(0_u32);
+        *count += 1;
+        if trees[0] == trees[1] || *count > DIRECTORY_REPEATS_MAX {
+            continue;
+        }
+        let mut rows: BTreeMap<(Vec<u8>, bool), [Option<Oid>; 2]> = BTreeMap::new();
+        for (side, tree) in trees.iter().enumerate() {
+            let entries = tree.map(|id| git_tree::read(objs, &id)).transpose()?;
+            for entry in entries.into_iter().flatten() {
+                let is_tree = entry.is_tree();
+                if entry.mode != GITLINK {
+                    rows.entry((entry.name, is_tree)).or_default()[side] = Some(entry.id);
+                }
+            }
+        }
+        for ((name, is_tree), ids) in rows.into_iter().filter(|(_, ids)| ids[0] != ids[1]) {
+            let path = EntryName::new(name).map_or_else(|_| dir.clone(), |name| dir.join(&name));
+            if is_tree {
+                stack.push((path, ids));
+                continue;
+            }
+            let [before, after] = ids.map(|id| id.filter(|id| wanted.contains(id)));
+            let left = match ids[1] {
+                Some(_) => &mut changes.replaced,
+                None => &mut changes.deleted,
+            };
+            left.extend(before.map(|id| (path.clone(), id)));
+            changes.added.extend(after.map(|id| (path, id)));
+        }
+    }
+    Ok(changes)
+}
+
+/// Returns every place that the commits add.
+pub(super) fn added_by(commits: &[BlobChanges]) -> BTreeSet<PlacedBlob> {
+    commits.iter().flat_map(|it| &it.added).cloned().collect()
+}
+
+/// Returns the places outside a purged path that are only other names of its files: a file that
+/// was renamed to the path, as an editor's temporary file is, and a file that was renamed from the
+/// path and then deleted, as an editor's backup is.
+pub(super) fn find_other_names(
+    commits: &[BlobChanges],
+    is_purged: impl Fn(&VolumePath) -> bool,
+) -> BTreeSet<PlacedBlob> {
+    let deleted: HashSet<&PlacedBlob> = commits.iter().flat_map(|it| &it.deleted).collect();
+    let mut names = BTreeSet::new();
+    loop {
+        let count = names.len();
+        for commit in commits {
+            let is_own = |place: &&PlacedBlob| is_purged(&place.0) || names.contains(*place);
+            let arrived = commit.added.iter().filter(is_own);
+            let arrived: HashSet<Oid> = arrived.map(|it| it.1).collect();
+            let left = commit.deleted.iter().chain(&commit.replaced);
+            let left: HashSet<Oid> = left.filter(|it| is_purged(&it.0)).map(|it| it.1).collect();
+            let sources = commit.deleted.iter().filter(|it| arrived.contains(&it.1));
+            let backups = commit.added.iter();
+            let backups = backups.filter(|it| left.contains(&it.1) && deleted.contains(it));
+            let found = sources.chain(backups).filter(|it| !is_purged(&it.0));
+            names.extend(found.cloned());
+        }
+        if names.len() == count {
+            return names;
+        }
+    }
+}
+
+impl Volume {
+    /// Compares each commit with files, and the form that clones have of it, with its first parent.
+    pub(super) fn trace_blobs(
+        &self,
+        view: &View,
+        commits: impl IntoIterator<Item = Oid>,
+        wanted: &HashSet<Oid>,
+    ) -> VolumeResult<Vec<BlobChanges>> {
+        let (objs, mut all) = (&*view.stage, Vec::new());
+        for content in commits {
+            let exported = self.known_export(content)?.map(|it| it.0);
+            for id in [content]
+                .into_iter()
+                .chain(exported.filter(|id| *id != content))
+            {
+                let commit = git_commit::read(objs, &id)?;
+                if commit.is_internal() {
+                    continue;
+                }
+                let parent = commit.parents.first().map(|id| git_commit::read(objs, id));
+                let base = parent.transpose()?.filter(|it| !it.is_internal());
+                let changes = compare_trees(objs, base.map(|it| it.tree), commit.tree, wanted)?;
+                if changes.added.len() + changes.replaced.len() + changes.deleted.len() > 0 {
+                    all.push(changes);
+                }
+            }
+        }
+        Ok(all)
+    }
+
+    /// Returns the places that the branches and tags have now, each with one such ref. Leaves out
+    /// the default branch.
+    pub(super) fn places_in_refs(
+        &self,
+        view: &View,
+        wanted: &HashSet<Oid>,
+    ) -> VolumeResult<BTreeMap<PlacedBlob, String>> {
+        let (objs, mut places, mut previous) = (&*view.stage, BTreeMap::new(), None);
+        for (name, entry) in &self.ref_table(view)?.visible {
+            let Some(tip) = crate::store::closure::peeled_commit(objs, entry.to)? else {
+                continue;
+            };
+            let tree = git_commit::read(objs, &tip)?.tree;
+            for place in compare_trees(objs, previous.replace(tree), tree, wanted)?.added {
+                places.entry(place).or_insert_with(|| name.clone());
+            }
+        }
+        Ok(places)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn path(text: &str) -> VolumePath {
+        VolumePath::new(text.as_bytes()).unwrap()
+    }
+
+    /// Each commit is a list of words: `+path` adds the blob, `~path` replaces it, `-path` deletes it.
+    fn other_names(commits: &[&str]) -> Vec<String> {
+        let parse = |words: &&str| {
+            let mut changes = BlobChanges::default();
+            for (sign, name) in words.split(' ').map(|word| word.split_at(1)) {
+                let list = match sign {
+                    "+" => &mut changes.added,
+                    "~" => &mut changes.replaced,
+                    _ => &mut changes.deleted,
+                };
+                list.push((path(name), Oid::from([1; 20])));
+            }
+            changes
+        };
+        let commits: Vec<_> = commits.iter().map(parse).collect();
+        let names = find_other_names(&commits, |it| is_within(it, &path("key")));
+        names.iter().map(|it| it.0.to_string()).collect()
+    }
+
+    #[test]
+    fn temporary_files_are_other_names_but_copies_are_not() {
+        assert_eq!(other_names(&["+a", "-a +b", "-b +key"]), ["a", "b"]);
+        assert_eq!(other_names(&["+key", "~key +key~", "-key~"]), ["key~"]);
+        for other_file in [
+            &["+copy", "+key"][..],
+            &["+copy", "~copy +key"],
+            &["+copy", "+key", "-copy"],
+            &["+key", "+copy", "-copy"],
+            &["+key", "-key +moved"],
+            &["+key", "-key +moved", "~moved"],
+        ] {
+            assert_eq!(other_names(other_file), [""; 0], "{other_file:?}");
+        }
+    }
+
+    #[test]
+    fn conflict_copy_belongs_to_its_file() {
+        assert!(is_within(
+            &path("d/a.conflict-01234567.txt"),
+            &path("d/a.txt")
+        ));
+        assert!(!is_within(&path("d/a.txt2"), &path("d/a.txt")));
+    }
+}
