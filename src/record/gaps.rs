@@ -6,7 +6,7 @@
 
 pub mod findings;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use serde::de::DeserializeOwned;
@@ -144,6 +144,8 @@ pub struct HistoryGaps {
     pub purges: Vec<(RefValue, PurgeOrder)>,
     /// The notes of the versions that purges did not list, latest first.
     pub findings: Vec<(RefValue, PurgeFindings)>,
+    /// The purged blobs by the SHA-256 of their content.
+    pub by_sha256: HashMap<[u8; 32], Vec<Oid>>,
     /// The objects that the notes excuse.
     pub objects: Arc<ObjectGaps>,
 }
@@ -178,7 +180,12 @@ impl HistoryGaps {
             edges: cuts.iter().flat_map(|it| it.1.edges()).collect(),
             blobs: purges.iter().flat_map(|it| &it.1.blobs).copied().collect(),
         };
+        let mut by_sha256: HashMap<_, Vec<_>> = HashMap::new();
+        for (sha256, blob) in purges.iter().flat_map(|it| &it.1.large) {
+            by_sha256.entry(*sha256).or_default().push(Oid::from(*blob));
+        }
         Self {
+            by_sha256,
             points: latest_points(cuts.iter().flat_map(|it| it.1.points.clone()).collect()),
             objects: Arc::new(objects),
             cuts,

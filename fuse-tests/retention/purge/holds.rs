@@ -1,11 +1,16 @@
 //! A purge is done only when nothing has its content: no later version, object, snapshot or mirror.
 
 use std::fs;
+use std::process::Command;
 
 use super::super::{ATTRIBUTES, commit, days_later, failure, file_log, gc, retention};
 use super::{SECRET, assert_purged, files_with_secret, purge, states};
 use crate::harness::copies::noise;
-use crate::harness::{self, RunningNode, SOON, TestCluster, wait_converged, wait_until};
+use crate::harness::git::{commit_all, git, init, rev};
+use crate::harness::mirrors::{
+    add_mirror, send_webhook, serve_git, server_repository, wait_for_mirror,
+};
+use crate::harness::{self, RunningNode, SOON, TestCluster, free_port, wait_converged, wait_until};
 
 #[track_caller]
 fn wait_for_state(node: &RunningNode, state: &str) {
@@ -142,4 +147,54 @@ fn node_that_joined_after_a_cut_deletes_the_chunks_of_a_snapshot() {
     wait_for_state(&a, "done");
     assert_purged(&a);
     assert_purged(&b);
+}
+
+#[test]
+fn mirror_neither_publishes_a_dropped_commit_again_nor_pulls_purged_content() {
+    if !harness::fuse() {
+        return;
+    }
+    let (lab, port) = (TestCluster::new(), free_port());
+    let (node, server) = (lab.first("a"), server_repository(&lab, "main"));
+    let _daemon = serve_git(&lab, &mut Command::new("env"), "127.0.0.1", port);
+    let (url, work) = (
+        format!("git://127.0.0.1:{port}/a.git"),
+        init(lab.path("work")),
+    );
+    let add_file = |name: &str, text: &str| {
+        fs::write(work.join(name), text).expect("written");
+        commit_all(&work, name)
+    };
+    let send = |id: &str| {
+        git(
+            &work,
+            &["push", "-qf", &url, &format!("{id}:refs/heads/main")],
+        )
+    };
+    let clean = add_file("readme", "readme");
+    send(&add_file("key", SECRET));
+    let secret = add_mirror(&node, &[&url, "--pull", "--push"]);
+    node.wait_for("key", SECRET);
+    wait_for_mirror(&node, "ok", "");
+    send(&clean);
+    assert_eq!(send_webhook(&node, &secret, "GitHub", "push"), 202);
+    wait_for_mirror(&node, "failing", "forced push");
+    let node = node.stop().start();
+    wait_for_mirror(&node, "failing", "forced push");
+    assert_eq!(rev(&server, "main"), Some(clean));
+
+    node.cli(&["mirror", "remove", &url]);
+    purge(&node, &["key", "--yes"]);
+    send(&add_file("more", "more"));
+    add_mirror(&node, &[&url, "--pull"]);
+    wait_for_mirror(&node, "failing", "purged");
+    node.cli(&["mirror", "remove", &url]);
+    assert!(!node.at("key").exists());
+    // A round that was running has a temporary directory.
+    wait_until(
+        SOON,
+        || files_with_secret(node.state()).is_empty(),
+        || node.log(),
+    );
+    assert_purged(&node);
 }

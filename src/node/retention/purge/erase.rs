@@ -3,17 +3,18 @@
 //! Invariant: an object stays until a user deletes it. Each change of an object with purged content
 //! makes the deletion due again. Threads: any that may block.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::base::id::Oid;
 use crate::chunk::Sha256;
 use crate::control::failure::{CommandError, CommandResult};
+use crate::inventory::ContentKind;
 use crate::node::NodeInner;
 use crate::node::objects::catalog::ObjectFate;
+use crate::node::retention::survey::SurveyedContent;
 use crate::record::gaps::PurgeOrder;
 use crate::record::refs::RefValue;
-use crate::retention::judge::KeepReason;
 use crate::store::objects::{ObjectKind, id_of};
 use crate::volume::expire::ExpiryOrder;
 use crate::volume::{Volume, VolumeResult};
@@ -28,16 +29,23 @@ pub(super) fn object_len(node: &NodeInner, volume: &Volume, sha256: &Sha256) -> 
 }
 
 /// Returns whether something that a purge leaves has the content.
-fn is_needed(
-    volume: &Volume,
-    reason: Option<KeepReason>,
-    heads: &BTreeSet<Oid>,
-) -> VolumeResult<bool> {
-    let mut is_needed = matches!(reason, Some(KeepReason::Current | KeepReason::Object));
-    for head in heads {
-        is_needed |= volume.has_pointer_to(*head)?;
+fn is_needed(volume: &Volume, content: &SurveyedContent) -> VolumeResult<bool> {
+    match content.kind {
+        ContentKind::File | ContentKind::Object | ContentKind::LfsFile => return Ok(true),
+        // The reason for these can be a commit that has lost the content to the purge or to a cut.
+        ContentKind::OldVersion
+        | ContentKind::Upload
+        | ContentKind::Protected
+        | ContentKind::Unnamed
+        | ContentKind::Expired
+        | ContentKind::Purged => {}
     }
-    Ok(is_needed)
+    for head in &content.heads {
+        if volume.has_pointer_to(*head)? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Identifies the deletion for a purge under the present state of the objects with its content.
@@ -105,27 +113,22 @@ fn erase_for(
         if let Some(scope) = &purge.scope {
             files.extend(node.with_version_index(volume, |it| volume.cut_off_versions(it, scope))?);
         }
-        let mut all: HashMap<Sha256, BTreeSet<Oid>> = HashMap::new();
-        all.extend(
-            survey
-                .contents
-                .iter()
-                .map(|(sha256, it)| (*sha256, it.heads.clone())),
-        );
-        for (sha256, head) in volume.large_files_of_snapshots()? {
-            all.entry(sha256).or_default().insert(head);
-        }
         let mut doomed = BTreeSet::new();
-        for (sha256, heads) in files.iter().filter_map(|it| all.get_key_value(it)) {
-            let reason = survey.contents.get(sha256).and_then(|it| it.reason);
-            if !is_needed(volume, reason, heads)? {
-                doomed.extend(heads.iter().copied());
+        for content in files.iter().filter_map(|it| survey.contents.get(it)) {
+            if !is_needed(volume, content)? {
+                doomed.extend(content.heads.iter().copied());
             }
         }
         if !doomed.is_empty() {
             let order = ExpiryOrder {
                 heads: doomed.into_iter().collect(),
-                all_heads: Arc::new(all.into_values().flatten().collect()),
+                all_heads: Arc::new(
+                    survey
+                        .contents
+                        .into_values()
+                        .flat_map(|it| it.heads)
+                        .collect(),
+                ),
                 view: survey.view,
                 decided_ms: began_ms,
             };

@@ -2,51 +2,21 @@
 //!
 //! Threads: any that may block.
 
-use std::collections::BTreeSet;
-
 use crate::base::id::Oid;
 use crate::base::path::VolumePath;
 use crate::base::stamp::Stamp;
 use crate::base::sync::lock;
 use crate::chunk::Sha256;
 use crate::record::gaps::PurgeScope;
-use crate::record::model::{FileKind, Record};
-use crate::record::{commit, trie};
+use crate::record::model::FileKind;
 use crate::retention::judge::VersionLifetime;
 use crate::store::objects::ObjectStore;
 use crate::volume::gaps::git_blob;
-use crate::volume::gaps::kept::contents_of;
 use crate::volume::gaps::select::PurgeSearch;
 use crate::volume::versions::VersionIndex;
 use crate::volume::{Volume, VolumeResult};
 
 impl Volume {
-    /// Returns the large files of the states that cuts have kept, by SHA-256 and manifest head.
-    ///
-    /// # Errors
-    /// Fails if the history cannot be read.
-    pub fn large_files_of_snapshots(&self) -> VolumeResult<BTreeSet<(Sha256, Oid)>> {
-        let (view, gaps) = (self.view(), self.gaps()?);
-        let (src, mut heads) = (self.source(&view), BTreeSet::new());
-        let mut before = trie::empty::<Record>(src)?;
-        for id in gaps.snapshots().iter().flat_map(|it| &it.commits) {
-            let ids = commit::state_of(src.objs, id)?.ids;
-            trie::visit_differing(src, &[before, ids], &mut |_, row: &[Option<&Record>]| {
-                let contents = row
-                    .last()
-                    .copied()
-                    .flatten()
-                    .into_iter()
-                    .flat_map(contents_of);
-                heads.extend(contents.filter(|it| it.0 == FileKind::Large).map(|it| it.1));
-                Ok(())
-            })?;
-            before = ids;
-        }
-        let describe = |head: Oid| Some((self.manifest_head(&head).ok()?.sha256, head));
-        Ok(heads.into_iter().filter_map(describe).collect())
-    }
-
     /// Returns the large versions in `scope` whose commits are cut off. No purge can list them, but
     /// their chunks stay until they expire.
     ///
