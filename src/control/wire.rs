@@ -56,7 +56,10 @@ pub use placement::{
     ObjectChange, ObjectPage, PlacementRequest, PlannedNode, SlotOwner, SlotReport,
     VolumeHostsReport,
 };
-pub use purge::{ListedPurge, PurgeNodeState, PurgeReport, PurgeRequest, PurgeVersionReport};
+pub use purge::{
+    ListedPurge, PurgeNodeState, PurgeOtherPath, PurgeReport, PurgeRequest, PurgeVersionReport,
+    UnlistedVersionReport,
+};
 pub use replicas::{
     LackingNode, LocateReport, LocatedVersion, ReplicaReport, SyncRequest, SyncUpdate,
 };

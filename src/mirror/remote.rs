@@ -102,11 +102,16 @@ impl MirrorRemote<'_> {
         Ok(listed)
     }
 
-    /// Brings objects and their history into the repository. `have` is a commit that is there.
+    /// Fetches objects and their history into a directory for [`Self::install_packs`]. `have` is a
+    /// commit that the repository has.
     ///
     /// # Errors
     /// Fails if the server does, or if an object is malformed.
-    pub async fn fetch(&self, wants: &[Oid], have: Option<Oid>) -> Result<(), MirrorError> {
+    pub async fn fetch(
+        &self,
+        wants: &[Oid],
+        have: Option<Oid>,
+    ) -> Result<tempfile::TempDir, MirrorError> {
         let objects = self.new_object_dir()?;
         let mut command = self.git(Some(objects.path()));
         // By default git would offer all record commits, which no server has.
@@ -124,7 +129,7 @@ impl MirrorRemote<'_> {
         check.args(["rev-list", "--objects", "--quiet", "--stdin"]);
         let known = have.map(|id| format!("^{id}\n")).unwrap_or_default();
         self.run(check, &(input + &known), TRANSFER_TIMEOUT).await?;
-        self.install_packs(objects).await
+        Ok(objects)
     }
 
     /// Creates a commit that merges `upstream` into `ours`.
@@ -193,7 +198,10 @@ impl MirrorRemote<'_> {
     }
 
     /// Moves the packs, which git has synced, into the repository.
-    async fn install_packs(&self, objects: tempfile::TempDir) -> Result<(), MirrorError> {
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub async fn install_packs(&self, objects: tempfile::TempDir) -> Result<(), MirrorError> {
         let target = self.repo.join("objects/pack");
         let install = move || {
             let files = std::fs::read_dir(objects.path().join("pack"))?;

@@ -221,7 +221,8 @@ impl Volume {
             .purges
             .iter()
             .filter(|it| !done.pruned.contains(&it.0.to));
-        Ok(pending.flat_map(|it| &it.1.blobs).copied().collect())
+        let blobs: HashSet<Oid> = pending.flat_map(|it| &it.1.blobs).copied().collect();
+        Ok(&blobs - &gaps.spared_blobs())
     }
 
     /// Fails if a version was purged, unless someone has written the same content since.
@@ -248,9 +249,8 @@ impl Volume {
     /// See [`Self::check_not_purged`].
     pub fn check_large_not_purged(&self, sha256: &Sha256) -> VolumeResult<()> {
         let gaps = self.gaps()?;
-        let all = gaps.purges.iter().flat_map(|it| &it.1.large);
-        let mut pointers = all.filter(|it| it.0 == sha256.0).map(|it| Oid::from(it.1));
-        pointers.try_for_each(|id| self.check_not_purged(FileKind::File, id))
+        let mut blobs = gaps.by_sha256.get(&sha256.0).into_iter().flatten();
+        blobs.try_for_each(|id| self.check_not_purged(FileKind::File, *id))
     }
 
     /// Returns the ref that mirrors the head of a branch.

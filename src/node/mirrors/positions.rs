@@ -46,7 +46,7 @@ pub(super) fn remove(node: &NodeInner, mirror: &ConfiguredMirror) {
 }
 
 /// A file from an earlier setting does not count, because that can have named another branch.
-fn load(node: &NodeInner, mirror: &ConfiguredMirror) -> Option<String> {
+pub(super) fn load(node: &NodeInner, mirror: &ConfiguredMirror) -> Option<String> {
     let text = fs::read_to_string(file_of(node, mirror)).ok()?;
     let commit = text.strip_prefix(&format!("{} ", mirror.setting.revision))?;
     Some(commit.to_owned())

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::ConfiguredMirror;
+use super::{ConfiguredMirror, positions};
 use crate::base::id::Oid;
 use crate::base::ref_name::{BRANCHES, TAGS};
 use crate::base::sync::lock;
@@ -205,7 +205,31 @@ impl<'a> MirrorRound<'a> {
         });
         let (missing, _lease) = missing.await?;
         if !missing.is_empty() {
-            remote.fetch(&missing, local.commit).await?;
+            let objects = remote.fetch(&missing, local.commit).await?;
+            let dir = objects.path().to_owned();
+            let purged = self.with_volume(volume, move |it| it.find_purged_in(&dir));
+            if let Some(blob) = purged.await? {
+                return Err(MirrorError(format!(
+                    "the server's history has content that was purged (blob {blob}), so nothing \
+                     is pulled; cherry-pick the server's new commits into a new clone of the \
+                     cell, and force-push that clone to the server"
+                )));
+            }
+            remote.install_packs(objects).await?;
+        }
+        // Another worker, or an earlier run of this node, may have had the last round.
+        let mirror = self.mirror.clone();
+        let saved = (self.node).blocking(move |node| Ok(positions::load(node, &mirror)));
+        let saved = (saved.await?).and_then(|hex| Oid::from_hex(hex.as_bytes()).ok());
+        if let Some((seen, tip)) = self.remote_commit.or(saved).zip(tip)
+            && self.mirror.setting.push
+            && (self.with_volume(volume, move |it| it.would_push_back(seen, tip))).await?
+        {
+            return Err(MirrorError(format!(
+                "a forced push has removed commit {seen} from {branch} on the server, and the \
+                 mirror would publish it again; force the same push to the cell, or add the \
+                 mirror again to keep the commit"
+            )));
         }
         if let Some(mut tip) = tip {
             match self

@@ -19,7 +19,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl NodeInner {
     /// Copies the catalogs of the members. Returns the names of the members that did not answer.
-    async fn catch_up_with_catalogs(&self) -> Vec<String> {
+    pub(in crate::node) async fn catch_up_with_catalogs(&self) -> Vec<String> {
         let others = self
             .current_members()
             .into_iter()

@@ -93,8 +93,7 @@ impl NodeInner {
         self.blocking(|node| {
             let mut all = Vec::new();
             for volume in node.all_volumes() {
-                let purges = volume
-                    .purge_progress()
+                let purges = super::purge::progress::overall(node, &volume)
                     .map_err(CommandError::failed)?
                     .into_iter();
                 all.extend(purges.map(|(note, progress)| {

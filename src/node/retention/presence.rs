@@ -177,6 +177,7 @@ impl NodeInner {
         // One snapshot gives the meetings and the heads, so no head counts before an older meeting.
         let (members, states) = (self.other_members(), peers.states());
         self.note_presence(&members, &states);
+        super::purge::releases::remember(self);
         self.gossip_meetings();
         for volume in self.all_volumes() {
             self.note_heads(&volume, &members, &states);

@@ -130,6 +130,7 @@ impl Volume {
             tips.iter().copied().chain(refs),
             PurgedBlobs::Keep,
         )?;
+        live.add(&*self.repo, self.gaps()?.spared_blobs(), PurgedBlobs::Keep)?;
         Ok(tips)
     }
 
