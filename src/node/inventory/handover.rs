@@ -110,6 +110,7 @@ pub(in crate::node) async fn run(node: Arc<NodeInner>) {
                 sleep(PASS_PAUSES[0].max(listing_time * 2)).await;
             } else if handed.take().is_some() {
                 lock(&state.status).finished = None;
+                lock(&state.status).progress = HandoverProgress::default();
                 if let Err(error) = node.blocking(resume_keeping).await {
                     tracing::warn!(%error, "cannot take back the copies of a cancelled drain");
                 }

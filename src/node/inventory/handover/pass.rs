@@ -234,10 +234,13 @@ impl HandoverPass<'_> {
     /// `found` is the number of copies at the beginning of the pass.
     fn finish(&self, number: u64, found: u64) {
         let obstacles = std::mem::take(&mut *lock(&self.obstacles));
+        let is_silent = lock(&self.activity).0.elapsed() >= SILENCE_TIMEOUT;
         let mut status = lock(self.status);
         let end = match obstacles.keys().all(|(_, may_pass)| *may_pass) {
             _ if obstacles.is_empty() && found == 0 => PassEnd::Complete,
-            _ if obstacles.is_empty() || status.progress.files < found => PassEnd::Advanced,
+            _ if obstacles.is_empty() || status.progress.files < found && !is_silent => {
+                PassEnd::Advanced
+            }
             true => PassEnd::Delayed,
             false => PassEnd::Refused,
         };
@@ -410,6 +413,11 @@ impl HandoverPass<'_> {
             is_upload: copy.item.kind == ContentKind::Upload,
         });
         let (mut refusals, mut attempts) = (BTreeMap::new(), 0);
+        if copy.owners.is_none() && !copy.item.kind.rules().is_current {
+            let old = (answers.iter()).filter(|it| wire::predates_inventory(node, it.0));
+            let why = "its release does not fetch such content, so upgrade it";
+            refusals.extend(old.map(|it| (it.0, why.to_owned())));
+        }
         // The placement gives copies with a number away too, with the same promises.
         while copy.owners.is_none() || volume.is_retained(&copy.head) {
             if !is_going(node) {
