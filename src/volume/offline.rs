@@ -251,7 +251,8 @@ impl OfflineVolume {
         };
         let pruned = super::gaps::read_ids(&dir.join(super::gaps::PRUNED_FILE));
         let pending = gaps.purges.iter().filter(|it| !pruned.contains(&it.0.to));
-        self.withheld_blobs = pending.flat_map(|it| &it.1.blobs).copied().collect();
+        let blobs: HashSet<Oid> = pending.flat_map(|it| &it.1.blobs).copied().collect();
+        self.withheld_blobs = &blobs - &gaps.spared_blobs();
         self.repo.declare_gaps(gaps.objects);
     }
 
