@@ -1,5 +1,6 @@
 //! The retention policy on real nodes: what gets deleted, what stays, and what users are told.
 
+mod clocks;
 mod history;
 mod purge;
 mod question;
@@ -245,6 +246,10 @@ fn node_that_was_away_longer_than_the_policy_loses_nothing_and_revives_nothing()
         node.wait_for("notes", "one\n2\n3\n4\nfive\n");
         assert!(!node.at("deleted.bin").exists() && !node.at("unseen.bin").exists());
     }
+    // Node b has shown the deleted file until now, so its period has only begun.
+    let setups = nodes.map(RunningNode::stop);
+    let nodes = setups.map(|setup| days_later(setup, 6));
+    wait_for_peer(&nodes[0], "connected");
     free_expired(&nodes[0]);
     assert!(
         file_log(&nodes[0], "deleted.bin")

@@ -9,6 +9,7 @@ pub mod bytes_lru;
 pub mod calendar;
 pub mod cid;
 pub mod clock;
+pub mod commit_time;
 pub mod consistency;
 pub mod copy_number;
 pub mod dead_mount;

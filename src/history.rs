@@ -5,13 +5,15 @@
 //! oldest in stamp order, which respects causality, and stop as early as possible.
 //!
 //! Invariants: the module never writes. A restore is returned as changes for the volume to commit,
-//! so history is never rewritten. Nodes with the same commits give the same answers. Threads: any.
+//! so history is never rewritten. Nodes with the same commits give the same answers, except about the
+//! times of commits from wrong clocks. Threads: any.
 
 use std::num::NonZeroUsize;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use lru::LruCache;
 
+use crate::base::commit_time::CommitTime;
 use crate::base::id::{NodeId, Oid};
 use crate::base::stamp::Stamp;
 use crate::base::sync::lock;
@@ -21,12 +23,13 @@ use crate::record::commit::{self, RecordCommit};
 use crate::record::state::RecordState;
 use crate::record::{RecordError, RecordStore};
 use crate::store::objects::{MemoryStore, ObjectError, ObjectKind, ObjectStore};
-use crate::store::repo::BareRepo;
+use crate::store::repo::{BareRepo, StoredHistory};
 
 pub mod conflicts;
 pub mod error;
 mod expired;
 pub mod file;
+mod log;
 pub mod merges;
 mod paging;
 pub mod resolve;
@@ -37,6 +40,7 @@ mod timeline;
 mod version;
 
 pub use error::HistoryError;
+pub use log::LocalLogEntry;
 pub use timeline::CommitOrigin;
 
 /// Result of a history query.
@@ -141,6 +145,12 @@ impl VolumeHistory {
         }
     }
 
+    /// Returns the time of a commit.
+    #[must_use]
+    pub fn time_of(&self, stamp: Stamp) -> CommitTime {
+        self.repo.commit_times().time_of(stamp)
+    }
+
     /// Returns a record source over `objs` that uses the history's cache.
     pub(crate) fn source<'a>(&'a self, objs: &'a dyn ObjectStore) -> RecordStore<'a> {
         RecordStore::new(objs, &self.caches.records)
@@ -163,7 +173,10 @@ impl VolumeHistory {
         if let Some(s) = lock().get(&key) {
             return Ok(s.clone());
         }
-        let step = Arc::new(HistoryCommit::from(commit::decode(&*self.repo, id)?));
+        let step = Arc::new(HistoryCommit::from(commit::decode(
+            &StoredHistory(&self.repo),
+            id,
+        )?));
         lock().put(key, step.clone());
         Ok(step)
     }

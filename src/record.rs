@@ -21,6 +21,7 @@ mod fill;
 pub mod gaps;
 pub mod git_commit;
 pub mod git_tree;
+pub mod local_history;
 pub mod model;
 pub mod ref_markers;
 pub mod refs;

@@ -4,9 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::{
-    EXPIRED, commit, days_later, disk_use, failure, file_log, gc, remove, retention, wait_for_peer,
-};
+use super::{EXPIRED, commit, days_later, disk_use, failure, file_log, gc, remove, retention};
 use crate::harness::git::{self, commit_all, git, try_git};
 use crate::harness::observers::{fetch_route, url_token_header};
 use crate::harness::{self, RunningNode, SOON, TestCluster, rounds, wait_converged, wait_until};
@@ -257,7 +255,7 @@ fn node_that_returns_after_a_cut_keeps_its_edits_and_revives_nothing() {
         return;
     }
     let lab = TestCluster::new();
-    let [a, b] = lab.cell(2).try_into().expect("two nodes");
+    let [a, b, c] = lab.cell(3).try_into().expect("three nodes");
     a.cli(&ONE_DAY);
     a.write("deleted", "deleted text");
     commit(&a, "notes", "1\n2\n3\n4\n5\n");
@@ -266,17 +264,18 @@ fn node_that_returns_after_a_cut_keeps_its_edits_and_revives_nothing() {
     a.write("notes", "one\n2\n3\n4\n5\n");
     remove(&a, "deleted");
     commit(&a, "from-a", "a");
-    let a = a.stop();
+    wait_converged(&[&a, &c], "cell", SOON);
+    let [a, c] = [a.stop(), c.stop()];
     let b = b.start();
     b.write("notes", "1\n2\n3\n4\nfive\n");
     commit(&b, "from-b", "b");
     let b = b.stop();
 
-    let a = days_later(a, 3);
+    let [a, c] = [a, c].map(|setup| days_later(setup, 3));
     cut_off(&[&a], "deleted text");
+    c.stop();
     let early = clone(&lab, &a, "early");
     let b = days_later(b, 3);
-    wait_for_peer(&a, "connected");
     a.wait_for("from-b", "b");
     b.wait_for("from-a", "a");
     wait_converged(&[&a, &b], "cell", SOON);

@@ -18,7 +18,14 @@ impl Hlc {
         Self((wall_ms << 16).max(self.0.saturating_add(1)))
     }
 
-    /// Milliseconds since 1970.
+    /// Returns whether the reading only exceeds an earlier one, because the wall clock did not.
+    #[must_use]
+    pub fn is_borrowed(self) -> bool {
+        self.0 & 0xffff != 0
+    }
+
+    /// Milliseconds since 1970. This is no date, because any clock that is ahead moves it. See
+    /// [`super::commit_time`].
     #[must_use]
     pub fn wall_ms(self) -> u64 {
         self.0 >> 16

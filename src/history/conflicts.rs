@@ -200,7 +200,7 @@ impl ContestedName {
         for (s, stamp) in self.shown.into_iter().zip(self.stamps) {
             let author = stamp.and_then(|at| authors.get(&at.dot()).cloned());
             let (node, name) = author.unwrap_or_default();
-            let ms = stamp.map_or(0, |at| at.hlc.wall_ms());
+            let ms = stamp.map_or(0, |at| history.time_of(at).ms);
             let version = PathConflictVersion {
                 path: dir.join(&s.name),
                 kind: kind_name(s.kind),

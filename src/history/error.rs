@@ -62,6 +62,19 @@ pub enum HistoryError {
         /// The time of the cut, in seconds since 1970.
         from: i64,
     },
+    /// A commit from a wrong clock may have been made before or after the time.
+    #[error(
+        "a clock was wrong between {} and {}, so the state at a time in that period is unknown; \
+         name a commit from `cellfs log`, or a time outside the period",
+        calendar::format_utc(*.from),
+        calendar::format_utc(*.until)
+    )]
+    UnreliableTime {
+        /// The start of the period, in seconds since 1970.
+        from: i64,
+        /// The end of the period.
+        until: i64,
+    },
     /// The time is in the future.
     #[error("{0:?} is in the future")]
     Future(String),

@@ -117,7 +117,7 @@ impl VolumeHistory {
     ) -> HistoryResult<Vec<FileHistoryEvent>> {
         let ids = self
             .ids_at(current, path)
-            .map_err(|error| current.blame_cut(error))?;
+            .map_err(|error| self.blame_cut(current, error))?;
         let src = self.source(&*current.stage);
         let mut wanted = BTreeSet::new();
         let mut tracks = Vec::new();
@@ -132,11 +132,22 @@ impl VolumeHistory {
             wanted.extend(seen.into_iter().flat_map(|s| s.dots));
         }
         let mut out: Vec<FileHistoryEvent> = Vec::new();
-        let mut walk = self.walk_with_snapshots(current)?;
+        let (mut walk, local_tips) = (
+            self.walk_with_snapshots(current)?,
+            self.local_history().tips,
+        );
         while let Some(step) = walk.next()? {
             let open = |t: &FollowedFile| !t.done && (out.len() < limit || t.restored_at.is_some());
             if !tracks.iter().any(open) {
                 break;
+            }
+            // The commits that lead from here to the cut may be missing, and so may their dots.
+            if local_tips.contains(&step.id) {
+                for track in &mut tracks {
+                    let found = file_at(src, &step.state, track.id)?;
+                    track.absent |= found.is_none();
+                    wanted.extend(found.into_iter().flat_map(|it| it.dots));
+                }
             }
             let named = wanted.contains(&step.stamp.dot());
             for t in tracks.iter_mut().filter(|t| !t.done) {

@@ -319,7 +319,7 @@ impl VolumeHistory {
         for f in fresh {
             let path = path_of(src, &state, f.at.0)?.join(&f.at.1);
             let sides = self.sides(now, volume, &f, &path, &steps)?;
-            let last = f.stamps.last().map_or(0, |s| s.hlc.wall_ms() / 1000);
+            let last = f.stamps.last().map_or(0, |s| self.time_of(*s).ms / 1000);
             out.push(MergeLogEntry {
                 what: f.what,
                 path,

@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use super::expired::seconds;
 use super::snapshot::VolumeSnapshot;
 use super::timeline::HistoryAncestry;
 use super::{HistoryError, HistoryResult, HistoryTip, VolumeHistory};
@@ -19,6 +20,17 @@ use crate::store::objects::{ObjectKind, ObjectStore};
 /// Maximum number of ids listed for an ambiguous prefix.
 const NAMED_MAX: usize = 5;
 
+/// The commits that were made up to a time.
+#[derive(Debug, Default)]
+pub(super) struct CommitsUpTo {
+    /// The commits from which all others can be reached.
+    pub(super) tips: Vec<Oid>,
+    /// The time of the earliest commit that was made later.
+    pub(super) next_ms: Option<u64>,
+    /// A later commit has lost its parents, so commits around the time may be missing.
+    pub(super) has_hole: bool,
+}
+
 impl VolumeHistory {
     /// Resolves a branch, tag, time or commit id prefix. In a ref name, `:` can replace `/`.
     ///
@@ -26,7 +38,7 @@ impl VolumeHistory {
     /// Fails if the text is invalid or matches no snapshot.
     pub fn snapshot_at(&self, now: &HistoryTip, spec: &str) -> HistoryResult<VolumeSnapshot> {
         self.resolve_spec(now, spec)
-            .map_err(|error| now.blame_cut(error))
+            .map_err(|error| self.blame_cut(now, error))
     }
 
     fn resolve_spec(&self, now: &HistoryTip, spec: &str) -> HistoryResult<VolumeSnapshot> {
@@ -104,32 +116,46 @@ impl VolumeHistory {
 
     /// Returns the merge of the locally known commits made up to `at`, in milliseconds since 1970.
     fn at_time(&self, now: &HistoryTip, at: i64) -> HistoryResult<VolumeSnapshot> {
-        if let Some(snapshot) = self.before_cut(now, at)? {
+        let at_ms = u64::try_from(at).unwrap_or(0);
+        if let Some(snapshot) = self.before_cut(now, at_ms)? {
             return Ok(snapshot);
         }
-        let by = |ms: u64| i64::try_from(ms).is_ok_and(|ms| ms <= at);
-        let mut walk = self.walk(&now.heads)?;
-        let mut found = Vec::new();
-        let mut first = None;
-        let mut all = true;
+        let found = self.commits_up_to(&now.heads, at_ms)?;
+        match (found.tips.is_empty(), found.next_ms) {
+            (true, None) => Err(HistoryError::Empty),
+            (true, Some(ms)) => Err(HistoryError::BeforeFirst { first: seconds(ms) }),
+            (false, None) => Ok(self.current_snapshot(now)),
+            (false, Some(_)) => self.merged_snapshot(&found.tips),
+        }
+    }
+
+    /// Checks that every commit is known to be either before or after a time.
+    ///
+    /// # Errors
+    /// Fails with [`HistoryError::UnreliableTime`], or if a commit cannot be read.
+    pub fn check_time(&self, now: &HistoryTip, at_ms: u64) -> HistoryResult<()> {
+        self.commits_up_to(&self.all_tips(now), at_ms).map(drop)
+    }
+
+    pub(super) fn commits_up_to(&self, heads: &[Oid], at_ms: u64) -> HistoryResult<CommitsUpTo> {
+        let (mut walk, mut found) = (self.walk(heads)?, CommitsUpTo::default());
         while let Some(step) = walk.pop()? {
-            first = Some(step.stamp.hlc.wall_ms() / 1000);
-            if by(step.stamp.hlc.wall_ms()) {
-                found.push(step.id);
-            } else {
-                all = false;
-                walk.push_parents(&step)?;
+            let time = self.time_of(step.stamp);
+            if time.ms <= at_ms {
+                found.tips.push(step.id);
+                continue;
             }
+            if time.is_in_doubt_at(at_ms) {
+                return Err(HistoryError::UnreliableTime {
+                    from: seconds(time.earliest_ms),
+                    until: seconds(time.latest_ms),
+                });
+            }
+            found.next_ms = Some(found.next_ms.map_or(time.ms, |ms| ms.min(time.ms)));
+            found.has_hole |= step.lacks_parents;
+            walk.push_parents(&step)?;
         }
-        if all && !found.is_empty() {
-            return Ok(self.current_snapshot(now));
-        }
-        let first = first.ok_or(HistoryError::Empty)?;
-        if found.is_empty() {
-            let first = i64::try_from(first).unwrap_or(i64::MAX);
-            return Err(HistoryError::BeforeFirst { first });
-        }
-        self.merged_snapshot(&found)
+        Ok(found)
     }
 
     /// Returns the merged snapshot of the given record commits.
@@ -180,7 +206,7 @@ impl VolumeHistory {
         let c = git_commit::read(&*now.stage, &content)?;
         // `git commit --amend` copies the header, and changes the committer.
         if let Some(dot) = dot_of(&c).filter(|_| c.author == c.committer) {
-            if let Some(id) = HistoryAncestry::new(self, now.heads.clone()).exact_commit(dot)? {
+            if let Some(id) = HistoryAncestry::new(self, self.all_tips(now)).exact_commit(dot)? {
                 return Ok(Some(id));
             }
             let mut kept = self.kept_snapshots(now)?.into_iter();
@@ -193,7 +219,7 @@ impl VolumeHistory {
             return Ok(None);
         }
         let mut last = None;
-        let mut walk = self.walk(&now.heads)?;
+        let mut walk = self.walk(&self.all_tips(now))?;
         while let Some(step) = walk.next()? {
             if step.content == Some(content) {
                 last = Some(step.id);

@@ -10,6 +10,7 @@ use crate::merge::view::{MERGE_HEADER, TOKEN_TRAILER, dot_of};
 use crate::record::draft::DotResolver;
 use crate::record::gaps::HistoryGaps;
 use crate::record::{RecordResult, commit, git_commit};
+use crate::store::repo::StoredHistory;
 
 /// Yields commits in descending stamp order, without duplicates.
 pub(super) struct HistoryWalk<'a> {
@@ -59,7 +60,7 @@ pub struct CommitOrigin {
     pub node: NodeId,
     /// The node's name at the time, if recorded.
     pub name: Option<String>,
-    /// Milliseconds since 1970, by the node's clock.
+    /// Milliseconds since 1970.
     pub time_ms: u64,
 }
 
@@ -88,7 +89,7 @@ impl VolumeHistory {
         CommitOrigin {
             node: step.node,
             name,
-            time_ms: step.stamp.hlc.wall_ms(),
+            time_ms: self.time_of(step.stamp).ms,
         }
     }
 
@@ -181,7 +182,7 @@ impl<'a> HistoryAncestry<'a> {
         let mut queue: VecDeque<Oid> = self.heads.iter().copied().collect();
         let mut visited: HashSet<Oid> = queue.iter().copied().collect();
         while let Some(id) = queue.pop_front() {
-            let c = commit::decode(&*self.history.repo, &id)?;
+            let c = commit::decode(&StoredHistory(&self.history.repo), &id)?;
             if c.head.stamp.dot() == dot {
                 return Ok(Some((id, true)));
             }

@@ -82,7 +82,7 @@ impl VolumeHistory {
     ) -> HistoryResult<Option<VolumeSnapshot>> {
         let unknown = || HistoryError::NoSpec(text.to_owned());
         let mut commits = parse_heads(text).unwrap_or_default();
-        let ancestry = HistoryAncestry::new(self, now.heads.clone());
+        let ancestry = HistoryAncestry::new(self, self.all_tips(now));
         for dot in parse_tag(text).unwrap_or_default() {
             commits.push(ancestry.exact_commit(dot)?.ok_or_else(unknown)?);
         }

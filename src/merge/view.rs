@@ -6,10 +6,11 @@
 
 use std::collections::BTreeSet;
 
+use crate::base::commit_time::{CommitTime, CommitTimes};
 use crate::base::id::{BranchId, FileId, Oid};
 use crate::base::limit;
 use crate::base::name::EntryName;
-use crate::base::stamp::Dot;
+use crate::base::stamp::{Dot, Hlc, Stamp};
 use crate::record::change::RecordChange;
 use crate::record::git_commit::{self, EMAIL, GitCommit, NAME, identity};
 use crate::record::{RecordError, RecordResult};
@@ -188,6 +189,17 @@ pub fn dot_of(commit: &GitCommit) -> Option<Dot> {
         branch: BranchId(u64::from_str_radix(branch, 16).ok()?),
         seq: seq.parse().ok()?,
     })
+}
+
+/// Returns the time of a content commit, unless a git client has made the commit.
+#[must_use]
+pub fn time_of_content(commit: &GitCommit, times: &CommitTimes) -> Option<CommitTime> {
+    // `git commit --amend` copies the header, and changes the committer.
+    let Dot { branch, seq } = dot_of(commit).filter(|_| commit.author == commit.committer)?;
+    // The date stands in for the stamp, which it equals unless the log knows better.
+    let date_ms = u64::try_from(commit.seconds()).ok()?.saturating_mul(1000);
+    let hlc = Hlc::default().tick(date_ms);
+    Some(times.time_of(Stamp { hlc, branch, seq }))
 }
 
 #[cfg(test)]

@@ -300,10 +300,6 @@ impl ReplicationDriver<'_> {
                     self.handle_gossip(node, &key, &value);
                 }
             }
-            peers::PeerEvent::Skew { node, seconds } => {
-                let mut s = lock(&self.node.clock_skews);
-                s.insert(node, seconds);
-            }
             peers::PeerEvent::Lagged { .. } => self.sweep(),
             peers::PeerEvent::Left { node, .. } if node == self.node.id() => {
                 tracing::error!("this node is no longer a member of the cell");

@@ -4,20 +4,26 @@
 //! [`consent`] asks each connected member whether the member has a reason. The volume then deletes
 //! the rest. [`presence`] keeps track of the members that cannot be asked. [`history`] and
 //! [`purge`] remove commits and small files. [`kept_versions`] serves the placement.
+//! [`clocks`] watches the clocks on which all of this depends.
 //!
 //! Invariant: nothing is deleted unless every connected member has answered. Tasks: one for the
 //! passes and one for presence, with disk access on blocking threads. Lock order: a volume's
 //! version index, then the ledger.
 
+pub(super) mod clocks;
 mod commands;
 pub(super) mod consent;
 pub(super) mod history;
 pub(super) mod inquiry;
+pub(super) mod judging;
 pub(super) mod kept_versions;
+mod local_history;
+mod majority;
 pub(super) mod policy;
 pub(super) mod presence;
 mod purge;
 pub(super) mod survey;
+pub(super) mod time_inquiry;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
@@ -58,7 +64,7 @@ pub(super) struct ExpiryService {
     gaps_changed: tokio::sync::Notify,
     /// Set once a volume has a cut or a purge. The first release cannot receive such a volume.
     has_gaps: Arc<AtomicBool>,
-    started: Instant,
+    reviews: local_history::ReviewSchedule,
 }
 
 impl ExpiryService {
@@ -70,7 +76,7 @@ impl ExpiryService {
             removal: tokio::sync::Mutex::default(),
             gaps_changed: tokio::sync::Notify::new(),
             has_gaps: Arc::default(),
-            started: Instant::now(),
+            reviews: Default::default(),
         }
     }
 
@@ -134,6 +140,9 @@ impl NodeInner {
         if schedule.last_pass.elapsed() < if is_quiet { schedule.pause } else { PAUSE_MAX } {
             return;
         }
+        if clocks::check_own_clock(self, volume, false).is_err() {
+            return;
+        }
         let (blocked, survey_time) = match self.timed_pass(volume).await {
             Ok((report, survey_time)) => (report.blocked, survey_time),
             Err(error) => (Some(error.what), TICK),
@@ -157,7 +166,13 @@ impl NodeInner {
             Ok(())
         })
         .await?;
-        Ok(self.timed_pass(volume).await?.0)
+        match clocks::check_own_clock(self, volume, true) {
+            Ok(()) => Ok(self.timed_pass(volume).await?.0),
+            Err(why) => Ok(ExpiryReport {
+                blocked: Some(why),
+                ..ExpiryReport::default()
+            }),
+        }
     }
 
     /// Runs a pass. Also returns the duration of the survey.

@@ -132,7 +132,7 @@ pub(super) fn ref_conflicts(volume: &Volume) -> CommandResult<Vec<ConflictReport
             }
             .to_owned(),
             node: author.map(|node| node.to_string()).unwrap_or_default(),
-            time: i64::try_from(stamp.hlc.wall_ms() / 1000).unwrap_or(i64::MAX),
+            time: volume.commit_times().time_of(stamp).seconds(),
             ..VersionReport::default()
         }
     };

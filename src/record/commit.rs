@@ -2,8 +2,8 @@
 //!
 //! The tree has the entries `ids`, `names` and `refs` (the state) and `head` (a [`RecordHeader`]
 //! blob). The parents are, in order: the sorted record commits of the base frontier, the content
-//! commit, and keep-alive parents. Keep-alive parents are the tips of changed refs and a commit of
-//! new blobs absent from the content tree.
+//! commit, and keep-alive parents. Keep-alive parents are the tips of changed refs, a commit of
+//! new blobs absent from the content tree, and a commit that states the author's time.
 //!
 //! Invariant: the encoding is deterministic, and a decoded commit is self-consistent.
 
@@ -24,6 +24,8 @@ use crate::store::objects::{ObjectKind, ObjectStore};
 const VERSION: u8 = crate::base::format::RECORDS;
 const MESSAGE: &[u8] = b"record\n";
 const KEEP_MESSAGE: &[u8] = b"keep\n";
+/// The header of a keep-commit that has the author's clock, in milliseconds since 1970.
+const TIME_HEADER: &str = "cellfs-time";
 
 /// A commit received through git without the matching record commit. See
 /// [`RecordHeader::unrecorded`].
@@ -240,6 +242,39 @@ pub fn keep_alive(
     let tree = keep_tree(objs, blobs, trees)?;
     let seconds = i64::try_from(head.hlc.wall_ms() / 1000).unwrap_or(i64::MAX);
     internal_commit(tree, Vec::new(), seconds, KEEP_MESSAGE).put(objs)
+}
+
+/// Writes a keep-commit for [`NewRecordCommit::tips`] that states the author's clock, which a
+/// borrowed stamp does not show. Older releases carry the commit along without reading it.
+///
+/// # Errors
+/// Fails if the store cannot be written.
+pub fn put_author_time(objs: &dyn ObjectStore, stamp: Stamp, time_ms: u64) -> RecordResult<Oid> {
+    let tree = git_tree::put(objs, Vec::new())?;
+    let seconds = i64::try_from(stamp.hlc.wall_ms() / 1000).unwrap_or(i64::MAX);
+    let mut commit = internal_commit(tree, Vec::new(), seconds, KEEP_MESSAGE);
+    commit.extra = vec![(TIME_HEADER.into(), time_ms.to_string().into())];
+    commit.put(objs)
+}
+
+/// Returns the time that [`put_author_time`] has stated for a commit, if any.
+///
+/// # Errors
+/// Fails if a keep-alive parent cannot be read.
+pub fn read_author_time(
+    objs: &dyn ObjectStore,
+    commit: &RecordCommit,
+) -> RecordResult<Option<u64>> {
+    if !commit.head.stamp.hlc.is_borrowed() {
+        return Ok(None);
+    }
+    for tip in &commit.tips {
+        let tip = read_exact(objs, tip)?;
+        if let Some(text) = tip.header(TIME_HEADER).filter(|_| tip.is_internal()) {
+            return Ok(String::from_utf8_lossy(text).parse().ok());
+        }
+    }
+    Ok(None)
 }
 
 /// Writes a tree that names the given objects by their ids.

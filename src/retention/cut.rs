@@ -27,11 +27,37 @@ pub fn ancestry(history: &[CommitOutline], tips: &[usize]) -> Vec<bool> {
     flags
 }
 
-/// Returns the position of the commit whose ancestors may go, given that every state after
-/// `horizon_ms` must stay.
+/// Flags the commits that have a child for which `has_expired` holds. No state of the kept period
+/// has such a commit as a head.
 #[must_use]
-pub fn choose_point(history: &[CommitOutline], horizon_ms: u64) -> Option<usize> {
-    let latest = count_before(history, horizon_ms.saturating_add(1)).checked_sub(1)?;
+pub fn superseded(history: &[CommitOutline], has_expired: impl Fn(Stamp) -> bool) -> Vec<bool> {
+    let mut flags = vec![false; history.len()];
+    for commit in history.iter().filter(|it| has_expired(it.stamp)) {
+        commit.parents.iter().for_each(|at| flags[*at] = true);
+    }
+    flags
+}
+
+/// Returns the time of each commit, raised to that of its ancestors.
+#[must_use]
+pub fn commit_dates(history: &[CommitOutline], time_of: impl Fn(Stamp) -> u64) -> Vec<u64> {
+    let mut dates: Vec<u64> = Vec::with_capacity(history.len());
+    for commit in history {
+        // Only a faulty member stamps a commit before its parent.
+        let parents = commit
+            .parents
+            .iter()
+            .filter_map(|at| dates.get(*at).copied());
+        dates.push(parents.fold(time_of(commit.stamp), u64::max));
+    }
+    dates
+}
+
+/// Returns the position of the commit whose ancestors may go, given that every state after
+/// `horizon_ms` must stay. `dates` comes from [`commit_dates`].
+#[must_use]
+pub fn choose_point(history: &[CommitOutline], dates: &[u64], horizon_ms: u64) -> Option<usize> {
+    let latest = dates.iter().rposition(|ms| *ms <= horizon_ms)?;
     let known = ancestry(history, &[latest]);
     let unknown = history
         .iter()
@@ -57,24 +83,21 @@ pub struct StateOutline {
 
 /// Returns the state just before `time_ms`, if the history has commits on both sides of that time.
 #[must_use]
-pub fn state_before(history: &[CommitOutline], time_ms: u64) -> Option<StateOutline> {
-    let (earlier, later) = history.split_at(count_before(history, time_ms));
-    let mut is_head = vec![true; earlier.len()];
-    for parent in earlier.iter().flat_map(|commit| &commit.parents) {
-        // Only a faulty member stamps a commit before its parent.
-        if let Some(flag) = is_head.get_mut(*parent) {
-            *flag = false;
-        }
+pub fn state_before(
+    history: &[CommitOutline],
+    dates: &[u64],
+    time_ms: u64,
+) -> Option<StateOutline> {
+    let earlier = || (0..history.len()).filter(|at| dates[*at] < time_ms);
+    let mut is_head = vec![true; history.len()];
+    for parent in earlier().flat_map(|at| &history[at].parents) {
+        is_head[*parent] = false;
     }
     Some(StateOutline {
-        heads: (0..earlier.len()).rev().filter(|at| is_head[*at]).collect(),
-        from_ms: earlier.last()?.stamp.hlc.wall_ms(),
-        until_ms: later.first()?.stamp.hlc.wall_ms(),
+        heads: earlier().rev().filter(|at| is_head[*at]).collect(),
+        from_ms: earlier().map(|at| dates[at]).max()?,
+        until_ms: dates.iter().copied().filter(|ms| *ms >= time_ms).min()?,
     })
-}
-
-fn count_before(history: &[CommitOutline], time_ms: u64) -> usize {
-    history.partition_point(|commit| commit.stamp.hlc.wall_ms() < time_ms)
 }
 
 #[cfg(test)]
@@ -95,20 +118,38 @@ mod tests {
         parents.iter().zip(1..).map(outline).collect()
     }
 
+    fn dates(history: &[CommitOutline]) -> Vec<u64> {
+        commit_dates(history, |stamp| stamp.hlc.wall_ms())
+    }
+
+    #[test]
+    fn dates_decide_and_not_the_order_of_stamps() {
+        // Commit 1 has the earlier stamp and the later date. Commit 3 claims to precede its parent.
+        let commits = history(&[vec![], vec![0], vec![0], vec![1, 2]]);
+        let dates = commit_dates(&commits, |stamp| {
+            [0, 5, 90, 20, 7][usize::try_from(stamp.seq).unwrap()]
+        });
+        assert_eq!(dates, [5, 90, 20, 90]);
+        assert_eq!(choose_point(&commits, &dates, 50), Some(0));
+        assert_eq!(state_before(&commits, &dates, 50).unwrap().heads, [2]);
+        let flags = superseded(&commits, |stamp| stamp.seq == 3);
+        assert_eq!(flags, [true, false, false, false]);
+    }
+
     #[test]
     fn cut_waits_for_a_branch_that_spans_the_horizon() {
         let commits = history(&[vec![], vec![0], vec![1], vec![2], vec![1], vec![3, 4]]);
-        let points = [9, 10, 39, 45, 59, 60].map(|ms| choose_point(&commits, ms));
+        let points = [9, 10, 39, 45, 59, 60].map(|ms| choose_point(&commits, &dates(&commits), ms));
         assert_eq!(points, [None, Some(0), Some(1), Some(1), Some(1), Some(5)]);
         let state = StateOutline {
             heads: vec![4, 3],
             from_ms: 50,
             until_ms: 60,
         };
-        assert_eq!(state_before(&commits, 60), Some(state));
+        assert_eq!(state_before(&commits, &dates(&commits), 60), Some(state));
         assert_eq!(
-            (state_before(&commits, 10), state_before(&commits, 61)),
-            (None, None)
+            [10, 61].map(|ms| state_before(&commits, &dates(&commits), ms)),
+            [None, None]
         );
     }
 
@@ -125,7 +166,7 @@ mod tests {
             };
             let commits = history(&(0..30).map(&mut parents_of).collect::<Vec<_>>());
             let horizon_ms = seed % 320;
-            let Some(point) = choose_point(&commits, horizon_ms) else {
+            let Some(point) = choose_point(&commits, &dates(&commits), horizon_ms) else {
                 continue;
             };
             let removed = ancestry(&commits, &commits[point].parents);

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use crate::base::commit_time::CommitTimes;
 use crate::base::id::{BranchId, NodeId};
 use crate::base::retention_policy::RetentionPolicy;
 use crate::base::stamp::{Dot, Stamp};
@@ -75,6 +76,7 @@ pub struct AbsentMember {
 
 impl AbsentMember {
     fn may_show(&self, lifetime: &VersionLifetime) -> bool {
+        // Both sides are in the order of stamps, which is no date.
         let may_have = |stamp: &Stamp| stamp.hlc.wall_ms() <= self.met_ms;
         lifetime.written.iter().any(may_have)
             && !(lifetime.removed.iter()).all(|stamp| contains(&self.seen, stamp))
@@ -103,17 +105,6 @@ pub struct ContentFacts<'a> {
     pub other_reason: Option<KeepReason>,
 }
 
-impl ContentFacts<'_> {
-    /// Returns the time of the upload, unless a commit or the catalog has named the content since.
-    #[must_use]
-    pub fn pending_upload_ms(&self) -> Option<u64> {
-        let written = self.lifetimes.iter().flat_map(|it| &it.written);
-        let mut uses = (written.map(|it| it.hlc.wall_ms())).chain(self.object.map(|it| it.time_ms));
-        let uploaded_ms = self.uploaded_ms?;
-        (!uses.any(|ms| ms >= uploaded_ms)).then_some(uploaded_ms)
-    }
-}
-
 /// A policy, applied at one moment on one node.
 #[derive(Clone, Debug)]
 pub struct RetentionJudge {
@@ -123,17 +114,18 @@ pub struct RetentionJudge {
     day_ends_ms: Vec<u64>,
     month_ends_ms: Vec<u64>,
     absent: Vec<AbsentMember>,
+    times: CommitTimes,
     late_arrivals: BTreeMap<Dot, u64>,
 }
 
 impl RetentionJudge {
-    /// `late_arrivals` has the times at which this node still lacked certain commits.
+    /// Applies `policy` at `now_ms` to commits with the given `times`.
     #[must_use]
     pub fn new(
         policy: Option<RetentionPolicy>,
         now_ms: u64,
         absent: Vec<AbsentMember>,
-        late_arrivals: BTreeMap<Dot, u64>,
+        times: CommitTimes,
     ) -> Self {
         Self {
             now_ms,
@@ -141,15 +133,23 @@ impl RetentionJudge {
             day_ends_ms: policy.unwrap_or_default().day_ends_ms(now_ms),
             month_ends_ms: policy.unwrap_or_default().month_ends_ms(now_ms),
             absent,
-            late_arrivals,
+            times,
+            late_arrivals: BTreeMap::new(),
         }
+    }
+
+    /// Adds the times at which this node still lacked certain commits, from before it had `times`.
+    #[must_use]
+    pub fn with_late_arrivals(mut self, late_arrivals: BTreeMap<Dot, u64>) -> Self {
+        self.late_arrivals = late_arrivals;
+        self
     }
 
     /// Returns the reason to keep content, or `None` if the content has expired.
     #[must_use]
     pub fn judge_content(&self, facts: &ContentFacts<'_>) -> Option<KeepReason> {
         let is_object = facts.object.is_some_and(|it| !it.is_deletion);
-        let is_awaited = facts.pending_upload_ms().is_some_and(|ms| {
+        let is_awaited = self.pending_upload_ms(facts).is_some_and(|ms| {
             ms.saturating_add(UPLOAD_GRACE_MS) > self.now_ms || Some(ms) > self.horizon_ms
         });
         let is_unknown =
@@ -174,9 +174,7 @@ impl RetentionJudge {
         let Some(horizon_ms) = self.horizon_ms else {
             return Some(KeepReason::NoPolicy);
         };
-        let stamps = || lifetime.written.iter().chain(&lifetime.removed);
-        let start_ms = stamps().map(|it| it.hlc.wall_ms()).min().unwrap_or(0);
-        let end_ms = stamps().map(|it| self.arrival_ms(it)).max().unwrap_or(0);
+        let (start_ms, end_ms) = self.period_ms(lifetime);
         // A midnight ends a day whose last state has the commits before that midnight.
         let spans_any = |midnights: &[u64]| {
             let latest = midnights.get(midnights.partition_point(|ms| *ms > end_ms));
@@ -196,9 +194,32 @@ impl RetentionJudge {
         }
     }
 
-    /// Returns when a commit took effect on this node.
-    fn arrival_ms(&self, stamp: &Stamp) -> u64 {
-        let late = self.late_arrivals.get(&stamp.dot()).copied();
-        stamp.hlc.wall_ms().max(late.unwrap_or(0))
+    /// Returns the time of an upload, unless a commit or the catalog has named the content since.
+    #[must_use]
+    pub fn pending_upload_ms(&self, facts: &ContentFacts<'_>) -> Option<u64> {
+        let reading_ms = facts.uploaded_ms?;
+        let uploaded_ms = (self.times).read(|log| log.correct_reading(reading_ms, self.now_ms));
+        let written = facts.lifetimes.iter().flat_map(|it| &it.written);
+        // An entry of the catalog that is dated in the future can be of any age.
+        let cataloged = facts.object.map(|it| it.time_ms);
+        let mut uses = (written.map(|it| self.times.time_of(*it).earliest_ms))
+            .chain(cataloged.filter(|ms| *ms <= self.now_ms));
+        (!uses.any(|ms| ms >= uploaded_ms)).then_some(uploaded_ms)
+    }
+
+    /// Returns the widest period in which a version was current, here or on its author's node.
+    fn period_ms(&self, lifetime: &VersionLifetime) -> (u64, u64) {
+        let stamps = || lifetime.written.iter().chain(&lifetime.removed);
+        let times: Vec<_> = stamps().map(|it| self.times.time_of(*it)).collect();
+        let start_ms = times.iter().map(|it| it.earliest_ms).min().unwrap_or(0);
+        // A version that arrived together with its removal was never current on this node.
+        let was_shown = times.iter().any(|it| it.arrived_ms != times[0].arrived_ms);
+        let ends = times.iter().map(|it| match was_shown {
+            true => it.arrived_ms,
+            false => it.latest_ms,
+        });
+        let late = stamps().filter_map(|it| self.late_arrivals.get(&it.dot()).copied());
+        let end_ms = ends.chain(late.filter(|ms| *ms <= self.now_ms)).max();
+        (start_ms, end_ms.unwrap_or(0))
     }
 }

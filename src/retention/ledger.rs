@@ -1,5 +1,5 @@
-//! What a node remembers for retention beyond the commits: its contacts with the members, the
-//! arrival of late changes, and uploads that await their commit.
+//! What a node remembers for retention beyond the commits: its contacts with the members, and
+//! uploads that await their commit.
 //!
 //! For each member the ledger bounds the commits that the member has. The lower bound is the heads
 //! that the member gossiped last. The upper bound is the time at which any node last met the
@@ -11,13 +11,10 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::judge::{AbsentMember, VersionVector, contains};
+use super::judge::{AbsentMember, VersionVector};
 use crate::base::format;
 use crate::base::id::{NodeId, VolumeName};
-use crate::base::stamp::{Dot, Stamp};
-
-/// A commit that arrives this long after its stamp counts from its arrival.
-const LATE_MS: u64 = 60_000;
+use crate::base::stamp::Dot;
 
 /// The ids of record commits.
 pub type HeadIds = Vec<[u8; 20]>;
@@ -34,7 +31,7 @@ struct MemberPresence {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct VolumeLedger {
     member_heads: BTreeMap<NodeId, HeadIds>,
-    /// At `checked_ms` the view had no commits beyond `checked`.
+    /// Only release 0.1.0 updates this field and the next two.
     checked: VersionVector,
     checked_ms: u64,
     late_arrivals: BTreeMap<Dot, u64>,
@@ -178,28 +175,7 @@ impl RetentionLedger {
         }
     }
 
-    /// Records the view's commits, and finds the `removals` that this node lacked long after their
-    /// stamps. With `now_ms` absent, the time of the last check stays.
-    pub fn note_arrivals<'a>(
-        &mut self,
-        volume: &VolumeName,
-        removals: impl Iterator<Item = &'a Stamp>,
-        view: VersionVector,
-        now_ms: Option<u64>,
-    ) {
-        let ledger = self.volume_mut(volume);
-        let (mut urgency, checked_ms) = (SaveUrgency::Later, ledger.checked_ms);
-        for stamp in removals.filter(|it| !contains(&ledger.checked, it)) {
-            if stamp.hlc.wall_ms().saturating_add(LATE_MS) < checked_ms {
-                ledger.late_arrivals.insert(stamp.dot(), checked_ms);
-                urgency = SaveUrgency::Now;
-            }
-        }
-        (ledger.checked, ledger.checked_ms) = (view, now_ms.unwrap_or(checked_ms));
-        self.mark_changed(urgency);
-    }
-
-    /// Returns for each late removal a time at which this node still lacked the removal.
+    /// Returns the times at which this node, under release 0.1.0, still lacked certain removals.
     #[must_use]
     pub fn late_arrivals(&self, volume: &VolumeName) -> BTreeMap<Dot, u64> {
         let ledger = self.volumes.get(volume);

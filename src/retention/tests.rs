@@ -2,11 +2,10 @@
 
 mod world;
 
-use std::collections::BTreeMap;
-
 use self::world::{RetentionMutant, RetentionWorld};
 use super::judge::{CatalogChange, ContentFacts, KeepReason, RetentionJudge, VersionLifetime};
 use super::ledger::RetentionLedger;
+use crate::base::commit_time::{ArrivingCommit, CommitTimes};
 use crate::base::id::{BranchId, NodeId};
 use crate::base::retention_policy::RetentionPolicy;
 use crate::base::stamp::{Hlc, Stamp};
@@ -23,7 +22,7 @@ fn stamp(branch: u64, seq: u64, ms: u64) -> Stamp {
 }
 
 fn judge_at(policy: Option<RetentionPolicy>, now_ms: u64) -> RetentionJudge {
-    RetentionJudge::new(policy, now_ms, Vec::new(), BTreeMap::new())
+    RetentionJudge::new(policy, now_ms, Vec::new(), CommitTimes::default())
 }
 
 fn seeds() -> std::ops::Range<u64> {
@@ -87,6 +86,36 @@ fn objects_and_uploads_stay_until_they_are_known_to_be_unneeded() {
         let judge = judge_at(Some(policy), now_ms);
         assert_eq!(judge.judge_content(&facts), reason, "{facts:?}");
         assert!(judge_at(None, now_ms).judge_content(&facts).is_some());
+    }
+}
+
+#[test]
+fn period_counts_from_the_arrival_of_a_removal_whatever_its_stamp() {
+    let policy = RetentionPolicy {
+        keep_within: 86_400,
+        ..RetentionPolicy::default()
+    };
+    for removed_ms in [DAY_MS + 1, 100 * DAY_MS, 2000 * DAY_MS] {
+        let (written, removed) = (stamp(1, 1, DAY_MS), stamp(2, 1, removed_ms));
+        let times = CommitTimes::default();
+        for (stamp, now_ms) in [(written, DAY_MS), (removed, 100 * DAY_MS)] {
+            let commit = ArrivingCommit {
+                stamp,
+                ..ArrivingCommit::default()
+            };
+            times.update(|log| log.record(&[commit], &[], now_ms, true));
+        }
+        let lifetime = VersionLifetime {
+            written: vec![written],
+            removed: vec![removed],
+            is_current: false,
+        };
+        let reasons = [23, 25].map(|hours| {
+            let now_ms = 100 * DAY_MS + hours * HOUR_MS;
+            RetentionJudge::new(Some(policy), now_ms, Vec::new(), times.clone())
+                .judge_version(&lifetime)
+        });
+        assert_eq!(reasons, [Some(KeepReason::Recent), None], "{removed_ms}");
     }
 }
 

@@ -26,7 +26,9 @@ mod gaps;
 mod leases;
 mod prefix;
 mod ref_files;
+mod times;
 
+pub use gaps::StoredHistory;
 pub use leases::{ObjectLease, RemovalPermit};
 
 type OdbHandle = gix::odb::Cache<gix::odb::store::Handle<Arc<gix::odb::Store>>>;
@@ -60,6 +62,7 @@ pub struct BareRepo {
     /// Write-locked while packs are replaced. A lookup missing during a replacement is retried.
     replacing: RwLock<()>,
     gaps: gaps::RepoGaps,
+    times: times::RepoTimes,
     leases: Arc<leases::LeaseTable>,
     removals: AtomicU64,
     pub(super) damage: super::repair::DamageAlarm,
@@ -172,6 +175,7 @@ impl BareRepo {
             packing: Mutex::default(),
             replacing: RwLock::default(),
             gaps: gaps::RepoGaps::load(path)?,
+            times: times::RepoTimes::load(path),
             leases: Arc::default(),
             removals: AtomicU64::new(0),
             damage: Default::default(),
@@ -509,7 +513,10 @@ impl ObjectStore for BareRepo {
     }
 
     fn hides_parent(&self, child: &Oid, parent: &Oid) -> bool {
-        self.is_shallow(child) && matches!(self.has(parent), Ok(false))
+        // A parent behind a cut can be stored as this node's local history.
+        self.is_shallow(child)
+            && (self.declared_gaps().edges.contains(&(*child, *parent))
+                || matches!(self.has(parent), Ok(false)))
     }
 
     fn put(&self, kind: ObjectKind, data: Vec<u8>) -> Result<Oid, ObjectError> {

@@ -59,6 +59,12 @@ pub trait CommitStorage: Send + Sync {
     /// # Errors
     /// Fails on a journal error.
     fn sync(&self, number: u64) -> VolumeResult<()>;
+
+    /// Returns the author's clock for a new commit, unless the stamp shows that time. A retry must
+    /// get the same answer.
+    fn author_time_ms(&self, _stamp: Stamp) -> Option<u64> {
+        None
+    }
 }
 
 /// The stores and the author needed to create a commit.
@@ -85,6 +91,13 @@ impl<'a> CommitContext<'a> {
     #[must_use]
     pub fn stage(&self) -> Arc<MemoryStore> {
         Arc::new(MemoryStore::over(self.objects.clone()))
+    }
+
+    /// Returns the date of a new content commit, in seconds since 1970.
+    #[must_use]
+    pub fn author_seconds(&self, stamp: Stamp) -> i64 {
+        let time_ms = self.disk.author_time_ms(stamp);
+        i64::try_from(time_ms.unwrap_or_else(|| stamp.hlc.wall_ms()) / 1000).unwrap_or(i64::MAX)
     }
 
     /// Reads records through a stage.
@@ -273,7 +286,7 @@ fn content_commit(
         dot: request.stamp.dot(),
         name: &context.author.name,
         email: &context.author.email(),
-        seconds: i64::try_from(request.stamp.hlc.wall_ms() / 1000).unwrap_or(i64::MAX),
+        seconds: context.author_seconds(request.stamp),
         message: request.message,
         placed: merge_view::placed_files(request.changes),
     };
@@ -298,6 +311,9 @@ pub fn make_durable(
     let known = base.heads.iter().map(|h| h.unrecorded.as_slice());
     let carried = record_commit::join_unrecorded(known.chain([s.unrecorded.as_slice()]), &seen);
     let mut roots = new_ref_values(context, stage, base, &s.state)?;
+    let author_time = (context.disk.author_time_ms(s.stamp))
+        .map(|time_ms| record_commit::put_author_time(stage, s.stamp, time_ms))
+        .transpose()?;
     let new = record_commit::NewRecordCommit {
         head: record_commit::RecordHeader {
             stamp: s.stamp,
@@ -313,6 +329,7 @@ pub fn make_durable(
         tips: peeled_commits(stage, &roots)?
             .into_iter()
             .chain(s.keep_commit)
+            .chain(author_time)
             .collect(),
     };
     let id = record_commit::encode(stage, new)?;

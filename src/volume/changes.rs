@@ -149,7 +149,7 @@ impl Volume {
             id: content.unwrap_or(commit.id),
             node: commit.head.node,
             author: content.map(author).transpose()?,
-            time: commit.head.stamp.hlc.wall_ms() / 1000,
+            time: self.commit_times().time_of(commit.head.stamp).ms / 1000,
         }))
     }
 

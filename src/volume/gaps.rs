@@ -10,6 +10,7 @@ mod adopt;
 mod cut;
 mod kept;
 mod live;
+mod local_history;
 mod mirrored;
 mod prune;
 mod purge;
@@ -23,6 +24,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 pub use self::cut::{CutPlan, HistoryRule, HistoryUsage};
+pub use self::local_history::LocalHistoryPlan;
 pub use self::mirrored::MirrorPosition;
 pub use self::purge::{PurgePlan, PurgeSelection, PurgedVersion};
 pub use self::receive::ReceivedGaps;
@@ -139,9 +141,11 @@ impl Volume {
     pub fn purge_progress(&self) -> VolumeResult<Vec<(Oid, PurgeProgress)>> {
         let (gaps, mut all) = (self.gaps()?, Vec::new());
         let leftovers = self.purged_leftovers(&gaps)?;
+        let unfinished = self.local_history().unfinished_purges;
         let done = lock(&self.gap_state.progress);
         for (note, order) in &gaps.purges {
-            let has_leftovers = order.blobs.iter().any(|id| leftovers.contains(id));
+            let has_leftovers = order.blobs.iter().any(|id| leftovers.contains(id))
+                || unfinished.contains(&note.to);
             let progress = match done.pruned.contains(&note.to) {
                 false => PurgeProgress::Pending,
                 true if has_leftovers

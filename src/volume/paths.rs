@@ -98,7 +98,11 @@ impl<'a> ViewPathResolver<'a> {
         let Some(record) = self.view.state.record(self.volume.source(self.view), id)? else {
             return Ok((None, 0));
         };
-        let written_ms = record.all_versions().map(|it| it.stamp.hlc.wall_ms()).max();
+        let times = self.volume.repo.commit_times();
+        let written_ms = record
+            .all_versions()
+            .map(|it| times.time_of(it.stamp).ms)
+            .max();
         let number = self.copy_number_at(path, own_copy_number(&record))?;
         Ok((number, written_ms.unwrap_or(0)))
     }

@@ -70,7 +70,7 @@ impl VolumeWorker<'_> {
             dot: stamp.dot(),
             name: &who.name,
             email: &who.email(),
-            seconds: i64::try_from(stamp.hlc.wall_ms() / 1000).unwrap_or(i64::MAX),
+            seconds: self.volume.commit_context().author_seconds(stamp),
             message: &message,
             placed: Vec::new(),
         };

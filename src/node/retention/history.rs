@@ -1,7 +1,8 @@
 //! Cuts the history where a policy asks for it, and prunes the repository after cuts and purges.
 //!
-//! Of the connected members, the one with the smallest id cuts. It first asks the others, so that
-//! one wrong clock or one outdated policy removes nothing. Every node prunes for itself.
+//! Of the connected members, the one with the smallest id cuts. It needs the consent of all the
+//! others, and of a majority, so that one wrong clock or one outdated policy removes nothing. Every
+//! node prunes for itself, and spares what its own clock and policy keep.
 //! Tasks: one, with disk access on blocking threads.
 
 use std::collections::BTreeMap;
@@ -9,7 +10,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use super::TICK;
+use super::inquiry::ask_to_cut;
+use super::time_inquiry::ask_for_expired_commits;
+use super::{TICK, clocks, local_history, majority};
 use crate::base::clock;
 use crate::base::id::VolumeName;
 use crate::base::sync::lock;
@@ -17,8 +20,11 @@ use crate::control::failure::{CommandError, CommandResult};
 use crate::control::wire::HistoryReport;
 use crate::node::NodeInner;
 use crate::node::mirrors::positions;
+use crate::record::gaps::HistoryGaps;
+use crate::record::local_history::LocalHistory;
+use crate::retention::judge::contains;
 use crate::store::gc;
-use crate::volume::gaps::HistoryRule;
+use crate::volume::gaps::{CutPlan, HistoryRule};
 use crate::volume::{Volume, VolumeResult};
 
 /// Each cut makes every node repack, so cuts are this many times rarer than the kept period.
@@ -27,7 +33,7 @@ const CUT_PAUSE_MAX: Duration = Duration::from_secs(86_400);
 /// The pause after a look at the history is at least this many times as long as the look.
 const PAUSE_PER_PLAN: u32 = 20;
 /// The longest pause after a failure, or after a member's refusal.
-const RETRY_PAUSE_MAX: Duration = Duration::from_secs(600);
+pub(super) const RETRY_PAUSE_MAX: Duration = Duration::from_secs(600);
 
 /// When a volume is next examined.
 #[derive(Debug, Default)]
@@ -38,8 +44,61 @@ struct RemovalSchedule {
     next_prune: Option<(Instant, Duration)>,
 }
 
-fn cut_pause(rule: &HistoryRule) -> Duration {
+pub(super) fn cut_pause(rule: &HistoryRule) -> Duration {
     (Duration::from_secs(rule.policy.keep_within) / CUTS_PER_PERIOD).min(CUT_PAUSE_MAX)
+}
+
+/// Returns the plan to which the members consent, or why they consent to none.
+async fn agree_on_cut(
+    node: &NodeInner,
+    volume: &Arc<Volume>,
+    (rule, now_ms): (HistoryRule, u64),
+    mut plan: CutPlan,
+) -> CommandResult<Result<CutPlan, String>> {
+    let may_ask = majority::check(node, &node.connected_members())
+        .and_then(|()| clocks::check_own_clock(node, volume, true));
+    if let Err(why) = may_ask {
+        return Ok(Err(why));
+    }
+    // Commits reach the members at different times, so each member has a horizon of its own.
+    let limits = ask_for_expired_commits(node, volume.name()).await;
+    let points = &plan.cut.points;
+    let is_passed = |limit: &_| points.iter().any(|point| !contains(limit, &point.stamp));
+    if let Some(&(member, _)) = limits.iter().find(|it| is_passed(&it.1)) {
+        let (v, rule) = (volume.clone(), rule.clone());
+        let limits: Vec<_> = limits.into_iter().map(|it| it.1).collect();
+        let limited = move |node: &NodeInner| {
+            v.plan_cut_within(&rule, now_ms, &positions::list(node, v.name()), &limits)
+                .map_err(CommandError::failed)
+        };
+        plan = node.blocking(limited).await?;
+        if !plan.is_new {
+            return Ok(Err(format!(
+                "node {} has not had the old commits for the whole period, or has another policy, \
+                 or a clock that is behind",
+                node.name_of(member)
+            )));
+        }
+    }
+    let times = volume.repo().commit_times();
+    let dates = plan.cut.points.iter().map(|it| times.time_of(it.stamp).ms);
+    let point_ms = dates.max().unwrap_or(0);
+    let answer = ask_to_cut(node, (volume.name(), &rule), point_ms, now_ms).await;
+    Ok(answer.map(|()| plan))
+}
+
+/// Tells the user how to finish the purges that have missed versions in the local history.
+fn warn_of_unfinished_purges(volume: &Volume, gaps: &HistoryGaps) {
+    let notes = volume.local_history().unfinished_purges;
+    let unfinished = gaps.purges.iter().find(|it| notes.contains(&it.0.to));
+    let warning = unfinished.map(|(_, order)| {
+        format!(
+            "this node keeps commits that the other nodes have cut, with versions of the purged \
+             path {} that those nodes could not list. Run the same cellfs purge on this node",
+            String::from_utf8_lossy(&order.label)
+        )
+    });
+    volume.set_warning("local-history", warning);
 }
 
 /// Cuts and prunes until the node stops.
@@ -87,7 +146,10 @@ impl NodeInner {
         };
         let is_waiting =
             (schedule.next_cut.as_ref()).is_some_and(|it| it.0 == rule && it.1 > Instant::now());
-        if is_waiting || self.connected_members().iter().any(goes_first) {
+        if is_waiting
+            || self.connected_members().iter().any(goes_first)
+            || clocks::check_own_clock(self, volume, false).is_err()
+        {
             return;
         }
         let began = Instant::now();
@@ -109,12 +171,14 @@ impl NodeInner {
         &self,
         volume: &Arc<Volume>,
     ) -> CommandResult<Option<String>> {
+        self.expiry.reviews.reset(volume.name());
         let rule = self.stored_history_rule(volume.name());
         let Some(rule) = rule.filter(|_| !self.is_read_only && !volume.is_waiting_for_space())
         else {
             return Ok(None);
         };
         let (v, now_ms) = (volume.clone(), clock::now_ms());
+        let basis = (rule.clone(), now_ms);
         let plan = move |node: &Self| {
             let mirrors = positions::list(node, v.name());
             v.plan_cut(&rule, now_ms, &mirrors)
@@ -125,9 +189,10 @@ impl NodeInner {
         if !plan.is_new {
             return Ok(held);
         }
-        if let Some(refusal) = self.ask_to_cut(volume.name(), &plan.cut).await {
-            return Ok(Some(refusal));
-        }
+        let plan = match agree_on_cut(self, volume, basis, plan).await? {
+            Ok(plan) => plan,
+            Err(refusal) => return Ok(Some(refusal)),
+        };
         let (v, commits) = (volume.clone(), plan.expired_commits);
         if self
             .blocking(move |_| v.commit_cut(&plan).map_err(CommandError::failed))
@@ -144,10 +209,10 @@ impl NodeInner {
             return Ok(());
         }
         let (_one_at_a_time, v) = (self.expiry.removal.lock().await, volume.clone());
-        let removed = self.blocking(move |node| {
-            node.prune_if_needed(&v).map_err(CommandError::failed)?;
-            node.erase_purged_files(&v)
-        });
+        let removed = async {
+            self.prune_if_needed(volume).await?;
+            self.blocking(move |node| node.erase_purged_files(&v)).await
+        };
         let removed = removed.await.map_err(|error| {
             CommandError::failed(format!(
                 "cannot remove old or purged content yet: {}",
@@ -168,11 +233,45 @@ impl NodeInner {
         removed
     }
 
-    fn prune_if_needed(&self, volume: &Arc<Volume>) -> VolumeResult<()> {
-        if !volume.needs_prune()? {
+    async fn prune_if_needed(&self, volume: &Arc<Volume>) -> CommandResult<()> {
+        let v = volume.clone();
+        let inspect = move || -> VolumeResult<_> {
+            let (is_needed, gaps) = (v.needs_prune()?, v.gaps()?);
+            warn_of_unfinished_purges(&v, &gaps);
+            Ok((is_needed, gaps, v.local_history()))
+        };
+        let inspected = self.blocking(move |_| inspect().map_err(CommandError::failed));
+        let (is_needed, gaps, local) = inspected.await?;
+        let is_needed = is_needed || local.awaits_prune;
+        if !is_needed && (local.is_empty() || !local_history::is_review_due(self, volume.name())) {
             return Ok(());
         }
-        let gaps = volume.gaps()?;
+        let rule = match gaps.points.is_empty() {
+            true => None,
+            false => local_history::confirmed_rule(self, volume).await,
+        };
+        let (v, unchanged) = (volume.clone(), (!is_needed).then_some(local));
+        self.blocking(move |node| {
+            node.prune_by_rule(&v, (gaps, rule.as_ref()), unchanged)
+                .map_err(CommandError::failed)
+        })
+        .await
+    }
+
+    /// Prunes for `gaps`, and spares what `rule` keeps. Does nothing if that is `unchanged`.
+    fn prune_by_rule(
+        &self,
+        volume: &Arc<Volume>,
+        (gaps, rule): (Arc<HistoryGaps>, Option<&HistoryRule>),
+        unchanged: Option<LocalHistory>,
+    ) -> VolumeResult<()> {
+        let spared = volume.plan_local_history(&gaps, rule, clock::now_ms())?;
+        let local = &spared.history;
+        if unchanged
+            .is_some_and(|it| (it.commits, &it.snapshots) == (local.commits, &local.snapshots))
+        {
+            return Ok(());
+        }
         self.scan_now(volume)?;
         let known = self.known_files(volume)?;
         if !gaps.points.is_empty() && !known().is_empty() {
@@ -184,8 +283,9 @@ impl NodeInner {
             *slot = index;
         }
         let began = Instant::now();
-        if volume.prune(gaps, known)? {
-            tracing::info!(volume = %volume.name(), took = ?began.elapsed(), "pruned the repository");
+        if volume.prune_sparing(gaps.clone(), known, &spared)? {
+            tracing::info!(volume = %volume.name(), took = ?began.elapsed(), spared = local.commits, "pruned the repository");
+            warn_of_unfinished_purges(volume, &gaps);
             self.scans.request(volume.name());
         }
         Ok(())
@@ -205,7 +305,9 @@ impl NodeInner {
         Ok(HistoryReport {
             held_by: positions::report_holds(&plan.held_by),
             refs: rule.ref_patterns.clone(),
-            complete_from: volume.gaps()?.complete_from_ms().map(|ms| ms / 1000),
+            complete_from: volume
+                .complete_from_ms(&*volume.gaps()?)
+                .map(|ms| ms / 1000),
             commits: plan.kept_commits,
             snapshots: plan.cut.snapshots.len() as u64,
             bytes: usage.kept_bytes,

@@ -12,15 +12,15 @@ use serde::{Deserialize, Serialize};
 use tokio::io::AsyncWriteExt;
 use tokio::time::timeout;
 
+use super::majority;
 use crate::base::clock;
 use crate::base::id::{NodeId, VolumeName};
 use crate::base::retention_policy::RetentionPolicy;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::node::{NodeInner, request_wire};
 use crate::peers::{RecvStream, SendStream};
-use crate::record::gaps::HistoryCut;
 use crate::replicator::exchange::oid_to_bytes;
-use crate::volume::gaps::PurgeProgress;
+use crate::volume::gaps::{HistoryRule, PurgeProgress};
 
 /// The request kind of a [`RemovalInquiry`].
 pub(in crate::node) const KIND_INQUIRY: u8 = 18;
@@ -119,50 +119,63 @@ impl NodeInner {
         without.map(|it| it.0).collect()
     }
 
-    /// Returns why a connected member stands against a cut, if one does.
-    pub(super) async fn ask_to_cut(&self, volume: &VolumeName, cut: &HistoryCut) -> Option<String> {
-        let Some(rule) = self.stored_history_rule(volume) else {
-            return Some("the policy has changed".to_owned());
-        };
-        let inquiry = RemovalInquiry::MayCut {
-            volume: volume.clone(),
-            policy: rule.policy,
-            ref_patterns: cut.ref_patterns.clone(),
-            point_ms: cut
-                .points
-                .first()
-                .map_or(0, |point| point.stamp.hlc.wall_ms()),
-            now_ms: clock::now_ms(),
-        };
-        let mut answers = self.inquire::<bool>(&inquiry).await.into_iter();
-        let (peer, answer) = answers.find(|(_, answer)| *answer != Some(true))?;
-        let why = match answer {
-            Some(_) => "has another policy, or a clock that is behind",
-            None if self.supports_retention(peer) => "does not answer",
-            None => "runs a release without retention; upgrade that node",
-        };
-        Some(format!("node {} {why}", self.name_of(peer)))
-    }
-
     async fn inquire<T: DeserializeOwned>(
         &self,
         inquiry: &RemovalInquiry,
     ) -> Vec<(NodeId, Option<T>)> {
-        let ask = |peer| async move {
-            let exchange = async {
-                let (mut to, mut from) = self.peers()?.request(peer).await.ok()?;
-                to.write_all(&request_wire::frame(KIND_INQUIRY, inquiry).ok()?)
-                    .await
-                    .ok()?;
-                to.finish();
-                postcard::from_bytes(&from.read_all(ANSWER_BYTES_MAX).await.ok()?).ok()
-            };
-            (
-                peer,
-                timeout(EXCHANGE_TIMEOUT, exchange).await.ok().flatten(),
-            )
-        };
-        let asks = futures::stream::iter(self.connected_members()).map(ask);
-        asks.buffer_unordered(CONCURRENCY).collect().await
+        let members = self.connected_members();
+        ask_members(self, members, (KIND_INQUIRY, inquiry), EXCHANGE_TIMEOUT).await
     }
+}
+
+/// Asks whether commits up to `point_ms` may go under `rule` at `now_ms`. Fails with the reason
+/// unless all connected members agree, and are a majority.
+pub(super) async fn ask_to_cut(
+    node: &NodeInner,
+    (volume, rule): (&VolumeName, &HistoryRule),
+    point_ms: u64,
+    now_ms: u64,
+) -> Result<(), String> {
+    let inquiry = RemovalInquiry::MayCut {
+        volume: volume.clone(),
+        policy: rule.policy,
+        ref_patterns: rule.ref_patterns.clone(),
+        point_ms,
+        now_ms,
+    };
+    let answers = node.inquire::<bool>(&inquiry).await;
+    if let Some(&(peer, answer)) = answers.iter().find(|it| it.1 != Some(true)) {
+        let why = match answer {
+            Some(_) => "has another policy, or a clock that is behind",
+            None if node.supports_retention(peer) => "does not answer",
+            None => "runs a release without retention; upgrade that node",
+        };
+        return Err(format!("node {} {why}", node.name_of(peer)));
+    }
+    if node.stored_history_rule(volume).as_ref() != Some(rule) {
+        return Err("the policy has changed".to_owned());
+    }
+    majority::check(node, &Vec::from_iter(answers.iter().map(|it| it.0)))
+}
+
+/// Sends a request of the given kind to each member. `None` stands for a missing answer.
+pub(super) async fn ask_members<T: DeserializeOwned>(
+    node: &NodeInner,
+    members: Vec<NodeId>,
+    (kind, body): (u8, &(impl Serialize + Sync)),
+    limit: Duration,
+) -> Vec<(NodeId, Option<T>)> {
+    let ask = |peer| async move {
+        let exchange = async {
+            let (mut to, mut from) = node.peers()?.request(peer).await.ok()?;
+            to.write_all(&request_wire::frame(kind, body).ok()?)
+                .await
+                .ok()?;
+            to.finish();
+            postcard::from_bytes(&from.read_all(ANSWER_BYTES_MAX).await.ok()?).ok()
+        };
+        (peer, timeout(limit, exchange).await.ok().flatten())
+    };
+    let asks = futures::stream::iter(members).map(ask);
+    asks.buffer_unordered(CONCURRENCY).collect().await
 }

@@ -134,6 +134,7 @@ fn contained_heads(view: &View, gossiped: &str) -> Option<HeadIds> {
 impl NodeInner {
     /// Records a meeting at once, because the member may be gone by the next observation.
     pub(in crate::node) fn note_presence_event(&self, event: &PeerEvent) {
+        super::clocks::note_event(self, event);
         let store = &self.expiry.ledger;
         match event {
             PeerEvent::Up { node, .. } | PeerEvent::Alive { node } => {
@@ -185,10 +186,11 @@ impl NodeInner {
         store.save(SaveUrgency::Now);
     }
 
-    /// Observes the members a last time and saves the whole ledger. Blocking.
+    /// Observes the members a last time and saves the whole ledger and the times. Blocking.
     pub(in crate::node) fn save_retention_ledger(&self) {
         self.observe_members();
         self.expiry.ledger.save(SaveUrgency::Later);
+        super::clocks::save_times(self, true);
     }
 
     fn note_presence(&self, members: &[MemberInfo], states: &GossipStates) {

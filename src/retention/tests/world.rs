@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{DAY_MS, HOUR_MS, stamp};
+use crate::base::commit_time::CommitTimes;
 use crate::base::id::{BranchId, NodeId, VolumeName};
 use crate::base::retention_policy::RetentionPolicy;
 use crate::base::stamp::Stamp;
@@ -49,6 +50,7 @@ struct RetentionNode {
     seen: VersionVector,
     ledger: RetentionLedger,
     saved_ledger: Vec<u8>,
+    times: CommitTimes,
     /// For each piece of content that this node stores, the last survey that found it in the view.
     stored: BTreeMap<usize, u64>,
 }
@@ -230,12 +232,9 @@ impl RetentionWorld {
             .iter()
             .filter_map(|it| Some((it.content, it.lifetime(&seen)?)));
         let known: Vec<_> = known.collect();
-        let removals = known.iter().flat_map(|(_, it)| &it.removed);
-        let ledger = &mut self.nodes[node].ledger;
-        ledger.note_arrivals(&volume, removals, seen, Some(self.now_ms));
-        // The check for early expiry needs the time of this survey after a crash.
-        ledger.urgency = SaveUrgency::Now;
-        self.save_urgent_changes(node);
+        let times = self.nodes[node].times.clone();
+        let vector = Vec::from_iter(seen);
+        times.update(|log| log.record(&[], &vector, self.now_ms, false));
 
         let (ledger, connected) = (&self.nodes[node].ledger, self.connected(node));
         let vector_of = |ids: &Vec<[u8; 20]>| {
@@ -245,9 +244,11 @@ impl RetentionWorld {
         let absent = (0..NODES).filter(|it| *it != node && !connected.contains(it));
         let absent = absent.filter(|_| !self.is(RetentionMutant::IgnoresAbsentMembers));
         let absent = absent.map(|it| ledger.absent_member(&volume, node_id(it), vector_of));
-        let mut late = ledger.late_arrivals(&volume);
-        late.retain(|_, _| !self.is(RetentionMutant::IgnoresLateArrivals));
-        let judge = RetentionJudge::new(Some(POLICY), self.now_ms, absent.collect(), late);
+        let times = match self.is(RetentionMutant::IgnoresLateArrivals) {
+            true => CommitTimes::default(),
+            false => times,
+        };
+        let judge = RetentionJudge::new(Some(POLICY), self.now_ms, absent.collect(), times);
 
         let mut contents: BTreeMap<usize, ContentFacts<'_>> = BTreeMap::new();
         for (content, lifetime) in &known {
@@ -282,8 +283,7 @@ impl RetentionWorld {
             if self.is_shown_anywhere(content) {
                 return Err(format!("node {node} deleted {content}, which a node shows"));
             }
-            // A change counts from its stamp if the change arrives within a minute.
-            if shown_ms > POLICY.horizon_ms(self.now_ms) + 60_000 {
+            if shown_ms > POLICY.horizon_ms(self.now_ms) {
                 return Err(format!(
                     "node {node} deleted {content} soon after showing it"
                 ));

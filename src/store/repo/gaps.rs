@@ -12,7 +12,7 @@ use super::BareRepo;
 use crate::base::durable;
 use crate::base::id::Oid;
 use crate::base::sync::{lock, read_lock, write_lock};
-use crate::store::objects::{ObjectError, ObjectGaps};
+use crate::store::objects::{GitObject, ObjectError, ObjectGaps, ObjectKind, ObjectStore};
 
 const SHALLOW_FILE: &str = "shallow";
 
@@ -36,6 +36,28 @@ impl RepoGaps {
             writing: Mutex::default(),
             declared: RwLock::default(),
         })
+    }
+}
+
+/// A repository whose commits have every parent that is stored, even behind a cut.
+#[derive(Clone, Copy, Debug)]
+pub struct StoredHistory<'a>(pub &'a BareRepo);
+
+impl ObjectStore for StoredHistory<'_> {
+    fn find(&self, id: &Oid) -> Result<Option<GitObject>, ObjectError> {
+        self.0.find(id)
+    }
+
+    fn put(&self, kind: ObjectKind, data: Vec<u8>) -> Result<Oid, ObjectError> {
+        self.0.put(kind, data)
+    }
+
+    fn has(&self, id: &Oid) -> Result<bool, ObjectError> {
+        self.0.has(id)
+    }
+
+    fn hides_parent(&self, child: &Oid, parent: &Oid) -> bool {
+        self.0.is_shallow(child) && matches!(self.0.has(parent), Ok(false))
     }
 }
 

@@ -7,15 +7,17 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use super::adopt::{GapCommit, has_unexamined_push, late_heads};
-use super::kept::{KeptHistory, RecordOutline, records_since};
+use super::kept::{KeptHistory, RecordOutline, records_since, walk_records};
 use super::live::{LiveObjects, PurgedBlobs};
 use super::mirrored::MirrorPosition;
 use crate::base::id::Oid;
 use crate::base::retention_policy::RetentionPolicy;
+use crate::base::stamp::Stamp;
 use crate::record::commit;
 use crate::record::gaps::{CutPoint, HistoryCut, HistoryGaps, KeptSnapshot, latest_points};
 use crate::record::ref_markers::CUT;
-use crate::retention::cut::{CommitOutline, ancestry, choose_point, state_before};
+use crate::retention::cut::{CommitOutline, ancestry, choose_point, commit_dates, state_before};
+use crate::retention::judge::{VersionVector, contains};
 use crate::volume::view::View;
 use crate::volume::{Volume, VolumeResult};
 
@@ -54,7 +56,7 @@ pub struct HistoryUsage {
     pub ref_bytes: u64,
 }
 
-fn outline(records: &[RecordOutline]) -> Vec<CommitOutline> {
+pub(super) fn outline(records: &[RecordOutline]) -> Vec<CommitOutline> {
     let positions: HashMap<Oid, usize> = records
         .iter()
         .zip(0..)
@@ -72,22 +74,30 @@ fn outline(records: &[RecordOutline]) -> Vec<CommitOutline> {
     records.iter().map(outline).collect()
 }
 
+/// Returns whether a snapshot has the last state before a midnight.
+pub(super) fn ends_at_midnight(snapshot: &KeptSnapshot, midnight_ms: u64) -> bool {
+    snapshot.from_ms < midnight_ms && midnight_ms <= snapshot.until_ms
+}
+
 /// Returns the states that the policy keeps from before `until_ms`.
 fn choose_snapshots(
     gaps: &HistoryGaps,
     (records, history): (&[RecordOutline], &[CommitOutline]),
     midnights: impl Iterator<Item = u64>,
     until_ms: u64,
+    time_of: impl Fn(Stamp) -> u64,
 ) -> Vec<KeptSnapshot> {
+    let complete_from_ms = gaps.points.iter().map(|it| time_of(it.stamp)).max();
+    let dates = commit_dates(history, time_of);
     let (existing, mut kept) = (gaps.snapshots(), BTreeSet::<KeptSnapshot>::new());
     for time_ms in midnights.filter(|ms| *ms <= until_ms) {
-        let shows = |it: &KeptSnapshot| it.from_ms < time_ms && time_ms <= it.until_ms;
+        let shows = |it: &KeptSnapshot| ends_at_midnight(it, time_ms);
         if kept.iter().any(shows) {
             continue;
         }
-        if Some(time_ms) <= gaps.complete_from_ms() {
+        if Some(time_ms) <= complete_from_ms {
             kept.extend(existing.iter().copied().find(|it| shows(it)).cloned());
-        } else if let Some(state) = state_before(history, time_ms) {
+        } else if let Some(state) = state_before(history, &dates, time_ms) {
             kept.insert(KeptSnapshot {
                 from_ms: state.from_ms,
                 until_ms: state.until_ms,
@@ -109,12 +119,49 @@ impl Volume {
         now_ms: u64,
         mirrors: &[MirrorPosition],
     ) -> VolumeResult<CutPlan> {
+        self.plan_cut_within(rule, now_ms, mirrors, &[])
+    }
+
+    /// Returns the commits that this node has had for the whole period of `rule`.
+    ///
+    /// # Errors
+    /// Fails if the history cannot be read.
+    pub fn expired_commits(&self, rule: &HistoryRule, now_ms: u64) -> VolumeResult<VersionVector> {
+        let (view, times) = (self.view(), self.commit_times());
+        let horizon_ms = rule.policy.horizon_ms(now_ms);
+        let heads = view.heads.iter().map(|head| head.id).collect();
+        let has_expired = |stamp: &Stamp| times.time_of(*stamp).arrived_ms <= horizon_ms;
+        let mut vectors = Vec::new();
+        for record in walk_records(&*view.stage, heads, has_expired)?.1 {
+            vectors.push(commit::decode(&*view.stage, &record.id)?.head.seen);
+        }
+        let joined = commit::join_seen(vectors.iter().map(Vec::as_slice));
+        Ok(joined.into_iter().collect())
+    }
+
+    /// Like [`Self::plan_cut`], with a point among the [`Self::expired_commits`] of other members.
+    ///
+    /// # Errors
+    /// Fails if the history cannot be read.
+    pub fn plan_cut_within(
+        &self,
+        rule: &HistoryRule,
+        now_ms: u64,
+        mirrors: &[MirrorPosition],
+        limits: &[VersionVector],
+    ) -> VolumeResult<CutPlan> {
         let (view, gaps) =
             self.run_on_worker(|it| it.volume.gaps().map(|gaps| (it.volume.view(), gaps)))??;
         let (records, _) = records_since(&view, &gaps.points)?;
-        let history = outline(&records);
+        let (history, times) = (outline(&records), self.commit_times());
+        let arrivals = commit_dates(&history, |stamp| {
+            match limits.iter().all(|it| contains(it, &stamp)) {
+                true => times.time_of(stamp).arrived_ms,
+                false => u64::MAX,
+            }
+        });
         let (mut points, mut expired_commits) = (gaps.points.clone(), 0);
-        let wanted = choose_point(&history, rule.policy.horizon_ms(now_ms));
+        let wanted = choose_point(&history, &arrivals, rule.policy.horizon_ms(now_ms));
         let (point, held_by) =
             self.limit_to_mirrors((&view, &gaps), (&records, &history), wanted, mirrors)?;
         if let Some(at) = point
@@ -136,9 +183,15 @@ impl Volume {
             rule.policy.month_ends_ms(now_ms),
         ]
         .concat();
-        let until_ms = points.first().map_or(0, |point| point.stamp.hlc.wall_ms());
-        let snapshots =
-            choose_snapshots(&gaps, (&records, &history), midnights.into_iter(), until_ms);
+        let time_of = |stamp| times.time_of(stamp).ms;
+        let until_ms = points.iter().map(|it| time_of(it.stamp)).max().unwrap_or(0);
+        let snapshots = choose_snapshots(
+            &gaps,
+            (&records, &history),
+            midnights.into_iter(),
+            until_ms,
+            time_of,
+        );
         let mut notes = gaps.cuts.iter().filter(|it| !it.1.points.is_empty());
         let is_new = points != gaps.points
             || !snapshots.iter().eq(gaps.snapshots())

@@ -34,6 +34,8 @@ pub(super) struct LiveObjects {
     marked: HashSet<Oid>,
     /// The marked commits and trees below which purged blobs are marked too.
     marked_whole: HashSet<Oid>,
+    /// The commits that stay without their ancestors, and that the replicated history lacks.
+    local: HashSet<Oid>,
     /// The marked objects of the repository that no caller has taken yet.
     list: ObjectList,
     /// Children with the parents that the walk did not follow.
@@ -47,6 +49,7 @@ impl LiveObjects {
             gaps,
             marked: HashSet::new(),
             marked_whole: HashSet::new(),
+            local: HashSet::new(),
             list: ObjectList::default(),
             cut_edges: Vec::new(),
         }
@@ -65,7 +68,9 @@ impl LiveObjects {
         let edges = self
             .cut_edges
             .iter()
-            .filter(|(_, parent)| !self.contains(parent));
+            .filter(|(_, parent)| !self.contains(parent))
+            // For git, the replicated history ends at the cut, whatever else is stored.
+            .filter(|(child, parent)| self.contains(child) || !self.local.contains(parent));
         edges.map(|(child, _)| *child).collect()
     }
 
@@ -97,6 +102,22 @@ impl LiveObjects {
             self.add(objs, [head.top], PurgedBlobs::Keep)?;
         }
         Ok(())
+    }
+
+    /// Marks a commit of the local history. [`Self::add`] still follows the commit's parents.
+    pub(super) fn add_without_parents(&mut self, id: Oid) -> RecordResult<()> {
+        if self.contains(&id) || !self.local.insert(id) {
+            return Ok(());
+        }
+        self.list.push(&id, b"");
+        let repo = self.repo.clone();
+        let commit = git_commit::read_exact(&*repo, &id)?;
+        let purged = match is_record_commit(&commit) && commit::decode(&*repo, &id).is_ok() {
+            true => PurgedBlobs::Keep,
+            false => PurgedBlobs::Skip,
+        };
+        (self.cut_edges).extend(commit.parents.iter().map(|parent| (id, *parent)));
+        self.add(&*repo, [commit.tree], purged)
     }
 
     /// Marks everything that `roots` reach.

@@ -15,11 +15,13 @@ use std::time::Duration;
 use super::adopt::knows;
 use super::kept::contents_of;
 use super::live::{LiveObjects, PurgedBlobs};
+use super::local_history::LocalHistoryPlan;
 use super::{PRUNED_FILE, git_blob, write_ids};
 use crate::base::id::Oid;
 use crate::base::sync::lock;
 use crate::record::change::RecordChange;
 use crate::record::gaps::HistoryGaps;
+use crate::record::local_history::LocalHistory;
 use crate::record::model::FileKind;
 use crate::record::state::{MULTI_VERSION, read_list};
 use crate::store::objects::ObjectStore;
@@ -43,6 +45,7 @@ struct PreparedPrune {
     gaps: Arc<HistoryGaps>,
     live: LiveObjects,
     packs: KeptPacks,
+    local: LocalHistory,
     /// The first journal entry that is younger than the prune.
     journal_start: u64,
 }
@@ -90,6 +93,19 @@ impl Volume {
     /// # Errors
     /// Fails on an I/O or git error, or with [`VolumeError::Busy`]. Nothing needed is lost.
     pub fn prune(&self, gaps: Arc<HistoryGaps>, known: KnownFilesFn) -> VolumeResult<bool> {
+        self.prune_sparing(gaps, known, &LocalHistoryPlan::default())
+    }
+
+    /// Like [`Self::prune`], but keeps the commits of a plan that was made for `gaps`.
+    ///
+    /// # Errors
+    /// See [`Self::prune`].
+    pub fn prune_sparing(
+        &self,
+        gaps: Arc<HistoryGaps>,
+        known: KnownFilesFn,
+        spared: &LocalHistoryPlan,
+    ) -> VolumeResult<bool> {
         let _no_repack = prune::lock(&self.repo);
         let expected = gaps.clone();
         let begin = self.run_on_worker(move |worker| worker.begin_prune_phase(&expected))??;
@@ -97,7 +113,19 @@ impl Volume {
             return Ok(false);
         };
         let mut live = LiveObjects::new(self.repo.clone(), gaps.objects.clone());
+        // After a crash, only the file can lead to commits that the prune has disconnected.
+        let mut local = LocalHistory {
+            unfinished_purges: self.local_history().unfinished_purges,
+            awaits_prune: true,
+            ..spared.history.clone()
+        };
+        if !(local.is_empty() && self.local_history().is_empty()) {
+            local.save(self.repo.path())?;
+        }
         self.mark_history(&view, &known, &mut live)?;
+        local.unfinished_purges = self.find_unfinished_purges(&gaps, spared, &live)?;
+        local.awaits_prune = false;
+        self.mark_local_history(spared, &mut live)?;
         self.flush_held()?;
         let mut packs = KeptPacks::default();
         // Clients wait for a purge, but not for a cut.
@@ -112,6 +140,7 @@ impl Volume {
             gaps,
             live,
             packs,
+            local,
             journal_start,
         };
         self.run_on_worker(move |worker| worker.finish_prune(prepared, &known, &permit))?
@@ -269,6 +298,7 @@ impl VolumeWorker<'_> {
             gaps,
             mut live,
             mut packs,
+            local,
             journal_start,
         } = prepared;
         let Some((view, _)) = self.begin_prune_phase(&gaps)? else {
@@ -317,6 +347,7 @@ impl VolumeWorker<'_> {
         volume.release_purged_overlays(&erased)?;
         volume.sweep_overlays();
         volume.drop_cached_blobs(&erased)?;
+        local.save(volume.repo.path())?;
         let pruned = gaps.removals().map(|note| note.to).collect();
         write_ids(&volume.dir.join(PRUNED_FILE), &pruned)?;
         let mut done = lock(&volume.gap_state.progress);

@@ -229,7 +229,7 @@ pub(in crate::volume) fn mint_content_with(
         dot: next.stamp.dot(),
         name: &author.name,
         email: &author.email(),
-        seconds: i64::try_from(next.stamp.hlc.wall_ms() / 1000).unwrap_or(i64::MAX),
+        seconds: volume.commit_context().author_seconds(next.stamp),
         message,
         placed: Vec::new(),
     };

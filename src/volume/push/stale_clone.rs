@@ -37,7 +37,7 @@ impl VolumeWorker<'_> {
         new: Oid,
     ) -> VolumeResult<RefVerdict> {
         let (volume, gaps) = (self.volume, self.volume.gaps()?);
-        let Some(from_ms) = gaps.complete_from_ms() else {
+        let Some(from_ms) = volume.complete_from_ms(&gaps) else {
             return Ok(Ok(()));
         };
         self.pushes.records.extend(view)?;

@@ -1,0 +1,83 @@
+//! Two questions to connected members: what their clock shows, and which commits they have had for
+//! the whole period of the policy.
+//!
+//! Release 0.1.0 resets the stream, which counts as no answer. Threads: the runtime.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use tokio::io::AsyncWriteExt;
+use tokio::time::timeout;
+
+use super::inquiry::ask_members;
+use crate::base::clock;
+use crate::base::id::{NodeId, VolumeName};
+use crate::control::failure::CommandError;
+use crate::node::{NodeInner, request_wire};
+use crate::peers::{RecvStream, SendStream};
+use crate::retention::judge::VersionVector;
+
+/// The request kind of a [`TimeInquiry`].
+pub(in crate::node) const KIND_TIME: u8 = 31;
+const CLOCK_TIMEOUT: Duration = Duration::from_secs(5);
+/// The member has to read the history of one period.
+const HISTORY_TIMEOUT: Duration = Duration::from_secs(60);
+
+#[derive(Debug, Serialize, Deserialize)]
+enum TimeInquiry {
+    /// The answer is the member's clock in milliseconds.
+    Clock,
+    /// The answer is a version vector, or `None` if the member lacks the volume or does not cut it.
+    ExpiredCommits(VolumeName),
+}
+
+/// Serves a member's request. The caller has already read the length and the kind.
+pub(in crate::node) async fn serve(
+    node: Arc<NodeInner>,
+    len: u32,
+    mut request: RecvStream,
+    mut reply: SendStream,
+) -> io::Result<()> {
+    let exchange = async {
+        let answer = match request_wire::read_body(len, &mut request).await? {
+            TimeInquiry::Clock => postcard::to_stdvec(&clock::now_ms()),
+            TimeInquiry::ExpiredCommits(name) => {
+                let expired = node.blocking(move |node| {
+                    let both = node.volume(&name).zip(node.stored_history_rule(&name));
+                    both.map(|(volume, rule)| volume.expired_commits(&rule, clock::now_ms()))
+                        .transpose()
+                        .map_err(CommandError::failed)
+                });
+                postcard::to_stdvec(&expired.await.map_err(io::Error::other)?)
+            }
+        };
+        reply.write_all(&answer.map_err(io::Error::other)?).await
+    };
+    timeout(HISTORY_TIMEOUT, exchange).await??;
+    reply.finish();
+    Ok(())
+}
+
+/// Returns the clock of each member that answers, minus this node's clock, in milliseconds.
+pub(super) async fn read_clock(node: &NodeInner, members: Vec<NodeId>) -> Vec<(NodeId, i64)> {
+    let request = (KIND_TIME, &TimeInquiry::Clock);
+    let answers = ask_members::<u64>(node, members, request, CLOCK_TIMEOUT).await;
+    let now_ms = clock::now_ms();
+    let skew = |ms: u64| i64::try_from(i128::from(ms) - i128::from(now_ms)).ok();
+    let answers = answers.into_iter();
+    (answers.filter_map(|(peer, ms)| Some((peer, skew(ms?)?)))).collect()
+}
+
+/// Returns the commits at which each connected member allows a cut, if the member tells.
+pub(super) async fn ask_for_expired_commits(
+    node: &NodeInner,
+    volume: &VolumeName,
+) -> Vec<(NodeId, VersionVector)> {
+    let request = (KIND_TIME, &TimeInquiry::ExpiredCommits(volume.clone()));
+    let members = node.connected_members();
+    let answers = ask_members::<Option<VersionVector>>(node, members, request, HISTORY_TIMEOUT);
+    let answers = answers.await.into_iter();
+    (answers.filter_map(|(peer, answer)| Some((peer, answer??)))).collect()
+}

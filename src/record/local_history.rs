@@ -1,0 +1,75 @@
+//! The history that this node keeps although a cut has removed it from the replicated history.
+//!
+//! The file `cellfs-local-history` in the repository names that history. Neither git clients nor
+//! other members see it. Threads: any that may block.
+
+use std::io;
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+
+use super::gaps::{KeptSnapshot, oid_list};
+use super::model::maybe_oid_bytes;
+use crate::base::id::Oid;
+use crate::base::{durable, format};
+
+const FILE_NAME: &str = "cellfs-local-history";
+
+/// See the module documentation.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LocalHistory {
+    /// The record commits from which all others can be reached.
+    #[serde(with = "oid_list")]
+    pub tips: Vec<Oid>,
+    /// The record commit with the earliest stamp.
+    #[serde(with = "maybe_oid_bytes")]
+    pub oldest: Option<Oid>,
+    /// The number of record commits, without the snapshots.
+    pub commits: u64,
+    /// The earlier states that stay, besides those that the cut keeps.
+    pub snapshots: Vec<KeptSnapshot>,
+    /// The notes of the purges whose path has versions here that no purge has listed.
+    #[serde(with = "oid_list")]
+    pub unfinished_purges: Vec<Oid>,
+    /// The repository may still have commits that an earlier version of this file named.
+    pub awaits_prune: bool,
+}
+
+impl LocalHistory {
+    /// Reads the file of a repository. A missing or damaged file names nothing.
+    #[must_use]
+    pub fn load(repo: &Path) -> Self {
+        let bytes = std::fs::read(repo.join(FILE_NAME)).unwrap_or_default();
+        let intact = bytes
+            .split_last_chunk()
+            .filter(|(body, sum)| **sum == crc32fast::hash(body).to_le_bytes());
+        let body = intact.and_then(|(body, _)| body.strip_prefix(&[format::GAPS]));
+        body.and_then(|it| postcard::from_bytes(it).ok())
+            .unwrap_or_default()
+    }
+
+    /// Durably replaces the file of a repository.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn save(&self, repo: &Path) -> io::Result<()> {
+        if *self == Self::load(repo) {
+            return Ok(());
+        }
+        let mut bytes = postcard::to_extend(self, vec![format::GAPS]).map_err(io::Error::other)?;
+        bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
+        durable::replace(&repo.join(FILE_NAME), &bytes, 0o600)
+    }
+
+    /// Returns whether the node keeps no more than the cut does.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.tips.is_empty() && self.snapshots.is_empty()
+    }
+
+    /// Lists the tips and the commits of the snapshots.
+    pub fn roots(&self) -> impl Iterator<Item = Oid> {
+        let snapshots = self.snapshots.iter().flat_map(|it| &it.commits);
+        self.tips.iter().chain(snapshots).copied()
+    }
+}

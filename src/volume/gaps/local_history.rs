@@ -1,0 +1,277 @@
+//! Spares from a prune the commits before a cut that this node's own clock and policy still keep.
+//!
+//! A note says what the replicated history lacks. It is no order to delete: its author may have had
+//! a wrong clock or an outdated policy.
+//!
+//! Invariant: a commit leaves the disk only once a later commit has been on this node for the
+//! policy's period. Threads: any that may block, and the worker.
+
+use std::collections::{BTreeSet, HashSet};
+
+use super::cut::{HistoryRule, ends_at_midnight, outline};
+use super::kept::{NODES_BYTES_MAX, RecordOutline, contents_of, walk_records};
+use super::live::{LiveObjects, PurgedBlobs};
+use crate::base::id::Oid;
+use crate::base::path::VolumePath;
+use crate::record::cache::TrieCache;
+use crate::record::commit_graph::{CommitGraph, GraphCache};
+use crate::record::gaps::{HistoryGaps, KeptSnapshot, PurgeScope};
+use crate::record::git_tree::{self, GITLINK, TREE};
+use crate::record::local_history::LocalHistory;
+use crate::record::model::Record;
+use crate::record::{RecordResult, RecordStore, commit, git_commit, trie};
+use crate::retention::cut::{commit_dates, state_before, superseded};
+use crate::store::objects::ObjectStore;
+use crate::store::repo::StoredHistory;
+use crate::volume::{Volume, VolumeResult};
+
+/// The commits that a prune spares.
+#[derive(Debug, Default)]
+pub struct LocalHistoryPlan {
+    /// What the node records of the plan.
+    pub history: LocalHistory,
+    /// The spared records, including those of the snapshots.
+    records: Vec<RecordOutline>,
+    /// The records with their content commits, and the pushed commits between those.
+    commits: BTreeSet<Oid>,
+}
+
+/// Returns the commits among `heads` that no other one has seen.
+fn independent_heads(objs: &dyn ObjectStore, heads: Vec<Oid>) -> RecordResult<Vec<Oid>> {
+    let all = heads.iter().map(|id| commit::decode(objs, id));
+    let all = all.collect::<RecordResult<Vec<_>>>()?;
+    let independent = all.iter().filter(|it| {
+        !(all.iter()).any(|other| other.id != it.id && other.head.has_seen(it.head.stamp.dot()))
+    });
+    Ok(independent.map(|it| it.id).collect())
+}
+
+/// Returns whether `is_wanted` holds for a blob at or below `path` in a tree.
+fn has_blob_at(
+    objs: &dyn ObjectStore,
+    (tree, path): (Oid, &VolumePath),
+    visited: &mut HashSet<Oid>,
+    is_wanted: impl Fn(&Oid) -> bool,
+) -> RecordResult<bool> {
+    let mut at = (TREE, tree);
+    for name in path.names() {
+        let entry = (at.0 == TREE).then(|| git_tree::find(objs, &at.1, name.as_bytes()));
+        match entry.transpose()?.flatten() {
+            Some(entry) => at = (entry.mode, entry.id),
+            None => return Ok(false),
+        }
+    }
+    let mut stack = vec![at];
+    while let Some((mode, id)) = stack.pop() {
+        if mode == TREE && visited.insert(id) {
+            stack.extend(git_tree::read(objs, &id)?.iter().map(|it| (it.mode, it.id)));
+        } else if mode != TREE && mode != GITLINK && is_wanted(&id) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+impl Volume {
+    /// Returns what this node keeps of the history before the cut.
+    #[must_use]
+    pub fn local_history(&self) -> LocalHistory {
+        LocalHistory::load(self.repo.path())
+    }
+
+    /// Returns the time from which the replicated history has every state, if it is cut.
+    #[must_use]
+    pub fn complete_from_ms(&self, gaps: &HistoryGaps) -> Option<u64> {
+        gaps.complete_from(self.commit_times()).map(|it| it.ms)
+    }
+
+    /// Finds the stored commits before the cut of `gaps` that `rule` keeps at `now_ms`. Without a
+    /// rule, all of them stay.
+    ///
+    /// # Errors
+    /// Fails if the history cannot be read.
+    pub fn plan_local_history(
+        &self,
+        gaps: &HistoryGaps,
+        rule: Option<&HistoryRule>,
+        now_ms: u64,
+    ) -> VolumeResult<LocalHistoryPlan> {
+        if gaps.points.is_empty() {
+            return Ok(LocalHistoryPlan::default());
+        }
+        let (objs, before) = (&StoredHistory(&self.repo), self.local_history());
+        let mut tips: Vec<Oid> = self.view().heads.iter().map(|head| head.id).collect();
+        tips.extend(gaps.points.iter().map(|point| point.commit));
+        tips.extend(self.former_heads().iter().chain(&before.tips));
+        tips.retain(|id| !matches!(objs.has(id), Ok(false)));
+        let (records, _) = walk_records(objs, tips, |_| false)?;
+        let (history, times) = (outline(&records), self.commit_times());
+
+        let horizon_ms = rule.map(|it| it.policy.horizon_ms(now_ms));
+        let has_expired =
+            |stamp| horizon_ms.is_some_and(|ms| times.time_of(stamp).arrived_ms <= ms);
+        let is_superseded = superseded(&history, has_expired);
+        let (mut spared, mut released) = (Vec::new(), Vec::new());
+        for (at, record) in records.iter().enumerate() {
+            // The commits between an earlier head and the cut point may never have come here.
+            match gaps.stand_in(record.stamp.dot()) {
+                Some(point) if is_superseded[at] || has_expired(point.stamp) => released.push(at),
+                Some(_) => spared.push(at),
+                None => {}
+            }
+        }
+        let shared = gaps.snapshots();
+        let is_shared = |id: &Oid| shared.iter().any(|it| it.commits.contains(id));
+        if spared.iter().all(|at| is_shared(&records[*at].id)) {
+            spared.clear();
+        }
+        let snapshots = self.choose_local_snapshots(gaps, &records, before, rule, now_ms)?;
+
+        let inner: HashSet<&usize> = spared.iter().flat_map(|at| &history[*at].parents).collect();
+        let tips = spared.iter().filter(|at| !inner.contains(at));
+        let local = LocalHistory {
+            tips: tips.map(|at| records[*at].id).collect(),
+            oldest: spared.first().map(|at| records[*at].id),
+            commits: spared.len() as u64,
+            snapshots,
+            ..LocalHistory::default()
+        };
+        let commits_of = |positions: &[usize]| -> Vec<Oid> {
+            positions.iter().map(|at| records[*at].id).collect()
+        };
+        let graph = CommitGraph {
+            objs,
+            cache: &GraphCache::default(),
+        };
+        let mut commits = BTreeSet::new();
+        if !spared.is_empty() {
+            commits.extend(graph.range(&commits_of(&spared), &commits_of(&released))?);
+        }
+        let ids = local.snapshots.iter().flat_map(|it| it.commits.clone());
+        let ids = commits_of(&spared).into_iter().chain(ids);
+        let records = ids.map(|id| commit::decode(objs, &id).map(RecordOutline::from));
+        let mut records = records.collect::<RecordResult<Vec<_>>>()?;
+        records.sort_by_key(|record| record.stamp);
+        commits.extend(
+            records
+                .iter()
+                .flat_map(|it| it.content.into_iter().chain([it.id])),
+        );
+        Ok(LocalHistoryPlan {
+            history: local,
+            records,
+            commits,
+        })
+    }
+
+    /// Returns the daily and monthly states that `rule` keeps and that the cut's note lacks.
+    fn choose_local_snapshots(
+        &self,
+        gaps: &HistoryGaps,
+        records: &[RecordOutline],
+        before: LocalHistory,
+        rule: Option<&HistoryRule>,
+        now_ms: u64,
+    ) -> VolumeResult<Vec<KeptSnapshot>> {
+        let (objs, shared) = (&StoredHistory(&self.repo), gaps.snapshots());
+        // A note replaces the earlier notes, and can drop their snapshots.
+        let earlier = HistoryGaps::read(objs, records.iter().map(|it| it.state.refs))?;
+        let mut known: BTreeSet<KeptSnapshot> = earlier.snapshots().into_iter().cloned().collect();
+        known.extend(before.snapshots);
+        known.retain(|it| {
+            !shared.contains(&it)
+                && !it
+                    .commits
+                    .iter()
+                    .any(|id| matches!(objs.has(id), Ok(false)))
+        });
+        let Some(HistoryRule { policy, .. }) = rule else {
+            return Ok(known.into_iter().rev().collect());
+        };
+        let (history, times) = (outline(records), self.commit_times());
+        let dates = commit_dates(&history, |stamp| times.time_of(stamp).ms);
+        let (cut_ms, mut kept) = (self.complete_from_ms(gaps), BTreeSet::<KeptSnapshot>::new());
+        for midnight_ms in [policy.day_ends_ms(now_ms), policy.month_ends_ms(now_ms)].concat() {
+            let ends_day = |it: &&KeptSnapshot| ends_at_midnight(it, midnight_ms);
+            if Some(midnight_ms) > cut_ms
+                || shared.iter().copied().chain(&kept).any(|it| ends_day(&it))
+            {
+                continue;
+            }
+            if let Some(snapshot) = known.iter().find(ends_day) {
+                kept.insert(snapshot.clone());
+            } else if let Some(state) = state_before(&history, &dates, midnight_ms)
+                && (state.heads.iter()).any(|at| gaps.stand_in(records[*at].stamp.dot()).is_some())
+            {
+                let heads = state.heads.iter().map(|at| records[*at].id).collect();
+                kept.insert(KeptSnapshot {
+                    from_ms: state.from_ms,
+                    until_ms: state.until_ms,
+                    commits: independent_heads(objs, heads)?,
+                });
+            }
+        }
+        Ok(kept.into_iter().rev().collect())
+    }
+
+    /// Marks the commits of a plan, and the content that only their records name.
+    pub(super) fn mark_local_history(
+        &self,
+        plan: &LocalHistoryPlan,
+        live: &mut LiveObjects,
+    ) -> VolumeResult<()> {
+        if plan.records.is_empty() {
+            return Ok(());
+        }
+        for id in &plan.commits {
+            live.add_without_parents(*id)?;
+        }
+        let (objs, cache) = (&*self.repo, TrieCache::new(NODES_BYTES_MAX));
+        let src = RecordStore::new(objs, &cache);
+        let mut before = trie::empty::<Record>(src)?;
+        for record in &plan.records {
+            let roots = [before, record.state.ids];
+            trie::visit_differing(src, &roots, &mut |_, row: &[Option<&Record>]| {
+                let mut contents = row
+                    .last()
+                    .copied()
+                    .flatten()
+                    .into_iter()
+                    .flat_map(contents_of);
+                contents.try_for_each(|it| live.add_content(objs, it, PurgedBlobs::Skip))
+            })?;
+            before = record.state.ids;
+        }
+        Ok(())
+    }
+
+    /// Returns the purges that have missed a version, because only this node still had the version.
+    /// `live` must have the replicated history, and nothing of the plan.
+    pub(super) fn find_unfinished_purges(
+        &self,
+        gaps: &HistoryGaps,
+        plan: &LocalHistoryPlan,
+        live: &LiveObjects,
+    ) -> VolumeResult<Vec<Oid>> {
+        let (objs, times, mut unfinished) = (&*self.repo, self.commit_times(), Vec::new());
+        let is_missed = |id: &Oid| !gaps.objects.blobs.contains(id) && !live.contains(id);
+        for (note, order) in &gaps.purges {
+            let Some(PurgeScope { path, before_ms }) = &order.scope else {
+                continue;
+            };
+            let (path, mut visited) = (VolumePath::new(path).unwrap_or_default(), HashSet::new());
+            for record in &plan.records {
+                let is_in_scope = record.stamp < note.stamp
+                    && before_ms.is_none_or(|ms| times.time_of(record.stamp).ms < ms);
+                if let Some(content) = record.content.filter(|_| is_in_scope)
+                    && let tree = git_commit::read(objs, &content)?.tree
+                    && has_blob_at(objs, (tree, &path), &mut visited, is_missed)?
+                {
+                    unfinished.push(note.to);
+                    break;
+                }
+            }
+        }
+        Ok(unfinished)
+    }
+}
