@@ -7,6 +7,7 @@
 
 mod args;
 mod atomic_file;
+mod clock_warning;
 mod departure;
 mod eval;
 mod export;

@@ -196,7 +196,7 @@ pub fn classify(
         Some(KeepReason::NoPolicy | KeepReason::UnknownOrigin) => {
             if !facts.lifetimes.is_empty() || !snapshots.is_empty() || *is_in_former_ref {
                 ContentKind::OldVersion
-            } else if facts.pending_upload_ms().is_some() {
+            } else if judge.pending_upload_ms(facts).is_some() {
                 ContentKind::Upload
             } else if facts.object.is_some() {
                 ContentKind::Expired

@@ -78,6 +78,7 @@ mod start;
 mod token_commands;
 mod tokens;
 mod volume_hosts;
+mod volume_log;
 mod volumes;
 
 pub use start::run;

@@ -17,6 +17,7 @@ use std::thread::JoinHandle;
 use crate::base::durable;
 use crate::base::id::{NodeId, Oid, VolumeName};
 use crate::base::name::EntryName;
+use crate::base::stamp::Stamp;
 use crate::base::sync::{lock, read_lock, write_lock};
 use crate::journal::{Journal, JournalEntry, JournalPatch};
 use crate::record::RecordStore;
@@ -82,6 +83,7 @@ mod snapshot_contents;
 mod startup;
 mod submodule;
 mod threshold;
+mod times;
 pub mod versions;
 pub mod view;
 mod warnings;
@@ -203,6 +205,7 @@ pub struct Volume {
     eviction_lock: RwLock<()>,
     expiry: expire::ExpiryState,
     gap_state: gaps::GapState,
+    arrivals: times::ArrivalWatch,
     local: local::LocalTree,
     ignore_cache: ignore::IgnoreCache,
     refs: ref_files::RefCache,
@@ -297,6 +300,7 @@ impl Volume {
             eviction_lock: RwLock::default(),
             expiry: expire::ExpiryState::default(),
             gap_state: gaps::GapState::load(dir),
+            arrivals: times::ArrivalWatch::default(),
             local: local::LocalTree::open(dir.join("local"), is_handover)?,
             ignore_cache: ignore::IgnoreCache::default(),
             dir: dir.to_owned(),
@@ -683,5 +687,9 @@ impl CommitStorage for Volume {
 
     fn sync(&self, number: u64) -> VolumeResult<()> {
         Ok(self.journal.sync(number)?)
+    }
+
+    fn author_time_ms(&self, stamp: Stamp) -> Option<u64> {
+        self.own_commit_ms(stamp)
     }
 }

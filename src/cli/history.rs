@@ -416,6 +416,7 @@ pub(super) fn merges(args: &MergesArgs) -> CommandResult<()> {
 pub(super) fn diff(args: &DiffArgs) -> CommandResult<()> {
     let mut client = ControlClient::connect(&args.state.dir())?;
     let of = resolve_path(&mut client, &args.path, &args.volume)?;
+    super::clock_warning::warn_of_clocks(&mut client, [&args.a, &args.b])?;
     let d = client.diff(DiffRequest {
         of,
         a: args.a.clone(),
@@ -479,6 +480,7 @@ fn print_file_diff(d: &DiffExport, path: &VolumePath) -> CommandResult<()> {
 pub(super) fn restore(args: &RestoreArgs) -> CommandResult<()> {
     let mut client = ControlClient::connect(&args.show.state.dir())?;
     let of = resolve_target(&mut client, &args.path, &args.volume)?;
+    super::clock_warning::warn_of_clocks(&mut client, [&args.at])?;
     let done = client.restore(RestoreRequest {
         of,
         at: args.at.clone(),

@@ -54,6 +54,7 @@ pub(super) fn run(args: &PurgeArgs) -> CommandResult<()> {
             .hint("add --dry-run or --yes"));
     }
     let mut client = ControlClient::connect(&args.show.state.dir())?;
+    super::clock_warning::warn_of_clocks(&mut client, args.before.iter().chain(&args.at))?;
     let mut request = PurgeRequest {
         volume: args.volume.name()?,
         before: args.before.clone(),

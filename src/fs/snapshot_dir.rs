@@ -280,7 +280,11 @@ impl SnapshotDir {
                 Ok(Some(snapshot))
             }
             Err(HistoryError::Records(e)) => Err(e.into()),
-            Err(error @ (HistoryError::Expired { .. } | HistoryError::UnknownOrExpired { .. })) => {
+            Err(
+                error @ (HistoryError::Expired { .. }
+                | HistoryError::UnknownOrExpired { .. }
+                | HistoryError::UnreliableTime { .. }),
+            ) => {
                 // A program sees only the errno, so the log gives the cause.
                 tracing::warn!("cannot show .cellfs/at/{text}: {error}");
                 Err(VolumeError::Expired)

@@ -37,9 +37,6 @@ use crate::peers::{self, MemberState, PeerNetwork, PeersError};
 use crate::store::gc::{self, RepoSize};
 use crate::volume::Volume;
 
-/// Clock skew above this many seconds produces a warning.
-const SKEW_S_MAX: i64 = 300;
-
 /// Lifetime of the ticket printed when a folder is mounted.
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
@@ -161,14 +158,7 @@ impl NodeInner {
     }
 
     fn warnings(&self) -> Vec<String> {
-        let skews = lock(&self.clock_skews);
-        let far = skews.iter().filter(|(_, s)| s.abs() > SKEW_S_MAX);
-        let clocks = far.map(|(n, s)| {
-            format!(
-                "the clock of node {} differs from ours by {s} s; set both by NTP",
-                n.short()
-            )
-        });
+        let clocks = super::retention::clocks::warnings(self).into_iter();
         let volumes = self.all_volumes();
         let full = volumes.iter().filter(|v| v.is_waiting_for_space()).map(|v| {
             format!(
@@ -438,10 +428,11 @@ impl ControlApi for NodeHandlers {
                 let w = v.clone();
                 let settled = move |_: &_| w.flush_held().map_err(CommandError::failed);
                 self.0.blocking(settled).await?;
-                let mut entries = super::history::log(&v, what.path, what.limit).await?;
+                let mut entries = super::history::log(&v, what.path.clone(), what.limit).await?;
                 let limit = usize::try_from(what.limit).unwrap_or(usize::MAX);
                 let extend = move |n: &NodeInner| {
-                    n.add_snapshots_to_log(&v, &mut entries, limit)
+                    let path = what.path.unwrap_or_default();
+                    super::volume_log::complete(&n.history(&v), &v, &path, &mut entries, limit)
                         .map(|()| entries)
                 };
                 self.0.blocking(extend).await

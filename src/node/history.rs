@@ -369,35 +369,14 @@ impl NodeInner {
             }
         };
         let mut entries: Vec<_> = events.into_iter().map(entry).collect();
-        let from = history_tip(&v.view()).complete_from()?;
+        let from = self.history(&v).complete_from(&history_tip(&v.view()))?;
         entries.extend(from.filter(|_| is_cut).map(cut_entry));
         Ok(Some(entries))
-    }
-
-    /// Continues the log of a volume below the cut of its history, up to `limit` entries.
-    pub(super) fn add_snapshots_to_log(
-        &self,
-        volume: &Volume,
-        entries: &mut Vec<LogEntry>,
-        limit: usize,
-    ) -> CommandResult<()> {
-        let now = history_tip(&volume.view());
-        entries.extend(now.complete_from()?.map(cut_entry));
-        for commit in self.history(volume).kept_snapshots(&now)? {
-            entries.push(LogEntry {
-                id: commit.id.to_string(),
-                time: i64::try_from(commit.stamp.hlc.wall_ms() / 1000).unwrap_or(0),
-                summary: "snapshot".to_owned(),
-                ..LogEntry::default()
-            });
-        }
-        entries.truncate(limit);
-        Ok(())
     }
 }
 
 /// Returns the entry of a log that stands for the commits before a cut.
-fn cut_entry(time: i64) -> LogEntry {
+pub(super) fn cut_entry(time: i64) -> LogEntry {
     LogEntry {
         time,
         summary: "earlier changes".to_owned(),

@@ -22,6 +22,7 @@ use super::read_only::KIND_PUBLISH;
 use super::replicas::wire::KIND_REPLICAS;
 use super::retention::consent::KIND_CONSENT;
 use super::retention::inquiry::KIND_INQUIRY;
+use super::retention::time_inquiry::KIND_TIME;
 use super::settings::KIND_SETTINGS;
 use crate::base::id::{Oid, VolumeName};
 use crate::copies::wire::KIND_COPY;
@@ -55,6 +56,8 @@ pub(super) enum PeerRequestKind {
     Message,
     /// Consent to the deletion of expired content.
     Consent,
+    /// A member's clock, or the commits that have expired there.
+    Time,
     /// The progress of purges, or consent to a cut of the history.
     Inquiry,
     /// The copies that a member holds.
@@ -77,6 +80,7 @@ impl PeerRequestKind {
             KIND_REPLICAS => Some(Self::Replicas),
             KIND_FORWARD => Some(Self::Forward),
             KIND_CONSENT => Some(Self::Consent),
+            KIND_TIME => Some(Self::Time),
             KIND_INQUIRY => Some(Self::Inquiry),
             KIND_CLAIMS => Some(Self::Claims),
             KIND_INVENTORY => Some(Self::Inventory),

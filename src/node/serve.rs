@@ -70,6 +70,9 @@ async fn route_request(
         Some(PeerRequestKind::Consent) => {
             retention::consent::serve(node, len, request, reply).await?;
         }
+        Some(PeerRequestKind::Time) => {
+            retention::time_inquiry::serve(node, len, request, reply).await?;
+        }
         Some(PeerRequestKind::Inquiry) => {
             retention::inquiry::serve(node, len, request, reply).await?;
         }

@@ -304,6 +304,7 @@ async fn start_services(
     tokio::spawn(retention::run(node.clone()));
     tokio::spawn(retention::presence::run(node.clone()));
     tokio::spawn(retention::history::run(node.clone()));
+    tokio::spawn(retention::clocks::run(node.clone()));
     // After `cellfs restart` the node has missed nothing, and programs are using the folders.
     let was_off = origin != MembershipOrigin::Joined && !crate::control::restart::takes_over();
     if was_off && node.options.join.is_empty() {

@@ -13,6 +13,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use self::findings::PurgeFindings;
+use crate::base::commit_time::{CommitTime, CommitTimes};
 use crate::base::format;
 use crate::base::id::{BranchId, Oid};
 use crate::base::stamp::{Dot, Stamp};
@@ -202,8 +203,9 @@ impl HistoryGaps {
 
     /// Returns the time from which every state is kept, if the history is cut.
     #[must_use]
-    pub fn complete_from_ms(&self) -> Option<u64> {
-        self.points.first().map(|point| point.stamp.hlc.wall_ms())
+    pub fn complete_from(&self, times: &CommitTimes) -> Option<CommitTime> {
+        let all = self.points.iter().map(|point| times.time_of(point.stamp));
+        all.max_by_key(|time| time.ms)
     }
 
     /// Returns the point that stands in for the commit `dot`, if that commit is before the cut.

@@ -100,6 +100,7 @@ pub(super) fn run(volume: &Arc<Volume>, inbox: &Receiver<WorkerRequest>) {
     let mut next: Option<WorkerRequest> = None;
     let mut checked_at = Instant::now();
     loop {
+        volume.observe_arrivals();
         let work = match next.take() {
             Some(work) => Ok(work),
             // A steady stream of requests never lets the timeout fire, but open files still need

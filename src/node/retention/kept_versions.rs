@@ -3,9 +3,9 @@
 //! Invariant: the list depends only on the history, the policy and the clock, so nodes agree on it.
 //! Reasons that hold on one node alone, such as an open file, do not count. Threads: any that may block.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use super::judging::policy_judge;
 use crate::base::clock;
 use crate::base::id::{FileId, Oid};
 use crate::base::stamp::Stamp;
@@ -13,7 +13,6 @@ use crate::base::sync::lock;
 use crate::chunk::Sha256;
 use crate::inventory::{SnapshotJudge, classify};
 use crate::node::NodeInner;
-use crate::retention::judge::RetentionJudge;
 use crate::volume::versions::{DeletedFile, VersionIndex};
 use crate::volume::{Volume, VolumeResult};
 
@@ -55,7 +54,7 @@ impl NodeInner {
         self.with_version_index(volume, |index| {
             index.update(volume, &volume.view())?;
             let policy = setting.and_then(|it| it.policy_for(index));
-            let judge = RetentionJudge::new(policy, clock::now_ms(), Vec::new(), BTreeMap::new());
+            let judge = policy_judge(volume, policy);
             let refs = index.ref_contents(volume, &judge)?;
             let snapshot_judge = SnapshotJudge::new(policy, clock::now_ms());
             let mut kept = Vec::new();

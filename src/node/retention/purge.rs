@@ -204,10 +204,11 @@ impl NodeInner {
                         .hint("times are like 2026-11-21T10:00 (UTC) or 10min")
                 })
         };
-        Ok(PurgeSelection::Versions(
-            path,
-            request.before.as_ref().map(parse).transpose()?,
-        ))
+        let before_ms = request.before.as_ref().map(parse).transpose()?;
+        if let Some(ms) = before_ms {
+            (self.history(volume)).check_time(&history_tip(&volume.view()), ms)?;
+        }
+        Ok(PurgeSelection::Versions(path, before_ms))
     }
 
     /// Refuses a plan that is empty, or that would remove more than the user has named.

@@ -4,8 +4,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
-use std::time::Duration;
 
+use super::judging::deletion_judge;
 use super::policy::PolicySetting;
 use crate::base::clock;
 use crate::base::id::{FileId, NodeId, Oid, VolumeName};
@@ -16,17 +16,11 @@ use crate::control::failure::{CommandError, CommandResult};
 use crate::inventory::{ContentEvidence, ContentKind, SnapshotJudge, classify};
 use crate::node::NodeInner;
 use crate::node::objects::catalog::ObjectFate;
-use crate::record::commit;
-use crate::retention::judge::{
-    CatalogChange, ContentFacts, KeepReason, RetentionJudge, VersionVector,
-};
-use crate::retention::ledger::{HeadIds, SaveUrgency};
+use crate::retention::judge::{CatalogChange, ContentFacts, KeepReason, RetentionJudge};
+use crate::retention::ledger::SaveUrgency;
 use crate::volume::versions::{ContentHistory, DeletedFile, VersionIndex};
 use crate::volume::view::View;
 use crate::volume::{Volume, VolumeResult};
-
-/// Changes that arrive this soon after a start were made while the node was off, and are not late.
-const CATCH_UP_TIME: Duration = Duration::from_secs(60);
 
 /// The verdict on one piece of content.
 #[derive(Debug)]
@@ -183,7 +177,8 @@ impl NodeInner {
         for (sha256, head) in files.heads_by_sha256().into_iter().chain(retained) {
             heads.entry(sha256).or_default().insert(head);
         }
-        let judge = self.create_judge(&survey, index, asked);
+        let basis = (survey.policy, decided_ms);
+        let judge = deletion_judge(self, (volume, &survey.view), basis, asked);
         self.judge_contents(volume, index, (&judge, heads), &mut survey)?;
         let promises = self.copies.lock_promises();
         let deletable = survey.contents.iter().filter(|(_, it)| {
@@ -192,39 +187,6 @@ impl NodeInner {
         });
         survey.deletable = deletable.map(|(sha256, _)| *sha256).collect();
         Ok(survey)
-    }
-
-    fn create_judge(
-        &self,
-        survey: &ContentSurvey,
-        index: &VersionIndex,
-        asked: &[NodeId],
-    ) -> RetentionJudge {
-        let (name, view, now_ms) = (&survey.volume, &survey.view, survey.decided_ms);
-        let vector_of = |heads: &HeadIds| -> Option<VersionVector> {
-            let read = |id: &[u8; 20]| commit::decode(&*view.stage, &Oid::from(*id)).ok();
-            let heads: Vec<_> = heads.iter().map(read).collect::<Option<_>>()?;
-            let joined = commit::join_seen(heads.iter().map(|it| it.head.seen.as_slice()));
-            Some(joined.into_iter().collect())
-        };
-        let mut members = self.other_members();
-        members.retain(|it| !it.read_only && !asked.contains(&it.node));
-        let has_caught_up = self.expiry.started.elapsed() > CATCH_UP_TIME;
-        let mut ledger = self.expiry.ledger.lock();
-        let vector = view.seen().into_iter().collect();
-        ledger.note_arrivals(
-            name,
-            index.removals(),
-            vector,
-            has_caught_up.then_some(now_ms),
-        );
-        let absent = (members.iter()).map(|it| ledger.absent_member(name, it.node, vector_of));
-        RetentionJudge::new(
-            survey.policy,
-            now_ms,
-            absent.collect(),
-            ledger.late_arrivals(name),
-        )
     }
 
     fn judge_contents(
@@ -268,7 +230,10 @@ impl NodeInner {
             let is_stored = heads.iter().any(|head| {
                 !volume.is_cached_only(head) || chunks.container_head(sha256) == Some(*head)
             });
-            if let Some(ms) = evidence.facts.pending_upload_ms().filter(|_| is_stored) {
+            if let Some(ms) = judge
+                .pending_upload_ms(&evidence.facts)
+                .filter(|_| is_stored)
+            {
                 survey.pending_uploads.insert(sha256.0, ms);
             }
             let file = history.and_then(ContentHistory::last_file);

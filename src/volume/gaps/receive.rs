@@ -278,7 +278,7 @@ impl Volume {
     /// # Errors
     /// Fails if a commit cannot be read.
     pub fn fetch_reaches_cut(&self, wants: &[Oid], haves: &[Oid]) -> VolumeResult<Option<u64>> {
-        let Some(from_ms) = self.gaps()?.complete_from_ms() else {
+        let Some(from_ms) = self.complete_from_ms(&*self.gaps()?) else {
             return Ok(None);
         };
         let graph = self.graph(&*self.repo);

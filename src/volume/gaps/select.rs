@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use super::git_blob;
 use super::kept::{NODES_BYTES_MAX, contents_of, walk_records};
 use super::purge::{content_hash, pointer_id};
+use crate::base::commit_time::CommitTimes;
 use crate::base::id::{FileId, Oid};
 use crate::base::path::VolumePath;
 use crate::record::cache::TrieCache;
@@ -66,6 +67,7 @@ pub(super) fn path_of(
 struct RecordSearch<'a> {
     src: RecordStore<'a>,
     target: &'a VolumePath,
+    times: &'a CommitTimes,
     /// Versions with these dots are not selected.
     known: Vec<(crate::base::id::BranchId, u64)>,
     /// The versions of each file that the file has not yet had at the target.
@@ -96,10 +98,11 @@ impl RecordSearch<'_> {
                     .find(|it| it.blob == blob)
                     .map(|it| it.stamp);
                 if let Some(stamp) = own.or(latest).filter(|it| !has_seen(&self.known, it.dot())) {
-                    self.elsewhere
-                        .entry(id)
-                        .or_default()
-                        .push((stamp.hlc.wall_ms(), kind, blob));
+                    self.elsewhere.entry(id).or_default().push((
+                        self.times.time_of(stamp).ms,
+                        kind,
+                        blob,
+                    ));
                 }
             }
             // The children of a new directory have changed records of their own.
@@ -207,6 +210,7 @@ impl<'a> PurgeSearch<'a> {
         for value in view.state.ref_values(volume.source(view))? {
             tips.extend(peeled_commit(objs, value)?);
         }
+        tips.extend(volume.local_history().roots());
         let hidden: Vec<Oid> = informed.iter().map(|head| head.id).collect();
         let graph = CommitGraph {
             objs,
@@ -221,13 +225,7 @@ impl<'a> PurgeSearch<'a> {
         {
             let commit = git_commit::read(objs, &id)?;
             if !commit.is_internal() {
-                commits.push((
-                    id,
-                    commit.tree,
-                    u64::try_from(commit.seconds())
-                        .unwrap_or(0)
-                        .saturating_mul(1000),
-                ));
+                commits.push((id, commit.tree, volume.content_time_ms(&commit)));
             }
         }
         Ok(Self {
@@ -280,12 +278,14 @@ impl<'a> PurgeSearch<'a> {
         let mut search = RecordSearch {
             src: RecordStore::new(objs, &cache),
             target,
+            times: self.volume.commit_times(),
             known: join_seen(self.informed.iter().map(|head| head.seen.as_slice())),
             elsewhere: HashMap::new(),
             files: HashSet::new(),
             found: FoundContents::default(),
         };
         let mut tips: Vec<Oid> = self.view.heads.iter().map(|head| head.id).collect();
+        tips.extend(self.volume.local_history().roots());
         tips.extend(gaps.snapshots().iter().flat_map(|it| &it.commits));
         let (records, _) = walk_records(objs, tips, |stamp| has_seen(&search.known, stamp.dot()))?;
         let empty = trie::empty::<Record>(search.src)?;

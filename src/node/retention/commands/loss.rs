@@ -73,7 +73,8 @@ fn add_history(
         None => (0, volume.gaps()?.snapshots().into_iter().cloned().collect()),
     };
     loss.commits = plan.expired_commits.saturating_sub(expired_before);
-    let point_ms = (plan.cut.points.first()).map_or(0, |it| it.stamp.hlc.wall_ms());
+    let point_ms =
+        (plan.cut.points.first()).map_or(0, |it| volume.commit_times().time_of(it.stamp).ms);
     let is_lost = |old: &&KeptSnapshot| {
         let mut kept = plan.cut.snapshots.iter();
         old.from_ms < point_ms && !kept.any(|it| it.commits == old.commits)

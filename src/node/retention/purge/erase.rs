@@ -101,7 +101,7 @@ fn erase_for(
         let entry = node.objects.entry(volume.name(), &sha256.0);
         let known_ms = entry
             .map_or(0, |it| it.time_ms)
-            .max(note.stamp.hlc.wall_ms());
+            .max(volume.commit_times().time_of(note.stamp).ms);
         let is_open = |ms: &u64| *ms > known_ms && began_ms.abs_diff(*ms) < ADDITION_MS_MAX;
         uploads.get(sha256).is_some_and(is_open)
     };

@@ -293,7 +293,7 @@ pub(super) async fn list(
             room = room.saturating_sub(total);
             purges.push(ListedPurge {
                 path: VolumePath::new(&order.label).unwrap_or_default(),
-                time: note.stamp.hlc.wall_ms() / 1000,
+                time: volume.repo().commit_times().time_of(note.stamp).ms / 1000,
                 nodes: nodes.collect(),
                 unlisted: unlisted
                     .into_iter()

@@ -33,9 +33,12 @@ impl Volume {
         }
         let search = PurgeSearch::new(self, &view, &[])?;
         let files = search.files_at(&gaps, &VolumePath::new(&scope.path)?)?;
+        let times = self.commit_times();
         let is_selected = |stamp: &Stamp| {
             gaps.stand_in(stamp.dot()).is_some()
-                && scope.before_ms.is_none_or(|ms| stamp.hlc.wall_ms() < ms)
+                && scope
+                    .before_ms
+                    .is_none_or(|ms| times.time_of(*stamp).ms < ms)
         };
         let is_cut_off =
             |it: &VersionLifetime| !it.is_current && it.written.iter().all(is_selected);
