@@ -4,6 +4,7 @@
 //! all nodes derive the worker and the state. A node that receives a webhook gossips that too, so
 //! the worker alone pulls. No lock is held.
 
+pub(super) mod consent;
 pub(super) mod positions;
 mod round;
 mod task;
@@ -34,6 +35,8 @@ const MIRROR_PREFIX: &str = "mirror/";
 const HOOK_PREFIX: &str = "mirror-hook/";
 /// The gossip key of nodes that work on mirrors. Nodes of the first release lack the key.
 const ABLE_KEY: &str = "mirrors";
+/// The value of [`ABLE_KEY`] on nodes whose cuts stop at mirrors. Release 0.1.0 gossips `1`.
+const STOPS_CUTS: &str = "2";
 
 /// Returns whether a gossip key concerns mirrors.
 pub(super) fn is_mirror_key(key: &str) -> bool {

@@ -252,7 +252,11 @@ pub(super) async fn run(node: Arc<NodeInner>, peers: Arc<PeerNetwork>) {
 }
 
 /// Sends a peer the entries that it lacks. Returns whether the peer has stored all of them.
-async fn offer(peers: &PeerNetwork, peer: NodeId, settings: &CellSettings) -> io::Result<bool> {
+pub(super) async fn offer(
+    peers: &PeerNetwork,
+    peer: NodeId,
+    settings: &CellSettings,
+) -> io::Result<bool> {
     let (mut send, mut receive) = peers.request(peer).await.map_err(io::Error::other)?;
     write_frame(&mut send, &(KIND_SETTINGS, settings.digest())).await?;
     let known: Option<HashSet<SettingId>> = read_frame(&mut receive).await?;

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::round::MirrorRound;
-use super::{ABLE_KEY, ConfiguredMirror, MirrorReport, positions};
+use super::{ABLE_KEY, ConfiguredMirror, MirrorReport, STOPS_CUTS, positions};
 use crate::control::failure::CommandError;
 use crate::mirror::schedule::{MirrorInput, MirrorSchedule, MirrorStep};
 use crate::node::NodeInner;
@@ -27,7 +27,7 @@ const MESSAGE_CHARS_MAX: usize = 600;
 
 /// Keeps one task for each configured mirror until the node stops. The volumes must be open.
 pub(in crate::node) async fn run(node: Arc<NodeInner>, peers: Arc<PeerNetwork>) {
-    if let Err(error) = peers.set_state(ABLE_KEY, "1") {
+    if let Err(error) = peers.set_state(ABLE_KEY, STOPS_CUTS) {
         tracing::warn!(%error, "cannot offer to work on mirrors");
     }
     let mut settings = node.watch_settings();
