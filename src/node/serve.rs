@@ -74,7 +74,7 @@ async fn route_request(
             retention::time_inquiry::serve(node, len, request, reply).await?;
         }
         Some(PeerRequestKind::Inquiry) => {
-            retention::inquiry::serve(node, len, request, reply).await?;
+            retention::inquiry::serve(node, peer, len, request, reply).await?;
         }
         Some(PeerRequestKind::Claims) => {
             super::placement::exchange::serve(node, len, request, reply).await?;

@@ -19,7 +19,7 @@ use crate::base::sync::lock;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::wire::HistoryReport;
 use crate::node::NodeInner;
-use crate::node::mirrors::positions;
+use crate::node::mirrors::{self, positions};
 use crate::record::gaps::HistoryGaps;
 use crate::record::local_history::LocalHistory;
 use crate::retention::judge::contains;
@@ -177,6 +177,7 @@ impl NodeInner {
         else {
             return Ok(None);
         };
+        let settings = self.settings();
         let (v, now_ms) = (volume.clone(), clock::now_ms());
         let basis = (rule.clone(), now_ms);
         let plan = move |node: &Self| {
@@ -193,6 +194,9 @@ impl NodeInner {
             Ok(plan) => plan,
             Err(refusal) => return Ok(Some(refusal)),
         };
+        if let Some(why) = mirrors::consent::find_change(self, &settings) {
+            return Ok(Some(why));
+        }
         let (v, commits) = (volume.clone(), plan.expired_commits);
         if self
             .blocking(move |_| v.commit_cut(&plan).map_err(CommandError::failed))

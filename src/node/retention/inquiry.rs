@@ -17,6 +17,7 @@ use crate::base::clock;
 use crate::base::id::{NodeId, VolumeName};
 use crate::base::retention_policy::RetentionPolicy;
 use crate::control::failure::{CommandError, CommandResult};
+use crate::node::mirrors::consent::allows_cut;
 use crate::node::{NodeInner, request_wire};
 use crate::peers::{RecvStream, SendStream};
 use crate::replicator::exchange::oid_to_bytes;
@@ -53,6 +54,7 @@ pub(super) type PurgeList = Vec<(VolumeName, [u8; 20], PurgeProgress)>;
 /// Serves a member's request. The caller has already read the length and the kind.
 pub(in crate::node) async fn serve(
     node: Arc<NodeInner>,
+    peer: NodeId,
     len: u32,
     mut request: RecvStream,
     mut reply: SendStream,
@@ -78,7 +80,13 @@ pub(in crate::node) async fn serve(
                     // A clock that is ahead would drop the oldest snapshots early.
                     && policy.day_ends_ms(now_ms).last() <= policy.day_ends_ms(own_ms).last()
                     && policy.month_ends_ms(now_ms).last() <= policy.month_ends_ms(own_ms).last();
-                postcard::to_stdvec(&agrees)
+                let rule = HistoryRule {
+                    policy,
+                    ref_patterns,
+                };
+                postcard::to_stdvec(
+                    &(agrees && allows_cut(&node, peer, (&volume, rule), point_ms).await),
+                )
             }
         };
         reply.write_all(&answer.map_err(io::Error::other)?).await
