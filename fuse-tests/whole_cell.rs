@@ -1,0 +1,190 @@
+//! A seeded test in which real nodes take random steps from all features at once.
+//!
+//! The test uses the program as people do: through commands, folders, git and HTTP. It checks that:
+//!
+//! 1. Acknowledged content stays readable while a policy keeps it and no purge names it.
+//! 2. Every success message is true, judged by reading the disks.
+//! 3. Purged content is on no disk once all nodes are `done`.
+//! 4. The nodes converge, and pass `git fsck`.
+//!
+//! A new feature adds its steps to the table in `steps.rs`. `docs/dev/testing.md` lists the variables.
+
+mod cell;
+mod checks;
+mod content;
+mod disks;
+mod generate;
+mod ledger;
+#[expect(dead_code, reason = "the cluster tests use the rest")]
+#[path = "../integration/cluster/net.rs"]
+mod net;
+mod shrink;
+mod steps;
+
+use std::collections::BTreeMap;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use crate::harness::{rounds, seeds::read_seed};
+use cell::Cell;
+use steps::{Interruption, Step, format_steps, parse_steps};
+
+/// A broken property.
+#[derive(Debug)]
+struct Violation {
+    /// The same words for every failure of one sort, so that failures can be compared and counted.
+    kind: String,
+    evidence: String,
+}
+
+/// What happened in one run of a list of steps.
+#[derive(Debug, Default)]
+struct RunReport {
+    /// The steps that were not skipped, with the nodes that took them.
+    taken: Vec<Step>,
+    /// A line for each step, with its time and result.
+    trace: Vec<String>,
+    /// The number of versions that the final check read back.
+    verified: usize,
+    violation: Option<Violation>,
+}
+
+/// Takes the steps and makes the final checks. Returns the first violation.
+fn take_steps(cell: &mut Cell, steps: &[Step], report: &mut RunReport) -> Option<Violation> {
+    let began = Instant::now();
+    for step in steps {
+        let Some(step) = step.assign_nodes(cell) else {
+            continue;
+        };
+        report.taken.push(step.clone());
+        let result = step.take(cell);
+        cell.apply_expiry();
+        let remark = match &result {
+            Ok(()) => String::new(),
+            Err(Interruption::Skipped) => {
+                report.taken.pop();
+                continue;
+            }
+            Err(Interruption::Refused(why)) => format!("  # refused: {why}"),
+            Err(Interruption::Violated(_)) => "  # violation".to_owned(),
+        };
+        let seconds = began.elapsed().as_secs_f32();
+        report
+            .trace
+            .push(format!("{seconds:6.1} s  {step}{remark}"));
+        if let Err(Interruption::Violated(violation)) = result {
+            return Some(violation);
+        }
+    }
+    match checks::check_at_end(cell) {
+        Ok(verified) => report.verified = verified,
+        Err(Interruption::Violated(violation)) => return Some(violation),
+        Err(other) => panic!("the final checks did not run: {other:?}"),
+    }
+    None
+}
+
+/// Runs steps in a new cell. With `shows_logs`, a failure prints the logs of the nodes.
+fn run_steps(steps: &[Step], shows_logs: bool) -> RunReport {
+    let mut report = RunReport::default();
+    let ended = catch_unwind(AssertUnwindSafe(|| {
+        let mut cell = Cell::found();
+        report.violation = take_steps(&mut cell, steps, &mut report);
+        if report.violation.is_some() && shows_logs {
+            // The harness prints the logs if it is dropped while the thread unwinds.
+            resume_unwind(Box::new(()));
+        }
+    }));
+    if let (Err(panic), None) = (ended, &report.violation) {
+        report.violation = Some(Violation {
+            kind: "the test panicked".to_owned(),
+            evidence: panic.downcast_ref::<String>().cloned().unwrap_or_default(),
+        });
+    }
+    report
+}
+
+fn is_set(variable: &str) -> bool {
+    rounds(variable, 0) == 1
+}
+
+fn read_seconds(variable: &str, default: usize) -> Duration {
+    Duration::from_secs(rounds(variable, default) as u64)
+}
+
+/// Runs and reports one sequence. Returns the kind of its violation.
+fn run_sequence(title: &str, steps: &[Step]) -> Option<String> {
+    let began = Instant::now();
+    let report = run_steps(steps, true);
+    let (trace, seconds) = (report.trace.join("\n"), began.elapsed().as_secs());
+    let Some(Violation { kind, evidence }) = report.violation else {
+        let (count, verified) = (report.taken.len(), report.verified);
+        eprintln!("{title}: passed; {count} steps, {verified} versions read back, {seconds} s");
+        if is_set("CELLFS_TEST_CELL_WATCH") {
+            eprintln!("{trace}");
+        }
+        return None;
+    };
+    let replay = |steps: &[Step]| format!("CELLFS_TEST_CELL_STEPS='{}'", format_steps(steps));
+    eprintln!(
+        "{title}: FAILED: {kind}\n{evidence}\n{trace}\n{}",
+        replay(&report.taken)
+    );
+    let budget = read_seconds("CELLFS_TEST_CELL_SHRINK_S", 180);
+    if !budget.is_zero() {
+        let deadline = Instant::now() + budget;
+        let fails_alike = |steps: &[Step]| {
+            let violation = run_steps(steps, false).violation;
+            violation.is_some_and(|it| it.kind == kind)
+        };
+        let short = shrink::shorten(report.taken, fails_alike, || Instant::now() < deadline);
+        eprintln!("{title}: {kind}; shortened to\n{}", replay(&short));
+    }
+    Some(kind)
+}
+
+#[test]
+fn random_steps_lose_nothing_and_report_the_truth() {
+    if !net::namespaces() {
+        return;
+    }
+    if let Ok(text) = std::env::var("CELLFS_TEST_CELL_STEPS") {
+        let steps = parse_steps(&text).unwrap_or_else(|e| panic!("CELLFS_TEST_CELL_STEPS: {e}"));
+        assert_eq!(run_sequence("the given steps", &steps), None);
+        return;
+    }
+    let first_seed = read_seed("CELLFS_TEST_CELL_SEED");
+    let count = rounds("CELLFS_TEST_CELL_SEQUENCES", 3);
+    let end = Instant::now() + read_seconds("CELLFS_TEST_CELL_S", 0);
+    let keeps_going = is_set("CELLFS_TEST_CELL_KEEP_GOING");
+    let (next, finished) = (AtomicUsize::new(0), AtomicUsize::new(0));
+    let failures = Mutex::new(BTreeMap::<String, Vec<u64>>::new());
+    let work = || {
+        while keeps_going || failures.lock().expect("unpoisoned").is_empty() {
+            let index = next.fetch_add(1, Ordering::Relaxed);
+            if index >= count && Instant::now() >= end {
+                return;
+            }
+            let seed = first_seed + index as u64;
+            if let Some(kind) = run_sequence(&format!("seed {seed}"), &generate::generate(seed)) {
+                let mut failures = failures.lock().expect("unpoisoned");
+                failures.entry(kind).or_default().push(seed);
+            }
+            finished.fetch_add(1, Ordering::Relaxed);
+        }
+    };
+    std::thread::scope(|scope| {
+        for _ in 0..rounds("CELLFS_TEST_CELL_JOBS", 3).max(1) {
+            scope.spawn(work);
+        }
+    });
+    let failures = failures.into_inner().expect("unpoisoned");
+    let tally: Vec<_> = failures
+        .iter()
+        .map(|(kind, seeds)| format!("{:4}  {kind}; seeds {seeds:?}", seeds.len()))
+        .collect();
+    eprintln!("{} sequences from seed {first_seed}", finished.into_inner());
+    assert!(tally.is_empty(), "failures by kind:\n{}", tally.join("\n"));
+}

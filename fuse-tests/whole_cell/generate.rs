@@ -1,0 +1,157 @@
+//! Turns a seed into a list of steps.
+//!
+//! Uniformly random steps rarely line up the four or five events that a loss needs. A sequence is
+//! therefore built around *motifs*, with random steps of a few features between and after them.
+
+use std::collections::BTreeSet;
+
+use fastrand::Rng;
+
+use super::steps::{STEP_KINDS, Step, format_steps, parse_steps};
+
+/// Situations in which features meet.
+///
+/// `A`, `B` and `C` are the first three nodes in any order, and `N` is a further machine. `F` and `E`
+/// are files in the directory `D`, and `G` is a file elsewhere. `?` is any value, and `|` separates
+/// alternatives, which may be empty.
+const MOTIFS: &[&str] = &[
+    // A node with rare content goes.
+    "push A F large | add A ? ? | put A F large 1; | sync A F all; settle;
+     leave A | leave A | drain B A | force-leave A | forget B A",
+    "run-only A; write A F large; delete A F | write A F ?; settle; | join N share;
+     leave A | leave A | drain B A",
+    "keep C none; keep A share; keep B share; write A F large; settle; leave-together A B",
+    "| replicas A 1; restrict A A; put-restricted A large; settle; | restrict B B;
+     drain B A | drain B A | leave A",
+    "replicas A 1; write A F large; write A G ?; pass-month; delete A F; write A G small; pass-month;
+     policy A month+history; gc A; join N share; settle; drain N A | leave A; | drain N B",
+    "replicas A 1 | keep B none; add A ? ? | write A F large; settle; run-only B;
+     health B; | forget B A",
+    "back-up B; write A F large; add B ? ?; settle; restore-backup B; replicas A 1; drain B A | leave A",
+    // A node has a wrong clock or an outdated policy.
+    "policy B month+history; write B F ?; write B F small; write B G small; settle; run-only A;
+     clock A ahead; write A E small; gc A; clock A right; settle; gc B",
+    "policy A second+history; settle; stop A; policy B all; write B F ?; write B F small; run-only A;
+     write A G small; write A G small; gc A; settle; gc B",
+    "write B E small; clock A ahead; write A G small; settle; clock A right; write B F small;
+     write B F small; purge B F before | undo B D",
+    "| policy B month+history; write A F large; settle; clock B behind; delete B F | write B F small;
+     settle; gc A; gc B; gc C",
+    "write A F large; write A F large; settle; policy A second | policy A second+history; gc A; gc B;
+     gc C; policy A all; restore A F ? previous",
+    // A purge meets other copies of its content.
+    "write A F ?; settle; run-only B; write B G ?; copy B G E | copy B F G; run-only A;
+     purge A D whole; settle",
+    "write A F small; settle; run-only B; append B F; run-only A; write A F small;
+     purge A F before | purge A F at | purge A F whole; settle; | accept A F | purge A D whole",
+    "write A F ?; add-file A F | copy A F G | push A F ?; | delete A G | remove-object A; settle;
+     purge A F whole",
+    "write A F ?; write A E small; purge A F whole; delete A E; restore A E directory first",
+    "write A F ?; settle; back-up B; purge A F whole; restore-backup B; settle",
+    "write A F small; mirror A both; unmirror A; purge A F whole; server commit; mirror A both; settle",
+    // A mirror falls behind a cut.
+    "write A F small; mirror A ?; server off; write A F small; write A G small;
+     policy A second+history; gc A; server on",
+    // Local files, kills and network cuts.
+    "write-local A; sed-local A; sed-local A; | sync A .env all; | kill A; | export A",
+    "write-local A; sync A .env ? | sync A never ?",
+    "write A G ?; write-and-kill A F ?; export A; write B F ?",
+    "write A F ?; settle; cut-off A; write A F ?; write B F ? | delete B F; put A G ? 1; add A ? ?;
+     | policy B second+history; | gc B; settle",
+];
+
+/// Replaces the variables and question marks of a step without alternatives.
+fn fill_in(template: &str, variables: &[(&str, String)], rng: &mut Rng) -> String {
+    let mut words = template.split_whitespace();
+    let Some(name) = words.next() else {
+        return String::new();
+    };
+    let kind = STEP_KINDS
+        .iter()
+        .find(|it| it.name == name)
+        .expect("a step");
+    let mut text = name.to_owned();
+    for parameter in kind.parameters {
+        let word = words.next().unwrap_or("?");
+        let value = match variables.iter().find(|it| it.0 == word) {
+            Some((_, value)) => value.clone(),
+            None if word == "?" => rng.choice(parameter.values()).expect("a value"),
+            None => word.to_owned(),
+        };
+        text = format!("{text} {value}");
+    }
+    text
+}
+
+/// Returns the steps of a motif, with random choices.
+fn expand(motif: &str, rng: &mut Rng) -> Vec<String> {
+    let (mut nodes, mut directories, mut names) = ([1, 2, 3], ["a", "b"], [1, 2]);
+    rng.shuffle(&mut nodes);
+    rng.shuffle(&mut directories);
+    rng.shuffle(&mut names);
+    let variables = [
+        ("A", format!("n{}", nodes[0])),
+        ("B", format!("n{}", nodes[1])),
+        ("C", format!("n{}", nodes[2])),
+        ("N", format!("n{}", rng.u8(4..=5))),
+        ("D", directories[0].to_owned()),
+        ("F", format!("{}/{}", directories[0], names[0])),
+        ("E", format!("{}/{}", directories[0], names[1])),
+        ("G", format!("{}/{}", directories[1], names[0])),
+    ];
+    let mut choose = |step: &str| {
+        let alternatives: Vec<_> = step.split('|').collect();
+        let chosen = rng.choice(alternatives).expect("an alternative");
+        fill_in(chosen, &variables, rng)
+    };
+    motif.split(';').map(&mut choose).collect()
+}
+
+pub(super) fn generate(seed: u64) -> Vec<Step> {
+    let rng = &mut Rng::with_seed(seed);
+    let mut features: BTreeSet<_> = STEP_KINDS.iter().map(|it| it.feature).collect();
+    features.retain(|it| *it == "files" || rng.u8(..3) == 0);
+    let mut names = Vec::new();
+    for kind in STEP_KINDS.iter().filter(|it| features.contains(it.feature)) {
+        // Most steps need files to work on.
+        names.extend(vec![kind.name; if kind.name == "write" { 4 } else { 1 }]);
+    }
+    let random_step = |rng: &mut Rng| {
+        let name = names[rng.usize(..names.len())];
+        fill_in(name, &[], rng)
+    };
+    let opening = "join n2 share; join n3 share | join n3 share | join n3 none; | | | join n4 ?;
+         | | | replicas ? ?; | | | policy ? ?";
+    let mut steps = expand(opening, rng);
+    // Successive seeds begin with each motif in turn.
+    let first = usize::try_from(seed % MOTIFS.len() as u64).expect("small");
+    for motif in [first, rng.usize(..MOTIFS.len()), rng.usize(..MOTIFS.len())] {
+        steps.push("settle".to_owned());
+        for step in expand(MOTIFS[motif], rng) {
+            steps.push(step);
+            steps.extend((rng.u8(..6) == 0).then(|| random_step(rng)));
+        }
+        steps.extend((0..rng.u8(1..=4)).map(|_| random_step(rng)));
+        // Under a short policy, the cell would owe little for the rest of the sequence.
+        let policy = steps.iter().rfind(|it| it.starts_with("policy"));
+        if policy.is_some_and(|it| it.contains("second")) {
+            steps.extend(expand(
+                "| policy ? all | policy ? month | policy ? month+history",
+                rng,
+            ));
+        }
+    }
+    parse_steps(&steps.join(";")).expect("valid steps")
+}
+
+#[test]
+fn seeds_reach_every_kind_of_step_and_can_be_replayed() {
+    let mut unused: BTreeSet<_> = STEP_KINDS.iter().map(|it| it.name).collect();
+    for seed in 0..300 {
+        let text = format_steps(&generate(seed));
+        assert_eq!(text, format_steps(&generate(seed)));
+        assert_eq!(text, format_steps(&parse_steps(&text).expect("steps")));
+        unused.retain(|name| !text.split([' ', ';']).any(|it| it == *name));
+    }
+    assert_eq!(unused, BTreeSet::new());
+}

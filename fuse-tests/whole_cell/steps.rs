@@ -1,0 +1,219 @@
+//! The table of all steps, and their text form.
+//!
+//! To add a step, write its function in a module below and add a row to [`STEP_KINDS`]. The function
+//! tells the ledger what it attempts, runs the command, and checks the command's answer against the
+//! disks. It must accept any state of the cell, because shrinking removes earlier steps. If a fault
+//! needs several steps in a row, also add a motif to `generate.rs`.
+
+mod copies;
+mod files;
+mod machines;
+mod members;
+mod mirrors;
+mod purges;
+mod restores;
+mod retention;
+
+use std::fmt;
+
+use super::Violation;
+use super::cell::{Cell, MACHINES, name_of};
+use super::checks::settle;
+use super::ledger::Node;
+use Parameter::{Machine, Member, Running, Word};
+pub(super) use machines::Backup;
+pub(super) use mirrors::{MirrorServer, check_mirror_follows};
+pub(super) use retention::read_policy;
+
+const FILE: Parameter = Word(&["a/1", "a/2", "b/1", "b/2", "top"]);
+const PATH: Parameter = Word(&["a/1", "a/2", "b/1", "b/2", "top", "a", "b"]);
+const SYNCED: Parameter = Word(&["a/1", "a/2", "b/1", "b/2", "top", ".env", "never"]);
+const SIZE: Parameter = Word(&["small", "large"]);
+const KEEP: Parameter = Word(&["share", "none", "all"]);
+const LEVEL: Parameter = Word(&["1", "2", "quorum", "all"]);
+const POLICY: Parameter = Word(&["all", "month", "month+history", "second", "second+history"]);
+
+/// Every kind of step, by feature.
+#[rustfmt::skip]
+pub(super) const STEP_KINDS: &[StepKind] = &[
+    kind("files", "write", &[Running, FILE, SIZE], files::write),
+    kind("files", "append", &[Running, FILE], files::append),
+    kind("files", "copy", &[Running, FILE, FILE], files::copy),
+    kind("files", "delete", &[Running, FILE], files::delete),
+    kind("files", "settle", &[], |cell, _| settle(cell)),
+    kind("gateways", "put", &[Running, FILE, SIZE, LEVEL], files::put),
+    kind("gateways", "push", &[Running, FILE, SIZE], files::push),
+    kind("objects", "add", &[Running, SIZE, Word(&["command", "http"])], files::add_object),
+    kind("objects", "add-file", &[Running, FILE], files::add_file),
+    kind("objects", "remove-object", &[Running], files::remove_object),
+    kind("local", "write-local", &[Running], files::write_local),
+    kind("local", "sed-local", &[Running], files::sed_local),
+    kind("copies", "sync", &[Running, SYNCED, LEVEL], copies::sync),
+    kind("copies", "replicas", &[Running, Word(&["1", "2", "all"])], copies::set_number),
+    kind("copies", "keep", &[Member, KEEP], copies::set_keep),
+    kind("copies", "drop", &[Running, FILE], copies::drop_file),
+    kind("copies", "health", &[Running], copies::check_health),
+    kind("volumes", "restrict", &[Running, Member], copies::restrict),
+    kind("volumes", "put-restricted", &[Running, SIZE], copies::put_restricted),
+    kind("retention", "policy", &[Running, POLICY], retention::set_policy),
+    kind("retention", "gc", &[Running], retention::collect),
+    kind("retention", "pass-month", &[], retention::pass_month),
+    kind("restores", "restore", &[Running, FILE, Word(&["file", "directory"]), Word(&["first", "previous"])], restores::restore),
+    kind("restores", "undo", &[Running, Word(&["a", "b"])], restores::undo_by_time),
+    kind("restores", "export", &[Member], restores::export),
+    kind("purges", "purge", &[Running, PATH, Word(&["whole", "before", "at"])], purges::purge),
+    kind("purges", "accept", &[Running, PATH], purges::accept),
+    kind("mirrors", "mirror", &[Running, Word(&["push", "both"])], mirrors::add),
+    kind("mirrors", "unmirror", &[Running], mirrors::remove),
+    kind("mirrors", "server", &[Word(&["commit", "off", "on"])], mirrors::change_server),
+    kind("members", "join", &[Machine, KEEP], members::join),
+    kind("members", "drain", &[Running, Member], members::drain),
+    kind("members", "undrain", &[Running, Member], members::cancel_drain),
+    kind("members", "leave", &[Running], members::leave),
+    kind("members", "leave-together", &[Running, Running], members::leave),
+    kind("losses", "force-leave", &[Running], members::force_leave),
+    kind("losses", "forget", &[Running, Member], members::forget),
+    kind("losses", "back-up", &[Member], machines::back_up),
+    kind("losses", "restore-backup", &[Member], machines::restore_backup),
+    kind("clocks", "clock", &[Member, Word(&["ahead", "behind", "right"])], machines::set_clock),
+    kind("outages", "stop", &[Running], |cell, step| cell.stop(step.node(0))),
+    kind("outages", "start", &[Member], |cell, step| cell.start(step.node(0))),
+    kind("outages", "run-only", &[Member], machines::run_only),
+    kind("outages", "kill", &[Running], machines::kill),
+    kind("outages", "write-and-kill", &[Running, FILE, SIZE], files::write_and_kill),
+    kind("outages", "cut-off", &[Member], machines::cut_off),
+];
+
+/// Why a step ended early.
+#[derive(Debug)]
+pub(super) enum Interruption {
+    /// The step does not apply to the cell as it is, and did nothing.
+    Skipped,
+    /// The program refused, which is always its right.
+    Refused(String),
+    Violated(Violation),
+}
+
+pub(super) type StepResult<T = ()> = Result<T, Interruption>;
+
+pub(super) fn violate<T>(kind: &str, evidence: String) -> StepResult<T> {
+    let kind = kind.to_owned();
+    Err(Interruption::Violated(Violation { kind, evidence }))
+}
+
+/// Skips the step unless the condition holds.
+fn require(condition: bool) -> StepResult {
+    condition.then_some(()).ok_or(Interruption::Skipped)
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Parameter {
+    /// A member whose node runs. The next such member stands in for any other machine.
+    Running,
+    /// A member. The next member stands in for any other machine.
+    Member,
+    Machine,
+    Word(&'static [&'static str]),
+}
+
+impl Parameter {
+    pub(super) fn values(self) -> Vec<String> {
+        match self {
+            Word(words) => words.iter().map(|it| (*it).to_owned()).collect(),
+            _ => (1..=MACHINES).map(name_of).collect(),
+        }
+    }
+}
+
+type StepFunction = fn(&mut Cell, &Step) -> StepResult;
+
+#[derive(Debug)]
+pub(super) struct StepKind {
+    /// The group of steps that a seed switches on or off together.
+    pub(super) feature: &'static str,
+    pub(super) name: &'static str,
+    pub(super) parameters: &'static [Parameter],
+    function: StepFunction,
+}
+
+const fn kind(
+    feature: &'static str,
+    name: &'static str,
+    parameters: &'static [Parameter],
+    function: StepFunction,
+) -> StepKind {
+    StepKind {
+        feature,
+        name,
+        parameters,
+        function,
+    }
+}
+
+/// A kind of step with its arguments, such as `write n1 a/1 large`.
+#[derive(Clone, Debug)]
+pub(super) struct Step {
+    kind: &'static StepKind,
+    arguments: Vec<String>,
+}
+
+impl Step {
+    fn parse(text: &str) -> Result<Self, String> {
+        let mut words = text.split_whitespace();
+        let name = words.next().unwrap_or_default();
+        let kind = STEP_KINDS.iter().find(|it| it.name == name);
+        let kind = kind.ok_or_else(|| format!("no step is called {name:?}"))?;
+        let arguments: Vec<_> = words.map(str::to_owned).collect();
+        let values: Vec<_> = kind.parameters.iter().map(|it| it.values()).collect();
+        let mut pairs = values.iter().zip(&arguments);
+        if arguments.len() != values.len() || !pairs.all(|(values, it)| values.contains(it)) {
+            return Err(format!("{text:?} needs one of each of {values:?}"));
+        }
+        Ok(Self { kind, arguments })
+    }
+
+    fn word(&self, index: usize) -> &str {
+        &self.arguments[index]
+    }
+
+    fn node(&self, index: usize) -> Node {
+        self.word(index)[1..].parse().expect("a node")
+    }
+
+    /// Replaces the machines that cannot take the step. Returns `None` if no machine can.
+    pub(super) fn assign_nodes(&self, cell: &Cell) -> Option<Self> {
+        let mut step = self.clone();
+        for (index, parameter) in self.kind.parameters.iter().enumerate() {
+            let able = match parameter {
+                Running => cell.running(),
+                Member => cell.members(),
+                Machine | Word(_) => continue,
+            };
+            let next = able.iter().find(|it| **it >= self.node(index));
+            step.arguments[index] = name_of(*next.or_else(|| able.first())?);
+        }
+        Some(step)
+    }
+
+    pub(super) fn take(&self, cell: &mut Cell) -> StepResult {
+        (self.kind.function)(cell, self)
+    }
+}
+
+impl fmt::Display for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.kind.name)?;
+        self.arguments.iter().try_for_each(|it| write!(f, " {it}"))
+    }
+}
+
+/// Parses steps that semicolons separate.
+pub(super) fn parse_steps(text: &str) -> Result<Vec<Step>, String> {
+    let steps = text.split(';').filter(|it| !it.trim().is_empty());
+    steps.map(Step::parse).collect()
+}
+
+pub(super) fn format_steps(steps: &[Step]) -> String {
+    let steps: Vec<_> = steps.iter().map(Step::to_string).collect();
+    steps.join("; ")
+}

@@ -1,0 +1,233 @@
+//! Steps that store content: in the folder, over HTTP, with git, by id, and in a local file.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use super::copies::check_level;
+use super::{Interruption, Step, StepResult, require, violate};
+use crate::whole_cell::cell::{Cell, LOCAL_FILE, Reply, read_file};
+use crate::whole_cell::content::ContentId;
+use crate::whole_cell::ledger::{Duty, Node, Place, Version};
+
+/// How long a step waits for the content of a file that it wants to copy.
+const COPY_TIME: Duration = Duration::from_secs(5);
+/// A temporary file that lives longer than a second may be replicated.
+const SAVE_TIME: Duration = Duration::from_millis(800);
+
+pub(super) fn create_content(cell: &mut Cell, size: &str) -> ContentId {
+    cell.ledger.contents.create(size == "large")
+}
+
+fn refuse(error: io::Error) -> Interruption {
+    Interruption::Refused(error.to_string())
+}
+
+fn write_durably(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    fs::create_dir_all(path.parent().expect("a directory"))?;
+    let mut file = File::create(path)?;
+    file.write_all(bytes)?;
+    file.sync_all()
+}
+
+/// Writes and syncs a file of the folder. Returns the index of the version.
+fn store(cell: &mut Cell, node: Node, path: &str, content: ContentId) -> StepResult<usize> {
+    let place = Place::Folder(path.to_owned());
+    let version = cell.ledger.attempt(node, place, content);
+    let bytes = cell.ledger.contents.bytes(content);
+    write_durably(&cell.path(node, path), &bytes).map_err(refuse)?;
+    cell.ledger.acknowledge(version);
+    Ok(version)
+}
+
+/// Writes a file and waits for its commit, without which the next write would leave no old version.
+pub(super) fn commit(cell: &mut Cell, node: Node, path: &str, content: ContentId) -> StepResult {
+    store(cell, node, path, content)?;
+    cell.wait_committed(node)
+}
+
+/// Returns the content that a node can read at a path.
+fn read(cell: &Cell, node: Node, path: &str) -> StepResult<ContentId> {
+    let (reply, contents) = (
+        read_file(&cell.path(node, path), COPY_TIME),
+        &cell.ledger.contents,
+    );
+    let content = contents.find_by_length(reply.stdout.len() as u64);
+    let content = content.filter(|_| reply.is_ok());
+    let content = content.ok_or(Interruption::Skipped)?;
+    require(reply.stdout == contents.bytes(content))?;
+    Ok(content)
+}
+
+pub(super) fn write(cell: &mut Cell, step: &Step) -> StepResult {
+    let content = create_content(cell, step.word(2));
+    commit(cell, step.node(0), step.word(1), content)
+}
+
+pub(super) fn write_and_kill(cell: &mut Cell, step: &Step) -> StepResult {
+    let content = create_content(cell, step.word(2));
+    let version = store(cell, step.node(0), step.word(1), content)?;
+    cell.kill(step.node(0));
+    cell.ledger.versions[version].has_true_time = false;
+    Ok(())
+}
+
+/// Adds a line to a small file, so that the new version contains the text of the old one.
+pub(super) fn append(cell: &mut Cell, step: &Step) -> StepResult {
+    let (node, path) = (step.node(0), step.word(1));
+    let base = read(cell, node, path)?;
+    require(!cell.ledger.contents.is_large(base))?;
+    let content = cell.ledger.contents.extend(base);
+    commit(cell, node, path, content)
+}
+
+pub(super) fn copy(cell: &mut Cell, step: &Step) -> StepResult {
+    let (node, target) = (step.node(0), step.word(2));
+    let content = read(cell, node, step.word(1))?;
+    // Writing the same bytes is no edit, and loses against a concurrent deletion.
+    require(cell.list_folder(node).get(target) != Some(&content))?;
+    commit(cell, node, target, content)
+}
+
+pub(super) fn delete(cell: &mut Cell, step: &Step) -> StepResult {
+    let (node, path) = (step.node(0), step.word(1));
+    require(cell.path(node, path).exists())?;
+    cell.ledger.replace(node, path);
+    fs::remove_file(cell.path(node, path)).map_err(refuse)?;
+    cell.wait_committed(node)
+}
+
+/// Uploads a content over HTTP.
+pub(super) fn upload(cell: &Cell, node: Node, route: &str, id: ContentId) -> StepResult<Reply> {
+    let mut curl = cell.curl(node, route)?;
+    Ok(Reply::of(curl.args(["-T", &cell.stage(id)])))
+}
+
+pub(super) fn put(cell: &mut Cell, step: &Step) -> StepResult {
+    let (node, path, level) = (step.node(0), step.word(1), step.word(3));
+    let content = create_content(cell, step.word(2));
+    let place = Place::Folder(path.to_owned());
+    let version = cell.ledger.attempt(node, place, content);
+    let route = format!("/v1/files/cell/{path}?consistency={level}&timeout=3s");
+    let reply = upload(cell, node, &route, content)?;
+    // A write that misses its level is still durable on this node.
+    let report = &reply.json()["replicas"];
+    if report.is_object() {
+        cell.ledger.acknowledge(version);
+        cell.wait_committed(node)?;
+    }
+    reply.accept()?;
+    check_level(cell, "an HTTP write", content, report)
+}
+
+/// Pushes a new branch with one file. git-lfs carries a large one.
+pub(super) fn push(cell: &mut Cell, step: &Step) -> StepResult {
+    let (node, path) = (step.node(0), step.word(1).to_owned());
+    let content = create_content(cell, step.word(2));
+    let url = cell.run(node, &["url", "--write"]).accept()?;
+    let (clone, name) = (cell.scratch(), format!("side{content}"));
+    write_durably(&clone.join(&path), &cell.ledger.contents.bytes(content)).expect("written");
+    if cell.ledger.contents.is_large(content) {
+        let rule = format!("{path} filter=lfs diff=lfs merge=lfs -text\n");
+        fs::write(clone.join(".gitattributes"), rule).expect("written");
+    }
+    for args in [
+        &["init", "-q", "-b", &name][..],
+        &["lfs", "install", "--local"],
+        &["remote", "add", "origin", &url],
+        &["add", "-A"],
+        &["commit", "-q", "-m", "Add a file"],
+    ] {
+        let reply = cell.git(node, &clone, args);
+        assert!(reply.is_ok(), "git {args:?}: {}", reply.text());
+    }
+    let pushed = cell.git(node, &clone, &["push", "-q", "origin", &name]);
+    let version = cell
+        .ledger
+        .attempt(node, Place::Branch { name, path }, content);
+    pushed.accept()?;
+    cell.ledger.acknowledge(version);
+    Ok(())
+}
+
+fn store_object(cell: &mut Cell, node: Node, content: ContentId, way: &str) -> StepResult {
+    let version = cell
+        .ledger
+        .attempt(node, Place::Object(String::new()), content);
+    let id = if way == "http" {
+        let reply = upload(cell, node, "/v1/objects", content)?;
+        reply.accept()?;
+        reply.json()["id"].as_str().expect("an id").to_owned()
+    } else {
+        cell.run(node, &["add", &cell.stage(content)]).accept()?
+    };
+    cell.ledger.versions[version].place = Place::Object(id);
+    cell.ledger.acknowledge(version);
+    Ok(())
+}
+
+pub(super) fn add_object(cell: &mut Cell, step: &Step) -> StepResult {
+    let content = create_content(cell, step.word(1));
+    store_object(cell, step.node(0), content, step.word(2))
+}
+
+/// Stores the content of a file by id too.
+pub(super) fn add_file(cell: &mut Cell, step: &Step) -> StepResult {
+    let content = read(cell, step.node(0), step.word(1))?;
+    // Clocks would decide between a second addition and a concurrent removal.
+    let is_same = |it: &Version| it.content == content && matches!(it.place, Place::Object(_));
+    require(!cell.ledger.versions.iter().any(is_same))?;
+    store_object(cell, step.node(0), content, "command")
+}
+
+/// Removes the oldest object.
+pub(super) fn remove_object(cell: &mut Cell, step: &Step) -> StepResult {
+    let id = cell.ledger.kept().find_map(|it| match &it.place {
+        Place::Object(id) => Some(id.clone()),
+        _ => None,
+    });
+    let id = id.ok_or(Interruption::Skipped)?;
+    cell.ledger
+        .release(|it| it.place == Place::Object(id.clone()));
+    let reply = cell.run(step.node(0), &["object", "rm", &id]);
+    reply.accept().map(drop)
+}
+
+pub(super) fn write_local(cell: &mut Cell, step: &Step) -> StepResult {
+    let node = step.node(0);
+    let path = cell.path(node, LOCAL_FILE);
+    require(cell.path(node, ".cellfsignore").exists() && !path.exists())?;
+    let content = create_content(cell, "small");
+    let version = cell.ledger.attempt(node, Place::Local, content);
+    write_durably(&path, &cell.ledger.contents.bytes(content)).map_err(refuse)?;
+    cell.ledger.acknowledge(version);
+    Ok(())
+}
+
+/// Appends a line to the local file with `sed -i`, which saves through a temporary file.
+pub(super) fn sed_local(cell: &mut Cell, step: &Step) -> StepResult {
+    let node = step.node(0);
+    let base = read(cell, node, LOCAL_FILE)?;
+    let is_own = |it: &Version| it.place == Place::Local && it.author == node;
+    let was_secret = cell
+        .ledger
+        .kept()
+        .any(|it| is_own(it) && it.content == base);
+    let contents = &mut cell.ledger.contents;
+    let content = contents.extend(base);
+    let line = contents.bytes(content).split_off(contents.length(base));
+    let script = format!("$a {}", String::from_utf8_lossy(&line).trim_end());
+    let version = cell.ledger.attempt(node, Place::Local, content);
+    let (path, began) = (cell.path(node, LOCAL_FILE), Instant::now());
+    let reply = Reply::of(Command::new("sed").args(["-i", &script]).arg(path));
+    if began.elapsed() > SAVE_TIME {
+        cell.ledger.release(is_own);
+    } else if !reply.is_ok() {
+        return violate("sed cannot save a local file", reply.text());
+    } else if was_secret {
+        cell.ledger.versions[version].duty = Duty::Keep;
+    }
+    reply.accept().map(drop)
+}

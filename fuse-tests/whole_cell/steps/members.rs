@@ -1,0 +1,187 @@
+//! Steps that add and remove members.
+
+use std::process::Child;
+
+use super::copies::list_out_of_reach;
+use super::machines::lose_disk;
+use super::{Interruption, Step, StepResult, require, violate};
+use crate::harness::SOON;
+use crate::whole_cell::cell::{Cell, PATIENCE, Reply, eventually, name_of};
+use crate::whole_cell::checks::{check_disks, describe};
+use crate::whole_cell::ledger::{Node, Place, Version};
+
+/// Joins with a new machine, or again with the disk of a node that has left.
+pub(super) fn join(cell: &mut Cell, step: &Step) -> StepResult {
+    let node = step.node(0);
+    let mut hosts = cell.running().into_iter();
+    // A ticket expires by its issuer's clock.
+    let host = hosts.find(|it| cell.ledger.clock_error(*it) == 0);
+    let host = host.ok_or(Interruption::Skipped)?;
+    let returns = cell.machines[&node].has_left
+        && Cell::list_peers(&cell.status(host).0, &["left"]).contains(&name_of(node));
+    require(returns || !cell.state(node).exists())?;
+    let ticket = cell.run(host, &["invite"]).accept()?;
+    let is_cut_off = cell.machines[&host].is_cut_off;
+    let machine = cell.machine(node);
+    step.word(1).clone_into(&mut machine.keep);
+    machine.has_left = false;
+    if std::mem::replace(&mut machine.is_cut_off, is_cut_off) != is_cut_off {
+        cell.apply_network_cut();
+    }
+    let beliefs = cell.ledger.beliefs_of(node);
+    cell.ledger.set_clock_error(node, 0);
+    cell.ledger.admit(node, beliefs);
+    cell.has_new_number = true;
+    if let Err(why) = cell.try_start(node, &["--join", &ticket]) {
+        return violate("a node cannot join", format!("n{node}: {why}"));
+    }
+    // Later steps rely on the rule for the local file, which the first commit has.
+    eventually(SOON, || cell.path(node, ".cellfsignore").exists());
+    Ok(())
+}
+
+fn list_others(cell: &Cell, node: Node) -> Vec<Node> {
+    cell.members()
+        .into_iter()
+        .filter(|it| *it != node)
+        .collect()
+}
+
+pub(super) fn drain(cell: &mut Cell, step: &Step) -> StepResult {
+    (cell.has_layout, cell.has_new_number) = (true, true);
+    let reply = cell.run_briefly(step.node(0), &["drain", step.word(1)]);
+    reply.accept()?;
+    let others = list_others(cell, step.node(1));
+    check_disks(
+        cell,
+        &others,
+        "drain succeeds without moving",
+        &reply.text(),
+    )
+}
+
+pub(super) fn cancel_drain(cell: &mut Cell, step: &Step) -> StepResult {
+    require(cell.has_layout)?;
+    let reply = cell.run(step.node(0), &["drain", step.word(1), "--cancel"]);
+    reply.accept().map(drop)
+}
+
+/// Lets the nodes of the step leave at the same time.
+pub(super) fn leave(cell: &mut Cell, step: &Step) -> StepResult {
+    let mut nodes: Vec<_> = (0..step.arguments.len()).map(|it| step.node(it)).collect();
+    nodes.dedup();
+    require(cell.members().len() > nodes.len())?;
+    let spawn = |it: &Node| {
+        cell.command(*it, &["leave"], PATIENCE)
+            .spawn()
+            .expect("started")
+    };
+    let commands: Vec<_> = nodes.iter().map(spawn).collect();
+    let wait = |it: Child| Reply::from(it.wait_with_output().expect("a child"));
+    let replies: Vec<_> = commands.into_iter().map(wait).collect();
+    let mut departures = 0;
+    for (node, reply) in nodes.into_iter().zip(&replies) {
+        // A node may go on leaving after its command, or may have given up its folder.
+        let is_intact = reply.code.is_some() && cell.path(node, ".cellfsignore").exists();
+        if reply.is_ok() || !is_intact {
+            cell.kill(node);
+        }
+        if reply.is_ok() || !is_intact && has_left_unnoticed(cell, node)? {
+            cell.ledger.dismiss(node);
+            let machine = cell.machine(node);
+            (machine.has_left, machine.backup) = (reply.is_ok(), None);
+            departures += 1;
+        } else {
+            (cell.has_layout, cell.has_new_number) = (true, true);
+        }
+    }
+    if departures > 0 {
+        let kind = match departures {
+            1 => "leave takes along",
+            _ => "two nodes that leave at once take along",
+        };
+        let said: Vec<_> = replies.iter().map(Reply::text).collect();
+        check_disks(cell, &cell.members(), kind, &said.join(" / "))?;
+    }
+    replies.iter().try_for_each(|it| it.accept().map(drop))
+}
+
+/// Restarts a node that was killed while it tried to leave. Returns whether it had left by then.
+fn has_left_unnoticed(cell: &mut Cell, node: Node) -> StepResult<bool> {
+    let logged = cell.log(node).len();
+    match cell.start(node) {
+        Err(_) if cell.log(node)[logged..].contains("left") => Ok(true),
+        started => started.map(|()| false),
+    }
+}
+
+/// Lists the current content that goes with `node`, if `witness` can ask all other members.
+fn list_sole_copies(cell: &Cell, witness: Node, node: Node) -> Vec<Version> {
+    let (others, reachable) = (list_others(cell, node), cell.reachable_from(witness));
+    match others.iter().all(|it| reachable.contains(it)) {
+        true => list_out_of_reach(cell, witness, &others),
+        false => Vec::new(),
+    }
+}
+
+/// Checks that a command has named all content that was lost, and records the loss.
+fn finish_removal(
+    cell: &mut Cell,
+    node: Node,
+    lost: &[Version],
+    by: &str,
+    said: &str,
+) -> StepResult {
+    let is_named = |it: &&Version| match &it.place {
+        Place::Folder(name) | Place::Object(name) => said.contains(name),
+        _ => true,
+    };
+    let others = list_others(cell, node);
+    let is_gone = |it: &&Version| {
+        !others
+            .iter()
+            .any(|other| cell.scan(*other).has_part_of(it.content))
+    };
+    if let Some(version) = lost.iter().filter(|it| !is_named(it)).find(is_gone) {
+        let kind = format!(
+            "{by} is silent about losing {}",
+            cell.ledger.classify(version)
+        );
+        return violate(&kind, format!("{}. {said}", describe(version)));
+    }
+    lose_disk(cell, node, |_| false);
+    cell.ledger.dismiss(node);
+    Ok(())
+}
+
+pub(super) fn force_leave(cell: &mut Cell, step: &Step) -> StepResult {
+    let node = step.node(0);
+    require(cell.members().len() > 1)?;
+    let mut lost = list_sole_copies(cell, node, node);
+    let scan = cell.scan(node);
+    lost.retain(|it| scan.has_all_of(it.content, &cell.ledger.contents));
+    let reply = cell.run(node, &["leave", "--force"]);
+    if !reply.is_ok() {
+        return violate("leave --force fails", reply.text());
+    }
+    cell.kill(node);
+    finish_removal(cell, node, &lost, "leave --force", &reply.text())
+}
+
+/// Destroys a machine, and forgets its node.
+pub(super) fn forget(cell: &mut Cell, step: &Step) -> StepResult {
+    let (host, node) = (step.node(0), step.node(1));
+    // Forgetting a node also revokes the nodes that it admitted without the host's knowledge.
+    let known = Cell::list_peers(&cell.status(host).0, &["connected", "alive", "unreachable"]);
+    let knows_all = list_others(cell, host)
+        .iter()
+        .all(|it| known.contains(&name_of(*it)));
+    require(host != node && knows_all)?;
+    cell.kill(node);
+    let lost = list_sole_copies(cell, host, node);
+    let reply = cell.run(host, &["forget", step.word(1)]);
+    if !reply.is_ok() {
+        return violate("forget fails", reply.text());
+    }
+    finish_removal(cell, node, &lost, "forget", &reply.text())
+}

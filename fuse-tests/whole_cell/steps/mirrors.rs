@@ -1,0 +1,125 @@
+//! Steps for a mirror and its git server.
+
+use std::fs;
+use std::path::PathBuf;
+use std::process::Command;
+
+use super::files::{commit, create_content};
+use super::{Interruption, Step, StepResult, require, violate};
+use crate::harness::SOON;
+use crate::harness::git::{commit_all, git, rev};
+use crate::harness::mirrors::{serve_git, server_repository};
+use crate::harness::observers::BackgroundProcess;
+use crate::whole_cell::cell::{Cell, MACHINES, PATIENCE, Reply, eventually, items};
+use crate::whole_cell::ledger::Node;
+
+/// A git server on a machine of its own.
+#[derive(Debug)]
+pub(in crate::whole_cell) struct MirrorServer {
+    _process: BackgroundProcess,
+    repository: PathBuf,
+    url: String,
+    pulls: bool,
+    /// Whether the mirror has worked, and no step has since given it a right to fail.
+    pub(super) must_follow: bool,
+}
+
+impl MirrorServer {
+    fn start(cell: &Cell) -> Self {
+        let ([nsenter, namespace], ip) = (
+            cell.net.nsenter_prefix(MACHINES + 1),
+            cell.net.ip(MACHINES + 1),
+        );
+        Self {
+            repository: server_repository(&cell.lab, "main"),
+            _process: serve_git(&cell.lab, Command::new(nsenter).arg(namespace), &ip, 9418),
+            url: format!("git://{ip}:9418/a.git"),
+            pulls: false,
+            must_follow: false,
+        }
+    }
+
+    fn switch(&self, is_on: bool) -> StepResult {
+        let (on, off) = (&self.repository, &self.repository.with_extension("off"));
+        let (from, to) = if is_on { (off, on) } else { (on, off) };
+        require(fs::rename(from, to).is_ok())
+    }
+
+    /// Adds the mirror, or starts a round if it exists.
+    fn add_to(&self, cell: &Cell, node: Node) -> Reply {
+        let mut args = vec!["mirror", "add", &self.url, "--push"];
+        args.extend(self.pulls.then_some("--pull"));
+        cell.run(node, &args)
+    }
+}
+
+pub(super) fn add(cell: &mut Cell, step: &Step) -> StepResult {
+    let (node, is_first) = (step.node(0), cell.mirror.is_none());
+    let mut server = cell
+        .mirror
+        .take()
+        .unwrap_or_else(|| MirrorServer::start(cell));
+    let pulls = step.word(1) == "both";
+    server.must_follow &= pulls == server.pulls;
+    server.pulls = pulls;
+    let (reply, mut state) = (server.add_to(cell, node), String::new());
+    if reply.is_ok() {
+        eventually(PATIENCE, || {
+            let list = cell.run(node, &["mirror", "list", "--json"]).json();
+            let first = items(&list["mirrors"]).first();
+            state = first.map(|it| it["state"].to_string()).unwrap_or_default();
+            !state.contains("waiting")
+        });
+    }
+    // An absent member could cut or purge without knowing of the mirror.
+    let is_whole = cell.reachable_from(node) == cell.members();
+    server.must_follow |= is_first && is_whole && state.contains("ok");
+    cell.mirror = Some(server);
+    reply.accept().map(drop)
+}
+
+pub(super) fn remove(cell: &mut Cell, step: &Step) -> StepResult {
+    let server = cell.mirror.as_mut().ok_or(Interruption::Skipped)?;
+    server.must_follow = false;
+    let url = server.url.clone();
+    let reply = cell.run(step.node(0), &["mirror", "remove", &url]);
+    reply.accept().map(drop)
+}
+
+/// Switches the server off or on, or lets a colleague push a commit to it.
+pub(super) fn change_server(cell: &mut Cell, step: &Step) -> StepResult {
+    let (clone, top) = (cell.scratch(), cell.lab.path(""));
+    let server = cell.mirror.as_mut().ok_or(Interruption::Skipped)?;
+    if step.word(0) != "commit" {
+        return server.switch(step.word(0) == "on");
+    }
+    let tip = rev(&server.repository, "main").ok_or(Interruption::Skipped)?;
+    server.must_follow &= server.pulls;
+    let source = server.repository.display().to_string();
+    git(&top, &["clone", "-q", "--no-local", &source, "scratch"]);
+    fs::write(clone.join(format!("colleague-{tip}")), "hello\n").expect("written");
+    commit_all(&clone, "Add a greeting");
+    // The mirror may have pushed meanwhile.
+    cell.git(1, &clone, &["push", "-q"]).accept().map(drop)
+}
+
+/// Checks that a new commit of a settled cell reaches the server.
+pub(in crate::whole_cell) fn check_mirror_follows(cell: &mut Cell) -> StepResult {
+    if !cell.mirror.as_ref().is_some_and(|it| it.must_follow) {
+        return Ok(());
+    }
+    let (node, content) = (cell.members()[0], create_content(cell, "small"));
+    commit(cell, node, "last", content)?;
+    let server = cell.mirror.as_ref().expect("a server");
+    let _ = server.switch(true);
+    // A failing mirror pauses for minutes between its rounds.
+    let added = server.add_to(cell, node);
+    if eventually(SOON, || rev(&server.repository, "main:last").is_some()) {
+        return Ok(());
+    }
+    let list = cell.run(node, &["mirror", "list"]);
+    violate(
+        "a mirror stays behind",
+        format!("{} {}", added.text(), list.text()),
+    )
+}

@@ -1,0 +1,113 @@
+//! Steps that purge a path, and that accept what a purge has left.
+
+use std::collections::BTreeSet;
+
+use super::restores::{doubts_times, list_earlier};
+use super::retention::MOMENT;
+use super::{Interruption, Step, StepResult, require, violate};
+use crate::whole_cell::cell::{Cell, items};
+use crate::whole_cell::checks::{check_purges, describe};
+use crate::whole_cell::ledger::{Node, Place, Version, is_below};
+
+/// Returns the owed versions that a purge of a whole path, or of all before now, must list.
+fn list_due(cell: &Cell, node: Node, path: &str, is_whole: bool) -> Vec<Version> {
+    let (ledger, folder) = (&cell.ledger, cell.list_folder(node));
+    let is_due = |version: &&Version| {
+        let twins = ledger
+            .versions
+            .iter()
+            .filter(|it| it.content == version.content);
+        let is_past = version.is_replaced
+            && version.has_true_time
+            && ledger.clock_error(node) == 0
+            && !folder.values().any(|it| *it == version.content);
+        matches!(&version.place, Place::Folder(it) if is_below(it, path))
+            && version.known_by.contains(&node)
+            && twins.count() == 1
+            && (is_whole || is_past)
+    };
+    ledger.kept().filter(is_due).cloned().collect()
+}
+
+pub(super) fn purge(cell: &mut Cell, step: &Step) -> StepResult {
+    let (node, path, mode) = (step.node(0), step.word(1), step.word(2));
+    let is_at_path = |it: &Version| it.place.path().is_some_and(|it| is_below(it, path));
+    require(cell.ledger.versions.iter().any(is_at_path))?;
+    let argument = cell.argument(node, path);
+    let mut args = vec!["purge", &argument, "--yes", "--json"];
+    let (revision, mut due) = (list_earlier(cell, node, path).pop(), Vec::new());
+    match mode {
+        "at" => args.extend(["--at", &revision.as_ref().ok_or(Interruption::Skipped)?.0]),
+        "before" => {
+            due = list_due(cell, node, path, false);
+            std::thread::sleep(MOMENT);
+            args.extend(["--before", "0s"]);
+        }
+        _ => due = list_due(cell, node, path, true),
+    }
+    let reply = cell.run(node, &args);
+    let (said, report) = (reply.text(), reply.json());
+    let finds_nothing = said.contains("nothing to purge");
+    let refusals = ["nothing was purged", "has a mirror"];
+    if !reply.is_ok() && refusals.iter().any(|it| said.contains(it)) {
+        return reply.accept().map(drop);
+    }
+    // After any other error the purge may have been recorded, with an unknown list.
+    let lengths = items(&report["versions"])
+        .iter()
+        .filter_map(|it| it["bytes"].as_u64());
+    let contents = &cell.ledger.contents;
+    let listed: BTreeSet<_> = lengths
+        .filter_map(|it| contents.find_by_length(it))
+        .collect();
+    let unlisted = due.iter().find(|it| !listed.contains(&it.content));
+    let claims_all = (reply.is_ok() || finds_nothing) && !doubts_times(&reply);
+    if let Some(version) = unlisted.filter(|_| claims_all) {
+        let kind = format!("purge {mode} misses a version");
+        return violate(&kind, format!("{}. {said}", describe(version)));
+    }
+    if finds_nothing {
+        return reply.accept().map(drop);
+    }
+    // The node may have seen whatever it can reach.
+    let (scan, folder) = (cell.scan(node), cell.list_folder(node));
+    let others = cell.reachable_from(node);
+    let scans: Vec<_> = others
+        .iter()
+        .filter(|it| **it != node)
+        .map(|it| cell.scan(*it))
+        .collect();
+    let may_have_seen = |content| {
+        folder.values().any(|it| *it == content)
+            || scans
+                .iter()
+                .chain([&scan])
+                .any(|it| it.has_part_of(content))
+    };
+    let is_named = |other: &str| said.contains(&format!("{other}\""));
+    let is_whole = mode == "whole" || !report.is_object();
+    cell.ledger
+        .record_purge(node, (path, is_whole), listed, is_named, may_have_seen);
+    if let Some(server) = &mut cell.mirror {
+        server.must_follow = false;
+    }
+    reply.accept()?;
+    check_purges(cell, node).map(drop)
+}
+
+/// Agrees that content which a purge did not list stays.
+pub(super) fn accept(cell: &mut Cell, step: &Step) -> StepResult {
+    let (node, path) = (step.node(0), step.word(1));
+    require(cell.ledger.purges.iter().any(|it| is_below(&it.path, path)))?;
+    let reply = cell.run(node, &["purge", &cell.argument(node, path), "--accept"]);
+    reply.accept()?;
+    for purge in cell
+        .ledger
+        .purges
+        .iter_mut()
+        .filter(|it| is_below(&it.path, path))
+    {
+        purge.must_vanish.clear();
+    }
+    Ok(())
+}
