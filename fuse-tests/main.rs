@@ -52,4 +52,5 @@ mod system;
 mod trouble;
 mod two_nodes;
 mod watching;
+mod whole_cell;
 mod xattr;
