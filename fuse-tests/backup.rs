@@ -11,7 +11,7 @@ use std::process::{Command, Output};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::harness::{RunningNode, TestCluster, cellfs, fuse, program, run};
+use crate::harness::{RunningNode, SOON, TestCluster, cellfs, fuse, program, run, wait_until};
 
 /// Fills the current directory with every kind of entry.
 const EVERY_KIND: &str = r#"
@@ -320,4 +320,27 @@ fn restored_node_refuses_a_cursor_from_after_the_backup() {
     assert!(String::from_utf8_lossy(&refused.stderr).contains("backup"));
     let events = String::from_utf8(watch(&node, "before").stdout).expect("UTF-8");
     assert!(names.iter().all(|name| events.contains(name)), "{events}");
+}
+
+#[test]
+fn members_hear_a_node_that_was_restored_after_a_run_with_a_wrong_clock() {
+    if !fuse() {
+        return;
+    }
+    let lab = TestCluster::new();
+    let [a, b] = lab.cell(2).try_into().expect("two nodes");
+    let (state, backup) = (b.state().to_owned(), lab.path("backup"));
+    let hears = |b: &RunningNode, text: &str| {
+        b.cli(&["kv", "set", "run", text]);
+        let entries = || a.cli(&["kv", "list"]);
+        wait_until(SOON, || entries().contains(text), entries);
+    };
+    let b = b.stop();
+    run(Command::new("cp").arg("-a").args([&state, &backup]));
+    let b = b.clock_ahead("+1825d").start();
+    hears(&b, "undone");
+    let b = b.stop();
+    fs::remove_dir_all(&state).expect("removed");
+    fs::rename(&backup, &state).expect("restored");
+    hears(&b.clock_ahead("+0").start(), "restored");
 }

@@ -253,11 +253,24 @@ pub(crate) fn read_checked<T: DeserializeOwned>(path: &Path) -> Result<Option<T>
     Ok(Some(value))
 }
 
-/// Returns and saves a new generation: above the previous generation and at least the Unix time.
+/// Returns a generation above `last`. Its low bits are the Unix time, so that a node that was restored
+/// from a backup repeats no generation. The high bits count how often the clock has been set back.
+fn generation_after(last: u64, now_s: u64) -> u64 {
+    const ERA: u64 = 1 << 40;
+    // Starts in quick succession run a little ahead of the clock.
+    const LEAD_MAX_S: u64 = 60;
+    let in_this_era = (last - last % ERA).saturating_add(now_s);
+    match last > in_this_era.saturating_add(LEAD_MAX_S) {
+        true => in_this_era.saturating_add(ERA),
+        false => in_this_era.max(last.saturating_add(1)),
+    }
+}
+
+/// Returns and saves a new generation, which is above the previous one.
 pub(crate) fn next_generation(paths: &CellPaths) -> Result<u64, PeersError> {
     let path = paths.generation();
     let last: u64 = read_checked(&path)?.unwrap_or(0);
-    let next = last.saturating_add(1).max(clock::now_ms() / 1000);
+    let next = generation_after(last, clock::now_ms() / 1000);
     match durable::replace(&path, &checked_bytes(&next), 0o600) {
         // The clock alone keeps generations increasing, unless set back before the next start.
         Err(e) if e.kind() == ErrorKind::StorageFull => {
@@ -271,6 +284,18 @@ pub(crate) fn next_generation(paths: &CellPaths) -> Result<u64, PeersError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_restored_node_repeats_no_generation_after_a_wrong_clock() {
+        let (now, in_five_years) = (1_800_000_000, 1_960_000_000);
+        assert_eq!(
+            [0, now].map(|last| generation_after(last, now)),
+            [now, now + 1]
+        );
+        let in_backup = generation_after(in_five_years, now);
+        let [lost, restored] = [100, 200].map(|s| generation_after(in_backup, now + s));
+        assert!(in_five_years < in_backup && in_backup < lost && lost < restored);
+    }
 
     #[test]
     fn a_cell_is_founded_once_and_read_back() {

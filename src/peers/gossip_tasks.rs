@@ -4,7 +4,7 @@
 //! chitchat's own timer cannot change its interval, so that timer is slow and serves only garbage
 //! collection. [`observe`] starts the rounds at the pace that [`GossipPace`] chooses.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -292,19 +292,35 @@ type GossipChanges = Vec<(NodeId, String, Option<String>)>;
 
 /// Updates `seen` from chitchat and from the table of partial digests, and returns the changes.
 fn read_changes(core: &PeerContext, chitchat: &Chitchat) -> GossipChanges {
+    // A link proves which run of a node is the current one. A run that a restored backup has undone
+    // can have a much higher generation. Restarts of the gossip loop add only a few.
+    const LOOP_RESTARTS_MAX: u64 = 16;
+    let boots: BTreeMap<NodeId, u64> = core.links().iter().map(|it| (it.node, it.boot)).collect();
+    let is_undone = |node: &NodeId, generation: u64| {
+        (boots.get(node)).is_some_and(|boot| generation.saturating_sub(*boot) > LOOP_RESTARTS_MAX)
+    };
     let directory = lock(&core.gossip.directory).clone();
     let mut table = lock(&core.large_cell.table);
-    let former = table.records().filter(|(_, r)| !core.is_member(r.identity));
+    let former = table
+        .records()
+        .filter(|(_, r)| !core.is_member(r.identity) || is_undone(&r.identity, r.generation));
     for key in former.map(|(key, _)| key).collect::<Vec<_>>() {
         table.remove(key);
     }
     let mut seen = lock(&core.gossip.seen);
     seen.retain(|n, _| core.is_member(*n));
+    for (_, state) in seen
+        .iter_mut()
+        .filter(|it| is_undone(it.0, it.1.generation))
+    {
+        (state.generation, state.version) = (0, 0);
+    }
     let mut changes = GossipChanges::new();
     for (id, state) in chitchat.node_states() {
         if let Some(&node) = directory.get(&id.gossip_advertise_addr)
             && node != core.me
             && core.is_member(node)
+            && !is_undone(&node, id.generation_id)
         {
             let stamp = (id.generation_id, state.max_version());
             let keys = seen
