@@ -170,7 +170,7 @@ fn running_node_fetches_what_its_disk_lacks() {
     commit(&a);
     let b = lab.node("b").serve().args(["--keep", "none"]);
     let b = b.join(&a.invite(1)).start();
-    crate::harness::wait_converged(&[&a, &b], "cell", crate::harness::SOON);
+    wait_converged(&[&a, &b], "cell", crate::harness::SOON);
     let (state, stopped) = (b.state().to_owned(), b.stop());
     let report = export(&state, &lab.path("alone"), &[]);
     assert_eq!(report["problems"][0]["path"], "large");

@@ -331,6 +331,39 @@ fn restore_brings_back_what_it_can_and_spoils_nothing() {
 }
 
 #[test]
+fn ids_of_the_log_still_restore_the_whole_folder_after_a_purge() {
+    if !harness::fuse() {
+        return;
+    }
+    let lab = TestCluster::new();
+    let (a, film) = (start_first(&lab, "a"), noise(LEN));
+    for (path, text) in [
+        (".gitignore", "hidden"),
+        ("hidden", "kept"),
+        ("key", "hunter2"),
+    ] {
+        a.write(path, text);
+        commit(&a);
+    }
+    fs::remove_file(a.at("key")).expect("removed");
+    commit(&a);
+    a.write("film.bin", &film);
+    commit(&a);
+    fs::remove_file(a.at("film.bin")).expect("removed");
+    a.write("later", "");
+    commit(&a);
+    a.cli(&["purge", "--volume", "cell", "key", "--yes"]);
+    let log = a.cli(&["log"]);
+    let line = log
+        .lines()
+        .rfind(|it| it.ends_with(" film.bin"))
+        .expect("listed");
+    a.cli(&["restore", "--volume", "cell", ".", "--at", &line[..10]]);
+    assert!(a.has("hidden", "kept") && a.has(".gitattributes", "*.bin large=1K\n"));
+    assert!(fs::read(a.at("film.bin")).expect("read") == film);
+}
+
+#[test]
 fn commands_refuse_a_relative_path_that_exists_outside_the_folder() {
     if !harness::fuse() {
         return;

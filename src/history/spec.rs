@@ -2,6 +2,7 @@
 //!
 //! Precedence: branches and tags, then versions of the HTTP API, then times, then commit ids.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::expired::seconds;
@@ -218,9 +219,18 @@ impl VolumeHistory {
         if is_derived_merge && !self.repo.has(&content)? {
             return Ok(None);
         }
-        let mut last = None;
+        let (mut last, mut originals) = (None, BTreeMap::new());
+        let may_be_rewritten = !is_derived_merge && c.is_by_node();
         let mut walk = self.walk(&self.all_tips(now))?;
         while let Some(step) = walk.next()? {
+            // A purge rewrites commits without their dots, and keeps their authors and messages.
+            if let Some(id) = step.content.filter(|_| may_be_rewritten)
+                && git_commit::read(&*now.stage, &id).is_ok_and(|it| {
+                    dot_of(&it).is_some() && (&it.author, &it.message) == (&c.author, &c.message)
+                })
+            {
+                originals.insert(id, step.id);
+            }
             if step.content == Some(content) {
                 last = Some(step.id);
                 if is_derived_merge {
@@ -228,6 +238,7 @@ impl VolumeHistory {
                 }
             }
         }
-        Ok(last)
+        let only_original = originals.values().next().filter(|_| originals.len() == 1);
+        Ok(last.or(only_original.copied()))
     }
 }

@@ -21,9 +21,10 @@ use std::sync::{Arc, Mutex};
 use super::NodeInner;
 use super::objects::catalog::CatalogEntry;
 use crate::base::cid::Cid;
+use crate::base::clock;
 use crate::base::id::{FileId, Oid, VolumeName};
 use crate::base::path::VolumePath;
-use crate::base::readable::format_bytes;
+use crate::base::readable::{format_bytes, format_count};
 use crate::base::stamp::Stamp;
 use crate::base::sync::lock;
 use crate::chunk::Sha256;
@@ -207,6 +208,26 @@ fn list_survivors(node: &NodeInner, volume: &Arc<Volume>) -> CommandResult<Vec<I
         )
     });
     Ok(items)
+}
+
+/// Describes the commits before a cut that this node has spared and the policy keeps. No request
+/// carries them to another member. Commits that stay only because they arrived late do not count.
+fn describe_local_history(node: &NodeInner, volume: &Volume) -> Option<String> {
+    let local = volume.local_history();
+    let rule = node.stored_history_rule(volume.name());
+    let horizon_ms = rule.map(|it| it.policy.horizon_ms(clock::now_ms()));
+    let cut = (volume.gaps().ok()).and_then(|gaps| gaps.complete_from(volume.commit_times()));
+    let is_cut_early = horizon_ms
+        .zip(cut)
+        .is_none_or(|(ms, cut)| cut.latest_ms > ms);
+    (!local.snapshots.is_empty() || !local.tips.is_empty() && is_cut_early).then(|| {
+        let count = local.commits + local.snapshots.len() as u64;
+        let commits = format_count(count, "commit", "commits");
+        format!(
+            "volume {}: {commits} from before a cut that came too early",
+            volume.name()
+        )
+    })
 }
 
 /// The node's state for its inventory.

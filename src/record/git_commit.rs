@@ -27,6 +27,12 @@ pub struct GitCommit {
 }
 
 impl GitCommit {
+    /// Returns whether a node has made the commit for writes to its folder.
+    #[must_use]
+    pub fn is_by_node(&self) -> bool {
+        self.author == self.committer && self.author.windows(8).any(|it| it == b"@cellfs>")
+    }
+
     /// Returns the value of an additional header.
     #[must_use]
     pub fn header(&self, name: &str) -> Option<&[u8]> {

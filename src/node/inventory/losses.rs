@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::future::join_all;
 
 use super::wire::{self, ContentName, InventoryQuery};
-use super::{InventoryItem, holdings, list_survivors};
+use super::{InventoryItem, describe_local_history, holdings, list_survivors};
 use crate::base::id::{NodeId, VolumeName};
 use crate::base::path::VolumePath;
 use crate::base::readable::format_count;
@@ -122,7 +122,10 @@ pub(super) async fn list_in_own_volumes(
             .zip(answers)
             .filter(|it| !holdings::is_held(&it.1));
         let lost: Vec<InventoryItem> = lost.map(|it| it.0).collect();
-        let describe = move |_: &_| {
+        let describe = move |n: &_| {
+            if let Some(line) = describe_local_history(n, &volume).filter(|_| is_own) {
+                report.add(|| line);
+            }
             lost.iter()
                 .for_each(|item| report.add(|| item.describe(&volume)));
             report

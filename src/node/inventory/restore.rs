@@ -21,6 +21,7 @@ use crate::history::restore::RestoreSource;
 use crate::history::snapshot::{SnapshotEntry, VolumeSnapshot};
 use crate::inventory::{ContentKind, CopyHolding};
 use crate::node::NodeInner;
+use crate::record::git_commit;
 use crate::record::model::FileKind;
 use crate::store::objects::{ObjectKind, ObjectStore};
 use crate::volume::error::VolumeError;
@@ -171,16 +172,14 @@ fn verify_large(
     node: &NodeInner,
     volume: &Arc<Volume>,
     heads: BTreeSet<Oid>,
-) -> CommandResult<HashMap<Oid, Option<SkipReason>>> {
+    expired: &HashSet<Oid>,
+) -> HashMap<Oid, Option<SkipReason>> {
     let (mut verdicts, mut lacking) = (HashMap::new(), Vec::new());
-    if !heads.is_empty() {
-        node.refresh_expired(volume)?;
-    }
     for head in heads {
         let verdict = match volume.manifest_head(&head) {
             Ok(_) if holdings::retain_if_intact(volume, &head) => None,
             // Other members may be deleting their copies at this moment.
-            Ok(_) if volume.has_expired(&head) => Some(SkipReason::Expired),
+            Ok(_) if expired.contains(&head) => Some(SkipReason::Expired),
             Ok(manifest) => {
                 let item = InventoryItem::new(
                     volume,
@@ -206,7 +205,29 @@ fn verify_large(
             !is_held
         });
     }
-    Ok(verdicts)
+    verdicts
+}
+
+/// Refuses to restore a directory from a commit that a purge has rewritten, and whose records are
+/// unknown. Such a tree lacks the files that clones do not see, so the restore would delete those.
+fn refuse_filtered_tree(
+    volume: &Volume,
+    past: &VolumeSnapshot,
+    request: &RestoreRequest,
+) -> CommandResult<()> {
+    let commit = past
+        .plain_commit()
+        .map(|id| git_commit::read(&**volume.repo(), &id));
+    let is_filtered = commit.is_some_and(|it| it.is_ok_and(|it| it.is_by_node()));
+    if is_filtered
+        && past
+            .find(&request.of.path)?
+            .is_some_and(|it| it.dir.is_some())
+    {
+        let what = format!("{} shows the folder only as clones see it", request.at);
+        return Err(CommandError::failed(what).hint("use a time, or an id from: cellfs log FILE"));
+    }
+    Ok(())
 }
 
 /// Restores what can be read of a path, and reports the rest.
@@ -222,6 +243,7 @@ pub(in crate::node) fn restore(
     );
     // Resolve the time before committing pending writes, so `1s` means a second before the command.
     let past = history.snapshot_at(&history_tip(&volume.view()), &spec)?;
+    refuse_filtered_tree(&volume, &past, request)?;
     volume.commit_now().map_err(CommandError::failed)?;
     let mut content = RestorableContent {
         volume: volume.clone(),
@@ -231,8 +253,17 @@ pub(in crate::node) fn restore(
     };
     content.follow_pointers(node, &path)?;
     let heads = content.list_large(node, request)?;
+    // Held content counts as in use, so what has expired is noted first.
+    if !heads.is_empty() {
+        node.refresh_expired(&volume)?;
+    }
+    let expired: HashSet<Oid> = heads
+        .iter()
+        .copied()
+        .filter(|it| volume.has_expired(it))
+        .collect();
     let _holds: Vec<_> = heads.iter().map(|it| volume.hold_content(*it)).collect();
-    content.large = Some(verify_large(node, &volume, heads)?);
+    content.large = Some(verify_large(node, &volume, heads, &expired));
     let made = volume.apply_changes(move |view, stage, mint| {
         let mut keep = |_: &Oid, bytes: Arc<Vec<u8>>| {
             stage.put(ObjectKind::Blob, bytes.as_ref().clone())?;

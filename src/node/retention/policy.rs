@@ -31,7 +31,7 @@ impl NodeInner {
     }
 
     /// Returns the policy of a volume if the policy includes the history.
-    pub(super) fn stored_history_rule(&self, volume: &VolumeName) -> Option<HistoryRule> {
+    pub(in crate::node) fn stored_history_rule(&self, volume: &VolumeName) -> Option<HistoryRule> {
         let (setting, ref_patterns) = self.read_setting(volume)?;
         Some(HistoryRule {
             policy: setting.policy,

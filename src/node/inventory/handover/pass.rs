@@ -29,7 +29,7 @@ use crate::node::copies::DropTerms;
 use crate::node::inventory::holdings::{self, BATCH_MAX, MemberHoldings};
 use crate::node::inventory::take::{CommitHolding, TakeAnswer, TakeOffer};
 use crate::node::inventory::wire::{self, ContentName, InventoryQuery};
-use crate::node::inventory::{InventoryItem, list_survivors};
+use crate::node::inventory::{InventoryItem, describe_local_history, list_survivors};
 use crate::node::replicate::{GOSSIP_KEY, decode_gossiped_heads};
 use crate::peers::MemberInfo;
 use crate::replicator::GOSSIPED_HEADS_MAX;
@@ -169,8 +169,15 @@ impl HandoverPass<'_> {
         let mut all = Vec::new();
         for volume in self.node.all_volumes() {
             let own = volume.clone();
-            match self.node.blocking(move |n| list_held_copies(n, &own)).await {
-                Ok(mut copies) => {
+            let list =
+                move |n: &_| Ok((list_held_copies(n, &own)?, describe_local_history(n, &own)));
+            match self.node.blocking(list).await {
+                Ok((mut copies, local_history)) => {
+                    if let Some(line) = local_history {
+                        let why =
+                            "no other member can take them; `cellfs export --at` saves a state";
+                        self.note((why.to_owned(), false), || line);
+                    }
                     let handed = lock(self.handed);
                     copies.retain(|it| {
                         let key = (volume.name().clone(), it.head);
