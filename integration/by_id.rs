@@ -78,6 +78,9 @@ fn is_connected(n: &RunningNode) -> bool {
 fn added_file_is_fetched_by_a_peer_and_outlives_its_source() {
     let lab = TestCluster::new();
     let (a, b) = start_pair(&lab);
+    let reader = lab.node("reader").serve().args(["--keep", "none"]);
+    let reader = reader.join(&a.invite(1)).start();
+    wait_until(SOON, || is_connected(&reader), || reader.cli(&["status"]));
     let large = noise(20 << 20);
     let middle = noise(3 << 20);
     let hello = file(&lab, "hello", b"hello world\n");
@@ -85,12 +88,12 @@ fn added_file_is_fetched_by_a_peer_and_outlives_its_source() {
     let middle_id = add(&a, &file(&lab, "middle", &middle));
     assert_eq!(add(&a, &hello), HELLO);
     assert_eq!(add(&a, &file(&lab, "nothing", b"")), NOTHING);
-    let left = add(&a, &file(&lab, "left", b"nobody gets this"));
     // Added files appear neither in the folder nor in git.
     assert_eq!(a.cell().dirty, 0);
     assert_eq!(a.cell().view, None);
 
-    let there = stat(&b, &large_id);
+    a.cli(&["sync", "--timeout", "5min"]);
+    let there = stat(&reader, &large_id);
     assert_eq!(
         (&there["kind"], &there["length"]),
         (&"file".into(), &(20 << 20).into())
@@ -100,7 +103,7 @@ fn added_file_is_fetched_by_a_peer_and_outlives_its_source() {
         (&0.into(), &0.into())
     );
     assert!(there["pieces"].as_u64().expect("a number") > 20);
-    assert_get(&lab, &b, &large_id, &large);
+    assert_get(&lab, &reader, &large_id, &large);
     let here = stat(&b, &large_id);
     assert_eq!(
         (&here["pieces_here"], &here["length_here"]),
@@ -112,13 +115,16 @@ fn added_file_is_fetched_by_a_peer_and_outlives_its_source() {
         "{told}"
     );
 
-    assert_get(&lab, &b, &sha256(&middle), &middle);
+    assert_get(&lab, &reader, &sha256(&middle), &middle);
     assert_get(&lab, &b, HELLO, b"hello world\n");
     assert_get(&lab, &b, NOTHING, b"");
     assert_eq!(b.try_cli(&["get", HELLO, "-"]).stdout, b"hello world\n");
+    reader.stop();
+    // The copies survive a kill and work without the source.
+    let b = b.kill();
+    let left = add(&a, &file(&lab, "left", b"nobody gets this"));
     a.stop();
-    // The local copies survive a kill and work without the source.
-    let b = b.kill().start();
+    let b = b.start();
     assert_get(&lab, &b, &large_id, &large);
     assert_get(&lab, &b, &middle_id, &middle);
     assert_get(&lab, &b, HELLO, b"hello world\n");
