@@ -11,7 +11,9 @@ use std::process::{Command, Output};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::harness::{RunningNode, SOON, TestCluster, cellfs, fuse, program, run, wait_until};
+use crate::harness::{
+    RunningNode, SOON, TestCluster, cellfs, fuse, program, run, wait_converged, wait_until,
+};
 
 /// Fills the current directory with every kind of entry.
 const EVERY_KIND: &str = r#"
@@ -170,7 +172,7 @@ fn running_node_fetches_what_its_disk_lacks() {
     commit(&a);
     let b = lab.node("b").serve().args(["--keep", "none"]);
     let b = b.join(&a.invite(1)).start();
-    wait_converged(&[&a, &b], "cell", crate::harness::SOON);
+    wait_converged(&[&a, &b], "cell", SOON);
     let (state, stopped) = (b.state().to_owned(), b.stop());
     let report = export(&state, &lab.path("alone"), &[]);
     assert_eq!(report["problems"][0]["path"], "large");

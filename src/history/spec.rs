@@ -239,6 +239,6 @@ impl VolumeHistory {
             }
         }
         let only_original = originals.values().next().filter(|_| originals.len() == 1);
-        Ok(last.or(only_original.copied()))
+        Ok(last.or_else(|| only_original.copied()))
     }
 }

@@ -78,7 +78,7 @@ impl InventoryItem {
             VolumePath::new(
                 current
                     .as_deref()
-                    .or(self.deleted.as_ref().map(|it| &it.path))?,
+                    .or_else(|| self.deleted.as_ref().map(|it| &it.path))?,
             )
             .ok()
         });

@@ -51,7 +51,7 @@ impl CatalogSync {
     pub(in crate::node) fn observe(&self, event: &PeerEvent) {
         match event {
             PeerEvent::State { key, .. } if key.starts_with(GOSSIP_KEY) => {
-                self.changed.notify_one()
+                self.changed.notify_one();
             }
             PeerEvent::Up { .. } | PeerEvent::Lagged { .. } => self.changed.notify_one(),
             _ => {}

@@ -503,7 +503,10 @@ impl HandoverPass<'_> {
         });
         // The versions of a file meet on one node, and different files spread over all nodes.
         let file = copy.item.file.map(|(id, _)| id.branch ^ id.n);
-        let key = file.map_or(copy.item.sha256.0.to_vec(), |it| it.to_le_bytes().to_vec());
+        let key = file.map_or_else(
+            || copy.item.sha256.0.to_vec(),
+            |it| it.to_le_bytes().to_vec(),
+        );
         members.sort_by_cached_key(|it| {
             let rank: [u8; 32] = blake3::keyed_hash(&it.node.0, &key).into();
             (wire::predates_inventory(node, it.node), rank)
