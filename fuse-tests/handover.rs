@@ -7,7 +7,7 @@ use std::process::{Command, Output};
 
 use crate::harness::copies::{LONG, noise};
 use crate::harness::git::{self, git};
-use crate::harness::{self, RunningNode, TestCluster, wait_converged, wait_until};
+use crate::harness::{self, RunningNode, SOON, TestCluster, wait_converged, wait_until};
 
 const LEN: usize = 40_000;
 
@@ -206,6 +206,58 @@ fn a_damaged_copy_is_repaired_before_the_good_one_leaves() {
     assert!(damage(&b.state().join("volumes/cell/chunks"), &bytes));
     a.cli(&["leave"]);
     assert!(fs::read(b.at("film.bin")).expect("read") == bytes);
+}
+
+#[test]
+fn a_damaged_pack_is_repaired_before_the_good_one_leaves() {
+    if !harness::fuse() {
+        return;
+    }
+    let lab = TestCluster::new();
+    let [a, b] = lab.cell(2).try_into().expect("two nodes");
+    let bytes = noise(200_000);
+    a.write("small", &bytes);
+    a.cli(&["sync"]);
+    let packs = b.repo("cell").join("objects/pack");
+    let b = b.stop();
+    // Random bytes are stored as they are, in blocks that this range does not cross.
+    assert!(damage(&packs, &bytes[100..]));
+    let b = b.start();
+    a.cli(&["leave"]);
+    assert!(fs::read(b.at("small")).expect("read") == bytes);
+}
+
+#[test]
+fn a_node_that_leaves_acknowledges_no_write_that_stays_behind() {
+    if !harness::fuse() {
+        return;
+    }
+    let lab = TestCluster::new();
+    let a = start_first(&lab, "a");
+    let b = join(&lab, &a, "b", "share");
+    a.write("log.bin", noise(LEN));
+    let file = fs::OpenOptions::new().write(true).open(a.at("log.bin"));
+    let file = file.expect("opened");
+    let writer = std::thread::spawn(move || {
+        let mut len = LEN as u64;
+        while (file
+            .write_all_at(b"line\n", len)
+            .and_then(|()| file.sync_all()))
+        .is_ok()
+        {
+            len += 5;
+            std::thread::sleep(std::time::Duration::from_millis(20));
+        }
+        len
+    });
+    a.cli(&["leave"]);
+    let acknowledged = writer.join().expect("ended");
+    let len = || fs::read(b.at("log.bin")).map_or(0, |it| it.len() as u64);
+    wait_until(
+        SOON,
+        || len() >= acknowledged,
+        || format!("{} of {acknowledged}", len()),
+    );
 }
 
 #[test]

@@ -146,6 +146,7 @@ impl VolumeFs {
         if self.read_only {
             return Err(VolumeError::ReadOnly);
         }
+        self.volume.check_not_sealed()?;
         // Overlay writes bypass the journal, so check explicitly that the journal still works.
         Ok(self.volume.check_writable()?)
     }

@@ -221,6 +221,8 @@ pub struct Volume {
     recovery_deferred: AtomicBool,
     /// Set on a read-only member; see [`read_only`].
     refuses_commits: AtomicBool,
+    /// Set while the node hands its last writes over; see [`Volume::set_sealed`].
+    is_sealed: AtomicBool,
 }
 
 impl std::fmt::Debug for Volume {
@@ -328,6 +330,7 @@ impl Volume {
             deferred_recovery: Mutex::default(),
             recovery_deferred: AtomicBool::new(false),
             refuses_commits: AtomicBool::new(false),
+            is_sealed: AtomicBool::new(false),
         });
         match is_handover {
             true => volume.take_over(&found)?,

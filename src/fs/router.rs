@@ -255,7 +255,8 @@ impl VolumeFs {
                 .local()
                 .sync_file(ino)
                 .and_then(|()| self.fsync_dir()),
-            Table => self.table_fsync(ino),
+            // Writes with passthrough cannot be refused, so the check follows the sync.
+            Table => (self.table_fsync(ino)).and_then(|()| self.volume.check_not_sealed()),
         })
     }
 

@@ -73,8 +73,10 @@ pub fn next_step(candidates: &[HandoverCandidate], needed: usize) -> HandoverSte
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum PassEnd {
-    /// Other members have everything.
+    /// The pass found nothing to do.
     Complete,
+    /// Other members have all that the pass found.
+    Cleared,
     /// Content has moved, so the next pass may get further.
     Advanced,
     /// Nothing moved, for a reason that may pass.
@@ -94,15 +96,35 @@ pub enum WaitVerdict {
     Stuck,
 }
 
+/// What a command waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HandoverGoal {
+    /// Other members have what the node held when the wait began. Programs may go on writing.
+    ContentSoFar,
+    /// Other members have everything. This needs a node that takes no writes.
+    NothingLeft,
+}
+
 /// A command's wait for a handover. Only a lack of progress ends the wait, never its length.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct HandoverWait {
+    goal: HandoverGoal,
     /// The passes that had begun at the first report.
     earlier_passes: Option<u64>,
     blocked_since_ms: Option<u64>,
 }
 
 impl HandoverWait {
+    /// Begins a wait.
+    #[must_use]
+    pub fn new(goal: HandoverGoal) -> Self {
+        Self {
+            goal,
+            earlier_passes: None,
+            blocked_since_ms: None,
+        }
+    }
+
     /// Takes a report with the number of passes that have begun, and the number and the end of the
     /// latest one that has finished. `None` stands for a node that does not answer.
     pub fn observe(
@@ -121,7 +143,10 @@ impl HandoverWait {
         };
         let patience_ms = match end {
             Some(PassEnd::Complete) => return WaitVerdict::Done,
-            None | Some(PassEnd::Advanced) => {
+            Some(PassEnd::Cleared) if self.goal == HandoverGoal::ContentSoFar => {
+                return WaitVerdict::Done;
+            }
+            None | Some(PassEnd::Advanced | PassEnd::Cleared) => {
                 self.blocked_since_ms = None;
                 return WaitVerdict::Wait;
             }

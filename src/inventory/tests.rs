@@ -2,8 +2,8 @@
 
 use super::CopyHolding::{Cached, Incomplete, Retained};
 use super::handover::{
-    HandoverCandidate, HandoverObstacle, HandoverStep, HandoverWait, PassEnd, WaitVerdict,
-    next_step,
+    HandoverCandidate, HandoverGoal, HandoverObstacle, HandoverStep, HandoverWait, PassEnd,
+    WaitVerdict, next_step,
 };
 use super::search::{ContentSafety, CopySearch};
 use super::{ContentEvidence, ContentKind, SnapshotJudge, SnapshotSpan, classify};
@@ -174,13 +174,13 @@ fn a_handover_relies_only_on_enough_members_that_stay() {
 #[test]
 fn a_wait_ignores_earlier_passes_and_ends_only_without_progress() {
     use WaitVerdict::{Done, Stuck, Wait};
-    let mut wait = HandoverWait::default();
+    let mut wait = HandoverWait::new(HandoverGoal::NothingLeft);
     let mut observe =
         |begun, number, end, s: u64| wait.observe(Some((begun, Some((number, end)))), s * 1000);
     assert_eq!(observe(5, 4, PassEnd::Complete, 0), Wait);
     assert_eq!(observe(6, 5, PassEnd::Complete, 1), Wait);
     assert_eq!(observe(7, 6, PassEnd::Delayed, 2), Wait);
-    assert_eq!(observe(8, 7, PassEnd::Advanced, 86_400), Wait);
+    assert_eq!(observe(8, 7, PassEnd::Cleared, 86_400), Wait);
     assert_eq!(observe(9, 8, PassEnd::Delayed, 86_401), Wait);
     assert_eq!(observe(9, 8, PassEnd::Delayed, 86_420), Stuck);
     // The node has restarted.

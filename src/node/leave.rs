@@ -8,6 +8,7 @@ use super::NodeInner;
 use super::inventory::handover;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::wire::LAST_MEMBER;
+use crate::inventory::handover::HandoverGoal;
 
 const FORCE_HINT: &str = "`cellfs leave --force` lists what is lost, and leaves anyway";
 
@@ -69,7 +70,7 @@ pub(super) async fn leave(node: &Arc<NodeInner>, force: bool) -> CommandResult<(
         require_successor(node).await?;
         attempt = Some(LeaveAttempt::begin(node).await?);
         // Wait once before unmounting, so the folders stay mounted if the handover fails.
-        hand_over(node).await?;
+        hand_over(node, HandoverGoal::ContentSoFar).await?;
     }
     let node = node.clone();
     let finish = tokio::spawn(async move {
@@ -78,7 +79,12 @@ pub(super) async fn leave(node: &Arc<NodeInner>, force: bool) -> CommandResult<(
         let done = unmount_and_leave(&node, attempt.is_some()).await;
         match done {
             Ok(()) => node.stop.cancel(),
-            Err(_) => node.leaving.store(false, Ordering::SeqCst),
+            Err(_) => {
+                node.all_volumes()
+                    .iter()
+                    .for_each(|it| it.set_sealed(false));
+                node.leaving.store(false, Ordering::SeqCst);
+            }
         }
         drop(attempt);
         done
@@ -91,6 +97,7 @@ async fn unmount_and_leave(node: &NodeInner, hands_over: bool) -> CommandResult<
         n.unmount_all();
         for volume in n.all_volumes() {
             let name = volume.name();
+            volume.set_sealed(true);
             (volume.flush_all())
                 .map_err(|e| CommandError::failed(format!("volume {name}: {e}")))?;
         }
@@ -98,14 +105,14 @@ async fn unmount_and_leave(node: &NodeInner, hands_over: bool) -> CommandResult<
     })
     .await?;
     if hands_over {
-        hand_over(node).await?;
+        hand_over(node, HandoverGoal::NothingLeft).await?;
         require_successor(node).await?;
     }
     Ok(node.require_peers()?.leave().await?)
 }
 
-async fn hand_over(node: &NodeInner) -> CommandResult<()> {
-    handover::wait(node, node.id()).await.map_err(|why| {
+async fn hand_over(node: &NodeInner, goal: HandoverGoal) -> CommandResult<()> {
+    handover::wait(node, node.id(), goal).await.map_err(|why| {
         CommandError::failed(format!("data would be lost, so this node stays: {why}"))
             .hint(format!("try again once that is fixed; {FORCE_HINT}"))
     })

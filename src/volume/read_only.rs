@@ -19,6 +19,19 @@ impl Volume {
         self.refuses_commits.store(true, Ordering::Release);
     }
 
+    /// Makes writes and `fsync` in the volume's folders fail, or work again. Files stay open after an
+    /// unmount, and a node that leaves must not acknowledge what no member will get.
+    pub fn set_sealed(&self, is_sealed: bool) {
+        self.is_sealed.store(is_sealed, Ordering::SeqCst);
+    }
+
+    pub(crate) fn check_not_sealed(&self) -> VolumeResult<()> {
+        match self.is_sealed.load(Ordering::SeqCst) {
+            true => Err(VolumeError::ReadOnly),
+            false => Ok(()),
+        }
+    }
+
     pub(super) fn require_commits(&self) -> VolumeResult<()> {
         match self.refuses_commits.load(Ordering::Acquire) {
             true => Err(VolumeError::ReadOnly),

@@ -25,7 +25,7 @@ use crate::base::sync::lock;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::wire::HandoverProgress;
 use crate::inventory::CopyHolding;
-use crate::inventory::handover::{HandoverWait, PassEnd, WaitVerdict};
+use crate::inventory::handover::{HandoverGoal, HandoverWait, PassEnd, WaitVerdict};
 use crate::node::NodeInner;
 
 /// The pause between two passes while a command waits, and while none does.
@@ -75,6 +75,8 @@ struct HandedCopies {
     /// The members at that time. When one of them goes, its promises are worth nothing.
     members: Vec<NodeId>,
     heads: HashSet<(VolumeName, Oid)>,
+    /// The members that have verified their git objects of a volume.
+    verifiers: HashSet<(VolumeName, NodeId)>,
 }
 
 /// Returns whether this node drains or leaves.
@@ -163,9 +165,13 @@ pub(in crate::node) async fn progress_of(
 
 /// Waits until other members have promised to keep everything that `subject` holds. The error says
 /// what is in the way.
-pub(in crate::node) async fn wait(node: &NodeInner, subject: NodeId) -> Result<(), String> {
+pub(in crate::node) async fn wait(
+    node: &NodeInner,
+    subject: NodeId,
+    goal: HandoverGoal,
+) -> Result<(), String> {
     let (name, began) = (node.name_of(subject), Instant::now());
-    let mut wait = HandoverWait::default();
+    let mut wait = HandoverWait::new(goal);
     loop {
         if subject != node.id() && wire::predates_inventory(node, subject) {
             return Err(format!(

@@ -57,6 +57,8 @@ pub(super) enum CommitHolding {
     Fetching(u64),
     /// The member does not store the volume.
     NotStored,
+    /// The member has packs that it cannot repair.
+    Damaged,
     /// The member is going itself.
     Going,
 }
@@ -66,7 +68,7 @@ pub(super) async fn confirm_commits(
     node: &NodeInner,
     peer: NodeId,
     name: VolumeName,
-    heads: Vec<Dot>,
+    (heads, verifies): (Vec<Dot>, bool),
 ) -> CommandResult<CommitHolding> {
     if handover::is_going(node) {
         return Ok(CommitHolding::Going);
@@ -92,6 +94,12 @@ pub(super) async fn confirm_commits(
             .blocking(move |n| {
                 let journal = volume.journal();
                 journal.sync(journal.last()).map_err(CommandError::failed)?;
+                if verifies {
+                    let packs = n.check_all_packs(&volume).map_err(CommandError::failed)?;
+                    if packs.damaged > packs.repaired {
+                        return Ok(CommitHolding::Damaged);
+                    }
+                }
                 // A handover that begins after this check passes the commits on.
                 Ok(match handover::is_going(n) {
                     true => CommitHolding::Going,

@@ -67,7 +67,12 @@ pub(super) enum InventoryQuery {
     /// Asks the member to fetch and keep content. The answer is a `TakeAnswer`.
     Take(TakeOffer),
     /// Asks the member to copy the catalog of objects, and for a `CommitHolding` of these heads.
-    Commits(VolumeName, Vec<Dot>),
+    Commits {
+        volume: VolumeName,
+        heads: Vec<Dot>,
+        /// Whether the member is to verify and repair its packs first.
+        verifies: bool,
+    },
     /// Asks for the `HandoverStatus`, as JSON.
     Handover,
     /// Asks for the `LossReport` of a node, as JSON: of one volume, or of all that the member has.
@@ -166,8 +171,12 @@ async fn answer(node: &NodeInner, peer: NodeId, query: InventoryQuery) -> io::Re
             let answer = take::take_content(node, peer, offer).await;
             encode(&answer.unwrap_or_else(|error| take::TakeAnswer::Refused(error.what)))
         }
-        InventoryQuery::Commits(volume, heads) => {
-            let holding = take::confirm_commits(node, peer, volume, heads).await;
+        InventoryQuery::Commits {
+            volume,
+            heads,
+            verifies,
+        } => {
+            let holding = take::confirm_commits(node, peer, volume, (heads, verifies)).await;
             encode(&holding.map_err(io::Error::other)?)
         }
         InventoryQuery::Handover => encode(&serde_json::to_string(&handover::own_status(node))?),

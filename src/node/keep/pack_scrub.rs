@@ -43,10 +43,10 @@ pub(in crate::node) struct PackScrubber {
 
 /// The outcome of checking some packs.
 #[derive(Debug, Default)]
-pub(super) struct PackCheckCounts {
+pub(in crate::node) struct PackCheckCounts {
     pub(super) bytes: u64,
-    pub(super) damaged: u64,
-    pub(super) repaired: u64,
+    pub(in crate::node) damaged: u64,
+    pub(in crate::node) repaired: u64,
 }
 
 impl PackScrubber {
@@ -130,7 +130,10 @@ impl NodeInner {
     }
 
     /// Checks and repairs all packs of a volume at full speed. Blocking.
-    pub(super) fn check_all_packs(&self, volume: &Arc<Volume>) -> std::io::Result<PackCheckCounts> {
+    pub(in crate::node) fn check_all_packs(
+        &self,
+        volume: &Arc<Volume>,
+    ) -> std::io::Result<PackCheckCounts> {
         let mut counts = PackCheckCounts::default();
         for index in repair::list_packs(volume.repo())? {
             self.check_pack(volume, &index, false, &mut counts);

@@ -19,6 +19,7 @@ use crate::control::wire::{
     LayoutChange, LayoutReport, ObjectQuery, PathRequest, PlacementRequest, PlannedNode, SlotReport,
 };
 use crate::fs::history_tip;
+use crate::inventory::handover::HandoverGoal;
 use crate::node::NodeInner;
 use crate::node::handlers::find_member;
 use crate::node::inventory::{handover, losses};
@@ -119,7 +120,7 @@ impl NodeInner {
             }
             PlacementRequest::AwaitDrain { node } => {
                 let subject = find(Some(node))?;
-                to_json(handover::wait(self, subject).await.map_err(|why| {
+                to_json(handover::wait(self, subject, HandoverGoal::ContentSoFar).await.map_err(|why| {
                     let name = self.name_of(subject);
                     CommandError::failed(format!("{name} cannot finish draining now: {why}")).hint(
                         format!("the drain goes on when it can; to stop it: cellfs drain {name} --cancel"),

@@ -245,9 +245,8 @@ impl HandoverPass<'_> {
         let mut status = lock(self.status);
         let end = match obstacles.keys().all(|(_, may_pass)| *may_pass) {
             _ if obstacles.is_empty() && found == 0 => PassEnd::Complete,
-            _ if obstacles.is_empty() || status.progress.files < found && !is_silent => {
-                PassEnd::Advanced
-            }
+            _ if obstacles.is_empty() => PassEnd::Cleared,
+            _ if status.progress.files < found && !is_silent => PassEnd::Advanced,
             true => PassEnd::Delayed,
             false => PassEnd::Refused,
         };
@@ -283,7 +282,7 @@ impl HandoverPass<'_> {
                 .iter()
                 .map(|it| self.ask_for_commits(volume, it.node, &dots));
             let mut asks: FuturesUnordered<_> = asks.collect();
-            let (mut fetching, mut away) = (None, None);
+            let (mut fetching, mut away, mut damaged) = (None, None, None);
             while let Some((peer, answer)) = asks.next().await {
                 match answer {
                     Some(CommitHolding::Durable) => return Ok(()),
@@ -291,6 +290,7 @@ impl HandoverPass<'_> {
                         self.observe_count(peer, count);
                         fetching = Some(peer);
                     }
+                    Some(CommitHolding::Damaged) => damaged = Some(node.name_of(peer)),
                     None if node.hosts_volume(peer, name) => away = Some(peer),
                     None | Some(CommitHolding::NotStored | CommitHolding::Going) => {}
                 }
@@ -301,12 +301,15 @@ impl HandoverPass<'_> {
                     return Err(self.explain(HandoverObstacle::TakerAway(peer), 1));
                 }
                 (None, None) => {
-                    let why = match node.volume_hosts(name) {
-                        Some(_) => format!(
+                    let why = match (damaged, node.volume_hosts(name)) {
+                        (Some(peer), _) => {
+                            format!("{peer} has damaged packs; see `cellfs scrub` there")
+                        }
+                        (None, Some(_)) => format!(
                             "no member that stays stores it (choose one with `cellfs volume create \
                              {name} --nodes LIST`)"
                         ),
-                        None => "all other members that may write are going too".to_owned(),
+                        (None, None) => "all other members that may write are going too".to_owned(),
                     };
                     return Err((why, false));
                 }
@@ -336,8 +339,17 @@ impl HandoverPass<'_> {
     ) -> (NodeId, Option<CommitHolding>) {
         let (node, name) = (self.node, volume.name());
         if !wire::predates_inventory(node, peer) {
-            let query = InventoryQuery::Commits(name.clone(), dots.to_vec());
-            return (peer, wire::ask(node, peer, &query).await.ok());
+            let key = (name.clone(), peer);
+            let query = InventoryQuery::Commits {
+                volume: name.clone(),
+                heads: dots.to_vec(),
+                verifies: !lock(self.handed).verifiers.contains(&key),
+            };
+            let holding = wire::ask(node, peer, &query).await.ok();
+            if holding == Some(CommitHolding::Durable) {
+                lock(self.handed).verifiers.insert(key);
+            }
+            return (peer, holding);
         }
         let key = format!("{GOSSIP_KEY}{name}");
         let theirs = node.peers().and_then(|it| it.state_value(peer, &key));
