@@ -345,6 +345,7 @@ fn restore_brings_back_what_it_can_and_spoils_nothing() {
     fs::create_dir(a.at("p")).expect("created");
     a.write("p/text", "one");
     a.write("p/key", "hunter2");
+    a.write("p/env", "shared");
     a.write("p/film.bin", noise(LEN));
     a.write("p/moved.bin", noise(LEN));
     let old = commit(&a);
@@ -353,6 +354,9 @@ fn restore_brings_back_what_it_can_and_spoils_nothing() {
     a.write("p/moved.bin", &moved);
     fs::rename(a.at("p/moved.bin"), a.at("p/renamed.bin")).expect("renamed");
     fs::remove_file(a.at("p/text")).expect("removed");
+    fs::remove_file(a.at("p/env")).expect("removed");
+    a.write(".cellfsignore", "env\n");
+    a.write("p/env", "mine");
     a.cli(&["purge", "--volume", "cell", "p/key", "--yes"]);
     a.cli(&["retention", "--keep-within", "1s"]);
     let has_expired = || {
@@ -368,7 +372,9 @@ fn restore_brings_back_what_it_can_and_spoils_nothing() {
         &refusal(&a, &restore("p/film.bin")),
         &["cannot restore", "expired"],
     );
+    assert_names(&refusal(&a, &restore("p/env")), &["a local entry"]);
     let said = refusal(&a, &restore("p"));
+    assert_names(&said, &["p/env: a local entry"]);
     assert_names(
         &said,
         &[

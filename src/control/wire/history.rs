@@ -146,7 +146,7 @@ pub struct ChangeReport {
     pub more_skipped: u64,
 }
 
-/// A file whose earlier content cannot be read.
+/// A file that a restore leaves as it is.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SkippedPath {
     /// The path.
@@ -155,7 +155,7 @@ pub struct SkippedPath {
     pub reason: SkipReason,
 }
 
-/// Why earlier content cannot be read.
+/// Why earlier content does not come back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum SkipReason {
@@ -165,6 +165,8 @@ pub enum SkipReason {
     Purged,
     /// No connected node has an intact copy.
     Unavailable,
+    /// A local entry has the path, and would hide the restored one on this node.
+    Local,
 }
 
 impl SkipReason {
@@ -174,6 +176,7 @@ impl SkipReason {
         match self {
             Self::Expired => "that version is older than the retention policy, and has expired",
             Self::Purged => "that version was purged",
+            Self::Local => "a local entry has that path, and would hide the restored one",
             Self::Unavailable => {
                 "no connected node has that version; it may have expired under an earlier policy"
             }
@@ -185,6 +188,7 @@ impl SkipReason {
     pub fn hint(self) -> &'static str {
         match self {
             Self::Expired | Self::Purged => "cellfs log FILE marks such versions",
+            Self::Local => "copy the old version from .cellfs/at, or remove the local entry first",
             Self::Unavailable => "start a node that had the version: cellfs members",
         }
     }

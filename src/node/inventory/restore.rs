@@ -10,6 +10,7 @@ use std::sync::Arc;
 use super::wire::ContentName;
 use super::{InventoryItem, holdings, own_holding};
 use crate::base::id::{FileId, Oid};
+use crate::base::name::EntryName;
 use crate::base::path::VolumePath;
 use crate::chunk::Sha256;
 use crate::chunk::pointer::{POINTER_BYTES_MAX, parse_pointer};
@@ -30,12 +31,21 @@ use crate::volume::{ChangeRequest, Volume};
 /// The most bytes of paths in a report, which must fit one response.
 const REPORTED_BYTES_MAX: usize = 128 << 10;
 
+/// Identifies an entry of a past state.
+type EntryKey = (Option<FileId>, EntryName, Oid);
+
+fn key_of(entry: &SnapshotEntry) -> EntryKey {
+    (entry.id, entry.name.clone(), entry.blob)
+}
+
 /// Tells which content of a past state can come back.
 struct RestorableContent {
     volume: Arc<Volume>,
     past: VolumeSnapshot,
     /// See [`RestoreSource::pointers`].
     pointers: HashMap<Oid, Oid>,
+    /// The entries at paths that are local now.
+    hidden: HashSet<EntryKey>,
     /// The verdicts on large content. `None` during the first plan.
     large: Option<HashMap<Oid, Option<SkipReason>>>,
 }
@@ -43,6 +53,9 @@ struct RestorableContent {
 impl RestorableContent {
     fn find_obstacle(&self, entry: &SnapshotEntry) -> Option<SkipReason> {
         let (volume, blob) = (&self.volume, entry.blob);
+        if self.hidden.contains(&key_of(entry)) {
+            return Some(SkipReason::Local);
+        }
         if !entry.kind.has_bytes() {
             return None;
         }
@@ -141,8 +154,7 @@ impl RestorableContent {
         (source, top): (&RestoreSource<'_>, &VolumePath),
         entries: &[SnapshotEntry],
     ) -> HistoryResult<Vec<SkippedPath>> {
-        let key = |it: &SnapshotEntry| (it.id, it.name.clone(), it.blob);
-        let keys: HashSet<_> = entries.iter().map(key).collect();
+        let keys: HashSet<_> = entries.iter().map(key_of).collect();
         // A file may have had another name then.
         let start = self.past.find(top)?.or_else(|| entries.first().cloned());
         let mut stack = Vec::from_iter(
@@ -153,10 +165,14 @@ impl RestorableContent {
         let mut skipped = Vec::new();
         while let Some((path, entry)) = stack.pop() {
             let entry = source.follow_pointer(entry);
-            if let Some(dir) = &entry.dir {
+            if let Some(dir) = entry
+                .dir
+                .as_ref()
+                .filter(|_| !keys.contains(&key_of(&entry)))
+            {
                 let below = self.past.list(dir)?.into_iter().rev();
                 stack.extend(below.map(|it| (path.join(&it.name), it)));
-            } else if keys.contains(&key(&entry)) {
+            } else if keys.contains(&key_of(&entry)) {
                 let reason = self
                     .find_obstacle(&entry)
                     .unwrap_or(SkipReason::Unavailable);
@@ -208,6 +224,11 @@ fn verify_large(
     verdicts
 }
 
+fn refusal(path: &VolumePath, spec: &str, reason: SkipReason) -> CommandError {
+    let what = format!("cannot restore {path} as of {spec}: {}", reason.describe());
+    CommandError::failed(what).hint(reason.hint())
+}
+
 /// Refuses to restore a directory from a commit that a purge has rewritten, and whose records are
 /// unknown. Such a tree lacks the files that clones do not see, so the restore would delete those.
 fn refuse_filtered_tree(
@@ -245,9 +266,18 @@ pub(in crate::node) fn restore(
     let past = history.snapshot_at(&history_tip(&volume.view()), &spec)?;
     refuse_filtered_tree(&volume, &past, request)?;
     volume.commit_now().map_err(CommandError::failed)?;
+    let mut hidden = HashSet::new();
+    let local_entries = volume.local_entries().map_err(CommandError::failed)?;
+    for local in local_entries.into_iter().filter_map(|it| it.path) {
+        if path.starts_with(&local) {
+            return Err(refusal(&path, &spec, SkipReason::Local));
+        }
+        hidden.extend(past.find(&local)?.as_ref().map(key_of));
+    }
     let mut content = RestorableContent {
         volume: volume.clone(),
         past,
+        hidden,
         pointers: HashMap::new(),
         large: None,
     };
@@ -276,11 +306,7 @@ pub(in crate::node) fn restore(
         if let [only] = skipped.as_slice()
             && only.path == path
         {
-            let what = format!(
-                "cannot restore {path} as of {spec}: {}",
-                only.reason.describe()
-            );
-            return Err(CommandError::failed(what).hint(only.reason.hint()));
+            return Err(refusal(&path, &spec, only.reason));
         }
         let (count, mut bytes) = (skipped.len(), 0);
         skipped.retain(|it| {
