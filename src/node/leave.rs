@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
 
 use super::NodeInner;
 use super::inventory::handover;
@@ -11,6 +12,8 @@ use crate::control::wire::LAST_MEMBER;
 use crate::inventory::handover::HandoverGoal;
 
 const FORCE_HINT: &str = "`cellfs leave --force` lists what is lost, and leaves anyway";
+/// How long all members may stay silent about the settings, as in a short outage.
+const SETTINGS_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Makes the node give its content away. Unless the node has left, dropping it undoes that.
 struct LeaveAttempt {
@@ -67,10 +70,11 @@ impl Drop for LeaveAttempt {
 pub(super) async fn leave(node: &Arc<NodeInner>, force: bool) -> CommandResult<()> {
     let mut attempt = None;
     if !force && node.require_peers()?.is_member(node.id()) {
-        require_successor(node).await?;
+        require_successor(node)?;
         attempt = Some(LeaveAttempt::begin(node).await?);
         // Wait once before unmounting, so the folders stay mounted if the handover fails.
         hand_over(node, HandoverGoal::ContentSoFar).await?;
+        hand_over_settings(node).await?;
     }
     let node = node.clone();
     let finish = tokio::spawn(async move {
@@ -106,7 +110,8 @@ async fn unmount_and_leave(node: &NodeInner, hands_over: bool) -> CommandResult<
     .await?;
     if hands_over {
         hand_over(node, HandoverGoal::NothingLeft).await?;
-        require_successor(node).await?;
+        require_successor(node)?;
+        hand_over_settings(node).await?;
     }
     Ok(node.require_peers()?.leave().await?)
 }
@@ -118,25 +123,43 @@ async fn hand_over(node: &NodeInner, goal: HandoverGoal) -> CommandResult<()> {
     })
 }
 
-/// Fails unless a member that may write remains, and has the settings that this node changed.
-async fn require_successor(node: &NodeInner) -> CommandResult<()> {
-    let mut writers = node.other_members();
-    if writers.is_empty() {
+/// Fails unless a member remains that can carry the cell on.
+fn require_successor(node: &NodeInner) -> CommandResult<()> {
+    let members = node.other_members();
+    if members.is_empty() {
         return Err(CommandError::failed(LAST_MEMBER)
             .hint("`cellfs leave --force` confirms; `cellfs umount --all` only stops the node"));
     }
-    if node.is_read_only {
-        return Ok(());
+    if !node.is_read_only && members.iter().all(|it| it.read_only) {
+        let why = "only read-only members would remain, and they cannot invite anyone";
+        return Err(
+            CommandError::failed(why).hint(format!("invite a member that may write; {FORCE_HINT}"))
+        );
     }
-    writers.retain(|it| !it.read_only);
-    let mut why = "only read-only members would remain, and they cannot invite anyone";
-    if !writers.is_empty() && node.settings().entries("").any(|e| e.author == node.id()) {
+    Ok(())
+}
+
+/// Waits until a member that may write has the settings that this node changed.
+async fn hand_over_settings(node: &NodeInner) -> CommandResult<()> {
+    let began = Instant::now();
+    while !node.is_read_only && node.settings().entries("").any(|it| it.author == node.id()) {
         let unconfirmed = node.spread_settings().await?;
-        writers.retain(|m| unconfirmed.iter().all(|other| other.node != m.node));
-        why = "no other member confirms this node's changes to tokens and other settings";
+        let mut writers = node.other_members();
+        writers.retain(|it| !it.read_only);
+        if (writers.iter()).any(|it| unconfirmed.iter().all(|other| other.node != it.node)) {
+            break;
+        }
+        if began.elapsed() > SETTINGS_TIMEOUT {
+            let names: Vec<_> = writers.into_iter().map(|it| it.name).collect();
+            let what = format!(
+                "no other member confirms this node's changes to tokens and other settings: no answer from {}",
+                names.join(", ")
+            );
+            return Err(CommandError::failed(what).hint(format!(
+                "try again when one of them is connected; {FORCE_HINT}"
+            )));
+        }
+        tokio::time::sleep(Duration::from_millis(500)).await;
     }
-    match writers.is_empty() {
-        true => Err(CommandError::failed(why).hint(FORCE_HINT)),
-        false => Ok(()),
-    }
+    Ok(())
 }
