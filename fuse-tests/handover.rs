@@ -220,8 +220,16 @@ fn a_damaged_pack_is_repaired_before_the_good_one_leaves() {
     a.cli(&["sync"]);
     let packs = b.repo("cell").join("objects/pack");
     let b = b.stop();
-    // Random bytes are stored as they are, in blocks that this range does not cross.
-    assert!(damage(&packs, &bytes[100..]));
+    let packs = fs::read_dir(packs)
+        .expect("listed")
+        .map(|it| it.expect("an entry").path());
+    let largest = packs.max_by_key(|it| it.metadata().expect("there").len());
+    let pack = fs::OpenOptions::new()
+        .write(true)
+        .open(largest.expect("a pack"));
+    pack.expect("opened")
+        .write_all_at(b"rotten", 100_000)
+        .expect("written");
     let b = b.start();
     a.cli(&["leave"]);
     assert!(fs::read(b.at("small")).expect("read") == bytes);
