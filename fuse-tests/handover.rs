@@ -288,8 +288,10 @@ fn a_volume_that_the_asked_node_lacks_counts() {
         || health().contains("media is only on unreachable"),
         health,
     );
+    let move_to_a = ["volume", "create", "media", "--nodes", "a"];
+    assert_names(&refusal(&a, &move_to_a), &["only on unreachable nodes: b"]);
     let b = b.start();
-    a.cli(&["volume", "create", "media", "--nodes", "a"]);
+    wait_until(SOON, || a.try_cli(&move_to_a).status.success(), health);
     a.cli(&["drain", "b"]);
     drop(b.stop());
     assert!(

@@ -43,6 +43,22 @@ impl VolumeHosts {
 #[derive(Debug, Default)]
 pub(super) struct AnnouncedVolumes(Mutex<BTreeMap<VolumeName, Instant>>);
 
+/// Fails if all hosts of a volume are unreachable. New hosts would show an empty volume, and nothing
+/// would tell where its content is.
+fn require_reachable_host(node: &NodeInner, volume: &VolumeName) -> CommandResult<()> {
+    let hosts = node.hosts_of(volume);
+    if hosts.is_empty() || hosts.iter().any(|it| it.connected || it.node == node.id()) {
+        return Ok(());
+    }
+    let names: Vec<_> = hosts.into_iter().map(|it| it.name).collect();
+    let what = format!(
+        "volume {volume} is only on unreachable nodes: {}",
+        names.join(", ")
+    );
+    Err(CommandError::failed(what)
+        .hint("start one of them, or give the volume's content up with: cellfs forget NODE"))
+}
+
 impl NodeInner {
     /// Returns the selection of a volume's hosts, or `None` if all nodes are hosts.
     pub(super) fn volume_hosts(&self, volume: &VolumeName) -> Option<VolumeHosts> {
@@ -166,6 +182,7 @@ impl NodeInner {
         self.refuse_if_read_only()?;
         if !selection.is_empty() {
             let hosts = self.parse_hosts(selection, private)?;
+            require_reachable_host(self, &name)?;
             let value = hosts
                 .map(|it| serde_json::to_vec(&it))
                 .transpose()

@@ -11,12 +11,15 @@ use super::{InventoryItem, describe_local_history, holdings, list_survivors};
 use crate::base::id::{NodeId, VolumeName};
 use crate::base::path::VolumePath;
 use crate::base::readable::format_count;
+use crate::base::stamp::Dot;
 use crate::consistency::ReplicaState;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::wire::LossReport;
 use crate::inventory::CopyHolding;
 use crate::node::NodeInner;
 use crate::node::replicas::wire::{ReplicaClaim, ReplicaItem, ReplicaQuery};
+use crate::node::replicate::{GOSSIP_KEY, decode_gossiped_heads};
+use crate::replicator::HeadAnnouncement;
 use crate::volume::Volume;
 
 /// How long a member has to confirm commits.
@@ -34,6 +37,7 @@ pub(in crate::node) async fn list(node: &NodeInner, subject: NodeId) -> CommandR
         None => {
             let mut report = list_in_own_volumes(node, subject, None).await?;
             add_foreign_volumes(node, subject, &mut report).await;
+            add_unsent_commits(node, subject, &mut report);
             (report.doubts).push(format!(
                 "{name} cannot be asked for changes that it has not sent"
             ));
@@ -55,6 +59,26 @@ pub(in crate::node) async fn list(node: &NodeInner, subject: NodeId) -> CommandR
 
 async fn ask(node: &NodeInner, peer: NodeId, query: InventoryQuery) -> Option<LossReport> {
     wire::ask_for_report(node, peer, &query).await.ok()
+}
+
+/// Names the volumes in which the last gossip of `subject` has commits that this node lacks.
+fn add_unsent_commits(node: &NodeInner, subject: NodeId, report: &mut LossReport) {
+    let gossip = node.peers().and_then(|it| it.states().remove(&subject));
+    for (key, text) in gossip.unwrap_or_default() {
+        let heads = key
+            .starts_with(GOSSIP_KEY)
+            .then(|| decode_gossiped_heads(&text));
+        let is_lacking = |head: &&HeadAnnouncement| match node.volume(&head.volume) {
+            Some(volume) => !volume.view().contains(&[Dot {
+                branch: head.branch,
+                seq: head.seq,
+            }]),
+            None => node.hosts_volume(node.id(), &head.volume),
+        };
+        if let Some(head) = heads.iter().flatten().find(is_lacking) {
+            report.add(|| format!("volume {}: commits that have not arrived here", head.volume));
+        }
+    }
 }
 
 /// Asks the hosts of the volumes that this node does not store.
