@@ -396,6 +396,9 @@ fn restore_brings_back_what_it_can_and_spoils_nothing() {
     assert!(a.has("p/text", "one") && !a.at("p/key").exists());
     assert!(fs::read(a.at("p/film.bin")).expect("read") == film);
     assert!(fs::read(a.at("p/moved.bin")).expect("read") == moved);
+    fs::rename(a.at("p"), a.at("q")).expect("renamed");
+    a.write("p", "a file now");
+    assert_names(&refusal(&a, &restore("p/text")), &["mv p OTHER"]);
 }
 
 #[test]

@@ -192,7 +192,7 @@ impl RestorePlanner<'_, '_> {
         let mut dirs = vec![FileId::ROOT];
         let mut old = Some(self.snapshot.root());
         let mut is_new = false;
-        for name in names {
+        for (depth, name) in names.iter().enumerate() {
             let now = match is_new {
                 false => visible::lookup(src, state, &dirs, name)?,
                 true => None,
@@ -204,7 +204,10 @@ impl RestorePlanner<'_, '_> {
             old = e.as_ref().and_then(|e| e.dir.clone());
             dirs = match (now, e) {
                 (Some(s), _) if s.kind == FileKind::Dir => s.dirs,
-                (Some(_), _) => return Err(HistoryError::NotDirectory(path.clone())),
+                (Some(_), _) => {
+                    let blocking = VolumePath::from_names(&names[..=depth]);
+                    return Err(HistoryError::NotDirectory(blocking));
+                }
                 (None, Some(e)) if e.dir.is_some() => {
                     is_new = true;
                     vec![self.recreate(&dirs, name, &e)?]

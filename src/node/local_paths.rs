@@ -106,7 +106,7 @@ pub(super) fn summarize(volume: &Volume) -> (u64, Vec<String>) {
     });
     let orphans = orphans.iter().map(|LocalEntry { stored_at, .. }| {
         format!(
-            "volume {name}: another node removed the directory of a local entry; copy what you need \
+            "volume {name}: the directory of a local entry was removed; copy what you need \
              from {}, then remove it",
             stored_at.display()
         )

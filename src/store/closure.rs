@@ -54,7 +54,11 @@ fn peel(objs: &dyn ObjectStore, id: Oid, tags: &mut Vec<Oid>) -> Result<Option<O
 /// # Errors
 /// Fails if a tag or the target is malformed or missing.
 pub fn peeled_commit(objs: &dyn ObjectStore, id: Oid) -> Result<Option<Oid>, ObjectError> {
-    let at = peel(objs, id, &mut Vec::new())?.ok_or(ObjectError::Missing(id))?;
+    let at = match peel(objs, id, &mut Vec::new()) {
+        // Only blobs are purged, and an earlier value of a tag may be one.
+        Err(ObjectError::Purged(_)) => return Ok(None),
+        peeled => peeled?.ok_or(ObjectError::Missing(id))?,
+    };
     let kind = objs.find(&at)?.map(|o| o.kind);
     Ok((kind == Some(ObjectKind::Commit)).then_some(at))
 }

@@ -198,3 +198,27 @@ fn mirror_neither_publishes_a_dropped_commit_again_nor_pulls_purged_content() {
     );
     assert_purged(&node);
 }
+
+#[test]
+fn tags_of_a_purged_blob_go_with_it() {
+    if !harness::fuse() {
+        return;
+    }
+    let lab = TestCluster::new();
+    let [a, b] = lab.cell(2).try_into().expect("two nodes");
+    commit(&a, "key", SECRET);
+    let clone = lab.dir("clone");
+    git(&clone, &["clone", "-q", &a.url("cell"), "."]);
+    git(&clone, &["tag", "plain", "HEAD:key"]);
+    git(&clone, &["tag", "-m", "a tag", "annotated", "HEAD:key"]);
+    git(&clone, &["push", "-q", "--tags"]);
+    wait_converged(&[&a, &b], "cell", SOON);
+    purge(&a, &["key", "--yes"]);
+    for node in [&a, &b] {
+        wait_for_state(node, "done");
+        gc(node);
+        assert_purged(node);
+    }
+    let late = lab.node("late").join(&a.invite(1)).start();
+    wait_converged(&[&a, &late], "cell", SOON);
+}

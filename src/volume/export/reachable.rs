@@ -11,7 +11,7 @@ use crate::chunk::Sha256;
 use crate::record::git_tree::{self, GITLINK};
 use crate::record::{RecordResult, git_commit};
 use crate::store::closure;
-use crate::store::objects::{ObjectKind, ObjectStore};
+use crate::store::objects::{ObjectError, ObjectKind, ObjectStore};
 use crate::store::repo::BareRepo;
 
 /// A partly finished walk. After an error the walk has gaps and must be discarded.
@@ -39,8 +39,11 @@ impl ReachableObjects {
             if self.found.contains(&id) {
                 continue;
             }
-            let Some(object) = repo.find(&id)? else {
-                continue;
+            let object = match repo.find(&id) {
+                // An earlier value of a tag may be a purged blob.
+                Ok(None) | Err(ObjectError::Purged(_)) => continue,
+                Ok(Some(object)) => object,
+                Err(error) => return Err(error.into()),
             };
             self.found.insert(id);
             match object.kind {
