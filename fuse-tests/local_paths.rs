@@ -90,7 +90,7 @@ fn ignored_paths_stay_on_their_node_and_survive_a_kill() {
 
     fs::remove_dir_all(b.at("web")).expect("removed");
     a.wait_gone("web");
-    let warning = wait_for_warning(&a, "another node removed the directory");
+    let warning = wait_for_warning(&a, "a local entry was removed");
     let stored = warning.split(' ').find(|word| word.starts_with('/'));
     let stored = Path::new(stored.expect("a path").trim_end_matches(','));
     assert_eq!(
