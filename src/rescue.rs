@@ -1,8 +1,8 @@
 //! `cellfs export`: writes a volume as plain files, from the state directory alone.
 //!
-//! The export runs in the command's process, with or without a node. [`plan`] lists the entries,
-//! [`content`] reads their bytes, and [`target`] creates them. A running node only commits its
-//! pending writes first, and supplies the content that the disk lacks ([`node_link`]).
+//! The export runs in the command's process, with or without a node. `plan` lists the entries,
+//! `content` reads their bytes, and `target` creates them. A running node only commits its
+//! pending writes first, and supplies the content that the disk lacks (`node_link`).
 //!
 //! Invariants: the export writes nothing to the state directory. A file gets its name only when it
 //! is complete, and all stored content is verified by its hash. Whatever is missing from the result

@@ -1,4 +1,4 @@
-//! Leaves the cell without losing data. The [handover](super::inventory::handover) moves the
+//! Leaves the cell without losing data. The [`handover`] moves the
 //! content; this file puts the steps in order.
 
 use std::sync::Arc;
