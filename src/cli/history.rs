@@ -35,6 +35,22 @@ fn to_volume_path(path: &Path) -> CommandResult<VolumePath> {
         .map_err(|e| CommandError::usage(format!("{}: {e}", path.display())))
 }
 
+/// Makes a path absolute, and follows the symbolic links in its existing directories. Like the
+/// kernel, follows a link at the last name only if a slash comes after it.
+fn follow_directory_links(path: &Path) -> PathBuf {
+    let words = lexical(path);
+    let names_directory = path.as_os_str().as_bytes().ends_with(b"/");
+    let resolve = |dir: &Path| {
+        let (mut real, rest) = (dir.canonicalize().ok()?, words.strip_prefix(dir).ok()?);
+        real.is_dir().then(|| {
+            real.extend(rest);
+            real
+        })
+    };
+    let mut dirs = words.ancestors().skip(usize::from(!names_directory));
+    dirs.find_map(resolve).unwrap_or_else(|| words.clone())
+}
+
 /// Maps a path in a mounted folder to the volume and the path from the volume's root. A relative
 /// path outside any mount is taken as relative to the root.
 fn in_volume(
@@ -42,14 +58,7 @@ fn in_volume(
     mounts: &[MountStatus],
 ) -> CommandResult<(Option<VolumeName>, VolumePath)> {
     let words = lexical(path);
-    let real = match (words.parent(), words.file_name()) {
-        (Some(parent), Some(name)) => parent.canonicalize().map(|p| p.join(name)).ok(),
-        _ => None,
-    };
-    for candidate in [Some(words.as_path()), real.as_deref()]
-        .into_iter()
-        .flatten()
-    {
+    for candidate in [follow_directory_links(path), words] {
         let inside = mounts
             .iter()
             .filter_map(|m| Some((m, candidate.strip_prefix(&m.dir).ok()?)))
@@ -553,6 +562,30 @@ mod tests {
         assert_eq!(find("src/a").expect("relative"), (None, "src/a".to_owned()));
         assert!(find("/etc/passwd").is_err());
         assert!(find("../x/../../y").is_err());
+    }
+
+    #[test]
+    fn symbolic_links_to_directories_are_followed_within_mounts() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let top = dir.path().canonicalize().expect("a real path");
+        fs::create_dir(top.join("real")).expect("a directory");
+        for (target, name) in [("real", "cur"), ("/", "out")] {
+            std::os::unix::fs::symlink(target, top.join(name)).expect("a link");
+        }
+        let mounts = [MountStatus {
+            dir: top.clone(),
+            volume: "cell".to_owned(),
+            read_only: false,
+        }];
+        for (given, expected) in [
+            ("cur", "cur"),
+            ("cur/", "real"),
+            ("cur/gone/file", "real/gone/file"),
+            ("out/gone", "out/gone"),
+        ] {
+            let (_, path) = in_volume(&top.join(given), &mounts).expect("inside");
+            assert_eq!(path.to_string(), expected);
+        }
     }
 
     #[test]

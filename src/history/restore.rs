@@ -3,7 +3,8 @@
 //! A file still at the path keeps its id and gets the old content. A deleted file returns with the
 //! old id. A file that has moved elsewhere stays there, and the old content becomes a new file. A
 //! directory is restored completely: newer entries are deleted, and entries moved within the
-//! directory are moved back. A file whose old content cannot be read stays as it is.
+//! directory are moved back. A missing name of a file that the restore has placed returns as a hard
+//! link. A file whose old content cannot be read stays as it is.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -89,6 +90,7 @@ impl VolumeHistory {
             extra: Vec::new(),
             missing: Vec::new(),
             moved: BTreeSet::new(),
+            placed: HashMap::new(),
             out: RestorePlan::default(),
         };
         let mut names = path.names();
@@ -134,6 +136,13 @@ impl VolumeHistory {
 /// A snapshot entry missing from the view: the directory's ids, the name and the entry.
 type EntryToRestore = (Vec<FileId>, EntryName, SnapshotEntry);
 
+/// A file that further names can link to.
+struct PlacedFile {
+    id: FileId,
+    /// The change that must precede the first link.
+    before_link: Option<RecordChange>,
+}
+
 struct RestorePlanner<'a, 'b> {
     sight: IntentContext<'a>,
     snapshot: &'a VolumeSnapshot,
@@ -145,6 +154,8 @@ struct RestorePlanner<'a, 'b> {
     missing: Vec<EntryToRestore>,
     /// Files already recreated or moved back.
     moved: BTreeSet<FileId>,
+    /// The files that have one of their old names, by old id and content.
+    placed: HashMap<(FileId, Oid), PlacedFile>,
     out: RestorePlan,
 }
 
@@ -276,7 +287,13 @@ impl RestorePlanner<'_, '_> {
                 self.restore_fields(&s.dirs, e, Some(current_attrs(&s)), &s.xattrs);
                 return Ok(Some((dir.clone(), s.dirs)));
             }
-            (Some(s), None) if s.kind != FileKind::Dir => self.rewrite(&s, e)?,
+            (Some(s), None) if s.kind != FileKind::Dir => {
+                self.rewrite(&s, e)?;
+                if e.id == Some(s.id()) && s.role == EntryRole::Main {
+                    let before_link = intent::assert_primary_name(self.sight, &s, s.id())?;
+                    self.note_placed(e, s.id(), before_link);
+                }
+            }
             (Some(_), None) if self.skip_if_unreadable(e) => {}
             (s, _) => {
                 self.extra.extend(s);
@@ -284,6 +301,25 @@ impl RestorePlanner<'_, '_> {
             }
         }
         Ok(None)
+    }
+
+    fn note_placed(&mut self, e: &SnapshotEntry, id: FileId, before_link: Option<RecordChange>) {
+        if let Some(old) = e.id.filter(|_| e.dir.is_none()) {
+            let file = PlacedFile { id, before_link };
+            self.placed.entry((old, e.blob)).or_insert(file);
+        }
+    }
+
+    /// Creates a hard link if the entry is another name of a placed file. Returns whether it is.
+    fn link_to_placed(&mut self, target: EntryTarget<'_>, e: &SnapshotEntry) -> bool {
+        let Some(file) = e.id.and_then(|id| self.placed.get_mut(&(id, e.blob))) else {
+            return false;
+        };
+        let link = (FileKind::Link(file.id), Oid::null(gix::hash::Kind::Sha1));
+        self.out.changes.extend(file.before_link.take());
+        (self.out.changes).extend(intent::create(target, (self.mint)(), link));
+        self.out.made += 1;
+        true
     }
 
     /// Returns whether an entry is left out.
@@ -390,6 +426,7 @@ impl RestorePlanner<'_, '_> {
         }
         let id = own.unwrap_or_else(|| (self.mint)());
         self.moved.insert(id);
+        self.note_placed(e, id, None);
         let target = EntryTarget { dirs, name };
         let made = intent::create(target, id, (e.kind, e.blob));
         self.out.changes.extend(made);
@@ -413,7 +450,11 @@ impl RestorePlanner<'_, '_> {
                     self.schedule_deletions(&mut deletions)?;
                     continue;
                 }
-                if self.skip_if_unreadable(&e) {
+                let target = EntryTarget {
+                    dirs: &dirs,
+                    name: &name,
+                };
+                if self.skip_if_unreadable(&e) || self.link_to_placed(target, &e) {
                     continue;
                 }
                 let id = self.recreate(&dirs, &name, &e)?;
@@ -495,6 +536,7 @@ impl RestorePlanner<'_, '_> {
                 let before = self.out.changed;
                 self.rewrite(s, e)?;
                 self.out.changed = before + 1;
+                self.note_placed(e, s.id(), None);
                 Ok(())
             }
         }

@@ -38,7 +38,8 @@ impl VolumeHistory {
     /// # Errors
     /// Fails if the text is invalid or matches no snapshot.
     pub fn snapshot_at(&self, now: &HistoryTip, spec: &str) -> HistoryResult<VolumeSnapshot> {
-        self.resolve_spec(now, spec)
+        self.repo
+            .read_across_removals(|| self.resolve_spec(now, spec))
             .map_err(|error| self.blame_cut(now, error))
     }
 

@@ -30,6 +30,7 @@ const FETCHES_MAX: usize = 3;
 pub(super) fn read(node: &NodeInner, request: ChunkReadRequest) -> CommandResult<String> {
     let volume = node.require_volume(Some(request.volume))?;
     let head = Oid::from_hex(request.manifest.as_bytes()).map_err(CommandError::usage)?;
+    (volume.check_readable(FileKind::Large, head)).map_err(CommandError::failed)?;
     let _hold = volume.hold_content(head);
     let place = find_chunk(&volume, head, request.offset).map_err(CommandError::failed)?;
     let place = place.ok_or_else(|| CommandError::usage("the offset is beyond the file"))?;
@@ -55,7 +56,6 @@ pub(super) fn read(node: &NodeInner, request: ChunkReadRequest) -> CommandResult
 }
 
 fn find_chunk(volume: &Volume, head: Oid, offset: u64) -> VolumeResult<Option<PositionedChunk>> {
-    volume.check_not_purged(FileKind::Large, head)?;
     let mut load = |id: &Oid, _| {
         let object = volume.repo().find(id)?;
         object.map(|it| it.data).ok_or(ObjectError::Missing(*id))

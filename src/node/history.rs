@@ -272,9 +272,9 @@ impl NodeInner {
     pub(super) fn merges(&self, what: &MergesRequest) -> CommandResult<MergesResponse> {
         let v = self.require_volume(what.volume.clone())?;
         let limit = usize::try_from(what.limit).unwrap_or(usize::MAX);
-        let found = self
-            .history(&v)
-            .merges(&history_tip(&v.view()), v.name().as_str(), limit)?;
+        let history = self.history(&v);
+        let read = || history.merges(&history_tip(&v.view()), v.name().as_str(), limit);
+        let found = v.repo().read_across_removals(read)?;
         let mut found: MergesResponse = convert_via_json(&found)?;
         let names = self.member_names();
         for s in found.merges.iter_mut().flat_map(|m| &mut m.sides) {
@@ -323,10 +323,9 @@ impl NodeInner {
             return Ok(None);
         };
         let limit = usize::try_from(what.limit).unwrap_or(usize::MAX);
-        let events = match self
-            .history(&v)
-            .file_log(&history_tip(&v.view()), path, limit)
-        {
+        let history = self.history(&v);
+        let read = || history.file_log(&history_tip(&v.view()), path, limit);
+        let events = match v.repo().read_across_removals(read) {
             Ok(events) => events,
             Err(HistoryError::NotFile(_)) => return Ok(None),
             Err(e) => return Err(e.into()),

@@ -267,7 +267,7 @@ impl ExportContentReader {
         };
         let why = why.map_or_else(String::new, |why| format!("; {why}"));
         let what = format!(
-            "{lost} of {} bytes are damaged or not stored on this node, first at byte {at}{why}",
+            "{lost} of {} bytes are damaged, expired or not stored on this node, first at byte {at}{why}",
             head.len
         );
         Err(match read {

@@ -143,6 +143,8 @@ impl KeptPacks {
         }
         repo.add_shallow(shallow.iter().copied())?;
         durable::replace(&repo.path().join(INTENT_FILE), doomed.as_bytes(), 0o600)?;
+        // A reader that misses an object must already see the new count.
+        repo.forget_removed_objects();
         let deleted = repo.replace_packs(|| finish(repo.path()));
         repo.forget_removed_objects();
         deleted?;
@@ -203,6 +205,22 @@ mod tests {
         for repo in [&repo, &BareRepo::open(repo.path()).unwrap()] {
             assert_eq!(ids.map(|id| repo.has(&id).unwrap()), [true, false, false]);
         }
+    }
+
+    #[test]
+    fn a_read_starts_again_only_after_a_removal() {
+        let dir = tempfile::tempdir().unwrap();
+        let (repo, ids) = repo_with_blobs(dir.path());
+        let runs = std::cell::Cell::new(0);
+        let result = repo.read_across_removals(|| {
+            if runs.replace(runs.get() + 1) == 0 {
+                let permit = repo.permit_removal(Duration::ZERO).unwrap();
+                let removed = KeptPacks::default().remove_others(&repo, HashSet::new(), &permit);
+                removed.unwrap();
+            }
+            repo.get(&ids[0], ObjectKind::Blob)
+        });
+        assert_eq!((result.is_err(), runs.get()), (true, 2));
     }
 
     #[test]

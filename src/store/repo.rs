@@ -266,17 +266,31 @@ impl BareRepo {
         done
     }
 
-    /// Empties the cache of decoded objects after a removal.
+    /// Empties the cache of decoded objects at the start and the end of a removal.
     pub(super) fn forget_removed_objects(&self) {
         let mut recent = lock(&self.recent);
         *recent = BytesLru::new(CACHED_BYTES_MAX);
         self.removals.fetch_add(1, Ordering::SeqCst);
     }
 
-    /// Counts the removals of objects. A cache of the history is outdated when the count changes.
+    /// Returns a count that rises with each removal of objects, and outdates caches of the history.
     #[must_use]
     pub fn removals(&self) -> u64 {
         self.removals.load(Ordering::SeqCst)
+    }
+
+    /// Runs a read that holds no lease, and starts it again if a removal made it fail: a walk can
+    /// be below a new cut when the commits there go.
+    ///
+    /// # Errors
+    /// Returns the error of a run that no removal overlapped.
+    pub fn read_across_removals<T, E>(&self, read: impl Fn() -> Result<T, E>) -> Result<T, E> {
+        loop {
+            let (before, result) = (self.removals(), read());
+            if result.is_ok() || self.removals() == before {
+                return result;
+            }
+        }
     }
 
     /// Returns the scan generation. Blocks while packs are being replaced.

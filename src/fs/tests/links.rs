@@ -132,6 +132,15 @@ fn history(seed: u64) {
         }
     }
     m.check(&f, &said.join(", "));
+    let before = snapshots::head(&v);
+    for name in m.names.keys().filter(|_| random(3) > 0) {
+        let (dir, last) = dir_and_name(&f, name);
+        f.unlink(dir, last).unwrap();
+        said.push(format!("rm {name}"));
+    }
+    v.flush_all().unwrap();
+    snapshots::restore(&v, "", &before).unwrap();
+    said.push("restore".to_owned());
     sync(&v, &other);
     m.check(&fs(&other), &format!("elsewhere: {}", said.join(", ")));
     m.check(&f, &said.join(", "));

@@ -1,6 +1,7 @@
-//! Tells a fetching client that it receives git-lfs pointers, or a history that is cut.
+//! Tells a fetching client that it receives git-lfs pointers, or a history that is cut, and a
+//! pushing client that a cut came between its two requests.
 //!
-//! The notice is a progress message inserted before the first side-band packet of git's answer.
+//! The notice is a progress message inserted before a side-band packet of git's answer.
 //! An answer without a pack or without side-band passes unchanged.
 
 use bytes::{Bytes, BytesMut};
@@ -12,15 +13,22 @@ use crate::base::calendar::format_utc;
 const POINTERS: &str = "Large files arrive as git-lfs pointers. If a file contains three lines of text\n\
      instead of its content, install git-lfs and run: git lfs install && git lfs pull\n";
 
-/// A filter for the output of `git upload-pack`.
+/// What `git index-pack` says if a pack builds on an object that the repository lacks.
+const MISSING_OBJECT: &[u8] = b"did not receive expected object";
+const PUSH_AGAIN: &str = "\x02The push builds on an object that this node lacks. If a retention policy or a purge\n\
+     has removed it just now, push again.\n";
+
+/// A filter for the output of git.
 #[derive(Default)]
-pub(super) struct FetchNotice {
+pub(super) struct ClientNotice {
     is_due: bool,
+    /// The notice precedes the first side-band packet that contains these bytes.
+    cue: &'static [u8],
     text: String,
     incomplete: BytesMut,
 }
 
-impl FetchNotice {
+impl ClientNotice {
     pub(super) fn new(verdict: &FetchVerdict) -> Self {
         let cut = verdict.history_from.map(|from| {
             format!(
@@ -39,8 +47,21 @@ impl FetchNotice {
         Self {
             is_due: !text.is_empty(),
             text: format!("\x02{text}"),
-            incomplete: BytesMut::new(),
+            ..Self::default()
         }
+    }
+
+    pub(super) fn for_push() -> Self {
+        Self {
+            is_due: true,
+            cue: MISSING_OBJECT,
+            text: PUSH_AGAIN.to_owned(),
+            ..Self::default()
+        }
+    }
+
+    fn is_cue(&self, text: &[u8]) -> bool {
+        self.cue.is_empty() || text.windows(self.cue.len()).any(|part| part == self.cue)
     }
 
     /// Takes the next bytes from git and returns the next bytes for the client.
@@ -53,7 +74,7 @@ impl FetchNotice {
         while self.is_due {
             let length = match pkt::peek(&self.incomplete) {
                 PeekedPktLine::Partial => break,
-                PeekedPktLine::Data([1 | 2, ..]) => {
+                PeekedPktLine::Data([1 | 2, text @ ..]) if self.is_cue(text) => {
                     output.extend(pkt::line(&self.text).bytes());
                     None
                 }
@@ -73,6 +94,15 @@ mod tests {
     use super::*;
 
     #[test]
+    fn only_a_push_that_misses_an_object_is_told_to_repeat() {
+        let missing = pkt::line("\x02fatal: did not receive expected object 12\n");
+        let filter = |text: &str| ClientNotice::for_push().filter(text.to_owned().into());
+        let expected = format!("0005\x01{}{missing}0000", pkt::line(PUSH_AGAIN));
+        assert_eq!(filter(&format!("0005\x01{missing}0000")), expected);
+        assert_eq!(filter("0007\x02ok0000"), "0007\x02ok0000");
+    }
+
+    #[test]
     fn the_notice_precedes_the_pack_however_the_output_is_split() {
         let line = pkt::line(&format!("\x02{POINTERS}"));
         let verdict = FetchVerdict {
@@ -87,7 +117,7 @@ mod tests {
         ] {
             let answer = expected.replace(&line, "");
             for size in 1..=answer.len() {
-                let mut notice = FetchNotice::new(&verdict);
+                let mut notice = ClientNotice::new(&verdict);
                 let pieces = answer.as_bytes().chunks(size).map(Bytes::copy_from_slice);
                 let output: Vec<u8> = pieces.flat_map(|piece| notice.filter(piece)).collect();
                 assert_eq!(output, expected.as_bytes());

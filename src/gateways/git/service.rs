@@ -13,7 +13,7 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::body::GitRequestBody;
 use super::child::{self, GitInvocation, GitOutput};
-use super::notice::FetchNotice;
+use super::notice::ClientNotice;
 use super::screen::{self, UploadPackRequest};
 use super::session::ActivePush;
 use super::slots::ProcessPool;
@@ -202,7 +202,7 @@ async fn info_refs(
         head.freeze(),
         target.service,
         "advertisement",
-        FetchNotice::default(),
+        ClientNotice::default(),
     )
     .await
 }
@@ -304,7 +304,7 @@ async fn upload_pack(
         Bytes::new(),
         GitService::UploadPack,
         "result",
-        FetchNotice::new(&verdict),
+        ClientNotice::new(&verdict),
     )
     .await
 }
@@ -360,7 +360,7 @@ async fn receive_pack(
         Bytes::new(),
         GitService::ReceivePack,
         "result",
-        FetchNotice::default(),
+        ClientNotice::for_push(),
     )
     .await
 }
@@ -418,7 +418,7 @@ async fn upload_archive(
         Bytes::new(),
         GitService::UploadArchive,
         "result",
-        FetchNotice::default(),
+        ClientNotice::default(),
     )
     .await
 }
@@ -501,7 +501,7 @@ async fn respond(
     head: Bytes,
     service: GitService,
     what: &str,
-    mut notice: FetchNotice,
+    mut notice: ClientNotice,
 ) -> Result<Response<ResponseBody>, GitErrorResponse> {
     let first = match output.recv().await {
         Some(Ok(data)) => data,
