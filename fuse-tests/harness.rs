@@ -74,6 +74,13 @@ pub(crate) fn fuse() -> bool {
     true
 }
 
+/// Returns the start of a command line that shifts the clock by an offset such as `+1h`.
+pub(crate) fn faketime(offset: &str) -> [&str; 8] {
+    // A killed faketime leaves files that keep the next one with its process id from starting.
+    let script = r#"rm -f /dev/shm/sem.faketime_sem_$$ /dev/shm/faketime_shm_$$; exec "$@""#;
+    ["sh", "-c", script, "sh", "faketime", "-m", "-f", offset]
+}
+
 /// Returns the path of a required tool. Panics if the tool is not installed.
 pub(crate) fn tool(name: &str) -> PathBuf {
     let home = std::env::var_os("CARGO_HOME").map(PathBuf::from);
@@ -349,9 +356,7 @@ impl TestNodeBuilder {
 
     /// Runs the node with its clock ahead by an offset such as `+1h`.
     pub(crate) fn clock_ahead(self, offset: &str) -> Self {
-        // A killed faketime leaves files that keep the next one with its process id from starting.
-        let script = r#"rm -f /dev/shm/sem.faketime_sem_$$ /dev/shm/faketime_shm_$$; exec "$@""#;
-        self.under(["sh", "-c", script, "sh", "faketime", "-m", "-f", offset])
+        self.under(faketime(offset))
     }
 
     /// Starts the node and waits until ready.

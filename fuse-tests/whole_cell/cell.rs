@@ -240,8 +240,9 @@ impl Cell {
         let days = self.days_passed + self.ledger.clock_error(node);
         if days != 0 {
             // The library alone keeps the node a direct child, which the `faketime` command does not.
-            let find = ["-m", "-f", "+0", "printenv", "LD_PRELOAD"];
-            let library = harness::run(Command::new(harness::tool("faketime")).args(find));
+            let [shell, arguments @ ..] = harness::faketime("+0");
+            let find = ["printenv", "LD_PRELOAD"];
+            let library = harness::run(Command::new(shell).args(arguments).args(find));
             let variables = format!(
                 "env LD_PRELOAD={library} FAKETIME={days:+}d FAKETIME_DONT_FAKE_MONOTONIC=1 \
                  NO_FAKE_STAT=1 FAKETIME_DISABLE_SHM=1"
