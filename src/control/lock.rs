@@ -1,8 +1,8 @@
 //! One daemon per state directory: `<state>/lock`, held with `flock` for the daemon's life.
 
 use std::fs::{File, OpenOptions};
-use std::io::{Read, Seek, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::io::{Read, Seek};
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{FlockOperation, flock};
@@ -82,8 +82,10 @@ impl StateLock {
             }
             Err(e) => return Err(io(e.into())),
         }
-        file.set_len(0).map_err(io)?;
-        writeln!(file, "{}", std::process::id()).map_err(io)?;
+        // Emptying the file first would free its block, which a full disk may not give back.
+        let line = format!("{}\n", std::process::id());
+        file.write_all_at(line.as_bytes(), 0).map_err(io)?;
+        file.set_len(line.len() as u64).map_err(io)?;
         Ok(Self {
             dir: dir.to_owned(),
             _file: file,
@@ -111,7 +113,7 @@ fn read_pid(file: &mut File) -> Option<u32> {
     let mut text = String::new();
     file.rewind().ok()?;
     file.take(32).read_to_string(&mut text).ok()?;
-    text.trim().parse().ok()
+    text.lines().next()?.parse().ok()
 }
 
 #[cfg(test)]
@@ -132,6 +134,9 @@ mod tests {
         assert_eq!(StateLock::holder(&state), Some(me));
         drop(first);
         assert_eq!(StateLock::holder(&state), None);
-        assert!(StateLock::acquire(&state).is_ok());
+        std::fs::write(state.join("lock"), "4000000000\n").expect("written");
+        let _second = StateLock::acquire(&state).expect("free");
+        let text = std::fs::read_to_string(state.join("lock")).expect("read");
+        assert_eq!(text, format!("{me}\n"));
     }
 }
