@@ -72,10 +72,12 @@ fn health_and_metrics_follow_disks_members_and_copies() {
     assert_eq!(fs::read(small.at("large")).expect("fetched").len(), 5 << 20);
     wait_for_health(&small, "green", &[]);
 
-    // Traffic counts by connection, and the first connection after a restart may be replaced.
+    // The count of bytes includes every connection since the start.
     let second = noise(5 << 20);
     full.write("large", &second);
     wait_for_same(std::slice::from_ref(&small), "large", &second);
+    let _full = full.stop().start();
+    wait_for_health(&small, "green", &[]);
     small.write("small", "1");
     small.wait_committed();
     let (status, page) = fetch_route(&small, "/metrics", &[]);
@@ -88,7 +90,7 @@ fn health_and_metrics_follow_disks_members_and_copies() {
     let checked = promtool.output().expect("it starts");
     assert!(checked.status.success(), "{checked:?}\n{page}");
     for (series, least) in [
-        ("member_received_bytes_total{", 5e6),
+        ("member_received_bytes_total{", 1e7),
         ("member_sent_bytes_total{", 100.0),
         ("member_up{", 1.0),
         ("member_disk_free_bytes{", 1e6),

@@ -59,7 +59,6 @@ use std::collections::{BTreeMap, HashSet};
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::net::TcpStream;
@@ -271,16 +270,11 @@ impl PeerNetwork {
         all
     }
 
-    /// Returns the bytes received from and sent to a connected member, over the current link and
-    /// its bulk connections.
+    /// Returns the bytes received from and sent to a member since this node started, or `None` if
+    /// the member was never connected.
     #[must_use]
     pub fn traffic_bytes(&self, node: NodeId) -> Option<(u64, u64)> {
-        let link = self.core.link(node)?;
-        let ((received, sent), bulk) = (link.conn.traffic_bytes(), &link.bulk.traffic);
-        Some((
-            received + bulk.received.load(Ordering::Relaxed),
-            sent + bulk.sent.load(Ordering::Relaxed),
-        ))
+        self.core.traffic_bytes(node)
     }
 
     /// Returns the total bytes sent to a member.

@@ -69,9 +69,9 @@ impl NodeInner {
             let link = peer.node.parse().ok().zip(self.peers());
             let traffic = link.and_then(|(node, peers)| peers.traffic_bytes(node));
             let (received, sent) = traffic.unzip();
-            let help = "Bytes from the member on the current connection.";
+            let help = "Bytes from the member.";
             add("member_received_bytes_total", help, received);
-            let help = "Bytes to the member on the current connection.";
+            let help = "Bytes to the member.";
             add("member_sent_bytes_total", help, sent);
         }
     }

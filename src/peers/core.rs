@@ -66,6 +66,8 @@ pub(crate) struct PeerContext {
     log: Mutex<MembershipLog>,
     book: Mutex<AddressBook>,
     links: Mutex<BTreeMap<NodeId, Arc<PeerLink>>>,
+    /// The bytes that each member's former links received and sent. Locked after `links`.
+    former_traffic: Mutex<BTreeMap<NodeId, (u64, u64)>>,
     pub(super) flood: Mutex<FloodFilter>,
     pub(super) announced: AtomicU64,
     pub(super) large_cell: LargeCellState,
@@ -109,6 +111,7 @@ impl PeerContext {
             log: Mutex::new(cell.log),
             book: Mutex::new(cell.book),
             links: Mutex::default(),
+            former_traffic: Mutex::default(),
             flood: Mutex::default(),
             announced: AtomicU64::new(0),
             large_cell: LargeCellState::new(cell.me, generation, config.gossip_interval),
@@ -348,6 +351,21 @@ impl PeerContext {
         self.link(node).filter(|_| may)
     }
 
+    /// Returns the bytes received from and sent to a member over all links so far, if there was one.
+    pub(crate) fn traffic_bytes(&self, node: NodeId) -> Option<(u64, u64)> {
+        let links = lock(&self.links);
+        let current = links.get(&node).map(|link| link.traffic_bytes());
+        let former = lock(&self.former_traffic).get(&node).copied();
+        (current.into_iter().chain(former)).reduce(|a, b| (a.0 + b.0, a.1 + b.1))
+    }
+
+    fn add_former_traffic(&self, link: &PeerLink) {
+        let (received, sent) = link.traffic_bytes();
+        let mut former = lock(&self.former_traffic);
+        let total = former.entry(link.node).or_default();
+        *total = (total.0 + received, total.1 + sent);
+    }
+
     /// Registers an authenticated connection as the node's link. Returns false if an existing link
     /// takes precedence.
     pub(crate) fn register_link(&self, link: &Arc<PeerLink>, hello: &HelloMessage) -> bool {
@@ -358,7 +376,8 @@ impl PeerContext {
             {
                 return false;
             }
-            links.insert(link.node, Arc::clone(link))
+            let old = links.insert(link.node, Arc::clone(link));
+            old.inspect(|old| self.add_former_traffic(old))
         };
         self.large_cell.note_change();
         link.conn.trust();
@@ -397,7 +416,11 @@ impl PeerContext {
         let gone = {
             let mut links = lock(&self.links);
             let current = links.get(&link.node).is_some_and(|l| Arc::ptr_eq(l, link));
-            current && links.remove(&link.node).is_some()
+            if current {
+                links.remove(&link.node);
+                self.add_former_traffic(link);
+            }
+            current
         };
         if gone {
             let node = link.node;

@@ -6,6 +6,7 @@
 //! peers. Later rounds repair state, membership and announcements.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -81,6 +82,15 @@ pub(crate) struct LinkQueues {
 }
 
 impl PeerLink {
+    /// Returns the bytes received and sent, including those of the bulk connections.
+    pub(crate) fn traffic_bytes(&self) -> (u64, u64) {
+        let ((received, sent), bulk) = (self.conn.traffic_bytes(), &self.bulk.traffic);
+        (
+            received + bulk.received.load(Ordering::Relaxed),
+            sent + bulk.sent.load(Ordering::Relaxed),
+        )
+    }
+
     /// Creates a link over an authenticated connection. Also returns the queues and the control
     /// stream.
     pub(crate) fn new(
