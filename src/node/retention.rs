@@ -65,6 +65,7 @@ pub(super) struct ExpiryService {
     /// Set once a volume has a cut or a purge. The first release cannot receive such a volume.
     has_gaps: Arc<AtomicBool>,
     reviews: local_history::ReviewSchedule,
+    object_blob_ids: purge::small_objects::ObjectBlobIds,
 }
 
 impl ExpiryService {
@@ -77,6 +78,7 @@ impl ExpiryService {
             gaps_changed: tokio::sync::Notify::new(),
             has_gaps: Arc::default(),
             reviews: Default::default(),
+            object_blob_ids: Default::default(),
         }
     }
 

@@ -107,6 +107,32 @@ fn object_refuses_or_holds_a_purge_and_leaves_no_copy_after_its_deletion() {
 }
 
 #[test]
+fn object_holds_a_purge_of_a_small_file_by_an_earlier_release() {
+    if !harness::fuse() {
+        return;
+    }
+    let lab = TestCluster::new();
+    let setup = lab.node("n1");
+    let archive = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/fuse-tests/retention/earlier-purge.tar.gz"
+    );
+    let mut tar = Command::new("tar");
+    harness::run(tar.args(["-xzf", archive]).current_dir(lab.dir("n1.state")));
+    let node = setup.start();
+    let report = purge(&node, &[]);
+    assert_eq!(states(&report), ["held"]);
+    let [held] = &report.purges[0].unlisted[..] else {
+        panic!("{report:?}");
+    };
+    let id = held.object.as_deref().expect("an object");
+    assert_eq!(node.cli(&["get", id, "-"]).trim(), SECRET);
+    node.cli(&["object", "rm", id]);
+    wait_for_state(&node, "done");
+    assert_purged(&node);
+}
+
+#[test]
 fn node_that_joined_after_a_cut_deletes_the_chunks_of_a_snapshot() {
     if !harness::fuse() {
         return;

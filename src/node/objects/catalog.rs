@@ -67,9 +67,9 @@ pub(in crate::node) struct CatalogCursor {
 /// Entries in the order in which a member has learned them.
 #[derive(Debug, Serialize, Deserialize)]
 pub(in crate::node) struct CatalogPage {
-    pub(super) entries: Vec<CatalogEntry>,
-    pub(super) next: CatalogCursor,
-    pub(super) has_more: bool,
+    pub(in crate::node) entries: Vec<CatalogEntry>,
+    pub(in crate::node) next: CatalogCursor,
+    pub(in crate::node) has_more: bool,
 }
 
 fn volume_key(name: &VolumeName) -> VolumeKey {

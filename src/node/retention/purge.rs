@@ -5,6 +5,7 @@
 mod erase;
 pub(super) mod progress;
 pub(super) mod releases;
+pub(super) mod small_objects;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -3,9 +3,10 @@
 //! Invariant: an object stays until a user deletes it. Each change of an object with purged content
 //! makes the deletion due again. Threads: any that may block.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use super::small_objects::{self, ObjectSearch};
 use crate::base::id::Oid;
 use crate::chunk::Sha256;
 use crate::control::failure::{CommandError, CommandResult};
@@ -78,7 +79,15 @@ pub(super) fn run(node: &NodeInner, volume: &Arc<Volume>) -> CommandResult<()> {
     let due = volume
         .large_files_to_erase()
         .map_err(CommandError::failed)?;
+    let mut due: BTreeMap<Oid, Vec<Sha256>> = due.into_iter().collect();
     let gaps = volume.gaps().map_err(CommandError::failed)?;
+    if volume.has_applied_purges() {
+        let objects = small_objects::find(node, volume, &gaps, ObjectSearch::KnownObjects);
+        let objects = objects.map_err(CommandError::failed)?;
+        for object in objects.iter().filter(|it| it.is_deleted) {
+            due.entry(object.purge).or_default().push(object.sha256);
+        }
+    }
     for (note, files) in due {
         if let Some((note, order)) = gaps.purges.iter().find(|it| it.0.to == note) {
             erase_for(node, volume, (note, order), files)?;

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
+use super::small_objects::{self, ObjectSearch, PurgedObject};
 use super::{COMPLETION_TIMEOUT, LISTED_MAX, NAMED_MAX, erase};
 use crate::base::cid::Cid;
 use crate::base::id::{NodeId, Oid, VolumeName};
@@ -63,7 +64,7 @@ impl UnlistedContent {
 fn find_unlisted(
     node: &NodeInner,
     volume: &Volume,
-    gaps: &HistoryGaps,
+    (gaps, small_objects): (&HistoryGaps, &[PurgedObject]),
     purge: Oid,
 ) -> Vec<UnlistedContent> {
     let versions = gaps
@@ -80,20 +81,23 @@ fn find_unlisted(
     let (notes, mut hashes) = (gaps.with_extensions(purge), HashSet::new());
     let orders = gaps.purges.iter().filter(|it| notes.contains(&it.0.to));
     // The oldest note comes first, so that an extension does not change the blob of an object.
-    for (sha256, blob) in orders.rev().flat_map(|it| &it.1.large) {
-        if let Some(bytes) = erase::object_len(node, volume, &Sha256(*sha256))
-            && hashes.insert(sha256)
-        {
+    let hashed = (orders.rev().flat_map(|it| &it.1.large)).filter_map(|(sha256, blob)| {
+        let bytes = erase::object_len(node, volume, &Sha256(*sha256))?;
+        Some((*sha256, Oid::from(*blob), bytes))
+    });
+    let small = (small_objects.iter()).filter(|it| it.purge == purge && !it.is_deleted);
+    for (sha256, blob, bytes) in hashed.chain(small.map(|it| (it.sha256.0, it.blob, it.len))) {
+        if hashes.insert(sha256) {
             let version = UnlistedVersion {
                 purge,
                 path: Vec::new(),
-                blob: Oid::from(*blob),
+                blob,
                 bytes,
                 fate: UnlistedFate::Kept,
             };
             all.push(UnlistedContent {
                 version,
-                object: Some(Cid::File(*sha256)),
+                object: Some(Cid::File(sha256)),
                 node: None,
             });
         }
@@ -139,9 +143,13 @@ pub(super) fn on_all_disks(node: &NodeInner) -> CommandResult<PurgeList> {
 /// holds it, because the member that asks may not know of those yet. Blocking.
 pub(in crate::node::retention) fn overall(
     node: &NodeInner,
-    volume: &Volume,
+    volume: &Arc<Volume>,
 ) -> VolumeResult<Vec<(Oid, PurgeProgress)>> {
     let (notes, gaps) = (on_disk(node, volume)?, volume.gaps()?);
+    let objects = small_objects::find(node, volume, &gaps, ObjectSearch::Complete)?;
+    if objects.iter().any(|it| it.is_deleted) {
+        node.note_gaps();
+    }
     let of_part = |part: Oid| {
         let found = notes.iter().find(|it| it.0 == part);
         found.map_or(PurgeProgress::Pending, |it| it.1)
@@ -156,9 +164,10 @@ pub(in crate::node::retention) fn overall(
             .into_iter()
             .map(of_part)
             .fold(own, Ord::min);
-        if find_unlisted(node, volume, &gaps, note)
+        if find_unlisted(node, volume, (&gaps, &objects), note)
             .iter()
             .any(UnlistedContent::is_held)
+            || objects.iter().any(|it| it.purge == note && it.is_deleted)
         {
             least = least.min(PurgeProgress::Pruned);
         }
@@ -170,15 +179,17 @@ pub(in crate::node::retention) fn overall(
 /// Accepts what holds the purges at or below `path`. Returns those purges. Blocking.
 pub(super) fn accept(
     node: &NodeInner,
-    volume: &Volume,
+    volume: &Arc<Volume>,
     path: &VolumePath,
 ) -> CommandResult<Vec<Oid>> {
     let gaps = volume.gaps().map_err(CommandError::failed)?;
+    let objects = small_objects::find(node, volume, &gaps, ObjectSearch::Complete);
+    let objects = objects.map_err(CommandError::failed)?;
     let mut versions = BTreeSet::new();
     for (note, order) in &gaps.purges {
         let is_named = VolumePath::new(&order.label).is_ok_and(|it| it.starts_with(path));
         if is_named && gaps.extended_by(note).is_none() {
-            let unlisted = find_unlisted(node, volume, &gaps, note.to).into_iter();
+            let unlisted = find_unlisted(node, volume, (&gaps, &objects), note.to).into_iter();
             versions.extend(
                 unlisted
                     .filter(UnlistedContent::is_held)
@@ -248,6 +259,8 @@ pub(super) async fn list(
     let (volume, awaited) = (volume.clone(), awaited.to_vec());
     let describe = move |node: &NodeInner| {
         let (name, gaps) = (volume.name(), volume.gaps().map_err(CommandError::failed)?);
+        let objects = small_objects::find(node, &volume, &gaps, ObjectSearch::Complete);
+        let objects = objects.map_err(CommandError::failed)?;
         // A note that has yet to arrive may extend any purge.
         let known: HashSet<_> = gaps
             .purges
@@ -264,7 +277,7 @@ pub(super) async fn list(
             if !is_wanted || gaps.extended_by(note).is_some() {
                 continue;
             }
-            let unlisted = find_unlisted(node, &volume, &gaps, note.to);
+            let unlisted = find_unlisted(node, &volume, (&gaps, &objects), note.to);
             let is_held = unlisted.iter().any(UnlistedContent::is_held);
             if purges.len() >= LISTED_MAX && !is_held {
                 continue;

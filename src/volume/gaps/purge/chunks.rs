@@ -10,13 +10,31 @@ use crate::chunk::Sha256;
 use crate::record::gaps::PurgeScope;
 use crate::record::model::FileKind;
 use crate::retention::judge::VersionLifetime;
-use crate::store::objects::ObjectStore;
+use crate::store::objects::{ObjectKind, ObjectStore};
 use crate::volume::gaps::git_blob;
 use crate::volume::gaps::select::PurgeSearch;
 use crate::volume::versions::VersionIndex;
 use crate::volume::{Volume, VolumeResult};
 
+/// How much of a large file is read at a time.
+const READ_BYTES: u32 = 1 << 20;
+
 impl Volume {
+    /// Returns the git id that the content of a large file would have as a small file.
+    ///
+    /// # Errors
+    /// Fails if this node does not have all of the content.
+    pub fn hash_as_blob(&self, head: &Oid) -> VolumeResult<Oid> {
+        let len = self.manifest_head(head)?.len;
+        let mut hasher = gix::hash::hasher(gix::hash::Kind::Sha1);
+        hasher.update(&gix::objs::encode::loose_header(ObjectKind::Blob, len));
+        for at in (0..len).step_by(READ_BYTES as usize) {
+            hasher.update(&self.read_large(head, at, READ_BYTES)?);
+        }
+        // As in `id_of`, a detected collision attack gives the null id.
+        Ok((hasher.try_finalize()).unwrap_or_else(|_| Oid::null(gix::hash::Kind::Sha1)))
+    }
+
     /// Returns the large versions in `scope` whose commits are cut off. No purge can list them, but
     /// their chunks stay until they expire.
     ///
