@@ -195,17 +195,64 @@ fn a_damaged_copy_is_repaired_before_the_good_one_leaves() {
     if !harness::fuse() {
         return;
     }
+    for cancels_drain in [false, true] {
+        let lab = TestCluster::new();
+        let a = start_first(&lab, "a");
+        let (b, bytes) = (join(&lab, &a, "b", "share"), noise(LEN));
+        a.write("film.bin", &bytes);
+        a.cli(&["sync"]);
+        // This makes `b` read its copy, and trust it for hours.
+        b.cli(&["drain", "a"]);
+        if cancels_drain {
+            b.cli(&["drain", "a", "--cancel"]);
+        }
+        assert!(damage(&b.state().join("volumes/cell/chunks"), &bytes));
+        a.cli(&["leave"]);
+        assert!(fs::read(b.at("film.bin")).expect("read") == bytes);
+    }
+}
+
+#[test]
+fn health_is_red_while_a_git_lfs_file_of_a_branch_is_out_of_reach() {
+    if !harness::fuse() {
+        return;
+    }
     let lab = TestCluster::new();
     let a = start_first(&lab, "a");
-    let (b, bytes) = (join(&lab, &a, "b", "share"), noise(LEN));
-    a.write("film.bin", &bytes);
-    a.cli(&["sync"]);
-    // This makes `b` read its copy, and trust it for hours.
-    b.cli(&["drain", "a"]);
-    b.cli(&["drain", "a", "--cancel"]);
-    assert!(damage(&b.state().join("volumes/cell/chunks"), &bytes));
-    a.cli(&["leave"]);
-    assert!(fs::read(b.at("film.bin")).expect("read") == bytes);
+    let b = join(&lab, &a, "b", "share");
+    let work = git::init(lab.path("work"));
+    git(&work, &["lfs", "install", "--local"]);
+    git(&work, &["lfs", "track", "*.raw"]);
+    let push_version = |branch: &str, flags: &[&str]| {
+        fs::write(work.join("side.raw"), noise(LEN)).expect("written");
+        git::commit_all(&work, "side");
+        let (url, target) = (a.url("cell"), format!("HEAD:refs/heads/{branch}"));
+        git(&work, &[&["push"], flags, &[&url, &target]].concat());
+        git(&work, &["lfs", "ls-files", "--long"])[..64].to_owned()
+    };
+    let (old, current) = (push_version("side", &[]), push_version("side", &[]));
+    // Without the hook, git-lfs uploads nothing.
+    push_version("pointer-only", &["--no-verify"]);
+    let wait_for_exit_code = |code: i32| {
+        let check = || b.try_cli(&["status", "--check"]);
+        let has_code = || check().status.code() == Some(code);
+        wait_until(LONG, has_code, || format!("{:?}", check()));
+        String::from_utf8_lossy(&check().stdout).into_owned()
+    };
+    wait_converged(&[&a, &b], "cell", LONG);
+    wait_for_exit_code(0);
+    git(&work, &["push", &a.url("cell"), ":refs/heads/pointer-only"]);
+    wait_converged(&[&a, &b], "cell", LONG);
+
+    let a = a.stop();
+    let health = wait_for_exit_code(7);
+    assert_names(&health, &["git-lfs file", &current]);
+    assert!(
+        !health.contains(&old) && !health.contains("more;"),
+        "{health}"
+    );
+    let _a = a.start();
+    wait_for_exit_code(0);
 }
 
 #[test]

@@ -48,8 +48,11 @@ pub enum ContentKind {
 pub struct ContentRules {
     /// A node may not leave with the last copy.
     pub must_survive: bool,
-    /// The health is red while no reachable node has the content.
+    /// The health is red while no reachable node has the content. Of a branch or tag, only the tip
+    /// counts.
     pub is_current: bool,
+    /// A node that keeps everything fetches the content without being asked.
+    pub spreads_by_itself: bool,
     /// `cellfs sync` of the whole volume waits for the content.
     pub is_synced: bool,
     /// All nodes find the content in the history, so it gets the owners of its file.
@@ -62,24 +65,40 @@ impl ContentKind {
     /// Returns the rules for this kind.
     #[must_use]
     pub const fn rules(self) -> ContentRules {
-        let (must_survive, is_current, is_synced, is_placed_as_version, noun) = match self {
-            Self::File => (true, true, true, false, "file"),
-            Self::Object => (true, true, true, false, "object"),
-            Self::LfsFile => (true, false, true, true, "git-lfs file of a branch or tag"),
-            Self::OldVersion => (true, false, false, true, "old version"),
-            Self::Upload => (true, false, false, false, "git-lfs upload"),
-            Self::Protected => (true, false, false, false, "old version in use"),
-            Self::Unnamed => (true, false, false, false, "content without a name"),
-            Self::Expired => (false, false, false, false, "expired version"),
-            Self::Purged => (false, false, false, false, "purged version"),
-        };
+        let (must_survive, is_current, spreads_by_itself, is_synced, is_placed_as_version, noun) =
+            match self {
+                Self::File => (true, true, true, true, false, "file"),
+                Self::Object => (true, true, true, true, false, "object"),
+                Self::LfsFile => (
+                    true,
+                    true,
+                    false,
+                    true,
+                    true,
+                    "git-lfs file of a branch or tag",
+                ),
+                Self::OldVersion => (true, false, false, false, true, "old version"),
+                Self::Upload => (true, false, false, false, false, "git-lfs upload"),
+                Self::Protected => (true, false, false, false, false, "old version in use"),
+                Self::Unnamed => (true, false, false, false, false, "content without a name"),
+                Self::Expired => (false, false, false, false, false, "expired version"),
+                Self::Purged => (false, false, false, false, false, "purged version"),
+            };
         ContentRules {
             must_survive,
             is_current,
+            spreads_by_itself,
             is_synced,
             is_placed_as_version,
             noun,
         }
+    }
+
+    /// Returns whether content that no reachable node has is missing, rather than never uploaded.
+    /// A host of the volume that is away may have got an upload.
+    #[must_use]
+    pub fn is_missing(self, has_manifest: bool, is_host_away: bool) -> bool {
+        self != Self::LfsFile || has_manifest || is_host_away
     }
 }
 

@@ -213,3 +213,11 @@ fn content_is_searched_again_when_its_keeper_disconnects() {
     assert_eq!(search.begin(0..10_000, &[a])[0], 7_777);
     assert_eq!(search.results().filter(|it| it.1.is_none()).count(), 1);
 }
+
+#[test]
+fn pointer_without_an_upload_is_missing_only_while_a_host_is_away() {
+    assert!(!ContentKind::LfsFile.is_missing(false, false));
+    assert!(ContentKind::LfsFile.is_missing(false, true));
+    assert!(ContentKind::LfsFile.is_missing(true, false));
+    assert!(ContentKind::Object.is_missing(false, false));
+}

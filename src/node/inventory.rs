@@ -132,16 +132,31 @@ pub(super) fn visit_current(
     visit: &mut dyn FnMut(InventoryItem),
 ) -> VolumeResult<()> {
     node.scan_now(volume)?;
+    let mut pushed = node.with_version_index(volume, |index| index.ref_tip_contents(volume))?;
     for (id, head) in node.inventory.current_files(volume)? {
         // A faulty member may have written an invalid manifest, which nobody can fetch.
         if let Ok(manifest) = volume.manifest_head(&head) {
+            pushed.remove(&manifest.sha256);
             visit(InventoryItem {
                 file: Some((id, None)),
                 ..InventoryItem::new(volume, ContentKind::File, manifest.sha256, Some(head))
             });
         }
     }
-    visit_objects(node, volume, visit)
+    visit_objects(node, volume, &mut |item| {
+        pushed.remove(&item.sha256);
+        visit(item);
+    })?;
+    for sha256 in pushed {
+        let head = node.object_head(volume, sha256.0)?;
+        visit(InventoryItem::new(
+            volume,
+            ContentKind::LfsFile,
+            sha256,
+            head,
+        ));
+    }
+    Ok(())
 }
 
 /// Lists the content without a path in the folder that this node retains, and whose rules say

@@ -29,9 +29,10 @@ use crate::record::commit::{self, RecordCommit};
 use crate::record::model::{FileKind, Record};
 use crate::record::ref_markers::{CUT, PURGES, PUSHED_STATE};
 use crate::record::state::RecordState;
-use crate::record::{RecordResult, RecordStore, trie};
+use crate::record::{RecordResult, RecordStore, git_commit, trie};
 use crate::retention::judge::{ContentFacts, RetentionJudge, VersionLifetime};
-use crate::store::objects::{ObjectKind, ObjectStore};
+use crate::store::closure;
+use crate::store::objects::{ObjectError, ObjectKind, ObjectStore};
 
 /// Cache size for trie nodes during an update.
 const NODES_BYTES_MAX: usize = 4 << 20;
@@ -102,6 +103,8 @@ pub struct VersionIndex {
     first_file_change: Option<Stamp>,
     all_pushes: ReachableObjects,
     current_refs: ReachableObjects,
+    /// The trees of the branches and tags, without their history.
+    ref_tips: ReachableObjects,
     former_refs: ReachableObjects,
     snapshots: SnapshotContents,
 }
@@ -268,6 +271,24 @@ impl VersionIndex {
         let tips = refs.visible.values().map(|it| it.to).collect();
         self.current_refs.set_tips(&volume.repo, tips)?;
         Ok(self.current_refs.all_files(&volume.repo)?.clone())
+    }
+
+    /// Like [`Self::current_ref_contents`], without the history of the branches and tags.
+    ///
+    /// # Errors
+    /// Fails if the repository cannot be read.
+    pub fn ref_tip_contents(&mut self, volume: &Volume) -> VolumeResult<HashSet<Sha256>> {
+        let mut trees = HashSet::new();
+        for value in volume.ref_table(&volume.view())?.visible.values() {
+            trees.insert(match closure::peeled_commit(&*volume.repo, value.to) {
+                Ok(Some(commit)) => git_commit::read(&*volume.repo, &commit)?.tree,
+                // The walk handles a tag of a tree or a blob, which may be purged.
+                Ok(None) | Err(ObjectError::Purged(_)) => value.to,
+                Err(error) => return Err(error.into()),
+            });
+        }
+        self.ref_tips.set_tips(&volume.repo, trees)?;
+        Ok(self.ref_tips.all_files(&volume.repo)?.clone())
     }
 
     /// Starts from the saved lifetimes. Without them, content that only removed commits name stays.

@@ -126,7 +126,8 @@ async fn search_volume(
                 (*peer, column.get(at).and_then(|it| it.first()?.1))
             };
             let answers: Vec<_> = connected.iter().zip(&columns).map(answer).collect();
-            let wanted = match name.head().is_some_and(|it| arriving.contains(&it)) {
+            let is_arriving = name.head().is_some_and(|it| arriving.contains(&it));
+            let wanted = match is_arriving || !lacking[name].0.kind.rules().spreads_by_itself {
                 true => 1,
                 false => node.options.copies.max(1) as usize,
             };
@@ -139,14 +140,22 @@ async fn search_volume(
             break;
         }
     }
+    let hosts = node.hosts_of(volume.name());
+    let is_host_away =
+        (hosts.iter()).any(|it| it.node != node.id() && !connected.contains(&it.node));
     let mut found = VolumeAvailability::default();
     for (name, safety) in search.results() {
+        let item = &lacking[name].0;
         match safety {
             None => found.unchecked += 1,
             Some(ContentSafety::Kept(_)) => {}
-            Some(ContentSafety::Scarce) => found.scarce += 1,
+            Some(ContentSafety::Scarce) => {
+                found.scarce += u64::from(item.kind.rules().spreads_by_itself);
+            }
+            Some(ContentSafety::Unavailable)
+                if !item.kind.is_missing(item.head.is_some(), is_host_away) => {}
             Some(ContentSafety::Unavailable) => {
-                let example = || (0, lacking[name].0.describe(volume));
+                let example = || (0, item.describe(volume));
                 found.unavailable.get_or_insert_with(example).0 += 1;
             }
         }

@@ -50,6 +50,8 @@ pub(super) struct HandoverStatus {
 pub(in crate::node) struct HandoverState {
     /// Set while `cellfs leave` runs. A drain is a setting of the cell instead.
     is_leaving: AtomicBool,
+    /// Set when `cellfs leave` begins. A copy may have rotted since a drain got its promise.
+    needs_new_promises: AtomicBool,
     wake: Notify,
     /// When a command last asked for the state.
     asked: Mutex<Option<Instant>>,
@@ -64,6 +66,8 @@ impl HandoverState {
     /// Starts or ends the handover of a node that leaves. Returns the previous value.
     pub(in crate::node) fn set_leaving(&self, is_leaving: bool) -> bool {
         let before = self.is_leaving.swap(is_leaving, Ordering::SeqCst);
+        self.needs_new_promises
+            .fetch_or(is_leaving && !before, Ordering::SeqCst);
         self.wake.notify_one();
         before
     }

@@ -5,6 +5,7 @@
 //! during a pass are not overlooked. Threads: the runtime, with disk access on blocking threads.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -146,6 +147,10 @@ fn list_held_copies(node: &NodeInner, volume: &Arc<Volume>) -> CommandResult<Vec
 
 impl HandoverPass<'_> {
     async fn forget_stale_promises(&self) {
+        let state = &self.node.inventory.handover;
+        if state.needs_new_promises.swap(false, Ordering::SeqCst) {
+            *lock(self.handed) = HandedCopies::default();
+        }
         let members = self.node.current_members();
         let members: Vec<NodeId> = members.into_iter().map(|it| it.node).collect();
         let before = std::mem::replace(&mut lock(self.handed).members, members.clone());
@@ -432,7 +437,7 @@ impl HandoverPass<'_> {
             is_upload: copy.item.kind == ContentKind::Upload,
         });
         let (mut refusals, mut attempts) = (BTreeMap::new(), 0);
-        if copy.owners.is_none() && !copy.item.kind.rules().is_current {
+        if copy.owners.is_none() && !copy.item.kind.rules().spreads_by_itself {
             let old = (answers.iter()).filter(|it| wire::predates_inventory(node, it.0));
             let why = "its release does not fetch such content, so upgrade it";
             refusals.extend(old.map(|it| (it.0, why.to_owned())));
