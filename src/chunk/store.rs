@@ -26,6 +26,7 @@ mod container;
 mod disk;
 mod flush;
 mod maintenance;
+mod mend;
 mod pack;
 mod read;
 mod salvage;

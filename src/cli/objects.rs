@@ -192,7 +192,7 @@ impl<W: Write> VerifyingWriter<W> {
             return Ok(());
         }
         let what = format!("the node's content does not match {id}: the disk may have damaged it");
-        Err(CommandError::failed(what).hint("add it again on a node that has the file"))
+        Err(CommandError::failed(what).hint("run `cellfs scrub`, which fetches damaged parts from other nodes, or add the file again"))
     }
 }
 

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use gix::hash::Kind::Sha1;
 
-use super::objects::{GitObject, ObjectKind, id_of};
+use super::objects::{GitObject, ObjectError, ObjectKind, ObjectStore, id_of};
 use super::pack::PackWriter;
 use super::repack::{git, list_indexes, open_index, remove, run};
 use super::repo::BareRepo;
@@ -76,6 +76,29 @@ impl BareRepo {
     /// Sets the function that starts [`Self::answer_readers`] on another thread.
     pub fn on_unreadable_object(&self, listener: impl Fn() + Send + Sync + 'static) {
         self.damage.listener.get_or_init(|| Box::new(listener));
+    }
+
+    /// Returns whether an object is stored but damaged, even after an attempt to repair it.
+    #[must_use]
+    pub fn is_unreadable(&self, id: &Oid) -> bool {
+        matches!(self.has(id), Ok(true)) && matches!(self.find(id), Err(ObjectError::Store { .. }))
+    }
+
+    /// Durably stores a blob in a pack of its own, from which [`repair_pack`] replaces a damaged copy.
+    ///
+    /// # Errors
+    /// Fails on I/O errors.
+    pub fn add_spare_blob(&self, data: &[u8]) -> io::Result<()> {
+        let mut writer = PackWriter::create(&self.incoming_dir(), 2)?;
+        let id = writer.add(ObjectKind::Blob, data)?;
+        // As in `repair_pack`, the pack must not get the name of the damaged one.
+        writer.add(
+            ObjectKind::Blob,
+            format!("spares {id} at {}\n", clock::now_ms()).as_bytes(),
+        )?;
+        self.install(writer.finish()?)?;
+        lock(&self.damage.state).failed_at = None;
+        Ok(())
     }
 
     /// Calls `repair` with the index of each pack that has an object which a reader could not read.
@@ -146,6 +169,32 @@ pub fn is_damaged(index: &Path, pause: &mut dyn FnMut(u64)) -> io::Result<bool> 
     Ok(false)
 }
 
+/// Returns an object from an intact pack other than `except`.
+fn find_in_other_packs(repo: &BareRepo, except: &Path, id: &Oid) -> Option<GitObject> {
+    let read = |path: &PathBuf| {
+        let index = open_index(path).ok().filter(|it| it.lookup(id).is_some())?;
+        let is_intact = !is_damaged(path, &mut |_| ()).ok()?;
+        let pack = is_intact
+            .then(|| gix_pack::data::File::at(path.with_extension("pack"), Sha1))?
+            .ok()?;
+        let (bundle, mut data) = (gix_pack::Bundle { pack, index }, Vec::new());
+        let (inflate, cache) = (
+            &mut gix::zlib::Inflate::default(),
+            &mut gix_pack::cache::Never,
+        );
+        let (found, _) = bundle.find(id, &mut data, inflate, cache).ok()??;
+        Some(GitObject {
+            kind: found.kind,
+            data: found.data.to_vec().into(),
+        })
+    };
+    list_packs(repo)
+        .ok()?
+        .iter()
+        .filter(|it| *it != except)
+        .find_map(read)
+}
+
 /// Replaces a damaged pack. `fetch` supplies the objects that the pack no longer yields.
 ///
 /// # Errors
@@ -198,7 +247,8 @@ pub fn repair_pack(
         let salvaged = catch_unwind(AssertUnwindSafe(|| salvage(id)))
             .ok()
             .flatten();
-        let object = match salvaged.filter(is_right) {
+        let spare = || find_in_other_packs(repo, index_path, id).filter(is_right);
+        let object = match salvaged.filter(is_right).or_else(spare) {
             Some(object) => object,
             None => fetch(id)
                 .and_then(|it| {

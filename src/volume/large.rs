@@ -473,8 +473,12 @@ impl Volume {
         if data.len() > FILE_BYTES_MAX {
             return Err(VolumeError::TooLarge(FILE_BYTES_MAX));
         }
-        let bytes = self.snapshot(data)?;
-        Ok((kind, stage.put(ObjectKind::Blob, bytes)?))
+        let id = stage.put(ObjectKind::Blob, self.snapshot(data)?)?;
+        // The stage drops content that the repository has, even if that copy has rotted.
+        if !matches!(data, InodeContent::Blob { .. }) && self.repo.is_unreadable(&id) {
+            self.repo.add_spare_blob(&self.snapshot(data)?)?;
+        }
+        Ok((kind, id))
     }
 
     /// Stores a large file and marks the file as retained, even if cached-only before: no peer has
@@ -548,7 +552,12 @@ impl Volume {
             if !should_continue() {
                 return Err(io::ErrorKind::Interrupted.into());
             }
-            chunks.put(&chunk.id, bytes).map(drop).map_err(|e| {
+            // The unchanged chunks of an edited copy have just come from the store.
+            let stored = match s.is_derived() {
+                true => chunks.put(&chunk.id, bytes).map(drop),
+                false => chunks.put_or_mend(&chunk.id, bytes),
+            };
+            stored.map_err(|e| {
                 failed = Some(e);
                 io::Error::other("cannot store a chunk")
             })

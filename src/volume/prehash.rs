@@ -189,6 +189,17 @@ impl Volume {
         })
     }
 
+    /// The commit skips a file whose chunks are all stored, so those are compared here.
+    fn hash_and_mend(
+        &self,
+        s: &OverlayFile,
+        should_continue: &dyn Fn() -> bool,
+    ) -> VolumeResult<ChunkedFile> {
+        let chunked_file = hash_overlay(s, should_continue)?;
+        self.chunks()?.mend_from(&*s.file()?, &chunked_file)?;
+        Ok(chunked_file)
+    }
+
     fn prehash_file(
         &self,
         s: &Arc<OverlayFile>,
@@ -204,7 +215,7 @@ impl Volume {
             // Overlap the fsync with hashing.
             scope.spawn(sync);
             match s.is_frozen() {
-                true => hash_overlay(s, should_continue).map_err(Into::into),
+                true => self.hash_and_mend(s, should_continue),
                 false => self.store_chunks(s, should_continue),
             }
         });

@@ -282,7 +282,7 @@ impl ChunkStore {
     }
 
     /// Returns the container slot, chunk, file offset and presence flag for a chunk index.
-    fn locate_in_container(
+    pub(super) fn locate_in_container(
         &self,
         sha256: &Sha256,
         index: u32,
@@ -372,7 +372,7 @@ impl ChunkStore {
     ///
     /// The file must be on the same file system, have no writers, and match `chunked`; the content
     /// is not verified. The file is deleted instead if the content is already stored as a container
-    /// or, unless `as_container`, as chunks. The source directory is not synced. The maintenance
+    /// or, unless `as_container`, as chunks; it then replaces the damaged ones. The source directory is not synced. The maintenance
     /// lock is held for the rename, but not for the data sync.
     ///
     /// # Errors
@@ -391,6 +391,7 @@ impl ChunkStore {
             return Err(ChunkError::ManifestMismatch(chunked.sha256));
         }
         if self.is_stored(chunked, as_container) {
+            self.mend_from(&file, chunked)?;
             let guard = self.lock_maintenance();
             self.flush_locked(&guard)?;
             // The content may have been evicted before the lock was acquired.

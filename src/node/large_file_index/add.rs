@@ -91,7 +91,7 @@ impl LargeFileIndex {
             let mut bytes = vec![0; piece.len as usize];
             let read = file.read_exact_at(&mut bytes, at);
             read.map_err(failed("read the received file"))?;
-            self.chunks.put(&piece.id, &bytes)?;
+            self.chunks.put_or_mend(&piece.id, &bytes)?;
             at += u64::from(piece.len);
         }
         Ok(self.chunks.flush()?)
