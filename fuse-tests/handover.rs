@@ -1,7 +1,7 @@
 //! `leave`, `drain`, `forget`, `sync`, `restore` and the health check overlook no kind of content.
 
 use std::fs;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::process::{Command, Output};
 
@@ -190,6 +190,19 @@ fn damage(dir: &Path, bytes: &[u8]) -> bool {
     is_damaged
 }
 
+fn damage_largest_pack(packs: &Path) {
+    let packs = fs::read_dir(packs)
+        .expect("listed")
+        .map(|it| it.expect("an entry").path());
+    let largest = packs.max_by_key(|it| it.metadata().expect("there").len());
+    let pack = fs::OpenOptions::new()
+        .write(true)
+        .open(largest.expect("a pack"));
+    pack.expect("opened")
+        .write_all_at(b"rotten", 100_000)
+        .expect("written");
+}
+
 #[test]
 fn a_damaged_copy_is_repaired_before_the_good_one_leaves() {
     if !harness::fuse() {
@@ -210,6 +223,99 @@ fn a_damaged_copy_is_repaired_before_the_good_one_leaves() {
         a.cli(&["leave"]);
         assert!(fs::read(b.at("film.bin")).expect("read") == bytes);
     }
+}
+
+#[test]
+fn content_that_is_stored_again_replaces_a_damaged_copy() {
+    if !harness::fuse() {
+        return;
+    }
+    let lab = TestCluster::new();
+    let a = start_first(&lab, "a");
+    // The first file is hashed ahead of its commit, and the last stays in a git pack.
+    let sizes = [33 << 20, LEN, LEN, 200_000];
+    let [ahead, large, object, small] = sizes.map(noise);
+    let files = [
+        ("ahead.bin", &ahead),
+        ("large.bin", &large),
+        ("small", &small),
+    ];
+    fs::write(lab.path("object"), &object).expect("written");
+    let store_all = |node: &RunningNode, prefix: &str| {
+        for (name, bytes) in files {
+            node.write(&format!("{prefix}{name}"), bytes);
+        }
+        commit(node);
+        node.cli(&["add", lab.path("object").to_str().expect("UTF-8")])
+    };
+    store_all(&a, "first-");
+    let volume = a.state().join("volumes/cell");
+    let a = a.stop().start().stop();
+    for bytes in [&ahead, &large, &object] {
+        assert!(damage(&volume.join("chunks"), bytes));
+    }
+    damage_largest_pack(&volume.join("git/objects/pack"));
+    let a = a.start();
+    let id = store_all(&a, "second-");
+    let a = a.stop().start();
+    for (name, bytes) in files {
+        let read = fs::read(a.at(format!("second-{name}")));
+        assert!(read.expect(name) == *bytes, "{name}");
+    }
+    assert!(a.try_cli(&["get", id.trim(), "-"]).stdout == object);
+}
+
+#[test]
+fn restore_takes_back_the_writes_to_an_open_file() {
+    if !harness::fuse() {
+        return;
+    }
+    let lab = TestCluster::new();
+    let a = lab.first("a");
+    a.write("notes", "good");
+    let good = commit(&a);
+    let file = fs::OpenOptions::new().write(true).open(a.at("notes"));
+    let file = file.expect("opened");
+    file.write_all_at(b"garbage", 0).expect("written");
+    a.cli(&["restore", "notes", "--volume", "cell", "--at", &good]);
+    drop(file);
+    commit(&a);
+    assert_eq!(a.read("notes"), "good");
+}
+
+#[test]
+fn restore_from_a_git_commit_leaves_what_git_does_not_know() {
+    if !harness::fuse() {
+        return;
+    }
+    let lab = TestCluster::new();
+    let a = start_first(&lab, "a");
+    fs::create_dir_all(a.at("d/empty/below")).expect("created");
+    a.write(".gitignore", ".env\n");
+    a.write("d/.env", "key");
+    a.write("d/film.bin", noise(LEN));
+    a.write("d/private", "one");
+    fs::set_permissions(a.at("d/private"), fs::Permissions::from_mode(0o600)).expect("changed");
+    commit(&a);
+    let work = lab.path("work");
+    git(
+        &lab.dir("clones"),
+        &["clone", &a.url("cell"), work.to_str().expect("UTF-8")],
+    );
+    fs::write(work.join("d/private"), "pushed").expect("written");
+    git::commit_all(&work, "pushed");
+    git(&work, &["push", "origin", "HEAD:refs/heads/side"]);
+    a.write("d/added", "later");
+    a.cli(&["restore", "d", "--volume", "cell", "--at", "side"]);
+    let names = fs::read_dir(a.at("d")).expect("listed").flatten();
+    let mut names: Vec<_> = names.map(|it| it.file_name()).collect();
+    names.sort_unstable();
+    assert_eq!(names, [".env", "empty", "film.bin", "private"]);
+    let mode = fs::metadata(a.at("d/private")).expect("there").mode();
+    assert_eq!(
+        (a.read("d/private").as_str(), mode & 0o777),
+        ("pushed", 0o600)
+    );
 }
 
 #[test]
@@ -267,16 +373,7 @@ fn a_damaged_pack_is_repaired_before_the_good_one_leaves() {
     a.cli(&["sync"]);
     let packs = b.repo("cell").join("objects/pack");
     let b = b.stop();
-    let packs = fs::read_dir(packs)
-        .expect("listed")
-        .map(|it| it.expect("an entry").path());
-    let largest = packs.max_by_key(|it| it.metadata().expect("there").len());
-    let pack = fs::OpenOptions::new()
-        .write(true)
-        .open(largest.expect("a pack"));
-    pack.expect("opened")
-        .write_all_at(b"rotten", 100_000)
-        .expect("written");
+    damage_largest_pack(&packs);
     let b = b.start();
     a.cli(&["leave"]);
     assert!(fs::read(b.at("small")).expect("read") == bytes);

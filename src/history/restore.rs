@@ -254,9 +254,30 @@ impl RestorePlanner<'_, '_> {
                     todo.push(below);
                 }
             }
-            self.extra.extend(current.into_values());
+            for entry in current.into_values() {
+                if self.snapshot.state().is_some() || self.can_be_in_git(&entry)? {
+                    self.extra.push(entry);
+                }
+            }
         }
         Ok(())
+    }
+
+    /// Returns false for a special file, and for a directory without any other file.
+    fn can_be_in_git(&self, entry: &VisibleEntry) -> HistoryResult<bool> {
+        let mut todo = vec![entry.clone()];
+        while let Some(entry) = todo.pop() {
+            if entry.kind == FileKind::Dir {
+                todo.extend(visible::list(
+                    self.sight.src,
+                    self.sight.state,
+                    &entry.dirs,
+                )?);
+            } else if entry.kind.has_bytes() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     fn restore_recursively(
@@ -281,7 +302,16 @@ impl RestorePlanner<'_, '_> {
         e: &SnapshotEntry,
         s: Option<VisibleEntry>,
     ) -> HistoryResult<Option<(SnapshotDirId, Vec<FileId>)>> {
-        let e = &self.source.follow_pointer(e.clone());
+        let mut e = self.source.follow_pointer(e.clone());
+        // Of a mode, git knows only whether a file is executable.
+        if let Some(s) = s.as_ref().filter(|_| self.snapshot.state().is_none()) {
+            let is_file = |kind| matches!(kind, FileKind::File | FileKind::Large);
+            let is_same_file = is_file(s.kind) && is_file(e.kind) && (s.mode ^ e.mode) & 0o100 == 0;
+            if is_same_file || s.kind == FileKind::Dir && e.dir.is_some() {
+                e.mode = s.mode;
+            }
+        }
+        let e = &e;
         match (s.filter(|s| !self.moved.contains(&s.id())), &e.dir) {
             (Some(s), Some(dir)) if s.kind == FileKind::Dir => {
                 self.restore_fields(&s.dirs, e, Some(current_attrs(&s)), &s.xattrs);

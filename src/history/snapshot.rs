@@ -197,6 +197,21 @@ impl VolumeSnapshot {
         commit.filter(|_| self.state().is_none())
     }
 
+    /// Replaces the tree of a plain commit. `convert` may add objects to the snapshot's stage.
+    ///
+    /// # Errors
+    /// Passes on the error of `convert`.
+    pub fn map_tree<E>(
+        self,
+        convert: impl FnOnce(&MemoryStore, Oid) -> Result<Oid, E>,
+    ) -> Result<Self, E> {
+        let SnapshotSource::Tree(tree, seconds) = self.source else {
+            return Ok(self);
+        };
+        let source = SnapshotSource::Tree(convert(&self.stage, tree)?, seconds);
+        Ok(Self::new(self.history, source, self.stage, &self.commits))
+    }
+
     /// Returns the content commits behind the snapshot's records.
     ///
     /// # Errors

@@ -193,6 +193,7 @@ impl NodeInner {
             _ => None,
         };
         let at = path.clone();
+        v.flush_path(&path).map_err(to_failure)?;
         let made = v.apply_changes(move |view, stage, _| {
             let now = history_tip(view);
             let take = match (take, edited) {

@@ -113,6 +113,17 @@ impl Volume {
         })
     }
 
+    /// Returns the content tree that the folder would have after a push of `tree`. New objects go into
+    /// `stage`.
+    ///
+    /// # Errors
+    /// Fails if the repository cannot be read.
+    pub fn tree_as_in_folder(&self, stage: &MemoryStore, tree: Oid) -> VolumeResult<Oid> {
+        let view = self.view();
+        stage.absorb(&view.stage);
+        self.import_tree(stage, &view, tree)
+    }
+
     /// Returns the content tree for a tree that a client made from the exported form of `base`.
     /// New objects go into `stage`, which must be able to read `base`.
     pub(super) fn import_tree(

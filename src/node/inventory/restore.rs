@@ -265,7 +265,15 @@ pub(in crate::node) fn restore(
     // Resolve the time before committing pending writes, so `1s` means a second before the command.
     let past = history.snapshot_at(&history_tip(&volume.view()), &spec)?;
     refuse_filtered_tree(&volume, &past, request)?;
-    volume.commit_now().map_err(CommandError::failed)?;
+    volume.flush_path(&path).map_err(CommandError::failed)?;
+    // A git commit says nothing about the files that clones do not see, so those stay.
+    let past = match past.plain_commit().is_some()
+        && past.find(&path)?.is_some_and(|it| it.dir.is_some())
+    {
+        true => (past.map_tree(|stage, tree| volume.tree_as_in_folder(stage, tree)))
+            .map_err(CommandError::failed)?,
+        false => past,
+    };
     let mut hidden = HashSet::new();
     let local_entries = volume.local_entries().map_err(CommandError::failed)?;
     for local in local_entries.into_iter().filter_map(|it| it.path) {
