@@ -25,7 +25,7 @@ mod upload;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ops::Range;
 use std::sync::mpsc::{RecvTimeoutError, SyncSender, sync_channel};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, RwLock};
 use std::time::{Duration, Instant};
 
 use tokio::sync::{Semaphore, mpsc};
@@ -35,7 +35,7 @@ use self::entry::DownloadEntry;
 use self::upload::UploadLimiter;
 pub use self::upload::read_request;
 use crate::base::id::{NodeId, Oid, VolumeName};
-use crate::base::sync::lock;
+use crate::base::sync::{lock, read_lock, write_lock};
 use crate::chunk::ChunkId;
 use crate::chunk::store::ChunkStore;
 use crate::peers::PeerNetwork;
@@ -193,6 +193,8 @@ struct TransferContext {
     unflushed: Mutex<BTreeMap<VolumeName, UnflushedChunks>>,
     /// Peers that sent bytes since the last tick.
     alive: Mutex<BTreeSet<NodeId>>,
+    /// The files of which no chunk may be stored. Read-locked while a chunk is written.
+    discarded: RwLock<HashSet<TransferKey>>,
     uploads: UploadLimiter,
     writers: Semaphore,
     splicers: Semaphore,
@@ -225,6 +227,7 @@ impl TransferService {
             to_driver,
             unflushed: Mutex::default(),
             alive: Mutex::default(),
+            discarded: RwLock::default(),
             uploads: UploadLimiter::default(),
             writers: Semaphore::new(WRITERS),
             splicers: Semaphore::new(SPLICERS),
@@ -272,6 +275,7 @@ impl TransferService {
         range: Range<u64>,
         deadline: Instant,
     ) -> Result<(), TransferError> {
+        self.shared.allow_storing(volume, [head].into_iter());
         let (reply, answer) = sync_channel(1);
         let fetch = RangeRequest {
             name: (volume.clone(), head),
@@ -309,6 +313,8 @@ impl TransferService {
         volume: &VolumeName,
         heads: Vec<(Oid, Option<Oid>)>,
     ) {
+        self.shared
+            .allow_storing(volume, heads.iter().map(|it| it.0));
         self.send_blocking(TransferMessage::Keep(volume.clone(), heads, purpose));
     }
 
@@ -331,6 +337,14 @@ impl TransferService {
         }
     }
 
+    /// Like [`Self::unkeep`], but once this returns, no chunk that is under way reaches the disk. That
+    /// holds until the file is requested again.
+    pub fn discard(&self, volume: &VolumeName, heads: Vec<Oid>) {
+        let names = heads.iter().map(|head| (volume.clone(), *head));
+        write_lock(&self.shared.discarded).extend(names);
+        self.unkeep(volume, heads);
+    }
+
     /// Returns the current download progress.
     pub fn status(&self) -> DownloadStatus {
         lock(&self.shared.status).clone()
@@ -338,6 +352,14 @@ impl TransferService {
 }
 
 impl TransferContext {
+    fn allow_storing(&self, volume: &VolumeName, heads: impl Iterator<Item = Oid>) {
+        for name in heads.map(|head| (volume.clone(), head)) {
+            if read_lock(&self.discarded).contains(&name) {
+                write_lock(&self.discarded).remove(&name);
+            }
+        }
+    }
+
     async fn send(&self, m: TransferMessage) {
         if self.to_driver.send(m).await.is_err() {
             tracing::debug!("transfer message dropped during shutdown");

@@ -18,7 +18,7 @@ use super::entry::DownloadEntry;
 use super::{TransferContext, TransferKey, TransferMessage};
 use crate::base::id::{NodeId, Oid};
 use crate::base::sha256::Sha256Hasher;
-use crate::base::sync::lock;
+use crate::base::sync::{lock, read_lock};
 use crate::chunk::store::{ChunkError, ChunkStore};
 use crate::chunk::{ChunkRef, Sha256, splice};
 use crate::peers::RecvStream;
@@ -382,6 +382,10 @@ fn store(
 ) -> Result<(), ChunkFailure> {
     let volume = &entry.name.0;
     let chunk = entry.chunks.get(index as usize).ok_or(ChunkFailure::Disk)?;
+    let discarded = read_lock(&shared.discarded);
+    if discarded.contains(&entry.name) {
+        return Err(ChunkFailure::Disk);
+    }
     // Mark before writing, so the chunk is never advertised before being durable.
     shared.mark_unflushed(volume, chunk.id, chunk.len);
     let put = || chunks.put(&chunk.id, bytes).map(drop);

@@ -187,6 +187,26 @@ async fn peer_that_starts_lying_is_suspended() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn chunk_under_way_is_not_stored_after_a_discard() {
+    let a = TransferTestNode::found("a").await;
+    let b = TransferTestNode::join("b", &a, ServerBehavior::Slow).await;
+    let bytes = noise(5, 50_000);
+    let file = chunked_file_of(b.dir.path(), &bytes);
+    b.add_chunks(&bytes, &file, |_| true);
+    b.add_manifest(&file);
+    let (head, transfers) = (a.add_manifest(&file), a.transfers.clone());
+    a.keep(head).await;
+    until("a request", || b.asked.load(Ordering::Relaxed) == 1).await;
+    let discard = move || transfers.discard(&volume(), vec![head]);
+    tokio::task::spawn_blocking(discard).await.unwrap();
+    // On a stalled machine, the chunk may have come first.
+    let missing = a.missing_chunks(&file);
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert_eq!(a.missing_chunks(&file), missing);
+    a.fetch(head, 0..file.len, DEADLINE).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn malformed_requests_are_ignored() {
     let a = TransferTestNode::found("a").await;
     let b = TransferTestNode::join("b", &a, ServerBehavior::Honest).await;

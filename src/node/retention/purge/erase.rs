@@ -141,7 +141,7 @@ fn erase_for(
                 view: survey.view,
                 decided_ms: began_ms,
             };
-            node.transfers.unkeep(volume.name(), order.heads.clone());
+            node.transfers.discard(volume.name(), order.heads.clone());
             let deleted = volume.delete_expired(&order, &node.known_files(volume)?)?;
             if deleted.len() < order.heads.len() {
                 return Ok(());
