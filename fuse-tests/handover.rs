@@ -150,6 +150,27 @@ fn commands_that_give_content_up_name_all_of_it() {
 }
 
 #[test]
+fn cached_copy_is_kept_once_it_is_the_last() {
+    if !harness::fuse() {
+        return;
+    }
+    let lab = TestCluster::new();
+    let a = start_first(&lab, "a");
+    let (b, bytes) = (join(&lab, &a, "b", "none"), noise(LEN));
+    a.write("film.bin", &bytes);
+    commit(&a);
+    wait_converged(&[&a, &b], "cell", LONG);
+    assert!(fs::read(b.at("film.bin")).expect("read") == bytes);
+    assert!(!messages(&a.try_cli(&["leave", "--force"])).contains("film.bin"));
+    let places = || b.cli(&["where", "film.bin", "--volume", "cell", "--json"]);
+    wait_until(
+        LONG,
+        || places().replace(' ', "").contains("\"keeps\":true"),
+        places,
+    );
+}
+
+#[test]
 fn two_nodes_that_leave_at_once_do_not_rely_on_each_other() {
     if !harness::fuse() {
         return;

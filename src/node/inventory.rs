@@ -10,6 +10,7 @@
 pub(super) mod availability;
 pub(super) mod handover;
 mod holdings;
+pub(super) mod last_copies;
 pub(super) mod losses;
 pub(super) mod restore;
 pub(super) mod take;
@@ -30,6 +31,7 @@ use crate::base::sync::lock;
 use crate::chunk::Sha256;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::inventory::{ContentKind, CopyHolding};
+use crate::peers::PeerEvent;
 use crate::volume::large_file_list::LargeFileList;
 use crate::volume::paths::ViewPathResolver;
 use crate::volume::versions::DeletedFile;
@@ -249,11 +251,20 @@ fn describe_local_history(node: &NodeInner, volume: &Volume) -> Option<String> {
 #[derive(Debug, Default)]
 pub(super) struct InventoryService {
     pub(super) handover: handover::HandoverState,
+    /// Signalled when a member has left or is forgotten.
+    member_gone: tokio::sync::Notify,
     availability: availability::AvailabilityCache,
     files: Mutex<BTreeMap<VolumeName, LargeFileList>>,
 }
 
 impl InventoryService {
+    /// Wakes the search for [`last_copies`] if an event may mean that a member has gone.
+    pub(super) fn observe(&self, event: &PeerEvent) {
+        if matches!(event, PeerEvent::Left { .. } | PeerEvent::Lagged { .. }) {
+            self.member_gone.notify_one();
+        }
+    }
+
     /// Returns the manifest heads of the view's large files. Reads only what has changed.
     fn current_files(&self, volume: &Volume) -> VolumeResult<Vec<(FileId, Oid)>> {
         let mut lists = lock(&self.files);

@@ -276,6 +276,7 @@ impl ReplicationDriver<'_> {
         self.node.settings.handle_peer_event(&e);
         self.node.object_sync.observe(&e);
         self.node.placement.observe(&e);
+        self.node.inventory.observe(&e);
         self.node.note_presence_event(&e);
         self.node.events.note_peer_event(&e);
         match e {

@@ -301,6 +301,7 @@ async fn start_services(
     tokio::spawn(spread::run(node.clone()));
     tokio::spawn(super::placement::run(node.clone()));
     tokio::spawn(super::inventory::handover::run(node.clone()));
+    tokio::spawn(super::inventory::last_copies::run(node.clone()));
     tokio::spawn(retention::run(node.clone()));
     tokio::spawn(retention::presence::run(node.clone()));
     tokio::spawn(retention::history::run(node.clone()));
