@@ -140,7 +140,8 @@ impl LocalCell {
         for have in requests.iter().filter(|_| is_missing) {
             let (held, mut pack) = (&**from.repo(), Vec::new());
             let is_withheld = |id: &Oid| withheld.contains(id);
-            exchange::send_missing_except(held, from.cache(), &want, have, &is_withheld, &mut pack)
+            exchange::list_missing(held, from.cache(), &want, have, &is_withheld)
+                .and_then(|missing| incoming::send_listed(held, &missing.ids, &mut pack))
                 .map_err(|error| format!("cannot send: {error}"))?;
             let received = incoming::receive(repo, pack.as_slice()).expect("received");
             let gaps = match to.screen_heads(&received.layered_over(repo), &want) {

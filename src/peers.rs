@@ -45,7 +45,9 @@ mod pending;
 mod proxy;
 mod routing;
 mod session;
+mod silence;
 mod statement;
+mod streams;
 #[cfg(test)]
 mod tests;
 mod ticket;
@@ -78,6 +80,7 @@ use self::ticket::TICKET_NODES_MAX;
 use self::transport::QuicTransport;
 use self::tunnel::TunnelHub;
 use crate::base::clock;
+use crate::base::compression::CompressionEffort;
 use crate::base::id::NodeId;
 
 pub use self::cell::CellMembership;
@@ -92,8 +95,9 @@ pub use self::join::ConfirmPairing;
 pub use self::key::{NodeKey, verify};
 pub use self::members::{MemberInfo, MemberState};
 pub use self::nodeinfo::{DiscoveredNode, NodeInfo, fetch_node_info};
+pub use self::silence::{PeerSilent, limit_silence};
+pub use self::streams::{RecvStream, SendStream};
 pub use self::ticket::{InviteTicket, InviteToken, NodeAddr};
-pub use self::transport::{RecvStream, SendStream};
 
 /// How long a leaving node waits for peers to process the departure.
 const LEAVE_LINGER: Duration = Duration::from_secs(2);
@@ -233,6 +237,19 @@ impl PeerNetwork {
             return Ok((SendStream::bulk(bulk.clone()), RecvStream::bulk(bulk)));
         }
         self.request(peer).await
+    }
+
+    /// Returns whether a connected member can compress and resume transfers. Release 0.1.0 cannot.
+    #[must_use]
+    pub fn can_resume(&self, peer: NodeId) -> bool {
+        self.core.link(peer).is_some_and(|link| link.can_resume)
+    }
+
+    /// Returns how hard to compress for a member, by the present speed of the link.
+    #[must_use]
+    pub fn compression_effort(&self, peer: NodeId) -> CompressionEffort {
+        let rate = self.core.link(peer).and_then(|link| link.conn.send_rate());
+        CompressionEffort::for_rate(rate.unwrap_or(u64::MAX))
     }
 
     /// Sends bulk requests to `peer` over QUIC until a new TCP connection succeeds.

@@ -24,6 +24,7 @@ mod upload;
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ops::Range;
+use std::sync::atomic::AtomicU64;
 use std::sync::mpsc::{RecvTimeoutError, SyncSender, sync_channel};
 use std::sync::{Arc, Mutex, OnceLock, RwLock};
 use std::time::{Duration, Instant};
@@ -33,8 +34,9 @@ use tokio_util::sync::CancellationToken;
 
 use self::entry::DownloadEntry;
 use self::upload::UploadLimiter;
-pub use self::upload::read_request;
+pub use self::upload::{PRIORITY_BELOW_READERS, read_request};
 use crate::base::id::{NodeId, Oid, VolumeName};
+use crate::base::interrupt;
 use crate::base::sync::{lock, read_lock, write_lock};
 use crate::chunk::ChunkId;
 use crate::chunk::store::ChunkStore;
@@ -51,7 +53,7 @@ const KEEP_MAX: usize = 1 << 20;
 const LOADED_CHUNKS_MAX: usize = 1 << 20;
 /// Maximum number of concurrent chunk writes.
 const WRITERS: usize = 4;
-/// Maximum number of concurrent delta computations.
+/// Maximum number of chunks that are compressed or turned into deltas at once.
 const SPLICERS: usize = 2;
 /// Extra wait past a deadline, so the caller gets the driver's specific error instead of a timeout.
 const GRACE: Duration = Duration::from_millis(500);
@@ -95,7 +97,7 @@ pub struct DownloadStatus {
     pub files: u64,
     /// Number of queued files.
     pub waiting: u64,
-    /// Bytes received since the node started. A delta counts with its transmitted size.
+    /// Bytes received since the node started. A delta or compressed chunk counts with its transmitted size.
     pub bytes_done: u64,
     /// Bytes missing from the files being downloaded.
     pub bytes_left: u64,
@@ -171,7 +173,9 @@ enum TransferMessage {
 struct RangeRequest {
     name: TransferKey,
     range: Range<u64>,
-    deadline: Instant,
+    silence_max: Duration,
+    /// Moves while the peers that were asked for the file send bytes.
+    deadline: Arc<Mutex<Instant>>,
     reply: SyncSender<Result<(), TransferError>>,
 }
 
@@ -195,6 +199,8 @@ struct TransferContext {
     alive: Mutex<BTreeSet<NodeId>>,
     /// The files of which no chunk may be stored. Read-locked while a chunk is written.
     discarded: RwLock<HashSet<TransferKey>>,
+    /// Bytes of chunks received since the node started.
+    received_bytes: AtomicU64,
     uploads: UploadLimiter,
     writers: Semaphore,
     splicers: Semaphore,
@@ -228,6 +234,7 @@ impl TransferService {
             unflushed: Mutex::default(),
             alive: Mutex::default(),
             discarded: RwLock::default(),
+            received_bytes: AtomicU64::new(0),
             uploads: UploadLimiter::default(),
             writers: Semaphore::new(WRITERS),
             splicers: Semaphore::new(SPLICERS),
@@ -263,8 +270,8 @@ impl TransferService {
         }
     }
 
-    /// Blocks until `range` of the file with manifest `head` is in the chunk store, or until the
-    /// deadline. Must not be called on a runtime thread.
+    /// Blocks until `range` of the file with manifest `head` is in the chunk store, or until nothing
+    /// has arrived for `silence_max`. Must not be called on a runtime thread.
     ///
     /// # Errors
     /// Fails if the content does not arrive, with the reason if known.
@@ -273,14 +280,16 @@ impl TransferService {
         volume: &VolumeName,
         head: Oid,
         range: Range<u64>,
-        deadline: Instant,
+        silence_max: Duration,
     ) -> Result<(), TransferError> {
         self.shared.allow_storing(volume, [head].into_iter());
+        let deadline = Arc::new(Mutex::new(Instant::now() + silence_max));
         let (reply, answer) = sync_channel(1);
         let fetch = RangeRequest {
             name: (volume.clone(), head),
             range,
-            deadline,
+            silence_max,
+            deadline: deadline.clone(),
             reply,
         };
         let ending = || TransferError("the node is shutting down".to_owned());
@@ -289,13 +298,17 @@ impl TransferService {
             .to_driver
             .blocking_send(TransferMessage::Fetch(fetch));
         sent.map_err(|_| ending())?;
-        let left = deadline.saturating_duration_since(Instant::now());
-        match crate::base::interrupt::recv_timeout(&answer, left + GRACE) {
-            Ok(answer) => answer,
-            Err(RecvTimeoutError::Timeout) => {
-                Err(TransferError("the download timed out".to_owned()))
+        let time_left = || (*lock(&deadline) + GRACE).saturating_duration_since(Instant::now());
+        loop {
+            match interrupt::recv_timeout(&answer, time_left()) {
+                Ok(answer) => return answer,
+                Err(RecvTimeoutError::Timeout)
+                    if !time_left().is_zero() && !interrupt::is_requested() => {}
+                Err(RecvTimeoutError::Timeout) => {
+                    return Err(TransferError("the download timed out".to_owned()));
+                }
+                Err(RecvTimeoutError::Disconnected) => return Err(ending()),
             }
-            Err(RecvTimeoutError::Disconnected) => Err(ending()),
         }
     }
 

@@ -47,7 +47,15 @@ const LAYERS: &[ModuleLayer] = &[
     layer(
         "replicator",
         3,
-        &["base", "store::objects", "store::incoming", "record"],
+        &[
+            "base",
+            "store::objects",
+            "store::incoming",
+            "store::closure",
+            "store::repo",
+            "chunk::splice",
+            "record",
+        ],
     ),
     layer("history", 4, &["base", "store", "chunk", "record", "merge"]),
     layer(

@@ -38,6 +38,8 @@ pub const SETTINGS: u8 = 1;
 pub const RETENTION: u8 = 1;
 /// The notes of cuts and purges, and the files that record their local effects.
 pub const GAPS: u8 = 1;
+/// What an interrupted fetch has received. Stored as the first byte of the file.
+pub const UNFINISHED: u8 = 1;
 /// Named tokens. Stored as the first byte of a setting's value.
 pub const TOKENS: u8 = 1;
 
@@ -45,7 +47,7 @@ pub const TOKENS: u8 = 1;
 pub const HANDOVER: u8 = 2;
 
 /// Names and versions of the on-disk formats.
-pub const DISK: [(&str, u8); 19] = [
+pub const DISK: [(&str, u8); 20] = [
     ("away", COPY_STATES),
     ("cell", CELL),
     ("chunks", CHUNKS),
@@ -65,4 +67,5 @@ pub const DISK: [(&str, u8); 19] = [
     ("settings", SETTINGS),
     ("tokens", TOKENS),
     ("tries", TRIES),
+    ("unfinished", UNFINISHED),
 ];

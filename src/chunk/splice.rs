@@ -99,7 +99,8 @@ impl SpliceBlockIndex {
 }
 
 /// Returns the length of the common prefix.
-fn common_prefix_len(a: &[u8], b: &[u8]) -> usize {
+#[must_use]
+pub fn common_prefix_len(a: &[u8], b: &[u8]) -> usize {
     const STEP: usize = 64;
     let steps = a.chunks_exact(STEP).zip(b.chunks_exact(STEP));
     let same = steps.take_while(|(a, b)| a == b).count() * STEP;
@@ -108,9 +109,13 @@ fn common_prefix_len(a: &[u8], b: &[u8]) -> usize {
 }
 
 /// Returns the length of the common suffix.
-fn common_suffix_len(a: &[u8], b: &[u8]) -> usize {
-    let all = a.iter().rev().zip(b.iter().rev());
-    all.take_while(|(a, b)| a == b).count()
+#[must_use]
+pub fn common_suffix_len(a: &[u8], b: &[u8]) -> usize {
+    const STEP: usize = 64;
+    let steps = a.rchunks_exact(STEP).zip(b.rchunks_exact(STEP));
+    let same = steps.take_while(|(a, b)| a == b).count() * STEP;
+    let rest = a.iter().rev().skip(same).zip(b.iter().rev().skip(same));
+    same + rest.take_while(|(a, b)| a == b).count()
 }
 
 fn encode_u32(n: usize) -> [u8; 4] {
@@ -128,7 +133,12 @@ fn write_step(out: &mut Vec<u8>, new: &[u8], from: usize, count: usize) {
 /// splice would exceed `max_len`.
 #[must_use]
 pub fn encode(base: &[u8], chunk: &[u8], max_len: usize) -> Option<Vec<u8>> {
-    let base = base.get(..BASE_BYTES_MAX).unwrap_or(base);
+    encode_against_all(base.get(..BASE_BYTES_MAX).unwrap_or(base), chunk, max_len)
+}
+
+/// Like [`encode`], against a base of any size below 4 GiB.
+#[must_use]
+pub fn encode_against_all(base: &[u8], chunk: &[u8], max_len: usize) -> Option<Vec<u8>> {
     let index = SpliceBlockIndex::new(base);
     let mut out = Vec::new();
     // `encoded` is the length of the chunk prefix already written. `next` is the base offset after

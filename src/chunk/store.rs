@@ -28,6 +28,7 @@ mod flush;
 mod maintenance;
 mod mend;
 mod pack;
+pub mod partial;
 mod read;
 mod salvage;
 
@@ -252,6 +253,8 @@ pub struct ChunkStoreStats {
 #[derive(Debug)]
 pub struct ChunkStore {
     dir: PathBuf,
+    /// The chunks that have begun to arrive.
+    pub partial: partial::PartialChunks,
     table: Mutex<ChunkTable>,
     maintenance: Mutex<()>,
     scrub: Mutex<Option<maintenance::ScrubCursor>>,
@@ -277,6 +280,7 @@ impl ChunkStore {
         };
         Ok(Self {
             dir: dir.to_owned(),
+            partial: partial::PartialChunks::open(dir.join("partial")),
             table: Mutex::new(read().map_err(io_error("open the chunk store"))?),
             maintenance: Mutex::default(),
             scrub: Mutex::default(),

@@ -30,20 +30,18 @@ use super::inventory::handover::is_going;
 use super::inventory::wire::predates_inventory;
 use crate::base::id::{NodeId, Oid, VolumeName};
 use crate::base::sync::lock;
+use crate::base::timeouts;
 use crate::base::{durable, format};
 use crate::chunk::manifest::{ManifestCursor, ManifestNodeKind};
 use crate::control::failure::CommandError;
 use crate::copies::wire::{self, CopyRequest, CopyRequestKind, CopyStatus};
 use crate::copies::{CopyInput, CopyOutput, DropRefusal, PromiseMachine};
+use crate::peers::limit_silence;
 use crate::peers::{PeerNetwork, RecvStream, SendStream};
 use crate::store::objects::{ObjectKind, ObjectStore};
 use crate::volume::{Volume, VolumeResult};
 
 const TICK: Duration = Duration::from_secs(1);
-/// Timeout for a promise. The peer may have to hash the whole file first.
-const PROMISE_TIMEOUT: Duration = Duration::from_secs(600);
-/// Timeout for requests that need no hashing.
-const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a successful verification of a file stays valid.
 const VERIFIED_TTL: Duration = Duration::from_secs(6 * 3600);
 /// Maximum number of cached verification results.
@@ -346,7 +344,7 @@ impl NodeInner {
 
     async fn ask_for_promise(self: Arc<Self>, peer: NodeId, file: CopyKey, attempt: u64) {
         let kind = CopyRequestKind::Promise;
-        let reply = self.ask_about_copy(peer, &file, attempt, kind, PROMISE_TIMEOUT);
+        let reply = self.ask_about_copy(peer, &file, attempt, kind, timeouts::PROMISE);
         let promised = reply.await.unwrap_or(false);
         let input = CopyInput::Answered {
             peer,
@@ -384,7 +382,7 @@ impl NodeInner {
 
     async fn release_promise(self: Arc<Self>, peer: NodeId, file: CopyKey, attempt: u64) {
         let kind = CopyRequestKind::Release;
-        let reply = self.ask_about_copy(peer, &file, attempt, kind, REPLY_TIMEOUT);
+        let reply = self.ask_about_copy(peer, &file, attempt, kind, timeouts::REQUEST);
         if reply.await.is_none() {
             tracing::debug!(peer = %peer.short(), "release not delivered; the peer will inquire later");
         }
@@ -392,7 +390,7 @@ impl NodeInner {
 
     async fn inquire_about_attempt(self: Arc<Self>, peer: NodeId, file: CopyKey, attempt: u64) {
         let kind = CopyRequestKind::Inquire;
-        let reply = self.ask_about_copy(peer, &file, attempt, kind, REPLY_TIMEOUT);
+        let reply = self.ask_about_copy(peer, &file, attempt, kind, timeouts::REQUEST);
         if let Some(on) = reply.await {
             let input = CopyInput::AttemptStatus {
                 peer,
@@ -464,7 +462,7 @@ impl NodeInner {
             kind,
         };
         let asked = send_request(self.peers()?, peer, &ask, 1);
-        let bytes = timeout(time_limit, asked).await.ok()?.ok()?;
+        let bytes = limit_silence(time_limit, asked).await.ok()?.ok()?;
         wire::decode_answer(&bytes).ok()
     }
 
@@ -503,7 +501,7 @@ impl NodeInner {
         let attempt = u64::from_le_bytes(random);
         let (tell, reply) = oneshot::channel();
         lock(&self.copies.waiting).own.insert(attempt, tell);
-        let until = self.copies.now() + u64::try_from(PROMISE_TIMEOUT.as_millis()).unwrap_or(0);
+        let until = self.copies.now() + u64::try_from(timeouts::PROMISE.as_millis()).unwrap_or(0);
         self.handle_copy_input(CopyInput::StartDrop {
             file: (v.name().clone(), head),
             attempt,
@@ -562,7 +560,7 @@ impl NodeInner {
             kind: CopyRequestKind::Status,
         };
         let asked = send_request(self.peers()?, peer, &ask, wire::STATUS_BYTES_MAX);
-        let bytes = timeout(REPLY_TIMEOUT, asked).await.ok()?.ok()?;
+        let bytes = limit_silence(timeouts::REQUEST, asked).await.ok()?.ok()?;
         CopyStatus::decode(&bytes).ok()
     }
 
@@ -594,7 +592,7 @@ pub(super) async fn serve(
     }
     let mut bytes = vec![wire::KIND_COPY; len];
     let rest = bytes.get_mut(1..).unwrap_or_default();
-    timeout(REPLY_TIMEOUT, request.read_exact(rest)).await??;
+    limit_silence(timeouts::REQUEST, request.read_exact(rest)).await??;
     let ask = CopyRequest::decode(&bytes).map_err(io::Error::other)?;
     let file = (ask.volume, Oid::from(ask.head));
     let attempt = ask.attempt;
@@ -609,7 +607,7 @@ pub(super) async fn serve(
             });
             // A node of an earlier release leaves on the strength of this answer alone.
             told.retained &= !(is_going(&node) && predates_inventory(&node, peer));
-            timeout(REPLY_TIMEOUT, reply.write_all(&told.encode())).await??;
+            limit_silence(timeouts::REQUEST, reply.write_all(&told.encode())).await??;
             reply.finish();
             return Ok(());
         }
@@ -620,7 +618,11 @@ pub(super) async fn serve(
                 attempt,
             })
             .await;
-            timeout(REPLY_TIMEOUT, reply.write_all(&wire::encode_answer(true))).await??;
+            limit_silence(
+                timeouts::REQUEST,
+                reply.write_all(&wire::encode_answer(true)),
+            )
+            .await??;
             reply.finish();
             return Ok(());
         }
@@ -639,10 +641,14 @@ pub(super) async fn serve(
     let key = (peer, file, attempt);
     lock(&node.copies.waiting).peers.insert(key.clone(), tell);
     node.handle_copy_input(input).await;
-    let yes = timeout(PROMISE_TIMEOUT, told).await;
+    let yes = timeout(timeouts::PROMISE, told).await;
     lock(&node.copies.waiting).peers.remove(&key);
     let yes = matches!(yes, Ok(Ok(true)));
-    timeout(REPLY_TIMEOUT, reply.write_all(&wire::encode_answer(yes))).await??;
+    limit_silence(
+        timeouts::REQUEST,
+        reply.write_all(&wire::encode_answer(yes)),
+    )
+    .await??;
     reply.finish();
     Ok(())
 }

@@ -1,22 +1,26 @@
 //! Fetches the git objects of announced heads from a peer.
 //!
 //! A peer sends only the heads that it has, because no single peer may have every concurrent head.
+//! An interrupted fetch is finished first, even if newer heads are wanted by now.
 //! Invariant: received objects stay in quarantine until the closure is complete and every head
 //! matches its signed announcement.
 
 use std::io::{self, Read};
 use std::sync::Arc;
 
+use tokio::runtime::Handle;
 use tokio_util::io::SyncIoBridge;
 
 use super::NodeInner;
 use super::fetching::{FetchHandle, FetchReader};
-use super::request_wire::{ClosureRequest, read_ids, send_request};
-use crate::base::id::VolumeName;
+use super::request_wire::{ClosureRequest, StreamTerms, read_ids, send_request};
+use crate::base::id::{Oid, VolumeName};
 use crate::replicator::HeadAnnouncement;
 use crate::replicator::exchange::{self, ExchangeError, HaveSet, VerifiedHeads, oid_to_bytes};
 use crate::replicator::machine::WantedHead;
-use crate::store::incoming::{self, IncomingError};
+use crate::replicator::stream::spool::{self, FetchSpool, SpooledFetch};
+use crate::replicator::stream::{self, StreamError, StreamHeader};
+use crate::store::incoming::{self, IncomingError, QuarantinedPack};
 use crate::store::objects::{MemoryStore, ObjectError, ObjectStore};
 use crate::volume::Volume;
 use crate::volume::chain::CommitStorage;
@@ -45,7 +49,21 @@ pub(super) enum FetchError {
     Node(String),
 }
 
+impl From<StreamError> for FetchError {
+    fn from(error: StreamError) -> Self {
+        match error {
+            StreamError::Interrupted(error) => Self::Io(error),
+            StreamError::Invalid(error) => Self::Incoming(error),
+        }
+    }
+}
+
 impl FetchError {
+    /// Returns whether the connection has failed, so that a later fetch can go on from here.
+    fn is_interruption(&self) -> bool {
+        matches!(self, Self::Io(_) | Self::Peer(_) | Self::GivenUp)
+    }
+
     /// Returns whether the response lacked required objects.
     fn is_incomplete_response(&self) -> bool {
         let incomplete = matches!(self, Self::Incoming(IncomingError::Objects(_)));
@@ -102,7 +120,13 @@ async fn fetch_into(
     if rest.is_empty() {
         return Ok(());
     }
-    fetch_from_peer(node, Arc::clone(volume), rest, under_way).await
+    let fetch = PeerFetch {
+        node: node.clone(),
+        volume: volume.clone(),
+        under_way: under_way.clone(),
+    };
+    let work = tokio::task::spawn_blocking(move || fetch.run(rest));
+    work.await.map_err(|e| FetchError::Node(e.to_string()))?
 }
 
 /// Admits the heads announced with a usable pack. Returns the remaining heads.
@@ -157,96 +181,200 @@ fn store_inline_pack(
     Ok(judged)
 }
 
-/// Receives and stores a pack that completes the closure of `heads`.
-fn receive_pack(
-    volume: &Volume,
-    from: impl Read,
-    heads: &[&HeadAnnouncement],
-    under_way: &FetchHandle,
-) -> Result<VerifiedHeads, FetchError> {
-    let repo = volume.repo();
-    under_way.mark_heads_confirmed();
-    let came = incoming::receive_with_progress(repo, from, &under_way.pack)?;
-    under_way.mark_received();
-    let judged = exchange::verify_heads(&came.layered_over(repo), volume.cache(), heads)?;
-    let gaps = volume.screen_heads(&came.layered_over(repo), &judged.valid)?;
-    let held_lasts = || volume.sync(volume.last()).map_err(io::Error::other);
-    match came.admit_around(repo, &judged.roots, &gaps.objects, held_lasts) {
-        // Asking for more would make the peer send the history that the cut has removed.
-        Err(IncomingError::Objects(ObjectError::Missing(_))) if gaps.predates_cut => {
-            Err(FetchError::Outdated)
-        }
-        admitted => Ok(admitted.map(|()| judged)?),
-    }
-}
-
-/// Fetches the closure of the wanted heads from a peer and admits the heads.
-async fn fetch_from_peer(
-    node: &NodeInner,
+/// A fetch from one peer. Its methods block.
+struct PeerFetch {
+    node: Arc<NodeInner>,
     volume: Arc<Volume>,
-    want: Vec<HeadAnnouncement>,
-    under_way: &Arc<FetchHandle>,
-) -> Result<(), FetchError> {
-    let view = volume.view();
-    let have = HaveSet::new(view.heads.iter().map(|h| h.id), view.seen());
-    // Sequence numbers mislead the peer if two commits share a dot. Heads mislead the peer if it
-    // has not received the same cuts. A request that names less gets more.
-    let nothing = (!volume.gaps()?.is_empty()).then(HaveSet::default);
-    let mut fallbacks = have.without_seen().into_iter().chain(nothing);
-    let mut done = request_closure(node, &volume, &want, have, under_way).await;
-    while let Some(error) = done.as_ref().err().filter(|it| it.is_incomplete_response())
-        && let Some(have) = fallbacks.next()
-    {
-        tracing::debug!(%error, "incomplete response; asking for more");
-        under_way.reset();
-        done = request_closure(node, &volume, &want, have, under_way).await;
-    }
-    done
+    under_way: Arc<FetchHandle>,
 }
 
-async fn request_closure(
-    node: &NodeInner,
-    volume: &Arc<Volume>,
-    want: &[HeadAnnouncement],
-    have: HaveSet,
-    under_way: &Arc<FetchHandle>,
-) -> Result<(), FetchError> {
-    let (volume, want) = (Arc::clone(volume), want.to_vec());
-    let peers = node
-        .peers()
-        .ok_or_else(|| FetchError::Node("no peers yet".to_owned()))?;
-    let (to, answer) = tokio::select! {
-        opened = peers.request(under_way.from) => opened?,
-        () = under_way.cancelled() => return Err(FetchError::GivenUp),
-    };
-    let answer = FetchReader::new(answer, under_way.clone());
-    let under_way = under_way.clone();
-    let request = ClosureRequest {
-        volume: volume.name().clone(),
-        want: want.iter().map(|w| oid_to_bytes(&w.id)).collect(),
-        have,
-    };
-    let work = tokio::task::spawn_blocking(move || {
-        let mut to = SyncIoBridge::new(to);
-        send_request(&mut to, &request)?;
-        to.shutdown()?;
-        let mut answer = SyncIoBridge::new(answer);
-        let ids = read_ids(&mut answer, want.len())?;
-        if ids.is_empty() {
-            return Err(FetchError::NotHere);
+impl PeerFetch {
+    /// Fetches the closure of the wanted heads and admits the heads.
+    fn run(&self, mut want: Vec<HeadAnnouncement>) -> Result<(), FetchError> {
+        let (repo, peer) = (self.volume.repo(), self.under_way.from);
+        let can_resume = self.node.peers().is_some_and(|it| it.can_resume(peer));
+        for path in spool::list(&repo.unfinished_dir()) {
+            let _lease = repo.lease();
+            let Some(spool) = FetchSpool::open(&path) else {
+                continue;
+            };
+            let heads = spool.fetch.heads.clone();
+            // The heads of a member that was forgotten meanwhile may no longer count.
+            let is_valid =
+                |it: &HeadAnnouncement| self.node.member_may_write(it.node) || want.contains(it);
+            if !heads.iter().all(is_valid)
+                || heads.iter().all(|it| repo.has(&it.id).unwrap_or(false))
+            {
+                spool.discard();
+            } else if can_resume {
+                match self.resume(spool) {
+                    Ok(()) => want.retain(|it| !heads.contains(it)),
+                    Err(error) if error.is_interruption() => return Err(error),
+                    Err(error) => tracing::debug!(%error, "cannot finish an earlier fetch"),
+                }
+                self.under_way.reset();
+            }
+            if want.is_empty() {
+                return Ok(());
+            }
         }
-        let repo = &**volume.repo();
-        let _lease = repo.lease();
-        let (heads, missing) = exchange::match_offered_heads(repo, &ids, &want)?;
-        let judged = if missing {
-            receive_pack(&volume, answer, &heads, &under_way)?
-        } else {
-            exchange::verify_heads(repo, volume.cache(), &heads)?
+        let view = self.volume.view();
+        let have = HaveSet::new(view.heads.iter().map(|h| h.id), view.seen());
+        // Sequence numbers mislead the peer if two commits share a dot. Heads mislead the peer if it
+        // has not received the same cuts. A request that names less gets more.
+        let nothing = (!self.volume.gaps()?.is_empty()).then(HaveSet::default);
+        let mut fallbacks = have.without_seen().into_iter().chain(nothing);
+        let begin = |have, uses_held_bases| {
+            let terms = StreamTerms {
+                uses_held_bases,
+                resume: None,
+            };
+            self.begin(&want, have, can_resume.then_some(terms))
         };
-        under_way.mark_received();
-        under_way.record_false_announcements(judged.refuted);
-        volume.admit(judged.valid)?;
+        let mut done = begin(have, true);
+        while let Some(error) = done.as_ref().err().filter(|it| it.is_incomplete_response())
+            && let Some(have) = fallbacks.next()
+        {
+            tracing::debug!(%error, "incomplete response; asking for more");
+            self.under_way.reset();
+            done = begin(have, false);
+        }
+        done
+    }
+
+    /// Sends a request. Returns the heads that the peer has, and the rest of the response.
+    fn ask(
+        &self,
+        want: &[HeadAnnouncement],
+        have: HaveSet,
+        terms: Option<StreamTerms>,
+    ) -> Result<(Vec<Oid>, impl Read + use<>), FetchError> {
+        let peers = self.node.peers();
+        let peers = peers.ok_or_else(|| FetchError::Node("no peers yet".to_owned()))?;
+        let (to, answer) = Handle::current().block_on(async {
+            tokio::select! {
+                opened = peers.request(self.under_way.from) => Ok(opened?),
+                () = self.under_way.cancelled() => Err(FetchError::GivenUp),
+            }
+        })?;
+        let request = ClosureRequest {
+            volume: self.volume.name().clone(),
+            want: want.iter().map(|it| oid_to_bytes(&it.id)).collect(),
+            have,
+        };
+        let mut to = SyncIoBridge::new(to);
+        send_request(&mut to, &request, terms)?;
+        to.shutdown()?;
+        let mut answer = SyncIoBridge::new(FetchReader::new(answer, self.under_way.clone()));
+        match read_ids(&mut answer, want.len())? {
+            ids if ids.is_empty() => Err(FetchError::NotHere),
+            ids => Ok((ids, answer)),
+        }
+    }
+
+    /// Fetches from the beginning: a stream, or without `terms` a pack.
+    fn begin(
+        &self,
+        want: &[HeadAnnouncement],
+        have: HaveSet,
+        terms: Option<StreamTerms>,
+    ) -> Result<(), FetchError> {
+        let (ids, mut answer) = self.ask(want, have.clone(), terms)?;
+        let repo = &**self.volume.repo();
+        let _lease = repo.lease();
+        let (heads, is_missing) = exchange::match_offered_heads(repo, &ids, want)?;
+        if !is_missing {
+            return self.admit(exchange::verify_heads(repo, self.volume.cache(), &heads)?);
+        }
+        self.under_way.mark_heads_confirmed();
+        let Some(terms) = terms else {
+            let pack = incoming::receive_with_progress(repo, answer, &self.under_way.pack)?;
+            return self.store(pack, &heads);
+        };
+        let header = StreamHeader::read(&mut answer)?;
+        let fetch = SpooledFetch {
+            peer: self.under_way.from,
+            heads: heads.into_iter().cloned().collect(),
+            have,
+            uses_held_bases: terms.uses_held_bases,
+            plan: header.plan,
+        };
+        self.receive(
+            FetchSpool::new(&repo.unfinished_dir(), fetch),
+            &header,
+            answer,
+        )
+    }
+
+    /// Repeats the request of a spool, and receives what the spool lacks. Needs a lease.
+    fn resume(&self, spool: FetchSpool) -> Result<(), FetchError> {
+        let fetch = &spool.fetch;
+        let terms = StreamTerms {
+            uses_held_bases: fetch.uses_held_bases,
+            resume: spool.resume_point().ok(),
+        };
+        let header = self
+            .ask(&fetch.heads, fetch.have.clone(), Some(terms))
+            .and_then(|(_, mut answer)| {
+                self.under_way.mark_heads_confirmed();
+                let header = StreamHeader::read(&mut answer)?;
+                (header.plan == fetch.plan)
+                    .then_some((header, answer))
+                    .ok_or(FetchError::NotHere)
+            });
+        match header {
+            Ok((header, answer)) => self.receive(spool, &header, answer),
+            // Another member may still have the plan, unless its author has lost it.
+            Err(FetchError::NotHere) if fetch.peer == self.under_way.from => {
+                spool.discard();
+                Err(FetchError::NotHere)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    fn receive(
+        &self,
+        mut spool: FetchSpool,
+        header: &StreamHeader,
+        answer: impl Read,
+    ) -> Result<(), FetchError> {
+        let pack = stream::receive(
+            self.volume.repo(),
+            (header, answer),
+            &mut spool,
+            &self.under_way.pack,
+        );
+        let heads: Vec<_> = spool.fetch.heads.iter().collect();
+        let done = pack
+            .map_err(FetchError::from)
+            .and_then(|pack| self.store(pack, &heads));
+        if !done.as_ref().is_err_and(FetchError::is_interruption) {
+            spool.discard();
+        }
+        done
+    }
+
+    /// Stores a pack that completes the closure of `heads`, and admits the heads.
+    fn store(&self, pack: QuarantinedPack, heads: &[&HeadAnnouncement]) -> Result<(), FetchError> {
+        let (volume, repo) = (&self.volume, self.volume.repo());
+        self.under_way.mark_received();
+        let judged = exchange::verify_heads(&pack.layered_over(repo), volume.cache(), heads)?;
+        let gaps = volume.screen_heads(&pack.layered_over(repo), &judged.valid)?;
+        let held_lasts = || volume.sync(volume.last()).map_err(io::Error::other);
+        match pack.admit_around(repo, &judged.roots, &gaps.objects, held_lasts) {
+            // Asking for more would make the peer send the history that the cut has removed.
+            Err(IncomingError::Objects(ObjectError::Missing(_))) if gaps.predates_cut => {
+                Err(FetchError::Outdated)
+            }
+            stored => self.admit(stored.map(|()| judged)?),
+        }
+    }
+
+    fn admit(&self, judged: VerifiedHeads) -> Result<(), FetchError> {
+        self.under_way.mark_received();
+        self.under_way.record_false_announcements(judged.refuted);
+        self.volume.admit(judged.valid)?;
         Ok(())
-    });
-    work.await.map_err(|e| FetchError::Node(e.to_string()))?
+    }
 }

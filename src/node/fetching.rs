@@ -9,19 +9,17 @@ use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 use crate::base::id::NodeId;
 use crate::base::sync::lock;
+use crate::base::timeouts;
 use crate::control::wire::SyncProgress;
 use crate::replicator::HeadAnnouncement;
 use crate::store::incoming::PackProgress;
-
-/// Time a peer may spend enumerating objects after naming the heads to be sent.
-const ENUMERATION_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A running fetch, shared by the fetch task, the replicator task and status requests.
 #[derive(Debug)]
@@ -106,7 +104,7 @@ impl FetchHandle {
         *bytes != before
             || self.received.load(Ordering::Relaxed)
             || all_came
-            || (counting && self.started.elapsed() < ENUMERATION_TIMEOUT)
+            || (counting && self.started.elapsed() < timeouts::ENUMERATION)
     }
 
     /// Returns the progress for `cellfs status`.

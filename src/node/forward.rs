@@ -8,26 +8,24 @@
 
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::Semaphore;
-use tokio::time::timeout;
 
 use super::{NodeInner, request_wire};
 use crate::base::access::{AccessGrant, AccessRights};
 use crate::base::id::{NodeId, VolumeName};
 use crate::base::path::VolumePath;
+use crate::base::timeouts;
 use crate::consistency::rank_owners;
 use crate::gateways::api::LeaderStream;
+use crate::peers::limit_silence;
 use crate::peers::{RecvStream, SendStream};
 
 /// The request kind of a forwarded HTTP request.
 pub(super) const KIND_FORWARD: u8 = 9;
 const ACCEPTED: u8 = 1;
-/// An owner that is silent for this long is passed over.
-const ACCEPT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Bounds the forwarded requests in progress. A further request waits.
 static FORWARD_PERMITS: Semaphore = Semaphore::const_new(1024);
@@ -58,7 +56,9 @@ impl NodeInner {
             if owner == self.id() && self.check_takes_writes().is_ok() {
                 break;
             }
-            if let Ok(Ok(stream)) = timeout(ACCEPT_TIMEOUT, self.offer(owner, &forwarded)).await {
+            if let Ok(Ok(stream)) =
+                limit_silence(timeouts::PROMPT_ANSWER, self.offer(owner, &forwarded)).await
+            {
                 return Some(stream);
             }
         }
@@ -90,7 +90,10 @@ pub(super) async fn serve(
     mut reply: SendStream,
 ) -> io::Result<()> {
     let _permit = FORWARD_PERMITS.acquire().await.map_err(io::Error::other)?;
-    let read = timeout(ACCEPT_TIMEOUT, request_wire::read_body(len, &mut request));
+    let read = limit_silence(
+        timeouts::PROMPT_ANSWER,
+        request_wire::read_body(len, &mut request),
+    );
     let forwarded: ForwardedGrant = read.await??;
     node.check_takes_writes().map_err(io::Error::other)?;
     let api = node.api.get().and_then(std::sync::Weak::upgrade);

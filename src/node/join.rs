@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use super::join_target::JoinTarget;
 use crate::base::sync::lock;
+use crate::base::timeouts;
 use crate::config::NodeOptions;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::readiness::ReadinessReporter;
@@ -70,8 +71,14 @@ async fn join_with_retries(
         .clone()
         .or_else(|| ticket.map(|t| t.token.to_string()));
     let (started, limit_s) = (Instant::now(), options.join_timeout.as_secs());
-    let mut next_progress = started;
+    let (mut next_progress, mut attempt) = (started, 0);
     loop {
+        let time_left = options.join_timeout.saturating_sub(started.elapsed());
+        let config = &PeerConfig {
+            join_dial_timeout: timeouts::join_dial(attempt).min(time_left.max(timeouts::DIAL)),
+            ..config.clone()
+        };
+        attempt += 1;
         let (mut refusal, mut silent) = (None, Vec::new());
         for target in targets {
             let outcome = match (target, &token) {

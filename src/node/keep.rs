@@ -17,7 +17,7 @@ pub(super) mod tags;
 use std::collections::{BTreeSet, HashMap};
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tokio::sync::Notify;
 
@@ -88,7 +88,7 @@ impl ContentFetcher for PeerContentFetcher {
         &self,
         head: Oid,
         range: Range<u64>,
-        deadline: Instant,
+        silence_max: Duration,
     ) -> Result<(), ContentUnavailable> {
         // A read can arrive before the background scan has seen the file. Scan first, so the
         // transfer can use the previous version as a delta base.
@@ -99,7 +99,7 @@ impl ContentFetcher for PeerContentFetcher {
         {
             node.scans.request(&self.volume);
         }
-        let came = self.transfers.fetch(&self.volume, head, range, deadline);
+        let came = self.transfers.fetch(&self.volume, head, range, silence_max);
         came.map_err(|e| ContentUnavailable(e.0))
     }
 }

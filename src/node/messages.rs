@@ -24,9 +24,11 @@ use super::{NodeInner, request_wire};
 use crate::base::clock;
 use crate::base::id::NodeId;
 use crate::base::sync::lock;
+use crate::base::timeouts;
 use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
 use crate::control::wire::{CellMessage, MessageCursor, MessagePage, SendReport, SendRequest};
 use crate::gossip::limits;
+use crate::peers::limit_silence;
 use crate::peers::{MemberState, PeerNetwork, RecvStream, SendStream};
 
 pub(super) const KIND_MESSAGE: u8 = 13;
@@ -41,7 +43,6 @@ const REPORT_GRACE: Duration = Duration::from_millis(200);
 const WAIT_MAX: Duration = Duration::from_secs(100);
 /// A receiver that was killed holds its place for up to this long.
 const RECEIVE_WAIT: Duration = Duration::from_secs(2);
-const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// With the watchers' half, this leaves a quarter of the control connections for other commands.
 const RECEIVERS_MAX: usize = crate::control::CONNECTIONS_MAX / 4;
 /// Messages that are still being sent to some member. Beyond that, the oldest is given up.
@@ -109,7 +110,11 @@ pub(super) async fn serve(
     mut request: RecvStream,
     mut reply: SendStream,
 ) -> io::Result<()> {
-    let message = timeout(READ_TIMEOUT, request_wire::read_body(len, &mut request)).await??;
+    let message = limit_silence(
+        timeouts::REQUEST,
+        request_wire::read_body(len, &mut request),
+    )
+    .await??;
     if node.messages.deliver(peer, message) {
         reply.write_u8(CONFIRMED).await?;
     }

@@ -7,20 +7,20 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::NodeInner;
 use super::settings::{read_body, read_frame, write_frame};
 use crate::base::id::{BranchId, NodeId, VolumeName};
+use crate::base::timeouts;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::wire::{InviteRequest, ReadOnlyTicket};
+use crate::peers::limit_silence;
 use crate::peers::{PeerNetwork, PeerRefusal, PeersError, RecvStream, SendStream};
 use crate::volume::Volume;
 
 /// The kind byte of the request to publish a volume.
 pub(super) const KIND_PUBLISH: u8 = 10;
-/// A git client waits this long for each member that is asked for a commit.
-const PUBLISH_TIMEOUT: Duration = Duration::from_secs(3);
 /// The number of members that are asked in turn.
 const PUBLISHERS_MAX: usize = 3;
 /// Pause before asking again. A member makes at most one checkpoint commit in 200 ms.
@@ -116,7 +116,11 @@ impl NodeInner {
             if attempt > 0 {
                 sleep(PUBLISH_PAUSE).await;
             }
-            let asked = timeout(PUBLISH_TIMEOUT, request_publish(peers, *writer, volume)).await;
+            let asked = limit_silence(
+                timeouts::CONFIRMATION,
+                request_publish(peers, *writer, volume),
+            )
+            .await;
             tracing::debug!(?writer, ?asked, "asked for a commit for git clients");
             if publish().await? {
                 break;
@@ -151,15 +155,15 @@ pub(super) async fn serve_publish(
     mut reply: SendStream,
 ) -> io::Result<()> {
     let body = read_body(&mut request, len.saturating_sub(1).min(256));
-    let name: VolumeName = timeout(PUBLISH_TIMEOUT, body).await??;
+    let name: VolumeName = limit_silence(timeouts::CONFIRMATION, body).await??;
     let volume = node.volume(&name);
     let volume = volume.ok_or_else(|| io::Error::other("no such volume"))?;
     let publish = move || volume.publish_main().map(|_| volume.view());
     let view = tokio::task::spawn_blocking(publish).await?;
     let view = view.map_err(io::Error::other)?;
     let heads = view.heads.iter().map(|h| (h.stamp.branch, h.stamp.seq));
-    timeout(
-        PUBLISH_TIMEOUT,
+    limit_silence(
+        timeouts::CONFIRMATION,
         write_frame(&mut reply, &heads.collect::<Vec<_>>()),
     )
     .await??;

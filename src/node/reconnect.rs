@@ -13,6 +13,7 @@ use super::NodeInner;
 use super::join_target::JoinTarget;
 use crate::base::id::NodeId;
 use crate::base::sync::lock;
+use crate::base::timeouts;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::peers::{MemberState, NodeAddr, PeerNetwork, PeerRefusal, PeersError, fetch_node_info};
 
@@ -139,7 +140,7 @@ async fn contact(peers: &PeerNetwork, address: &ContactAddress) -> Result<NodeId
     let to = match address {
         ContactAddress::Node(to) => to.clone(),
         ContactAddress::Host(host) => {
-            let found = fetch_node_info(host).await?;
+            let found = fetch_node_info(host, timeouts::DIAL).await?;
             NodeAddr {
                 node: found.node,
                 addrs: found.addrs,

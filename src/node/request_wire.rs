@@ -5,7 +5,8 @@
 //! unknown kind, so the sender can fall back to an older kind.
 //!
 //! The response to [`PeerRequestKind::GitObjects`] is `count u32 le | the requested ids that the
-//! peer has`, followed by a pack unless the count is zero.
+//! peer has`, followed by a pack unless the count is zero. [`PeerRequestKind::ObjectStream`] has a
+//! [`crate::replicator::stream`] in place of the pack.
 
 use std::io::{self, Read, Write};
 
@@ -27,9 +28,11 @@ use super::settings::KIND_SETTINGS;
 use crate::base::id::{Oid, VolumeName};
 use crate::copies::wire::KIND_COPY;
 use crate::replicator::exchange::HaveSet;
-use crate::transfer::scheduler::wire::{KIND_AVAILABILITY, KIND_CHUNK};
+use crate::replicator::stream::ResumePoint;
+use crate::transfer::scheduler::wire::{KIND_AVAILABILITY, KIND_CHUNK, KIND_CHUNK_REST};
 
 const KIND_GIT_OBJECTS: u8 = 2;
+const KIND_OBJECT_STREAM: u8 = 32;
 /// Maximum request size.
 const REQUEST_BYTES_MAX: u32 = 1 << 20;
 
@@ -38,6 +41,8 @@ const REQUEST_BYTES_MAX: u32 = 1 << 20;
 pub(super) enum PeerRequestKind {
     /// The closure of heads.
     GitObjects,
+    /// The same with deltas and compression, from any position.
+    ObjectStream,
     /// A chunk of a large file, or the set of stored chunks.
     Chunks,
     /// Content by id.
@@ -72,7 +77,8 @@ impl PeerRequestKind {
     pub(super) fn from_byte(byte: u8) -> Option<Self> {
         match byte {
             KIND_GIT_OBJECTS => Some(Self::GitObjects),
-            KIND_AVAILABILITY | KIND_CHUNK => Some(Self::Chunks),
+            KIND_OBJECT_STREAM => Some(Self::ObjectStream),
+            KIND_AVAILABILITY | KIND_CHUNK | KIND_CHUNK_REST => Some(Self::Chunks),
             KIND_FIND => Some(Self::ContentById),
             KIND_COPY => Some(Self::Copies),
             KIND_SETTINGS => Some(Self::Settings),
@@ -98,6 +104,14 @@ pub(super) struct ClosureRequest {
     pub(super) have: HaveSet,
 }
 
+/// What a request for a stream adds to a [`ClosureRequest`].
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct StreamTerms {
+    /// Whether deltas may rely on objects that the requester has.
+    pub(super) uses_held_bases: bool,
+    pub(super) resume: Option<ResumePoint>,
+}
+
 /// Encodes a request with its length and kind.
 pub(super) fn frame(kind: u8, request: &impl Serialize) -> io::Result<Vec<u8>> {
     let body = postcard::to_extend(request, vec![kind]).map_err(io::Error::other)?;
@@ -118,8 +132,16 @@ pub(super) async fn read_body<T: DeserializeOwned>(
     postcard::from_bytes(&body).map_err(io::Error::other)
 }
 
-pub(super) fn send_request(to: &mut dyn Write, request: &ClosureRequest) -> io::Result<()> {
-    to.write_all(&frame(KIND_GIT_OBJECTS, request)?)
+/// Asks for a stream, or without `terms` for a pack.
+pub(super) fn send_request(
+    to: &mut dyn Write,
+    request: &ClosureRequest,
+    terms: Option<StreamTerms>,
+) -> io::Result<()> {
+    to.write_all(&match terms {
+        Some(terms) => frame(KIND_OBJECT_STREAM, &(request, terms))?,
+        None => frame(KIND_GIT_OBJECTS, request)?,
+    })
 }
 
 pub(super) fn read_ids(from: &mut dyn Read, most: usize) -> io::Result<Vec<Oid>> {
@@ -136,16 +158,6 @@ pub(super) fn read_ids(from: &mut dyn Read, most: usize) -> io::Result<Vec<Oid>>
         ids.push(Oid::from(id));
     }
     Ok(ids)
-}
-
-/// Reads the body of a request for git objects. `len` includes the kind byte.
-pub(super) fn read_request(len: u32, from: &mut dyn Read) -> io::Result<ClosureRequest> {
-    if len == 0 || len > REQUEST_BYTES_MAX {
-        return Err(io::Error::other("invalid request length"));
-    }
-    let mut body = vec![0; len as usize - 1];
-    from.read_exact(&mut body)?;
-    postcard::from_bytes(&body).map_err(io::Error::other)
 }
 
 #[cfg(test)]

@@ -17,13 +17,15 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{Notify, Semaphore, watch};
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use super::NodeInner;
 use crate::base::id::NodeId;
 use crate::base::sync::lock;
+use crate::base::timeouts;
 use crate::base::{clock, durable};
 use crate::control::failure::{CommandError, CommandResult};
+use crate::peers::limit_silence;
 use crate::peers::{MemberInfo, MemberState, PeerEvent, PeerNetwork, RecvStream, SendStream};
 use crate::settings::{CellSettings, SettingEntry, SettingId, TOTAL_BYTES_MAX};
 
@@ -31,10 +33,6 @@ use crate::settings::{CellSettings, SettingEntry, SettingId, TOTAL_BYTES_MAX};
 pub(super) const KIND_SETTINGS: u8 = 7;
 /// The gossip key of the digest. Releases without settings lack the key.
 pub(super) const GOSSIP_KEY: &str = "settings";
-/// A change waits this long for the connected members.
-const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time limit of an exchange, which can carry the whole map.
-const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Pause before a failed offer is repeated.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
 /// Interval for comparing digests, in case an event was lost.
@@ -173,7 +171,8 @@ impl NodeInner {
         let mut others = peers.members();
         others.retain(|m| matches!(m.state, MemberState::Alive | MemberState::Unreachable));
         let offers = others.into_iter().map(|member| async move {
-            let offered = timeout(CONFIRM_TIMEOUT, offer(peers, member.node, settings)).await;
+            let offered =
+                limit_silence(timeouts::CONFIRMATION, offer(peers, member.node, settings)).await;
             (!matches!(offered, Ok(Ok(true)))).then_some(member)
         });
         let unconfirmed = futures::future::join_all(offers).await;
@@ -231,7 +230,9 @@ pub(super) async fn run(node: Arc<NodeInner>, peers: Arc<PeerNetwork>) {
                 offers.insert(peer, SettingsOffer::Running);
                 let (peers, settings) = (peers.clone(), settings.clone());
                 running.spawn(async move {
-                    match timeout(EXCHANGE_TIMEOUT, offer(&peers, peer, &settings)).await {
+                    match limit_silence(timeouts::SETTINGS_EXCHANGE, offer(&peers, peer, &settings))
+                        .await
+                    {
                         Ok(Ok(true)) => (peer, SettingsOffer::Confirmed(settings.digest())),
                         _ => (peer, SettingsOffer::Failed(Instant::now())),
                     }
@@ -294,7 +295,7 @@ pub(super) async fn serve(
         let merged = merged.await.inspect_err(|error| tracing::warn!("{error}"));
         write_frame(&mut reply, &merged.unwrap_or(false)).await
     };
-    timeout(EXCHANGE_TIMEOUT, exchange).await??;
+    limit_silence(timeouts::SETTINGS_EXCHANGE, exchange).await??;
     reply.finish();
     Ok(())
 }

@@ -18,20 +18,21 @@ use super::grant::{
     PairingOffer, REQUEST_BYTES_MAX, RESPONSE_BYTES_MAX,
 };
 use super::handshake_permits::HandshakePermit;
-use super::hello::{HELLO_TIMEOUT, HandshakeAbort, read_preamble};
+use super::hello::{HandshakeAbort, read_preamble};
 use super::link::LinkRequestKind;
 use super::membership_log::MemberStatus;
 use super::pending::{self, PENDING_TIME, PendingJoiner};
+use super::silence::limit_silence;
 use super::statement::{CHAIN_MAX, NODE_NAME_BYTES_MAX};
+use super::streams::{RecvStream, SendStream};
 use super::ticket::{ADDRS_MAX, TokenName};
-use super::transport::{CloseReason, QuicConnection, RecvStream, SendStream};
+use super::transport::{CloseReason, QuicConnection};
 use super::wire::{read_frame, write_frame};
 use super::{cell, proxy};
 use crate::base::id::NodeId;
 use crate::base::sync::lock;
+use crate::base::timeouts;
 
-/// Timeout for the issuer's response to a forwarded request.
-const FORWARD_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time allowed for the joiner to read the response.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -43,7 +44,7 @@ pub(crate) async fn serve_join(
     slot: HandshakePermit,
 ) {
     let addr = addr.unwrap_or_else(|| SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)));
-    let heard = timeout(HELLO_TIMEOUT, read_join_request(&core, &conn)).await;
+    let heard = timeout(conn.hello_timeout(), read_join_request(&core, &conn)).await;
     let (request, mut send, recv) = match heard {
         Ok(Ok(heard)) => heard,
         Ok(Err(HandshakeAbort::Refuse(why))) => return conn.refuse(&why),
@@ -126,7 +127,7 @@ async fn by_token(
         send.finish();
         read_frame::<JoinResponse>(&mut recv, RESPONSE_BYTES_MAX).await
     };
-    match timeout(FORWARD_TIMEOUT, asked).await {
+    match limit_silence(timeouts::REQUEST, asked).await {
         Ok(Ok(answer)) => answer,
         _ => JoinResponse::refuse(PeerRefusal::IssuerUnreachable),
     }

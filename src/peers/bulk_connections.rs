@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::{Notify, Semaphore};
 
 use self::exchange::BulkConnection;
-pub(crate) use self::exchange::BulkExchange;
+pub(crate) use self::exchange::{BulkExchange, tolerate_loss};
 use crate::base::sync::lock;
 
 /// The ALPN protocol name of bulk connections.

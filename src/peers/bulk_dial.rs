@@ -16,12 +16,11 @@ use super::bulk_connections::{ALPN_BULK, BulkPool, DIALLED_MAX, PAUSE_MIN};
 use super::core::PeerContext;
 use super::link::PeerLink;
 use crate::base::sync::lock;
+use crate::base::timeouts;
 
 /// Members with a longer round-trip time are reached over the link, because a bulk connection idles
 /// for a round trip per request.
 const RTT_MAX: Duration = Duration::from_millis(10);
-/// Timeout per address, including the handshake.
-const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The longest pause.
 const PAUSE_MAX: Duration = Duration::from_secs(300);
 
@@ -146,7 +145,7 @@ async fn dial(core: &PeerContext, link: &PeerLink) -> io::Result<BulkConnection>
             connection.wait_for_welcome().await?;
             io::Result::Ok(connection)
         };
-        match timeout(DIAL_TIMEOUT, connection).await {
+        match timeout(timeouts::BULK_DIAL, connection).await {
             Ok(Ok(connection)) => return Ok(connection),
             Ok(Err(e)) => failed = e,
             Err(e) => failed = e.into(),

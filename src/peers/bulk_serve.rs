@@ -16,21 +16,18 @@ use super::bulk_connections::ALPN_BULK;
 use super::bulk_connections::exchange::{self, BulkConnection, BulkExchange, HangUpGuard};
 use super::core::PeerContext;
 use super::link::PeerLink;
-use super::transport::{RecvStream, SendStream};
+use super::streams::{RecvStream, SendStream};
 use crate::base::id::NodeId;
+use crate::base::timeouts;
 use crate::gossip::transport::tls::raw_key_of;
 
-/// Timeout for the TLS handshake.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The server's idle timeout, longer than the client's.
 const IDLE_SERVED_MAX: Duration = Duration::from_secs(60);
-/// Timeout for sending the end of a response and reading the end of the request.
-const COMPLETION_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Accepts a bulk connection and returns after the handshake.
 pub(crate) async fn accept(core: &Arc<PeerContext>, begun: StartHandshake<TcpStream>) {
     let addr = begun.io.peer_addr().ok();
-    match timeout(HANDSHAKE_TIMEOUT, handshake(core, begun)).await {
+    match timeout(timeouts::BULK_HANDSHAKE, handshake(core, begun)).await {
         Ok(Ok((link, connection, place))) => {
             let task_core = core.clone();
             core.spawn(async move {
@@ -98,6 +95,6 @@ async fn serve(
         );
         core.handler().serve(link.node, request, reply).await;
         connection = back.await.map_err(io::Error::other)?;
-        timeout(COMPLETION_TIMEOUT, connection.complete_exchange()).await??;
+        timeout(timeouts::TRANSFER, connection.complete_exchange()).await??;
     }
 }

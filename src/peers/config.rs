@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use super::hello::PROTOCOL_VERSION;
 use super::key::NodeKey;
+use crate::base::timeouts;
 use crate::gossip::router::FLOOD_MEMBERS_MAX;
 
 /// Settings for starting the peer network.
@@ -23,6 +24,8 @@ pub struct PeerConfig {
     pub name: String,
     /// Time between rounds of gossip while state changes.
     pub gossip_interval: Duration,
+    /// How long a dial of a join waits for an answer.
+    pub join_dial_timeout: Duration,
     /// Addresses advertised to peers. If empty, the machine's local addresses are used.
     pub advertise: Vec<SocketAddr>,
     /// The peer protocol version. Differs from [`PROTOCOL_VERSION`] only in tests.
@@ -44,6 +47,7 @@ impl PeerConfig {
             listen,
             name: name.to_owned(),
             gossip_interval: Duration::from_millis(500),
+            join_dial_timeout: timeouts::DIAL,
             advertise: Vec::new(),
             refuses_first_release: Arc::default(),
             protocol: PROTOCOL_VERSION,

@@ -24,7 +24,7 @@ use super::files;
 use super::flood::FloodFilter;
 use super::gossip::GossipState;
 use super::handler::PeerRequestHandler;
-use super::hello::{HelloMessage, PeerHandshake, SCALABLE_MARK, check_membership};
+use super::hello::{HelloMessage, PeerHandshake, RESUME_MARK, SCALABLE_MARK, check_membership};
 use super::invites::InviteLedger;
 use super::key::NodeKey;
 use super::large_cell::LargeCellState;
@@ -461,7 +461,7 @@ impl PeerContext {
             HelloMessage {
                 cell: self.cell,
                 chain: log.chain(self.me),
-                addrs: [self.own_addrs(), vec![SCALABLE_MARK]].concat(),
+                addrs: [self.own_addrs(), vec![SCALABLE_MARK, RESUME_MARK]].concat(),
                 boot: self.generation,
                 digest: log.digest(),
                 release: env!("CARGO_PKG_VERSION").to_owned(),

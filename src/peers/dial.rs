@@ -1,11 +1,13 @@
 //! Establishes connections: the acceptor, and a dialler per member.
 //!
-//! Invariants: a member has at most one dial in flight, and the node at most [`DIALS_AT_ONCE`].
-//! Dials are retried forever, at most [`BACKOFF_MAX`] plus the dial timeout apart. At most
+//! Invariants: a member has at most one short and one slow dial in flight, and the node at most
+//! [`DIALS_AT_ONCE`] of each. Short dials are retried forever, at most [`BACKOFF_MAX`] plus their timeout
+//! apart. At most
 //! [`UNAUTHENTICATED_MAX`] connections are unauthenticated; further attempts are refused with a
 //! single packet. Above [`UNVALIDATED_MAX`], a client must first validate its address.
 
 use std::collections::HashSet;
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -15,7 +17,7 @@ use tokio::time::{sleep, timeout};
 use super::core::PeerContext;
 use super::error::{PeerRefusal, PeersError};
 use super::handshake_permits::{AddressLimiter, HandshakePermit};
-use super::hello::{HELLO_TIMEOUT, HandshakeError};
+use super::hello::HandshakeError;
 use super::join::unreachable;
 use super::key::random_below;
 use super::link::PeerLink;
@@ -24,6 +26,7 @@ use super::transport::{ALPN_PEER, CloseReason, ConnectionEnd, IncomingConnection
 use super::{admit, gossip_tasks, hello, session};
 use crate::base::id::NodeId;
 use crate::base::sync::lock;
+use crate::base::timeouts;
 
 /// Dials in flight.
 const DIALS_AT_ONCE: usize = 16;
@@ -79,7 +82,7 @@ async fn handle_incoming(
     slot: HandshakePermit,
 ) {
     let addr = incoming.addr();
-    let conn = match timeout(HELLO_TIMEOUT, incoming.accept()).await {
+    let conn = match timeout(timeouts::SLOW_HANDSHAKE, incoming.accept()).await {
         Ok(Ok(conn)) => conn,
         Ok(Err(error)) => return tracing::debug!(?addr, error, "a handshake failed"),
         Err(_) => return tracing::debug!(?addr, "a handshake took too long"),
@@ -136,7 +139,10 @@ pub(crate) async fn connect(core: &Arc<PeerContext>, to: &NodeAddr) -> Result<()
     if core.link(to.node).is_some_and(is_there) {
         return Ok(());
     }
-    let conn = core.transport.dial(to.node, &to.addrs, ALPN_PEER).await;
+    let conn = core
+        .transport
+        .dial(to.node, &to.addrs, ALPN_PEER, timeouts::DIAL)
+        .await;
     let conn = conn.map_err(|why| unreachable(to, why))?;
     match core.handshake(&conn, true).await {
         Ok(handshake) => {
@@ -157,7 +163,7 @@ pub(crate) async fn connect(core: &Arc<PeerContext>, to: &NodeAddr) -> Result<()
 
 /// Keeps one dialler per member.
 pub(crate) async fn keep_dialling(core: Arc<PeerContext>) {
-    let slots = Arc::new(Semaphore::new(DIALS_AT_ONCE));
+    let slots = Arc::new([(); 2].map(|()| Semaphore::new(DIALS_AT_ONCE)));
     let dialled: Arc<Mutex<HashSet<NodeId>>> = Arc::default();
     let mut changes = core.changes.subscribe();
     loop {
@@ -185,16 +191,14 @@ pub(crate) async fn keep_dialling(core: Arc<PeerContext>) {
     }
 }
 
-async fn dialler(core: &Arc<PeerContext>, node: NodeId, slots: Arc<Semaphore>) {
+async fn dialler(core: &Arc<PeerContext>, node: NodeId, slots: Arc<[Semaphore; 2]>) {
     if core.me > node {
         sleep(TIE_BREAK_DELAY).await;
     }
-    let mut backoff = BACKOFF_MIN;
-    let mut refused = None;
+    let (mut backoff, mut refused) = (BACKOFF_MIN, None);
     let mut changes = core.changes.subscribe();
     while !core.is_stopped() && core.is_member(node) {
-        let addrs = core.addrs_of(node);
-        if core.link(node).is_some() || addrs.is_empty() || core.is_blocked(node) {
+        if addrs_to_dial(core, node).is_none() {
             backoff = BACKOFF_MIN;
             tokio::select! {
                 _ = changes.changed() => {}
@@ -202,30 +206,70 @@ async fn dialler(core: &Arc<PeerContext>, node: NodeId, slots: Arc<Semaphore>) {
             }
             continue;
         }
-        let started = Instant::now();
-        let dial = async {
-            let _slot = slots.acquire().await;
-            core.transport.dial(node, &addrs, ALPN_PEER).await
+        // A short dial finds the end of an outage soon, and only a slow one outlasts a long round trip.
+        let slow = async {
+            sleep(timeouts::DIAL).await;
+            let mut pause = BACKOFF_MAX;
+            dial_repeatedly(
+                core,
+                node,
+                (&slots[1], timeouts::SLOW_HANDSHAKE),
+                &mut pause,
+            )
+            .await
         };
+        // A second connection would replace the one that the member has made meanwhile.
+        let linked =
+            async { while changes.changed().await.is_ok() && core.link(node).is_none() {} };
         // Shutdown must not wait for an unresponsive peer.
         let conn = tokio::select! {
-            conn = dial => conn,
+            conn = dial_repeatedly(core, node, (&slots[0], timeouts::DIAL), &mut backoff) => conn,
+            conn = slow => conn,
+            () = linked => None,
             () = core.stopped() => return,
         };
-        match conn {
-            Ok(conn) => handle_outgoing(core, conn, &mut refused).await,
-            Err(error) => tracing::debug!(peer = ?node, error, "could not dial"),
-        }
+        let Some(conn) = conn else { continue };
+        let started = Instant::now();
+        handle_outgoing(core, conn, &mut refused).await;
         // Reset the backoff after a long-lived connection.
         if started.elapsed() > 2 * BACKOFF_MAX {
             backoff = BACKOFF_MIN;
         }
         tokio::select! {
-            () = sleep(jittered(backoff)) => {}
+            () = back_off(&mut backoff) => {}
             () = core.stopped() => return,
         }
-        backoff = (2 * backoff).min(BACKOFF_MAX);
     }
+}
+
+/// Returns the addresses of a member that needs a dial.
+fn addrs_to_dial(core: &PeerContext, node: NodeId) -> Option<Vec<SocketAddr>> {
+    let is_wanted = core.is_member(node) && core.link(node).is_none() && !core.is_blocked(node);
+    Some(core.addrs_of(node)).filter(|addrs| is_wanted && !addrs.is_empty())
+}
+
+/// Dials until there is a connection. Returns `None` if the member no longer needs one.
+async fn dial_repeatedly(
+    core: &PeerContext,
+    node: NodeId,
+    (slots, limit): (&Semaphore, Duration),
+    backoff: &mut Duration,
+) -> Option<QuicConnection> {
+    loop {
+        let slot = slots.acquire().await;
+        let addrs = addrs_to_dial(core, node)?;
+        match core.transport.dial(node, &addrs, ALPN_PEER, limit).await {
+            Ok(conn) => return Some(conn),
+            Err(error) => tracing::debug!(peer = ?node, error, "could not dial"),
+        }
+        drop(slot);
+        back_off(backoff).await;
+    }
+}
+
+async fn back_off(backoff: &mut Duration) {
+    sleep(jittered(*backoff)).await;
+    *backoff = (2 * *backoff).min(BACKOFF_MAX);
 }
 
 async fn handle_outgoing(

@@ -11,6 +11,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{Ipv6Addr, SocketAddr};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 
 use chitchat::{ChitchatHandle, ChitchatMessage};
@@ -83,6 +84,8 @@ pub(crate) struct GossipState {
     pub(super) handle: Mutex<Option<Arc<ChitchatHandle>>>,
     /// Wakes the observer after a local or remote change.
     pub(super) wake: Arc<Notify>,
+    /// Set when a peer may have more changes than its last message could carry.
+    pub(super) has_partial_delta: AtomicBool,
 }
 
 /// Returns the synthetic address identifying a node to chitchat.

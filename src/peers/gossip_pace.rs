@@ -2,6 +2,7 @@
 //!
 //! A change starts a burst of fast rounds on every node that learns of the change. Between bursts,
 //! rounds only repair losses. The cost of a round grows with the cell, so the pause grows too.
+//! In a small cell whose members are all linked, one round with each carries a change to all.
 //! The logic is pure: the caller passes the time.
 
 use std::collections::HashMap;
@@ -15,6 +16,9 @@ pub(crate) const PUSH_PEERS: usize = 3;
 const BURST_ROUNDS: u32 = 4;
 /// The longest pause between rounds, in gossip intervals.
 const IDLE_INTERVALS_MAX: usize = 60;
+/// The pause in a small, fully linked cell. chitchat forgets a node after about seven minutes without
+/// a heartbeat.
+const QUIET_INTERVALS: usize = 240;
 /// A heartbeat stays recent for this many gossip intervals, plus one for each member.
 const RECENT_INTERVALS: usize = 12;
 
@@ -24,6 +28,8 @@ pub(crate) struct GossipPace {
     interval: Duration,
     next_round: Instant,
     burst_left: u32,
+    /// Whether the node has a link to every member, and pushes each change to all of them.
+    is_fully_linked: bool,
 }
 
 impl GossipPace {
@@ -33,6 +39,7 @@ impl GossipPace {
             interval,
             next_round: now + interval,
             burst_left: BURST_ROUNDS,
+            is_fully_linked: false,
         }
     }
 
@@ -47,6 +54,22 @@ impl GossipPace {
         self.next_round = self.next_round.min(now + self.interval);
     }
 
+    /// Takes the numbers of links and of other members.
+    pub(crate) fn note_links(&mut self, links: usize, others: usize, now: Instant) {
+        let is_fully_linked = links == others && links <= PUSH_PEERS;
+        if std::mem::replace(&mut self.is_fully_linked, is_fully_linked) != is_fully_linked {
+            self.note_change(now);
+        }
+    }
+
+    /// Like [`Self::note_change`], for a change that its author pushes to its peers. A member that
+    /// lacks a link to the author is not fully linked, and goes on asking.
+    pub(crate) fn note_pushed_change(&mut self, now: Instant) {
+        if !self.is_fully_linked {
+            self.note_change(now);
+        }
+    }
+
     /// Schedules the next round and returns the number of peers for the current round.
     pub(crate) fn take_round(&mut self, now: Instant, links: usize, alive: usize) -> usize {
         let peers = if self.burst_left > 0 { PUSH_PEERS } else { 1 };
@@ -56,6 +79,8 @@ impl GossipPace {
             1
         } else if links == 0 {
             IDLE_INTERVALS_MAX
+        } else if self.is_fully_linked {
+            QUIET_INTERVALS
         } else {
             (2 * links + 2).min(IDLE_INTERVALS_MAX)
         };
@@ -120,6 +145,20 @@ mod tests {
         assert_eq!(exchanges_in_ten_minutes(0, 0), 0);
         assert!((20..40).contains(&exchanges_in_ten_minutes(47, 47)));
         assert!(exchanges_in_ten_minutes(46, 47) >= 1200);
+    }
+
+    #[test]
+    fn a_small_cell_with_all_links_stays_quiet_until_a_link_ends() {
+        let now = Instant::now();
+        let mut pace = GossipPace::new(INTERVAL, now);
+        pace.note_links(2, 2, now);
+        for _ in 0..BURST_ROUNDS {
+            pace.take_round(now, 2, 2);
+        }
+        pace.note_pushed_change(now);
+        assert_eq!(pace.next_round(), now + 240 * INTERVAL);
+        pace.note_links(1, 2, now);
+        assert_eq!(pace.next_round(), now + INTERVAL);
     }
 
     #[test]

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -38,6 +39,8 @@ const COLLECT_INTERVAL: Duration = Duration::from_secs(120);
 const INBOX_MAX: usize = 1024;
 /// Retention time for deleted keys and dead incarnations.
 const GRACE: Duration = Duration::from_secs(15 * 60);
+/// A longer delta may have reached the limit of a message, and left changes for another round.
+const PARTIAL_DELTA_BYTES: usize = 8 << 10;
 /// Delay before restarting a dead gossip loop.
 const RESTART_PAUSE: Duration = Duration::from_millis(500);
 
@@ -117,6 +120,11 @@ impl Socket for GossipSocket {
                 {
                     // An empty delta consists of its one-byte end marker.
                     self.delivered_delta = delta.serialized_len() > 1;
+                    if delta.serialized_len() > PARTIAL_DELTA_BYTES
+                        && let Some(core) = self.core.upgrade()
+                    {
+                        core.gossip.has_partial_delta.store(true, Ordering::Relaxed);
+                    }
                 }
                 Ok(received)
             }
@@ -209,8 +217,22 @@ pub(crate) async fn observe(core: Arc<PeerContext>) {
         if pushed {
             start_rounds(&core, PUSH_PEERS);
         }
-        if pushed || !changed.is_empty() || alive != *lock(&gossip.alive) {
+        let members = core.with_log(|log| {
+            log.statuses()
+                .keys()
+                .filter(|it| log.is_member(**it))
+                .count()
+        });
+        pace.note_links(
+            core.links().len(),
+            members.saturating_sub(1),
+            Instant::now(),
+        );
+        if alive != *lock(&gossip.alive) || gossip.has_partial_delta.swap(false, Ordering::Relaxed)
+        {
             pace.note_change(Instant::now());
+        } else if pushed || !changed.is_empty() {
+            pace.note_pushed_change(Instant::now());
         }
         emit_changes(&core, changed);
         emit_liveness_changes(&core, alive);

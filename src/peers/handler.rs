@@ -2,7 +2,7 @@
 
 use async_trait::async_trait;
 
-use super::transport::{RecvStream, SendStream};
+use super::streams::{RecvStream, SendStream};
 use crate::base::id::NodeId;
 
 /// The application's handler for requests from members.

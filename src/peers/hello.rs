@@ -2,7 +2,7 @@
 //!
 //! Invariants: the acceptor sends nothing but a refusal before checking the dialler's certificate
 //! against the local log. The dialler sends nothing further before checking the acceptor's
-//! certificate. The handshake takes at most [`HELLO_TIMEOUT`].
+//! certificate. The handshake takes at most [`QuicConnection::hello_timeout`].
 
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::time::{Duration, Instant};
@@ -13,22 +13,24 @@ use tokio::time::timeout;
 use super::error::PeerRefusal;
 use super::membership_log::{MemberStatus, MembershipLog};
 use super::statement::{CHAIN_MAX, SignedStatement};
+use super::streams::{RecvStream, SendStream};
 use super::ticket::ADDRS_MAX;
-use super::transport::{CloseReason, ConnectionEnd, QuicConnection, RecvStream, SendStream};
+use super::transport::{CloseReason, ConnectionEnd, QuicConnection};
 use super::wire::{read_frame, write_frame};
 use crate::base::clock;
 use crate::base::id::NodeId;
 
 /// Version of the peer protocol. Nodes with different versions refuse to connect.
 pub const PROTOCOL_VERSION: u16 = crate::base::format::PEER_PROTOCOL;
-/// Time allowed for a connection to authenticate.
-pub(crate) const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of a hello: a certificate chain and a few addresses.
 const HELLO_BYTES_MAX: usize = 64 << 10;
 /// Among a hello's addresses, says that the sender understands the messages of a large cell. Older
 /// releases skip every address with port 0.
 pub(crate) const SCALABLE_MARK: SocketAddr =
     SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::new(0, 0, 0, 1), 0));
+/// Like [`SCALABLE_MARK`]; says that the sender can compress and resume transfers.
+pub(crate) const RESUME_MARK: SocketAddr =
+    SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::new(0, 0, 0, 2), 0));
 /// Start of every first frame.
 const MAGIC: [u8; 6] = *b"cellfs";
 
@@ -71,6 +73,8 @@ pub(crate) struct CompletedHandshake {
     pub(crate) skew_ms: i64,
     /// Whether the hello had the [`SCALABLE_MARK`].
     pub(crate) is_scalable: bool,
+    /// Whether the hello had the [`RESUME_MARK`].
+    pub(crate) can_resume: bool,
     pub(crate) control: (SendStream, RecvStream),
 }
 
@@ -117,7 +121,7 @@ impl PeerHandshake<'_> {
         conn: &QuicConnection,
         dialled: bool,
     ) -> Result<CompletedHandshake, HandshakeError> {
-        let done = timeout(HELLO_TIMEOUT, async {
+        let done = timeout(conn.hello_timeout(), async {
             if dialled {
                 self.run_as_dialler(conn).await
             } else {
@@ -235,6 +239,7 @@ fn complete_handshake(
     control: (SendStream, RecvStream),
 ) -> CompletedHandshake {
     let is_scalable = hello.addrs.contains(&SCALABLE_MARK);
+    let can_resume = hello.addrs.contains(&RESUME_MARK);
     hello.addrs.truncate(ADDRS_MAX);
     hello.release = hello
         .release
@@ -246,6 +251,7 @@ fn complete_handshake(
         hello,
         skew_ms,
         is_scalable,
+        can_resume,
         control,
     }
 }

@@ -21,18 +21,17 @@ use super::hello::{self, HandshakeError};
 use super::membership_log::MembershipLog;
 use super::nodeinfo::fetch_node_info;
 use super::pending::{self, PENDING_TIME};
+use super::silence::limit_silence;
+use super::streams::{RecvStream, SendStream};
 use super::ticket::{InviteTicket, InviteToken, NodeAddr};
-use super::transport::{
-    ALPN_JOIN, CloseReason, QuicConnection, QuicTransport, RecvStream, SendStream,
-};
+use super::transport::{ALPN_JOIN, CloseReason, QuicConnection, QuicTransport};
 use super::wire::{read_frame, write_frame};
 use crate::base::id::NodeId;
+use crate::base::timeouts;
 
 /// A dial failing within this window is retried after `DIAL_PAUSE`.
 const DIAL_RETRY_WINDOW: Duration = Duration::from_secs(2);
 const DIAL_PAUSE: Duration = Duration::from_millis(300);
-/// Timeout for the response to a token, including forwarding to the issuer.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Asks the joiner's user whether the pairing code matches the code shown by the member.
 pub type ConfirmPairing = Box<dyn FnOnce(String) -> BoxFuture<'static, bool> + Send>;
@@ -113,7 +112,7 @@ impl CellMembership {
 
 /// Identifies the node at a host. Fails on a protocol mismatch before any secret is used.
 async fn discover_node(config: &PeerConfig, host: &str) -> Result<NodeAddr, PeersError> {
-    let found = fetch_node_info(host).await?;
+    let found = fetch_node_info(host, config.join_dial_timeout).await?;
     if found.protocol != config.protocol {
         return Err(PeersError::Refused(PeerRefusal::Version {
             theirs: found.protocol,
@@ -194,7 +193,8 @@ impl<'a> JoinClient<'a> {
     async fn dial(&self, to: &NodeAddr) -> Result<(QuicConnection, NodeAddr), PeersError> {
         let begin = Instant::now();
         let conn = loop {
-            let dialled = self.transport.dial(to.node, &to.addrs, ALPN_JOIN);
+            let limit = self.config.join_dial_timeout;
+            let dialled = self.transport.dial(to.node, &to.addrs, ALPN_JOIN, limit);
             match dialled.await {
                 Ok(conn) => break conn,
                 Err(why) if begin.elapsed() >= DIAL_RETRY_WINDOW => {
@@ -286,7 +286,7 @@ impl<'a> JoinClient<'a> {
             let answer = read_frame::<JoinResponse>(&mut recv, RESPONSE_BYTES_MAX).await;
             answer.map_err(|e| e.to_string())
         };
-        let answer = match timeout(ANSWER_TIMEOUT, asked).await {
+        let answer = match limit_silence(timeouts::JOIN_ANSWER, asked).await {
             Ok(Ok(answer)) => answer,
             Ok(Err(why)) => return Err(connection_error(&conn, to, why).await),
             Err(_) => return Err(unreachable(to, "it does not answer".to_owned())),
@@ -321,7 +321,7 @@ impl<'a> JoinClient<'a> {
                 read_frame::<Result<PairingOffer, PeerRefusal>>(&mut recv, REQUEST_BYTES_MAX).await;
             Ok((send, recv, offer.map_err(|e| e.to_string())?))
         };
-        let (mut send, mut recv, offer) = match timeout(ANSWER_TIMEOUT, asked).await {
+        let (mut send, mut recv, offer) = match limit_silence(timeouts::JOIN_ANSWER, asked).await {
             Ok(Ok(asked)) => asked,
             Ok(Err(why)) => return Err(connection_error(&conn, to, why).await),
             Err(_) => return Err(unreachable(to, "it does not answer".to_owned())),

@@ -16,7 +16,8 @@ use tokio::sync::mpsc;
 use super::bulk_connections::BulkPool;
 use super::hello::CompletedHandshake;
 use super::statement::SignedStatement;
-use super::transport::{QuicConnection, RecvStream, SendStream};
+use super::streams::{RecvStream, SendStream};
+use super::transport::QuicConnection;
 use crate::base::id::NodeId;
 
 /// Capacity of the control frame queue. Overflow is dropped.
@@ -68,6 +69,8 @@ pub(crate) struct PeerLink {
     pub(crate) release: String,
     /// Whether the member understands the messages of a large cell.
     pub(crate) is_scalable: bool,
+    /// Whether the member can compress and resume transfers.
+    pub(crate) can_resume: bool,
     pub(crate) bulk: Arc<BulkPool>,
     control: mpsc::Sender<LinkControlFrame>,
     gossip: mpsc::Sender<(LinkMessageKind, Bytes)>,
@@ -107,6 +110,7 @@ impl PeerLink {
             skew_ms: handshake.skew_ms,
             release: handshake.hello.release,
             is_scalable: handshake.is_scalable,
+            can_resume: handshake.can_resume,
             bulk: Arc::default(),
             control,
             gossip,

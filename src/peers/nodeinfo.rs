@@ -17,8 +17,6 @@ use super::error::PeersError;
 use super::ticket::ADDRS_MAX;
 use crate::base::id::NodeId;
 
-/// Total timeout across the host's addresses.
-const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum response size, including headers.
 const INFO_BYTES_MAX: u64 = 16 << 10;
 /// Maximum number of addresses tried per host.
@@ -50,14 +48,19 @@ pub struct DiscoveredNode {
 ///
 /// # Errors
 /// Fails on a timeout or if the server is not a cellfs node.
-pub async fn fetch_node_info(host: &str) -> Result<DiscoveredNode, PeersError> {
+pub async fn fetch_node_info(
+    host: &str,
+    dial_timeout: Duration,
+) -> Result<DiscoveredNode, PeersError> {
     let unreachable = |why: String| PeersError::Unreachable {
         what: host.to_owned(),
         why,
     };
-    timeout(FETCH_TIMEOUT, fetch(host))
+    // The connection and the request take a round trip each.
+    let limit = 2 * dial_timeout;
+    timeout(limit, fetch(host))
         .await
-        .map_err(|_| unreachable(format!("no answer in {} s", FETCH_TIMEOUT.as_secs())))?
+        .map_err(|_| unreachable(format!("no answer in {} s", limit.as_secs())))?
         .map_err(unreachable)
 }
 
@@ -146,6 +149,7 @@ fn to_discovered_node(answered: SocketAddr, info: &NodeInfo) -> Result<Discovere
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::base::timeouts::DIAL;
     use proptest::prelude::*;
     use tokio::net::TcpListener;
 
@@ -176,7 +180,7 @@ mod tests {
             json.len()
         );
         let addr = serve(good.into_bytes()).await;
-        let found = fetch_node_info(&addr.to_string()).await.unwrap();
+        let found = fetch_node_info(&addr.to_string(), DIAL).await.unwrap();
         assert_eq!((found.node, found.protocol), (node, 1));
         assert_eq!(found.addrs, [addr, "10.0.0.1:7".parse().unwrap()]);
         for bad in [
@@ -188,10 +192,10 @@ mod tests {
             &[b'a'; 20_000],
         ] {
             let addr = serve(bad.to_vec()).await;
-            let error = fetch_node_info(&addr.to_string()).await.unwrap_err();
+            let error = fetch_node_info(&addr.to_string(), DIAL).await.unwrap_err();
             assert!(error.to_string().contains("port is open"), "{error}");
         }
-        assert!(fetch_node_info("127.0.0.1:1").await.is_err());
+        assert!(fetch_node_info("127.0.0.1:1", DIAL).await.is_err());
     }
 
     proptest! {

@@ -5,9 +5,6 @@
 //! ticket; `MembershipLog::surplus_members` then names the extra nodes.
 
 use std::sync::Arc;
-use std::time::Duration;
-
-use tokio::time::timeout;
 
 use super::cell;
 use super::core::PeerContext;
@@ -20,17 +17,17 @@ use super::grant::{
 use super::invites::InviteLedger;
 use super::key;
 use super::membership_log::{MemberStatus, MembershipLog};
+use super::silence::limit_silence;
 use super::statement::CHAIN_MAX;
+use super::streams::{RecvStream, SendStream};
 use super::ticket::{NodeAddr, TokenName};
-use super::transport::{QuicConnection, RecvStream, SendStream};
+use super::transport::QuicConnection;
 use super::verifier::TicketTerms;
 use super::wire::{read_frame, write_frame};
 use crate::base::clock;
 use crate::base::id::NodeId;
 use crate::base::sync::lock;
-
-/// Timeout for reading a forwarded request.
-const FORWARDED_TIMEOUT: Duration = Duration::from_secs(5);
+use crate::base::timeouts;
 
 /// Redeems a token for a joiner connected to the member `via`.
 pub(crate) async fn serve_forwarded_join(
@@ -40,7 +37,7 @@ pub(crate) async fn serve_forwarded_join(
     mut send: SendStream,
 ) {
     let read = read_frame::<ForwardedJoin>(&mut recv, REQUEST_BYTES_MAX);
-    let Ok(Ok(forwarded)) = timeout(FORWARDED_TIMEOUT, read).await else {
+    let Ok(Ok(forwarded)) = limit_silence(timeouts::REQUEST, read).await else {
         return;
     };
     let answer = redeem(core, via, forwarded).await;

@@ -4,25 +4,24 @@
 //! acceptor of messages and one of requests; all end with the connection.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{Semaphore, mpsc};
-use tokio::time::timeout;
 
 use super::core::PeerContext;
 use super::flood::ANNOUNCE_BYTES_MAX;
 use super::link::{LinkControlFrame, LinkMessageKind, LinkQueues, PeerLink};
-use super::transport::{CloseReason, ConnectionEnd, RecvStream, SendStream};
+use super::silence::limit_silence;
+use super::streams::{RecvStream, SendStream};
+use super::transport::{CloseReason, ConnectionEnd};
 use super::wire::{read_frame, write_frame};
 use super::{gossip_tasks, large_cell, proxy, verifier_sync};
 use crate::base::id::NodeId;
+use crate::base::timeouts;
 
 /// Maximum number of messages read concurrently per peer.
 const MESSAGES_AT_ONCE: usize = 16;
-/// Timeout for reading a message or a request header.
-const MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Largest control frame.
 pub(crate) const CONTROL_BYTES_MAX: usize = 4 << 20;
 /// Largest message: an announcement with its frame, or chitchat's largest.
@@ -124,7 +123,7 @@ async fn accept_messages(core: Arc<PeerContext>, link: Arc<PeerLink>) {
         };
         let (core, node) = (Arc::clone(&core), link.node);
         let task = async move {
-            let read = timeout(MESSAGE_TIMEOUT, recv.read_all(MESSAGE_BYTES_MAX)).await;
+            let read = limit_silence(timeouts::REQUEST, recv.read_all(MESSAGE_BYTES_MAX)).await;
             if let Ok(Ok(bytes)) = read {
                 dispatch_message(&core, node, &bytes);
             }
@@ -148,7 +147,7 @@ async fn accept_requests(core: Arc<PeerContext>, link: Arc<PeerLink>) {
     while let Ok((send, mut recv)) = link.conn.accept_bi().await {
         let (core, node) = (Arc::clone(&core), link.node);
         let task = async move {
-            let kind = timeout(MESSAGE_TIMEOUT, recv.read_u8()).await;
+            let kind = limit_silence(timeouts::REQUEST, recv.read_u8()).await;
             match kind {
                 Ok(Ok(1)) => core.handler().serve(node, recv, send).await,
                 Ok(Ok(2)) => proxy::serve_forwarded_join(&core, node, recv, send).await,

@@ -1,4 +1,4 @@
-//! QUIC connections between node keys. Only this file and the tunnel depend on iroh.
+//! QUIC connections between node keys. Only this file, the streams and the tunnel depend on iroh.
 //!
 //! Invariants: a [`QuicConnection`] is encrypted and mutually authenticated. Until
 //! [`QuicConnection::trust`] is called, the peer can open a single stream and have at most
@@ -7,9 +7,7 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::future::{FutureExt, select_ok};
@@ -18,23 +16,21 @@ use iroh::endpoint::{
     PortmapperConfig, QuicTransportConfig, Side, VarInt, presets,
 };
 use iroh::{Endpoint, EndpointAddr, EndpointId, RelayMode, SecretKey, TransportAddr};
-use noq_proto::congestion::CubicConfig;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
+use noq_proto::congestion::Bbr3Config;
 
-use super::bulk_connections::BulkExchange;
 use super::error::{PeerRefusal, PeersError};
 use super::key::NodeKey;
+use super::streams::{RecvStream, SendStream};
 use super::ticket::ADDRS_MAX;
 use super::tunnel::{self, TunnelHub};
 use super::wire;
 use crate::base::id::NodeId;
+use crate::base::timeouts;
 
 /// ALPN of connections between members.
 pub(crate) const ALPN_PEER: &[u8] = b"cellfs/peer/1";
 /// ALPN of join connections.
 pub(crate) const ALPN_JOIN: &[u8] = b"cellfs/join/1";
-/// Timeout for a dial.
-pub(crate) const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// UDP has this long before a dial tries TCP too, and again after TCP has shown that the peer runs.
 const UDP_HEAD_START: Duration = Duration::from_secs(1);
 /// The round-trip time assumed before the first measurement. Shutdown waits about nine times as
@@ -55,11 +51,11 @@ const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 const SEND_WINDOW_BYTES: u64 = 8 << 20;
 /// Maximum number of concurrent streams per member and stream type.
 const MEMBER_STREAMS_MAX: u32 = 256;
-/// Ping interval of an idle connection. The idle timeouts follow. Pings are most of the cost of an
+/// Ping interval of an idle connection. Pings are most of the cost of an
 /// idle node; iroh allows no interval above 5 s.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
-const PATH_IDLE_MAX: Duration = Duration::from_secs(8);
-const IDLE_MAX: Duration = Duration::from_secs(8);
+/// iroh allows no longer idle timeout for a path.
+const PATH_IDLE_MAX: Duration = Duration::from_secs(15);
 /// The dialler pings a little earlier. With equal intervals the pings of both ends cross.
 const DIALLER_KEEP_ALIVE: Duration = Duration::from_millis(4_850);
 
@@ -90,7 +86,7 @@ impl CloseReason {
         Self::Protocol,
     ];
 
-    fn code(self) -> VarInt {
+    pub(super) fn code(self) -> VarInt {
         let at = Self::ALL.iter().position(|c| *c == self).unwrap_or(0);
         VarInt::from_u32(u32::try_from(at).unwrap_or(0))
     }
@@ -112,9 +108,11 @@ pub(crate) enum ConnectionEnd {
     Failed(String),
 }
 
-/// Builds the QUIC settings for one end of a connection.
-fn quic_config(keep_alive: Duration) -> QuicTransportConfig {
-    let mut congestion = CubicConfig::default();
+/// Builds the QUIC settings for one end of a connection. After the handshake, the shorter `idle_max`
+/// of the two ends applies.
+fn quic_config(keep_alive: Duration, idle_max: Duration) -> QuicTransportConfig {
+    // Cubic takes every lost packet for congestion, and then uses a fraction of a lossy link.
+    let mut congestion = Bbr3Config::default();
     congestion.initial_window(FIRST_WINDOW_BYTES);
     QuicTransportConfig::builder()
         .congestion_controller_factory(Arc::new(congestion))
@@ -127,8 +125,8 @@ fn quic_config(keep_alive: Duration) -> QuicTransportConfig {
         .initial_rtt(FIRST_RTT)
         .keep_alive_interval(keep_alive)
         .default_path_keep_alive_interval(keep_alive)
-        .default_path_max_idle_timeout(PATH_IDLE_MAX)
-        .max_idle_timeout(IdleTimeout::try_from(IDLE_MAX).ok())
+        .default_path_max_idle_timeout(idle_max.min(PATH_IDLE_MAX))
+        .max_idle_timeout(IdleTimeout::try_from(idle_max).ok())
         .build()
 }
 
@@ -151,7 +149,7 @@ impl QuicTransport {
             .portmapper_config(PortmapperConfig::Disabled)
             .secret_key(SecretKey::from_bytes(&key.seed()))
             .alpns(vec![ALPN_PEER.to_vec(), ALPN_JOIN.to_vec()])
-            .transport_config(quic_config(KEEP_ALIVE))
+            .transport_config(quic_config(KEEP_ALIVE, timeouts::CONNECTION))
             .clear_ip_transports()
             .bind_addr(listen)
             .map_err(|e| failed(e.to_string()))?;
@@ -207,6 +205,7 @@ impl QuicTransport {
         node: NodeId,
         addrs: &[SocketAddr],
         alpn: &[u8],
+        limit: Duration,
     ) -> Result<QuicConnection, String> {
         let udp = || addrs.iter().map(|addr| TransportAddr::Ip(*addr)).collect();
         let own_port = self.local_addr().port();
@@ -221,16 +220,16 @@ impl QuicTransport {
             }
         };
         let tunnel = tokio::select! {
-            connected = self.connect(node, udp(), alpn) => return connected,
+            connected = self.connect(node, udp(), alpn, limit) => return connected,
             Some(tunnel) = tunnel => tunnel,
         };
         // The peer may have started only just now.
-        let again = tokio::time::timeout(UDP_HEAD_START, self.connect(node, udp(), alpn));
+        let again = tokio::time::timeout(UDP_HEAD_START, self.connect(node, udp(), alpn, limit));
         if let Ok(connected) = again.await {
             return connected;
         }
         tracing::info!(peer = ?node, "the node does not answer by UDP, so the connection uses TCP");
-        self.connect(node, vec![TransportAddr::Custom(tunnel)], alpn)
+        self.connect(node, vec![TransportAddr::Custom(tunnel)], alpn, limit)
             .await
     }
 
@@ -239,10 +238,12 @@ impl QuicTransport {
         node: NodeId,
         addrs: Vec<TransportAddr>,
         alpn: &[u8],
+        limit: Duration,
     ) -> Result<QuicConnection, String> {
         let id = EndpointId::from_bytes(&node.0).map_err(|e| e.to_string())?;
         let to = EndpointAddr::new(id).with_addrs(addrs);
-        let options = ConnectOptions::new().with_transport_config(quic_config(DIALLER_KEEP_ALIVE));
+        let config = quic_config(DIALLER_KEEP_ALIVE, limit.max(timeouts::CONNECTION));
+        let options = ConnectOptions::new().with_transport_config(config);
         let connect = async {
             let connecting = self.endpoint.connect_with_opts(to, alpn, options).await;
             connecting
@@ -250,9 +251,9 @@ impl QuicTransport {
                 .await
                 .map_err(|e| format!("{e:#}"))
         };
-        match tokio::time::timeout(DIAL_TIMEOUT, connect).await {
+        match tokio::time::timeout(limit, connect).await {
             Ok(connected) => connected.map(QuicConnection),
-            Err(_) => Err(format!("no answer in {} s", DIAL_TIMEOUT.as_secs())),
+            Err(_) => Err(format!("no answer in {} s", limit.as_secs())),
         }
     }
 
@@ -351,6 +352,19 @@ impl QuicConnection {
         Some(path.rtt())
     }
 
+    /// Estimates the bytes a second that the connection can send, from its congestion window.
+    pub(crate) fn send_rate(&self) -> Option<u64> {
+        let paths = self.0.paths();
+        let stats = paths.iter().find(|it| it.is_selected())?.stats();
+        let micros = u64::try_from(stats.rtt.as_micros()).ok()?;
+        stats.cwnd.saturating_mul(1_000_000).checked_div(micros)
+    }
+
+    /// Returns the time that the peer has to prove its membership, or to ask for one.
+    pub(crate) fn hello_timeout(&self) -> Duration {
+        timeouts::with_round_trips(timeouts::HELLO, self.rtt().unwrap_or_default())
+    }
+
     /// Returns the total UDP bytes received and sent.
     pub(crate) fn traffic_bytes(&self) -> (u64, u64) {
         let stats = self.0.stats();
@@ -379,23 +393,27 @@ impl QuicConnection {
     /// Opens a bidirectional stream.
     pub(crate) async fn open_bi(&self) -> io::Result<(SendStream, RecvStream)> {
         let (s, r) = self.0.open_bi().await?;
-        Ok((SendStream::new(s), RecvStream::new(r)))
+        let rtt = self.rtt().unwrap_or_default();
+        Ok((SendStream::new(s, rtt), RecvStream::new(r, rtt)))
     }
 
     /// Accepts the next bidirectional stream.
     pub(crate) async fn accept_bi(&self) -> io::Result<(SendStream, RecvStream)> {
         let (s, r) = self.0.accept_bi().await?;
-        Ok((SendStream::new(s), RecvStream::new(r)))
+        let rtt = self.rtt().unwrap_or_default();
+        Ok((SendStream::new(s, rtt), RecvStream::new(r, rtt)))
     }
 
     /// Opens a unidirectional stream.
     pub(crate) async fn open_uni(&self) -> io::Result<SendStream> {
-        Ok(SendStream::new(self.0.open_uni().await?))
+        let stream = self.0.open_uni().await?;
+        Ok(SendStream::new(stream, self.rtt().unwrap_or_default()))
     }
 
     /// Accepts the next unidirectional stream.
     pub(crate) async fn accept_uni(&self) -> io::Result<RecvStream> {
-        Ok(RecvStream::new(self.0.accept_uni().await?))
+        let stream = self.0.accept_uni().await?;
+        Ok(RecvStream::new(stream, self.rtt().unwrap_or_default()))
     }
 
     /// Closes the connection.
@@ -422,155 +440,6 @@ impl QuicConnection {
                 }
             }
             other => ConnectionEnd::Failed(other.to_string()),
-        }
-    }
-}
-
-/// The writing half of a QUIC stream or bulk exchange. Dropping an unfinished stream aborts the
-/// stream, so the reader never mistakes truncated data for complete data.
-#[derive(Debug)]
-pub struct SendStream {
-    inner: SendStreamKind,
-    finished: bool,
-}
-
-#[derive(Debug)]
-enum SendStreamKind {
-    Quic(iroh::endpoint::SendStream),
-    Bulk(Arc<BulkExchange>),
-}
-
-impl SendStream {
-    fn new(inner: iroh::endpoint::SendStream) -> Self {
-        Self {
-            inner: SendStreamKind::Quic(inner),
-            finished: false,
-        }
-    }
-
-    /// Creates the writing half of a bulk exchange.
-    pub(crate) fn bulk(exchange: Arc<BulkExchange>) -> Self {
-        Self {
-            inner: SendStreamKind::Bulk(exchange),
-            finished: false,
-        }
-    }
-
-    /// Sets the send priority within the connection. Higher values go first, and the default is 0.
-    /// Has no effect on a bulk connection.
-    pub fn set_priority(&self, priority: i32) {
-        if let SendStreamKind::Quic(inner) = &self.inner {
-            let _a_closed_stream_sends_nothing = inner.set_priority(priority);
-        }
-    }
-
-    /// Ends the stream: the reader sees its end after the last byte.
-    pub fn finish(&mut self) {
-        self.finished = true;
-        match &mut self.inner {
-            SendStreamKind::Quic(inner) => {
-                let _ = inner.finish();
-            }
-            SendStreamKind::Bulk(exchange) => exchange.finish(),
-        }
-    }
-}
-
-impl AsyncWrite for SendStream {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        match &mut self.inner {
-            SendStreamKind::Quic(inner) => AsyncWrite::poll_write(Pin::new(inner), cx, buf),
-            SendStreamKind::Bulk(exchange) => exchange.poll_write(cx, buf),
-        }
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match &mut self.inner {
-            SendStreamKind::Quic(inner) => AsyncWrite::poll_flush(Pin::new(inner), cx),
-            SendStreamKind::Bulk(exchange) => exchange.poll_flush(cx),
-        }
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.finished = true;
-        match &mut self.inner {
-            SendStreamKind::Quic(inner) => AsyncWrite::poll_shutdown(Pin::new(inner), cx),
-            SendStreamKind::Bulk(exchange) => {
-                exchange.finish();
-                Poll::Ready(Ok(()))
-            }
-        }
-    }
-}
-
-impl Drop for SendStream {
-    fn drop(&mut self) {
-        if self.finished {
-            return;
-        }
-        match &mut self.inner {
-            SendStreamKind::Quic(inner) => {
-                let _ = inner.reset(CloseReason::Done.code());
-            }
-            SendStreamKind::Bulk(exchange) => exchange.hang_up(),
-        }
-    }
-}
-
-/// The reading half of a stream. Dropping the half early tells the writer to stop.
-#[derive(Debug)]
-pub struct RecvStream(RecvStreamKind);
-
-#[derive(Debug)]
-enum RecvStreamKind {
-    Quic(iroh::endpoint::RecvStream),
-    Bulk(Arc<BulkExchange>),
-}
-
-impl RecvStream {
-    fn new(inner: iroh::endpoint::RecvStream) -> Self {
-        Self(RecvStreamKind::Quic(inner))
-    }
-
-    /// Creates the reading half of a bulk exchange.
-    pub(crate) fn bulk(exchange: Arc<BulkExchange>) -> Self {
-        Self(RecvStreamKind::Bulk(exchange))
-    }
-
-    /// Returns whether the stream uses a bulk connection, which can fail independently of the link.
-    #[must_use]
-    pub fn is_bulk(&self) -> bool {
-        matches!(self.0, RecvStreamKind::Bulk(_))
-    }
-
-    /// Reads the whole stream, of at most `max` bytes.
-    pub(crate) async fn read_all(&mut self, max: usize) -> io::Result<Vec<u8>> {
-        if let RecvStreamKind::Quic(inner) = &mut self.0 {
-            return inner.read_to_end(max).await.map_err(io::Error::other);
-        }
-        let mut bytes = Vec::new();
-        let most = u64::try_from(max).unwrap_or(u64::MAX).saturating_add(1);
-        self.take(most).read_to_end(&mut bytes).await?;
-        if bytes.len() > max {
-            return Err(io::ErrorKind::FileTooLarge.into());
-        }
-        Ok(bytes)
-    }
-}
-
-impl AsyncRead for RecvStream {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        match &mut self.0 {
-            RecvStreamKind::Quic(inner) => AsyncRead::poll_read(Pin::new(inner), cx, buf),
-            RecvStreamKind::Bulk(exchange) => exchange.poll_read(cx, buf),
         }
     }
 }

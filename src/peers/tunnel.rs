@@ -28,18 +28,18 @@ use tokio_rustls::server::StartHandshake;
 use tokio_rustls::{TlsConnector, TlsStream};
 use tokio_util::sync::CancellationToken;
 
-use super::bulk_connections::ALPN_BULK;
+use super::bulk_connections::{ALPN_BULK, tolerate_loss};
 use super::handshake_permits::AddressLimiter;
 use super::key::NodeKey;
 use crate::base::id::NodeId;
 use crate::base::sync::lock;
+use crate::base::timeouts;
 use crate::gossip::transport::tcp;
 use crate::gossip::transport::tls::{TlsIdentity, raw_key_of};
 
 const ALPN_TUNNEL: &[u8] = b"cellfs/tunnel/1";
 /// Marks tunnel addresses among iroh's custom addresses.
 const TRANSPORT_ID: u64 = u64::from_be_bytes(*b"cellfs/t");
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longer than the pings of an idle link are apart.
 const IDLE_MAX: Duration = Duration::from_secs(20);
 const QUEUE_PACKETS_MAX: usize = 1024;
@@ -109,6 +109,7 @@ impl TunnelHub {
         config.alpn_protocols.push(ALPN_BULK.to_vec());
         let stream = TcpStream::connect(addr).await?;
         tcp::configure(&stream)?;
+        tolerate_loss(&stream);
         let tls = TlsConnector::from(Arc::new(config));
         let mut stream = tls.connect(ServerName::from(addr.ip()), stream).await?;
         if stream.get_ref().1.alpn_protocol() != Some(ALPN_TUNNEL) {
@@ -132,6 +133,7 @@ impl TunnelHub {
         is_member: impl FnOnce(NodeId) -> bool,
     ) -> io::Result<()> {
         tcp::configure(&begun.io)?;
+        tolerate_loss(&begun.io);
         let ip = begun.io.peer_addr()?.ip().to_canonical();
         let config = self.identity.server(ALPN_TUNNEL, |_| true);
         let config = Arc::new(config.map_err(io::Error::other)?);
@@ -139,7 +141,7 @@ impl TunnelHub {
             let mut stream = begun.into_stream(config).await?;
             io::Result::Ok((stream.read_u16().await?, stream))
         };
-        let (port, stream) = timeout(HANDSHAKE_TIMEOUT, handshake).await??;
+        let (port, stream) = timeout(timeouts::SLOW_HANDSHAKE, handshake).await??;
         let keys = stream.get_ref().1.peer_certificates();
         let key = keys.and_then(|keys| raw_key_of(keys.first()?));
         let node = NodeId(key.ok_or(io::ErrorKind::InvalidData)?);

@@ -4,23 +4,20 @@
 //! when the peer gossips a different digest. Nodes of the first release drop the request.
 
 use std::sync::Arc;
-use std::time::Duration;
-
-use tokio::time::timeout;
 
 use super::core::PeerContext;
 use super::link::{LinkRequestKind, PeerLink};
-use super::transport::{RecvStream, SendStream};
+use super::silence::limit_silence;
+use super::streams::{RecvStream, SendStream};
 use super::verifier::{TicketTerms, TicketVerifier};
 use super::wire::{PeerFrameError, read_frame, write_frame};
 use crate::base::clock;
 use crate::base::id::NodeId;
 use crate::base::sync::lock;
+use crate::base::timeouts;
 
 /// Large enough for a full set of verifiers.
 const FRAME_BYTES_MAX: usize = 1 << 20;
-/// An exchange with a peer that does not answer ends after this time.
-const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Signs and keeps the verifiers of this node's own tickets.
 pub(crate) async fn add_own(core: &PeerContext, tickets: impl IntoIterator<Item = TicketTerms>) {
@@ -60,7 +57,7 @@ pub(crate) async fn send_to(core: Arc<PeerContext>, link: Arc<PeerLink>) {
         send.finish();
         read_frame::<()>(&mut recv, FRAME_BYTES_MAX).await
     };
-    let outcome = timeout(EXCHANGE_TIMEOUT, exchange).await;
+    let outcome = limit_silence(timeouts::CONFIRMATION, exchange).await;
     tracing::trace!(peer = ?link.node, ?outcome, "sent ticket verifiers");
 }
 

@@ -13,6 +13,7 @@ use crate::record::commit::{self, RecordCommit, has_seen};
 use crate::record::gaps::HistoryGaps;
 use crate::record::{RecordError, RecordStore};
 use crate::replicator::HeadAnnouncement;
+use crate::store::closure::MissingObjects;
 use crate::store::incoming::{self, IncomingError};
 use crate::store::objects::{GappedStore, GitObject, ObjectError, ObjectStore};
 
@@ -219,21 +220,22 @@ pub fn send_missing(
     have: &HaveSet,
     to: &mut dyn std::io::Write,
 ) -> Result<u32, IncomingError> {
-    send_missing_except(held, cache, want, have, &|_| false, to)
+    let objects = list_missing(held, cache, want, have, &|_| false)?;
+    incoming::send_listed(held, &objects.ids, to)
 }
 
-/// Like [`send_missing`], but leaves out the blobs for which `is_withheld` returns true.
+/// Lists the objects that [`send_missing`] sends, without the blobs for which `is_withheld` returns
+/// true.
 ///
 /// # Errors
-/// See [`send_missing`].
-pub fn send_missing_except(
+/// Fails on errors of the store.
+pub fn list_missing(
     held: &dyn ObjectStore,
     cache: &TrieCache,
     want: &[Oid],
     have: &HaveSet,
     is_withheld: &dyn Fn(&Oid) -> bool,
-    to: &mut dyn std::io::Write,
-) -> Result<u32, IncomingError> {
+) -> Result<MissingObjects, IncomingError> {
     let with_refs = |ids: &[Oid]| -> Vec<Oid> {
         let here = filter_present(held, ids);
         let values = here.iter().flat_map(|id| {
@@ -252,7 +254,7 @@ pub fn send_missing_except(
     let gaps = HistoryGaps::read(held, states.map(|state| state.refs)).unwrap_or_default();
     bases.extend(common_ancestors(held, want, &have.seen, &gaps));
     let (want, bases) = (with_refs(want), with_refs(&bases));
-    incoming::send_around(held, &want, &bases, &gaps.objects, is_withheld, to)
+    incoming::list_to_send(held, &want, &bases, &gaps.objects, is_withheld)
 }
 
 #[cfg(test)]

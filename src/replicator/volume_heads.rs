@@ -6,13 +6,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{GOSSIPED_HEADS_MAX, HeadAnnouncement};
 use crate::base::id::{BranchId, NodeId, Oid};
+use crate::base::timeouts;
 
 /// First pause after a failed fetch; doubles up to [`RETRY_MS_MAX`].
 const RETRY_MS: u64 = 50;
 /// Longest pause between tries.
 const RETRY_MS_MAX: u64 = 5_000;
 /// A fetch is cancelled after this time without progress. The total duration is unlimited.
-pub(super) const SILENT_MS_MAX: u64 = 20_000;
+pub(super) const SILENT_MS_MAX: u64 = timeouts::TRANSFER.as_secs() * 1000;
 /// Backoff after a silent fetch. Long, because a second silent fetch would stall the volume again.
 const SILENT_PAUSE_MS: u64 = 60_000;
 /// Maximum number of wanted heads per branch. The latest head suffices for an honest author, but a

@@ -184,6 +184,28 @@ pub fn missing_around(
     have: &[Oid],
     gaps: &ObjectGaps,
 ) -> Result<Vec<Oid>, ObjectError> {
+    missing_with_predecessors(objs, want, have, gaps).map(|it| it.ids)
+}
+
+/// The objects that a peer lacks.
+#[derive(Debug, Default)]
+pub struct MissingObjects {
+    /// Tags, then commits, then trees and blobs with those of earlier commits first.
+    pub ids: Vec<Oid>,
+    /// For a tree or blob, what a parent commit has at the same path.
+    pub predecessors: HashMap<Oid, Oid>,
+}
+
+/// Like [`missing_around`], and names the objects against which deltas are small.
+///
+/// # Errors
+/// See [`missing`].
+pub fn missing_with_predecessors(
+    objs: &dyn ObjectStore,
+    want: &[Oid],
+    have: &[Oid],
+    gaps: &ObjectGaps,
+) -> Result<MissingObjects, ObjectError> {
     let objs: &dyn ObjectStore = &GappedStore { objs, gaps };
     let mut walk = MissingCommitWalk {
         objs,
@@ -216,6 +238,7 @@ pub fn missing_around(
         listed: Vec::new(),
         seen: HashSet::new(),
         old: HashSet::new(),
+        predecessors: HashMap::new(),
     };
     let ours: HashSet<Oid> = commits.iter().copied().collect();
     // A tree is compared only once, so the base trees must be listed first. In timestamp order a
@@ -249,7 +272,10 @@ pub fn missing_around(
     all.extend(trees.listed.into_iter().filter(is_new));
     let mut once = HashSet::new();
     all.retain(|id| once.insert(*id));
-    Ok(all)
+    Ok(MissingObjects {
+        ids: all,
+        predecessors: trees.predecessors,
+    })
 }
 
 struct MissingTreeWalk<'a> {
@@ -258,6 +284,7 @@ struct MissingTreeWalk<'a> {
     seen: HashSet<Oid>,
     /// Objects referenced by the peer's trees read so far.
     old: HashSet<Oid>,
+    predecessors: HashMap<Oid, Oid>,
 }
 
 /// Maps a name to (id, is a tree). Excludes submodules.
@@ -284,6 +311,8 @@ impl MissingTreeWalk<'_> {
                 continue;
             }
             self.listed.push(new);
+            self.predecessors
+                .extend(bases.first().map(|it| (new, it.0)));
             let mut old = Vec::new();
             for (b, theirs) in &bases {
                 let e = read_entries(self.objs, b)?;
@@ -306,6 +335,8 @@ impl MissingTreeWalk<'_> {
                     stack.push((id, trees.map(|(b, _, theirs)| (*b, *theirs)).collect()));
                 } else if self.seen.insert(id) {
                     self.listed.push(id);
+                    let blob = before.iter().find(|(_, is_tree, _)| !is_tree);
+                    self.predecessors.extend(blob.map(|it| (id, it.0)));
                 }
             }
         }

@@ -4,14 +4,17 @@
 //! trees, commits and tags accumulate in memory, not blobs. A stream with a wrong size, count or
 //! checksum is rejected.
 
+mod builder;
+
 use std::collections::BTreeSet;
 use std::io::{self, BufRead, BufReader, Read};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use flate2::{Decompress, FlushDecompress, Status};
 
+pub use self::builder::QuarantineBuilder;
 use super::check;
-use super::closure::{self, verify};
+use super::closure::{self, MissingObjects, verify};
 use super::objects::{GitObject, MemoryStore, ObjectError, ObjectGaps, ObjectKind, ObjectStore};
 use super::pack::{PackWriter, WrittenPack, write_entry_header};
 use super::repo::BareRepo;
@@ -54,6 +57,17 @@ pub struct QuarantinedPack {
     /// Ids of the objects in the pack.
     pub ids: BTreeSet<Oid>,
     structure: MemoryStore,
+    /// The trees, commits and tags that did not fit into `structure`.
+    spilled: BTreeSet<Oid>,
+}
+
+/// Returns the size of the largest object of a kind that peers accept.
+#[must_use]
+pub fn size_max(kind: ObjectKind) -> u64 {
+    match kind {
+        ObjectKind::Blob => OBJECT_BYTES_MAX,
+        _ => STRUCTURE_BYTES_MAX,
+    }
 }
 
 fn format_error(why: impl Into<String>) -> IncomingError {
@@ -83,6 +97,10 @@ impl PackProgress {
 
     pub(crate) fn set_total(&self, total: u32) {
         self.total.store(total.into(), Ordering::Relaxed);
+    }
+
+    pub(crate) fn set_done(&self, done: u32) {
+        self.done.store(done.into(), Ordering::Relaxed);
     }
 
     pub(crate) fn count_object(&self) {
@@ -116,6 +134,7 @@ pub fn receive_with_progress(
         pack,
         ids,
         structure,
+        spilled: BTreeSet::new(),
     })
 }
 
@@ -261,11 +280,7 @@ impl<R: Read> PackStreamReader<R> {
             shift += 7;
             more = b & 0x80 != 0;
         }
-        let max = match kind {
-            ObjectKind::Blob => OBJECT_BYTES_MAX,
-            _ => STRUCTURE_BYTES_MAX,
-        };
-        if size > max {
+        if size > size_max(kind) {
             return Err(format_error(format!("an object of {size} bytes")));
         }
         Ok((kind, size))
@@ -340,7 +355,7 @@ impl<R: Read> PackStreamReader<R> {
 pub struct QuarantineView<'a> {
     ids: &'a BTreeSet<Oid>,
     objects: &'a MemoryStore,
-    pack: Option<&'a WrittenPack>,
+    pack: Option<&'a QuarantinedPack>,
     held: &'a dyn ObjectStore,
 }
 
@@ -358,12 +373,12 @@ impl ObjectStore for QuarantineView<'_> {
         let Some(pack) = self.pack.filter(|_| self.ids.contains(id)) else {
             return self.held.find(id);
         };
-        let read = pack.read(id).map_err(|e| ObjectError::Store {
+        let read = pack.pack.read(id).map_err(|e| ObjectError::Store {
             at: "reading received objects",
             why: e.to_string(),
         })?;
-        Ok(read.map(|data| GitObject {
-            kind: ObjectKind::Blob,
+        Ok(read.map(|(kind, data)| GitObject {
+            kind,
             data: std::sync::Arc::new(data),
         }))
     }
@@ -373,7 +388,7 @@ impl ObjectStore for QuarantineView<'_> {
     }
 
     fn may_be_non_blob(&self, id: &Oid) -> bool {
-        self.objects.staged(id).is_some()
+        self.objects.staged(id).is_some() || self.pack.is_some_and(|it| it.spilled.contains(id))
     }
 
     fn put(&self, _: ObjectKind, _: Vec<u8>) -> Result<Oid, ObjectError> {
@@ -426,7 +441,7 @@ impl QuarantinedPack {
         QuarantineView {
             ids: &self.ids,
             objects: &self.structure,
-            pack: Some(&self.pack),
+            pack: Some(self),
             held: repo,
         }
     }
@@ -476,25 +491,38 @@ pub fn send(
     have: &[Oid],
     to: &mut dyn io::Write,
 ) -> Result<u32, IncomingError> {
-    send_around(held, want, have, &ObjectGaps::default(), &|_| false, to)
+    let objects = list_to_send(held, want, have, &ObjectGaps::default(), &|_| false)?;
+    send_listed(held, &objects.ids, to)
 }
 
-/// Like [`send`], for a history with gaps. Leaves out the purged blobs that are erased, and those
-/// for which `is_withheld` returns true.
+/// Lists the objects reachable from `want` but not from `have`. Leaves out the purged blobs that are
+/// erased, and those for which `is_withheld` returns true. No purged blob is a predecessor.
 ///
 /// # Errors
-/// See [`send`].
-pub fn send_around(
+/// Fails if the store fails.
+pub fn list_to_send(
     held: &dyn ObjectStore,
     want: &[Oid],
     have: &[Oid],
     gaps: &ObjectGaps,
     is_withheld: &dyn Fn(&Oid) -> bool,
+) -> Result<MissingObjects, IncomingError> {
+    let mut objects = closure::missing_with_predecessors(held, want, have, gaps)?;
+    let is_erased = |id: &Oid| gaps.blobs.contains(id) && matches!(held.has(id), Ok(false));
+    objects.ids.retain(|id| !is_erased(id) && !is_withheld(id));
+    (objects.predecessors).retain(|_, id| !gaps.blobs.contains(id) && !is_withheld(id));
+    Ok(objects)
+}
+
+/// Writes a pack stream of these objects. Returns the object count.
+///
+/// # Errors
+/// See [`send`].
+pub fn send_listed(
+    held: &dyn ObjectStore,
+    ids: &[Oid],
     to: &mut dyn io::Write,
 ) -> Result<u32, IncomingError> {
-    let mut ids = closure::missing_around(held, want, have, gaps)?;
-    let is_erased = |id: &Oid| gaps.blobs.contains(id) && matches!(held.has(id), Ok(false));
-    ids.retain(|id| !is_erased(id) && !is_withheld(id));
     let count = u32::try_from(ids.len()).map_err(|_| format_error("too many objects"))?;
     let mut out = PackChecksumWriter {
         to,
@@ -506,7 +534,7 @@ pub fn send_around(
     let mut z = flate2::Compress::new(flate2::Compression::new(1), true);
     let mut entry = Vec::new();
     for id in ids {
-        let o = held.find(&id)?.ok_or(ObjectError::Missing(id))?;
+        let o = held.find(id)?.ok_or(ObjectError::Missing(*id))?;
         entry.clear();
         write_entry_header(o.kind, o.data.len() as u64, &mut entry);
         z.reset();

@@ -94,7 +94,7 @@ impl PackWriter {
             hash: gix::hash::hasher(gix::hash::Kind::Sha1),
             offset: 0,
             announced: count,
-            entries: Vec::with_capacity(count as usize),
+            entries: Vec::with_capacity((count as usize).min(1 << 16)),
             zlib: Compress::new(Compression::new(1), true),
             scratch: Vec::new(),
         };
@@ -150,6 +150,22 @@ impl PackWriter {
         self.emit(entry)
     }
 
+    /// Returns the id of the object that was added at this position.
+    #[must_use]
+    pub fn id_at(&self, position: usize) -> Option<Oid> {
+        self.entries.get(position).map(|entry| entry.id)
+    }
+
+    /// Reads the object that was added at this position.
+    ///
+    /// # Errors
+    /// Fails on I/O errors, or if there is no such object.
+    pub fn read_back(&mut self, position: usize) -> io::Result<Vec<u8>> {
+        let entry = self.entries.get(position).ok_or(io::ErrorKind::NotFound)?;
+        self.out.flush()?;
+        Ok(read_entry(self.out.get_ref(), entry.offset)?.1)
+    }
+
     /// Writes the trailer and the index, then fsyncs pack and index.
     ///
     /// # Errors
@@ -195,13 +211,12 @@ impl WrittenPack {
     ///
     /// # Errors
     /// Fails on I/O errors.
-    pub fn read(&self, id: &Oid) -> io::Result<Option<Vec<u8>>> {
+    pub fn read(&self, id: &Oid) -> io::Result<Option<(ObjectKind, Vec<u8>)>> {
         let Ok(at) = self.entries.binary_search_by_key(id, |e| e.id) else {
             return Ok(None);
         };
         let offset = self.entries.get(at).map_or(0, |e| e.offset);
-        let (_, data) = read_entry(&self.file, offset)?;
-        Ok(Some(data))
+        read_entry(&self.file, offset).map(Some)
     }
 
     /// Whether an object is in the pack.

@@ -195,6 +195,12 @@ impl BareRepo {
         self.path.join("incoming")
     }
 
+    /// Returns the directory for what interrupted fetches have received. Its users hold a lease.
+    #[must_use]
+    pub fn unfinished_dir(&self) -> PathBuf {
+        self.path.join("unfinished")
+    }
+
     /// Returns the directory of installed packs.
     #[must_use]
     pub fn pack_dir(&self) -> PathBuf {

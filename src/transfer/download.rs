@@ -5,34 +5,32 @@
 //! the result is hashed like any chunk. If a delta base has disappeared, the chunk is requested
 //! again in full.
 
+mod response;
+
 use std::fs::File as DiskFile;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
-use std::time::Duration;
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::time::timeout;
+use tokio::io::AsyncWriteExt;
 
+use self::response::{ReceivedChunk, read_response};
 use super::entry::DownloadEntry;
 use super::{TransferContext, TransferKey, TransferMessage};
 use crate::base::id::{NodeId, Oid};
 use crate::base::sha256::Sha256Hasher;
 use crate::base::sync::{lock, read_lock};
+use crate::base::timeouts;
 use crate::chunk::store::{ChunkError, ChunkStore};
 use crate::chunk::{ChunkRef, Sha256, splice};
 use crate::peers::RecvStream;
+use crate::peers::limit_silence;
 use crate::transfer::scheduler::chunk_set::ChunkAvailability;
 use crate::transfer::scheduler::wire::{
-    ABSENT, AvailabilityQuery, BUSY, ChunkRequest, DeltaHeader, GIVEN, SPLICED, TransferRequest,
-    availability_bytes_max, read_availability,
+    AvailabilityQuery, ChunkRequest, TransferRequest, availability_bytes_max, read_availability,
 };
 use crate::transfer::scheduler::{ChunkFailure, DownloadId, RequestClass};
 
-/// Timeout for an availability query.
-const QUERY_TIMEOUT: Duration = Duration::from_secs(9);
-/// Bytes per read. Every completed read marks the peer as alive.
-const STEP_BYTES: usize = 128 << 10;
 /// Buffer size for hashing a file.
 const HASHED_BYTES: usize = 1 << 20;
 
@@ -71,7 +69,11 @@ pub(super) async fn query_availability(
     peer: NodeId,
     files: Vec<(DownloadId, Arc<DownloadEntry>)>,
 ) {
-    let asked = timeout(QUERY_TIMEOUT, receive_availability(&shared, peer, &files)).await;
+    let asked = limit_silence(
+        timeouts::CONTENT_QUERY,
+        receive_availability(&shared, peer, &files),
+    )
+    .await;
     let availability = match asked {
         Ok(Ok(availability)) => Some(availability),
         Ok(Err(e)) => {
@@ -117,20 +119,10 @@ async fn receive_availability(
     availability.map_err(io::Error::other)
 }
 
-/// A chunk as received from a peer.
-enum ReceivedChunk {
-    Whole(Vec<u8>),
-    /// A delta against local chunks.
-    Spliced {
-        bases: Vec<ChunkRef>,
-        splice: Vec<u8>,
-    },
-}
-
 /// Why a received chunk was not stored.
 enum StoreChunkError {
     Failed(ChunkFailure),
-    /// A delta base is no longer stored locally.
+    /// A delta base is no longer stored locally, or the stored beginning of the chunk may be wrong.
     BaseMissing,
 }
 
@@ -211,19 +203,25 @@ async fn report_result(
 }
 
 async fn request_chunk(
-    shared: &TransferContext,
+    shared: &Arc<TransferContext>,
     of: &ChunkDownload,
     bases: &[ChunkRef],
 ) -> Result<ReceivedChunk, ChunkFailure> {
-    let plain = ChunkRequest::new(of.entry.name.0.clone(), of.class, of.chunk.id);
-    let request = TransferRequest::Chunk(plain.with_bases(bases.iter().map(|p| p.id)));
+    let can_resume = shared.peers.get().is_some_and(|it| it.can_resume(of.peer));
     let is_urgent = of.class == RequestClass::Urgent;
     let mut route = ChunkRoute::Bulk { is_urgent };
     loop {
+        // An interrupted delta leaves an empty beginning, because only a plain chunk can go on.
+        let beginning = response::read_beginning(shared, of, can_resume).await;
+        let bases = if beginning.is_some() { &[] } else { bases };
+        let beginning = beginning.unwrap_or_default();
+        let mut request = ChunkRequest::new(of.entry.name.0.clone(), of.class, of.chunk.id);
+        request.offset = u32::try_from(beginning.len()).ok().filter(|_| can_resume);
+        let request = TransferRequest::Chunk(request.with_bases(bases.iter().map(|p| p.id)));
         let answer = send_request(shared, of.peer, &request, route).await;
         let is_bulk = answer.as_ref().is_ok_and(RecvStream::is_bulk);
         let received = match answer {
-            Ok(answer) => read_response(shared, of, bases, answer).await,
+            Ok(answer) => read_response(shared, of, (bases, beginning), answer).await,
             Err(e) => Err(interrupted(of.peer, &e)),
         };
         // A broken bulk connection does not mean the member is down. Retry over the main
@@ -243,61 +241,6 @@ async fn request_chunk(
 fn interrupted(peer: NodeId, e: &io::Error) -> ChunkFailure {
     tracing::debug!(peer = %peer.short(), error = %e, "chunk download interrupted");
     ChunkFailure::Interrupted
-}
-
-async fn read_response(
-    shared: &TransferContext,
-    of: &ChunkDownload,
-    bases: &[ChunkRef],
-    mut answer: RecvStream,
-) -> Result<ReceivedChunk, ChunkFailure> {
-    let (peer, entry, len) = (of.peer, &of.entry, of.chunk.len);
-    let cut = |e: io::Error| interrupted(peer, &e);
-    let received = match answer.read_u8().await.map_err(cut)? {
-        GIVEN => {
-            let bytes = read_bytes(shared, peer, &mut answer, len).await;
-            if !bases.is_empty() {
-                entry.delta_bases.record_outcome(false);
-            }
-            ReceivedChunk::Whole(bytes.map_err(cut)?)
-        }
-        SPLICED => {
-            let mut head = [0; DeltaHeader::BYTES];
-            answer.read_exact(&mut head).await.map_err(cut)?;
-            let head = DeltaHeader::decode(head, bases.len(), len).map_err(|e| {
-                tracing::debug!(peer = %peer.short(), error = %e, "invalid chunk response");
-                ChunkFailure::Corrupt
-            })?;
-            let splice = read_bytes(shared, peer, &mut answer, head.len).await;
-            let splice = splice.map_err(cut)?;
-            entry.delta_bases.record_outcome(true);
-            let used = bases.iter().enumerate();
-            let used = used.filter(|(n, _)| head.used >> n & 1 == 1);
-            let of = used.map(|(_, p)| *p).collect();
-            ReceivedChunk::Spliced { bases: of, splice }
-        }
-        ABSENT => return Err(ChunkFailure::Absent),
-        BUSY => return Err(ChunkFailure::Busy),
-        _ => return Err(ChunkFailure::Corrupt),
-    };
-    match answer.read(&mut [0]).await.map_err(cut)? {
-        0 => Ok(received),
-        _ => Err(ChunkFailure::Corrupt),
-    }
-}
-
-async fn read_bytes(
-    shared: &TransferContext,
-    peer: NodeId,
-    answer: &mut RecvStream,
-    len: u32,
-) -> io::Result<Vec<u8>> {
-    let mut bytes = vec![0; len as usize];
-    for step in bytes.chunks_mut(STEP_BYTES) {
-        answer.read_exact(step).await?;
-        lock(&shared.alive).insert(peer);
-    }
-    Ok(bytes)
 }
 
 async fn store_and_report(
@@ -331,8 +274,12 @@ async fn store_received(
     let work = tokio::task::spawn_blocking(move || {
         let chunks = shared.storage.chunks(&of.entry.name.0);
         let chunks = chunks.ok_or(StoreChunkError::Failed(ChunkFailure::Disk))?;
+        let is_resumed = matches!(&received, ReceivedChunk::Rest(it) if !it.beginning.is_empty());
         let (bytes, received) = match received {
-            ReceivedChunk::Whole(bytes) => (bytes, of.chunk.len),
+            ReceivedChunk::Rest(rest) => {
+                let received = u32::try_from(rest.body.len()).unwrap_or(u32::MAX);
+                (rest.into_content(of.chunk.len), received)
+            }
             ReceivedChunk::Spliced {
                 bases: like,
                 splice,
@@ -342,7 +289,14 @@ async fn store_received(
             }
         };
         let done = store(&shared, &chunks, &of.entry, of.index, &bytes);
-        done.map_err(StoreChunkError::Failed).map(|()| received)
+        if done != Err(ChunkFailure::Disk) {
+            chunks.partial.remove(&of.chunk.id);
+        }
+        match done {
+            // This peer need not have sent the wrong bytes.
+            Err(ChunkFailure::Corrupt) if is_resumed => Err(StoreChunkError::BaseMissing),
+            done => done.map_err(StoreChunkError::Failed).map(|()| received),
+        }
     });
     let done = work.await;
     done.unwrap_or(Err(StoreChunkError::Failed(ChunkFailure::Disk)))

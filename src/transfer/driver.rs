@@ -16,6 +16,7 @@ use super::{
     TransferKey, TransferMessage, download,
 };
 use crate::base::id::{NodeId, Oid, VolumeName};
+use crate::base::sync::lock;
 use crate::transfer::scheduler::chunk_set::ChunkSet;
 use crate::transfer::scheduler::{
     ChunkScheduler, DownloadId, FILES_MAX, READERS_MAX, ReaderId, SchedulerInput, SchedulerOutput,
@@ -88,8 +89,6 @@ struct TransferDriver {
     waiting: HashMap<u64, BlockedFetch>,
     readers: HashMap<ReaderId, u64>,
     connected: BTreeSet<NodeId>,
-    /// Bytes received since the node started, including from disconnected peers.
-    bytes_received: u64,
     stuck: BTreeMap<DownloadId, StallReason>,
 }
 
@@ -120,7 +119,6 @@ pub(super) async fn run(
         waiting: HashMap::new(),
         readers: HashMap::new(),
         connected: BTreeSet::new(),
-        bytes_received: 0,
         stuck: BTreeMap::new(),
     };
     let mut tick = tokio::time::interval(TICK);
@@ -197,9 +195,6 @@ impl TransferDriver {
             },
             TransferMessage::ChunkDone(peer, file, chunk, done) => {
                 self.tasks.remove(&(peer, file, chunk));
-                if let Ok(bytes) = done {
-                    self.bytes_received += u64::from(bytes);
-                }
                 self.dispatch(match done {
                     Ok(bytes) => SchedulerInput::Received {
                         peer,
@@ -529,7 +524,7 @@ impl TransferDriver {
             .max(o.last_read_end);
         let mut parts = o.entry.first_occurrences_outside(&pieces);
         parts.insert(0, pieces);
-        let left = fetch.deadline.saturating_duration_since(Instant::now());
+        let left = lock(&fetch.deadline).saturating_duration_since(Instant::now());
         let deadline = now + u64::try_from(left.as_millis()).unwrap_or(u64::MAX / 2);
         let number = self.next_id();
         let readers: Vec<ReaderId> = parts.iter().map(|_| self.next_id()).collect();

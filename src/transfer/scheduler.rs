@@ -29,7 +29,7 @@ mod tests;
 pub mod upload_queue;
 pub mod wire;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -381,6 +381,24 @@ impl ChunkScheduler {
         }
         self.plan(now, &mut out);
         out
+    }
+
+    /// Returns the files of which a peer has yet to send requested chunks.
+    #[must_use]
+    pub fn files_requested_from(&self, peer: NodeId) -> BTreeSet<DownloadId> {
+        let requests = self
+            .peers
+            .get(&peer)
+            .into_iter()
+            .flat_map(|it| it.requests.keys());
+        requests.map(|(file, _)| *file).collect()
+    }
+
+    /// Moves the time at which a reader gives up.
+    pub fn postpone(&mut self, reader: ReaderId, deadline: u64) {
+        if let Some(reader) = self.readers.get_mut(&reader) {
+            reader.deadline = deadline;
+        }
     }
 
     fn open(

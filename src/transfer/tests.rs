@@ -82,7 +82,11 @@ enum ServerBehavior {
     CorruptsDeltas,
     /// Sends chunks after half a second.
     Slow,
+    /// Sends [`TRICKLE_BYTES`] of what the requester lacks, in small steps, and breaks off.
+    Trickles,
 }
+
+const TRICKLE_BYTES: usize = 20_000;
 
 /// Number of correct chunks sent by `LiesLater`.
 const LIES_AFTER: u64 = 8;
@@ -137,6 +141,17 @@ impl PeerRequestHandler for TestChunkServer {
                     let turned: Vec<u8> = bytes.iter().map(|b| !b).collect();
                     let _ = reply.write_all(&[GIVEN]).await;
                     let _ = reply.write_all(&turned).await;
+                    reply.finish();
+                    return;
+                }
+                ServerBehavior::Trickles => {
+                    let bytes = self.storage.chunks.read(&ask.chunk()).unwrap().unwrap();
+                    let rest = &bytes[ask.offset.unwrap() as usize..];
+                    let _ = reply.write_all(&[GIVEN]).await;
+                    for step in rest[..rest.len().min(TRICKLE_BYTES)].chunks(1000) {
+                        let _ = reply.write_all(step).await;
+                        tokio::time::sleep(Duration::from_millis(100)).await;
+                    }
                     reply.finish();
                     return;
                 }
@@ -301,7 +316,7 @@ impl TransferTestNode {
         within: Duration,
     ) -> Result<(), TransferError> {
         let t = self.transfers.clone();
-        let work = move || t.fetch(&volume(), head, range, Instant::now() + within);
+        let work = move || t.fetch(&volume(), head, range, within);
         tokio::task::spawn_blocking(work).await.unwrap()
     }
 

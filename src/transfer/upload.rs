@@ -3,45 +3,49 @@
 //! Invariants: [`UploadQueue`] decides when a chunk is read and sent. A connection sends urgent
 //! chunks first and the rest in request order, so a broken connection leaves at most one partial
 //! chunk. If the requester names delta bases that are also stored locally, the chunk is sent as a
-//! delta when worthwhile, without an extra round trip. Control and gossip streams have priority
+//! delta when worthwhile, without an extra round trip. Other chunks are compressed, unless they do not
+//! shrink or the link is faster than compression. Control and gossip streams have priority
 //! over chunks.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{Semaphore, oneshot};
-use tokio::time::timeout;
 
 use super::entry::{for_each_batch, read_head};
 use super::{TransferContext, TransferService};
+use crate::base::compression::CompressionEffort;
 use crate::base::id::{NodeId, Oid, VolumeName};
 use crate::base::sync::lock;
+use crate::base::timeouts;
 use crate::chunk::ChunkId;
 use crate::chunk::splice::{self, BASE_BYTES_MAX};
 use crate::chunk::store::ChunkStore;
+use crate::peers::limit_silence;
 use crate::peers::{RecvStream, SendStream};
 use crate::transfer::scheduler::RequestClass;
 use crate::transfer::scheduler::chunk_set::{ChunkAvailability, ChunkSet};
 use crate::transfer::scheduler::upload_queue::{UploadQueue, UploadTicket};
 use crate::transfer::scheduler::wire::{
-    ABSENT, AvailabilityQuery, BUSY, ChunkRequest, DeltaHeader, GIVEN, REQUEST_BYTES_MAX, SPLICED,
-    TransferRequest, write_availability,
+    ABSENT, AvailabilityQuery, BUSY, ChunkRequest, DeltaHeader, GIVEN, PACKED, REQUEST_BYTES_MAX,
+    SPLICED, TransferRequest, write_availability,
 };
 
-/// Timeout for a peer that makes no progress.
-const STALL_TIMEOUT: Duration = Duration::from_secs(20);
-/// Bytes per write. Every completed write resets the stall timeout.
-const STEP_BYTES: usize = 256 << 10;
+/// While this many bytes are served in each [`LOAD_PERIOD`], compression would be the limit.
+const FAST_BYTES: u64 = 8 << 20;
+const LOAD_PERIOD: Duration = Duration::from_millis(100);
 /// Maximum number of availability queries served concurrently.
 const CONCURRENT_QUERIES: usize = 2;
 /// Chunks looked up in the store per batch.
 const LOOKUP_BATCH: usize = 4096;
 /// Width of the range of stream priorities per request class.
 const BAND: u64 = 1 << 28;
+/// The stream priority between the chunks for which a program waits, and all other chunks.
+pub const PRIORITY_BELOW_READERS: i32 = -(1 << 28);
 
 /// Limits concurrent uploads and queues the remaining requests.
 #[derive(Debug)]
@@ -49,6 +53,8 @@ pub(super) struct UploadLimiter {
     waiters: Mutex<UploadWaiters>,
     next: AtomicU64,
     query_permits: Semaphore,
+    /// When each of the latest chunks was served, and its size. Has at most [`FAST_BYTES`] and a chunk.
+    recent: Mutex<(VecDeque<(Instant, u64)>, u64)>,
 }
 
 #[derive(Debug, Default)]
@@ -63,6 +69,7 @@ impl Default for UploadLimiter {
             waiters: Mutex::default(),
             next: AtomicU64::new(0),
             query_permits: Semaphore::new(CONCURRENT_QUERIES),
+            recent: Mutex::default(),
         }
     }
 }
@@ -101,6 +108,20 @@ impl UploadWaiters {
 }
 
 impl UploadLimiter {
+    /// Counts a chunk. Returns whether chunks leave faster than they could be compressed.
+    fn count_chunk(&self, len: u64, now: Instant) -> bool {
+        let (chunks, bytes) = &mut *lock(&self.recent);
+        chunks.push_back((now, len));
+        *bytes += len;
+        while let Some((at, len)) = chunks.front().copied()
+            && (now.saturating_duration_since(at) > LOAD_PERIOD || *bytes - len >= FAST_BYTES)
+        {
+            chunks.pop_front();
+            *bytes -= len;
+        }
+        *bytes >= FAST_BYTES
+    }
+
     /// Waits for an upload slot. Returns `None` if the queue is full.
     async fn acquire(&self, peer: NodeId, class: RequestClass) -> Option<UploadSlot<'_>> {
         let ticket = self.next.fetch_add(1, Ordering::Relaxed);
@@ -153,7 +174,7 @@ pub async fn read_request(
     }
     let mut bytes = vec![kind; len];
     let rest = bytes.get_mut(1..).unwrap_or_default();
-    timeout(STALL_TIMEOUT, from.read_exact(rest)).await??;
+    limit_silence(timeouts::TRANSFER, from.read_exact(rest)).await??;
     TransferRequest::decode(&bytes).map_err(io::Error::other)
 }
 
@@ -176,7 +197,7 @@ async fn serve_availability(
         out
     });
     let answer = work.await.map_err(io::Error::other)?;
-    timeout(STALL_TIMEOUT, reply.write_all(&answer)).await??;
+    limit_silence(timeouts::TRANSFER, reply.write_all(&answer)).await??;
     reply.finish();
     Ok(())
 }
@@ -249,7 +270,7 @@ async fn serve_chunk(
 ) -> io::Result<()> {
     let (id, class) = (ask.chunk(), ask.class());
     let Some(slot) = shared.uploads.acquire(peer, class).await else {
-        timeout(STALL_TIMEOUT, reply.write_all(&[BUSY])).await??;
+        limit_silence(timeouts::TRANSFER, reply.write_all(&[BUSY])).await??;
         reply.finish();
         return Ok(());
     };
@@ -262,26 +283,60 @@ async fn serve_chunk(
         }
         None => None,
     };
-    let spliced = match (&bytes, chunks) {
-        (Some(bytes), Some(chunks)) => splice(shared, chunks, ask, bytes).await?,
-        _ => None,
+    let offset = ask.offset.unwrap_or(0) as usize;
+    let (head, body, skipped) = match bytes.zip(chunks).filter(|it| offset <= it.0.len()) {
+        None => (vec![ABSENT], Arc::default(), 0),
+        Some((bytes, chunks)) => {
+            let len_of = |body: &[u8]| u32::try_from(body.len()).map_err(io::Error::other);
+            if let Some((used, delta)) = splice(shared, chunks, ask, &bytes).await? {
+                let head = DeltaHeader {
+                    used,
+                    len: len_of(&delta)?,
+                }
+                .encode();
+                ([&[SPLICED], &head[..]].concat(), Arc::new(delta), 0)
+            } else if let Some(frame) = compress(shared, peer, ask, &bytes).await? {
+                let head = len_of(&frame)?.to_le_bytes();
+                ([&[PACKED], &head[..]].concat(), Arc::new(frame), 0)
+            } else {
+                (vec![GIVEN], bytes, offset)
+            }
+        }
     };
     reply.set_priority(priority(class, slot.ticket));
-    let (head, body) = match (spliced, bytes) {
-        (Some((used, splice)), _) => {
-            let len = u32::try_from(splice.len()).map_err(io::Error::other)?;
-            let head = DeltaHeader { used, len }.encode();
-            ([&[SPLICED], &head[..]].concat(), Arc::new(splice))
-        }
-        (None, Some(bytes)) => (vec![GIVEN], bytes),
-        (None, None) => (vec![ABSENT], Arc::default()),
+    let writing = async {
+        reply.write_all(&head).await?;
+        reply.write_all(&body[skipped..]).await
     };
-    timeout(STALL_TIMEOUT, reply.write_all(&head)).await??;
-    for step in body.chunks(STEP_BYTES) {
-        timeout(STALL_TIMEOUT, reply.write_all(step)).await??;
-    }
+    limit_silence(timeouts::TRANSFER, writing).await??;
     reply.finish();
     Ok(())
+}
+
+/// Compresses what the requester lacks of a chunk, if that saves time.
+async fn compress(
+    shared: &TransferContext,
+    peer: NodeId,
+    ask: &ChunkRequest,
+    chunk: &Arc<Vec<u8>>,
+) -> io::Result<Option<Vec<u8>>> {
+    let Some((offset, peers)) = ask.offset.zip(shared.peers.get()) else {
+        return Ok(None);
+    };
+    let effort = peers.compression_effort(peer);
+    if shared
+        .uploads
+        .count_chunk(chunk.len() as u64, Instant::now())
+        && effort == CompressionEffort::Low
+    {
+        return Ok(None);
+    }
+    let _permit = shared.splicers.acquire().await.map_err(io::Error::other)?;
+    let chunk = chunk.clone();
+    let work = move || effort.compress_if_smaller(chunk.get(offset as usize..)?);
+    tokio::task::spawn_blocking(work)
+        .await
+        .map_err(io::Error::other)
 }
 
 /// Reads a chunk, if stored locally. Blocking.
@@ -302,7 +357,7 @@ async fn splice(
     chunk: &Arc<Vec<u8>>,
 ) -> io::Result<Option<(u8, Vec<u8>)>> {
     let bases = ask.bases();
-    if bases.size_hint().0 == 0 {
+    if bases.size_hint().0 == 0 || ask.offset > Some(0) {
         return Ok(None);
     }
     let permit = shared.splicers.acquire().await;
@@ -364,6 +419,15 @@ mod tests {
     }
 
     #[test]
+    fn only_a_fast_succession_of_chunks_counts_as_fast() {
+        let (limiter, start) = (UploadLimiter::default(), Instant::now());
+        let count = |ms: u64| limiter.count_chunk(1 << 20, start + Duration::from_millis(ms));
+        assert!((0..20).all(|n| !count(n * 20)));
+        assert_eq!((0..20).filter(|n| count(1000 + n)).count(), 13);
+        assert!(!count(2000));
+    }
+
+    #[test]
     fn priority_orders_by_class_then_arrival() {
         let order = [
             (RequestClass::Urgent, 0),
@@ -374,5 +438,6 @@ mod tests {
         ];
         let all = order.map(|(class, n)| priority(class, n));
         assert!(all.is_sorted_by(|a, b| a > b) && all[0] < 0, "{all:?}");
+        assert!(all[1] > PRIORITY_BELOW_READERS && PRIORITY_BELOW_READERS > all[2]);
     }
 }

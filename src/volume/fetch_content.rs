@@ -1,6 +1,6 @@
 //! Fetches the missing content of large files for callers that may block.
 //!
-//! Invariant: each wait has a deadline, and ends early if the calling program is interrupted.
+//! Invariant: each wait ends after a silence, or if the calling program is interrupted.
 //! Threads: any that may block, never under the table's lock.
 
 use std::ops::Range;
@@ -13,12 +13,9 @@ use super::{Volume, VolumeResult};
 use crate::base::id::Oid;
 use crate::base::interrupt;
 use crate::base::sync::lock;
+use crate::base::timeouts;
 use crate::chunk::manifest::ManifestCursor;
 
-/// Timeout of a fetch step.
-const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
-/// Timeout for expired content, which a peer has only in rare cases.
-const EXPIRED_FETCH_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a failed fetch is remembered. A repeated request fails immediately in the meantime.
 const FAILURE_TTL: Duration = Duration::from_secs(2);
 
@@ -44,10 +41,10 @@ impl Volume {
         }
         let has_expired = self.has_expired(&head);
         let timeout = match has_expired {
-            true => EXPIRED_FETCH_TIMEOUT,
-            false => FETCH_TIMEOUT,
+            true => timeouts::EXPIRED_READ,
+            false => timeouts::READ,
         };
-        let came = fetcher.fetch(head, range, Instant::now() + timeout);
+        let came = fetcher.fetch(head, range, timeout);
         if came.is_err() && interrupt::is_requested() {
             return Err(VolumeError::Interrupted);
         }

@@ -17,7 +17,7 @@ use std::num::NonZeroUsize;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, RwLock, Weak};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use gix::bstr::ByteSlice;
 use lru::LruCache;
@@ -62,12 +62,12 @@ pub trait ContentFetcher: Send + Sync {
     /// Blocks until `range` of the file with manifest `head` is in the chunk store.
     ///
     /// # Errors
-    /// Fails if the content does not arrive by `deadline`.
+    /// Fails if the content does not arrive, and nothing has for `silence_max`.
     fn fetch(
         &self,
         head: Oid,
         range: Range<u64>,
-        deadline: Instant,
+        silence_max: Duration,
     ) -> Result<(), ContentUnavailable>;
 }
 

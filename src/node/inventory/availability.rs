@@ -8,19 +8,21 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::sync::Mutex;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::Instant;
 
 use super::wire::{self, ContentName, InventoryQuery};
 use super::{InventoryItem, holdings, visit_current};
 use crate::base::id::{NodeId, VolumeName};
+use crate::base::timeouts;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::wire::{HealthColor, HealthReason};
 use crate::inventory::CopyHolding;
 use crate::inventory::search::{ContentSafety, CopySearch};
 use crate::node::NodeInner;
+use crate::peers::limit_silence;
 use crate::volume::Volume;
 
-/// The time limit for asking the members about one volume.
+/// A search of one volume begins no further question after this time.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 /// The result of a search is reused for this long, and for this many times as long as the listing.
 const REUSE_TIME: Duration = Duration::from_secs(2);
@@ -118,7 +120,9 @@ async fn search_volume(
         let asks = connected.iter().map(|peer| async move {
             let peer = [*peer];
             let asking = holdings::ask_members(node, volume, (batch, false), &peer);
-            timeout_at(deadline, asking).await.unwrap_or_default()
+            limit_silence(timeouts::PROMPT_ANSWER, asking)
+                .await
+                .unwrap_or_default()
         });
         let columns = join_all(asks.collect::<Vec<_>>()).await;
         for (at, name) in batch.iter().enumerate() {
@@ -175,7 +179,7 @@ async fn search_foreign_volume(node: &NodeInner, name: VolumeName) -> Option<Str
         return (!hosts.is_empty()).then_some(message);
     };
     let query = InventoryQuery::Unavailable(name);
-    let answer = timeout(SEARCH_TIMEOUT * 2, wire::ask(node, host.node, &query)).await;
+    let answer = limit_silence(timeouts::INQUIRY, wire::ask(node, host.node, &query)).await;
     answer.ok()?.ok().flatten().map(describe_unavailable)
 }
 

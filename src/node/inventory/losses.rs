@@ -2,7 +2,6 @@
 //! `cellfs leave --force`. Moves nothing. Threads: the runtime, with disk access on blocking threads.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::future::join_all;
 
@@ -12,6 +11,7 @@ use crate::base::id::{NodeId, VolumeName};
 use crate::base::path::VolumePath;
 use crate::base::readable::format_count;
 use crate::base::stamp::Dot;
+use crate::base::timeouts;
 use crate::consistency::ReplicaState;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::wire::LossReport;
@@ -19,11 +19,9 @@ use crate::inventory::CopyHolding;
 use crate::node::NodeInner;
 use crate::node::replicas::wire::{ReplicaClaim, ReplicaItem, ReplicaQuery};
 use crate::node::replicate::{GOSSIP_KEY, decode_gossiped_heads};
+use crate::peers::limit_silence;
 use crate::replicator::HeadAnnouncement;
 use crate::volume::Volume;
-
-/// How long a member has to confirm commits.
-const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Lists what only `subject` has, in all volumes of the cell.
 pub(in crate::node) async fn list(node: &NodeInner, subject: NodeId) -> CommandResult<LossReport> {
@@ -176,7 +174,7 @@ async fn are_commits_safe(node: &NodeInner, volume: &Arc<Volume>, members: &[Nod
     let writers = members.iter().filter(|it| node.member_may_write(**it));
     let asks = writers.map(|peer| async move {
         let answer = node.query_member::<Vec<ReplicaState>>(*peer, query);
-        tokio::time::timeout(CONFIRM_TIMEOUT, answer).await == Ok(Ok(vec![ReplicaState::Durable]))
+        limit_silence(timeouts::REQUEST, answer).await == Ok(Ok(vec![ReplicaState::Durable]))
     });
     join_all(asks.collect::<Vec<_>>()).await.contains(&true)
 }

@@ -17,14 +17,14 @@ use super::take::TakeOffer;
 use super::{InventoryItem, availability, handover, holdings, losses, take};
 use crate::base::id::{NodeId, Oid, VolumeName};
 use crate::base::stamp::Dot;
+use crate::base::timeouts;
 use crate::node::{NodeInner, request_wire};
+use crate::peers::limit_silence;
 use crate::peers::{RecvStream, SendStream};
 use crate::replicator::exchange::oid_to_bytes;
 
 /// The request kind of an [`InventoryQuery`].
 pub(in crate::node) const KIND_INVENTORY: u8 = 30;
-/// A member that sends nothing for this long counts as unreachable.
-const SILENCE_TIMEOUT: Duration = Duration::from_secs(20);
 /// While it works, the member sends [`WORKING`] at this interval. The answer follows [`ANSWER`].
 const HEARTBEAT: Duration = Duration::from_secs(3);
 const WORKING: u8 = 0;
@@ -88,15 +88,14 @@ pub(super) async fn ask<T: DeserializeOwned>(
     query: &InventoryQuery,
 ) -> io::Result<T> {
     let peers = node.require_peers().map_err(io::Error::other)?;
-    let streams = timeout(SILENCE_TIMEOUT, peers.request(peer)).await?;
+    let streams = limit_silence(timeouts::TRANSFER, peers.request(peer)).await?;
     let (mut to, mut from) = streams.map_err(io::Error::other)?;
-    for part in request_wire::frame(KIND_INVENTORY, query)?.chunks(4096) {
-        timeout(SILENCE_TIMEOUT, to.write_all(part)).await??;
-    }
+    let frame = request_wire::frame(KIND_INVENTORY, query)?;
+    limit_silence(timeouts::TRANSFER, to.write_all(&frame)).await??;
     to.finish();
-    while timeout(SILENCE_TIMEOUT, from.read_u8()).await?? == WORKING {}
+    while limit_silence(timeouts::TRANSFER, from.read_u8()).await?? == WORKING {}
     let mut bytes = Vec::new();
-    while timeout(SILENCE_TIMEOUT, from.read_buf(&mut bytes)).await?? > 0 {
+    while limit_silence(timeouts::TRANSFER, from.read_buf(&mut bytes)).await?? > 0 {
         if bytes.len() > ANSWER_BYTES_MAX {
             return Err(io::Error::other("the answer is too long"));
         }
@@ -142,12 +141,10 @@ pub(in crate::node) async fn serve(
     let bytes = loop {
         match timeout(HEARTBEAT, &mut work).await {
             Ok(bytes) => break bytes?,
-            Err(_) => timeout(SILENCE_TIMEOUT, reply.write_all(&[WORKING])).await??,
+            Err(_) => limit_silence(timeouts::TRANSFER, reply.write_all(&[WORKING])).await??,
         }
     };
-    for part in bytes.chunks(4096) {
-        timeout(SILENCE_TIMEOUT, reply.write_all(part)).await??;
-    }
+    limit_silence(timeouts::TRANSFER, reply.write_all(&bytes)).await??;
     reply.finish();
     Ok(())
 }

@@ -1,21 +1,18 @@
 //! Handlers for `cellfs object list`, `cellfs object rm` and `cellfs add --on`.
 
-use std::time::Duration;
-
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use super::catalog::ObjectFate;
 use crate::base::cid::Cid;
 use crate::base::consistency::ConsistencyDemand;
 use crate::base::id::VolumeName;
+use crate::base::timeouts;
 use crate::chunk::Sha256;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::wire::{CatalogObject, ObjectChange, ObjectPage, ObjectQuery, ReplicaReport};
 use crate::node::NodeInner;
 use crate::node::replicas::wire::{ReplicaClaim, ReplicaItem};
-
-/// How long a command waits for the latest entries of the members.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
+use crate::peers::limit_silence;
 
 impl NodeInner {
     /// Copies the catalogs of the members. Returns the names of the members that did not answer.
@@ -25,7 +22,7 @@ impl NodeInner {
             .into_iter()
             .filter(|it| it.node != self.id());
         let copies = others.map(|member| async move {
-            let copy = timeout(CATCH_UP_TIMEOUT, self.copy_catalog(member.node));
+            let copy = limit_silence(timeouts::INQUIRY, self.copy_catalog(member.node));
             let has_answered = member.connected && matches!(copy.await, Ok(Ok(())));
             (!has_answered).then_some(member.name)
         });

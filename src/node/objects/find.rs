@@ -10,22 +10,22 @@
 
 use std::io::{self, Read, Write};
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::runtime::Handle;
-use tokio::time::timeout;
 use tokio_util::io::SyncIoBridge;
 
 use crate::base::cid::Cid;
 use crate::base::id::{NodeId, Oid, VolumeName};
 use crate::base::limit::{FILE_BYTES_MAX, JOURNALED_COMMIT_BYTES_MAX};
+use crate::base::timeouts;
 use crate::chunk::Sha256;
 use crate::chunk::manifest::{self, HEAD_BYTES, ManifestHead};
 use crate::node::NodeInner;
+use crate::peers::limit_silence;
 use crate::peers::{PeerNetwork, RecvStream, SendStream};
 use crate::record::model::FileKind;
 use crate::store::objects::{GitObject, ObjectKind, ObjectStore, id_of};
@@ -38,10 +38,6 @@ use crate::volume::chain::CommitStorage;
 pub(in crate::node) const KIND_FIND: u8 = 5;
 /// Maximum request size, excluding the length prefix.
 const REQUEST_BYTES_MAX: usize = 512;
-/// Timeout for the status byte of the response.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(9);
-/// Timeout for a single read.
-const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// Packs up to this size go to the journal first.
 const SMALL_PACK_BYTES: u64 = JOURNALED_COMMIT_BYTES_MAX as u64;
 
@@ -59,7 +55,7 @@ pub(super) struct FindResponse {
 
 impl Read for FindResponse {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        let read = timeout(STALL_TIMEOUT, self.from.read(buf));
+        let read = limit_silence(timeouts::TRANSFER, self.from.read(buf));
         let silent = || io::Error::new(io::ErrorKind::TimedOut, "the peer stopped sending");
         self.runtime.block_on(read).map_err(|_| silent())?
     }
@@ -105,7 +101,7 @@ impl NodeInner {
         let one = |(peer, _)| async move {
             (
                 peer,
-                timeout(RESPONSE_TIMEOUT, send_request(peers, peer, frame)).await,
+                limit_silence(timeouts::CONTENT_QUERY, send_request(peers, peer, frame)).await,
             )
         };
         let mut answers: FuturesUnordered<_> = connected.into_iter().map(one).collect();
@@ -206,7 +202,7 @@ pub(in crate::node) async fn serve(
         return Err(io::Error::other("invalid request length"));
     }
     let mut body = vec![0; len - 1];
-    timeout(STALL_TIMEOUT, request.read_exact(&mut body)).await??;
+    limit_silence(timeouts::TRANSFER, request.read_exact(&mut body)).await??;
     let ask: FindRequest = postcard::from_bytes(&body).map_err(io::Error::other)?;
     let work = tokio::task::spawn_blocking(move || {
         let mut to = io::BufWriter::with_capacity(64 << 10, SyncIoBridge::new(reply));

@@ -9,12 +9,13 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use tokio::sync::Notify;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::catalog::{CatalogCursor, CatalogEntry, CatalogPage, ObjectFate};
 use crate::base::copy_number::CopyNumber;
 use crate::base::id::{NodeId, Oid, VolumeName};
 use crate::base::sync::lock;
+use crate::base::timeouts;
 use crate::chunk::Sha256;
 use crate::config::KeepPolicy;
 use crate::control::failure::{CommandError, CommandResult};
@@ -24,6 +25,7 @@ use crate::node::large_file_index::head_id;
 use crate::node::replicas::QueryFailure;
 use crate::node::replicas::wire::ReplicaQuery;
 use crate::peers::PeerEvent;
+use crate::peers::limit_silence;
 use crate::volume::{Volume, VolumeResult};
 
 /// The gossip key with the end of a node's catalog.
@@ -31,8 +33,6 @@ const GOSSIP_KEY: &str = "objects";
 /// Prefix of a gossip key for each volume with objects. A volume without commits is not announced
 /// in any other way.
 const VOLUME_KEY_PREFIX: &str = "objects/";
-/// Timeout for one page of a member's catalog.
-const PAGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause before failed work is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// The members that are asked at once, and the objects that are looked up at once.
@@ -159,7 +159,10 @@ impl NodeInner {
         while self.member_may_write(peer) {
             let cursor = lock(&self.object_sync.cursors).get(&peer).copied();
             let query = ReplicaQuery::Catalog(cursor.unwrap_or_default());
-            let page = timeout(PAGE_TIMEOUT, self.query_member::<CatalogPage>(peer, &query));
+            let page = limit_silence(
+                timeouts::REQUEST,
+                self.query_member::<CatalogPage>(peer, &query),
+            );
             let page = page.await.map_err(|_| QueryFailure::Unreachable)??;
             if let Err(error) = self.merge_catalog(page.entries).await {
                 tracing::warn!(%error, "cannot store a member's objects");

@@ -1,7 +1,6 @@
 //! Handlers for `cellfs replicas`, `layout`, `drain` and `slot`.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use serde::Serialize;
 
@@ -14,6 +13,7 @@ use crate::base::copy_number::CopyNumber;
 use crate::base::id::{NodeId, Oid};
 use crate::base::path::VolumePath;
 use crate::base::readable::format_count;
+use crate::base::timeouts;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::wire::{
     LayoutChange, LayoutReport, ObjectQuery, PathRequest, PlacementRequest, PlannedNode, SlotReport,
@@ -23,13 +23,11 @@ use crate::inventory::handover::HandoverGoal;
 use crate::node::NodeInner;
 use crate::node::handlers::find_member;
 use crate::node::inventory::{handover, losses};
+use crate::peers::limit_silence;
 use crate::placement::NodeCondition;
 use crate::placement::layout::{CellLayout, LayoutNode, StorageRole};
 use crate::record::model::FileKind;
 use crate::volume::Volume;
-
-/// How long a report waits for the latest claims of the members.
-const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
 
 fn to_json(value: impl Serialize) -> CommandResult<serde_json::Value> {
     serde_json::to_value(value).map_err(CommandError::bug)
@@ -160,7 +158,7 @@ impl NodeInner {
         if self.placement.is_active() {
             let both =
                 futures::future::join(self.read_member_claims(true), self.placement.await_pass());
-            let _stale_otherwise = tokio::time::timeout(REFRESH_TIMEOUT, both).await;
+            let _stale_otherwise = limit_silence(timeouts::PROMPT_ANSWER, both).await;
         }
     }
 

@@ -8,16 +8,18 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::StreamExt;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::contents::ItemKind;
 use super::facts::{CLAIMS_KEY, FACTS_KEY};
 use crate::base::id::NodeId;
 use crate::base::sync::lock;
+use crate::base::timeouts;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::node::keep::tags;
 use crate::node::settings::{read_frame, write_frame};
 use crate::node::{NodeInner, request_wire};
+use crate::peers::limit_silence;
 use crate::peers::{RecvStream, SendStream};
 use crate::placement::claims::{
     ClaimCursor, ClaimMap, ClaimPage, CopyClaim, KeepStance, MemberClaims,
@@ -26,8 +28,6 @@ use crate::placement::claims::{
 /// The request kind of a `ClaimCursor` and a flag to wait for a pass that is due. The answer
 /// is an optional `ClaimPage`.
 pub(in crate::node) const KIND_CLAIMS: u8 = 12;
-/// The time limit of one page.
-const PAGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause before a failed request is repeated, and the least pause between two surveys.
 const RETRY_PAUSE: Duration = Duration::from_secs(3);
 /// The pause is this many times as long as the last survey.
@@ -55,7 +55,7 @@ pub(in crate::node) async fn serve(
         });
         write_frame(&mut reply, &page.await.map_err(io::Error::other)?).await
     };
-    timeout(PAGE_TIMEOUT, exchange).await??;
+    limit_silence(timeouts::REQUEST, exchange).await??;
     reply.finish();
     Ok(())
 }
@@ -143,7 +143,7 @@ impl NodeInner {
                 to.finish();
                 read_frame::<Option<ClaimPage>>(&mut from).await
             };
-            let page = timeout(PAGE_TIMEOUT, exchange).await??;
+            let page = limit_silence(timeouts::REQUEST, exchange).await??;
             let page = page.ok_or_else(|| io::Error::other("the member is starting"))?;
             let apply = self.blocking(move |n| {
                 let mut known = lock(&n.placement.member_claims);

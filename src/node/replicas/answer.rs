@@ -9,12 +9,13 @@ use std::time::Duration;
 
 use tokio::io::AsyncWriteExt;
 use tokio::sync::Semaphore;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use super::wire::{ITEMS_MAX, PathVersion, ReplicaClaim, ReplicaItem, ReplicaQuery};
 use crate::base::copy_number::CopyNumber;
 use crate::base::id::{NodeId, Oid, VolumeName};
 use crate::base::path::VolumePath;
+use crate::base::timeouts;
 use crate::chunk::Sha256;
 use crate::consistency::ReplicaState;
 use crate::control::failure::{CommandError, CommandResult};
@@ -22,6 +23,7 @@ use crate::fs::by_path::{PathReader, PathResult, PathVisibility};
 use crate::node::objects::catalog::{CatalogEntry, ObjectFate};
 use crate::node::placement::contents::StoredItem;
 use crate::node::{NodeInner, request_wire};
+use crate::peers::limit_silence;
 use crate::peers::{RecvStream, SendStream};
 use crate::record::model::FileKind;
 use crate::volume::paths::ViewPathResolver;
@@ -29,8 +31,6 @@ use crate::volume::{Volume, VolumeResult};
 
 /// How long a query waits for pending items. The asking node repeats the query.
 const LONG_POLL: Duration = Duration::from_secs(1);
-/// Timeout for reading a query and for sending the response.
-const STREAM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Bounds the queries that are read and answered at once. Further queries wait.
 static QUERY_PERMITS: Semaphore = Semaphore::const_new(1024);
@@ -44,7 +44,11 @@ pub(in crate::node) async fn serve(
     mut reply: SendStream,
 ) -> io::Result<()> {
     let _permit = QUERY_PERMITS.acquire().await.map_err(io::Error::other)?;
-    let query = timeout(STREAM_TIMEOUT, request_wire::read_body(len, &mut request)).await??;
+    let query = limit_silence(
+        timeouts::REQUEST,
+        request_wire::read_body(len, &mut request),
+    )
+    .await??;
     let response = match query {
         ReplicaQuery::Confirm(claim) => {
             let changes_objects =
@@ -65,7 +69,7 @@ pub(in crate::node) async fn serve(
         }
     };
     let response = response.map_err(io::Error::other)?;
-    timeout(STREAM_TIMEOUT, reply.write_all(&response)).await??;
+    limit_silence(timeouts::REQUEST, reply.write_all(&response)).await??;
     reply.finish();
     Ok(())
 }

@@ -5,11 +5,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
-use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::wire::{PathVersion, ReplicaQuery};
 use super::{QueryFailure, REASON_SILENT, RETRY_DELAY, name_lacking};
@@ -17,14 +16,13 @@ use crate::base::consistency::ConsistencyLevel;
 use crate::base::id::{NodeId, VolumeName};
 use crate::base::path::VolumePath;
 use crate::base::sync::lock;
+use crate::base::timeouts;
 use crate::consistency::rank_owners;
 use crate::control::failure::CommandResult;
 use crate::control::wire::{LocateReport, LocatedVersion, ReplicaReport};
 use crate::node::NodeInner;
 use crate::peers::MemberInfo;
-
-/// A member that is silent for this long does not count as reachable.
-const LOCATE_TIMEOUT: Duration = Duration::from_secs(2);
+use crate::peers::limit_silence;
 
 impl NodeInner {
     /// Brings the versions that `level` members have of a path into this node's view.
@@ -114,7 +112,7 @@ impl NodeInner {
             if node == self.id() {
                 return Some(own.clone());
             }
-            let answer = timeout(LOCATE_TIMEOUT, self.query_member(node, query));
+            let answer = limit_silence(timeouts::PROMPT_ANSWER, self.query_member(node, query));
             answer.await.ok()?.ok()
         };
         let answers = futures::future::join_all(ranked.iter().copied().map(ask)).await;

@@ -21,9 +21,11 @@ use tokio::time::timeout;
 use super::survey::ContentSurvey;
 use crate::base::id::{NodeId, VolumeName};
 use crate::base::stamp::Dot;
+use crate::base::timeouts;
 use crate::chunk::Sha256;
 use crate::control::failure::CommandResult;
 use crate::node::{NodeInner, request_wire};
+use crate::peers::limit_silence;
 use crate::peers::{RecvStream, SendStream};
 use crate::retention::judge::KeepReason;
 
@@ -33,8 +35,6 @@ pub(in crate::node) const KIND_CONSENT: u8 = 11;
 const FILES_MAX: usize = 16_384;
 /// How long a member waits for the commits of the asking node.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time limit of an exchange. The member may have to read its history first.
-const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The members that are asked at once.
 const CONCURRENCY: usize = 16;
 
@@ -63,7 +63,7 @@ pub(in crate::node) async fn serve(
         let answer = postcard::to_stdvec(&needed).map_err(io::Error::other)?;
         reply.write_all(&answer).await
     };
-    timeout(EXCHANGE_TIMEOUT, exchange).await??;
+    limit_silence(timeouts::HISTORY_INQUIRY, exchange).await??;
     reply.finish();
     Ok(())
 }
@@ -152,7 +152,7 @@ impl NodeInner {
             let bytes = from.read_all(2 * FILES_MAX).await?;
             postcard::from_bytes::<Option<Vec<bool>>>(&bytes).map_err(io::Error::other)
         };
-        match timeout(EXCHANGE_TIMEOUT, exchange).await {
+        match limit_silence(timeouts::HISTORY_INQUIRY, exchange).await {
             Ok(Ok(Some(flags))) if flags.len() == request.files.len() => Ok(flags),
             Ok(Ok(None)) => Err("has not received the latest commits"),
             _ if !self.supports_retention(peer) => {

@@ -10,22 +10,22 @@ use futures::StreamExt;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncWriteExt;
-use tokio::time::timeout;
 
 use super::majority;
 use crate::base::clock;
 use crate::base::id::{NodeId, VolumeName};
 use crate::base::retention_policy::RetentionPolicy;
+use crate::base::timeouts;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::node::mirrors::consent::allows_cut;
 use crate::node::{NodeInner, request_wire};
+use crate::peers::limit_silence;
 use crate::peers::{RecvStream, SendStream};
 use crate::replicator::exchange::oid_to_bytes;
 use crate::volume::gaps::{HistoryRule, PurgeProgress};
 
 /// The request kind of a [`RemovalInquiry`].
 pub(in crate::node) const KIND_INQUIRY: u8 = 18;
-const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 const ANSWER_BYTES_MAX: usize = 4 << 20;
 /// The members that are asked at once.
 const CONCURRENCY: usize = 16;
@@ -91,7 +91,7 @@ pub(in crate::node) async fn serve(
         };
         reply.write_all(&answer.map_err(io::Error::other)?).await
     };
-    timeout(EXCHANGE_TIMEOUT, exchange).await??;
+    limit_silence(timeouts::INQUIRY, exchange).await??;
     reply.finish();
     Ok(())
 }
@@ -132,7 +132,7 @@ impl NodeInner {
         inquiry: &RemovalInquiry,
     ) -> Vec<(NodeId, Option<T>)> {
         let members = self.connected_members();
-        ask_members(self, members, (KIND_INQUIRY, inquiry), EXCHANGE_TIMEOUT).await
+        ask_members(self, members, (KIND_INQUIRY, inquiry), timeouts::INQUIRY).await
     }
 }
 
@@ -182,7 +182,7 @@ pub(super) async fn ask_members<T: DeserializeOwned>(
             to.finish();
             postcard::from_bytes(&from.read_all(ANSWER_BYTES_MAX).await.ok()?).ok()
         };
-        (peer, timeout(limit, exchange).await.ok().flatten())
+        (peer, limit_silence(limit, exchange).await.ok().flatten())
     };
     let asks = futures::stream::iter(members).map(ask);
     asks.buffer_unordered(CONCURRENCY).collect().await

@@ -5,25 +5,22 @@
 
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncWriteExt;
-use tokio::time::timeout;
 
 use super::inquiry::ask_members;
 use crate::base::clock;
 use crate::base::id::{NodeId, VolumeName};
+use crate::base::timeouts;
 use crate::control::failure::CommandError;
 use crate::node::{NodeInner, request_wire};
+use crate::peers::limit_silence;
 use crate::peers::{RecvStream, SendStream};
 use crate::retention::judge::VersionVector;
 
 /// The request kind of a [`TimeInquiry`].
 pub(in crate::node) const KIND_TIME: u8 = 31;
-const CLOCK_TIMEOUT: Duration = Duration::from_secs(5);
-/// The member has to read the history of one period.
-const HISTORY_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Serialize, Deserialize)]
 enum TimeInquiry {
@@ -55,7 +52,7 @@ pub(in crate::node) async fn serve(
         };
         reply.write_all(&answer.map_err(io::Error::other)?).await
     };
-    timeout(HISTORY_TIMEOUT, exchange).await??;
+    limit_silence(timeouts::HISTORY_INQUIRY, exchange).await??;
     reply.finish();
     Ok(())
 }
@@ -63,7 +60,7 @@ pub(in crate::node) async fn serve(
 /// Returns the clock of each member that answers, minus this node's clock, in milliseconds.
 pub(super) async fn read_clock(node: &NodeInner, members: Vec<NodeId>) -> Vec<(NodeId, i64)> {
     let request = (KIND_TIME, &TimeInquiry::Clock);
-    let answers = ask_members::<u64>(node, members, request, CLOCK_TIMEOUT).await;
+    let answers = ask_members::<u64>(node, members, request, timeouts::INQUIRY).await;
     let now_ms = clock::now_ms();
     let skew = |ms: u64| i64::try_from(i128::from(ms) - i128::from(now_ms)).ok();
     let answers = answers.into_iter();
@@ -77,7 +74,8 @@ pub(super) async fn ask_for_expired_commits(
 ) -> Vec<(NodeId, VersionVector)> {
     let request = (KIND_TIME, &TimeInquiry::ExpiredCommits(volume.clone()));
     let members = node.connected_members();
-    let answers = ask_members::<Option<VersionVector>>(node, members, request, HISTORY_TIMEOUT);
+    let answers =
+        ask_members::<Option<VersionVector>>(node, members, request, timeouts::HISTORY_INQUIRY);
     let answers = answers.await.into_iter();
     (answers.filter_map(|(peer, answer)| Some((peer, answer??)))).collect()
 }

@@ -32,9 +32,22 @@ const UNREACHABLE_MS: u32 = 4_000;
 /// Size of a frame's length prefix. A zero length ends the stream.
 const HEAD_BYTES: usize = 4;
 
+/// Chooses BBR for a socket to another machine, because Cubic uses a fraction of a lossy link. The
+/// kernel may lack BBR, or allow it only to root.
+pub(crate) fn tolerate_loss(socket: &TcpStream) {
+    if socket
+        .peer_addr()
+        .is_ok_and(|it| !it.ip().to_canonical().is_loopback())
+        && let Err(error) = sockopt::set_tcp_congestion(socket, "bbr")
+    {
+        tracing::debug!(%error, "TCP keeps the kernel's congestion control");
+    }
+}
+
 /// Prepares a socket for TLS, with short timeouts to detect an unreachable peer quickly.
 pub(crate) fn configure_socket(socket: TcpStream) -> io::Result<BufferedSocket> {
     socket.set_nodelay(true)?;
+    tolerate_loss(&socket);
     sockopt::set_socket_keepalive(&socket, true)?;
     sockopt::set_tcp_keepidle(&socket, KEEPALIVE_INTERVAL)?;
     sockopt::set_tcp_keepintvl(&socket, KEEPALIVE_INTERVAL)?;

@@ -2,6 +2,7 @@
 //! flushes received chunks, and publishes the status.
 
 use std::collections::{BTreeSet, HashSet};
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use super::{
@@ -29,6 +30,7 @@ impl TransferDriver {
         let alive = std::mem::take(&mut *lock(&self.shared.alive));
         for peer in alive {
             self.dispatch(SchedulerInput::Alive(peer));
+            self.extend_waits(peer);
         }
         self.expire_readers();
         self.dispatch(SchedulerInput::Tick);
@@ -53,9 +55,26 @@ impl TransferDriver {
                 .all(|u| u.since.is_none())
     }
 
+    /// Starts the time again for the readers of files that `peer` is asked for, because it is sending.
+    fn extend_waits(&mut self, peer: NodeId) {
+        let (files, now) = (self.scheduler.files_requested_from(peer), self.now());
+        for waiting in self.waiting.values().filter(|it| files.contains(&it.file)) {
+            let silence_max = waiting.fetch.silence_max;
+            *lock(&waiting.fetch.deadline) = Instant::now() + silence_max;
+            let silence_ms = u64::try_from(silence_max.as_millis()).unwrap_or(u64::MAX);
+            for reader in &waiting.readers {
+                self.scheduler
+                    .postpone(*reader, now.saturating_add(silence_ms));
+            }
+        }
+    }
+
     fn expire_readers(&mut self) {
         let now = Instant::now();
-        let late = self.waiting.iter().filter(|(_, w)| w.fetch.deadline <= now);
+        let late = self
+            .waiting
+            .iter()
+            .filter(|(_, w)| *lock(&w.fetch.deadline) <= now);
         let late: Vec<u64> = late.map(|(n, _)| *n).collect();
         for n in late {
             let Some(w) = self.waiting.remove(&n) else {
@@ -138,7 +157,7 @@ impl TransferDriver {
         let mut s = DownloadStatus {
             files: self.open.len() as u64,
             waiting: (self.queue.len() + starting.count()) as u64,
-            bytes_done: self.bytes_received,
+            bytes_done: self.shared.received_bytes.load(Ordering::Relaxed),
             ..DownloadStatus::default()
         };
         for (file, o) in &self.open {

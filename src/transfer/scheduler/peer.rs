@@ -61,6 +61,8 @@ pub(super) struct ScheduledPeer {
     next_number: u64,
     /// The time of the peer's last activity.
     pub(super) last_active: u64,
+    /// The highest number of a background request that has ended.
+    pub(super) latest_ended: u64,
     rtt: Option<u64>,
     /// The current rate sample: start time and bytes received.
     round: (u64, u64),
@@ -96,6 +98,7 @@ impl ScheduledPeer {
             urgent_in_flight: 0,
             next_number: 0,
             last_active: now,
+            latest_ended: 0,
             rtt: None,
             round: (now, 0),
             rates: VecDeque::new(),
@@ -228,6 +231,8 @@ impl ScheduledPeer {
         self.in_flight -= u64::from(request.len);
         if request.class == RequestClass::Urgent {
             self.urgent_in_flight -= u64::from(request.len);
+        } else if request.class == RequestClass::Background {
+            self.latest_ended = self.latest_ended.max(request.number);
         }
         Some(request)
     }

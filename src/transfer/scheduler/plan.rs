@@ -5,6 +5,7 @@ use super::{
     ChunkScheduler, DownloadId, IN_FLIGHT_BYTES_MAX, NodeId, QUERY_FILES_MAX, RequestClass,
     ScheduledFile, SchedulerOutput, StallReason, URGENT_BYTES_MAX,
 };
+use crate::base::timeouts;
 
 /// Number of a reader's chunks requested as urgent at a time. The reader's further chunks are
 /// treated as read-ahead.
@@ -13,16 +14,16 @@ const URGENT_CHUNKS: usize = 4;
 const URGENT_CHUNKS_MAX: usize = 128;
 /// Maximum number of read-ahead chunks per reader.
 const AHEAD_CHUNKS: usize = 64;
-/// A peer with outstanding requests is suspended after this much silence.
-const SILENT_MS: u64 = 8_000;
-/// A request overdue by this time is cancelled and reassigned.
+/// A peer with outstanding requests is suspended after this much silence, and two round trips.
+const SILENT_MS: u64 = timeouts::CHUNK_SOURCE.as_secs() * 1000;
+/// A request overdue by this time is reassigned, if it was passed over or another peer is idle.
 const LATE_MS: u64 = 30_000;
 /// An urgent chunk is requested from a second peer after twice the expected time plus this slack.
 const SLACK_MS: u64 = 50;
 /// Minimum time gain for moving a request to an idle peer.
 const STEAL_MS: u64 = 200;
-/// Timeout for an availability query.
-const QUERY_TIMEOUT_MS: u64 = 10_000;
+/// An availability query counts as lost after this time, which exceeds the longest round trip.
+const QUERY_TIMEOUT_MS: u64 = 2 * timeouts::ROUND_TRIP_MAX.as_secs() * 1000;
 /// A stall is reported after this time.
 const STUCK_MS: u64 = 2_000;
 /// Query interval while a reader waits for a chunk without a known holder.
@@ -54,7 +55,7 @@ impl ChunkScheduler {
                 if h.asked_at.is_some_and(|at| at + QUERY_TIMEOUT_MS <= now) {
                     tracing::trace!(?peer, "availability query timed out");
                     h.asked_at = None;
-                    h.next = now + QUERY_TIMEOUT_MS;
+                    h.next = now;
                 }
             }
         }
@@ -67,7 +68,9 @@ impl ChunkScheduler {
     }
 
     fn cancel_timed_out(&mut self, now: u64, out: &mut Vec<SchedulerOutput>) {
-        let silent = |p: &ScheduledPeer| !p.requests.is_empty() && p.last_active + SILENT_MS <= now;
+        let silent = |p: &ScheduledPeer| {
+            !p.requests.is_empty() && p.last_active + SILENT_MS + 2 * p.rtt_ms() <= now
+        };
         let all = self.peers.iter().filter(|(_, p)| silent(p));
         let silent: Vec<NodeId> = all.map(|(n, _)| *n).collect();
         for peer in silent {
@@ -77,8 +80,15 @@ impl ChunkScheduler {
                 p.suspend(now, SILENT_MS);
             }
         }
+        let has_idle_holder = |(file, chunk): (DownloadId, u32)| {
+            let mut idle =
+                (self.peers.iter()).filter(|(_, p)| p.is_available(now) && p.requests.is_empty());
+            idle.any(|(peer, _)| self.files.get(&file).is_some_and(|f| f.holds(*peer, chunk)))
+        };
         let late = self.peers.iter().flat_map(|(n, p)| {
-            let late = p.requests.iter().filter(|(_, a)| a.due + LATE_MS <= now);
+            let late = p.requests.iter().filter(|(chunk, a)| {
+                a.due + LATE_MS <= now && (a.number < p.latest_ended || has_idle_holder(**chunk))
+            });
             late.map(|((file, chunk), _)| (*n, *file, *chunk))
         });
         let late: Vec<_> = late.collect();

@@ -7,9 +7,10 @@
 //! |---|---|---|
 //! | 3 | availability: volume, manifest heads | a [`ChunkAvailability`] per file |
 //! | 4 | chunk: volume, class, hash, delta bases | a status byte and a body |
+//! | 33 | the same, and the bytes of the chunk that the requester has | the same, for the rest |
 //!
 //! After [`GIVEN`] the body is the chunk. After [`SPLICED`] the body is a [`DeltaHeader`] and a
-//! delta. Kind 5 is the node's lookup by content id.
+//! delta. After [`PACKED`], which only kind 33 gets, it is a length as `u32` and a zstd frame. Kind 5 is the node's lookup by content id.
 //!
 //! Chunks are requested by hash, so the server needs no manifest. The hash costs 32 bytes for a
 //! chunk of at least 64 KiB. Availability is encoded by chunk index, as a bitmap or as run lengths,
@@ -34,6 +35,8 @@ use crate::chunk::splice::{self, BASE_CHUNKS_MAX};
 pub const KIND_AVAILABILITY: u8 = 3;
 /// Request kind for a chunk.
 pub const KIND_CHUNK: u8 = 4;
+/// Request kind for the rest of a chunk, which may be compressed. Release 0.1.0 does not know it.
+pub const KIND_CHUNK_REST: u8 = 33;
 /// Maximum request size, excluding the length prefix.
 pub const REQUEST_BYTES_MAX: usize = 4096;
 
@@ -46,6 +49,8 @@ pub const BUSY: u8 = 2;
 
 /// Response status: a delta follows.
 pub const SPLICED: u8 = 3;
+/// Response status: the compressed chunk follows.
+pub const PACKED: u8 = 4;
 
 const NOTHING: u8 = 0;
 const WHOLE: u8 = 1;
@@ -76,6 +81,9 @@ pub struct ChunkRequest {
     name: [u8; 32],
     /// Delta bases held by the requester.
     bases: Vec<[u8; 32]>,
+    /// The bytes that the requester has. `None` asks for the whole chunk, uncompressed.
+    #[serde(skip)]
+    pub offset: Option<u32>,
 }
 
 impl ChunkRequest {
@@ -92,6 +100,7 @@ impl ChunkRequest {
             class,
             name: chunk.0,
             bases: Vec::new(),
+            offset: None,
         }
     }
 
@@ -185,7 +194,10 @@ impl TransferRequest {
     pub fn encode(&self) -> Vec<u8> {
         let (kind, body) = match self {
             Self::Availability(r) => (KIND_AVAILABILITY, postcard::to_stdvec(r)),
-            Self::Chunk(r) => (KIND_CHUNK, postcard::to_stdvec(r)),
+            Self::Chunk(r) => match r.offset {
+                None => (KIND_CHUNK, postcard::to_stdvec(r)),
+                Some(offset) => (KIND_CHUNK_REST, postcard::to_stdvec(&(r, offset))),
+            },
         };
         // Postcard fails only on sequences of unknown length, and requests have no such field.
         let body = body.unwrap_or_default();
@@ -212,8 +224,14 @@ impl TransferRequest {
                 }
                 Ok(Self::Availability(r))
             }
-            Some((&KIND_CHUNK, body)) => {
-                let r: ChunkRequest = decode_exact(body)?;
+            Some((&kind @ (KIND_CHUNK | KIND_CHUNK_REST), body)) => {
+                let r: ChunkRequest = match kind {
+                    KIND_CHUNK => decode_exact(body)?,
+                    _ => decode_exact(body).map(|(r, offset)| ChunkRequest {
+                        offset: Some(offset),
+                        ..r
+                    })?,
+                };
                 if r.bases.len() > BASE_CHUNKS_MAX {
                     return Err(TransferDecodeError(
                         "a request: it has too many delta bases",
@@ -420,6 +438,10 @@ mod tests {
         let most = chunk.clone().with_bases(like(20));
         assert_eq!(most.bases().count(), BASE_CHUNKS_MAX);
         for r in [
+            TransferRequest::Chunk(ChunkRequest {
+                offset: Some(70_000),
+                ..chunk.clone()
+            }),
             TransferRequest::Chunk(chunk),
             TransferRequest::Chunk(spliced),
             TransferRequest::Chunk(most),

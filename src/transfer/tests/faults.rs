@@ -180,7 +180,8 @@ async fn peer_that_starts_lying_is_suspended() {
     let honest = [&a, &b, &c].map(from);
     assert!(honest.iter().all(|n| *n > 4 << 20), "{honest:?}");
     let rest: u64 = honest.iter().sum();
-    assert_eq!(rest + from(&liar), status.bytes_done);
+    // The total includes the corrupt chunks.
+    assert!(rest + from(&liar) < status.bytes_done);
     // An urgent chunk may be downloaded twice.
     assert!((chunked_file.len..chunked_file.len + (8 << 20)).contains(&status.bytes_done));
     assert_eq!(d.missing_chunks(&chunked_file), 0);
@@ -234,4 +235,48 @@ async fn malformed_requests_are_ignored() {
         to.finish();
         assert_eq!(from.read_all(100).await.ok(), answer, "{bytes:?}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn slow_chunk_survives_interruptions_and_a_restart_while_its_reader_waits() {
+    let mut a = TransferTestNode::found("a").await;
+    let b = TransferTestNode::join("b", &a, ServerBehavior::Trickles).await;
+    let bytes = noise(5, 3 * TRICKLE_BYTES);
+    let file = chunked_file_of(b.dir.path(), &bytes);
+    b.add_chunks(&bytes, &file, |_| true);
+    b.add_manifest(&file);
+    let (head, chunk) = (a.add_manifest(&file), file.chunks[0].id);
+    a.keep(head).await;
+    until("a beginning", || a.storage.chunks.partial.has(&chunk)).await;
+    a = a.kill_and_start().await;
+    a.wait_connected(&b).await;
+    assert!(!a.storage.chunks.partial.read(&chunk).is_empty());
+    // The rest takes over four seconds.
+    let silence_max = Duration::from_secs(3);
+    a.fetch(head, 0..file.len, silence_max).await.unwrap();
+    assert!(a.storage.chunks.read(&chunk).unwrap() == Some(bytes));
+    assert!(a.transfers.status().bytes_done < file.len);
+    assert!(!a.storage.chunks.partial.has(&chunk));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn wrong_beginning_of_a_chunk_is_not_held_against_the_peer() {
+    let a = TransferTestNode::found("a").await;
+    let b = TransferTestNode::join("b", &a, ServerBehavior::Honest).await;
+    let text: String = (0..5000).map(|n| format!("line {n}\n")).collect();
+    let file = chunked_file_of(b.dir.path(), text.as_bytes());
+    b.add_chunks(text.as_bytes(), &file, |_| true);
+    b.add_manifest(&file);
+    let (head, chunk) = (a.add_manifest(&file), file.chunks[0].id);
+    a.storage.chunks.partial.save(&chunk, b"rot").unwrap();
+    a.wait_connected(&b).await;
+    // A peer that sends wrong bytes is not asked again for 30 s.
+    a.fetch(head, 0..file.len, Duration::from_secs(20))
+        .await
+        .unwrap();
+    assert_eq!(b.asked.load(Ordering::Relaxed), 2);
+    assert!(
+        a.transfers.status().bytes_done < file.len,
+        "text is compressed"
+    );
 }

@@ -184,7 +184,8 @@ async fn chunk_is_refetched_when_the_base_disappears() {
     };
     let (_sent, ()) = futures::join!(t.download_cost(), gone);
     assert_eq!(t.a.asked.load(Ordering::Relaxed), 2);
-    assert_eq!(t.b.transfers.status().bytes_done, t.changed());
+    let useless_delta = t.b.transfers.status().bytes_done - t.changed();
+    assert!((1..10_000).contains(&useless_delta), "{useless_delta}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

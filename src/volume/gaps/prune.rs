@@ -136,6 +136,11 @@ impl Volume {
         };
         let permit = (0..LEASE_ATTEMPTS).find_map(attempt);
         let permit = permit.ok_or(VolumeError::Busy("a fetch, push or upload is running"))?;
+        // An interrupted fetch may have purged content, or rely on objects that are about to go.
+        match std::fs::remove_dir_all(self.repo.unfinished_dir()) {
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error.into()),
+            _ => {}
+        }
         let prepared = PreparedPrune {
             gaps,
             live,

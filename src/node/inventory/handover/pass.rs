@@ -20,6 +20,7 @@ use crate::base::path::VolumePath;
 use crate::base::readable::format_count;
 use crate::base::stamp::Dot;
 use crate::base::sync::lock;
+use crate::base::timeouts;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::inventory::handover::{
     HandoverCandidate, HandoverObstacle, HandoverStep, PassEnd, next_step,
@@ -39,8 +40,6 @@ use crate::volume::{Volume, VolumeResult};
 
 /// The files whose versions are handed over at the same time.
 const FILES_AT_ONCE: usize = 8;
-/// A pass stops waiting for members that have received nothing for this long.
-const SILENCE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The pause before a member is asked again.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// How often a pass asks for the promises for one piece of content.
@@ -232,7 +231,7 @@ impl HandoverPass<'_> {
 
     /// Fails if nothing has moved for too long, or the node is to stay after all.
     fn check_activity(&self, peer: NodeId) -> Result<(), PassObstacle> {
-        if lock(&self.activity).0.elapsed() < SILENCE_TIMEOUT && is_going(self.node) {
+        if lock(&self.activity).0.elapsed() < timeouts::HANDOVER && is_going(self.node) {
             return Ok(());
         }
         let cause = match wire::predates_inventory(self.node, peer) {
@@ -246,7 +245,7 @@ impl HandoverPass<'_> {
     /// `found` is the number of copies at the beginning of the pass.
     fn finish(&self, number: u64, found: u64) {
         let obstacles = std::mem::take(&mut *lock(&self.obstacles));
-        let is_silent = lock(&self.activity).0.elapsed() >= SILENCE_TIMEOUT;
+        let is_silent = lock(&self.activity).0.elapsed() >= timeouts::HANDOVER;
         let mut status = lock(self.status);
         let end = match obstacles.keys().all(|(_, may_pass)| *may_pass) {
             _ if obstacles.is_empty() && found == 0 => PassEnd::Complete,

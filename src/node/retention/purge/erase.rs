@@ -148,6 +148,9 @@ fn erase_for(
             }
             volume.chunks()?.compact(0)?;
         }
+        if volume.has_chunks() {
+            volume.chunks()?.partial.clear()?;
+        }
         if receipt != note.to {
             volume.mark_erased(receipt)?;
         }

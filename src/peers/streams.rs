@@ -1,0 +1,192 @@
+//! The streams of a request or message, on a QUIC connection or a bulk connection.
+//!
+//! Every read and write notes its activity for [`super::silence`].
+
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
+
+use super::bulk_connections::BulkExchange;
+use super::silence::StreamActivity;
+use super::transport::CloseReason;
+
+/// The writing half of a QUIC stream or bulk exchange. Dropping an unfinished stream aborts the
+/// stream, so the reader never mistakes truncated data for complete data.
+#[derive(Debug)]
+pub struct SendStream {
+    inner: SendStreamKind,
+    finished: bool,
+    round_trip: Duration,
+}
+
+#[derive(Debug)]
+enum SendStreamKind {
+    Quic(iroh::endpoint::SendStream),
+    Bulk(Arc<BulkExchange>),
+}
+
+impl SendStream {
+    pub(super) fn new(inner: iroh::endpoint::SendStream, round_trip: Duration) -> Self {
+        Self {
+            inner: SendStreamKind::Quic(inner),
+            finished: false,
+            round_trip,
+        }
+    }
+
+    /// Creates the writing half of a bulk exchange.
+    pub(crate) fn bulk(exchange: Arc<BulkExchange>) -> Self {
+        Self {
+            inner: SendStreamKind::Bulk(exchange),
+            finished: false,
+            round_trip: Duration::ZERO,
+        }
+    }
+
+    /// Sets the send priority within the connection. Higher values go first, and the default is 0.
+    /// Has no effect on a bulk connection.
+    pub fn set_priority(&self, priority: i32) {
+        if let SendStreamKind::Quic(inner) = &self.inner {
+            let _a_closed_stream_sends_nothing = inner.set_priority(priority);
+        }
+    }
+
+    /// Ends the stream: the reader sees its end after the last byte.
+    pub fn finish(&mut self) {
+        self.finished = true;
+        match &mut self.inner {
+            SendStreamKind::Quic(inner) => {
+                let _ = inner.finish();
+            }
+            SendStreamKind::Bulk(exchange) => exchange.finish(),
+        }
+    }
+}
+
+impl AsyncWrite for SendStream {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let polled = match &mut self.inner {
+            SendStreamKind::Quic(inner) => AsyncWrite::poll_write(Pin::new(inner), cx, buf),
+            SendStreamKind::Bulk(exchange) => exchange.poll_write(cx, buf),
+        };
+        let activity = StreamActivity {
+            round_trip: self.round_trip,
+            written_bytes: match polled {
+                Poll::Ready(Ok(len)) => len as u64,
+                Poll::Ready(Err(_)) | Poll::Pending => 0,
+            },
+            ..StreamActivity::default()
+        };
+        activity.note();
+        polled
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match &mut self.inner {
+            SendStreamKind::Quic(inner) => AsyncWrite::poll_flush(Pin::new(inner), cx),
+            SendStreamKind::Bulk(exchange) => exchange.poll_flush(cx),
+        }
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.finished = true;
+        match &mut self.inner {
+            SendStreamKind::Quic(inner) => AsyncWrite::poll_shutdown(Pin::new(inner), cx),
+            SendStreamKind::Bulk(exchange) => {
+                exchange.finish();
+                Poll::Ready(Ok(()))
+            }
+        }
+    }
+}
+
+impl Drop for SendStream {
+    fn drop(&mut self) {
+        if self.finished {
+            return;
+        }
+        match &mut self.inner {
+            SendStreamKind::Quic(inner) => {
+                let _ = inner.reset(CloseReason::Done.code());
+            }
+            SendStreamKind::Bulk(exchange) => exchange.hang_up(),
+        }
+    }
+}
+
+/// The reading half of a stream. Dropping the half early tells the writer to stop.
+#[derive(Debug)]
+pub struct RecvStream {
+    inner: RecvStreamKind,
+    round_trip: Duration,
+}
+
+#[derive(Debug)]
+enum RecvStreamKind {
+    Quic(iroh::endpoint::RecvStream),
+    Bulk(Arc<BulkExchange>),
+}
+
+impl RecvStream {
+    pub(super) fn new(inner: iroh::endpoint::RecvStream, round_trip: Duration) -> Self {
+        Self {
+            inner: RecvStreamKind::Quic(inner),
+            round_trip,
+        }
+    }
+
+    /// Creates the reading half of a bulk exchange.
+    pub(crate) fn bulk(exchange: Arc<BulkExchange>) -> Self {
+        Self {
+            inner: RecvStreamKind::Bulk(exchange),
+            round_trip: Duration::ZERO,
+        }
+    }
+
+    /// Returns whether the stream uses a bulk connection, which can fail independently of the link.
+    #[must_use]
+    pub fn is_bulk(&self) -> bool {
+        matches!(self.inner, RecvStreamKind::Bulk(_))
+    }
+
+    /// Reads the whole stream, of at most `max` bytes.
+    pub(crate) async fn read_all(&mut self, max: usize) -> io::Result<Vec<u8>> {
+        let mut bytes = Vec::new();
+        let most = u64::try_from(max).unwrap_or(u64::MAX).saturating_add(1);
+        self.take(most).read_to_end(&mut bytes).await?;
+        if bytes.len() > max {
+            return Err(io::ErrorKind::FileTooLarge.into());
+        }
+        Ok(bytes)
+    }
+}
+
+impl AsyncRead for RecvStream {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let before = buf.filled().len();
+        let polled = match &mut self.inner {
+            RecvStreamKind::Quic(inner) => AsyncRead::poll_read(Pin::new(inner), cx, buf),
+            RecvStreamKind::Bulk(exchange) => exchange.poll_read(cx, buf),
+        };
+        let activity = StreamActivity {
+            round_trip: self.round_trip,
+            has_received: buf.filled().len() > before,
+            awaits_answer: polled.is_pending(),
+            written_bytes: 0,
+        };
+        activity.note();
+        polled
+    }
+}
