@@ -45,6 +45,7 @@ mod restart;
 mod retention;
 mod scale;
 mod sizes;
+mod slow_links;
 mod special;
 mod strace_order;
 mod sweep;

@@ -34,6 +34,7 @@ pub mod path;
 pub mod precondition;
 pub mod process_group;
 mod quantity;
+pub mod rate_limits;
 pub mod readable;
 pub mod record_file;
 pub mod ref_name;

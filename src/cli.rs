@@ -36,6 +36,7 @@ mod screen;
 mod show;
 mod start;
 mod tokens;
+mod traffic;
 mod volumes;
 mod watch;
 
@@ -226,6 +227,9 @@ fn run(args: CliArgs, process: ProcessContext<'_>) -> CommandResult<()> {
         CliCommand::Purge(a) => purge::run(&a),
         CliCommand::Gc(a) => show::gc(&a.state.dir(), a.json),
         CliCommand::Scrub(a) => show::scrub(&a.state.dir(), a.json),
+        CliCommand::Pause(a) => traffic::set_paused(&a, true),
+        CliCommand::Resume(a) => traffic::set_paused(&a, false),
+        CliCommand::Rate(a) => traffic::rate(&a),
         CliCommand::Restart(a) => show::restart(&a.state.dir(), a.json),
         CliCommand::Version(a) => show::version(a.json),
         CliCommand::Invite(a) => membership::invite(&a),

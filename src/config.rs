@@ -16,6 +16,7 @@ use serde::Deserialize;
 
 use crate::base::id::VolumeName;
 use crate::base::mount_options::MountOptions;
+use crate::base::rate_limits::{RateLimits, parse_rate_limit};
 use crate::base::{duration, size};
 
 pub use file::KEYS;
@@ -129,6 +130,12 @@ pub struct ConfigLayer {
     pub disk_reserve: Option<String>,
     /// The most bytes per second for moving and healing copies.
     pub rebalance_rate: Option<String>,
+    /// The most bytes per second to other nodes.
+    pub upload_rate: Option<String>,
+    /// The most bytes per second from other nodes.
+    pub download_rate: Option<String>,
+    /// Whether the two rates also apply to nodes on the local network.
+    pub limit_local: Option<bool>,
     /// Filter of log lines.
     pub log: Option<String>,
     /// Form of log lines.
@@ -191,6 +198,8 @@ pub struct NodeOptions {
     pub copies: u32,
     /// How the node takes part in the layout.
     pub share: ShareOptions,
+    /// The limits of the traffic with other nodes.
+    pub rate_limits: RateLimits,
     /// Filter of log lines.
     pub log: String,
     /// Form of log lines.
@@ -311,6 +320,9 @@ impl ConfigLayer {
             weight: self.weight.or(below.weight),
             disk_reserve: self.disk_reserve.or(below.disk_reserve),
             rebalance_rate: self.rebalance_rate.or(below.rebalance_rate),
+            upload_rate: self.upload_rate.or(below.upload_rate),
+            download_rate: self.download_rate.or(below.download_rate),
+            limit_local: self.limit_local.or(below.limit_local),
             log: self.log.or(below.log),
             log_format: self.log_format.or(below.log_format),
         }
@@ -322,6 +334,14 @@ impl ConfigLayer {
     /// Fails if a value is invalid.
     pub fn options(self, dir: Option<PathBuf>) -> Result<NodeOptions, ConfigError> {
         let share = ShareOptions::parse(&self)?;
+        let parse_limit = |key, text: &Option<String>| {
+            share::parse_option(key, text.as_deref(), parse_rate_limit)
+        };
+        let rate_limits = RateLimits {
+            upload: parse_limit("--upload-rate", &self.upload_rate)?.flatten(),
+            download: parse_limit("--download-rate", &self.download_rate)?.flatten(),
+            limit_local: self.limit_local.unwrap_or(false),
+        };
         let volume = self.volume.unwrap_or_else(|| VOLUME.to_owned());
         let tls = match (self.tls_cert, self.tls_key) {
             (Some(cert), Some(key)) => Some(TlsFiles {
@@ -354,6 +374,7 @@ impl ConfigLayer {
             cache_bytes: cache_bytes(self.cache_size)?,
             copies: copies(self.copies)?,
             share,
+            rate_limits,
             log: self.log.unwrap_or_else(|| LOG.to_owned()),
             log_format: self.log_format.unwrap_or_default(),
             started_in: std::env::current_dir().unwrap_or_else(|_| PathBuf::from("/")),

@@ -77,6 +77,7 @@ mod settings;
 mod start;
 mod token_commands;
 mod tokens;
+mod traffic;
 mod volume_hosts;
 mod volume_log;
 mod volumes;
@@ -104,6 +105,7 @@ pub(crate) struct NodeInner {
     behind: Mutex<BTreeMap<VolumeName, usize>>,
     /// The running fetch of git objects, per volume.
     fetches: Mutex<BTreeMap<VolumeName, Arc<fetching::FetchHandle>>>,
+    fetch_stalls: traffic::FetchStalls,
     /// Uploads and downloads of large-file content.
     transfers: transfer::TransferService,
     /// Volumes waiting for a scan of large files.

@@ -50,6 +50,7 @@ mod statement;
 mod streams;
 #[cfg(test)]
 mod tests;
+mod throttle;
 mod ticket;
 mod transport;
 mod tunnel;
@@ -82,6 +83,7 @@ use self::tunnel::TunnelHub;
 use crate::base::clock;
 use crate::base::compression::CompressionEffort;
 use crate::base::id::NodeId;
+use crate::base::rate_limits::RateLimits;
 
 pub use self::cell::CellMembership;
 pub use self::config::PeerConfig;
@@ -234,7 +236,7 @@ impl PeerNetwork {
         if let Some(link) = self.core.link(peer)
             && let Some(bulk) = BulkPool::acquire(&self.core, &link, is_urgent).await
         {
-            return Ok((SendStream::bulk(bulk.clone()), RecvStream::bulk(bulk)));
+            return Ok(link.throttled((SendStream::bulk(bulk.clone()), RecvStream::bulk(bulk))));
         }
         self.request(peer).await
     }
@@ -248,8 +250,36 @@ impl PeerNetwork {
     /// Returns how hard to compress for a member, by the present speed of the link.
     #[must_use]
     pub fn compression_effort(&self, peer: NodeId) -> CompressionEffort {
-        let rate = self.core.link(peer).and_then(|link| link.conn.send_rate());
+        let rate = self.core.link(peer).and_then(|link| {
+            let limit = link
+                .throttle
+                .limit(throttle::Direction::Upload)
+                .map(|it| it.0);
+            link.conn.send_rate().into_iter().chain(limit).min()
+        });
         CompressionEffort::for_rate(rate.unwrap_or(u64::MAX))
+    }
+
+    /// Returns the limits of the traffic with other nodes.
+    #[must_use]
+    pub fn rate_limits(&self) -> RateLimits {
+        self.core.throttle.limits()
+    }
+
+    /// Changes the limits, also for running transfers.
+    pub fn set_rate_limits(&self, limits: RateLimits) {
+        self.core.throttle.set_limits(limits);
+    }
+
+    /// Returns whether the node is paused.
+    #[must_use]
+    pub fn is_paused(&self) -> bool {
+        self.core.is_paused()
+    }
+
+    /// Ends all links and makes no new ones, or makes them again.
+    pub fn set_paused(&self, is_paused: bool) {
+        self.core.set_paused(is_paused);
     }
 
     /// Sends bulk requests to `peer` over QUIC until a new TCP connection succeeds.

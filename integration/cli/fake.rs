@@ -25,8 +25,8 @@ use cellfs::control::wire::{
     ObjectQuery, ObjectStat, PathRequest, PinReport, PinRequest, PlacementReport, PurgeReport,
     PurgeRequest, ReadOnlyTicket, ReplicaReport, RepoSizeReport, ReportedMerge, ReportedMergeSide,
     ResolveRequest, RestoreRequest, RetentionReport, RetentionRequest, SecretText, SyncRequest,
-    TagsRequest, TokenRequest, TokenResponse, UrlRequest, VersionReport, VolumeGcReport,
-    VolumeScrubReport, VolumeStatus, VolumeSummary,
+    TagsRequest, TokenRequest, TokenResponse, TrafficReport, TrafficRequest, UrlRequest,
+    VersionReport, VolumeGcReport, VolumeScrubReport, VolumeStatus, VolumeSummary,
 };
 use sha2::Digest;
 use tokio::signal::unix::{SignalKind, signal};
@@ -462,6 +462,10 @@ impl ControlApi for FakeNode {
 
     async fn remove_mirror(&self, _: SecretText) -> CommandResult<MirrorChange> {
         Err(CommandError::failed("the fake node has no mirrors"))
+    }
+
+    async fn traffic(&self, _: TrafficRequest) -> CommandResult<TrafficReport> {
+        Ok(TrafficReport::default())
     }
 
     async fn scrub(&self) -> CommandResult<Vec<VolumeScrubReport>> {

@@ -113,6 +113,12 @@ pub(super) enum CliCommand {
     Gc(OutputArgs),
     /// Verify all stored content and repair damage from other nodes
     Scrub(OutputArgs),
+    /// Stop all traffic with other nodes until `cellfs resume`; the folder stays writable
+    Pause(OutputArgs),
+    /// End a pause
+    Resume(OutputArgs),
+    /// Show or change the limits of the traffic with other nodes
+    Rate(super::traffic::RateArgs),
     /// List or create volumes, or change the branch that a folder shows
     #[command(subcommand)]
     Volume(super::volumes::VolumeCommand),
@@ -242,6 +248,26 @@ pub(super) struct NodeArgs {
     #[arg(long, env = "CELLFS_PLAIN_HTTP", value_name = "BOOL", num_args = 0..=1,
           require_equals = true, default_missing_value = "true", help_heading = "Network")]
     plain_http: Option<bool>,
+    /// Most bytes per second to other nodes, for example 500K [default: none]
+    #[arg(
+        long,
+        value_name = "SIZE",
+        env = "CELLFS_UPLOAD_RATE",
+        help_heading = "Network"
+    )]
+    upload_rate: Option<String>,
+    /// Most bytes per second from other nodes, for example 2M [default: none]
+    #[arg(
+        long,
+        value_name = "SIZE",
+        env = "CELLFS_DOWNLOAD_RATE",
+        help_heading = "Network"
+    )]
+    download_rate: Option<String>,
+    /// Apply the two rates to nodes on the local network too
+    #[arg(long, env = "CELLFS_LIMIT_LOCAL", value_name = "BOOL", num_args = 0..=1,
+          require_equals = true, default_missing_value = "true", help_heading = "Network")]
+    limit_local: Option<bool>,
     /// Shell command that gets each push and HTTP write as JSON and may refuse it
     #[arg(
         long,
@@ -417,6 +443,9 @@ impl NodeArgs {
             weight: self.weight.clone(),
             disk_reserve: self.disk_reserve.clone(),
             rebalance_rate: self.rebalance_rate.clone(),
+            upload_rate: self.upload_rate.clone(),
+            download_rate: self.download_rate.clone(),
+            limit_local: self.limit_local,
             log: self.log.clone(),
             log_format: self.log_format.map(|f| match f {
                 LogFormatArg::Text => LogFormat::Text,

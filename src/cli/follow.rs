@@ -1,4 +1,4 @@
-//! `cellfs status --follow`: shows large-file download progress until complete.
+//! `cellfs status --follow`: shows the transfers in both directions until they are complete.
 //!
 //! A terminal gets a line redrawn in place. A pipe or file gets a line per second.
 
@@ -8,9 +8,10 @@ use std::time::Duration;
 
 use super::output::{CommandOutput, sanitize};
 use super::screen::size;
+use super::traffic;
 use crate::control::client::ControlClient;
-use crate::control::failure::CommandResult;
-use crate::control::wire::{NodeStatus, TransferStatus};
+use crate::control::failure::{CommandError, CommandResult};
+use crate::control::wire::{NodeStatus, TrafficRequest, TransferStatus};
 
 /// Update interval on a terminal.
 const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
@@ -29,14 +30,24 @@ pub(super) fn follow(state: &Path) -> CommandResult<()> {
         let status = client.status()?;
         let t = status.transfer.clone().unwrap_or_default();
         let initial_bytes = *initial_bytes.get_or_insert(t.bytes_done);
-        idle_polls = if t.files + t.waiting == 0 {
-            idle_polls + 1
-        } else {
-            0
-        };
+        // A node of an earlier release does not know the request.
+        let mut report = traffic::ask(&mut client, TrafficRequest::Progress).unwrap_or_default();
+        if report.paused {
+            return Err(CommandError::failed("this node is paused").hint("run: cellfs resume"));
+        }
+        let mut parts = Vec::new();
+        if t.files + t.waiting > 0 {
+            parts.push(progress_line(&t, initial_bytes, &status));
+            report.receiving = None;
+        }
+        parts.extend(traffic::describe_backlogs(&report));
+        if status.volumes.iter().any(|it| it.dirty > 0) {
+            parts.push("committing".to_owned());
+        }
+        idle_polls = if parts.is_empty() { idle_polls + 1 } else { 0 };
         let text = match idle_polls {
-            0 => progress_line(&t, initial_bytes, &status),
-            _ => format!("all is here; {} came", size(t.bytes_done - initial_bytes)),
+            0 => parts.join("; "),
+            _ => summary(t.bytes_done.saturating_sub(initial_bytes), &status),
         };
         let is_end = idle_polls >= IDLE_POLLS;
         if is_terminal {
@@ -55,6 +66,19 @@ pub(super) fn follow(state: &Path) -> CommandResult<()> {
         } else {
             PRINT_INTERVAL
         });
+    }
+}
+
+fn summary(received: u64, status: &NodeStatus) -> String {
+    let away = status.peers.iter().filter(|it| it.state == "unreachable");
+    let away: Vec<&str> = away.map(|it| it.name.as_str()).collect();
+    let text = format!("all is here; {} came", size(received));
+    match away.is_empty() {
+        true => text,
+        false => format!(
+            "{text}; unreachable, so not up to date: {}",
+            away.join(", ")
+        ),
     }
 }
 

@@ -4,15 +4,16 @@ use std::path::Path;
 
 use super::output::{CommandOutput, sanitize, time};
 use super::screen::{progress, size};
+use super::traffic;
 use crate::base::format;
 use crate::control::PROTOCOL_VERSION;
 use crate::control::client::ControlClient;
 use crate::control::failure::{CommandError, CommandExitCode, CommandResult};
-use crate::control::wire::{ControlRequest, HealthColor, HealthReport, NodeStatus};
+use crate::control::wire::{ControlRequest, HealthColor, HealthReport, NodeStatus, TrafficRequest};
 
 pub(super) fn status(state: &Path, json: bool) -> CommandResult<()> {
-    let status = ControlClient::connect(state)?.status()?;
-    let mut out = CommandOutput::new();
+    let mut client = ControlClient::connect(state)?;
+    let (status, mut out) = (client.status()?, CommandOutput::new());
     if json {
         return out.json(None, &status);
     }
@@ -50,6 +51,18 @@ pub(super) fn status(state: &Path, json: bool) -> CommandResult<()> {
     }
     for warning in &status.warnings {
         out.line(format_args!("warning  {}", sanitize(warning)))?;
+    }
+    // A node of an earlier release does not know the request.
+    if let Ok(report) = traffic::ask(&mut client, TrafficRequest::Progress) {
+        if report.limits.upload.or(report.limits.download).is_some() {
+            out.line(format_args!(
+                "rate     {}",
+                traffic::describe_limits(report.limits)
+            ))?;
+        }
+        for sentence in traffic::describe_backlogs(&report) {
+            out.line(format_args!("transfer {}", sanitize(&sentence)))?;
+        }
     }
     print_volumes(&mut out, &status)?;
     let mounts: Vec<_> = status

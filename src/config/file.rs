@@ -28,6 +28,9 @@ pub const KEYS: [&str; 22] = [
     "weight",
     "disk-reserve",
     "rebalance-rate",
+    "upload-rate",
+    "download-rate",
+    "limit-local",
     "log",
     "log-format",
 ];
@@ -92,7 +95,8 @@ fn normalize_value(key: &str, value: &mut toml::Value) -> Result<(), String> {
     }
     match (key, &*value) {
         (
-            "cache-size" | "join-timeout" | "zone" | "weight" | "disk-reserve" | "rebalance-rate",
+            "cache-size" | "join-timeout" | "zone" | "weight" | "disk-reserve" | "rebalance-rate"
+            | "upload-rate" | "download-rate",
             toml::Value::Integer(n),
         ) => *value = n.to_string().into(),
         ("keep" | "log-format", toml::Value::String(word)) => {

@@ -51,7 +51,7 @@ fn parse_rate(text: &str) -> Result<u64, &'static str> {
     }
 }
 
-fn parse_option<T>(
+pub(super) fn parse_option<T>(
     key: &'static str,
     text: Option<&str>,
     parse: fn(&str) -> Result<T, &'static str>,

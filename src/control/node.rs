@@ -16,7 +16,8 @@ use super::wire::{
     MirrorChange, NodeStatus, ObjectQuery, ObjectStat, PathRequest, PinReport, PinRequest,
     PlacementReport, PurgeReport, PurgeRequest, ReadOnlyTicket, ReplicaReport, ResolveRequest,
     RestoreRequest, RetentionReport, RetentionRequest, SecretText, SyncRequest, TagsRequest,
-    TokenRequest, TokenResponse, UrlRequest, VolumeGcReport, VolumeScrubReport, VolumeSummary,
+    TokenRequest, TokenResponse, TrafficReport, TrafficRequest, UrlRequest, VolumeGcReport,
+    VolumeScrubReport, VolumeSummary,
 };
 
 /// Receives the state of a wait for other nodes.
@@ -112,6 +113,8 @@ pub trait ControlApi: Send + Sync + 'static {
     async fn default_branch(&self, request: DefaultBranchRequest) -> CommandResult<VolumeSummary>;
     /// Verifies the stored large-file content and refetches damaged chunks.
     async fn scrub(&self) -> CommandResult<Vec<VolumeScrubReport>>;
+    /// Pauses, limits or describes the traffic with other nodes.
+    async fn traffic(&self, request: TrafficRequest) -> CommandResult<TrafficReport>;
     /// Starts a restart as `program`, keeping the mounts. Returns before the `exec`.
     async fn restart(&self, program: PathBuf) -> CommandResult<()>;
     /// Starts a clean shutdown and returns immediately.

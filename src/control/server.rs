@@ -249,6 +249,7 @@ async fn dispatch(
         ControlRequest::Gc => to_json(node.gc().await?),
         ControlRequest::Volumes => to_json(node.volumes().await?),
         ControlRequest::DefaultBranch(request) => to_json(node.default_branch(request).await?),
+        ControlRequest::Traffic(request) => to_json(node.traffic(request).await?),
         ControlRequest::Scrub => to_json(node.scrub().await?),
         ControlRequest::Restart { program } => to_json(node.restart(program).await?),
         ControlRequest::Shutdown => to_json(node.shutdown().await?),

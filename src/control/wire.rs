@@ -26,6 +26,7 @@ mod purge;
 mod replicas;
 mod retention;
 mod tokens;
+mod traffic;
 mod volumes;
 
 pub use chunks::ChunkReadRequest;
@@ -68,6 +69,7 @@ pub use retention::{
     RetentionReport, RetentionRequest,
 };
 pub use tokens::{NewTokenRequest, ReadOnlyTicket, TokenRequest, TokenResponse, TokenSummary};
+pub use traffic::{Backlog, MemberBacklog, TrafficReport, TrafficRequest};
 pub use volumes::{DefaultBranchRequest, VolumeSummary};
 
 /// Explains why the last member must confirm [`ControlRequest::Leave`].
@@ -199,6 +201,8 @@ pub enum ControlRequest {
     Gc,
     /// Verifies large-file content. Returns a [`VolumeScrubReport`] per volume.
     Scrub,
+    /// Pauses, limits or describes the traffic with other nodes. Returns a [`TrafficReport`].
+    Traffic(TrafficRequest),
     /// List the volumes: a [`VolumeSummary`] of each.
     Volumes,
     /// Show or change a default branch: [`VolumeSummary`].

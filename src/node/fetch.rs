@@ -101,6 +101,11 @@ pub(super) async fn fetch(
         }
         Err(_) => {}
     }
+    let is_stalled = |it: &&FetchError| !(it.is_interruption() && under_way.pack.has_advanced());
+    let failure = done.as_ref().err().filter(is_stalled);
+    let failure = failure.map(|error| (under_way.from, error.to_string()));
+    node.fetch_stalls
+        .note(name, failure, std::time::Instant::now());
     // Even a failed fetch may have admitted some heads.
     node.scans.request(name);
     node.arrivals.notify_waiters();

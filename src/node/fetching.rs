@@ -107,6 +107,18 @@ impl FetchHandle {
             || (counting && self.started.elapsed() < timeouts::ENUMERATION)
     }
 
+    /// Estimates the bytes that have yet to arrive, and how many do in a second.
+    pub(super) fn bytes_left_and_rate(&self) -> (u64, u64) {
+        let (arrived, left) = self.pack.bytes();
+        let ms = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
+        (left, arrived.saturating_mul(1000) / ms.max(1))
+    }
+
+    /// Returns whether records have been arriving for longer than a fetch that fails at once takes.
+    pub(super) fn has_long_stream(&self) -> bool {
+        self.pack.has_advanced() && self.started.elapsed() > timeouts::TRANSFER
+    }
+
     /// Returns the progress for `cellfs status`.
     pub(super) fn progress(&self) -> SyncProgress {
         let (objects_done, objects_total) = self.pack.objects();

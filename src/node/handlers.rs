@@ -29,8 +29,8 @@ use crate::control::wire::{
     PeerStatus, PinReport, PinRequest, PlacementReport, PurgeReport, PurgeRequest, ReadOnlyTicket,
     ReplicaReport, RepoSizeReport, ResolveRequest, RestoreRequest, RetentionReport,
     RetentionRequest, SecretText, SyncRequest, TagsRequest, TokenRequest, TokenResponse,
-    TransferSource, TransferStatus, UrlRequest, VolumeGcReport, VolumeScrubReport, VolumeStatus,
-    VolumeSummary,
+    TrafficReport, TrafficRequest, TransferSource, TransferStatus, UrlRequest, VolumeGcReport,
+    VolumeScrubReport, VolumeStatus, VolumeSummary,
 };
 use crate::gateways::http::{BulkConnectionHandler, NodeEndpoints};
 use crate::peers::{self, MemberState, PeerNetwork, PeersError};
@@ -219,6 +219,8 @@ impl NodeInner {
         warnings.extend(self.read_only_warnings());
         warnings.extend(self.events.failure());
         warnings.extend(handover::describe_drain(self));
+        let is_paused = self.peers().is_some_and(|it| it.is_paused());
+        warnings.extend(is_paused.then(|| super::traffic::PAUSE_WARNING.to_owned()));
         let mut volumes = Vec::new();
         for volume in self.all_volumes() {
             warnings.extend(self.attribute_warnings(&volume));
@@ -572,6 +574,10 @@ impl ControlApi for NodeHandlers {
 
     async fn remove_mirror(&self, mirror: SecretText) -> CommandResult<MirrorChange> {
         self.0.remove_mirror(mirror).await
+    }
+
+    async fn traffic(&self, request: TrafficRequest) -> CommandResult<TrafficReport> {
+        super::traffic::handle(&self.0, request).await
     }
 
     async fn scrub(&self) -> CommandResult<Vec<VolumeScrubReport>> {

@@ -1,11 +1,11 @@
 //! Judges the node's health, for `cellfs status --check`, `GET /v1/health` and the metrics.
 //!
-//! All of it is computed on request. Only the [search for content](availability) that is not here
-//! asks peers.
+//! All of it is computed on request. Peers are asked for the [content](availability) that is not here,
+//! and why they lack commits.
 
-use super::NodeInner;
 use super::inventory::availability;
 use super::member_state::gossiped_disk;
+use super::{NodeInner, traffic};
 use crate::control::failure::CommandResult;
 use crate::control::wire::HealthColor::{self, Red, Yellow};
 use crate::control::wire::{HealthReason, HealthReport};
@@ -29,6 +29,7 @@ impl NodeInner {
     pub(super) async fn health(&self) -> CommandResult<HealthReport> {
         let mut reasons = self.blocking(|node| Ok(node.local_reasons())).await?;
         reasons.extend(availability::list_reasons(self).await?);
+        reasons.extend(self.stall_reasons().await?);
         reasons.sort_by_key(|reason| std::cmp::Reverse(reason.status));
         reasons.truncate(REASONS_MAX);
         let worst = reasons.first().map(|reason| reason.status);
@@ -36,6 +37,18 @@ impl NodeInner {
             status: worst.unwrap_or(HealthColor::Green),
             reasons,
         })
+    }
+
+    async fn stall_reasons(&self) -> CommandResult<Vec<HealthReason>> {
+        let members = traffic::member_backlogs(self, |peer| peer.lag > Some(0)).await?;
+        let theirs = (members.into_iter())
+            .filter_map(|it| Some(format!("member {}: {}", it.name, it.backlog.stall?)));
+        let own = traffic::own_backlog(self).and_then(|it| it.stall);
+        Ok(own
+            .into_iter()
+            .chain(theirs)
+            .map(|why| reason(Yellow, "transfer-stalled", why))
+            .collect())
     }
 
     /// Blocking.
@@ -88,6 +101,10 @@ impl NodeInner {
         if !peers.is_member(self.id()) {
             let message = "this node is no longer a member, so its writes reach no other node";
             reasons.push(reason(Red, "not-a-member", message.to_owned()));
+        }
+        if peers.is_paused() {
+            reasons.push(reason(Yellow, "paused", traffic::PAUSE_WARNING.to_owned()));
+            return reasons;
         }
         let refusals = self.refusal_warnings().into_iter();
         reasons.extend(refusals.map(|why| reason(Yellow, "member-refuses", why)));

@@ -91,6 +91,8 @@ async fn serve(
         options.listen,
         &options.name,
     );
+    config.rate_limits = options.rate_limits;
+    config.is_paused = super::traffic::was_paused(&options.state);
     let (cell, origin) = super::join::load_or_join_cell(&options, &config, readiness).await?;
     options.read_only |= cell.is_read_only();
     let (core, messages) = mpsc::channel(replicate::QUEUE_CAPACITY);
@@ -185,6 +187,7 @@ fn build_node(
         behind: Mutex::default(),
         fetches: Mutex::default(),
         inventory: Default::default(),
+        fetch_stalls: Default::default(),
         events: Arc::default(),
         messages: Default::default(),
         entry_file_lock: Default::default(),

@@ -89,10 +89,10 @@ async fn serve(
             let _ends_with_it = home.send(connection);
         });
         let _ends_when_this_does = HangUpGuard(Arc::downgrade(&exchange));
-        let (reply, request) = (
+        let (reply, request) = link.throttled((
             SendStream::bulk(exchange.clone()),
             RecvStream::bulk(exchange),
-        );
+        ));
         core.handler().serve(link.node, request, reply).await;
         connection = back.await.map_err(io::Error::other)?;
         timeout(timeouts::TRANSFER, connection.complete_exchange()).await??;

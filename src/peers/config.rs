@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use super::hello::PROTOCOL_VERSION;
 use super::key::NodeKey;
+use crate::base::rate_limits::RateLimits;
 use crate::base::timeouts;
 use crate::gossip::router::FLOOD_MEMBERS_MAX;
 
@@ -24,6 +25,10 @@ pub struct PeerConfig {
     pub name: String,
     /// Time between rounds of gossip while state changes.
     pub gossip_interval: Duration,
+    /// The limits of the traffic at the start.
+    pub rate_limits: RateLimits,
+    /// Whether the node starts without links.
+    pub is_paused: bool,
     /// How long a dial of a join waits for an answer.
     pub join_dial_timeout: Duration,
     /// Addresses advertised to peers. If empty, the machine's local addresses are used.
@@ -47,6 +52,8 @@ impl PeerConfig {
             listen,
             name: name.to_owned(),
             gossip_interval: Duration::from_millis(500),
+            rate_limits: RateLimits::default(),
+            is_paused: false,
             join_dial_timeout: timeouts::DIAL,
             advertise: Vec::new(),
             refuses_first_release: Arc::default(),

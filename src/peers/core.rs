@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -32,6 +32,7 @@ use super::link::{LinkControlFrame, PeerLink};
 use super::membership_log::{MemberStatus, MembershipLog};
 use super::pending::PendingJoiners;
 use super::statement::{SignedStatement, StatementId};
+use super::throttle::NodeThrottle;
 use super::ticket::ADDRS_MAX;
 use super::transport::{CloseReason, QuicTransport};
 use super::verifier::VerifierSet;
@@ -73,6 +74,9 @@ pub(crate) struct PeerContext {
     pub(super) large_cell: LargeCellState,
     /// Nodes deliberately neither dialled nor accepted.
     blocked: Mutex<HashSet<NodeId>>,
+    /// While set, all nodes are blocked.
+    is_paused: AtomicBool,
+    pub(super) throttle: Arc<NodeThrottle>,
     /// Counts changes of links, members and addresses. Watched by the diallers.
     pub(crate) changes: watch::Sender<u64>,
     unsaved: Notify,
@@ -116,6 +120,8 @@ impl PeerContext {
             announced: AtomicU64::new(0),
             large_cell: LargeCellState::new(cell.me, generation, config.gossip_interval),
             blocked: Mutex::default(),
+            is_paused: AtomicBool::new(config.is_paused),
+            throttle: Arc::new(NodeThrottle::new(config.rate_limits)),
             changes: watch::channel(0).0,
             unsaved: Notify::new(),
             disk: tokio::sync::Mutex::new(()),
@@ -400,6 +406,10 @@ impl PeerContext {
             }
         }
         self.add_statements(hello.chain.clone(), Some(node));
+        if self.is_paused() {
+            // The pause began after the handshake.
+            link.conn.close(CloseReason::Shutdown);
+        }
         if !self.is_member(node) {
             // The node was forgotten after the handshake.
             link.conn.refuse(&PeerRefusal::Forgotten);
@@ -447,7 +457,20 @@ impl PeerContext {
 
     /// Returns whether the node is blocked.
     pub(crate) fn is_blocked(&self, node: NodeId) -> bool {
-        lock(&self.blocked).contains(&node)
+        self.is_paused() || lock(&self.blocked).contains(&node)
+    }
+
+    pub(crate) fn is_paused(&self) -> bool {
+        self.is_paused.load(Ordering::SeqCst)
+    }
+
+    /// Ends all links and makes no new ones, or makes them again.
+    pub(crate) fn set_paused(&self, is_paused: bool) {
+        self.is_paused.store(is_paused, Ordering::SeqCst);
+        for link in self.links().iter().filter(|_| is_paused) {
+            link.conn.close(CloseReason::Shutdown);
+        }
+        self.notify_changed();
     }
 
     /// Runs the membership handshake on a new connection.

@@ -53,6 +53,10 @@ pub(crate) async fn accept(core: Arc<PeerContext>) {
         let Some(incoming) = incoming else {
             return;
         };
+        if core.is_paused() {
+            incoming.refuse();
+            continue;
+        }
         let incoming = if slots.available_permits() < UNAUTHENTICATED_MAX - UNVALIDATED_MAX {
             match incoming.validated() {
                 Some(incoming) => incoming,
@@ -116,7 +120,7 @@ async fn run_link(
     handshake: hello::CompletedHandshake,
 ) -> bool {
     let hello = handshake.hello.clone();
-    let (link, queues, control) = PeerLink::new(conn, handshake);
+    let (link, queues, control) = PeerLink::new(conn, handshake, core.throttle.clone());
     if !core.register_link(&link, &hello) {
         link.conn.close(CloseReason::Duplicate);
         return false;

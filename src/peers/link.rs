@@ -17,6 +17,7 @@ use super::bulk_connections::BulkPool;
 use super::hello::CompletedHandshake;
 use super::statement::SignedStatement;
 use super::streams::{RecvStream, SendStream};
+use super::throttle::{self, LinkThrottle, NodeThrottle};
 use super::transport::QuicConnection;
 use crate::base::id::NodeId;
 
@@ -71,6 +72,7 @@ pub(crate) struct PeerLink {
     pub(crate) is_scalable: bool,
     /// Whether the member can compress and resume transfers.
     pub(crate) can_resume: bool,
+    pub(super) throttle: LinkThrottle,
     pub(crate) bulk: Arc<BulkPool>,
     control: mpsc::Sender<LinkControlFrame>,
     gossip: mpsc::Sender<(LinkMessageKind, Bytes)>,
@@ -96,14 +98,18 @@ impl PeerLink {
 
     /// Creates a link over an authenticated connection. Also returns the queues and the control
     /// stream.
-    pub(crate) fn new(
+    pub(super) fn new(
         conn: QuicConnection,
         handshake: CompletedHandshake,
+        node: Arc<NodeThrottle>,
     ) -> (Arc<Self>, LinkQueues, (SendStream, RecvStream)) {
         let (control, control_from) = mpsc::channel(CONTROL_QUEUE_MAX);
         let (gossip, gossip_from) = mpsc::channel(GOSSIP_QUEUE_MAX);
         let (announce, announce_from) = mpsc::channel(ANNOUNCE_QUEUE_MAX);
+        let place = conn.addr().zip(conn.rtt());
+        let is_local = place.is_some_and(|(addr, rtt)| throttle::is_local(addr.ip(), rtt));
         let link = Self {
+            throttle: LinkThrottle { node, is_local },
             node: conn.node(),
             conn,
             boot: handshake.hello.boot,
@@ -177,6 +183,17 @@ impl PeerLink {
     ) -> std::io::Result<(SendStream, RecvStream)> {
         let (mut send, recv) = self.conn.open_bi().await?;
         send.write_all(&[kind as u8]).await?;
-        Ok((send, recv))
+        Ok(self.throttled((send, recv)))
+    }
+
+    /// Subjects the streams of a request to the node's rate limits.
+    pub(super) fn throttled(
+        &self,
+        (send, recv): (SendStream, RecvStream),
+    ) -> (SendStream, RecvStream) {
+        (
+            send.throttled(&self.throttle),
+            recv.throttled(&self.throttle),
+        )
     }
 }

@@ -102,7 +102,7 @@ async fn write_messages(
             else => return,
         };
         let written = async {
-            let mut send = link.conn.open_uni().await?;
+            let mut send = link.conn.open_uni().await?.throttled(&link.throttle);
             send.write_all(&[kind as u8]).await?;
             send.write_all(&message).await?;
             send.finish();
@@ -118,9 +118,10 @@ async fn write_messages(
 async fn accept_messages(core: Arc<PeerContext>, link: Arc<PeerLink>) {
     let slots = Arc::new(Semaphore::new(MESSAGES_AT_ONCE));
     while let Ok(slot) = Arc::clone(&slots).acquire_owned().await {
-        let Ok(mut recv) = link.conn.accept_uni().await else {
+        let Ok(recv) = link.conn.accept_uni().await else {
             return;
         };
+        let mut recv = recv.throttled(&link.throttle);
         let (core, node) = (Arc::clone(&core), link.node);
         let task = async move {
             let read = limit_silence(timeouts::REQUEST, recv.read_all(MESSAGE_BYTES_MAX)).await;
@@ -144,7 +145,8 @@ fn dispatch_message(core: &Arc<PeerContext>, from: NodeId, bytes: &[u8]) {
 
 async fn accept_requests(core: Arc<PeerContext>, link: Arc<PeerLink>) {
     // QUIC bounds the number of requests open at a time.
-    while let Ok((send, mut recv)) = link.conn.accept_bi().await {
+    while let Ok(streams) = link.conn.accept_bi().await {
+        let (send, mut recv) = link.throttled(streams);
         let (core, node) = (Arc::clone(&core), link.node);
         let task = async move {
             let kind = limit_silence(timeouts::REQUEST, recv.read_u8()).await;

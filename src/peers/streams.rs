@@ -1,18 +1,25 @@
 //! The streams of a request or message, on a QUIC connection or a bulk connection.
 //!
-//! Every read and write notes its activity for [`super::silence`].
+//! Every read and write notes its activity for [`super::silence`], and waits for its turn under the
+//! node's rate limits.
 
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
 use super::bulk_connections::BulkExchange;
 use super::silence::StreamActivity;
+use super::throttle::{Direction, LinkThrottle, StreamThrottle};
 use super::transport::CloseReason;
+
+/// Waits until a stream may move bytes, and returns how many.
+fn poll_turn(throttle: &mut Option<StreamThrottle>, context: &mut Context<'_>) -> Poll<usize> {
+    (throttle.as_mut()).map_or(Poll::Ready(usize::MAX), |it| it.poll_turn(context))
+}
 
 /// The writing half of a QUIC stream or bulk exchange. Dropping an unfinished stream aborts the
 /// stream, so the reader never mistakes truncated data for complete data.
@@ -21,6 +28,7 @@ pub struct SendStream {
     inner: SendStreamKind,
     finished: bool,
     round_trip: Duration,
+    throttle: Option<StreamThrottle>,
 }
 
 #[derive(Debug)]
@@ -35,6 +43,7 @@ impl SendStream {
             inner: SendStreamKind::Quic(inner),
             finished: false,
             round_trip,
+            throttle: None,
         }
     }
 
@@ -44,7 +53,13 @@ impl SendStream {
             inner: SendStreamKind::Bulk(exchange),
             finished: false,
             round_trip: Duration::ZERO,
+            throttle: None,
         }
+    }
+
+    pub(super) fn throttled(mut self, link: &LinkThrottle) -> Self {
+        self.throttle = Some(link.for_stream(Direction::Upload));
+        self
     }
 
     /// Sets the send priority within the connection. Higher values go first, and the default is 0.
@@ -73,10 +88,14 @@ impl AsyncWrite for SendStream {
         cx: &mut Context<'_>,
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
+        let buf = &buf[..buf.len().min(ready!(poll_turn(&mut self.throttle, cx)))];
         let polled = match &mut self.inner {
             SendStreamKind::Quic(inner) => AsyncWrite::poll_write(Pin::new(inner), cx, buf),
             SendStreamKind::Bulk(exchange) => exchange.poll_write(cx, buf),
         };
+        if let (Some(throttle), Poll::Ready(Ok(len))) = (&mut self.throttle, &polled) {
+            throttle.count(*len);
+        }
         let activity = StreamActivity {
             round_trip: self.round_trip,
             written_bytes: match polled {
@@ -127,6 +146,7 @@ impl Drop for SendStream {
 pub struct RecvStream {
     inner: RecvStreamKind,
     round_trip: Duration,
+    throttle: Option<StreamThrottle>,
 }
 
 #[derive(Debug)]
@@ -140,6 +160,7 @@ impl RecvStream {
         Self {
             inner: RecvStreamKind::Quic(inner),
             round_trip,
+            throttle: None,
         }
     }
 
@@ -148,7 +169,13 @@ impl RecvStream {
         Self {
             inner: RecvStreamKind::Bulk(exchange),
             round_trip: Duration::ZERO,
+            throttle: None,
         }
+    }
+
+    pub(super) fn throttled(mut self, link: &LinkThrottle) -> Self {
+        self.throttle = Some(link.for_stream(Direction::Download));
+        self
     }
 
     /// Returns whether the stream uses a bulk connection, which can fail independently of the link.
@@ -175,11 +202,25 @@ impl AsyncRead for RecvStream {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let before = buf.filled().len();
-        let polled = match &mut self.inner {
+        let (before, piece) = (
+            buf.filled().len(),
+            ready!(poll_turn(&mut self.throttle, cx)),
+        );
+        let mut read = |buf: &mut ReadBuf<'_>| match &mut self.inner {
             RecvStreamKind::Quic(inner) => AsyncRead::poll_read(Pin::new(inner), cx, buf),
             RecvStreamKind::Bulk(exchange) => exchange.poll_read(cx, buf),
         };
+        let polled = if piece < buf.remaining() {
+            let mut part = ReadBuf::new(buf.initialize_unfilled_to(piece));
+            let (polled, len) = (read(&mut part), part.filled().len());
+            buf.advance(len);
+            polled
+        } else {
+            read(buf)
+        };
+        if let Some(throttle) = self.throttle.as_mut().filter(|_| polled.is_ready()) {
+            throttle.count(buf.filled().len() - before);
+        }
         let activity = StreamActivity {
             round_trip: self.round_trip,
             has_received: buf.filled().len() > before,

@@ -29,6 +29,8 @@ use crate::store::repo::BareRepo;
 
 /// A sender that finds only small deltas still sends something this often.
 const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
+/// What a delta is assumed to cost, besides the growth of its object.
+const DELTA_BYTES: u64 = 50;
 const BUFFER_BYTES: usize = 64 << 10;
 
 /// A place in the records of a plan.
@@ -58,6 +60,8 @@ pub struct StreamHeader {
     pub count: u32,
     /// Where the records that follow begin.
     pub start: StreamPosition,
+    /// An estimate of their bytes.
+    pub bytes_left: u64,
 }
 
 impl StreamHeader {
@@ -85,12 +89,14 @@ impl StreamHeader {
 pub struct SendPlan {
     digest: [u8; 16],
     objects: Vec<(Oid, Option<(DeltaBase, Oid)>)>,
+    /// An estimate of each record's length.
+    record_bytes: Vec<u64>,
 }
 
 impl SendPlan {
     /// Chooses the bases. Without `uses_held_bases`, each base is in the stream too.
     #[must_use]
-    pub fn new(missing: &MissingObjects, uses_held_bases: bool) -> Self {
+    pub fn new(repo: &BareRepo, missing: &MissingObjects, uses_held_bases: bool) -> Self {
         let positions: HashMap<&Oid, u32> = missing.ids.iter().zip(0..).collect();
         let (mut hasher, mut objects) = (blake3::Hasher::new(), Vec::new());
         for (id, position) in missing.ids.iter().zip(0u32..) {
@@ -107,7 +113,19 @@ impl SendPlan {
         }
         let mut digest = [0; 16];
         hasher.finalize_xof().fill(&mut digest);
-        Self { digest, objects }
+        let size = |id: &Oid| repo.size(id).unwrap_or(0);
+        let estimate = |(id, base): &(Oid, Option<(DeltaBase, Oid)>)| {
+            let whole = size(id);
+            base.map_or(whole, |(_, base)| {
+                whole.min(whole.saturating_sub(size(&base)) + DELTA_BYTES)
+            })
+        };
+        let record_bytes = objects.iter().map(estimate).collect();
+        Self {
+            digest,
+            objects,
+            record_bytes,
+        }
     }
 
     fn encode_record(
@@ -151,8 +169,18 @@ impl SendPlan {
             Some(known) => drop(pending.drain(..known.len())),
             None => start.bytes = 0,
         }
-        let plan = self.digest;
-        StreamHeader { plan, count, start }.write(to)?;
+        let (plan, rest) = (
+            self.digest,
+            self.record_bytes.iter().skip(start.records as usize),
+        );
+        let bytes_left = rest.sum::<u64>().saturating_sub(start.bytes);
+        StreamHeader {
+            plan,
+            count,
+            start,
+            bytes_left,
+        }
+        .write(to)?;
         let (mut current, mut flushed) = (effort(), Instant::now());
         for next in start.records + 1..=count {
             if next == count
@@ -205,9 +233,13 @@ pub fn receive(
     let disk = |error: io::Error| StreamError::Invalid(error.into());
     progress.set_total(header.count);
     progress.set_done(header.start.records);
+    progress.expect_bytes(header.bytes_left);
     let begun_record = spool.continue_at(header).map_err(disk)?;
     let from = BufReader::with_capacity(BUFFER_BYTES, from);
-    let mut arriving = spool.record(compression::decompress_stream(from).map_err(disk)?);
+    let mut arriving = spool.record(
+        compression::decompress_stream(from).map_err(disk)?,
+        progress,
+    );
     let mut records = BufReader::with_capacity(BUFFER_BYTES, begun_record.chain(&mut arriving));
     // Decoding all records again after each interruption could take longer than the link is up.
     let outcome = match header.start == StreamPosition::default() {

@@ -79,6 +79,9 @@ fn format_error(why: impl Into<String>) -> IncomingError {
 pub struct PackProgress {
     done: AtomicU64,
     total: AtomicU64,
+    /// The bytes of a stream's records that have arrived, and an estimate of all that were to come.
+    bytes: AtomicU64,
+    expected_bytes: AtomicU64,
 }
 
 impl PackProgress {
@@ -89,7 +92,33 @@ impl PackProgress {
         (done, self.total.load(Ordering::Relaxed))
     }
 
-    /// Resets the counters.
+    /// Returns the bytes of records that have arrived, and an estimate of the rest.
+    #[must_use]
+    pub fn bytes(&self) -> (u64, u64) {
+        let arrived = self.bytes.load(Ordering::Relaxed);
+        (
+            arrived,
+            self.expected_bytes
+                .load(Ordering::Relaxed)
+                .saturating_sub(arrived),
+        )
+    }
+
+    /// Returns whether anything has arrived that a later fetch need not repeat.
+    #[must_use]
+    pub fn has_advanced(&self) -> bool {
+        self.bytes().0 > 0
+    }
+
+    pub(crate) fn expect_bytes(&self, bytes: u64) {
+        (self.expected_bytes).store(self.bytes().0.saturating_add(bytes), Ordering::Relaxed);
+    }
+
+    pub(crate) fn count_bytes(&self, bytes: usize) {
+        self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+    }
+
+    /// Resets the object counts.
     pub(crate) fn reset(&self) {
         self.done.store(0, Ordering::Relaxed);
         self.total.store(0, Ordering::Relaxed);

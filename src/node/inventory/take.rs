@@ -27,7 +27,7 @@ const LONG_POLL: Duration = Duration::from_secs(1);
 
 /// A request to fetch and keep content.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct TakeOffer {
+pub(in crate::node) struct TakeOffer {
     pub(super) volume: VolumeName,
     pub(super) content: ContentName,
     /// A later version of the same file, which shares chunks with the content.

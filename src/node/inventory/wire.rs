@@ -18,7 +18,7 @@ use super::{InventoryItem, availability, handover, holdings, losses, take};
 use crate::base::id::{NodeId, Oid, VolumeName};
 use crate::base::stamp::Dot;
 use crate::base::timeouts;
-use crate::node::{NodeInner, request_wire};
+use crate::node::{NodeInner, request_wire, traffic};
 use crate::peers::limit_silence;
 use crate::peers::{RecvStream, SendStream};
 use crate::replicator::exchange::oid_to_bytes;
@@ -36,7 +36,7 @@ static ANSWER_PERMITS: Semaphore = Semaphore::const_new(128);
 
 /// Identifies content to a member that may lack its manifest, or the entry for its SHA-256.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub(super) struct ContentName {
+pub(in crate::node) struct ContentName {
     pub(super) sha256: [u8; 32],
     head: Option<[u8; 20]>,
 }
@@ -56,7 +56,7 @@ impl ContentName {
 
 /// A question to a member.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum InventoryQuery {
+pub(in crate::node) enum InventoryQuery {
     /// Asks for a `CopyHolding` for each piece of content.
     Holdings {
         volume: VolumeName,
@@ -79,6 +79,8 @@ pub(super) enum InventoryQuery {
     Losses(NodeId, Option<VolumeName>),
     /// Asks for the count of a volume's current content that the member cannot reach, and an example.
     Unavailable(VolumeName),
+    /// Asks for the member's `Option<Backlog>`, as JSON.
+    Backlog,
 }
 
 /// Asks a member. Fails if the member is not connected, falls silent or does not know the request.
@@ -104,7 +106,7 @@ pub(super) async fn ask<T: DeserializeOwned>(
 }
 
 /// Like [`ask`], for an answer in JSON.
-pub(super) async fn ask_for_report<T: DeserializeOwned>(
+pub(in crate::node) async fn ask_for_report<T: DeserializeOwned>(
     node: &NodeInner,
     peer: NodeId,
     query: &InventoryQuery,
@@ -176,6 +178,7 @@ async fn answer(node: &NodeInner, peer: NodeId, query: InventoryQuery) -> io::Re
             let holding = take::confirm_commits(node, peer, volume, (heads, verifies)).await;
             encode(&holding.map_err(io::Error::other)?)
         }
+        InventoryQuery::Backlog => encode(&serde_json::to_string(&traffic::own_backlog(node))?),
         InventoryQuery::Handover => encode(&serde_json::to_string(&handover::own_status(node))?),
         InventoryQuery::Losses(subject, volume) => {
             let report = losses::list_in_own_volumes(node, subject, volume).await;

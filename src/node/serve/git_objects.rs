@@ -111,7 +111,7 @@ fn send_objects(
         Some(plan) => plan,
         None => {
             let began = Instant::now();
-            let plan = Arc::new(SendPlan::new(&list()?, terms.uses_held_bases));
+            let plan = Arc::new(SendPlan::new(repo, &list()?, terms.uses_held_bases));
             if began.elapsed() >= SLOW_PLAN_TIME {
                 let mut plans = lock(&KEPT_PLANS);
                 plans.push_front((key, plan.clone()));

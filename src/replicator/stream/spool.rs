@@ -20,6 +20,7 @@ use crate::base::format;
 use crate::base::id::NodeId;
 use crate::replicator::HeadAnnouncement;
 use crate::replicator::exchange::HaveSet;
+use crate::store::incoming::PackProgress;
 
 /// Received records are written after this time, or at this size.
 const SAVE_INTERVAL: Duration = Duration::from_millis(300);
@@ -189,10 +190,15 @@ impl FetchSpool {
     }
 
     /// Returns a reader that appends to this spool what it reads.
-    pub(super) fn record<R: Read>(&mut self, from: R) -> SpoolingReader<'_, R> {
+    pub(super) fn record<'a, R: Read>(
+        &'a mut self,
+        from: R,
+        progress: &'a PackProgress,
+    ) -> SpoolingReader<'a, R> {
         SpoolingReader {
             spool: self,
             from,
+            progress,
             has_ended: false,
         }
     }
@@ -248,6 +254,7 @@ impl FetchSpool {
 pub(super) struct SpoolingReader<'a, R> {
     spool: &'a mut FetchSpool,
     from: R,
+    progress: &'a PackProgress,
     has_ended: bool,
 }
 
@@ -262,6 +269,7 @@ impl<R: Read> Read for SpoolingReader<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let read = self.from.read(buffer);
         let (len, spool) = (*read.as_ref().unwrap_or(&0), &mut *self.spool);
+        self.progress.count_bytes(len);
         spool.unsaved.extend_from_slice(&buffer[..len]);
         let has_ended = len == 0 && !buffer.is_empty();
         if has_ended

@@ -50,7 +50,7 @@ impl TwoRepos {
     fn plan(&self, want: usize, have: &[Oid], uses_held_bases: bool) -> SendPlan {
         let (want, gaps) = ([self.commits[want]], ObjectGaps::default());
         let missing = incoming::list_to_send(&self.sender, &want, have, &gaps, &|_| false);
-        SendPlan::new(&missing.unwrap(), uses_held_bases)
+        SendPlan::new(&self.sender, &missing.unwrap(), uses_held_bases)
     }
 
     /// Runs one attempt, as after a restart. `link` may cut or damage the stream behind its header.

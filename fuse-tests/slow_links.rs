@@ -1,0 +1,119 @@
+//! Transfers under a rate limit: they survive pauses and kills, show their progress, and stay small.
+
+use std::fs;
+
+use serde_json::Value;
+
+use crate::harness::copies::{LONG, noise};
+use crate::harness::observers::fetch_route;
+use crate::harness::{self, RunningNode, TestCluster, wait_converged, wait_until};
+
+const PHOTO_BYTES: usize = 500_000;
+
+fn start_pair(lab: &TestCluster) -> (RunningNode, RunningNode) {
+    let a = lab.first("a");
+    a.write(".gitattributes", "*.bin large=100K\n");
+    let b = lab.node("b").join(&a.invite(1)).start();
+    b.wait_for(".gitattributes", "*.bin large=100K\n");
+    (a, b)
+}
+
+/// Returns the bytes that a node has sent to its only peer since its start.
+fn sent_bytes(node: &RunningNode) -> usize {
+    let page = fetch_route(node, "/metrics", &[]).1;
+    let line = page
+        .lines()
+        .find(|it| it.starts_with("cellfs_member_sent_bytes_total{"));
+    let bytes = line.and_then(|it| it.rsplit(' ').next()?.parse().ok());
+    bytes.expect("a count")
+}
+
+#[test]
+fn transfers_go_on_after_pauses_and_kills() {
+    if !harness::fuse() {
+        return;
+    }
+    let lab = TestCluster::new();
+    let (a, mut b) = start_pair(&lab);
+    b.cli(&["pause"]);
+    let names = ["1.jpg", "2.jpg", "3.jpg", "4.jpg", "film.bin"];
+    let files = names.map(|name| (name, noise(PHOTO_BYTES)));
+    for (name, bytes) in &files {
+        a.write(name, bytes);
+    }
+    a.cli(&["sync", "--on", "1"]);
+    a.cli(&["rate", "--upload", "200K", "--limit-local"]);
+    b = b.kill().start();
+    b.write("offline", "written in the pause");
+    let health = b.try_cli(&["status", "--check"]);
+    assert!(
+        health.status.code() == Some(6)
+            && String::from_utf8_lossy(&health.stdout).contains("cellfs resume"),
+        "{health:?}"
+    );
+    assert!(!b.at("1.jpg").exists());
+
+    b.cli(&["resume"]);
+    let before = sent_bytes(&a);
+    // No period between two interruptions is long enough for all photos.
+    for round in 1..=3 {
+        wait_until(
+            LONG,
+            || sent_bytes(&a) - before > round * 550_000,
+            || a.cli(&["status"]),
+        );
+        if round == 1 {
+            let status = a.cli(&["status"]);
+            assert!(
+                status.contains("b lacks 1.") && status.contains(" s left"),
+                "{status}"
+            );
+        }
+        if round == 2 {
+            b = b.kill().start();
+        } else {
+            b.cli(&["pause"]);
+            b.cli(&["resume"]);
+        }
+    }
+    assert!(a.cli(&["status", "--follow"]).contains("b lacks"));
+    let (sent, a) = (sent_bytes(&a) - before, a.stop());
+    for (name, bytes) in &files {
+        assert!(fs::read(b.at(name)).expect(name) == *bytes, "{name}");
+    }
+    assert!(sent < 7 * PHOTO_BYTES, "{sent}");
+    assert_eq!(a.start().read("offline"), "written in the pause");
+}
+
+#[test]
+fn edits_and_text_cost_few_bytes() {
+    if !harness::fuse() {
+        return;
+    }
+    let lab = TestCluster::new();
+    let (a, b) = start_pair(&lab);
+    let mut document = noise(2_000_000);
+    let send = |name: &str, bytes: &[u8]| {
+        let before = sent_bytes(&a);
+        a.write(name, bytes);
+        a.cli(&["sync"]);
+        wait_converged(&[&a, &b], "cell", LONG);
+        assert!(fs::read(b.at(name)).expect(name) == bytes, "{name}");
+        sent_bytes(&a) - before
+    };
+    assert!(send("document", &document) > document.len());
+    document.splice(1_000_000..1_000_000, *b"a new line");
+    assert!(send("document", &document) < document.len() / 20);
+    let log: String = (0..200_000)
+        .map(|n| format!("request {n} succeeded\n"))
+        .collect();
+    assert!(send("log.bin", log.as_bytes()) < log.len() / 4);
+
+    let limits = a.cli(&["rate", "--download", "1M", "--json"]);
+    let limits: Value = serde_json::from_str(&limits).expect("JSON");
+    assert!(
+        limits["download"] == 1 << 20 && limits["upload"].is_null(),
+        "{limits}"
+    );
+    assert_eq!(a.try_cli(&["rate", "--upload", "0"]).status.code(), Some(2));
+}

@@ -1,0 +1,135 @@
+//! The commands `pause`, `resume` and `rate`, and the lines about transfers in `status`.
+
+use clap::Args as Group;
+
+use super::args::OutputArgs;
+use super::output::CommandOutput;
+use super::screen::size;
+use crate::base::rate_limits::{RateLimits, parse_rate_limit};
+use crate::base::readable::format_count;
+use crate::control::client::ControlClient;
+use crate::control::failure::{CommandError, CommandResult};
+use crate::control::wire::{Backlog, ControlRequest, TrafficReport, TrafficRequest};
+
+#[derive(Debug, Group)]
+pub(super) struct RateArgs {
+    /// Most bytes per second to other nodes, for example 500K, or none
+    #[arg(long, value_name = "SIZE", alias = "upload-rate")]
+    upload: Option<String>,
+    /// Most bytes per second from other nodes, for example 2M, or none
+    #[arg(long, value_name = "SIZE", alias = "download-rate")]
+    download: Option<String>,
+    /// Apply the two rates to nodes on the local network too
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    limit_local: Option<bool>,
+    #[command(flatten)]
+    show: OutputArgs,
+}
+
+pub(super) fn ask(
+    client: &mut ControlClient,
+    request: TrafficRequest,
+) -> CommandResult<TrafficReport> {
+    client.call(ControlRequest::Traffic(request))
+}
+
+pub(super) fn set_paused(args: &OutputArgs, is_paused: bool) -> CommandResult<()> {
+    let mut client = ControlClient::connect(&args.state.dir())?;
+    let report = ask(&mut client, TrafficRequest::Pause(is_paused))?;
+    match (args.json, report.paused) {
+        (true, _) => CommandOutput::new().json(None, &report),
+        (false, true) => {
+            CommandOutput::new().line("paused: writes stay on this node until: cellfs resume")
+        }
+        (false, false) => CommandOutput::new().line("resumed"),
+    }
+}
+
+pub(super) fn rate(args: &RateArgs) -> CommandResult<()> {
+    let parse = |flag: &str, text: &Option<String>| {
+        let limit = text.as_deref().map(parse_rate_limit).transpose();
+        limit.map_err(|why| CommandError::usage(format!("{flag}: {why}")))
+    };
+    let (upload, download) = (
+        parse("--upload", &args.upload)?,
+        parse("--download", &args.download)?,
+    );
+    let mut client = ControlClient::connect(&args.show.state.dir())?;
+    let old = ask(&mut client, TrafficRequest::Settings)?.limits;
+    let limits = RateLimits {
+        upload: upload.unwrap_or(old.upload),
+        download: download.unwrap_or(old.download),
+        limit_local: args.limit_local.unwrap_or(old.limit_local),
+    };
+    let report = match limits == old {
+        true => ask(&mut client, TrafficRequest::Settings)?,
+        false => ask(&mut client, TrafficRequest::Limit(limits))?,
+    };
+    match args.show.json {
+        true => CommandOutput::new().json(None, &report),
+        false => CommandOutput::new().line(describe_limits(report.limits)),
+    }
+}
+
+pub(super) fn describe_limits(limits: RateLimits) -> String {
+    let [upload, download] = [limits.upload, limits.download]
+        .map(|it| it.map_or_else(|| "no limit".to_owned(), |rate| format!("{}/s", size(rate))));
+    let scope = match (limits.upload.or(limits.download), limits.limit_local) {
+        (None, _) => "",
+        (Some(_), true) => "; also on the local network",
+        (Some(_), false) => "; except on the local network",
+    };
+    format!("upload: {upload}, download: {download}{scope}")
+}
+
+/// Describes what a node lacks, such as `12.0 MB, 2.0 MB/s, 6 s left`.
+pub(super) fn describe_backlog(backlog: &Backlog) -> String {
+    let mut text = match backlog.bytes_left {
+        0 => "the latest changes".to_owned(),
+        bytes => size(bytes),
+    };
+    if backlog.files_waiting > 0 {
+        text += &format!(
+            " and {}",
+            format_count(backlog.files_waiting, "more file", "more files")
+        );
+    }
+    if backlog.rate > 0 && backlog.bytes_left > 0 {
+        let seconds = backlog.bytes_left.div_ceil(backlog.rate);
+        text += &format!(", {}/s, {seconds} s left", size(backlog.rate));
+    }
+    text.extend(backlog.stall.as_ref().map(|why| format!("; {why}")));
+    text
+}
+
+/// Returns a sentence for this node and for each connected member that lacks something.
+pub(super) fn describe_backlogs(report: &TrafficReport) -> Vec<String> {
+    let own = report.receiving.iter().map(|it| ("this node", it));
+    let members = report
+        .sending
+        .iter()
+        .map(|it| (it.name.as_str(), &it.backlog));
+    (own.chain(members))
+        .map(|(name, backlog)| format!("{name} lacks {}", describe_backlog(backlog)))
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backlog_shows_bytes_rate_and_time() {
+        let backlog = Backlog {
+            bytes_left: 12_000_000,
+            rate: 2_000_000,
+            files_waiting: 3,
+            stall: None,
+        };
+        assert_eq!(
+            describe_backlog(&backlog),
+            "12.0 MB and 3 more files, 2.0 MB/s, 6 s left"
+        );
+        assert_eq!(describe_backlog(&Backlog::default()), "the latest changes");
+    }
+}

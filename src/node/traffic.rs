@@ -1,0 +1,173 @@
+//! Pauses and limits the traffic with other nodes, and finds out what each node has yet to receive.
+//!
+//! The file `paused` in the state directory makes a pause outlast a restart. Members are asked on
+//! demand, so an idle cell sends nothing. Threads: the runtime.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+use futures::future::join_all;
+
+use super::NodeInner;
+use super::inventory::wire::{self, InventoryQuery};
+use crate::base::id::{NodeId, VolumeName};
+use crate::base::sync::lock;
+use crate::base::{durable, timeouts};
+use crate::control::failure::{CommandError, CommandResult};
+use crate::control::wire::{Backlog, MemberBacklog, PeerStatus, TrafficReport, TrafficRequest};
+use crate::peers::limit_silence;
+
+const PAUSED_FILE: &str = "paused";
+/// Fetches that bring nothing for this long turn the health yellow.
+const STALL_TIME: Duration = Duration::from_secs(300);
+
+/// The status warning and the health reason of a paused node.
+pub(super) const PAUSE_WARNING: &str =
+    "this node is paused and exchanges nothing with other nodes; run: cellfs resume";
+
+/// For each volume whose fetches fail without progress: since when, and the latest peer and cause.
+#[derive(Debug, Default)]
+pub(super) struct FetchStalls(Mutex<BTreeMap<VolumeName, (Instant, NodeId, String)>>);
+
+impl FetchStalls {
+    /// Takes the end of a fetch. `failure` is `None` if the fetch has made progress.
+    pub(super) fn note(
+        &self,
+        volume: &VolumeName,
+        failure: Option<(NodeId, String)>,
+        now: Instant,
+    ) {
+        let mut stalls = lock(&self.0);
+        let since = stalls.remove(volume).map_or(now, |it| it.0);
+        stalls.extend(failure.map(|(peer, why)| (volume.clone(), (since, peer, why))));
+    }
+
+    /// Returns the peer and the cause if a volume has been stalled for long.
+    fn find(&self, volume: &VolumeName, now: Instant) -> Option<(NodeId, String)> {
+        let (since, peer, why) = lock(&self.0).get(volume).cloned()?;
+        (now.saturating_duration_since(since) >= STALL_TIME).then_some((peer, why))
+    }
+}
+
+/// Returns whether the node of a state directory is paused.
+pub(super) fn was_paused(state: &Path) -> bool {
+    state.join(PAUSED_FILE).exists()
+}
+
+fn store_pause(state: &Path, is_paused: bool) -> io::Result<()> {
+    let path = state.join(PAUSED_FILE);
+    if is_paused {
+        return durable::replace(&path, b"", 0o600);
+    }
+    match std::fs::remove_file(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed.and_then(|()| std::fs::File::open(state)?.sync_all()),
+    }
+}
+
+/// Returns what this node has yet to receive, or `None` if it lacks nothing that it knows of.
+pub(super) fn own_backlog(node: &NodeInner) -> Option<Backlog> {
+    let downloads = node.transfers.status();
+    let mut backlog = Backlog {
+        bytes_left: downloads.bytes_left,
+        rate: downloads.rate,
+        files_waiting: downloads.waiting,
+        stall: None,
+    };
+    let behind: Vec<VolumeName> = (lock(&node.behind).iter())
+        .filter_map(|(volume, heads)| (*heads > 0).then(|| volume.clone()))
+        .collect();
+    let (fetches, connected) = (node.fetches().clone(), node.connected_members());
+    for fetch in fetches.values() {
+        let (left, rate) = fetch.bytes_left_and_rate();
+        backlog.bytes_left = backlog.bytes_left.saturating_add(left);
+        backlog.rate = backlog.rate.saturating_add(rate);
+    }
+    backlog.stall = behind.iter().find_map(|volume| {
+        let (peer, why) = node.fetch_stalls.find(volume, Instant::now())?;
+        let is_arriving = fetches.get(volume).is_some_and(|it| it.has_long_stream());
+        (connected.contains(&peer) && !is_arriving).then(|| {
+            let peer = node.name_of(peer);
+            format!(
+                "volume {volume}: no changes have arrived from {peer} for over five minutes: {why}"
+            )
+        })
+    });
+    let is_busy = backlog != Backlog::default() || !fetches.is_empty();
+    (is_busy || !behind.is_empty() && !connected.is_empty()).then_some(backlog)
+}
+
+/// Asks the connected members for which `is_asked` holds. Lists those that lack something.
+pub(super) async fn member_backlogs(
+    node: &NodeInner,
+    is_asked: fn(&PeerStatus) -> bool,
+) -> CommandResult<Vec<MemberBacklog>> {
+    let (status, connected) = (
+        node.blocking(|n| Ok(n.current_status())).await?,
+        &node.connected_members(),
+    );
+    let ask = |peer: PeerStatus| async move {
+        let id = peer.node.parse().ok().filter(|it| connected.contains(it))?;
+        let asking = wire::ask_for_report::<Option<Backlog>>(node, id, &InventoryQuery::Backlog);
+        let answer = limit_silence(timeouts::PROMPT_ANSWER, asking).await;
+        // The member may not know of the latest commit yet, or run an earlier release.
+        let backlog = (answer.ok().and_then(Result::ok).flatten())
+            .or_else(|| (peer.lag > Some(0)).then(Backlog::default))?;
+        Some(MemberBacklog {
+            name: peer.name,
+            backlog,
+        })
+    };
+    let asks: Vec<_> = status.peers.into_iter().filter(is_asked).map(ask).collect();
+    Ok(join_all(asks).await.into_iter().flatten().collect())
+}
+
+/// Serves a command.
+pub(super) async fn handle(
+    node: &NodeInner,
+    request: TrafficRequest,
+) -> CommandResult<TrafficReport> {
+    let (peers, mut report) = (node.require_peers()?, TrafficReport::default());
+    match request {
+        TrafficRequest::Settings => {}
+        TrafficRequest::Progress => {
+            report.sending = member_backlogs(node, |_| true).await?;
+            report.receiving = own_backlog(node);
+        }
+        TrafficRequest::Pause(is_paused) => {
+            let store = move |n: &NodeInner| {
+                store_pause(n.state_dir(), is_paused).map_err(CommandError::failed)
+            };
+            node.blocking(store).await?;
+            peers.set_paused(is_paused);
+        }
+        TrafficRequest::Limit(limits) => peers.set_rate_limits(limits),
+    }
+    (report.paused, report.limits) = (peers.is_paused(), peers.rate_limits());
+    Ok(report)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stall_counts_from_the_first_failure_after_progress() {
+        let (stalls, start) = (FetchStalls::default(), Instant::now());
+        let (volume, peer) = ("cell".parse().unwrap(), NodeId([1; 32]));
+        let at = |seconds| start + Duration::from_secs(seconds);
+        stalls.note(&volume, Some((peer, "silent".to_owned())), at(0));
+        stalls.note(&volume, Some((peer, "invalid".to_owned())), at(200));
+        assert_eq!(stalls.find(&volume, at(299)), None);
+        assert_eq!(
+            stalls.find(&volume, at(300)),
+            Some((peer, "invalid".to_owned()))
+        );
+        stalls.note(&volume, None, at(301));
+        stalls.note(&volume, Some((peer, "silent".to_owned())), at(302));
+        assert_eq!(stalls.find(&volume, at(600)), None);
+    }
+}
