@@ -81,6 +81,8 @@ pub(super) const STEP_KINDS: &[StepKind] = &[
     kind("outages", "run-only", &[Member], machines::run_only),
     kind("outages", "kill", &[Running], machines::kill),
     kind("outages", "write-and-kill", &[Running, FILE, SIZE], files::write_and_kill),
+    kind("links", "write-paused", &[Running, FILE, SIZE], files::write_paused),
+    kind("links", "rate", &[Running, Word(&["2M", "8M", "none"])], machines::limit_rate),
     kind("outages", "cut-off", &[Member], machines::cut_off),
 ];
 

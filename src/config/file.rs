@@ -7,7 +7,7 @@ use super::{ConfigError, ConfigLayer, OneOrMany, suggest};
 use crate::base::{pasted, text_file};
 
 /// The allowed keys: the long flags available in a file.
-pub const KEYS: [&str; 22] = [
+pub const KEYS: [&str; 25] = [
     "join",
     "join-timeout",
     "token",

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use async_trait::async_trait;
-use futures::StreamExt;
+use futures::{FutureExt, StreamExt};
 use tempfile::TempPath;
 
 use super::git_host::GatewayBackend;
@@ -75,7 +75,7 @@ impl GatewayBackend {
                 }
             },
         );
-        let _ = limit_silence(timeouts::TRANSFER, lookups).await;
+        let _ = limit_silence(timeouts::TRANSFER, lookups.boxed()).await;
         Ok(unexported)
     }
 

@@ -78,7 +78,8 @@ pub(super) fn own_backlog(node: &NodeInner) -> Option<Backlog> {
         stall: None,
     };
     let behind: Vec<VolumeName> = (lock(&node.behind).iter())
-        .filter_map(|(volume, heads)| (*heads > 0).then(|| volume.clone()))
+        .filter(|it| *it.1 > 0)
+        .map(|it| it.0.clone())
         .collect();
     let (fetches, connected) = (node.fetches().clone(), node.connected_members());
     for fetch in fetches.values() {

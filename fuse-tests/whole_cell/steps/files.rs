@@ -66,6 +66,14 @@ pub(super) fn write(cell: &mut Cell, step: &Step) -> StepResult {
     commit(cell, step.node(0), step.word(1), content)
 }
 
+/// Interrupts the node's transfers, and writes during the pause.
+pub(super) fn write_paused(cell: &mut Cell, step: &Step) -> StepResult {
+    cell.run(step.node(0), &["pause"]).accept()?;
+    let written = write(cell, step);
+    cell.run(step.node(0), &["resume"]).accept()?;
+    written
+}
+
 pub(super) fn write_and_kill(cell: &mut Cell, step: &Step) -> StepResult {
     let content = create_content(cell, step.word(2));
     let version = store(cell, step.node(0), step.word(1), content)?;

@@ -41,6 +41,20 @@ pub(super) fn cut_off(cell: &mut Cell, step: &Step) -> StepResult {
     Ok(())
 }
 
+/// Slows the transfers of a node, so that later steps meet unfinished ones.
+pub(super) fn limit_rate(cell: &mut Cell, step: &Step) -> StepResult {
+    let rate = step.word(1);
+    let args = [
+        "rate",
+        "--upload",
+        rate,
+        "--download",
+        rate,
+        "--limit-local",
+    ];
+    cell.run(step.node(0), &args).accept().map(drop)
+}
+
 /// Restarts a node with another clock.
 pub(super) fn set_clock(cell: &mut Cell, step: &Step) -> StepResult {
     let node = step.node(0);

@@ -104,12 +104,7 @@ struct InProcessFetcher {
 }
 
 impl ContentFetcher for InProcessFetcher {
-    fn fetch(
-        &self,
-        head: Oid,
-        range: Range<u64>,
-        _: std::time::Duration,
-    ) -> Result<(), ContentUnavailable> {
+    fn fetch(&self, head: Oid, range: Range<u64>, _: Duration) -> Result<(), ContentUnavailable> {
         let to = self.to.upgrade().unwrap();
         let n = copy_chunks(&self.from, &to, &head, &range);
         self.fetched.fetch_add(n, Ordering::Relaxed);
