@@ -1,5 +1,6 @@
 //! Polling for conditions. A time limit here only ends a hang.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use super::RunningNode;
@@ -37,9 +38,15 @@ pub(crate) fn wait_converged(nodes: &[&RunningNode], volume: &str, within: Durat
     loop {
         last.clear();
         last.extend(nodes.iter().map(|n| n.volume(volume)));
-        let same = last
-            .iter()
-            .all(|v| v.view.is_some() && v.view == last[0].view && v.dirty == 0 && v.behind == 0);
+        // A commit that changes only empty directories or metadata leaves the view's id as it is.
+        let heads = |at: usize| -> BTreeSet<_> { last[at].heads.iter().map(|it| &it.id).collect() };
+        let same = last.iter().enumerate().all(|(at, v)| {
+            v.view.is_some()
+                && v.view == last[0].view
+                && heads(at) == heads(0)
+                && v.dirty == 0
+                && v.behind == 0
+        });
         // One pass is no snapshot: the first node may change while the last is queried.
         if same && agreed_before {
             return begin.elapsed();
