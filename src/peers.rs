@@ -20,6 +20,7 @@ mod bulk_dial;
 mod bulk_serve;
 mod cell;
 mod config;
+mod congestion;
 mod core;
 mod dial;
 mod error;

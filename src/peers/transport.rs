@@ -16,8 +16,8 @@ use iroh::endpoint::{
     PortmapperConfig, QuicTransportConfig, Side, VarInt, presets,
 };
 use iroh::{Endpoint, EndpointAddr, EndpointId, RelayMode, SecretKey, TransportAddr};
-use noq_proto::congestion::Bbr3Config;
 
+use super::congestion::TolerantCubicFactory;
 use super::error::{PeerRefusal, PeersError};
 use super::key::NodeKey;
 use super::streams::{RecvStream, SendStream};
@@ -36,9 +36,6 @@ const UDP_HEAD_START: Duration = Duration::from_secs(1);
 /// The round-trip time assumed before the first measurement. Shutdown waits about nine times as
 /// long for peers that never responded.
 const FIRST_RTT: Duration = Duration::from_millis(100);
-/// The initial congestion window: 32 packets, as in browsers. With the default of 10, the first
-/// chunk of a large file takes up to two more round trips.
-const FIRST_WINDOW_BYTES: u64 = 32 * 1_452;
 /// Receive window before the peer has proved membership.
 const UNTRUSTED_WINDOW_BYTES: u32 = 128 << 10;
 /// Receive window per connection to a member.
@@ -111,11 +108,8 @@ pub(crate) enum ConnectionEnd {
 /// Builds the QUIC settings for one end of a connection. After the handshake, the shorter `idle_max`
 /// of the two ends applies.
 fn quic_config(keep_alive: Duration, idle_max: Duration) -> QuicTransportConfig {
-    // Cubic takes every lost packet for congestion, and then uses a fraction of a lossy link.
-    let mut congestion = Bbr3Config::default();
-    congestion.initial_window(FIRST_WINDOW_BYTES);
     QuicTransportConfig::builder()
-        .congestion_controller_factory(Arc::new(congestion))
+        .congestion_controller_factory(Arc::new(TolerantCubicFactory))
         .max_concurrent_bidi_streams(VarInt::from_u32(1))
         .max_concurrent_uni_streams(VarInt::from_u32(0))
         .receive_window(VarInt::from_u32(UNTRUSTED_WINDOW_BYTES))

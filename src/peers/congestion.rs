@@ -1,0 +1,188 @@
+//! Congestion control for QUIC: Cubic, which does not take scattered losses for congestion.
+//!
+//! Plain Cubic slows down at every loss, and so uses a tenth of a radio link that loses packets at any
+//! speed. Here a loss counts only if a queue has lengthened the round trip, or losses are frequent.
+//! The library's BBR is no alternative: it yields at 2 % loss, and needs minutes to fill a long link.
+
+use std::any::Any;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use noq_proto::RttEstimator;
+use noq_proto::congestion::{Controller, ControllerFactory, ControllerMetrics, CubicConfig};
+
+/// The initial congestion window: 32 packets, as in browsers. With the default of 10, the first
+/// chunk of a large file takes up to two more round trips.
+const FIRST_WINDOW_BYTES: u64 = 32 * 1_452;
+/// A higher share of lost packets means congestion, even without a queue.
+const TOLERATED_LOSS: f64 = 0.06;
+/// The share is an average over about this many packets.
+const AVERAGED_PACKETS: f64 = 128.0;
+/// A round trip of this many times the shortest one shows a queue.
+const QUEUE_FACTOR: f64 = 1.3;
+
+/// The signs that losses come from congestion.
+#[derive(Clone, Copy, Debug, Default)]
+struct CongestionSigns {
+    loss_share: f64,
+    has_queue: bool,
+}
+
+impl CongestionSigns {
+    fn count_packet(&mut self, is_lost: bool) {
+        self.loss_share += (f64::from(is_lost) - self.loss_share) / AVERAGED_PACKETS;
+    }
+
+    fn note_round_trip(&mut self, recent: Duration, shortest: Duration) {
+        self.has_queue = recent > shortest.mul_f64(QUEUE_FACTOR);
+    }
+
+    fn are_present(self) -> bool {
+        self.has_queue || self.loss_share > TOLERATED_LOSS
+    }
+}
+
+/// Makes a [`TolerantCubic`] for each path.
+#[derive(Debug)]
+pub(super) struct TolerantCubicFactory;
+
+impl ControllerFactory for TolerantCubicFactory {
+    fn build(self: Arc<Self>, now: Instant, current_mtu: u16) -> Box<dyn Controller> {
+        let mut config = CubicConfig::default();
+        config.initial_window(FIRST_WINDOW_BYTES);
+        let (cubic, signs) = (
+            Arc::new(config).build(now, current_mtu),
+            CongestionSigns::default(),
+        );
+        Box::new(TolerantCubic { cubic, signs })
+    }
+}
+
+#[derive(Debug)]
+struct TolerantCubic {
+    cubic: Box<dyn Controller>,
+    signs: CongestionSigns,
+}
+
+impl Controller for TolerantCubic {
+    fn on_packet_lost(&mut self, bytes: u16, number: u64, now: Instant) {
+        self.signs.count_packet(true);
+        self.cubic.on_packet_lost(bytes, number, now);
+    }
+
+    fn on_ack(
+        &mut self,
+        now: Instant,
+        sent: Instant,
+        bytes: u64,
+        number: u64,
+        is_app_limited: bool,
+        rtt: &RttEstimator,
+    ) {
+        self.signs.count_packet(false);
+        self.signs.note_round_trip(rtt.get(), rtt.min());
+        self.cubic
+            .on_ack(now, sent, bytes, number, is_app_limited, rtt);
+    }
+
+    fn on_sent(&mut self, now: Instant, bytes: u64, largest: u64) {
+        self.cubic.on_sent(now, bytes, largest);
+    }
+
+    fn on_packet_sent(&mut self, now: Instant, bytes: u16, number: u64) {
+        self.cubic.on_packet_sent(now, bytes, number);
+    }
+
+    fn on_cwnd_limited(&mut self) {
+        self.cubic.on_cwnd_limited();
+    }
+
+    fn on_end_acks(
+        &mut self,
+        now: Instant,
+        in_flight: u64,
+        is_app_limited: bool,
+        largest: Option<u64>,
+    ) {
+        self.cubic
+            .on_end_acks(now, in_flight, is_app_limited, largest);
+    }
+
+    fn on_congestion_event(
+        &mut self,
+        now: Instant,
+        sent: Instant,
+        is_persistent: bool,
+        is_ecn: bool,
+        lost_bytes: u64,
+        largest_lost: u64,
+    ) {
+        if is_persistent || is_ecn || self.signs.are_present() {
+            (self.cubic).on_congestion_event(
+                now,
+                sent,
+                is_persistent,
+                is_ecn,
+                lost_bytes,
+                largest_lost,
+            );
+        }
+    }
+
+    fn on_spurious_congestion_event(&mut self) {
+        self.cubic.on_spurious_congestion_event();
+    }
+
+    fn on_mtu_update(&mut self, mtu: u16) {
+        self.cubic.on_mtu_update(mtu);
+    }
+
+    fn on_ack_frequency_update(&mut self, threshold: u64, delay_max: Duration) {
+        self.cubic.on_ack_frequency_update(threshold, delay_max);
+    }
+
+    fn window(&self) -> u64 {
+        self.cubic.window()
+    }
+
+    fn metrics(&self) -> ControllerMetrics {
+        self.cubic.metrics()
+    }
+
+    fn initial_window(&self) -> u64 {
+        self.cubic.initial_window()
+    }
+
+    fn clone_box(&self) -> Box<dyn Controller> {
+        let (cubic, signs) = (self.cubic.clone_box(), self.signs);
+        Box::new(Self { cubic, signs })
+    }
+
+    fn into_any(self: Box<Self>) -> Box<dyn Any> {
+        self
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_queue_or_frequent_losses_mean_congestion() {
+        let count_congested = |lost_every: usize, round_trip_ms| {
+            let mut signs = CongestionSigns::default();
+            signs.note_round_trip(
+                Duration::from_millis(round_trip_ms),
+                Duration::from_millis(600),
+            );
+            let is_congested = |n: &usize| {
+                signs.count_packet(n.is_multiple_of(lost_every));
+                signs.are_present()
+            };
+            (0..10_000).filter(is_congested).count()
+        };
+        assert_eq!(count_congested(50, 700), 0);
+        assert_eq!(count_congested(50, 900), 10_000);
+        assert!(count_congested(8, 600) > 9_800);
+    }
+}
