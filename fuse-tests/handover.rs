@@ -65,6 +65,7 @@ impl MixedContent {
         let old_path = format!(".cellfs/at/{}/deleted.bin", commit(node));
         fs::remove_file(node.at("deleted.bin")).expect("removed");
         node.write("current.bin", &current);
+        node.write("twin.bin", &current);
         commit(node);
         fs::write(lab.path("object"), &object).expect("written");
         let object_id = node.cli(&["add", lab.path("object").to_str().expect("UTF-8")]);
@@ -100,6 +101,7 @@ impl MixedContent {
             text,
             &[
                 "file current.bin",
+                "file twin.bin",
                 "old version deleted.bin",
                 ids[0],
                 ids[1],
@@ -138,7 +140,7 @@ fn commands_that_give_content_up_name_all_of_it() {
     let b = join(&lab, &a, "b", "none");
     assert_names(
         &refusal(&a, &["leave"]),
-        &["current.bin", "too few nodes", "--force"],
+        &[": file ", "too few nodes", "--force"],
     );
     content.assert_on(&a);
     content.assert_named_in(&messages(&a.try_cli(&["leave", "--force"])));

@@ -1,13 +1,14 @@
 //! Lists what the cell loses if a node goes without a handover, for `cellfs forget` and
 //! `cellfs leave --force`. Moves nothing. Threads: the runtime, with disk access on blocking threads.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use futures::future::join_all;
 
 use super::wire::{self, ContentName, InventoryQuery};
 use super::{InventoryItem, describe_local_history, holdings, list_survivors};
-use crate::base::id::{NodeId, VolumeName};
+use crate::base::id::{FileId, NodeId, Oid, VolumeName};
 use crate::base::path::VolumePath;
 use crate::base::readable::format_count;
 use crate::base::stamp::Dot;
@@ -144,12 +145,13 @@ pub(super) async fn list_in_own_volumes(
             .zip(answers)
             .filter(|it| !holdings::is_held(&it.1));
         let lost: Vec<InventoryItem> = lost.map(|it| it.0).collect();
-        let describe = move |n: &_| {
+        let describe = move |n: &NodeInner| {
             if let Some(line) = describe_local_history(n, &volume).filter(|_| is_own) {
                 report.add(|| line);
             }
-            lost.iter()
-                .for_each(|item| report.add(|| item.describe(&volume)));
+            for item in with_equal_files(n, &volume, lost) {
+                report.add(|| item.describe(&volume));
+            }
             report
                 .doubts
                 .extend(describe_local_paths(&volume).filter(|_| is_own));
@@ -158,6 +160,29 @@ pub(super) async fn list_in_own_volumes(
         report = node.blocking(describe).await?;
     }
     Ok(report)
+}
+
+/// Adds an item for each further file of the folder that has the content of an item. Blocking.
+fn with_equal_files(
+    node: &NodeInner,
+    volume: &Volume,
+    items: Vec<InventoryItem>,
+) -> Vec<InventoryItem> {
+    let mut files: HashMap<Oid, Vec<FileId>> = HashMap::new();
+    for (id, head) in node.inventory.current_files(volume).unwrap_or_default() {
+        files.entry(head).or_default().push(id);
+    }
+    let mut all = Vec::new();
+    for item in items {
+        match item.head.and_then(|head| files.remove(&head)) {
+            Some(ids) => all.extend(ids.into_iter().map(|id| InventoryItem {
+                file: Some((id, None)),
+                ..item.clone()
+            })),
+            None => all.push(item),
+        }
+    }
+    all
 }
 
 /// Returns whether a member that may write has the commits of the view on its disk.
