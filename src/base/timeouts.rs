@@ -2,7 +2,8 @@
 //!
 //! A timeout limits silence, never duration: `peers::limit_silence` starts it again with each byte,
 //! and adds round trips of the link. The exceptions are the handshakes, which a stranger must not
-//! prolong, and the deadlines that users give: `--timeout`, `?timeout=` and `--join-timeout`.
+//! prolong, the lookups for a git-lfs client, which has a deadline of its own, and the deadlines that
+//! users give: `--timeout`, `?timeout=` and `--join-timeout`.
 
 use std::time::Duration;
 

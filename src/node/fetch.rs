@@ -15,6 +15,7 @@ use super::NodeInner;
 use super::fetching::{FetchHandle, FetchReader};
 use super::request_wire::{ClosureRequest, StreamTerms, read_ids, send_request};
 use crate::base::id::{Oid, VolumeName};
+use crate::base::stamp::Dot;
 use crate::replicator::HeadAnnouncement;
 use crate::replicator::exchange::{self, ExchangeError, HaveSet, VerifiedHeads, oid_to_bytes};
 use crate::replicator::machine::WantedHead;
@@ -101,6 +102,11 @@ pub(super) async fn fetch(
         }
         Err(_) => {}
     }
+    // A spool of a member that had yet to purge may have purged content, so none is left lying.
+    if done.is_ok() && !spool::list(&volume.repo().unfinished_dir()).is_empty() {
+        let own = volume.clone();
+        let _next_time = tokio::task::spawn_blocking(move || discard_overtaken_spools(&own)).await;
+    }
     let is_stalled = |it: &&FetchError| !(it.is_interruption() && under_way.pack.has_advanced());
     let failure = done.as_ref().err().filter(is_stalled);
     let failure = failure.map(|error| (under_way.from, error.to_string()));
@@ -110,6 +116,24 @@ pub(super) async fn fetch(
     node.scans.request(name);
     node.arrivals.notify_waiters();
     done
+}
+
+/// Removes the spools whose heads have arrived in another way. Blocking.
+fn discard_overtaken_spools(volume: &Volume) {
+    let (_lease, view) = (volume.repo().lease(), volume.view());
+    for path in spool::list(&volume.repo().unfinished_dir()) {
+        let is_known = |it: &HeadAnnouncement| {
+            view.contains(&[Dot {
+                branch: it.branch,
+                seq: it.seq,
+            }])
+        };
+        if let Some(spool) =
+            FetchSpool::open(&path).filter(|it| it.fetch.heads.iter().all(is_known))
+        {
+            spool.discard();
+        }
+    }
 }
 
 async fn fetch_into(

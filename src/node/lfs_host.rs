@@ -3,20 +3,19 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use async_trait::async_trait;
-use futures::{FutureExt, StreamExt};
+use futures::StreamExt;
 use tempfile::TempPath;
 
 use super::git_host::GatewayBackend;
 use super::large_file_index::{self, LargeFileIndex, LargeFileIndexError, LocalAvailability};
 use crate::base::access::AccessGrant;
 use crate::base::id::VolumeName;
-use crate::base::timeouts;
 use crate::chunk::Sha256;
 use crate::gateways::http::ContentReader;
 use crate::gateways::lfs::{LfsHost, LfsId, LfsPresence, LfsRefusal};
-use crate::peers::limit_silence;
 use crate::volume::Volume;
 
 /// Hashing budget in bytes per upload batch. The client must upload the files left unverified.
@@ -24,6 +23,8 @@ const HASHED_BYTES_MAX: u64 = 2 << 30;
 
 /// Manifests that one request fetches from other nodes at a time.
 const MANIFEST_LOOKUPS_MAX: usize = 8;
+/// A batch is answered after this long even if a member is silent; git-lfs gives up after 30 s.
+const MANIFEST_LOOKUP_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn failed(e: impl std::fmt::Display) -> LfsRefusal {
     LfsRefusal::Failed(e.to_string())
@@ -75,7 +76,7 @@ impl GatewayBackend {
                 }
             },
         );
-        let _ = limit_silence(timeouts::TRANSFER, lookups.boxed()).await;
+        let _ = tokio::time::timeout(MANIFEST_LOOKUP_TIMEOUT, lookups).await;
         Ok(unexported)
     }
 
