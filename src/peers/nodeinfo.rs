@@ -1,7 +1,7 @@
 //! The public `GET /v1/node` response, and the joiner's client for the endpoint.
 //!
 //! Invariants: the response holds only the node id, the addresses and the protocol version. The
-//! client limits the response by [`FETCH_TIMEOUT`] and [`INFO_BYTES_MAX`]. The response is
+//! client limits the response by twice the timeout of a dial and [`INFO_BYTES_MAX`]. The response is
 //! untrusted and only selects the node to dial.
 
 use std::net::SocketAddr;

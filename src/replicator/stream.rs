@@ -1,6 +1,6 @@
 //! The stream of git objects between nodes: deltas, compressed, and resumable at any byte.
 //!
-//! A stream is a [`StreamHeader`] and then zstd frames. They contain one [`record`] for each object of
+//! A stream is a [`StreamHeader`] and then zstd frames. They contain one record for each object of
 //! the sender's [`SendPlan`]. The receiver keeps the records in a [`spool`], and after an interruption
 //! names the plan and the position at which to go on.
 //!
