@@ -1,6 +1,7 @@
 """The measurements. Each one prepares a `Trial`, starts its clock, and returns figures."""
 
 import statistics
+import threading
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -137,23 +138,36 @@ def join_large_cell(trial: Trial) -> Figures:
     return trial.time_client_start()
 
 
+def finish_or_kill(trial: Trial, kill_client: Callable[[], None], kill_time: float) -> bool:
+    """Returns True once the client has all files, or False after killing the client at `kill_time`."""
+    # The check for the files can block in a read, which must not postpone the kill.
+    killer = threading.Timer(kill_time - trial.count_seconds(), kill_client)
+    killer.start()
+    try:
+        while killer.is_alive():
+            if trial.is_complete():
+                return True
+            trial.sleep(0.1)
+    except (OSError, MeasurementError):
+        # The kill makes a running check fail.
+        if trial.count_seconds() < kill_time:
+            raise
+    finally:
+        killer.cancel()
+        killer.join()
+    return False
+
+
 def join_large_cell_with_kills(trial: Trial) -> Figures:
-    tool = trial.tool
-    assert isinstance(tool, Cellfs)
+    assert isinstance(trial.tool, Cellfs)
     fill_large_cell(trial)
     trial.start_clock()
-    tool.start_client()
-    # A minute is a multiple of the link's cycle. This offset puts each kill in the middle of a transfer, not in an outage.
-    next_kill, kills = 25, 0
-    while not trial.is_complete():
-        if trial.count_seconds() > trial.settings.limit_seconds:
-            raise MeasurementError(f"timed out waiting for the files to arrive, after {kills} kills")
-        if trial.count_seconds() >= next_kill:
-            tool.kill_client()
-            tool.start_client()
-            next_kill, kills = next_kill + 60, kills + 1
-        trial.sleep(0.1)
-    return {**trial.finish(), "kills": kills}
+    # A minute is a multiple of the link's cycle. The offset puts each kill in the middle of a period with traffic.
+    for kills, kill_time in enumerate(range(25, round(trial.settings.limit_seconds), 60)):
+        trial.tool.start_client()
+        if finish_or_kill(trial, trial.tool.kill_client, kill_time):
+            return {**trial.finish(), "kills": kills}
+    raise MeasurementError("timed out waiting for the files to arrive")
 
 
 @dataclass(frozen=True)

@@ -36,7 +36,7 @@ class Tool(ABC):
 
     def poll(self) -> None:
         """Keeps the client going. The benchmark calls this often while it waits."""
-        if self.client_process and (code := self.client_process.poll()) is not None:
+        if (process := self.client_process) and (code := process.poll()) is not None:
             raise MeasurementError(f"the client exited with code {code}")
 
     def announce_change(self) -> None:
