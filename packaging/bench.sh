@@ -2,7 +2,7 @@
 # Runs the named benchmarks, by default files, large, derive and growth.
 #
 #   packaging/bench.sh [files] [large] [no-sha] [reader] [derive] [growth] [mount] [big] [http] [ignored]
-#                      [gossip] [copies]
+#                      [gossip] [copies] [wan]
 #
 # files   Replicates 5,000 files and small edits with cellfs, an rsync daemon and Syncthing, on
 #         loopback. A tool that is not available is skipped.
@@ -20,6 +20,9 @@
 # copies  Heals and rebalances copies, also beside SeaweedFS if `weed` is installed. Needs root and about
 #         70 GB of disk; `packaging/bench-copies.py --help` has smaller sizes and single parts.
 # ignored Times npm, cargo and venv in a directory that .cellfsignore keeps local, and on the disk.
+# wan     Compares cellfs with Syncthing 2 and rsync on emulated slow links. Needs root, and takes over
+#         an hour. Installs Syncthing 2 with micromamba if necessary, and downloads Django's sources
+#         with pip. `packaging/bench-wan.py --help` lists the rows, and docs/benchmarks.md has the method.
 #
 # Method of `mount`: one ext4 image in memory backs all three file systems, so the disk has no
 # effect. Without a loop device or 6 GiB of space, the benchmark uses a directory and says so. Each
@@ -33,13 +36,13 @@
 # Variable                 Default   Meaning
 # CELLFS_TEST_FILES        5000      files: number of files
 # CELLFS_TEST_TREE                   files: directory to copy
-# CELLFS_BENCH_SYNCTHING             files, large: Syncthing program
+# CELLFS_BENCH_SYNCTHING             files, large, wan: Syncthing program
 # CELLFS_BENCH_FILE_MIB    1024      large, reader, http: file size
 # CELLFS_BENCH_FILES       100000    derive: files in the tree
 # CELLFS_BENCH_EDITS       10000     growth: number of edits
 # CELLFS_BENCH_MEMORY      /dev/shm  mount: directory for the image
 # CELLFS_BENCH_ROUNDS      5         mount: rounds
-# CELLFS_BENCH_ONLY                  mount: comma-separated prefixes of the rows to run
+# CELLFS_BENCH_ONLY                  mount: comma-separated prefixes of the rows to run; wan: their names
 # CELLFS_BENCH_BESIDE                mount: another cellfs program to compare with
 # CELLFS_BENCH_SMALL       5000      mount: number of 4 KiB files
 # CELLFS_BENCH_LARGE_MIB   128       mount: size of the large file
@@ -49,6 +52,8 @@
 # CELLFS_BENCH_MAILS       50        mount: mails per thread
 # CELLFS_BENCH_BIG_FILES   1000000   big: files in the volume
 # CELLFS_BENCH_WIDE_FILES  200000    big: files in the wide directory
+# CELLFS_BENCH_TOOLS                 wan: comma-separated tools to run, of cellfs, syncthing and rsync
+# CELLFS_BENCH_SCALE       1         wan: factor for the size of the row `kills`
 set -euo pipefail
 cd "$(dirname "$0")/.."
 # Cargo's configuration can move the target directory.
@@ -140,6 +145,29 @@ if wanted copies; then
     cargo build --release --locked --quiet
     machine
     packaging/bench-copies.py "$target/release/cellfs"
+fi
+
+if wanted wan; then
+    cargo build --release --locked --quiet
+    tools=${CELLFS_BENCH_TOOLS:-cellfs,syncthing,rsync}
+
+    is_syncthing_2() { [[ $("$1" --version 2>/dev/null) == "syncthing v2."* ]]; }
+    syncthing=${CELLFS_BENCH_SYNCTHING:-syncthing}
+    is_syncthing_2 "$syncthing" || syncthing=syncthing
+    # Debian 12 has only Syncthing 1. If the installation fails, bench-wan.py says that it leaves Syncthing out.
+    if [[ $tools == *syncthing* ]] && ! is_syncthing_2 "$syncthing"; then
+        syncthing=$target/syncthing-2/bin/syncthing
+        if [ ! -x "$syncthing" ] && command -v micromamba >/dev/null; then
+            micromamba create -q -y -p "$target/syncthing-2" --override-channels -c conda-forge 'syncthing=2' >/dev/null || true
+        fi
+    fi
+
+    sources=$target/wan-sources/Django-5.1.4.tar.gz
+    [ -f "$sources" ] || python3 -m pip download -q --no-deps --no-binary django -d "${sources%/*}" django==5.1.4
+
+    machine
+    packaging/bench-wan.py "$target/release/cellfs" --sources "$sources" --syncthing "$syncthing" \
+        --tools "$tools" --rows "${CELLFS_BENCH_ONLY-}" --scale "${CELLFS_BENCH_SCALE:-1}"
 fi
 
 if wanted gossip; then
