@@ -2,7 +2,7 @@
 //!
 //! File content and directory entries persist as of the respective last fsync. So creating or
 //! removing a file persists only after an fsync of the directory. An fsync covers the changes made
-//! before the call began.
+//! before the call began. A `syncfs` is an fsync of every file and directory.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsString;
@@ -89,8 +89,8 @@ pub(crate) struct DiskModel {
     root: PathBuf,
     nodes: Vec<Node>,
     states: u64,
-    /// Fsyncs in progress: the node and the number of pending changes at the start.
-    syncs: HashMap<usize, (usize, usize)>,
+    /// Syncs in progress: each node and its number of pending changes at the start.
+    syncs: HashMap<usize, Vec<(usize, usize)>>,
 }
 
 const ROOT: usize = 0;
@@ -191,22 +191,31 @@ impl DiskModel {
 
     /// Records the start of a call.
     pub(crate) fn began(&mut self, index: usize, c: &TracedCall) {
-        if matches!(c.name.as_str(), "fsync" | "fdatasync")
-            && let Some(path) = c.args.first().and_then(|a| a.path.as_deref())
-            && let Some(n) = self.find(path)
-        {
-            let waiting = match &self.nodes[n] {
-                Node::File(f) => f.waiting.len(),
-                Node::Dir(d) => d.waiting.len(),
-            };
-            self.syncs.insert(index, (n, waiting));
-        }
+        let path = c.args.first().and_then(|a| a.path.as_deref());
+        let nodes = match (c.name.as_str(), path.and_then(|it| self.find(it))) {
+            ("fsync" | "fdatasync", Some(n)) => n..n + 1,
+            ("syncfs", Some(_)) => 0..self.nodes.len(),
+            _ => return,
+        };
+        let waiting = |n: usize| match &self.nodes[n] {
+            Node::File(f) => (n, f.waiting.len()),
+            Node::Dir(d) => (n, d.waiting.len()),
+        };
+        self.syncs.insert(index, nodes.map(waiting).collect());
     }
 
     fn sync(&mut self, index: usize) -> bool {
-        let Some((n, count)) = self.syncs.remove(&index) else {
+        let Some(nodes) = self.syncs.remove(&index) else {
             return false;
         };
+        for (n, count) in nodes {
+            self.sync_node(n, count);
+        }
+        true
+    }
+
+    /// Makes the first `count` pending changes of a node durable.
+    fn sync_node(&mut self, n: usize, count: usize) {
         match &mut self.nodes[n] {
             Node::Dir(d) => {
                 let count = count.min(d.waiting.len());
@@ -233,7 +242,6 @@ impl DiskModel {
                 }
             }
         }
-        true
     }
 
     /// Applies a finished call. Returns whether the current or the durable state changed.
@@ -275,7 +283,7 @@ impl DiskModel {
             "renameat" | "renameat2" => at(0).zip(at(2)).map(|(a, b)| self.rename(&a, &b)),
             "link" => plain(0).zip(plain(1)).map(|(a, b)| self.link(&a, &b)),
             "linkat" => at(0).zip(at(2)).map(|(a, b)| self.link(&a, &b)),
-            "fsync" | "fdatasync" => Some(self.sync(index)),
+            "fsync" | "fdatasync" | "syncfs" => Some(self.sync(index)),
             other => {
                 let ours =
                     |a: &SyscallArg| a.path.as_deref().is_some_and(|p| self.below(p).is_some());

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 /// The system calls that modify or sync files. `pwritev` is left out for the test's own use.
 pub(crate) const CALLS: &str = "open,openat,creat,write,pwrite64,writev,lseek,\
 rename,renameat,renameat2,link,linkat,symlink,symlinkat,unlink,unlinkat,rmdir,mkdir,mkdirat,\
-truncate,ftruncate,fallocate,copy_file_range,sendfile,splice,fsync,fdatasync,sync_file_range";
+truncate,ftruncate,fallocate,copy_file_range,sendfile,splice,fsync,fdatasync,syncfs,sync_file_range";
 
 /// A call argument: the text, the path of a descriptor, and decoded string bytes.
 #[derive(Debug, Default, Clone)]
