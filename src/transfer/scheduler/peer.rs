@@ -61,7 +61,7 @@ pub(super) struct ScheduledPeer {
     next_number: u64,
     /// The time of the peer's last activity.
     pub(super) last_active: u64,
-    /// The highest number of a background request that has ended.
+    /// The time at which the latest background request that has ended was sent.
     pub(super) latest_ended: u64,
     rtt: Option<u64>,
     /// The current rate sample: start time and bytes received.
@@ -232,7 +232,7 @@ impl ScheduledPeer {
         if request.class == RequestClass::Urgent {
             self.urgent_in_flight -= u64::from(request.len);
         } else if request.class == RequestClass::Background {
-            self.latest_ended = self.latest_ended.max(request.number);
+            self.latest_ended = self.latest_ended.max(request.at);
         }
         Some(request)
     }

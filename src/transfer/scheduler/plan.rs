@@ -87,7 +87,9 @@ impl ChunkScheduler {
         };
         let late = self.peers.iter().flat_map(|(n, p)| {
             let late = p.requests.iter().filter(|(chunk, a)| {
-                a.due + LATE_MS <= now && (a.number < p.latest_ended || has_idle_holder(**chunk))
+                // Requests that leave close together may reach the peer in any order.
+                let was_passed_over = a.at + SILENT_MS + 2 * p.rtt_ms() < p.latest_ended;
+                a.due + LATE_MS <= now && (was_passed_over || has_idle_holder(**chunk))
             });
             late.map(|((file, chunk), _)| (*n, *file, *chunk))
         });

@@ -316,3 +316,59 @@ fn progress_distinguishes_wire_bytes_from_chunk_bytes() {
     assert_eq!(p.rate, 150_000);
     assert!(under_way.is_multiple_of(300_000) && s.in_flight().is_multiple_of(300_000));
 }
+
+/// Lets a slow peer, the only holder, finish a chunk every 20 s for five minutes. `pick` selects
+/// the position among the outstanding requests. Returns the first request and the cancelled ones.
+fn cancelled_by_slow_peer(pick: impl Fn(u64) -> usize) -> (u32, Vec<u32>) {
+    let mut s = ChunkScheduler::new(1);
+    let (peer, file) = (id(1), 5);
+    let open = SchedulerInput::Open {
+        file,
+        lens: vec![250_000; 40].into(),
+        missing: ChunkSet::all(40),
+        keep: true,
+    };
+    s.handle(SchedulerInput::Up(peer), 0);
+    s.handle(open, 0);
+    let held = ChunkAvailability::Whole;
+    let mut out = s.handle(SchedulerInput::Availability { peer, file, held }, 10);
+    let (mut first, mut outstanding, mut cancelled) = (None, Vec::new(), Vec::new());
+    for second in 1..=300 {
+        for output in out.drain(..) {
+            match output {
+                SchedulerOutput::Request { chunk, .. } => outstanding.push(chunk),
+                SchedulerOutput::Cancel { chunk, .. } => {
+                    outstanding.retain(|it| *it != chunk);
+                    cancelled.push(chunk);
+                }
+                _ => {}
+            }
+        }
+        first = first.or_else(|| outstanding.first().copied());
+        let now = second * 1000;
+        out.extend(s.handle(SchedulerInput::Alive(peer), now));
+        if second % 20 == 0 {
+            let received = SchedulerInput::Received {
+                peer,
+                file,
+                chunk: outstanding.remove(pick(second / 20)),
+                bytes: 250_000,
+            };
+            out.extend(s.handle(received, now));
+        }
+        out.extend(s.handle(SchedulerInput::Tick, now));
+    }
+    (first.unwrap(), cancelled)
+}
+
+#[test]
+fn slow_peer_may_answer_simultaneous_requests_in_any_order() {
+    let (_, cancelled) = cancelled_by_slow_peer(|turn| usize::from(turn == 1));
+    assert!(cancelled.is_empty(), "{cancelled:?}");
+}
+
+#[test]
+fn request_that_a_busy_peer_never_answers_is_cancelled() {
+    let (first, cancelled) = cancelled_by_slow_peer(|_| 1);
+    assert_eq!(cancelled.first(), Some(&first));
+}
