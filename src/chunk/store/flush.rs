@@ -372,8 +372,9 @@ impl ChunkStore {
     ///
     /// The file must be on the same file system, have no writers, and match `chunked`; the content
     /// is not verified. The file is deleted instead if the content is already stored as a container
-    /// or, unless `as_container`, as chunks; it then replaces the damaged ones. The source directory is not synced. The maintenance
-    /// lock is held for the rename, but not for the data sync.
+    /// or, unless `as_container`, as chunks; damaged chunks are first repaired from the file. The
+    /// source directory is not synced. The maintenance lock is held for the rename, but not for the
+    /// data sync.
     ///
     /// # Errors
     /// Fails on I/O errors or a length mismatch. The file stays at `path`, unless a sync fails
