@@ -173,6 +173,39 @@ fn cached_copy_is_kept_once_it_is_the_last() {
 }
 
 #[test]
+fn last_copy_is_kept_although_the_node_stopped_before_it_looked() {
+    if !harness::fuse() {
+        return;
+    }
+    let lab = TestCluster::new();
+    let a = start_first(&lab, "a");
+    let (b, bytes) = (join(&lab, &a, "b", "none"), noise(LEN));
+    a.write("film.bin", &bytes);
+    commit(&a);
+    wait_converged(&[&a, &b], "cell", LONG);
+    assert!(fs::read(b.at("film.bin")).expect("read") == bytes);
+    let places =
+        |node: &RunningNode| node.cli(&["where", "film.bin", "--volume", "cell", "--json"]);
+    let is_kept = |node: &RunningNode| places(node).replace(' ', "").contains("\"keeps\":true");
+    let (states, searched) = (
+        b.state().join("volumes/cell/away"),
+        b.state().join("departed-members"),
+    );
+    let stopped = b.stop();
+    let cached_only = fs::read(&states).expect("read");
+    let b = stopped.start();
+    wait_converged(&[&a, &b], "cell", LONG);
+    a.cli(&["leave", "--force"]);
+    wait_until(LONG, || searched.exists(), || b.log());
+    // Puts back the files of a node that knows of the departure, and has done nothing about it.
+    let stopped = b.stop();
+    fs::write(&states, cached_only).expect("written");
+    fs::remove_file(&searched).expect("removed");
+    let b = stopped.start();
+    wait_until(LONG, || is_kept(&b), || places(&b));
+}
+
+#[test]
 fn two_nodes_that_leave_at_once_do_not_rely_on_each_other() {
     if !harness::fuse() {
         return;
@@ -538,8 +571,9 @@ fn restore_brings_back_what_it_can_and_spoils_nothing() {
     a.cli(&["retention", "--keep-within", "1s"]);
     let has_expired = || {
         a.cli(&["gc"]);
-        !a.cli(&["retention"]).contains("old versions")
-            && fs::read(a.at(format!(".cellfs/at/{old}/p/film.bin"))).is_err()
+        // The two files may be replaced in different commits, and then expire at different times.
+        let is_gone = |name| fs::read(a.at(format!(".cellfs/at/{old}/p/{name}"))).is_err();
+        is_gone("film.bin") && is_gone("moved.bin")
     };
     wait_until(LONG, has_expired, || a.cli(&["retention"]));
     a.cli(&["retention", "--keep-all"]);

@@ -251,17 +251,20 @@ fn describe_local_history(node: &NodeInner, volume: &Volume) -> Option<String> {
 #[derive(Debug, Default)]
 pub(super) struct InventoryService {
     pub(super) handover: handover::HandoverState,
-    /// Signalled when a member has left or is forgotten.
-    member_gone: tokio::sync::Notify,
+    /// Signalled when a member has left, is forgotten, or has joined.
+    members_changed: tokio::sync::Notify,
     availability: availability::AvailabilityCache,
     files: Mutex<BTreeMap<VolumeName, LargeFileList>>,
 }
 
 impl InventoryService {
-    /// Wakes the search for [`last_copies`] if an event may mean that a member has gone.
+    /// Wakes the search for [`last_copies`] if an event may mean that a member has gone or is back.
     pub(super) fn observe(&self, event: &PeerEvent) {
-        if matches!(event, PeerEvent::Left { .. } | PeerEvent::Lagged { .. }) {
-            self.member_gone.notify_one();
+        if matches!(
+            event,
+            PeerEvent::Left { .. } | PeerEvent::Joined { .. } | PeerEvent::Lagged { .. }
+        ) {
+            self.members_changed.notify_one();
         }
     }
 
