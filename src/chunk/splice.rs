@@ -195,6 +195,19 @@ pub fn encode_against_all(base: &[u8], chunk: &[u8], max_len: usize) -> Option<V
 /// # Errors
 /// Fails if the splice is malformed or produces a different length.
 pub fn apply(base: &[u8], splice: &[u8], len: u32) -> Result<Vec<u8>, InvalidSplice> {
+    apply_and_report(base, splice, len, |_, _| {})
+}
+
+/// Like [`apply`]. Reports each copy with its offset in the result and its range in the base.
+///
+/// # Errors
+/// See [`apply`].
+pub fn apply_and_report(
+    base: &[u8],
+    splice: &[u8],
+    len: u32,
+    mut report: impl FnMut(usize, std::ops::Range<usize>),
+) -> Result<Vec<u8>, InvalidSplice> {
     const SHORT: InvalidSplice = InvalidSplice("truncated input");
     const LONG: InvalidSplice = InvalidSplice("output exceeds the chunk length");
     let len = len as usize;
@@ -221,6 +234,7 @@ pub fn apply(base: &[u8], splice: &[u8], len: u32) -> Result<Vec<u8>, InvalidSpl
             return Err(InvalidSplice("empty step"));
         }
         out.extend_from_slice(new);
+        report(out.len(), from..end);
         out.extend_from_slice(taken);
         left = behind;
     }

@@ -273,11 +273,16 @@ fn quarantine(
 ) -> Result<QuarantinedPack, IncomingError> {
     let mut builder = QuarantineBuilder::new(repo, count)?;
     for _ in 0..count {
-        let (kind, data) = record::decode(records, |base| match base {
+        let record = record::decode(records, |base| match base {
             DeltaBase::Earlier(distance) => builder.earlier(distance),
             DeltaBase::Held(id) => Ok(repo.find(&id)?.ok_or(ObjectError::Missing(id))?.data),
         })?;
-        builder.add(kind, data)?;
+        // A pack must contain the bases of its deltas.
+        let delta = match &record.base {
+            Some((DeltaBase::Earlier(distance), shared)) => Some((*distance, &shared[..])),
+            _ => None,
+        };
+        builder.add(record.kind, record.data, delta)?;
         progress.count_object();
     }
     builder.finish()

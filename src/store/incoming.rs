@@ -16,6 +16,7 @@ pub use self::builder::QuarantineBuilder;
 use super::check;
 use super::closure::{self, MissingObjects, verify};
 use super::objects::{GitObject, MemoryStore, ObjectError, ObjectGaps, ObjectKind, ObjectStore};
+pub use super::pack::SharedRange;
 use super::pack::{PackWriter, WrittenPack, write_entry_header};
 use super::repo::BareRepo;
 use crate::base::id::Oid;

@@ -1,5 +1,4 @@
-//! Writes version 2 git packs without deltas. Pack and index are durable before becoming visible to
-//! git.
+//! Writes version 2 git packs. Pack and index are durable before becoming visible to git.
 //!
 //! Invariant: a pack appears under `objects/pack` atomically. The order is: write pack and index
 //! under `incoming/`, fsync both, rename the pack, rename the index, fsync the directory. git and
@@ -9,6 +8,9 @@
 //! After a failed fsync the kernel may discard dirty pages and report success on a retry. Such a
 //! pack is therefore deleted, and a retry writes a new file.
 
+mod delta;
+
+use std::collections::HashMap;
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Read, Write};
 use std::path::Path;
@@ -17,8 +19,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use flate2::{Compress, Compression, FlushCompress, Status};
 use tempfile::TempPath;
 
+pub use self::delta::SharedRange;
 use super::objects::{GitObject, ObjectKind, id_of};
 use crate::base::id::Oid;
+
+/// The most deltas between an object and a whole one. git's default is 50.
+const DELTA_DEPTH_MAX: u8 = 32;
+/// A smaller object is read faster whole, and a delta would save little.
+const DELTA_OBJECT_BYTES_MIN: usize = 1024;
+/// The type of an entry that is a delta against an earlier entry.
+const OFFSET_DELTA: u8 = 6;
 
 /// Makes temporary file names unique among concurrent writers.
 static SERIAL: AtomicU64 = AtomicU64::new(0);
@@ -31,6 +41,7 @@ pub struct PackWriter {
     offset: u64,
     announced: u32,
     entries: Vec<PackIndexEntry>,
+    deltas: DeltaEntries,
     zlib: Compress,
     scratch: Vec<u8>,
 }
@@ -50,6 +61,33 @@ struct PackIndexEntry {
     offset: u64,
 }
 
+/// The deltas of a pack that this process writes, by the offsets of their entries.
+#[derive(Debug, Default)]
+struct DeltaEntries(HashMap<u64, DeltaEntry>);
+
+#[derive(Debug, Clone, Copy)]
+struct DeltaEntry {
+    base_offset: u64,
+    /// The offset of the zlib stream.
+    data_offset: u64,
+    kind: ObjectKind,
+    object_len: usize,
+    depth: u8,
+}
+
+impl DeltaEntries {
+    /// Reads an object, which may be a delta.
+    fn read(&self, file: &File, offset: u64) -> io::Result<(ObjectKind, Vec<u8>)> {
+        let Some(entry) = self.0.get(&offset) else {
+            return read_entry(file, offset);
+        };
+        let (kind, base) = self.read(file, entry.base_offset)?;
+        let mut instructions = Vec::new();
+        inflate(file, entry.data_offset, &mut instructions)?;
+        Ok((kind, delta::apply(&base, &instructions)?))
+    }
+}
+
 /// A complete pack, not yet durable. Received packs are verified before paying for an fsync.
 #[derive(Debug)]
 pub struct WrittenPack {
@@ -58,6 +96,7 @@ pub struct WrittenPack {
     checksum: Oid,
     /// Sorted by id.
     entries: Vec<PackIndexEntry>,
+    deltas: DeltaEntries,
     bytes: u64,
 }
 
@@ -68,6 +107,8 @@ pub struct SyncedPack {
     idx: TempPath,
     name: String,
     entries: Vec<PackIndexEntry>,
+    /// Whether [`read_entry`] can read every object.
+    pub(super) is_whole: bool,
     /// Size of the pack.
     pub bytes: u64,
 }
@@ -95,6 +136,7 @@ impl PackWriter {
             offset: 0,
             announced: count,
             entries: Vec::with_capacity((count as usize).min(1 << 16)),
+            deltas: DeltaEntries::default(),
             zlib: Compress::new(Compression::new(1), true),
             scratch: Vec::new(),
         };
@@ -137,6 +179,53 @@ impl PackWriter {
         done
     }
 
+    /// Adds an object that shares ranges with the object at a position, as a delta if that pays.
+    ///
+    /// # Errors
+    /// Fails on I/O errors, or if there is no such object.
+    pub fn add_similar(
+        &mut self,
+        id: Oid,
+        kind: ObjectKind,
+        data: &[u8],
+        (position, shared): (usize, &[SharedRange]),
+    ) -> io::Result<()> {
+        if data.len() < DELTA_OBJECT_BYTES_MIN {
+            return self.add_with_id(id, kind, data);
+        }
+        let base_offset = self
+            .entries
+            .get(position)
+            .ok_or(io::ErrorKind::NotFound)?
+            .offset;
+        let (base_kind, base_len, depth) = match self.deltas.0.get(&base_offset) {
+            Some(base) => (base.kind, base.object_len, base.depth + 1),
+            None => {
+                self.out.flush()?;
+                let (kind, len, _) = read_entry_header(self.out.get_ref(), base_offset)?;
+                (kind, usize::try_from(len).map_err(io::Error::other)?, 1)
+            }
+        };
+        // A delta has the kind of its base.
+        if base_kind != kind || depth > DELTA_DEPTH_MAX {
+            return self.add_with_id(id, kind, data);
+        }
+        let (instructions, mut entry) = (delta::encode(base_len, data, shared), Vec::new());
+        write_type_and_size(OFFSET_DELTA, instructions.len() as u64, &mut entry);
+        delta::write_distance(self.offset - base_offset, &mut entry);
+        let described = DeltaEntry {
+            base_offset,
+            data_offset: self.offset + entry.len() as u64,
+            kind,
+            object_len: data.len(),
+            depth,
+        };
+        self.deltas.0.insert(self.offset, described);
+        self.zlib.reset();
+        deflate(&mut self.zlib, &instructions, &mut entry)?;
+        self.add_compressed(id, &entry)
+    }
+
     /// Adds an encoded pack entry: header and zlib stream.
     ///
     /// # Errors
@@ -163,7 +252,7 @@ impl PackWriter {
     pub fn read_back(&mut self, position: usize) -> io::Result<Vec<u8>> {
         let entry = self.entries.get(position).ok_or(io::ErrorKind::NotFound)?;
         self.out.flush()?;
-        Ok(read_entry(self.out.get_ref(), entry.offset)?.1)
+        Ok(self.deltas.read(self.out.get_ref(), entry.offset)?.1)
     }
 
     /// Writes the trailer and the index, then fsyncs pack and index.
@@ -201,6 +290,7 @@ impl PackWriter {
             pack: self.path,
             checksum,
             entries: self.entries,
+            deltas: self.deltas,
             bytes,
         })
     }
@@ -216,7 +306,7 @@ impl WrittenPack {
             return Ok(None);
         };
         let offset = self.entries.get(at).map_or(0, |e| e.offset);
-        read_entry(&self.file, offset).map(Some)
+        self.deltas.read(&self.file, offset).map(Some)
     }
 
     /// Whether an object is in the pack.
@@ -246,6 +336,7 @@ impl WrittenPack {
             idx,
             name: format!("pack-{}", self.checksum),
             entries: self.entries,
+            is_whole: self.deltas.0.is_empty(),
             bytes: self.bytes,
         })
     }
@@ -347,14 +438,20 @@ pub(super) fn read_entry_header(file: &File, offset: u64) -> io::Result<(ObjectK
 pub(super) fn read_entry(file: &File, offset: u64) -> io::Result<(ObjectKind, Vec<u8>)> {
     let (kind, size, at) = read_entry_header(file, offset)?;
     let mut data = Vec::with_capacity(usize::try_from(size).map_err(io::Error::other)?);
-    let from = io::BufReader::new(PackOffsetReader { file, at });
-    flate2::bufread::ZlibDecoder::new(from).read_to_end(&mut data)?;
+    inflate(file, at, &mut data)?;
     if data.len() as u64 != size {
         return Err(io::Error::other(
             "object size differs from the pack entry header",
         ));
     }
     Ok((kind, data))
+}
+
+fn inflate(file: &File, at: u64, out: &mut Vec<u8>) -> io::Result<()> {
+    let from = io::BufReader::new(PackOffsetReader { file, at });
+    flate2::bufread::ZlibDecoder::new(from)
+        .read_to_end(out)
+        .map(drop)
 }
 
 /// Removes crash leftovers: everything under `incoming`, temporary files, packs without an index,
@@ -430,6 +527,10 @@ pub fn write_entry_header(kind: ObjectKind, size: u64, out: &mut Vec<u8>) {
         ObjectKind::Blob => 3,
         ObjectKind::Tag => 4,
     };
+    write_type_and_size(code, size, out);
+}
+
+fn write_type_and_size(code: u8, size: u64, out: &mut Vec<u8>) {
     let low = |n: u64, mask: u64| u8::try_from(n & mask).unwrap_or(0);
     let mut byte = (code << 4) | low(size, 0x0f);
     let mut rest = size >> 4;

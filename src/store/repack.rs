@@ -1,4 +1,5 @@
-//! Keeps the pack count low, because commits add packs and a lookup may search every pack.
+//! Keeps the pack count low, because commits add packs and a lookup may search every pack. Also turns
+//! the versions of a file or directory that changes often into deltas.
 //!
 //! git searches for deltas during a repack, at the lowest priority. For multi-MiB files under
 //! constant modification, new packs arrive faster than the search proceeds. If the backlog grows
@@ -17,6 +18,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use super::repo::BareRepo;
 use crate::base::durable;
 use crate::base::id::Oid;
+use crate::base::sync::lock;
 
 /// A higher pack count triggers a repack.
 pub const REPACK_THRESHOLD: usize = 200;
@@ -26,6 +28,34 @@ const DELTA_SEARCH_PACKS_MAX: usize = if cfg!(test) { 100 } else { 1000 };
 const LOW_PRIORITY_PACKS_MAX: usize = 3000;
 /// Interval for checking the pack count during a repack.
 const POLL_INTERVAL: Duration = Duration::from_millis(if cfg!(test) { 5 } else { 500 });
+
+/// A pack with more objects is probably new content, for which there are no deltas to find.
+const REWRITE_OBJECTS_MAX: usize = 32;
+/// So many packs of single changes, with so many bytes, trigger a repack.
+const REWRITE_PACKS_MIN: u32 = 8;
+const REWRITE_BYTES_MIN: u64 = 8 << 20;
+
+/// Counts the packs of single changes since the last repack. Each has whole versions of what changed.
+#[derive(Debug, Default)]
+pub(super) struct RewriteCount {
+    packs: u32,
+    bytes: u64,
+}
+
+impl RewriteCount {
+    pub(super) fn count_pack(&mut self, objects: usize, bytes: u64) {
+        if objects <= REWRITE_OBJECTS_MAX {
+            (self.packs, self.bytes) = (self.packs.saturating_add(1), self.bytes + bytes);
+        }
+    }
+}
+
+/// Returns whether a repack is likely to save much space.
+#[must_use]
+pub fn has_many_rewrites(repo: &BareRepo) -> bool {
+    let count = lock(&repo.rewrites);
+    count.packs >= REWRITE_PACKS_MIN && count.bytes >= REWRITE_BYTES_MIN
+}
 
 /// Counts the visible packs of a repository.
 ///
@@ -56,6 +86,7 @@ pub(super) fn list_indexes(repo: &Path) -> io::Result<BTreeSet<PathBuf>> {
 /// Fails if git cannot start or reports an error.
 pub fn repack(repo: &BareRepo) -> io::Result<()> {
     let _guard = repo.lock_packing();
+    *lock(&repo.rewrites) = RewriteCount::default();
     let path = repo.path();
     let old = match run_at_low_priority(|| merge_packs(path, true))?? {
         Some(old) => old,
@@ -246,6 +277,27 @@ fn is_within(old: &GitPackIndex, new: &[GitPackIndex]) -> bool {
 mod tests {
     use super::*;
     use crate::store::objects::{ObjectKind, ObjectStore};
+
+    #[test]
+    fn versions_of_a_growing_file_become_deltas_long_before_packs_are_many() {
+        let dir = tempfile::tempdir().unwrap();
+        let repo = BareRepo::create(&dir.path().join("r")).unwrap();
+        let mut log = vec![0; 1 << 20];
+        blake3::Hasher::new().finalize_xof().fill(&mut log);
+        for version in 0..8 {
+            assert!(!has_many_rewrites(&repo));
+            log.push(version);
+            let (kind, data) = (ObjectKind::Blob, std::sync::Arc::new(log.clone()));
+            let id = crate::store::objects::id_of(kind, &data);
+            repo.flush(vec![(id, crate::store::objects::GitObject { kind, data })])
+                .unwrap();
+        }
+        assert!(has_many_rewrites(&repo));
+        repack(&repo).unwrap();
+        let files = fs::read_dir(repo.pack_dir()).unwrap();
+        let bytes: u64 = files.map(|it| it.unwrap().metadata().unwrap().len()).sum();
+        assert!(bytes < 2 << 20 && !has_many_rewrites(&repo), "{bytes}");
+    }
 
     #[test]
     fn repack_reduces_pack_count_and_keeps_objects_readable() {

@@ -65,6 +65,7 @@ pub struct BareRepo {
     times: times::RepoTimes,
     leases: Arc<leases::LeaseTable>,
     removals: AtomicU64,
+    pub(super) rewrites: Mutex<super::repack::RewriteCount>,
     pub(super) damage: super::repair::DamageAlarm,
     /// Reads the packs in place of gix; see [`Self::open_for_salvage`].
     salvager: Option<ObjectSalvager>,
@@ -178,6 +179,7 @@ impl BareRepo {
             times: times::RepoTimes::load(path),
             leases: Arc::default(),
             removals: AtomicU64::new(0),
+            rewrites: Mutex::default(),
             damage: Default::default(),
             salvager,
         })
@@ -334,12 +336,15 @@ impl BareRepo {
     pub fn install(&self, pack: SyncedPack) -> io::Result<()> {
         let file = Arc::new(File::open(pack.path())?);
         let offsets: Vec<(Oid, u64)> = pack.offsets().collect();
+        let (is_whole, bytes) = (pack.is_whole, pack.bytes);
         if let Err(e) = pack.install(&self.pack_dir()) {
             // A concurrent scan may have seen the pack before the rollback.
             self.refresh();
             return Err(e);
         }
-        let many = {
+        lock(&self.rewrites).count_pack(offsets.len(), bytes);
+        // Only gix resolves deltas.
+        let many = !is_whole || {
             let mut y = write_lock(&self.unscanned);
             let n = y.packs.len();
             y.packs.push(file);

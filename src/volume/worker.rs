@@ -21,7 +21,7 @@ use crate::base::metrics::{OperationLabel, OperationTimer};
 use crate::base::stamp::Dot;
 use crate::record::model::FileKind;
 use crate::store::objects::ObjectStore;
-use crate::store::repack::{REPACK_THRESHOLD, count_packs, repack};
+use crate::store::repack::{REPACK_THRESHOLD, count_packs, has_many_rewrites, repack};
 
 /// Polling interval for files that stay open.
 const OPEN_FILES_EVERY: Duration = Duration::from_millis(250);
@@ -508,16 +508,18 @@ impl VolumeWorker<'_> {
         Ok(())
     }
 
-    /// Starts a background repack if there are too many packs.
+    /// Starts a background repack if there are too many packs, or too many versions without deltas.
     pub(super) fn repack_if_needed(&mut self) {
         self.uncounted += 1;
-        if self.uncounted < COUNT_PACKS_EVERY
+        let has_rewrites = has_many_rewrites(self.volume.repo());
+        if self.uncounted < COUNT_PACKS_EVERY && !has_rewrites
             || self.repacking.as_ref().is_some_and(|t| !t.is_finished())
         {
             return;
         }
         self.uncounted = 0;
-        if !count_packs(self.volume.repo().path()).is_ok_and(|n| n > REPACK_THRESHOLD) {
+        let is_many = |count| count > REPACK_THRESHOLD;
+        if !has_rewrites && !count_packs(self.volume.repo().path()).is_ok_and(is_many) {
             return;
         }
         let repo = self.volume.repo().clone();

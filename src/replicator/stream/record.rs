@@ -20,7 +20,7 @@ use std::sync::Arc;
 
 use crate::base::id::Oid;
 use crate::chunk::splice;
-use crate::store::incoming::{IncomingError, size_max};
+use crate::store::incoming::{IncomingError, SharedRange, size_max};
 use crate::store::objects::{GitObject, ObjectKind};
 
 /// The largest object that is sent as a delta, or used as a base.
@@ -99,7 +99,11 @@ fn encode_delta(base: &[u8], object: &[u8]) -> Option<Vec<u8>> {
     Some(delta)
 }
 
-fn apply_delta(base: &[u8], mut delta: &[u8]) -> Result<Vec<u8>, IncomingError> {
+/// Returns the object, and what it shares with the base.
+fn apply_delta(
+    base: &[u8],
+    mut delta: &[u8],
+) -> Result<(Vec<u8>, Vec<SharedRange>), IncomingError> {
     let mut read_len = || {
         let len = read_number(&mut delta)
             .ok()
@@ -111,13 +115,27 @@ fn apply_delta(base: &[u8], mut delta: &[u8]) -> Result<Vec<u8>, IncomingError> 
     if beginning + end > base.len() || !may_be_delta(beginning + middle + end) {
         return Err(invalid("a delta does not fit its base"));
     }
-    let (beginning, rest) = base.split_at(beginning);
-    let (old, end) = rest.split_at(rest.len() - end);
-    if delta.len() == middle {
-        return Ok([beginning, delta, end].concat());
-    }
-    let new = splice::apply(old, delta, u32::try_from(middle).unwrap_or(u32::MAX));
-    Ok([beginning, &new.map_err(|it| invalid(&it.to_string()))?, end].concat())
+    let (old, range) = (&base[beginning..base.len() - end], |at, from, len| {
+        SharedRange { at, from, len }
+    });
+    let (mut shared, spliced) = (vec![range(0, 0, beginning)], delta.len() != middle);
+    let report = |at, copied: std::ops::Range<usize>| {
+        shared.push(range(
+            beginning + at,
+            beginning + copied.start,
+            copied.len(),
+        ));
+    };
+    let len = u32::try_from(middle).unwrap_or(u32::MAX);
+    let new = spliced.then(|| splice::apply_and_report(old, delta, len, report));
+    let new = new.transpose().map_err(|it| invalid(&it.to_string()))?;
+    shared.push(range(beginning + middle, base.len() - end, end));
+    let parts = [
+        &base[..beginning],
+        new.as_deref().unwrap_or(delta),
+        &base[base.len() - end..],
+    ];
+    Ok((parts.concat(), shared))
 }
 
 /// Appends the record of an object.
@@ -176,16 +194,28 @@ pub(super) fn skip(from: &mut impl Read) -> Result<(), IncomingError> {
     )?)
 }
 
-/// Reads a record, and returns its object.
+/// The object of a record.
+#[derive(Debug)]
+pub(super) struct DecodedRecord {
+    pub(super) kind: ObjectKind,
+    pub(super) data: Vec<u8>,
+    /// The base of a delta, and what the object shares with it.
+    pub(super) base: Option<(DeltaBase, Vec<SharedRange>)>,
+}
+
+/// Reads a record.
 pub(super) fn decode(
     from: &mut impl Read,
     read_base: impl FnOnce(DeltaBase) -> Result<Arc<Vec<u8>>, IncomingError>,
-) -> Result<(ObjectKind, Vec<u8>), IncomingError> {
+) -> Result<DecodedRecord, IncomingError> {
     let ((kind, form, len), mut body) = (read_head(from)?, Vec::new());
     require_all(from.take(len).read_to_end(&mut body)? as u64, len)?;
     let mut rest = &body[..];
     let base = match form {
-        WHOLE => return Ok((kind, body)),
+        WHOLE => {
+            let (data, base) = (body, None);
+            return Ok(DecodedRecord { kind, data, base });
+        }
         EARLIER => {
             let distance = read_number(&mut rest)
                 .ok()
@@ -198,8 +228,10 @@ pub(super) fn decode(
         }),
         _ => None,
     };
-    let base = read_base(base.ok_or_else(|| invalid("a record of an unknown form"))?)?;
-    Ok((kind, apply_delta(&base, rest)?))
+    let place = base.ok_or_else(|| invalid("a record of an unknown form"))?;
+    let (data, shared) = apply_delta(&read_base(place)?, rest)?;
+    let base = Some((place, shared));
+    Ok(DecodedRecord { kind, data, base })
 }
 
 #[cfg(test)]
@@ -232,15 +264,18 @@ mod tests {
             }
             let record = encode_blob(&base, &data);
             prop_assert!(record.len() < 900, "{}", record.len());
-            let decoded = decode(&mut &record[..], |_| Ok(Arc::new(base))).unwrap();
-            prop_assert_eq!(decoded, (ObjectKind::Blob, data));
+            let decoded = decode(&mut &record[..], |_| Ok(Arc::new(base.clone()))).unwrap();
+            for it in decoded.base.unwrap().1 {
+                prop_assert_eq!(&data[it.at..][..it.len], &base[it.from..][..it.len]);
+            }
+            prop_assert_eq!((decoded.kind, decoded.data), (ObjectKind::Blob, data));
         }
 
         #[test]
         fn unrelated_objects_round_trip(base in vec(0u8..2, 0..400), data in vec(0u8..2, 0..400)) {
             let record = encode_blob(&base, &data);
             prop_assert!(record.len() <= data.len() + 8);
-            prop_assert_eq!(decode(&mut &record[..], |_| Ok(Arc::new(base))).unwrap().1, data);
+            prop_assert_eq!(decode(&mut &record[..], |_| Ok(Arc::new(base))).unwrap().data, data);
         }
 
         #[test]
@@ -250,7 +285,7 @@ mod tests {
             let mut record = Vec::new();
             write_number(body.len() as u64 + 1, &mut record);
             record.extend([tag].iter().chain(&body));
-            if let Ok((_, data)) = decode(&mut &record[..], |_| Ok(Arc::new(base))) {
+            if let Ok(DecodedRecord { data, .. }) = decode(&mut &record[..], |_| Ok(Arc::new(base))) {
                 prop_assert!(data.len() <= 1000);
             }
         }

@@ -106,6 +106,9 @@ fn history_costs_one_version_and_a_later_edit_costs_little() {
         repos.admit(pack.unwrap(), 49) && bytes < FILE_BYTES + 50 * 150,
         "{bytes}"
     );
+    let packs = std::fs::read_dir(repos.receiver.pack_dir()).unwrap();
+    let stored: u64 = packs.map(|it| it.unwrap().metadata().unwrap().len()).sum();
+    assert!(stored < 3 * FILE_BYTES as u64, "{stored}");
     let (bytes, pack) = repos.attempt(&repos.plan(50, &repos.commits[49..50], true), |_| {});
     assert!(repos.admit(pack.unwrap(), 50) && bytes < 300, "{bytes}");
     let mut fsck = std::process::Command::new("git");

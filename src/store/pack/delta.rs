@@ -1,0 +1,149 @@
+//! git's delta encoding, for a pack entry whose base is an earlier entry of the same pack.
+//!
+//! The format is that of `gitformat-pack(5)`: two sizes, then instructions that copy from the base or
+//! insert literal bytes.
+
+use std::io;
+
+/// The most literal bytes in one instruction.
+const INSERTED_BYTES_MAX: usize = 0x7f;
+/// The most copied bytes in one instruction.
+const COPIED_BYTES_MAX: usize = 0xff_ffff;
+/// The length that a copy without length bytes stands for.
+const IMPLIED_COPY_BYTES: usize = 0x1_0000;
+
+/// Bytes that an object shares with its base.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SharedRange {
+    /// The offset in the object.
+    pub at: usize,
+    /// The offset in the base, which is below 4 GiB.
+    pub from: usize,
+    /// The number of bytes.
+    pub len: usize,
+}
+
+fn write_size(mut size: usize, out: &mut Vec<u8>) {
+    while size >= 0x80 {
+        out.push(size.to_le_bytes()[0] | 0x80);
+        size >>= 7;
+    }
+    out.push(size.to_le_bytes()[0]);
+}
+
+fn write_insertion(bytes: &[u8], out: &mut Vec<u8>) {
+    for part in bytes.chunks(INSERTED_BYTES_MAX) {
+        out.push(part.len().to_le_bytes()[0]);
+        out.extend_from_slice(part);
+    }
+}
+
+/// Encodes an object. `shared` is in the order of the object, and does not overlap there.
+pub(super) fn encode(base_len: usize, object: &[u8], shared: &[SharedRange]) -> Vec<u8> {
+    let (mut out, mut done) = (Vec::new(), 0);
+    write_size(base_len, &mut out);
+    write_size(object.len(), &mut out);
+    for range in shared {
+        write_insertion(&object[done..range.at], &mut out);
+        for skipped in (0..range.len).step_by(COPIED_BYTES_MAX) {
+            // The flags say that all four bytes of the offset and all three of the length follow.
+            out.push(0xff);
+            out.extend_from_slice(&(range.from + skipped).to_le_bytes()[..4]);
+            out.extend_from_slice(&(range.len - skipped).min(COPIED_BYTES_MAX).to_le_bytes()[..3]);
+        }
+        done = range.at + range.len;
+    }
+    write_insertion(&object[done..], &mut out);
+    out
+}
+
+/// Reconstructs an object.
+pub(super) fn apply(base: &[u8], delta: &[u8]) -> io::Result<Vec<u8>> {
+    try_apply(base, delta).ok_or_else(|| io::Error::other("a delta in a pack is damaged"))
+}
+
+fn try_apply(base: &[u8], mut delta: &[u8]) -> Option<Vec<u8>> {
+    let mut read_size = || {
+        let last = delta.iter().take(5).position(|it| *it < 0x80)?;
+        let digits = delta.split_off(..=last)?.iter().rev();
+        Some(digits.fold(0, |size, it| size << 7 | usize::from(it & 0x7f)))
+    };
+    let (base_len, len) = (read_size()?, read_size()?);
+    let mut out = Vec::with_capacity(len.min(base.len() + delta.len()));
+    while let Some(&flags) = delta.split_off_first() {
+        let mut read_number = |bits: std::ops::Range<u8>| {
+            bits.zip((0..).step_by(8))
+                .try_fold(0, |number, (bit, shift)| {
+                    Some(match flags >> bit & 1 {
+                        0 => number,
+                        _ => number | usize::from(*delta.split_off_first()?) << shift,
+                    })
+                })
+        };
+        let bytes = if flags < 0x80 {
+            delta.split_off(..usize::from(flags))?
+        } else {
+            let (from, count) = (read_number(0..4)?, read_number(4..7)?);
+            let count = if count == 0 {
+                IMPLIED_COPY_BYTES
+            } else {
+                count
+            };
+            base.get(from..from + count)?
+        };
+        if bytes.len() > len - out.len() {
+            return None;
+        }
+        out.extend_from_slice(bytes);
+    }
+    (base_len == base.len() && out.len() == len).then_some(out)
+}
+
+/// Appends how many bytes before a delta's entry its base begins.
+pub(super) fn write_distance(mut distance: u64, out: &mut Vec<u8>) {
+    let mut digits = vec![distance.to_le_bytes()[0] & 0x7f];
+    while distance >= 0x80 {
+        // Each further digit counts from one, so that no number has two encodings.
+        distance = (distance >> 7) - 1;
+        digits.push(distance.to_le_bytes()[0] | 0x80);
+    }
+    out.extend(digits.iter().rev());
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn objects_round_trip(
+            base in vec(any::<u8>(), 300..400),
+            parts in vec((vec(any::<u8>(), 0..300), 0usize..150, 0usize..150), 0..5),
+        ) {
+            let (mut object, mut shared) = (Vec::new(), Vec::new());
+            for (inserted, from, len) in parts {
+                object.extend(inserted);
+                shared.push(SharedRange { at: object.len(), from, len });
+                object.extend(&base[from..from + len]);
+            }
+            prop_assert_eq!(apply(&base, &encode(base.len(), &object, &shared)).unwrap(), object);
+        }
+
+        #[test]
+        fn damaged_delta_gives_an_error_or_the_declared_size(rest in vec(any::<u8>(), 0..12)) {
+            let made = apply(b"base", &[&[4, 3], &rest[..]].concat());
+            prop_assert!(made.is_err() || made.is_ok_and(|it| it.len() == 3));
+        }
+    }
+
+    #[test]
+    fn long_copy_is_split() {
+        let base: Vec<u8> = (0..=250).cycle().take(COPIED_BYTES_MAX + 1000).collect();
+        let (at, from, len) = (0, 1, base.len() - 1);
+        let delta = encode(base.len(), &base[1..], &[SharedRange { at, from, len }]);
+        assert!(delta.len() < 30 && apply(&base, &delta).unwrap() == base[1..]);
+    }
+}
