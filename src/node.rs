@@ -72,6 +72,7 @@ mod replicate;
 mod request_wire;
 mod restart;
 mod retention;
+mod segments;
 mod serve;
 mod settings;
 mod start;

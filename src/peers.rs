@@ -261,6 +261,22 @@ impl PeerNetwork {
         CompressionEffort::for_rate(rate.unwrap_or(u64::MAX))
     }
 
+    /// Returns the bytes that may be in flight to a member, unless an upload limit sets the pace.
+    #[must_use]
+    pub fn congestion_window(&self, peer: NodeId) -> Option<u64> {
+        let link = self.core.link(peer)?;
+        let is_free = link.throttle.limit(throttle::Direction::Upload).is_none();
+        link.conn.congestion_window().filter(|_| is_free)
+    }
+
+    /// Returns whether the window of one stream can be what limits a download from a member.
+    #[must_use]
+    pub fn may_outgrow_a_stream(&self, peer: NodeId) -> bool {
+        self.core.link(peer).is_some_and(|link| {
+            !link.throttle.is_local && link.throttle.limit(throttle::Direction::Download).is_none()
+        })
+    }
+
     /// Returns the limits of the traffic with other nodes.
     #[must_use]
     pub fn rate_limits(&self) -> RateLimits {

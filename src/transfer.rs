@@ -107,6 +107,8 @@ pub struct DownloadStatus {
     pub from: Vec<(NodeId, u64, u64)>,
     /// Reasons for stalled downloads.
     pub stuck: Vec<String>,
+    /// For how long and why no download has advanced, although a connected node has the content.
+    pub stall: Option<(Duration, &'static str)>,
     /// Progress per active file.
     pub downloads: Vec<FileDownloadStatus>,
 }

@@ -43,6 +43,9 @@ pub const PROMISE: Duration = Duration::from_secs(600);
 /// A connection on which no packet arrives. QUIC allows at least three round trips.
 pub const CONNECTION: Duration = Duration::from_secs(8);
 
+/// The confirmations of closed connections, when the node stops.
+pub const CLOSE: Duration = Duration::from_secs(2);
+
 /// An ordinary dial. It is short, so that a new dial finds the end of an outage soon.
 pub const DIAL: Duration = Duration::from_secs(3);
 /// A dial or a TLS handshake over the slowest link. A tunnel needs four round trips.

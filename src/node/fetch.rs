@@ -14,6 +14,7 @@ use tokio_util::io::SyncIoBridge;
 use super::NodeInner;
 use super::fetching::{FetchHandle, FetchReader};
 use super::request_wire::{ClosureRequest, StreamTerms, read_ids, send_request};
+use super::segments::SegmentReader;
 use crate::base::id::{Oid, VolumeName};
 use crate::base::stamp::Dot;
 use crate::replicator::HeadAnnouncement;
@@ -257,6 +258,7 @@ impl PeerFetch {
             let terms = StreamTerms {
                 uses_held_bases,
                 resume: None,
+                segments: None,
             };
             self.begin(&want, have, can_resume.then_some(terms))
         };
@@ -291,6 +293,11 @@ impl PeerFetch {
             want: want.iter().map(|it| oid_to_bytes(&it.id)).collect(),
             have,
         };
+        let (answer, inbox) = SegmentReader::new(answer);
+        let is_wide = terms.is_some() && peers.may_outgrow_a_stream(self.under_way.from);
+        let segments = is_wide.then_some(inbox.token);
+        self.under_way.expect_segments(is_wide.then_some(inbox));
+        let terms = terms.map(|it| StreamTerms { segments, ..it });
         let mut to = SyncIoBridge::new(to);
         send_request(&mut to, &request, terms)?;
         to.shutdown()?;
@@ -341,6 +348,7 @@ impl PeerFetch {
         let terms = StreamTerms {
             uses_held_bases: fetch.uses_held_bases,
             resume: spool.resume_point().ok(),
+            segments: None,
         };
         let header = self
             .ask(&fetch.heads, fetch.have.clone(), Some(terms))

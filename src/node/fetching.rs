@@ -14,10 +14,12 @@ use std::time::Instant;
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
+use super::segments::{SegmentHeader, SegmentInbox};
 use crate::base::id::NodeId;
 use crate::base::sync::lock;
 use crate::base::timeouts;
 use crate::control::wire::SyncProgress;
+use crate::peers::{RecvStream, SendStream};
 use crate::replicator::HeadAnnouncement;
 use crate::store::incoming::PackProgress;
 
@@ -37,6 +39,8 @@ pub(super) struct FetchHandle {
     cancel_token: CancellationToken,
     /// Head announcements contradicted by the fetched commits.
     false_announcements: Mutex<Vec<HeadAnnouncement>>,
+    /// Takes the segments of the latest request's response.
+    segments: Mutex<Option<SegmentInbox>>,
 }
 
 impl FetchHandle {
@@ -50,6 +54,27 @@ impl FetchHandle {
             received: AtomicBool::new(false),
             cancel_token: CancellationToken::new(),
             false_announcements: Mutex::default(),
+            segments: Mutex::default(),
+        }
+    }
+
+    /// Sets where the segments of the next response go, if it may have any.
+    pub(super) fn expect_segments(&self, inbox: Option<SegmentInbox>) {
+        *lock(&self.segments) = inbox;
+    }
+
+    /// Passes a member's segment to the fetch that awaits it, if there is one.
+    pub(super) fn deliver_segment<'a>(
+        fetches: impl Iterator<Item = &'a Arc<Self>>,
+        (peer, header): (NodeId, SegmentHeader),
+        (segment, mut reply): (RecvStream, SendStream),
+    ) {
+        for fetch in fetches.filter(|it| it.from == peer) {
+            if let Some(inbox) =
+                (lock(&fetch.segments).as_ref()).filter(|it| it.token == header.token)
+            {
+                return inbox.deliver(header, (segment, Box::new(move || reply.finish())));
+            }
         }
     }
 

@@ -40,7 +40,8 @@ impl NodeInner {
     }
 
     async fn stall_reasons(&self) -> CommandResult<Vec<HealthReason>> {
-        let members = traffic::member_backlogs(self, |peer| peer.lag > Some(0)).await?;
+        let members =
+            traffic::member_backlogs(self, |it| traffic::may_be_receiving(self, it)).await?;
         let theirs = (members.into_iter())
             .filter_map(|it| Some(format!("member {}: {}", it.name, it.backlog.stall?)));
         let own = traffic::own_backlog(self).and_then(|it| it.stall);

@@ -24,6 +24,7 @@ use super::replicas::wire::KIND_REPLICAS;
 use super::retention::consent::KIND_CONSENT;
 use super::retention::inquiry::KIND_INQUIRY;
 use super::retention::time_inquiry::KIND_TIME;
+use super::segments::{KIND_SEGMENT, ResponseToken};
 use super::settings::KIND_SETTINGS;
 use crate::base::id::{Oid, VolumeName};
 use crate::copies::wire::KIND_COPY;
@@ -43,6 +44,8 @@ pub(super) enum PeerRequestKind {
     GitObjects,
     /// The same with deltas and compression, from any position.
     ObjectStream,
+    /// The continuation of such a response.
+    Segment,
     /// A chunk of a large file, or the set of stored chunks.
     Chunks,
     /// Content by id.
@@ -78,6 +81,7 @@ impl PeerRequestKind {
         match byte {
             KIND_GIT_OBJECTS => Some(Self::GitObjects),
             KIND_OBJECT_STREAM => Some(Self::ObjectStream),
+            KIND_SEGMENT => Some(Self::Segment),
             KIND_AVAILABILITY | KIND_CHUNK | KIND_CHUNK_REST => Some(Self::Chunks),
             KIND_FIND => Some(Self::ContentById),
             KIND_COPY => Some(Self::Copies),
@@ -110,6 +114,8 @@ pub(super) struct StreamTerms {
     /// Whether deltas may rely on objects that the requester has.
     pub(super) uses_held_bases: bool,
     pub(super) resume: Option<ResumePoint>,
+    /// Set if the response may continue in [`super::segments`].
+    pub(super) segments: Option<ResponseToken>,
 }
 
 /// Encodes a request with its length and kind.

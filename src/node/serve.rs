@@ -9,6 +9,7 @@ use async_trait::async_trait;
 use tokio::io::AsyncReadExt;
 use tokio::sync::Semaphore;
 
+use super::fetching::FetchHandle;
 use super::request_wire::{PeerRequestKind, read_body};
 use super::{
     NodeInner, copies, forward, messages, objects, read_only, replicas, retention, settings,
@@ -54,6 +55,10 @@ async fn route_request(
         Some(PeerRequestKind::Chunks) => {
             let request = transfer::read_request(len, kind, &mut request).await?;
             node.transfers.serve(peer, request, reply).await;
+        }
+        Some(PeerRequestKind::Segment) => {
+            let header = limit_silence(timeouts::TRANSFER, read_body(len, &mut request)).await??;
+            FetchHandle::deliver_segment(node.fetches().values(), (peer, header), (request, reply));
         }
         Some(PeerRequestKind::Copies) => copies::serve(node, peer, len, request, reply).await?,
         Some(PeerRequestKind::Settings) => settings::serve(node, peer, len, request, reply).await?,

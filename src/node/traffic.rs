@@ -21,7 +21,7 @@ use crate::control::wire::{Backlog, MemberBacklog, PeerStatus, TrafficReport, Tr
 use crate::peers::limit_silence;
 
 const PAUSED_FILE: &str = "paused";
-/// Fetches that bring nothing for this long turn the health yellow.
+/// Fetches and downloads that bring nothing for this long turn the health yellow.
 const STALL_TIME: Duration = Duration::from_secs(300);
 
 /// The status warning and the health reason of a paused node.
@@ -97,14 +97,25 @@ pub(super) fn own_backlog(node: &NodeInner) -> Option<Backlog> {
             )
         })
     });
+    if let Some((_, why)) = downloads.stall.filter(|it| it.0 >= STALL_TIME) {
+        let stall = format!("no part of a large file has arrived for over five minutes: {why}");
+        backlog.stall.get_or_insert(stall);
+    }
     let is_busy = backlog != Backlog::default() || !fetches.is_empty();
     (is_busy || !behind.is_empty() && !connected.is_empty()).then_some(backlog)
+}
+
+/// Returns whether a member may be waiting for commits or content of this node.
+pub(super) fn may_be_receiving(node: &NodeInner, peer: &PeerStatus) -> bool {
+    // A member repeats the requests of a stalled download.
+    let has_asked = |id| node.transfers.was_asked_by(id, 2 * STALL_TIME);
+    peer.lag > Some(0) || peer.node.parse().is_ok_and(has_asked)
 }
 
 /// Asks the connected members for which `is_asked` holds. Lists those that lack something.
 pub(super) async fn member_backlogs(
     node: &NodeInner,
-    is_asked: fn(&PeerStatus) -> bool,
+    is_asked: impl Fn(&PeerStatus) -> bool,
 ) -> CommandResult<Vec<MemberBacklog>> {
     let (status, connected) = (
         node.blocking(|n| Ok(n.current_status())).await?,

@@ -80,6 +80,17 @@ impl SendStream {
             SendStreamKind::Bulk(exchange) => exchange.finish(),
         }
     }
+
+    /// Ends the stream, and waits until it has arrived. If the reader cancels first, the buffered rest
+    /// is dropped: QUIC would send all of a finished stream.
+    pub async fn finish_unless_cancelled(mut self) {
+        self.finish();
+        if let SendStreamKind::Quic(inner) = &mut self.inner
+            && let Ok(Some(code)) = inner.stopped().await
+        {
+            let _already_gone = inner.reset(code);
+        }
+    }
 }
 
 impl AsyncWrite for SendStream {

@@ -5,9 +5,14 @@
 //! [`UNTRUSTED_WINDOW_BYTES`] buffered. Relays, discovery and port mapping are disabled, so no
 //! traffic goes to third parties and no internet access is needed. The only tasks are iroh's.
 
+mod probe_pace;
+#[cfg(test)]
+mod tests;
+
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::future::{FutureExt, select_ok};
@@ -45,7 +50,7 @@ const MEMBER_WINDOW_BYTES: u32 = 48 << 20;
 /// third of the packets is lost, and 8 MiB when a fifth is lost.
 const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 /// Maximum unacknowledged bytes per connection.
-const SEND_WINDOW_BYTES: u64 = 8 << 20;
+const SEND_WINDOW_BYTES: u64 = 16 << 20;
 /// Maximum number of concurrent streams per member and stream type.
 const MEMBER_STREAMS_MAX: u32 = 256;
 /// Ping interval of an idle connection. Pings are most of the cost of an
@@ -107,7 +112,11 @@ pub(crate) enum ConnectionEnd {
 
 /// Builds the QUIC settings for one end of a connection. After the handshake, the shorter `idle_max`
 /// of the two ends applies.
-fn quic_config(keep_alive: Duration, idle_max: Duration) -> QuicTransportConfig {
+fn quic_config(
+    keep_alive: Duration,
+    idle_max: Duration,
+    initial_rtt: Duration,
+) -> QuicTransportConfig {
     QuicTransportConfig::builder()
         .congestion_controller_factory(Arc::new(TolerantCubicFactory))
         .max_concurrent_bidi_streams(VarInt::from_u32(1))
@@ -116,7 +125,7 @@ fn quic_config(keep_alive: Duration, idle_max: Duration) -> QuicTransportConfig 
         .stream_receive_window(VarInt::from_u32(STREAM_WINDOW_BYTES))
         .send_window(SEND_WINDOW_BYTES)
         .datagram_receive_buffer_size(None)
-        .initial_rtt(FIRST_RTT)
+        .initial_rtt(initial_rtt)
         .keep_alive_interval(keep_alive)
         .default_path_keep_alive_interval(keep_alive)
         .default_path_max_idle_timeout(idle_max.min(PATH_IDLE_MAX))
@@ -130,6 +139,8 @@ pub(crate) struct QuicTransport {
     endpoint: Endpoint,
     listen: SocketAddr,
     tunnels: Arc<TunnelHub>,
+    /// Whether a handshake has had a long initial round trip; see [`probe_pace`].
+    may_close_slowly: Arc<AtomicBool>,
 }
 
 impl QuicTransport {
@@ -143,7 +154,7 @@ impl QuicTransport {
             .portmapper_config(PortmapperConfig::Disabled)
             .secret_key(SecretKey::from_bytes(&key.seed()))
             .alpns(vec![ALPN_PEER.to_vec(), ALPN_JOIN.to_vec()])
-            .transport_config(quic_config(KEEP_ALIVE, timeouts::CONNECTION))
+            .transport_config(quic_config(KEEP_ALIVE, timeouts::CONNECTION, FIRST_RTT))
             .clear_ip_transports()
             .bind_addr(listen)
             .map_err(|e| failed(e.to_string()))?;
@@ -163,6 +174,7 @@ impl QuicTransport {
             endpoint,
             listen,
             tunnels,
+            may_close_slowly: Arc::default(),
         })
     }
 
@@ -195,6 +207,53 @@ impl QuicTransport {
 
     /// Connects to a node at these addresses: by UDP, or else through a tunnel on TCP.
     pub(crate) async fn dial(
+        &self,
+        node: NodeId,
+        addrs: &[SocketAddr],
+        alpn: &[u8],
+        limit: Duration,
+    ) -> Result<QuicConnection, String> {
+        let first = self.dial_once(node, addrs, alpn, limit).await?;
+        let distant = (first.udp_addr().zip(first.rtt())).filter(|_| alpn == ALPN_PEER);
+        let second = distant.and_then(|(addr, rtt)| {
+            Some((addr, probe_pace::choose_initial_round_trip(addr.ip(), rtt)?))
+        });
+        Ok(match second {
+            Some((addr, initial_rtt)) => self.redial(first, addr, initial_rtt).await,
+            None => first,
+        })
+    }
+
+    /// Replaces a new connection with one that has another initial round trip, or else keeps it.
+    async fn redial(
+        &self,
+        first: QuicConnection,
+        addr: SocketAddr,
+        initial_rtt: Duration,
+    ) -> QuicConnection {
+        self.may_close_slowly.store(true, Ordering::Relaxed);
+        let options = ConnectOptions::new()
+            .with_transport_config(quic_config(
+                DIALLER_KEEP_ALIVE,
+                timeouts::CONNECTION,
+                initial_rtt,
+            ))
+            .with_additional_alpns(vec![probe_pace::encode_alpn(initial_rtt)]);
+        // A third is about four measured round trips. The acceptor waits longer for the first hello.
+        let (addrs, limit) = (vec![TransportAddr::Ip(addr)], initial_rtt / 3);
+        match self
+            .handshake(first.node(), addrs, (ALPN_PEER, options), limit)
+            .await
+        {
+            Ok(second) => {
+                first.close(CloseReason::Duplicate);
+                second
+            }
+            Err(_) => first,
+        }
+    }
+
+    async fn dial_once(
         &self,
         node: NodeId,
         addrs: &[SocketAddr],
@@ -234,10 +293,24 @@ impl QuicTransport {
         alpn: &[u8],
         limit: Duration,
     ) -> Result<QuicConnection, String> {
+        let config = quic_config(
+            DIALLER_KEEP_ALIVE,
+            limit.max(timeouts::CONNECTION),
+            FIRST_RTT,
+        );
+        let options = ConnectOptions::new().with_transport_config(config);
+        self.handshake(node, addrs, (alpn, options), limit).await
+    }
+
+    async fn handshake(
+        &self,
+        node: NodeId,
+        addrs: Vec<TransportAddr>,
+        (alpn, options): (&[u8], ConnectOptions),
+        limit: Duration,
+    ) -> Result<QuicConnection, String> {
         let id = EndpointId::from_bytes(&node.0).map_err(|e| e.to_string())?;
         let to = EndpointAddr::new(id).with_addrs(addrs);
-        let config = quic_config(DIALLER_KEEP_ALIVE, limit.max(timeouts::CONNECTION));
-        let options = ConnectOptions::new().with_transport_config(config);
         let connect = async {
             let connecting = self.endpoint.connect_with_opts(to, alpn, options).await;
             connecting
@@ -253,18 +326,27 @@ impl QuicTransport {
 
     /// Waits for the next connection attempt. Returns `None` after [`Self::close`].
     pub(crate) async fn accept(&self) -> Option<IncomingConnection> {
-        self.endpoint.accept().await.map(IncomingConnection)
+        Some(IncomingConnection(
+            self.endpoint.accept().await?,
+            self.clone(),
+        ))
     }
 
     /// Closes the port after sending pending data.
     pub(crate) async fn close(&self) {
-        self.endpoint.close().await;
+        let closing = self.endpoint.close();
+        // A handshake without an answer lingers for nine initial round trips.
+        if self.may_close_slowly.load(Ordering::Relaxed) {
+            let _ends_with_the_process = tokio::time::timeout(timeouts::CLOSE, closing).await;
+        } else {
+            closing.await;
+        }
         self.tunnels.close();
     }
 }
 
 /// An unauthenticated connection attempt.
-pub(crate) struct IncomingConnection(QuicIncoming);
+pub(crate) struct IncomingConnection(QuicIncoming, QuicTransport);
 
 impl IncomingConnection {
     /// Refuses the attempt with a single packet.
@@ -279,7 +361,7 @@ impl IncomingConnection {
         }
         match self.0.retry() {
             Ok(()) => None,
-            Err(e) => Some(Self(e.into_incoming())),
+            Err(e) => Some(Self(e.into_incoming(), self.1)),
         }
     }
 
@@ -292,10 +374,27 @@ impl IncomingConnection {
         }
     }
 
+    /// Returns the initial round trip that the dialler asks for.
+    fn initial_round_trip(&self) -> Option<Duration> {
+        (self.0.decrypt()?.alpns()?).find_map(|alpn| probe_pace::decode_alpn(&alpn.ok()?))
+    }
+
     /// Completes the TLS handshake.
     pub(crate) async fn accept(self) -> Result<QuicConnection, String> {
-        let accepting = self.0.accept().map_err(|e| e.to_string())?;
+        let accepting = match self.initial_round_trip() {
+            None => self.0.accept(),
+            Some(initial_rtt) => {
+                self.1.may_close_slowly.store(true, Ordering::Relaxed);
+                let config = (self
+                    .1
+                    .endpoint
+                    .create_server_config_builder(vec![ALPN_PEER.to_vec()]))
+                .set_transport_config(quic_config(KEEP_ALIVE, timeouts::CONNECTION, initial_rtt));
+                self.0.accept_with(Arc::new(config.build()))
+            }
+        };
         accepting
+            .map_err(|e| e.to_string())?
             .await
             .map(QuicConnection)
             .map_err(|e| format!("{e:#}"))
@@ -322,28 +421,42 @@ impl QuicConnection {
         self.0.side() == Side::Client
     }
 
-    /// Returns the peer's current address.
-    pub(crate) fn addr(&self) -> Option<SocketAddr> {
+    /// Returns the address and the round-trip time of the path in use.
+    fn current_path(&self) -> Option<(TransportAddr, Duration)> {
         let paths = self.0.paths();
         let path = paths
             .iter()
             .find(|p| p.is_selected())
             .or_else(|| paths.iter().next())?;
-        match path.remote_addr() {
-            TransportAddr::Ip(addr) => Some(*addr),
-            TransportAddr::Custom(addr) => tunnel::socket_addr_of(addr),
+        Some((path.remote_addr().clone(), path.rtt()))
+    }
+
+    /// Returns the peer's current address.
+    pub(crate) fn addr(&self) -> Option<SocketAddr> {
+        match self.current_path()?.0 {
+            TransportAddr::Ip(addr) => Some(addr),
+            TransportAddr::Custom(addr) => tunnel::socket_addr_of(&addr),
+            _ => None,
+        }
+    }
+
+    /// Returns the peer's address, unless the connection is in a tunnel.
+    fn udp_addr(&self) -> Option<SocketAddr> {
+        match self.current_path()?.0 {
+            TransportAddr::Ip(addr) => Some(addr),
             _ => None,
         }
     }
 
     /// Returns the current round-trip time.
     pub(crate) fn rtt(&self) -> Option<Duration> {
+        Some(self.current_path()?.1)
+    }
+
+    /// Returns the bytes that congestion control allows in flight.
+    pub(crate) fn congestion_window(&self) -> Option<u64> {
         let paths = self.0.paths();
-        let path = paths
-            .iter()
-            .find(|p| p.is_selected())
-            .or_else(|| paths.iter().next())?;
-        Some(path.rtt())
+        Some(paths.iter().find(|it| it.is_selected())?.stats().cwnd)
     }
 
     /// Estimates the bytes a second that the connection can send, from its congestion window.

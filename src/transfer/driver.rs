@@ -1,5 +1,6 @@
 //! The task driving [`ChunkScheduler`]: feeds in events and executes the outputs.
 
+mod stall;
 mod tick;
 
 use std::collections::hash_map::Entry as Entries;
@@ -90,6 +91,7 @@ struct TransferDriver {
     readers: HashMap<ReaderId, u64>,
     connected: BTreeSet<NodeId>,
     stuck: BTreeMap<DownloadId, StallReason>,
+    stall: stall::StallClock,
 }
 
 /// Runs until the node stops.
@@ -120,6 +122,7 @@ pub(super) async fn run(
         readers: HashMap::new(),
         connected: BTreeSet::new(),
         stuck: BTreeMap::new(),
+        stall: stall::StallClock::default(),
     };
     let mut tick = tokio::time::interval(TICK);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -222,6 +225,9 @@ impl TransferDriver {
 
     fn dispatch(&mut self, input: SchedulerInput) {
         let now = self.now();
+        if matches!(input, SchedulerInput::Received { .. }) {
+            self.stall.note_progress();
+        }
         for output in self.scheduler.handle(input, now) {
             self.execute(output);
         }

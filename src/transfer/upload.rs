@@ -55,6 +55,8 @@ pub(super) struct UploadLimiter {
     query_permits: Semaphore,
     /// When each of the latest chunks was served, and its size. Has at most [`FAST_BYTES`] and a chunk.
     recent: Mutex<(VecDeque<(Instant, u64)>, u64)>,
+    /// The time of each member's latest request.
+    asked_at: Mutex<HashMap<NodeId, Instant>>,
 }
 
 #[derive(Debug, Default)]
@@ -70,6 +72,7 @@ impl Default for UploadLimiter {
             next: AtomicU64::new(0),
             query_permits: Semaphore::new(CONCURRENT_QUERIES),
             recent: Mutex::default(),
+            asked_at: Mutex::default(),
         }
     }
 }
@@ -148,8 +151,14 @@ impl UploadLimiter {
 }
 
 impl TransferService {
+    /// Returns whether a member has asked for content within this time.
+    pub fn was_asked_by(&self, peer: NodeId, within: Duration) -> bool {
+        (lock(&self.shared.uploads.asked_at).get(&peer)).is_some_and(|at| at.elapsed() < within)
+    }
+
     /// Serves a member's request.
     pub async fn serve(&self, peer: NodeId, request: TransferRequest, reply: SendStream) {
+        lock(&self.shared.uploads.asked_at).insert(peer, Instant::now());
         let done = match request {
             TransferRequest::Availability(ask) => {
                 serve_availability(&self.shared, ask, reply).await
@@ -309,7 +318,8 @@ async fn serve_chunk(
         reply.write_all(&body[skipped..]).await
     };
     limit_silence(timeouts::TRANSFER, writing).await??;
-    reply.finish();
+    drop((slot, body));
+    reply.finish_unless_cancelled().await;
     Ok(())
 }
 

@@ -5,18 +5,20 @@ use std::io::{self, Write};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use tokio_util::io::SyncIoBridge;
+use tokio::io::AsyncWriteExt;
+use tokio::runtime::Handle;
 
 use crate::base::compression::CompressionEffort;
 use crate::base::id::{NodeId, Oid};
 use crate::base::sync::lock;
 use crate::node::NodeInner;
 use crate::node::request_wire::{ClosureRequest, StreamTerms};
-use crate::peers::SendStream;
+use crate::node::segments::SegmentSender;
+use crate::peers::{PeerNetwork, SendStream};
 use crate::replicator::exchange;
 use crate::replicator::stream::SendPlan;
 use crate::store::incoming::{self, IncomingError};
-use crate::transfer;
+use crate::transfer::PRIORITY_BELOW_READERS;
 use crate::volume::Volume;
 
 /// A longer response yields to the chunks for which a program waits.
@@ -30,24 +32,42 @@ const KEPT_PLANS_MAX: usize = 4;
 static KEPT_PLANS: Mutex<VecDeque<(blake3::Hash, Arc<SendPlan>)>> = Mutex::new(VecDeque::new());
 
 /// Writes a response, and lowers its priority once it is long.
-struct ResponseWriter {
-    stream: SyncIoBridge<SendStream>,
+struct ResponseWriter<'a> {
+    stream: SendStream,
     written: usize,
+    segments: Option<(SegmentSender, &'a PeerNetwork)>,
 }
 
-impl Write for ResponseWriter {
+impl ResponseWriter<'_> {
+    async fn write_some(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let Some((segments, peers)) = &mut self.segments else {
+            return self.stream.write(bytes).await;
+        };
+        segments
+            .advance(peers, &mut self.stream, PRIORITY_BELOW_READERS)
+            .await?;
+        let len = self
+            .stream
+            .write(&bytes[..bytes.len().min(segments.room())])
+            .await?;
+        segments.count_written(len);
+        Ok(len)
+    }
+}
+
+impl Write for ResponseWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let len = self.stream.write(bytes)?;
+        let len = Handle::current().block_on(self.write_some(bytes))?;
         let before = self.written;
         self.written = before.saturating_add(len);
         if before <= PROMPT_BYTES_MAX && self.written > PROMPT_BYTES_MAX {
-            (self.stream.as_ref()).set_priority(transfer::PRIORITY_BELOW_READERS);
+            self.stream.set_priority(PRIORITY_BELOW_READERS);
         }
         Ok(len)
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.stream.flush()
+        Handle::current().block_on(self.stream.flush())
     }
 }
 
@@ -58,8 +78,13 @@ pub(super) fn serve(
     (request, terms): (ClosureRequest, Option<StreamTerms>),
     reply: SendStream,
 ) -> io::Result<u32> {
-    let stream = SyncIoBridge::new(reply);
-    let mut to = io::BufWriter::with_capacity(64 << 10, ResponseWriter { stream, written: 0 });
+    let segments = terms.and_then(|it| Some(SegmentSender::new(peer, it.segments?)));
+    let writer = ResponseWriter {
+        stream: reply,
+        written: 0,
+        segments: segments.zip(node.peers().map(|it| &**it)),
+    };
+    let mut to = io::BufWriter::with_capacity(64 << 10, writer);
     let want: Vec<Oid> = request.want.iter().map(|it| Oid::from(*it)).collect();
     let volume = node.volume(&request.volume);
     let want = (volume.as_ref()).map_or_else(Vec::new, |it| it.servable_heads(&want));
@@ -85,7 +110,7 @@ pub(super) fn serve(
         sent = outcome.map_err(io::Error::other)?;
     }
     let mut writer = to.into_inner().map_err(io::IntoInnerError::into_error)?;
-    writer.stream.shutdown()?;
+    writer.stream.finish();
     Ok(sent)
 }
 

@@ -148,7 +148,7 @@ impl TransferDriver {
         }
     }
 
-    pub(super) fn publish_status(&self) {
+    pub(super) fn publish_status(&mut self) {
         let now = self.now();
         let starting = self
             .loading
@@ -160,12 +160,14 @@ impl TransferDriver {
             bytes_done: self.shared.received_bytes.load(Ordering::Relaxed),
             ..DownloadStatus::default()
         };
+        let mut causes = Vec::new();
         for (file, o) in &self.open {
             let Some(p) = self.scheduler.progress(*file, now) else {
                 continue;
             };
             if o.keep {
                 s.bytes_left += p.left;
+                causes.extend(p.stuck);
             }
             s.downloads.push(FileDownloadStatus {
                 volume: o.entry.name.0.clone(),
@@ -183,6 +185,9 @@ impl TransferDriver {
                 ));
             }
         }
+        let stall = self.stall.observe(causes.into_iter(), now);
+        let stall = stall.filter(|_| !self.wanted.is_empty());
+        s.stall = stall.map(|(time, why)| (time, describe_stall(Some(why))));
         for p in self.scheduler.peer_stats(now) {
             if p.in_flight > 0 {
                 s.rate += p.rate;
