@@ -2,8 +2,8 @@
 """Compares cellfs with Syncthing 2 and rsync on slow links. Needs root, iproute2, nftables and curl.
 
 Link a has a round trip of 100 ms and 20 Mbit/s. Link b has 600 ms and 5 Mbit/s, and loses 2 % of
-the packets. Link c is link a, up and down for 10 s in turn. No traffic leaves the machine.
-docs/benchmarks.md describes the method.
+the packets. Link c is link a, up and down for 10 s in turn. Link e has 400 ms and 160 Mbit/s.
+No traffic leaves the machine. docs/benchmarks.md describes the method.
 """
 
 import argparse

@@ -51,8 +51,8 @@ def make_random(name: str, size: int) -> bytes:
     return random.Random(name).randbytes(size)
 
 
-def make_photos() -> Files:
-    return {f"photos/{number}.jpg": make_random(f"photo {number}", MB) for number in range(30)}
+def make_photos(count: int = 30) -> Files:
+    return {f"photos/{number}.jpg": make_random(f"photo {number}", MB) for number in range(count)}
 
 
 def generate_mixed_files(total: int) -> Iterator[tuple[str, bytes]]:

@@ -38,6 +38,7 @@ STEADY = LinkProfile("a", 100, 20)
 LOSSY = LinkProfile("b", 600, 5, loss=0.02)
 LOSSY_WITH_BBR = LinkProfile("b, BBR", 600, 5, loss=0.02, tcp_congestion_control="bbr")
 FLAPPING = LinkProfile("c", 100, 20, period=10)
+LONG_AND_FAST = LinkProfile("e", 400, 160)
 
 
 def create_device(host: Host) -> int:

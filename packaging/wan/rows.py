@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from . import inputs
 from .inputs import MB, Files
-from .link import FLAPPING, LOSSY, LOSSY_WITH_BBR, STEADY, LinkProfile
+from .link import FLAPPING, LONG_AND_FAST, LOSSY, LOSSY_WITH_BBR, STEADY, LinkProfile
 from .sandbox import MeasurementError, wait_for
 from .tools import TOOLS, Cellfs
 from .trial import Figures, Trial
@@ -90,6 +90,10 @@ def send_random(trial: Trial) -> Figures:
 
 def send_photos(trial: Trial) -> Figures:
     return send_files(trial, inputs.make_photos())
+
+
+def send_many_photos(trial: Trial) -> Figures:
+    return send_files(trial, inputs.make_photos(200))
 
 
 def edit_behind_photos(trial: Trial) -> Figures:
@@ -196,6 +200,7 @@ DEFAULT_ROWS = (
     Row("bbr-random", LOSSY_WITH_BBR, "30 MB of random data", send_random),
     Row("bbr-sources", LOSSY_WITH_BBR, "First sync of 2,000 source files", sync_sources),
     Row("photos", FLAPPING, "30 photos of 1 MB", send_photos),
+    Row("fast-photos", LONG_AND_FAST, "200 photos of 1 MB", send_many_photos),
 )
 # The row `kills` consists of these two measurements.
 UNDISTURBED_JOIN = Row("kills-baseline", STEADY, "Undisturbed", join_large_cell, ("cellfs",))
