@@ -104,6 +104,13 @@ fn edits_and_text_cost_few_bytes() {
     assert!(send("document", &document) > document.len());
     document.splice(1_000_000..1_000_000, *b"a new line");
     assert!(send("document", &document) < document.len() / 20);
+    // A commit catches the temporary file of a save.
+    document.splice(500_000..500_000, *b"another line");
+    assert!(send("document.tmp", &document) < document.len() / 20);
+    let mut growing = noise((4 << 20) - 1000);
+    assert!(send("growing", &growing) > growing.len());
+    growing.extend(noise(2000));
+    assert!(send("growing", &growing) < growing.len() / 3);
     let log: String = (0..200_000)
         .map(|n| format!("request {n} succeeded\n"))
         .collect();

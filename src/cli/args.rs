@@ -478,7 +478,7 @@ pub(super) struct OutputArgs {
 
 #[derive(Debug, Group)]
 pub(super) struct StatusArgs {
-    /// Show the progress of large-file downloads until complete
+    /// Show the transfers in both directions until they are complete
     #[arg(short, long, conflicts_with = "json")]
     pub(super) follow: bool,
     /// Print green, yellow or red with the reasons, and exit with 0, 6 or 7

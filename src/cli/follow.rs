@@ -2,6 +2,7 @@
 //!
 //! A terminal gets a line redrawn in place. A pipe or file gets a line per second.
 
+use std::collections::BTreeMap;
 use std::io::{self, IsTerminal, Write};
 use std::path::Path;
 use std::time::Duration;
@@ -11,7 +12,7 @@ use super::screen::size;
 use super::traffic;
 use crate::control::client::ControlClient;
 use crate::control::failure::{CommandError, CommandResult};
-use crate::control::wire::{NodeStatus, TrafficRequest, TransferStatus};
+use crate::control::wire::{NodeStatus, TrafficReport, TrafficRequest, TransferStatus};
 
 /// Update interval on a terminal.
 const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
@@ -20,12 +21,50 @@ const PRINT_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_POLLS: u32 = 3;
 const BAR_WIDTH: u64 = 24;
 
+/// The members that have lacked something during the command, with their polls since without a backlog.
+#[derive(Debug, Default)]
+struct AwaitedMembers(BTreeMap<String, u32>);
+
+impl AwaitedMembers {
+    /// Takes a poll. Describes the transfers that are unfinished although no backlog shows them.
+    fn describe_interrupted(&mut self, status: &NodeStatus, report: &TrafficReport) -> Vec<String> {
+        let mut parts = Vec::new();
+        for peer in &status.peers {
+            let is_listed = report.sending.iter().any(|it| it.name == peer.name);
+            let is_unfinished = match peer.state.as_str() {
+                "connected" => is_listed,
+                // The member is reached through others, or its link has only just broken.
+                "alive" if peer.lag > Some(0) && !self.0.contains_key(&peer.node) => {
+                    parts.push(format!("{} lacks the latest changes", peer.name));
+                    false
+                }
+                "alive" | "unreachable" => self.0.contains_key(&peer.node),
+                _ => false,
+            };
+            if is_unfinished {
+                self.0.insert(peer.node.clone(), 0);
+                parts.extend(
+                    (!is_listed)
+                        .then(|| format!("waiting for {}, which is not connected", peer.name)),
+                );
+            } else if let Some(polls) = self.0.get_mut(&peer.node) {
+                *polls += 1;
+            }
+        }
+        self.0.retain(|_, polls| *polls < IDLE_POLLS);
+        if report.receiving.is_none() && status.volumes.iter().any(|it| it.behind > 0) {
+            parts.push("this node lacks changes, and waits for a node that has them".to_owned());
+        }
+        parts
+    }
+}
+
 pub(super) fn follow(state: &Path) -> CommandResult<()> {
     let mut client = ControlClient::connect(state)?;
     let is_terminal = io::stdout().is_terminal();
     let mut out = CommandOutput::new();
     let mut initial_bytes = None;
-    let mut idle_polls = 0;
+    let (mut idle_polls, mut awaited) = (0, AwaitedMembers::default());
     loop {
         let status = client.status()?;
         let t = status.transfer.clone().unwrap_or_default();
@@ -35,12 +74,14 @@ pub(super) fn follow(state: &Path) -> CommandResult<()> {
         if report.paused {
             return Err(CommandError::failed("this node is paused").hint("run: cellfs resume"));
         }
+        let interrupted = awaited.describe_interrupted(&status, &report);
         let mut parts = Vec::new();
         if t.files + t.waiting > 0 {
             parts.push(progress_line(&t, initial_bytes, &status));
             report.receiving = None;
         }
         parts.extend(traffic::describe_backlogs(&report));
+        parts.extend(interrupted);
         if status.volumes.iter().any(|it| it.dirty > 0) {
             parts.push("committing".to_owned());
         }
@@ -72,7 +113,10 @@ pub(super) fn follow(state: &Path) -> CommandResult<()> {
 fn summary(received: u64, status: &NodeStatus) -> String {
     let away = status.peers.iter().filter(|it| it.state == "unreachable");
     let away: Vec<&str> = away.map(|it| it.name.as_str()).collect();
-    let text = format!("all is here; {} came", size(received));
+    let text = match received {
+        0 => "all is here".to_owned(),
+        _ => format!("all is here; {} came", size(received)),
+    };
     match away.is_empty() {
         true => text,
         false => format!(
@@ -127,7 +171,47 @@ fn progress_line(t: &TransferStatus, initial_bytes: u64, status: &NodeStatus) ->
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::control::wire::{PeerStatus, TransferSource};
+    use crate::control::wire::{Backlog, MemberBacklog, PeerStatus, TransferSource, VolumeStatus};
+
+    #[test]
+    fn broken_link_does_not_end_the_wait() {
+        let poll = |awaited: &mut AwaitedMembers, state: &str, is_listed: bool, behind| {
+            let (name, state) = ("attic".to_owned(), state.to_owned());
+            let status = NodeStatus {
+                peers: vec![PeerStatus {
+                    name: name.clone(),
+                    state,
+                    ..PeerStatus::default()
+                }],
+                volumes: vec![VolumeStatus {
+                    behind,
+                    ..VolumeStatus::default()
+                }],
+                ..NodeStatus::default()
+            };
+            let listed = is_listed.then(|| MemberBacklog {
+                name,
+                silent: false,
+                backlog: Backlog::default(),
+            });
+            let report = TrafficReport {
+                sending: Vec::from_iter(listed),
+                ..TrafficReport::default()
+            };
+            awaited.describe_interrupted(&status, &report).concat()
+        };
+        let awaited = &mut AwaitedMembers::default();
+        assert_eq!(poll(awaited, "unreachable", false, 0), "");
+        assert!(poll(awaited, "unreachable", false, 1).starts_with("this node lacks"));
+        assert_eq!(poll(awaited, "connected", true, 0), "");
+        assert_eq!(poll(awaited, "connected", false, 0), "");
+        for state in ["alive", "unreachable", "unreachable", "unreachable"] {
+            assert!(poll(awaited, state, false, 0).starts_with("waiting for attic"));
+        }
+        for state in ["connected", "connected", "connected", "unreachable"] {
+            assert_eq!(poll(awaited, state, false, 0), "");
+        }
+    }
 
     #[test]
     fn progress_line_shows_amounts_and_sources() {

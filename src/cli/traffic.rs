@@ -104,14 +104,13 @@ pub(super) fn describe_backlog(backlog: &Backlog) -> String {
 
 /// Returns a sentence for this node and for each connected member that lacks something.
 pub(super) fn describe_backlogs(report: &TrafficReport) -> Vec<String> {
-    let own = report.receiving.iter().map(|it| ("this node", it));
-    let members = report
-        .sending
-        .iter()
-        .map(|it| (it.name.as_str(), &it.backlog));
-    (own.chain(members))
-        .map(|(name, backlog)| format!("{name} lacks {}", describe_backlog(backlog)))
-        .collect()
+    let lacks = |name: &str, backlog| format!("{name} lacks {}", describe_backlog(backlog));
+    let own = report.receiving.iter().map(|it| lacks("this node", it));
+    let members = report.sending.iter().map(|it| match it.silent {
+        true => format!("{} does not answer", it.name),
+        false => lacks(&it.name, &it.backlog),
+    });
+    own.chain(members).collect()
 }
 
 #[cfg(test)]

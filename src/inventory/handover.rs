@@ -8,6 +8,8 @@ use crate::base::id::NodeId;
 
 /// How long a wait bears an obstacle that only a person can remove, and one that may pass.
 const PATIENCE_MS: [u64; 2] = [3_000, 15_000];
+/// The patience with a cause that may pass, after a link has broken during the wait.
+const OUTAGE_PATIENCE_MS: u64 = 30_000;
 
 /// Another member, as it concerns one piece of content.
 #[derive(Clone, Copy, Debug)]
@@ -112,6 +114,7 @@ pub struct HandoverWait {
     /// The passes that had begun at the first report.
     earlier_passes: Option<u64>,
     blocked_since_ms: Option<u64>,
+    has_lost_link: bool,
 }
 
 impl HandoverWait {
@@ -122,7 +125,13 @@ impl HandoverWait {
             goal,
             earlier_passes: None,
             blocked_since_ms: None,
+            has_lost_link: false,
         }
+    }
+
+    /// Records that a link has broken during the wait. Such a link is likely to return.
+    pub fn note_lost_link(&mut self) {
+        self.has_lost_link = true;
     }
 
     /// Takes a report with the number of passes that have begun, and the number and the end of the
@@ -151,6 +160,7 @@ impl HandoverWait {
                 return WaitVerdict::Wait;
             }
             Some(PassEnd::Refused) => PATIENCE_MS[0],
+            Some(PassEnd::Delayed) if self.has_lost_link => OUTAGE_PATIENCE_MS,
             Some(PassEnd::Delayed) => PATIENCE_MS[1],
         };
         let since_ms = *self.blocked_since_ms.get_or_insert(now_ms);

@@ -172,6 +172,19 @@ fn a_handover_relies_only_on_enough_members_that_stay() {
 }
 
 #[test]
+fn a_wait_is_longer_for_a_link_that_has_broken_under_it() {
+    let verdicts = |has_lost_link: bool| {
+        let mut wait = HandoverWait::new(HandoverGoal::NothingLeft);
+        if has_lost_link {
+            wait.note_lost_link();
+        }
+        [0, 20_000, 30_000].map(|ms| wait.observe(None, ms) == WaitVerdict::Stuck)
+    };
+    assert_eq!(verdicts(false), [false, true, true]);
+    assert_eq!(verdicts(true), [false, false, true]);
+}
+
+#[test]
 fn a_wait_ignores_earlier_passes_and_ends_only_without_progress() {
     use WaitVerdict::{Done, Stuck, Wait};
     let mut wait = HandoverWait::new(HandoverGoal::NothingLeft);

@@ -8,6 +8,7 @@
 //! single task, running scans on blocking threads.
 
 pub(super) mod eviction;
+mod outgrown;
 pub(super) mod pack_scrub;
 pub(super) mod rules;
 pub(super) mod scrub;
@@ -213,6 +214,17 @@ impl NodeInner {
             match lacks {
                 true => incomplete.push((head, over)),
                 false => whole.push(head),
+            }
+        }
+        let outgrown: HashMap<Oid, Oid> = (m.added.iter())
+            .filter_map(|it| Some((it.head, it.outgrows?)))
+            .collect();
+        for (head, blob) in incomplete
+            .iter()
+            .filter_map(|it| outgrown.get_key_value(&it.0))
+        {
+            if let Err(error) = outgrown::store_shared_chunks(v, head, blob) {
+                tracing::debug!(%head, %error, "cannot use the file's small version");
             }
         }
         let found = m.added.iter().filter(|m| !m.is_incomplete);

@@ -112,7 +112,7 @@ pub(super) fn may_be_receiving(node: &NodeInner, peer: &PeerStatus) -> bool {
     peer.lag > Some(0) || peer.node.parse().is_ok_and(has_asked)
 }
 
-/// Asks the connected members for which `is_asked` holds. Lists those that lack something.
+/// Asks the connected members for which `is_asked` holds. Lists those that lack something or are silent.
 pub(super) async fn member_backlogs(
     node: &NodeInner,
     is_asked: impl Fn(&PeerStatus) -> bool,
@@ -125,11 +125,13 @@ pub(super) async fn member_backlogs(
         let id = peer.node.parse().ok().filter(|it| connected.contains(it))?;
         let asking = wire::ask_for_report::<Option<Backlog>>(node, id, &InventoryQuery::Backlog);
         let answer = limit_silence(timeouts::PROMPT_ANSWER, asking).await;
+        let silent = answer.is_err();
         // The member may not know of the latest commit yet, or run an earlier release.
         let backlog = (answer.ok().and_then(Result::ok).flatten())
-            .or_else(|| (peer.lag > Some(0)).then(Backlog::default))?;
+            .or_else(|| (silent || peer.lag > Some(0)).then(Backlog::default))?;
         Some(MemberBacklog {
             name: peer.name,
+            silent,
             backlog,
         })
     };

@@ -20,12 +20,18 @@ const TOLERATED_LOSS: f64 = 0.06;
 const AVERAGED_PACKETS: f64 = 128.0;
 /// A round trip of this many times the shortest one shows a queue.
 const QUEUE_FACTOR: f64 = 1.3;
+/// Round trips within this factor of each other count as unchanged.
+const STEADY_FACTOR: f64 = 1.15;
 
 /// The signs that losses come from congestion.
 #[derive(Clone, Copy, Debug, Default)]
 struct CongestionSigns {
     loss_share: f64,
     has_queue: bool,
+    /// The shortest round trip since the path has become longer, which the library does not notice.
+    new_shortest: Option<Duration>,
+    /// The largest window, and the round trip at that time, since the round trip has last changed.
+    plateau: (u64, Duration),
 }
 
 impl CongestionSigns {
@@ -33,8 +39,17 @@ impl CongestionSigns {
         self.loss_share += (f64::from(is_lost) - self.loss_share) / AVERAGED_PACKETS;
     }
 
-    fn note_round_trip(&mut self, recent: Duration, shortest: Duration) {
-        self.has_queue = recent > shortest.mul_f64(QUEUE_FACTOR);
+    fn note_round_trip(&mut self, recent: Duration, shortest: Duration, window: u64) {
+        let (largest, then) = self.plateau;
+        let is_steady = recent.max(then) <= recent.min(then).mul_f64(STEADY_FACTOR);
+        if !is_steady || window > largest {
+            self.plateau = (window, recent);
+        } else if self.has_queue && window <= largest / 3 {
+            // A queue of this connection would be shorter by now. Slow start overshoots by only half.
+            self.new_shortest = Some(recent);
+        }
+        self.new_shortest = self.new_shortest.map(|it| it.min(recent));
+        self.has_queue = recent > self.new_shortest.unwrap_or(shortest).mul_f64(QUEUE_FACTOR);
     }
 
     fn are_present(self) -> bool {
@@ -80,7 +95,8 @@ impl Controller for TolerantCubic {
         rtt: &RttEstimator,
     ) {
         self.signs.count_packet(false);
-        self.signs.note_round_trip(rtt.get(), rtt.min());
+        self.signs
+            .note_round_trip(rtt.get(), rtt.min(), self.cubic.window());
         self.cubic
             .on_ack(now, sent, bytes, number, is_app_limited, rtt);
     }
@@ -174,6 +190,7 @@ mod tests {
             signs.note_round_trip(
                 Duration::from_millis(round_trip_ms),
                 Duration::from_millis(600),
+                100_000,
             );
             let is_congested = |n: &usize| {
                 signs.count_packet(n.is_multiple_of(lost_every));
@@ -184,5 +201,32 @@ mod tests {
         assert_eq!(count_congested(50, 700), 0);
         assert_eq!(count_congested(50, 900), 10_000);
         assert!(count_congested(8, 600) > 9_800);
+    }
+
+    #[test]
+    fn delay_that_a_smaller_window_does_not_shorten_is_no_queue() {
+        let has_queue_after = |steps: &[(u64, u64)]| {
+            let mut signs = CongestionSigns::default();
+            for (window, ms) in steps {
+                signs.note_round_trip(
+                    Duration::from_millis(*ms),
+                    Duration::from_millis(40),
+                    *window,
+                );
+            }
+            signs.has_queue
+        };
+        let longer_path = [(100, 600), (70, 610), (49, 595), (33, 600)];
+        assert!(has_queue_after(&longer_path[..3]) && !has_queue_after(&longer_path));
+        assert!(has_queue_after(&[
+            (100, 600),
+            (70, 420),
+            (49, 294),
+            (24, 150)
+        ]));
+        assert!(has_queue_after(&[&longer_path[..], &[(200, 900)]].concat()));
+        assert!(has_queue_after(
+            &[&longer_path[..], &[(50, 40), (90, 80)]].concat()
+        ));
     }
 }

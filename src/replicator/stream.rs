@@ -22,7 +22,7 @@ use self::record::DeltaBase;
 use self::spool::FetchSpool;
 use crate::base::compression::{self, CompressionEffort};
 use crate::base::id::Oid;
-use crate::store::closure::MissingObjects;
+use crate::store::closure::{MissingObjects, find_similar};
 use crate::store::incoming::{IncomingError, PackProgress, QuarantineBuilder, QuarantinedPack};
 use crate::store::objects::{ObjectError, ObjectStore};
 use crate::store::repo::BareRepo;
@@ -99,8 +99,10 @@ impl SendPlan {
     pub fn new(repo: &BareRepo, missing: &MissingObjects, uses_held_bases: bool) -> Self {
         let positions: HashMap<&Oid, u32> = missing.ids.iter().zip(0..).collect();
         let (mut hasher, mut objects) = (blake3::Hasher::new(), Vec::new());
+        let similar = find_similar(repo, missing);
         for (id, position) in missing.ids.iter().zip(0u32..) {
-            let base = missing.predecessors.get(id).and_then(|base| {
+            let base = similar.get(id).or_else(|| missing.predecessors.get(id));
+            let base = base.and_then(|base| {
                 let place = match positions.get(base) {
                     Some(at) => (*at < position).then(|| DeltaBase::Earlier(position - at)),
                     None => uses_held_bases.then_some(DeltaBase::Held(*base)),

@@ -4,9 +4,13 @@
 //! closure of `want`. The result may include objects the peer already has, such as content restored
 //! from old history, but never omits a needed object.
 
+mod similar;
+
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashMap, HashSet};
 
+pub use self::similar::find_similar;
+use self::similar::{DEPTH_MAX, FILES_PER_DIRECTORY_MAX, SavedFile};
 use super::links::{CommitLinks, parse_commit, parse_tag, parse_tree};
 use super::objects::{GappedStore, GitObject, ObjectError, ObjectGaps, ObjectKind, ObjectStore};
 use crate::base::id::Oid;
@@ -194,6 +198,8 @@ pub struct MissingObjects {
     pub ids: Vec<Oid>,
     /// For a tree or blob, what a parent commit has at the same path.
     pub predecessors: HashMap<Oid, Oid>,
+    /// The blobs for which [`find_similar`] may look further.
+    saved_files: Vec<SavedFile>,
 }
 
 /// Like [`missing_around`], and names the objects against which deltas are small.
@@ -239,6 +245,7 @@ pub fn missing_with_predecessors(
         seen: HashSet::new(),
         old: HashSet::new(),
         predecessors: HashMap::new(),
+        saved_files: Vec::new(),
     };
     let ours: HashSet<Oid> = commits.iter().copied().collect();
     // A tree is compared only once, so the base trees must be listed first. In timestamp order a
@@ -258,7 +265,7 @@ pub fn missing_with_predecessors(
         if l.is_shallow {
             bases.extend(walk.spare_bases(have)?.into_iter().map(|tree| (tree, true)));
         }
-        trees.compare(l.tree, &bases)?;
+        trees.compare(l.tree, &bases, l.parents.first().copied())?;
     }
     for id in plain {
         trees.compare_one(id)?;
@@ -275,6 +282,7 @@ pub fn missing_with_predecessors(
     Ok(MissingObjects {
         ids: all,
         predecessors: trees.predecessors,
+        saved_files: trees.saved_files,
     })
 }
 
@@ -285,6 +293,7 @@ struct MissingTreeWalk<'a> {
     /// Objects referenced by the peer's trees read so far.
     old: HashSet<Oid>,
     predecessors: HashMap<Oid, Oid>,
+    saved_files: Vec<SavedFile>,
 }
 
 /// Maps a name to (id, is a tree). Excludes submodules.
@@ -304,9 +313,14 @@ fn read_entries(objs: &dyn ObjectStore, id: &Oid) -> Result<TreeEntryMap, Object
 impl MissingTreeWalk<'_> {
     /// Lists the objects in `new` not found at the same path in any of `bases`. The flag on a base
     /// is true if the peer has the base.
-    fn compare(&mut self, new: Oid, bases: &[(Oid, bool)]) -> Result<(), ObjectError> {
-        let mut stack = vec![(new, bases.to_vec())];
-        while let Some((new, bases)) = stack.pop() {
+    fn compare(
+        &mut self,
+        new: Oid,
+        bases: &[(Oid, bool)],
+        parent: Option<Oid>,
+    ) -> Result<(), ObjectError> {
+        let mut stack = vec![(new, bases.to_vec(), Some(Vec::new()))];
+        while let Some((new, bases, path)) = stack.pop() {
             if bases.iter().any(|(b, _)| *b == new) || !self.seen.insert(new) {
                 continue;
             }
@@ -322,6 +336,7 @@ impl MissingTreeWalk<'_> {
                 }
                 old.push((e, *theirs));
             }
+            let mut changed = Vec::new();
             for (name, (id, is_tree)) in read_entries(self.objs, &new)? {
                 let before: Vec<(Oid, bool, bool)> = old
                     .iter()
@@ -332,12 +347,23 @@ impl MissingTreeWalk<'_> {
                 }
                 if is_tree {
                     let trees = before.iter().filter(|(_, t, _)| *t);
-                    stack.push((id, trees.map(|(b, _, theirs)| (*b, *theirs)).collect()));
+                    let trees: Vec<_> = trees.map(|(b, _, theirs)| (*b, *theirs)).collect();
+                    let above = path.as_ref().filter(|it| it.len() < DEPTH_MAX);
+                    stack.push((id, trees, above.map(|it| [&it[..], &[name]].concat())));
                 } else if self.seen.insert(id) {
                     self.listed.push(id);
                     let blob = before.iter().find(|(_, is_tree, _)| !is_tree);
                     self.predecessors.extend(blob.map(|it| (id, it.0)));
+                    changed.push((id, name));
                 }
+            }
+            let is_save = !bases.is_empty() && changed.len() <= FILES_PER_DIRECTORY_MAX;
+            if let Some((parent, path)) = parent.zip(path).filter(|_| is_save) {
+                self.saved_files
+                    .extend(changed.into_iter().map(|(blob, name)| {
+                        let path = [&path[..], &[name]].concat();
+                        SavedFile { blob, parent, path }
+                    }));
             }
         }
         Ok(())
@@ -345,7 +371,7 @@ impl MissingTreeWalk<'_> {
 
     fn compare_one(&mut self, id: Oid) -> Result<(), ObjectError> {
         match self.objs.find(&id)?.map(|o| o.kind) {
-            Some(ObjectKind::Tree) => self.compare(id, &[]),
+            Some(ObjectKind::Tree) => self.compare(id, &[], None),
             Some(_) => {
                 if self.seen.insert(id) {
                     self.listed.push(id);

@@ -83,6 +83,8 @@ pub struct NewLargeFile {
     pub is_incomplete: bool,
     /// The manifest head of the replaced version, if any.
     pub replaces: Option<Oid>,
+    /// The blob of the replaced version, if that was a small file.
+    pub outgrows: Option<Oid>,
 }
 
 /// Changes to a volume's large files between two views.
@@ -343,7 +345,7 @@ impl Volume {
     pub fn take_large_file_changes(&self) -> VolumeResult<LargeFileChanges> {
         let mut reported = lock(&self.large.reported_view);
         let view = self.view();
-        let mut heads: BTreeMap<Oid, Option<Oid>> = BTreeMap::new();
+        let mut heads: BTreeMap<Oid, [Option<Oid>; 2]> = BTreeMap::new();
         let (mut files, mut paths_changed) = (Vec::new(), reported.is_none());
         let mut mentions_copies = false;
         self.visit_changed_records(reported.as_ref(), &view, &mut |id, row| {
@@ -357,16 +359,19 @@ impl Volume {
             for head in now {
                 let over = was.first().filter(|_| !was.contains(&head)).copied();
                 let of = heads.entry(head).or_default();
-                *of = of.or(over);
+                let small =
+                    rows[0].and_then(|it| it.all_versions().find(|it| it.kind == FileKind::File));
+                *of = [of[0].or(over), of[1].or(small.map(|it| it.blob))];
             }
         })?;
         let mut out = Vec::new();
-        for (head, over) in heads {
+        for (head, [replaces, outgrows]) in heads {
             match self.missing_chunks(&head, 1) {
                 Ok(missing) => out.push(NewLargeFile {
                     head,
                     is_incomplete: !missing.is_empty(),
-                    replaces: over,
+                    replaces,
+                    outgrows,
                 }),
                 // A faulty member wrote the record. Skip the file.
                 Err(VolumeError::Objects(ObjectError::Malformed { why, .. })) => {

@@ -28,7 +28,7 @@ pub struct Backlog {
     pub rate: u64,
     /// Large files whose download has not begun.
     pub files_waiting: u64,
-    /// Why commits have not arrived for minutes.
+    /// Why commits or large files have not arrived for minutes.
     pub stall: Option<String>,
 }
 
@@ -37,6 +37,9 @@ pub struct Backlog {
 pub struct MemberBacklog {
     /// The member's name.
     pub name: String,
+    /// Whether the member has not answered, so that the amounts are unknown.
+    #[serde(default)]
+    pub silent: bool,
     /// The amounts.
     #[serde(flatten)]
     pub backlog: Backlog,
@@ -54,7 +57,7 @@ pub struct TrafficReport {
     /// What this node lacks, if anything.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub receiving: Option<Backlog>,
-    /// The connected members that lack something.
+    /// The connected members that lack something, or do not answer.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub sending: Vec<MemberBacklog>,
 }

@@ -1,6 +1,7 @@
 //! Streams content from a blocking reader to a client, and discards the bodies of refused requests.
 //!
-//! Invariant: a download holds a few buffers, and no thread while the client is slow.
+//! Invariant: a download holds a few buffers, and no thread while the client is slow. While the
+//! content is slow, the client gets a byte every few seconds, because many clients give up after 30 s.
 
 use std::io;
 use std::ops::Range;
@@ -19,6 +20,11 @@ use super::reply::{ResponseBody, stream};
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 /// Number of buffers queued between disk and network.
 pub const QUEUED_BUFFERS: usize = 4;
+/// A buffer waits this long for the next one, before all but its last bytes are sent.
+const PROMPT_READ_TIME: Duration = Duration::from_millis(20);
+/// Those last bytes are sent one by one while the next read lasts.
+const RESERVE_BYTES: usize = 256;
+const RESERVE_INTERVAL: Duration = Duration::from_secs(5);
 /// Limits for draining a rejected upload so the client can read the error.
 const LINGER: Duration = Duration::from_secs(120);
 const LINGER_BYTES: u64 = 64 << 20;
@@ -70,28 +76,44 @@ async fn send_range(
     buffer_bytes: usize,
     send: &Sender<io::Result<Bytes>>,
 ) -> io::Result<()> {
+    // Returns whether the client is still there.
+    let deliver = async |bytes: Bytes| {
+        let sent = timeout(STALL_TIMEOUT, async {
+            bytes.is_empty() || send.send(Ok(bytes)).await.is_ok()
+        });
+        sent.await
+            .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))
+    };
+    let mut unsent = Bytes::new();
     while from < to {
         let max_len = usize::try_from(to - from)
             .unwrap_or(buffer_bytes)
             .min(buffer_bytes);
-        let read = tokio::task::spawn_blocking(move || {
+        let mut read = tokio::task::spawn_blocking(move || {
             let buffer = source.read(from, max_len);
             (source, buffer)
         });
-        let (back, buffer) = read.await.map_err(io::Error::other)?;
-        source = back;
-        let buffer = buffer?;
-        if buffer.is_empty() || buffer.len() > max_len {
+        let mut patience = PROMPT_READ_TIME;
+        let (back, buffer) = loop {
+            if let Ok(done) = timeout(patience, &mut read).await {
+                break done.map_err(io::Error::other)?;
+            }
+            let len = unsent.len().saturating_sub(RESERVE_BYTES).max(1);
+            if !deliver(unsent.split_to(len.min(unsent.len()))).await? {
+                return Ok(());
+            }
+            patience = RESERVE_INTERVAL;
+        };
+        if !deliver(unsent).await? {
+            return Ok(());
+        }
+        (source, unsent) = (back, buffer?);
+        if unsent.is_empty() || unsent.len() > max_len {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        from += buffer.len() as u64;
-        match timeout(STALL_TIMEOUT, send.send(Ok(buffer))).await {
-            Ok(Ok(())) => {}
-            Ok(Err(_)) => return Ok(()),
-            Err(_) => return Err(io::ErrorKind::TimedOut.into()),
-        }
+        from += unsent.len() as u64;
     }
-    Ok(())
+    deliver(unsent).await.map(drop)
 }
 
 /// Drains a rejected upload for a limited time. A client still sending would miss the error if the
@@ -105,5 +127,45 @@ pub async fn drain_body(mut body: Incoming) {
             return;
         };
         left = rest;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use super::*;
+
+    /// Each read waits for its bytes.
+    struct SlowSource(mpsc::Receiver<Bytes>);
+
+    impl ContentReader for SlowSource {
+        fn len(&self) -> u64 {
+            2000
+        }
+
+        fn read(&mut self, _: u64, _: usize) -> io::Result<Bytes> {
+            self.0.recv().map_err(io::Error::other)
+        }
+    }
+
+    #[tokio::test]
+    async fn client_gets_bytes_while_a_read_waits() {
+        let content: Bytes = (0..=250).cycle().take(2000).collect();
+        let ((arrive, arrivals), (send, mut buffers)) = (mpsc::channel(), channel(1));
+        let source = Box::new(SlowSource(arrivals));
+        tokio::spawn(async move { send_range(source, 0..2000, 1000, &send).await });
+        arrive.send(content.slice(..1000)).unwrap();
+        let mut received = Vec::new();
+        for len in [1000 - RESERVE_BYTES, 1] {
+            let buffer = buffers.recv().await.unwrap().unwrap();
+            assert_eq!(buffer.len(), len);
+            received.extend(buffer);
+        }
+        arrive.send(content.slice(1000..)).unwrap();
+        while let Some(buffer) = buffers.recv().await {
+            received.extend(buffer.unwrap());
+        }
+        assert_eq!(received, content);
     }
 }

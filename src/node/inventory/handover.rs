@@ -175,8 +175,12 @@ pub(in crate::node) async fn wait(
     goal: HandoverGoal,
 ) -> Result<(), String> {
     let (name, began) = (node.name_of(subject), Instant::now());
-    let mut wait = HandoverWait::new(goal);
+    let (mut wait, mut linked) = (HandoverWait::new(goal), Vec::new());
     loop {
+        let before = std::mem::replace(&mut linked, node.connected_members());
+        if before.iter().any(|it| !linked.contains(it)) {
+            wait.note_lost_link();
+        }
         if subject != node.id() && wire::predates_inventory(node, subject) {
             return Err(format!(
                 "{name} runs an older release, which cannot tell what it holds; upgrade it first"

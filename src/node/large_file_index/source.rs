@@ -18,9 +18,6 @@ use crate::chunk::Sha256;
 use crate::chunk::manifest::{ManifestCursor, ManifestHead};
 use crate::gateways::http::ContentReader;
 
-/// Bytes fetched per blocking step. Read-ahead fetches the following bytes in the background.
-const STEP_BYTES: u64 = 4 << 20;
-
 /// Reads a large file from its container.
 struct ContainerSource {
     file: File,
@@ -88,8 +85,8 @@ impl ContentReader for ChunkedSource {
             let bytes = match read()? {
                 Some(bytes) => bytes,
                 None => {
-                    let end = self.len.min(place.at.saturating_add(STEP_BYTES));
-                    let fetched = index.volume.fetch_range(&self.head, place.at..end);
+                    // The client waits for this chunk alone. Read-ahead fetches the next ones.
+                    let fetched = index.volume.fetch_range(&self.head, place.at..place.end());
                     fetched.map_err(io::Error::other)?;
                     read()?.unwrap_or_default()
                 }
