@@ -7,6 +7,8 @@
 //! 3. Purged content is on no disk once all nodes are `done`.
 //! 4. The nodes converge, and pass `git fsck`.
 //!
+//! The machines share a bridge, or reach each other only over one of the slow links in `link.rs`.
+//!
 //! A new feature adds its steps to the table in `steps.rs`. `docs/dev/testing.md` lists the variables.
 
 mod cell;
@@ -15,6 +17,7 @@ mod content;
 mod disks;
 mod generate;
 mod ledger;
+mod link;
 #[expect(dead_code, reason = "the cluster tests use the rest")]
 #[path = "../integration/cluster/net.rs"]
 mod net;
@@ -29,7 +32,14 @@ use std::time::{Duration, Instant};
 
 use crate::harness::{rounds, seeds::read_seed};
 use cell::Cell;
+use link::{LINK_B, LINK_C, LinkProfile, LinkRelay, LinkSetup, LinkTraffic, SAMPLE_BYTES};
 use steps::{Interruption, Step, format_steps, parse_steps};
+
+/// The sequence for slow links in the ordinary suite, where a seeded one would take minutes.
+const SHORT_SEQUENCE: &str = "join n2 share; write n1 a/1 large; write n2 b/1 small; sync n1 a/1 all;
+    write-and-kill n2 top small; write n1 top small; start n2; join n3 none; put n3 b/2 small quorum";
+/// The traffic before the first outage of the short sequence, which thus interrupts the large file.
+const SHORT_CALM_BYTES: u64 = 1 << 20;
 
 /// A broken property.
 #[derive(Debug)]
@@ -48,6 +58,7 @@ struct RunReport {
     trace: Vec<String>,
     /// The number of versions that the final check read back.
     verified: usize,
+    traffic: Option<LinkTraffic>,
     violation: Option<Violation>,
 }
 
@@ -87,11 +98,17 @@ fn take_steps(cell: &mut Cell, steps: &[Step], report: &mut RunReport) -> Option
 }
 
 /// Runs steps in a new cell. With `shows_logs`, a failure prints the logs of the nodes.
-fn run_steps(steps: &[Step], shows_logs: bool) -> RunReport {
+fn run_steps(steps: &[Step], link: Option<LinkSetup>, shows_logs: bool) -> RunReport {
     let mut report = RunReport::default();
     let ended = catch_unwind(AssertUnwindSafe(|| {
-        let mut cell = Cell::found();
+        let mut cell = Cell::found(link);
         report.violation = take_steps(&mut cell, steps, &mut report);
+        report.traffic = cell.relay.as_mut().map(LinkRelay::read_traffic);
+        if let Some((traffic, link)) = report.traffic.zip(link)
+            && let Err(Interruption::Violated(violation)) = traffic.check(link.profile)
+        {
+            report.violation.get_or_insert(violation);
+        }
         if report.violation.is_some() && shows_logs {
             // The harness prints the logs if it is dropped while the thread unwinds.
             resume_unwind(Box::new(()));
@@ -114,18 +131,23 @@ fn read_seconds(variable: &str, default: usize) -> Duration {
     Duration::from_secs(rounds(variable, default) as u64)
 }
 
-/// Runs and reports one sequence. Returns the kind of its violation.
-fn run_sequence(title: &str, steps: &[Step]) -> Option<String> {
+/// Runs and reports one sequence. Fails with the kind of its violation.
+fn run_sequence(title: &str, steps: &[Step], link: Option<LinkSetup>) -> Result<RunReport, String> {
+    let place = link.map(|it| format!(" over link {}", it.profile.name));
+    let title = format!("{title}{}", place.unwrap_or_default());
     let began = Instant::now();
-    let report = run_steps(steps, true);
+    let mut report = run_steps(steps, link, true);
     let (trace, seconds) = (report.trace.join("\n"), began.elapsed().as_secs());
-    let Some(Violation { kind, evidence }) = report.violation else {
+    if let Some(traffic) = report.traffic {
+        eprintln!("{title}: {traffic:?}");
+    }
+    let Some(Violation { kind, evidence }) = report.violation.take() else {
         let (count, verified) = (report.taken.len(), report.verified);
         eprintln!("{title}: passed; {count} steps, {verified} versions read back, {seconds} s");
         if is_set("CELLFS_TEST_CELL_WATCH") {
             eprintln!("{trace}");
         }
-        return None;
+        return Ok(report);
     };
     let replay = |steps: &[Step]| format!("CELLFS_TEST_CELL_STEPS='{}'", format_steps(steps));
     eprintln!(
@@ -136,28 +158,32 @@ fn run_sequence(title: &str, steps: &[Step]) -> Option<String> {
     if !budget.is_zero() {
         let deadline = Instant::now() + budget;
         let fails_alike = |steps: &[Step]| {
-            let violation = run_steps(steps, false).violation;
+            let violation = run_steps(steps, link, false).violation;
             violation.is_some_and(|it| it.kind == kind)
         };
         let short = shrink::shorten(report.taken, fails_alike, || Instant::now() < deadline);
         eprintln!("{title}: {kind}; shortened to\n{}", replay(&short));
     }
-    Some(kind)
+    Err(kind)
 }
 
-#[test]
-fn random_steps_lose_nothing_and_report_the_truth() {
-    if !net::namespaces() {
-        return;
-    }
+/// Runs at least `count` seeded sequences, and starts further ones until `time` has passed.
+fn run_seeds(profile: Option<&'static LinkProfile>, count: usize, time: Duration) {
+    let first_seed = read_seed("CELLFS_TEST_CELL_SEED");
+    // An outage from the first packet on also meets the shortest sequence.
+    let link = |seed| {
+        profile.map(|profile| LinkSetup {
+            profile,
+            seed,
+            calm_bytes: 0,
+        })
+    };
     if let Ok(text) = std::env::var("CELLFS_TEST_CELL_STEPS") {
         let steps = parse_steps(&text).unwrap_or_else(|e| panic!("CELLFS_TEST_CELL_STEPS: {e}"));
-        assert_eq!(run_sequence("the given steps", &steps), None);
+        run_sequence("the given steps", &steps, link(first_seed)).expect("no violation");
         return;
     }
-    let first_seed = read_seed("CELLFS_TEST_CELL_SEED");
-    let count = rounds("CELLFS_TEST_CELL_SEQUENCES", 3);
-    let end = Instant::now() + read_seconds("CELLFS_TEST_CELL_S", 0);
+    let end = Instant::now() + time;
     let keeps_going = is_set("CELLFS_TEST_CELL_KEEP_GOING");
     let (next, finished) = (AtomicUsize::new(0), AtomicUsize::new(0));
     let failures = Mutex::new(BTreeMap::<String, Vec<u64>>::new());
@@ -168,7 +194,8 @@ fn random_steps_lose_nothing_and_report_the_truth() {
                 return;
             }
             let seed = first_seed + index as u64;
-            if let Some(kind) = run_sequence(&format!("seed {seed}"), &generate::generate(seed)) {
+            let steps = generate::generate(seed);
+            if let Err(kind) = run_sequence(&format!("seed {seed}"), &steps, link(seed)) {
                 let mut failures = failures.lock().expect("unpoisoned");
                 failures.entry(kind).or_default().push(seed);
             }
@@ -187,4 +214,45 @@ fn random_steps_lose_nothing_and_report_the_truth() {
         .collect();
     eprintln!("{} sequences from seed {first_seed}", finished.into_inner());
     assert!(tally.is_empty(), "failures by kind:\n{}", tally.join("\n"));
+}
+
+/// Runs the short sequence over a slow link, unless variables ask for other sequences.
+fn run_over_link(profile: &'static LinkProfile) {
+    let count = rounds("CELLFS_TEST_CELL_LINK_SEQUENCES", 0);
+    if count > 0 || std::env::var_os("CELLFS_TEST_CELL_STEPS").is_some() {
+        return run_seeds(Some(profile), count, Duration::ZERO);
+    }
+    let link = LinkSetup {
+        profile,
+        seed: read_seed("CELLFS_TEST_CELL_SEED"),
+        calm_bytes: SHORT_CALM_BYTES,
+    };
+    let steps = parse_steps(SHORT_SEQUENCE).expect("valid steps");
+    let report = run_sequence("the short sequence", &steps, Some(link)).expect("no violation");
+    assert_eq!(report.taken.len(), steps.len(), "{:#?}", report.trace);
+    // The large file has crossed the link, so the check of the loss had a large enough sample.
+    let traffic = report.traffic.expect("a link");
+    assert!(traffic.delivered_bytes() >= SAMPLE_BYTES, "{traffic:?}");
+}
+
+#[test]
+fn random_steps_lose_nothing_and_report_the_truth() {
+    if net::namespaces() {
+        let count = rounds("CELLFS_TEST_CELL_SEQUENCES", 3);
+        run_seeds(None, count, read_seconds("CELLFS_TEST_CELL_S", 0));
+    }
+}
+
+#[test]
+fn link_b_with_delay_and_loss_breaks_no_property() {
+    if net::namespaces() {
+        run_over_link(&LINK_B);
+    }
+}
+
+#[test]
+fn link_c_with_outages_breaks_no_property() {
+    if net::namespaces() {
+        run_over_link(&LINK_C);
+    }
 }

@@ -12,6 +12,7 @@ use serde_json::Value;
 use super::content::ContentId;
 use super::disks::DiskScan;
 use super::ledger::{Ledger, Node};
+use super::link::{LINK_TIME, LinkRelay, LinkSetup};
 use super::net::TestNetwork;
 use super::steps::{Backup, Interruption, MirrorServer, StepResult, violate};
 use crate::harness::{self, RunningNode, SOON, TestCluster, TestNodeBuilder};
@@ -145,14 +146,20 @@ pub(super) struct Cell {
     /// The heads that nodes had after their writes.
     heads: BTreeSet<String>,
     pub(super) lab: TestCluster,
+    /// The slow link between the machines, if they have no bridge.
+    pub(super) relay: Option<LinkRelay>,
     pub(super) net: TestNetwork,
 }
 
 impl Cell {
     /// Founds a cell on machine 1.
-    pub(super) fn found() -> Self {
+    pub(super) fn found(link: Option<LinkSetup>) -> Self {
         // One more namespace is for the mirror's server.
-        let net = TestNetwork::bridge(MACHINES + 1);
+        let net = match link {
+            Some(_) => TestNetwork::bare(MACHINES + 1, false),
+            None => TestNetwork::bridge(MACHINES + 1),
+        };
+        let relay = link.map(|it| LinkRelay::start(&net, MACHINES + 1, it));
         let lab = TestCluster::with_timeout(Duration::from_secs(1800));
         let machine = |node| Machine {
             setup: net.node(&lab, node).args(["--plain-http"]),
@@ -171,12 +178,24 @@ impl Cell {
             has_new_number: false,
             heads: BTreeSet::new(),
             lab,
+            relay,
             net,
         };
         cell.start(1).expect("the first node starts");
         fs::write(cell.path(1, ".cellfsignore"), format!("{LOCAL_FILE}\n")).expect("written");
         cell.wait_committed(1).expect("the first commit");
         cell
+    }
+
+    /// Extends a time after which a step gives up, so that the step can succeed on a slow link too.
+    pub(super) fn add_link_time(&self, time: Duration) -> Duration {
+        self.relay.as_ref().map_or(time, |_| time + LINK_TIME)
+    }
+
+    /// Returns [`Self::add_link_time`] of some seconds as the value of a timeout option.
+    pub(super) fn format_timeout(&self, seconds: u64) -> String {
+        let time = self.add_link_time(Duration::from_secs(seconds));
+        format!("{}s", time.as_secs())
     }
 
     pub(super) fn machine(&mut self, node: Node) -> &mut Machine {
@@ -301,7 +320,7 @@ impl Cell {
 
     /// Runs a command of `cellfs` that may wait for absent nodes.
     pub(super) fn run_briefly(&self, node: Node, args: &[&str]) -> Reply {
-        Reply::of(&mut self.command(node, args, PATIENCE))
+        Reply::of(&mut self.command(node, args, self.add_link_time(PATIENCE)))
     }
 
     /// Returns a command that runs on the node's machine, without the user's settings or proxies.

@@ -378,7 +378,7 @@ pub(super) fn check_at_end(cell: &mut Cell) -> StepResult<usize> {
     settle(cell)?;
     // A purge may wait for a decision by right, so the test only gives it time.
     let (first, mut purges) = (cell.members()[0], Ok(false));
-    eventually(PATIENCE / 2, || {
+    eventually(cell.add_link_time(PATIENCE / 2), || {
         purges = check_purges(cell, first);
         !matches!(purges, Ok(false))
     });

@@ -42,7 +42,8 @@ pub(super) fn check_level(cell: &mut Cell, by: &str, id: ContentId, report: &Val
 pub(super) fn sync(cell: &mut Cell, step: &Step) -> StepResult {
     let (node, path) = (step.node(0), step.word(1));
     let argument = cell.argument(node, path);
-    let args = ["sync", &argument, "--on", step.word(2), "--timeout", "4s"];
+    let (level, timeout) = (step.word(2), cell.format_timeout(4));
+    let args = ["sync", &argument, "--on", level, "--timeout", &timeout];
     if path == LOCAL_FILE || path == "never" {
         let said = cell.run(node, &args).accept()?;
         if said.contains("durable on") {

@@ -51,7 +51,7 @@ pub(super) fn commit(cell: &mut Cell, node: Node, path: &str, content: ContentId
 /// Returns the content that a node can read at a path.
 fn read(cell: &Cell, node: Node, path: &str) -> StepResult<ContentId> {
     let (reply, contents) = (
-        read_file(&cell.path(node, path), COPY_TIME),
+        read_file(&cell.path(node, path), cell.add_link_time(COPY_TIME)),
         &cell.ledger.contents,
     );
     let content = contents.find_by_length(reply.stdout.len() as u64);
@@ -118,7 +118,8 @@ pub(super) fn put(cell: &mut Cell, step: &Step) -> StepResult {
     let content = create_content(cell, step.word(2));
     let place = Place::Folder(path.to_owned());
     let version = cell.ledger.attempt(node, place, content);
-    let route = format!("/v1/files/cell/{path}?consistency={level}&timeout=3s");
+    let timeout = cell.format_timeout(3);
+    let route = format!("/v1/files/cell/{path}?consistency={level}&timeout={timeout}");
     let reply = upload(cell, node, &route, content)?;
     // A write that misses its level is still durable on this node.
     let report = &reply.json()["replicas"];

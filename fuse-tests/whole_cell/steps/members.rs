@@ -72,7 +72,7 @@ pub(super) fn leave(cell: &mut Cell, step: &Step) -> StepResult {
     nodes.dedup();
     require(cell.members().len() > nodes.len())?;
     let spawn = |it: &Node| {
-        cell.command(*it, &["leave"], PATIENCE)
+        cell.command(*it, &["leave"], cell.add_link_time(PATIENCE))
             .spawn()
             .expect("started")
     };

@@ -64,7 +64,7 @@ pub(super) fn add(cell: &mut Cell, step: &Step) -> StepResult {
     server.pulls = pulls;
     let (reply, mut state) = (server.add_to(cell, node), String::new());
     if reply.is_ok() {
-        eventually(PATIENCE, || {
+        eventually(cell.add_link_time(PATIENCE), || {
             let list = cell.run(node, &["mirror", "list", "--json"]).json();
             let first = items(&list["mirrors"]).first();
             state = first.map(|it| it["state"].to_string()).unwrap_or_default();
