@@ -36,8 +36,12 @@ use link::{LINK_B, LINK_C, LinkProfile, LinkRelay, LinkSetup, LinkTraffic, SAMPL
 use steps::{Interruption, Step, format_steps, parse_steps};
 
 /// The sequence for slow links in the ordinary suite, where a seeded one would take minutes.
-const SHORT_SEQUENCE: &str = "join n2 share; write n1 a/1 large; write n2 b/1 small; sync n1 a/1 all;
-    write-and-kill n2 top small; write n1 top small; start n2; join n3 none; put n3 b/2 small quorum";
+///
+/// The final check reads the first content on n1, so the large file crosses the link even if `sync`
+/// gives up.
+const SHORT_SEQUENCE: &str = "join n2 share; settle; join n3 none;
+    write n2 a/1 large; write n1 b/1 small; sync n2 a/1 2;
+    write-and-kill n1 top small; write n2 top small; start n1; put n3 b/2 small quorum";
 /// The traffic before the first outage of the short sequence, which thus interrupts the large file.
 const SHORT_CALM_BYTES: u64 = 1 << 20;
 

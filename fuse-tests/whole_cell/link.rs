@@ -31,7 +31,7 @@ pub(super) const LINK_C: LinkProfile = LinkProfile {
 
 /// The time for one large file on link b, or for one outage and a new connection on link c.
 pub(super) const LINK_TIME: Duration = Duration::from_secs(20);
-/// The traffic at which both bounds of link b's loss are six standard deviations from the mean.
+/// The traffic that puts the bounds of link b's loss six or more standard deviations from the mean.
 pub(super) const SAMPLE_BYTES: u64 = 4 << 20;
 
 /// A link of `packaging/wan/link.py`, and what the test expects to measure on that link.

@@ -79,7 +79,7 @@ def run_ip(commands: list[str], *options: str) -> None:
     subprocess.run(["ip", *options, "-batch", "-"], input="\n".join(commands), text=True, check=True)
 
 
-def create_devices(namespace: str, address: str, peers: list[str], profile: link.LinkProfile) -> dict[str, int]:
+def create_devices(namespace: str, address: str, peers: list[str]) -> dict[str, int]:
     """Gives a namespace a TUN device as its route to each peer. Returns the descriptors by peer."""
     descriptors, moves, settings = {}, [], []
     for index, peer in enumerate(peers):
@@ -93,7 +93,7 @@ def create_devices(namespace: str, address: str, peers: list[str], profile: link
             f"link set {device} addrgenmode none",
             f"link set {device} mtu {relay.MTU} txqueuelen 5000 up",
             f"address add {address} dev {device}",
-            f"route add {peer} dev {device} congctl {profile.tcp_congestion_control}",
+            f"route add {peer} dev {device}",
         ]
     run_ip(moves)
     run_ip(settings, "-netns", namespace)
@@ -105,7 +105,7 @@ def main() -> None:
     random.seed(int(sys.argv[2]))
     addresses = dict(argument.split("=") for argument in sys.argv[4:])
     devices = {
-        address: create_devices(namespace, address, [peer for peer in addresses.values() if peer != address], profile)
+        address: create_devices(namespace, address, [peer for peer in addresses.values() if peer != address])
         for namespace, address in addresses.items()
     }
     control = relay.RelayControl(profile.round_trip_ms / 1000, profile.megabits * 10**6 / 8, profile.loss)
