@@ -260,3 +260,14 @@ fn link_c_with_outages_breaks_no_property() {
         run_over_link(&LINK_C);
     }
 }
+
+#[test]
+fn purge_finds_a_version_that_a_concurrent_head_still_has() {
+    const STEPS: &str = "join n2 share; write n1 a/2 small; settle; cut-off n2; write n2 top small;
+        write n1 a/2 small; settle; purge n1 a/2 before";
+    if net::namespaces() {
+        let steps = parse_steps(STEPS).expect("valid steps");
+        let report = run_sequence("the purge", &steps, None).expect("no violation");
+        assert_eq!(report.taken.len(), steps.len(), "{:#?}", report.trace);
+    }
+}

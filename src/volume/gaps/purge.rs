@@ -383,14 +383,11 @@ impl Volume {
             let tree = git_commit::read(objs, &self.exported_in(&view.heads, content)?)?.tree;
             let mut exported = FoundContents::default();
             add_blobs_at(objs, (tree, 0), target, &mut HashSet::new(), &mut exported)?;
-            // The records decide about content that the folder has in the same form.
-            add_blobs_at(
-                objs,
-                (view.tree, 0),
-                target,
-                &mut HashSet::new(),
-                &mut spared,
-            )?;
+            // The records decide about content that the folder or a head has in the same form. A head
+            // that has yet to see an edit still has the earlier version.
+            for tree in [view.tree, git_commit::read(objs, &content)?.tree] {
+                add_blobs_at(objs, (tree, 0), target, &mut HashSet::new(), &mut spared)?;
+            }
             found
                 .0
                 .retain(|id, _| !exported.0.contains_key(id) || spared.0.contains_key(id));
