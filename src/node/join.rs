@@ -12,10 +12,12 @@ use crate::base::timeouts;
 use crate::config::NodeOptions;
 use crate::control::failure::{CommandError, CommandResult};
 use crate::control::readiness::ReadinessReporter;
-use crate::peers::{CellMembership, PeerConfig, PeersError};
+use crate::peers::{CellMembership, PeerConfig, PeerRefusal, PeersError};
 
 /// The pause after no target answered.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// After an outage, a member may answer before it has reconnected to the ticket's issuer.
+const ISSUER_PATIENCE: Duration = Duration::from_secs(20);
 /// The time between two progress lines.
 const PROGRESS_EVERY: Duration = Duration::from_secs(10);
 
@@ -71,7 +73,7 @@ async fn join_with_retries(
         .clone()
         .or_else(|| ticket.map(|t| t.token.to_string()));
     let (started, limit_s) = (Instant::now(), options.join_timeout.as_secs());
-    let (mut next_progress, mut attempt) = (started, 0);
+    let (mut next_progress, mut attempt, mut issuer_missed_at) = (started, 0, None);
     loop {
         let time_left = options.join_timeout.saturating_sub(started.elapsed());
         let config = &PeerConfig {
@@ -101,6 +103,13 @@ async fn join_with_retries(
             match outcome {
                 Ok(cell) => return Ok(cell),
                 Err(error) if error.is_temporary() => silent.push(error.to_string()),
+                Err(error @ PeersError::Refused(PeerRefusal::IssuerUnreachable))
+                    if started.elapsed() + 2 * RETRY_PAUSE < options.join_timeout
+                        && issuer_missed_at.get_or_insert_with(Instant::now).elapsed()
+                            < ISSUER_PATIENCE =>
+                {
+                    silent.push(error.to_string());
+                }
                 Err(error) => refusal = Some(error.into()),
             }
         }

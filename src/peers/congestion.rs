@@ -39,17 +39,24 @@ impl CongestionSigns {
         self.loss_share += (f64::from(is_lost) - self.loss_share) / AVERAGED_PACKETS;
     }
 
-    fn note_round_trip(&mut self, recent: Duration, shortest: Duration, window: u64) {
+    /// Returns whether the path has turned out to be longer than it was.
+    fn note_round_trip(&mut self, recent: Duration, shortest: Duration, window: u64) -> bool {
         let (largest, then) = self.plateau;
         let is_steady = recent.max(then) <= recent.min(then).mul_f64(STEADY_FACTOR);
-        if !is_steady || window > largest {
-            self.plateau = (window, recent);
-        } else if self.has_queue && window <= largest / 3 {
-            // A queue of this connection would be shorter by now. Slow start overshoots by only half.
+        // Half the window would have shortened a queue of this connection, unless the queue still overflows.
+        let is_longer = is_steady
+            && self.has_queue
+            && window <= largest / 2
+            && self.loss_share <= TOLERATED_LOSS;
+        if is_longer {
             self.new_shortest = Some(recent);
+        }
+        if is_longer || !is_steady || window > largest {
+            self.plateau = (window, recent);
         }
         self.new_shortest = self.new_shortest.map(|it| it.min(recent));
         self.has_queue = recent > self.new_shortest.unwrap_or(shortest).mul_f64(QUEUE_FACTOR);
+        is_longer
     }
 
     fn are_present(self) -> bool {
@@ -63,20 +70,26 @@ pub(super) struct TolerantCubicFactory;
 
 impl ControllerFactory for TolerantCubicFactory {
     fn build(self: Arc<Self>, now: Instant, current_mtu: u16) -> Box<dyn Controller> {
-        let mut config = CubicConfig::default();
-        config.initial_window(FIRST_WINDOW_BYTES);
-        let (cubic, signs) = (
-            Arc::new(config).build(now, current_mtu),
-            CongestionSigns::default(),
-        );
-        Box::new(TolerantCubic { cubic, signs })
+        Box::new(TolerantCubic {
+            cubic: start_cubic(FIRST_WINDOW_BYTES, now, current_mtu),
+            signs: CongestionSigns::default(),
+            mtu: current_mtu,
+        })
     }
+}
+
+/// Returns Cubic in slow start.
+fn start_cubic(window: u64, now: Instant, mtu: u16) -> Box<dyn Controller> {
+    let mut config = CubicConfig::default();
+    config.initial_window(window);
+    Arc::new(config).build(now, mtu)
 }
 
 #[derive(Debug)]
 struct TolerantCubic {
     cubic: Box<dyn Controller>,
     signs: CongestionSigns,
+    mtu: u16,
 }
 
 impl Controller for TolerantCubic {
@@ -95,8 +108,11 @@ impl Controller for TolerantCubic {
         rtt: &RttEstimator,
     ) {
         self.signs.count_packet(false);
-        self.signs
-            .note_round_trip(rtt.get(), rtt.min(), self.cubic.window());
+        let window = self.cubic.window();
+        if self.signs.note_round_trip(rtt.get(), rtt.min(), window) {
+            // The window has shrunk for no reason, and would take minutes to grow back.
+            self.cubic = start_cubic(window, now, self.mtu);
+        }
         self.cubic
             .on_ack(now, sent, bytes, number, is_app_limited, rtt);
     }
@@ -150,6 +166,7 @@ impl Controller for TolerantCubic {
     }
 
     fn on_mtu_update(&mut self, mtu: u16) {
+        self.mtu = mtu;
         self.cubic.on_mtu_update(mtu);
     }
 
@@ -170,8 +187,8 @@ impl Controller for TolerantCubic {
     }
 
     fn clone_box(&self) -> Box<dyn Controller> {
-        let (cubic, signs) = (self.cubic.clone_box(), self.signs);
-        Box::new(Self { cubic, signs })
+        let cubic = self.cubic.clone_box();
+        Box::new(Self { cubic, ..*self })
     }
 
     fn into_any(self: Box<Self>) -> Box<dyn Any> {
@@ -216,8 +233,8 @@ mod tests {
             }
             signs.has_queue
         };
-        let longer_path = [(100, 600), (70, 610), (49, 595), (33, 600)];
-        assert!(has_queue_after(&longer_path[..3]) && !has_queue_after(&longer_path));
+        let longer_path = [(100, 600), (70, 610), (49, 595)];
+        assert!(has_queue_after(&longer_path[..2]) && !has_queue_after(&longer_path));
         assert!(has_queue_after(&[
             (100, 600),
             (70, 420),
