@@ -361,7 +361,7 @@ impl Volume {
                 let of = heads.entry(head).or_default();
                 let small =
                     rows[0].and_then(|it| it.all_versions().find(|it| it.kind == FileKind::File));
-                *of = [of[0].or(over), of[1].or(small.map(|it| it.blob))];
+                *of = [of[0].or(over), of[1].or_else(|| Some(small?.blob))];
             }
         })?;
         let mut out = Vec::new();
