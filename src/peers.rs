@@ -273,7 +273,8 @@ impl PeerNetwork {
     #[must_use]
     pub fn may_outgrow_a_stream(&self, peer: NodeId) -> bool {
         self.core.link(peer).is_some_and(|link| {
-            !link.throttle.is_local && link.throttle.limit(throttle::Direction::Download).is_none()
+            !link.throttle.locality.is_local()
+                && link.throttle.limit(throttle::Direction::Download).is_none()
         })
     }
 

@@ -113,7 +113,7 @@ pub(super) enum CliCommand {
     Gc(OutputArgs),
     /// Verify all stored content and repair damage from other nodes
     Scrub(OutputArgs),
-    /// Stop all traffic with other nodes until `cellfs resume`; the folder stays writable
+    /// End all connections to other nodes until `cellfs resume`; the folder stays writable
     Pause(OutputArgs),
     /// End a pause
     Resume(OutputArgs),

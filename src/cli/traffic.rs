@@ -86,6 +86,7 @@ pub(super) fn describe_limits(limits: RateLimits) -> String {
 pub(super) fn describe_backlog(backlog: &Backlog) -> String {
     let mut text = match backlog.bytes_left {
         0 => "the latest changes".to_owned(),
+        bytes if backlog.more_may_follow => format!("{} or more", size(bytes)),
         bytes => size(bytes),
     };
     if backlog.files_waiting > 0 {
@@ -96,7 +97,12 @@ pub(super) fn describe_backlog(backlog: &Backlog) -> String {
     }
     if backlog.rate > 0 && backlog.bytes_left > 0 {
         let seconds = backlog.bytes_left.div_ceil(backlog.rate);
-        text += &format!(", {}/s, {seconds} s left", size(backlog.rate));
+        let bound = if backlog.more_may_follow {
+            "at least "
+        } else {
+            ""
+        };
+        text += &format!(", {}/s, {bound}{seconds} s left", size(backlog.rate));
     }
     text.extend(backlog.stall.as_ref().map(|why| format!("; {why}")));
     text
@@ -119,15 +125,20 @@ mod tests {
 
     #[test]
     fn backlog_shows_bytes_rate_and_time() {
-        let backlog = Backlog {
+        let mut backlog = Backlog {
             bytes_left: 12_000_000,
             rate: 2_000_000,
             files_waiting: 3,
-            stall: None,
+            ..Backlog::default()
         };
         assert_eq!(
             describe_backlog(&backlog),
             "12.0 MB and 3 more files, 2.0 MB/s, 6 s left"
+        );
+        (backlog.files_waiting, backlog.more_may_follow) = (0, true);
+        assert_eq!(
+            describe_backlog(&backlog),
+            "12.0 MB or more, 2.0 MB/s, at least 6 s left"
         );
         assert_eq!(describe_backlog(&Backlog::default()), "the latest changes");
     }

@@ -5,7 +5,7 @@
 //! task. Only a refusal that waiting cannot cure fails the command.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures::stream::{FuturesUnordered, StreamExt};
 
@@ -20,6 +20,8 @@ use crate::peers::{MemberState, NodeAddr, PeerNetwork, PeerRefusal, PeersError, 
 /// The first pause of the background task; the pause doubles up to [`RETRY_PAUSE_MAX`].
 const RETRY_PAUSE_MIN: Duration = Duration::from_secs(1);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(10);
+/// The pause grows further for a member that stays away, which its own dialler looks for too.
+const ABSENT_PAUSE_MAX: Duration = Duration::from_secs(120);
 
 /// One node to contact.
 #[derive(Clone)]
@@ -159,7 +161,7 @@ async fn keep_contact(peers: &PeerNetwork, address: &ContactAddress) {
         ContactAddress::Node(to) => Some(to.node).filter(|node| peers.is_member(*node)),
         ContactAddress::Host(_) => None,
     };
-    let mut pause = RETRY_PAUSE_MIN;
+    let (mut pause, mut missing_since) = (RETRY_PAUSE_MIN, None);
     loop {
         tokio::time::sleep(pause).await;
         pause = (2 * pause).min(RETRY_PAUSE_MAX);
@@ -171,7 +173,10 @@ async fn keep_contact(peers: &PeerNetwork, address: &ContactAddress) {
                 !m.connected && matches!(m.state, MemberState::Alive | MemberState::Unreachable)
             }),
         };
-        if is_missing {
+        missing_since = missing_since.filter(|_| is_missing);
+        if is_missing && !peers.is_paused() {
+            let missing_for = missing_since.get_or_insert_with(Instant::now).elapsed();
+            pause = pause.max((missing_for / 10).min(ABSENT_PAUSE_MAX));
             match contact(peers, address).await {
                 Ok(node) if node == peers.node() => return,
                 Ok(node) => expected = Some(node),

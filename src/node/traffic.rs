@@ -73,8 +73,14 @@ pub(super) fn own_backlog(node: &NodeInner) -> Option<Backlog> {
     let downloads = node.transfers.status();
     let mut backlog = Backlog {
         bytes_left: downloads.bytes_left,
-        rate: downloads.rate,
+        // The download for a reader has a rate too, but is no backlog.
+        rate: if downloads.bytes_left > 0 {
+            downloads.rate
+        } else {
+            0
+        },
         files_waiting: downloads.waiting,
+        more_may_follow: false,
         stall: None,
     };
     let behind: Vec<VolumeName> = (lock(&node.behind).iter())
@@ -101,7 +107,8 @@ pub(super) fn own_backlog(node: &NodeInner) -> Option<Backlog> {
         let stall = format!("no part of a large file has arrived for over five minutes: {why}");
         backlog.stall.get_or_insert(stall);
     }
-    let is_busy = backlog != Backlog::default() || !fetches.is_empty();
+    backlog.more_may_follow = !fetches.is_empty();
+    let is_busy = backlog != Backlog::default();
     (is_busy || !behind.is_empty() && !connected.is_empty()).then_some(backlog)
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Invariants: a member has at most one short and one slow dial in flight, and the node at most
 //! [`DIALS_AT_ONCE`] of each. Short dials are retried forever, at most [`BACKOFF_MAX`] plus their timeout
-//! apart. At most
+//! apart, or [`REFUSED_PAUSE_MAX`] if the member refuses them. At most
 //! [`UNAUTHENTICATED_MAX`] connections are unauthenticated; further attempts are refused with a
 //! single packet. Above [`UNVALIDATED_MAX`], a client must first validate its address.
 
@@ -22,7 +22,9 @@ use super::join::unreachable;
 use super::key::random_below;
 use super::link::PeerLink;
 use super::ticket::NodeAddr;
-use super::transport::{ALPN_PEER, CloseReason, ConnectionEnd, IncomingConnection, QuicConnection};
+use super::transport::{
+    ALPN_PEER, CloseReason, ConnectionEnd, DialError, IncomingConnection, QuicConnection,
+};
 use super::{admit, gossip_tasks, hello, session};
 use crate::base::id::NodeId;
 use crate::base::sync::lock;
@@ -34,6 +36,9 @@ const DIALS_AT_ONCE: usize = 16;
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 /// The longest pause between dials.
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
+/// The longest pause between dials of a paused member. That member dials when it resumes, so the pause
+/// matters only if a firewall stops its dial.
+const REFUSED_PAUSE_MAX: Duration = Duration::from_secs(60);
 /// Maximum number of unauthenticated connections.
 const UNAUTHENTICATED_MAX: usize = 256;
 /// Number of unauthenticated connections accepted without address validation.
@@ -147,7 +152,7 @@ pub(crate) async fn connect(core: &Arc<PeerContext>, to: &NodeAddr) -> Result<()
         .transport
         .dial(to.node, &to.addrs, ALPN_PEER, timeouts::DIAL)
         .await;
-    let conn = conn.map_err(|why| unreachable(to, why))?;
+    let conn = conn.map_err(|why| unreachable(to, why.to_string()))?;
     match core.handshake(&conn, true).await {
         Ok(handshake) => {
             // The new connection can lose against a dead link; the dialler then needs the address.
@@ -259,14 +264,28 @@ async fn dial_repeatedly(
     (slots, limit): (&Semaphore, Duration),
     backoff: &mut Duration,
 ) -> Option<QuicConnection> {
+    let mut refused_since = None;
     loop {
         let slot = slots.acquire().await;
         let addrs = addrs_to_dial(core, node)?;
-        match core.transport.dial(node, &addrs, ALPN_PEER, limit).await {
+        let error = match core.transport.dial(node, &addrs, ALPN_PEER, limit).await {
             Ok(conn) => return Some(conn),
-            Err(error) => tracing::debug!(peer = ?node, error, "could not dial"),
-        }
+            Err(error) => error,
+        };
         drop(slot);
+        tracing::debug!(peer = ?node, %error, "could not dial");
+        if matches!(error, DialError::Refused) {
+            // The member answers in time, so the short dials are enough for a while.
+            let refused_for = refused_since.get_or_insert_with(Instant::now).elapsed();
+            let pause = if limit > timeouts::DIAL {
+                10 * REFUSED_PAUSE_MAX
+            } else {
+                (refused_for / 4).min(REFUSED_PAUSE_MAX)
+            };
+            sleep(pause).await;
+        } else {
+            refused_since = None;
+        }
         back_off(backoff).await;
     }
 }

@@ -198,9 +198,9 @@ impl<'a> JoinClient<'a> {
             match dialled.await {
                 Ok(conn) => break conn,
                 Err(why) if begin.elapsed() >= DIAL_RETRY_WINDOW => {
-                    return Err(unreachable(to, why));
+                    return Err(unreachable(to, why.to_string()));
                 }
-                Err(why) => tracing::debug!(why, "dialled again"),
+                Err(why) => tracing::debug!(%why, "dialled again"),
             }
             sleep(DIAL_PAUSE).await;
         };

@@ -17,7 +17,7 @@ use super::bulk_connections::BulkPool;
 use super::hello::CompletedHandshake;
 use super::statement::SignedStatement;
 use super::streams::{RecvStream, SendStream};
-use super::throttle::{self, LinkThrottle, NodeThrottle};
+use super::throttle::{LinkThrottle, NodeThrottle, PeerLocality};
 use super::transport::QuicConnection;
 use crate::base::id::NodeId;
 
@@ -106,10 +106,11 @@ impl PeerLink {
         let (control, control_from) = mpsc::channel(CONTROL_QUEUE_MAX);
         let (gossip, gossip_from) = mpsc::channel(GOSSIP_QUEUE_MAX);
         let (announce, announce_from) = mpsc::channel(ANNOUNCE_QUEUE_MAX);
-        let place = conn.addr().zip(conn.rtt());
-        let is_local = place.is_some_and(|(addr, rtt)| throttle::is_local(addr.ip(), rtt));
+        let probed = conn.clone();
+        let locality =
+            PeerLocality::new(Box::new(move || Some((probed.addr()?.ip(), probed.rtt()?))));
         let link = Self {
-            throttle: LinkThrottle { node, is_local },
+            throttle: LinkThrottle { node, locality },
             node: conn.node(),
             conn,
             boot: handshake.hello.boot,

@@ -21,6 +21,10 @@ const PIECE_BYTES_MIN: u64 = 512;
 const CATCH_UP_TIME: Duration = Duration::from_millis(20);
 /// A private address with a longer round trip is behind a VPN.
 const LOCAL_ROUND_TRIP_MAX: Duration = Duration::from_millis(20);
+/// A transfer lengthens the round trip, so a short one counts for this long.
+const NEARNESS_LASTS: Duration = Duration::from_secs(10);
+/// How often a limited link looks at its path.
+const PATH_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The direction of a stream.
 #[derive(Clone, Copy, Debug)]
@@ -48,7 +52,7 @@ impl NodeThrottle {
 }
 
 /// Returns whether a peer is on the local network.
-pub(super) fn is_local(ip: IpAddr, round_trip: Duration) -> bool {
+fn is_local(ip: IpAddr, round_trip: Duration) -> bool {
     let is_private = match ip.to_canonical() {
         ip if ip.is_loopback() => return true,
         IpAddr::V4(ip) => ip.is_private() || ip.is_link_local(),
@@ -57,11 +61,46 @@ pub(super) fn is_local(ip: IpAddr, round_trip: Duration) -> bool {
     is_private && round_trip <= LOCAL_ROUND_TRIP_MAX
 }
 
+/// Returns the address and the round trip of a link's path.
+type PathProbe = Box<dyn Fn() -> Option<(IpAddr, Duration)> + Send + Sync>;
+
+/// Follows whether a peer is on the local network. A connection outlasts a move to another network.
+pub(super) struct PeerLocality {
+    probe: PathProbe,
+    /// When the path was last checked, and when and at which address the peer was last near.
+    seen: Mutex<(Option<Instant>, Option<(IpAddr, Instant)>)>,
+}
+
+impl std::fmt::Debug for PeerLocality {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("PeerLocality").finish_non_exhaustive()
+    }
+}
+
+impl PeerLocality {
+    pub(super) fn new(probe: PathProbe) -> Arc<Self> {
+        let seen = Mutex::default();
+        Arc::new(Self { probe, seen })
+    }
+
+    pub(super) fn is_local(&self) -> bool {
+        let (now, (checked, near)) = (Instant::now(), &mut *lock(&self.seen));
+        if checked.is_none_or(|at| now - at >= PATH_CHECK_INTERVAL) {
+            *checked = Some(now);
+            *near = (self.probe)().and_then(|(ip, round_trip)| match is_local(ip, round_trip) {
+                true => Some((ip, now)),
+                false => near.filter(|it| it.0 == ip && now - it.1 < NEARNESS_LASTS),
+            });
+        }
+        near.is_some()
+    }
+}
+
 /// The node's limits as they apply to one link.
 #[derive(Clone, Debug)]
 pub(super) struct LinkThrottle {
     pub(super) node: Arc<NodeThrottle>,
-    pub(super) is_local: bool,
+    pub(super) locality: Arc<PeerLocality>,
 }
 
 impl LinkThrottle {
@@ -69,7 +108,7 @@ impl LinkThrottle {
     pub(super) fn limit(&self, direction: Direction) -> Option<(u64, Instant)> {
         let (limits, free_at) = *lock(&self.node.0);
         let rate = [limits.upload, limits.download][direction as usize];
-        let rate = rate.filter(|_| limits.limit_local || !self.is_local)?;
+        let rate = rate.filter(|_| limits.limit_local || !self.locality.is_local())?;
         Some((rate.max(1), free_at[direction as usize]))
     }
 
@@ -157,9 +196,9 @@ mod tests {
             ..RateLimits::default()
         };
         let node = Arc::new(NodeThrottle::new(limits));
-        let [far, local] = [false, true].map(|is_local| LinkThrottle {
+        let [far, local] = [[192, 0, 2, 1], [127, 0, 0, 1]].map(|ip: [u8; 4]| LinkThrottle {
             node: node.clone(),
-            is_local,
+            locality: PeerLocality::new(Box::new(move || Some((ip.into(), Duration::ZERO)))),
         });
         for (streams, at_once) in [(1, 1), (8, 8), (2000, 1), (2000, 16)] {
             assert_eq!(seconds(&far, Direction::Upload, streams, at_once).await, 17);
@@ -171,6 +210,25 @@ mod tests {
             ..limits
         });
         assert_eq!(seconds(&local, Direction::Upload, 1, 1).await, 17);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn locality_follows_the_path_and_ignores_a_short_delay() {
+        let path = Arc::new(Mutex::new(None));
+        let probed = path.clone();
+        let locality = PeerLocality::new(Box::new(move || *lock(&probed)));
+        for (host, ms, seconds, is_local) in [
+            (1, 90, 1, false),
+            (1, 5, 1, true),
+            (1, 90, 5, true),
+            (1, 90, 6, false),
+            (1, 5, 1, true),
+            (2, 90, 1, false),
+        ] {
+            *lock(&path) = Some(([10, 0, 0, host].into(), Duration::from_millis(ms)));
+            tokio::time::advance(Duration::from_secs(seconds)).await;
+            assert_eq!(locality.is_local(), is_local, "{host} {ms} {seconds}");
+        }
     }
 
     #[test]

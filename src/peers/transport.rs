@@ -17,8 +17,9 @@ use std::time::Duration;
 
 use futures::future::{FutureExt, select_ok};
 use iroh::endpoint::{
-    BindOpts, ConnectOptions, ConnectionError, IdleTimeout, Incoming as QuicIncoming, IncomingAddr,
-    PortmapperConfig, QuicTransportConfig, Side, VarInt, presets,
+    BindOpts, ConnectOptions, ConnectingError, ConnectionError, IdleTimeout,
+    Incoming as QuicIncoming, IncomingAddr, PortmapperConfig, QuicTransportConfig, Side,
+    TransportErrorCode, VarInt, presets,
 };
 use iroh::{Endpoint, EndpointAddr, EndpointId, RelayMode, SecretKey, TransportAddr};
 
@@ -108,6 +109,28 @@ pub(crate) enum ConnectionEnd {
     Closed(CloseReason),
     /// A timeout, a transport error or a local close.
     Failed(String),
+}
+
+/// Why a dial has failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum DialError {
+    /// The node runs, and takes no connection now.
+    #[error("it refuses connections; it may be paused")]
+    Refused,
+    #[error("{0}")]
+    Failed(String),
+}
+
+impl From<ConnectingError> for DialError {
+    fn from(error: ConnectingError) -> Self {
+        match &error {
+            ConnectingError::ConnectionError {
+                source: ConnectionError::ConnectionClosed(close),
+                ..
+            } if close.error_code == TransportErrorCode::CONNECTION_REFUSED => Self::Refused,
+            _ => Self::Failed(format!("{error:#}")),
+        }
+    }
 }
 
 /// Builds the QUIC settings for one end of a connection. After the handshake, the shorter `idle_max`
@@ -212,7 +235,7 @@ impl QuicTransport {
         addrs: &[SocketAddr],
         alpn: &[u8],
         limit: Duration,
-    ) -> Result<QuicConnection, String> {
+    ) -> Result<QuicConnection, DialError> {
         let first = self.dial_once(node, addrs, alpn, limit).await?;
         let distant = (first.udp_addr().zip(first.rtt())).filter(|_| alpn == ALPN_PEER);
         let second = distant.and_then(|(addr, rtt)| {
@@ -259,7 +282,7 @@ impl QuicTransport {
         addrs: &[SocketAddr],
         alpn: &[u8],
         limit: Duration,
-    ) -> Result<QuicConnection, String> {
+    ) -> Result<QuicConnection, DialError> {
         let udp = || addrs.iter().map(|addr| TransportAddr::Ip(*addr)).collect();
         let own_port = self.local_addr().port();
         let tunnel = async {
@@ -292,7 +315,7 @@ impl QuicTransport {
         addrs: Vec<TransportAddr>,
         alpn: &[u8],
         limit: Duration,
-    ) -> Result<QuicConnection, String> {
+    ) -> Result<QuicConnection, DialError> {
         let config = quic_config(
             DIALLER_KEEP_ALIVE,
             limit.max(timeouts::CONNECTION),
@@ -308,19 +331,21 @@ impl QuicTransport {
         addrs: Vec<TransportAddr>,
         (alpn, options): (&[u8], ConnectOptions),
         limit: Duration,
-    ) -> Result<QuicConnection, String> {
-        let id = EndpointId::from_bytes(&node.0).map_err(|e| e.to_string())?;
+    ) -> Result<QuicConnection, DialError> {
+        let id = EndpointId::from_bytes(&node.0).map_err(|e| DialError::Failed(e.to_string()))?;
         let to = EndpointAddr::new(id).with_addrs(addrs);
         let connect = async {
             let connecting = self.endpoint.connect_with_opts(to, alpn, options).await;
-            connecting
-                .map_err(|e| format!("{e:#}"))?
-                .await
-                .map_err(|e| format!("{e:#}"))
+            Ok(connecting
+                .map_err(|e| DialError::Failed(format!("{e:#}")))?
+                .await?)
         };
         match tokio::time::timeout(limit, connect).await {
             Ok(connected) => connected.map(QuicConnection),
-            Err(_) => Err(format!("no answer in {} s", limit.as_secs())),
+            Err(_) => Err(DialError::Failed(format!(
+                "no answer in {} s",
+                limit.as_secs()
+            ))),
         }
     }
 

@@ -28,6 +28,8 @@ pub struct Backlog {
     pub rate: u64,
     /// Large files whose download has not begun.
     pub files_waiting: u64,
+    /// Whether commits are arriving. Later commits and their large files are not counted yet.
+    pub more_may_follow: bool,
     /// Why commits or large files have not arrived for minutes.
     pub stall: Option<String>,
 }

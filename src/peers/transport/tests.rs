@@ -38,6 +38,21 @@ impl TwoEndpoints {
 }
 
 #[tokio::test]
+async fn refusal_is_told_from_other_failures() {
+    let ends = TwoEndpoints::bind().await;
+    let addrs = [ends.acceptor.local_addr()];
+    let dial = (ends.dialler).dial(
+        ends.acceptor_id,
+        &addrs,
+        ALPN_PEER,
+        timeouts::SLOW_HANDSHAKE,
+    );
+    let refuse = async { ends.acceptor.accept().await.unwrap().refuse() };
+    let (dialled, ()) = tokio::join!(dial, refuse);
+    assert!(matches!(dialled, Err(DialError::Refused)), "{dialled:?}");
+}
+
+#[tokio::test]
 async fn second_handshake_replaces_the_first_and_tells_the_acceptor() {
     let ends = TwoEndpoints::bind().await;
     let (first, first_far) = ends.connect().await;
