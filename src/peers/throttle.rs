@@ -22,7 +22,7 @@ const CATCH_UP_TIME: Duration = Duration::from_millis(20);
 /// A private address with a longer round trip is behind a VPN.
 const LOCAL_ROUND_TRIP_MAX: Duration = Duration::from_millis(20);
 /// A transfer lengthens the round trip, so a short one counts for this long.
-const NEARNESS_LASTS: Duration = Duration::from_secs(10);
+const NEARNESS_LASTS: Duration = Duration::from_secs(60);
 /// How often a limited link looks at its path.
 const PATH_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -220,7 +220,7 @@ mod tests {
         for (host, ms, seconds, is_local) in [
             (1, 90, 1, false),
             (1, 5, 1, true),
-            (1, 90, 5, true),
+            (1, 90, 55, true),
             (1, 90, 6, false),
             (1, 5, 1, true),
             (2, 90, 1, false),
