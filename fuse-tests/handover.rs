@@ -194,7 +194,8 @@ fn last_copy_is_kept_although_the_node_stopped_before_it_looked() {
     let stopped = b.stop();
     let cached_only = fs::read(&states).expect("read");
     let b = stopped.start();
-    wait_converged(&[&a, &b], "cell", LONG);
+    a.write("note", "the link is back");
+    b.wait_for("note", "the link is back");
     a.cli(&["leave", "--force"]);
     wait_until(LONG, || searched.exists(), || b.log());
     // Puts back the files of a node that knows of the departure, and has done nothing about it.

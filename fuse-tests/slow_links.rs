@@ -1,6 +1,7 @@
 //! Transfers under a rate limit: they survive pauses and kills, show their progress, and stay small.
 
 use std::fs;
+use std::io::Write;
 
 use serde_json::Value;
 
@@ -93,14 +94,15 @@ fn edits_and_text_cost_few_bytes() {
     let lab = TestCluster::new();
     let (a, b) = start_pair(&lab);
     let mut document = noise(2_000_000);
-    let send = |name: &str, bytes: &[u8]| {
+    let count = |name: &str, bytes: &[u8], change: &dyn Fn()| {
         let before = sent_bytes(&a);
-        a.write(name, bytes);
+        change();
         a.cli(&["sync"]);
         wait_converged(&[&a, &b], "cell", LONG);
         assert!(fs::read(b.at(name)).expect(name) == bytes, "{name}");
         sent_bytes(&a) - before
     };
+    let send = |name: &str, bytes: &[u8]| count(name, bytes, &|| a.write(name, bytes));
     assert!(send("document", &document) > document.len());
     document.splice(1_000_000..1_000_000, *b"a new line");
     assert!(send("document", &document) < document.len() / 20);
@@ -109,12 +111,18 @@ fn edits_and_text_cost_few_bytes() {
     assert!(send("document.tmp", &document) < document.len() / 20);
     let mut growing = noise((4 << 20) - 1000);
     assert!(send("growing", &growing) > growing.len());
-    growing.extend(noise(2000));
-    assert!(send("growing", &growing) < growing.len() / 3);
     let log: String = (0..200_000)
         .map(|n| format!("request {n} succeeded\n"))
         .collect();
     assert!(send("log.bin", log.as_bytes()) < log.len() / 4);
+    // This append makes the file a large one.
+    growing.extend([7; 2000]);
+    let append = || {
+        let file = fs::File::options().append(true).open(a.at("growing"));
+        file.and_then(|mut it| it.write_all(&[7; 2000]))
+            .expect("appended");
+    };
+    assert!(count("growing", &growing, &append) < growing.len() / 3);
 
     let limits = a.cli(&["rate", "--download", "1M", "--json"]);
     let limits: Value = serde_json::from_str(&limits).expect("JSON");

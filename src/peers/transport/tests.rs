@@ -101,7 +101,7 @@ async fn cancelled_response_is_not_sent_to_its_end() {
     request.read_u8().await.unwrap();
     let mut body = tokio::io::repeat(7).take(LEN);
     tokio::io::copy(&mut body, &mut reply).await.unwrap();
-    let before = far.traffic_bytes().1;
+    let before = near.traffic_bytes().0;
     drop(answer);
     reply.finish_unless_cancelled().await;
     // The streams of a connection take turns, so this one ends after all that the first still sends.
@@ -115,6 +115,6 @@ async fn cancelled_response_is_not_sent_to_its_end() {
     tokio::io::copy(&mut arriving, &mut tokio::io::sink())
         .await
         .unwrap();
-    let sent = far.traffic_bytes().1 - before;
-    assert!(sent < LEN * 8 / 5, "{sent}");
+    let received = near.traffic_bytes().0 - before;
+    assert!(received < LEN * 8 / 5, "{received}");
 }
