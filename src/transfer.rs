@@ -133,7 +133,7 @@ pub struct FileDownloadStatus {
 impl DownloadStatus {
     /// Estimates the remaining seconds at the current rate.
     pub fn seconds_left(&self) -> Option<u64> {
-        (self.rate > 0).then(|| self.bytes_left.div_ceil(self.rate))
+        (self.rate > 0 && self.bytes_left > 0).then(|| self.bytes_left.div_ceil(self.rate))
     }
 }
 

@@ -141,6 +141,10 @@ fn progress_line(t: &TransferStatus, initial_bytes: u64, status: &NodeStatus) ->
         size(done),
         size(all)
     );
+    // Nobody knows how much more a program will read.
+    if t.bytes_left == 0 {
+        text = format!("{} came", size(done));
+    }
     let files = |n: u64| if n == 1 { "file" } else { "files" };
     text += &format!(", {} {}", t.files, files(t.files));
     if t.waiting > 0 {
@@ -253,7 +257,7 @@ mod tests {
         };
         assert_eq!(
             progress_line(&t, 0, &status),
-            "[........................]   0%  0 kB of 0 kB, 1 file; nobody has it"
+            "0 kB came, 1 file; nobody has it"
         );
     }
 }

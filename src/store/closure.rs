@@ -7,7 +7,7 @@
 mod similar;
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashMap, HashSet, VecDeque};
 
 pub use self::similar::find_similar;
 use self::similar::{DEPTH_MAX, FILES_PER_DIRECTORY_MAX, SavedFile};
@@ -17,6 +17,8 @@ use crate::base::id::Oid;
 
 /// The trees of the peer with which a commit that has lost a parent is compared.
 const SPARE_BASES_MAX: usize = 8;
+/// The entries of the peer's trees that are searched for each entry of a directory at a new path.
+const SEARCHED_PER_NEW_ENTRY: usize = 200;
 
 fn malformed(id: &Oid, expected: &'static str, why: impl ToString) -> ObjectError {
     ObjectError::Malformed {
@@ -246,8 +248,11 @@ pub fn missing_with_predecessors(
         old: HashSet::new(),
         predecessors: HashMap::new(),
         saved_files: Vec::new(),
+        placed_trees: Vec::new(),
+        placed_entries: 0,
     };
     let ours: HashSet<Oid> = commits.iter().copied().collect();
+    let mut their_roots = Vec::new();
     // A tree is compared only once, so the base trees must be listed first. In timestamp order a
     // child could precede the parent, and two trees could mutually exclude a shared entry.
     for c in walk.parents_first(&commits, &ours) {
@@ -265,11 +270,13 @@ pub fn missing_with_predecessors(
         if l.is_shallow {
             bases.extend(walk.spare_bases(have)?.into_iter().map(|tree| (tree, true)));
         }
+        their_roots.extend(bases.iter().filter(|it| it.1).map(|it| it.0));
         trees.compare(l.tree, &bases, l.parents.first().copied())?;
     }
     for id in plain {
         trees.compare_one(id)?;
     }
+    trees.find_moved(their_roots);
     tags.retain(|t| !known_tags.contains(t));
     let mut all = tags;
     all.extend(commits);
@@ -294,6 +301,9 @@ struct MissingTreeWalk<'a> {
     old: HashSet<Oid>,
     predecessors: HashMap<Oid, Oid>,
     saved_files: Vec<SavedFile>,
+    /// The trees at paths where no base has one, and the number of their entries.
+    placed_trees: Vec<Oid>,
+    placed_entries: usize,
 }
 
 /// Maps a name to (id, is a tree). Excludes submodules.
@@ -337,7 +347,12 @@ impl MissingTreeWalk<'_> {
                 old.push((e, *theirs));
             }
             let mut changed = Vec::new();
-            for (name, (id, is_tree)) in read_entries(self.objs, &new)? {
+            let entries = read_entries(self.objs, &new)?;
+            if bases.is_empty() {
+                self.placed_trees.push(new);
+                self.placed_entries += entries.len();
+            }
+            for (name, (id, is_tree)) in entries {
                 let before: Vec<(Oid, bool, bool)> = old
                     .iter()
                     .filter_map(|(o, theirs)| o.get(&name).map(|(b, t)| (*b, *t, *theirs)))
@@ -367,6 +382,34 @@ impl MissingTreeWalk<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Adds to `old` what the peer has elsewhere, so that a moved or copied directory is not sent again.
+    /// The work is proportional to the directories at new paths, so a large volume is searched in part.
+    fn find_moved(&mut self, their_roots: Vec<Oid>) {
+        let moved = self.placed_trees.iter().filter(|id| self.old.contains(*id));
+        let mut queue: VecDeque<Oid> = moved.copied().chain(their_roots).collect();
+        let placed: HashSet<Oid> = self.placed_trees.iter().copied().collect();
+        let (mut budget, mut visited) =
+            (self.placed_entries * SEARCHED_PER_NEW_ENTRY, HashSet::new());
+        while budget > 0
+            && let Some(tree) = queue.pop_front()
+        {
+            if !visited.insert(tree) {
+                continue;
+            }
+            // An unreadable tree only costs bytes.
+            let entries = read_entries(self.objs, &tree).unwrap_or_default();
+            budget = budget.saturating_sub(entries.len());
+            for (id, is_tree) in entries.into_values() {
+                self.old.insert(id);
+                if placed.contains(&id) {
+                    queue.push_front(id);
+                } else if is_tree {
+                    queue.push_back(id);
+                }
+            }
+        }
     }
 
     fn compare_one(&mut self, id: Oid) -> Result<(), ObjectError> {
@@ -539,6 +582,33 @@ mod tests {
             verify(&m, &MemoryStore::default(), &[c2], &fewer),
             Err(ObjectError::Missing(id)) if id == a
         ));
+    }
+
+    #[test]
+    fn moved_and_copied_directories_are_not_listed_again() {
+        let m = MemoryStore::default();
+        let dir = |entries: &[(&str, Oid)]| {
+            let entries: Vec<_> = entries.iter().map(|it| ("40000", it.0, it.1)).collect();
+            tree(&m, &entries)
+        };
+        let (photo, note) = (blob(&m, "photo"), blob(&m, "note"));
+        let album = tree(&m, &[("100644", "p", photo)]);
+        let (year, extended) = (
+            dir(&[("album", album)]),
+            tree(&m, &[("100644", "n", note), ("100644", "p", photo)]),
+        );
+        let before = commit(&m, dir(&[("a", year)]), &[], 1);
+        for (root, further) in [
+            (dir(&[("renamed", year)]), vec![]),
+            (dir(&[("a", year), ("copy", album)]), vec![]),
+            (dir(&[("moved", extended)]), vec![extended, note]),
+        ] {
+            let after = commit(&m, root, &[before], 2);
+            assert_eq!(
+                missing(&m, &[after], &[before]).unwrap(),
+                [vec![after, root], further].concat()
+            );
+        }
     }
 
     #[test]
