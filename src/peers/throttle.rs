@@ -67,8 +67,14 @@ type PathProbe = Box<dyn Fn() -> Option<(IpAddr, Duration)> + Send + Sync>;
 /// Follows whether a peer is on the local network. A connection outlasts a move to another network.
 pub(super) struct PeerLocality {
     probe: PathProbe,
-    /// When the path was last checked, and when and at which address the peer was last near.
-    seen: Mutex<(Option<Instant>, Option<(IpAddr, Instant)>)>,
+    seen: Mutex<PathObservation>,
+}
+
+#[derive(Default)]
+struct PathObservation {
+    checked: Option<Instant>,
+    /// The address at which the peer was last near, and when.
+    near: Option<(IpAddr, Instant)>,
 }
 
 impl std::fmt::Debug for PeerLocality {
@@ -84,7 +90,7 @@ impl PeerLocality {
     }
 
     pub(super) fn is_local(&self) -> bool {
-        let (now, (checked, near)) = (Instant::now(), &mut *lock(&self.seen));
+        let (now, PathObservation { checked, near }) = (Instant::now(), &mut *lock(&self.seen));
         if checked.is_none_or(|at| now - at >= PATH_CHECK_INTERVAL) {
             *checked = Some(now);
             *near = (self.probe)().and_then(|(ip, round_trip)| match is_local(ip, round_trip) {
